@@ -13,16 +13,16 @@ mod looks;
 mod status;
 mod wanted;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::Chain;
 use desired::Desired;
 use keeper::client::KeeperIntent;
-use overlay::NetnsKey;
-use overlay::kernel::{ApplyError, Kernel, ObserveError};
+use overlay::kernel::{ApplyError, Kernel, Known, Look, ObserveError};
 use overlay::plan::{self, Plan};
+use overlay::{NetnsKey, NodeState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -53,8 +53,8 @@ pub struct Reconciler {
 /// # Errors
 /// The kernel cannot be read.
 pub async fn plan(kernel: &Kernel, wanted: &Wanted) -> Result<Plan, ObserveError> {
-    let (observed, _) = kernel.observe_most(&wanted.data_plane).await?;
-    Ok(plan::diff(&wanted.data_plane, &observed))
+    let look = kernel.observe_most(NodeState::from_intent(&wanted.desired.intent)).await?;
+    Ok(plan::diff(&look.desired, &look.observed))
 }
 
 impl Reconciler {
@@ -70,7 +70,8 @@ impl Reconciler {
         let mut memory = Memory {
             repeats: Repeats::default(),
             backoff: Backoff::default(),
-            looks: Looks::new(),
+            looks: Looks::new(Instant::now()),
+            left: None,
             repaired: BTreeMap::new(),
         };
         let mut again = Instant::now();
@@ -98,7 +99,8 @@ impl Reconciler {
                 let now = Instant::now();
                 // what fails is tried again no sooner than it should
                 let next = in_sync.then(|| memory.looks.next(now));
-                let next = next.into_iter().chain(memory.backoff.next(now));
+                let repaired = memory.repeats.last.filter(|_| in_sync).map(|last| last + RETRY);
+                let next = next.into_iter().chain(repaired).chain(memory.backoff.next(now));
                 again = next.fold(now + wait(failures), Instant::min);
             }
             forced = tokio::select! {
@@ -149,32 +151,28 @@ impl Reconciler {
 
     /// Returns what failed, but for what is a single sandbox's affair: that goes to memory.
     async fn make_so(&self, wanted: &Wanted, is_new: bool, memory: &mut Memory) -> Vec<Failed> {
-        let Wanted { desired, data_plane: wanted, .. } = wanted;
-        let now = Instant::now();
-        let resting = memory.backoff.resting(wanted, now);
+        let (desired, now) = (&wanted.desired, Instant::now());
+        let resting = memory.backoff.resting(&memory.backoff.wanted(&desired.intent), now);
         self.kernel.leave_alone(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
-        let mounted = || self.kernel.mounts().list().unwrap_or_default();
-        let all = || [NetnsKey::Host].into_iter().chain(mounted()).collect();
-        let mut known = memory.looks.known(all, now);
-        if let Some(known) = &mut known {
-            known.doubted.extend(memory.backoff.doubtful());
-        }
-        let (observed, unseen) = match self.kernel.observe_changed(wanted, known).await {
-            Ok(observed) => observed,
-            Err(error) => return vec![Failed::everything(Chain(&error).to_string())],
-        };
+        let Look { desired: wanted, observed, read, unseen } =
+            match self.look(desired, memory).await {
+                Ok(look) => look,
+                Err(error) => return vec![Failed::everything(Chain(&error).to_string())],
+            };
+        debug!(?read, of = wanted.namespaces.len(), "namespaces");
         let mut sandboxes: BTreeMap<String, Vec<Failed>> = BTreeMap::new();
         for (ns, error) in unseen {
             let NetnsKey::Sandbox(name) = ns else { continue };
             let failed = Failed::in_sandbox(&name, Chain(&error).to_string());
             sandboxes.entry(name).or_default().push(failed);
         }
-        let plan = plan::diff(wanted, &observed);
-        let (mut failed, mut untaken) = (Vec::new(), Vec::new());
+        let plan = plan::diff(&wanted, &observed);
+        let mut failed = Vec::new();
         if !plan.is_empty() {
             debug!(steps = plan.steps.len(), "changing the data plane");
             let report = self.kernel.apply(&plan).await;
             for error in &report.failed {
+                memory.looks.failed(&error.step);
                 let step = Failed::step(error);
                 // what rests on something that failed for all is not the sandbox's fault
                 let follows = matches!(error.source, ApplyError::Blocked(_)) && !failed.is_empty();
@@ -184,10 +182,8 @@ impl Reconciler {
                     _ => failed.push(step),
                 }
             }
-            untaken = report.failed;
         }
-        let failed_steps = untaken.iter().map(|error| &error.step);
-        memory.looks.took(wanted.clone(), plan.steps.iter(), failed_steps, Instant::now());
+        memory.left = Some(desired.clone());
         let (mut common, mut repaired) = (Plan::default(), BTreeMap::new());
         for step in plan.steps {
             let undone = Failed::undone(&step);
@@ -206,13 +202,31 @@ impl Reconciler {
                 }
             }
         }
-        memory.backoff.learn(sandboxes, &resting, wanted, Instant::now());
+        memory.backoff.learn(sandboxes, &resting, &wanted, Instant::now());
         if common.is_empty() {
+            memory.repeats.holds(now);
+        } else if is_new {
             memory.repeats = Repeats::default();
-        } else if failed.is_empty() && memory.repeats.count(common) >= TOO_OFTEN {
+        } else if failed.is_empty() && memory.repeats.count(common, Instant::now()) >= TOO_OFTEN {
             failed.extend(memory.repeats.plan.steps.iter().map(Failed::undone));
         }
         failed
+    }
+
+    /// What should stand and what does, as far as they may differ.
+    async fn look(&self, desired: &Desired, memory: &mut Memory) -> Result<Look, ObserveError> {
+        let (intent, now) = (&desired.intent, Instant::now());
+        if memory.looks.is_due(now) {
+            self.kernel.listen().await;
+            let mut all = BTreeSet::from([NetnsKey::Host]);
+            all.extend(intent.networks.keys().copied().map(NetnsKey::Network));
+            all.extend(self.kernel.mounts().list().unwrap_or_default());
+            memory.looks.begin(all, now);
+        }
+        let (left, mut doubted) = (memory.left.take(), memory.looks.take());
+        doubted.extend(memory.backoff.doubtful());
+        let known = left.as_ref().map(|left| Known { intent: &left.intent, doubted });
+        self.kernel.observe_changed(intent, known).await
     }
 
     /// Names follow the data plane: a new one is answered once it can be reached.
@@ -256,6 +270,8 @@ struct Memory {
     repeats: Repeats,
     backoff: Backoff,
     looks: Looks,
+    /// What the last pass left; `None` if it did not get to see what stands, or there was none.
+    left: Option<Arc<Desired>>,
     /// Sandboxes in which something was put right lately.
     repaired: BTreeMap<String, Instant>,
 }
@@ -265,14 +281,22 @@ struct Memory {
 struct Repeats {
     plan: Plan,
     times: u32,
+    last: Option<Instant>,
 }
 
 impl Repeats {
     /// How many passes in a row had this plan.
-    fn count(&mut self, plan: Plan) -> u32 {
+    fn count(&mut self, plan: Plan, now: Instant) -> u32 {
         self.times = if plan == self.plan { self.times + 1 } else { 1 };
-        self.plan = plan;
+        (self.plan, self.last) = (plan, Some(now));
         self.times
+    }
+
+    /// A pass had nothing to do. The one that the notices of a repair set off comes too early to say that it holds.
+    fn holds(&mut self, now: Instant) {
+        if self.last.is_some_and(|last| now.duration_since(last) >= RETRY) {
+            *self = Self::default();
+        }
     }
 }
 

@@ -120,7 +120,7 @@ pub(crate) async fn verify(agent: &Agent, repair: bool) -> Result<PlanAnswer, Re
     let mut found = plan(agent).await?;
     if repair && !found.steps.is_empty() {
         agent.kernel.doubt_all();
-        agent.reconcile.settled(REPAIR).await;
+        agent.reconcile.looked(REPAIR).await;
         found.failed = agent.reconcile.status().failed.clone();
     }
     Ok(found)

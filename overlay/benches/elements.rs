@@ -38,7 +38,7 @@ async fn row(host: &mut Host, services: u32) {
     host.intent.rules.clear();
     host.settle().await;
     let tables = BTreeMap::from([(Family::Inet, rules(services))]);
-    host.intent.rules.insert(key.clone(), tables);
+    host.intent.rules.insert(key.clone(), tables.into());
     let written = timed(async || _ = host.settle().await).await;
 
     let web = host.sandbox(SANDBOX);

@@ -7,13 +7,12 @@
 mod common;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use common::{APP, Host, lab, net};
 use overlay::kernel::Known;
 use overlay::plan::diff;
-use overlay::{MacAddr, NetnsKey, NetworkIntent, NodeState, Uplink};
+use overlay::{MacAddr, NetworkIntent, NodeState, Uplink};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
@@ -56,9 +55,8 @@ async fn row(host: &mut Host, networks: u16) {
     // In turns, so that whatever else the machine does is in both.
     let (mut everywhere, mut there) = (Vec::new(), Vec::new());
     for n in 0..ROUNDS {
-        everywhere.push(peer(host, 100 + 2 * n, None).await);
-        let changed = [NetnsKey::Host, NetnsKey::Network(APP)].into();
-        there.push(peer(host, 101 + 2 * n, Some(changed)).await);
+        everywhere.push(peer(host, 100 + 2 * n, false).await);
+        there.push(peer(host, 101 + 2 * n, true).await);
     }
     let [everywhere, there] = [everywhere, there].map(|mut took| {
         took.sort();
@@ -71,19 +69,17 @@ async fn row(host: &mut Host, networks: u16) {
 }
 
 /// How long it takes until a peer that has come to a network is known there.
-async fn peer(host: &mut Host, n: u8, changed: Option<BTreeSet<NetnsKey>>) -> Duration {
+async fn peer(host: &mut Host, n: u8, is_known: bool) -> Duration {
     // What the pass before has told.
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let before = Arc::new(NodeState::from_intent(&host.intent));
-    let known = |doubted| Known { state: before.clone(), doubted };
-    let none = Some(known(BTreeSet::new()));
-    host.kernel.observe_changed(&before, none).await.expect("observed");
+    let before = host.intent.clone();
+    let known = || Known { intent: &before, doubted: BTreeSet::new() };
+    host.kernel.observe_changed(&before, Some(known())).await.expect("observed");
     let start = Instant::now();
     host.know(APP, n);
-    let desired = NodeState::from_intent(&host.intent).sharing(&before);
-    let changed = changed.map(known);
-    let (observed, _) = host.kernel.observe_changed(&desired, changed).await.expect("observed");
-    let report = host.kernel.apply(&diff(&desired, &observed)).await;
+    let look = host.kernel.observe_changed(&host.intent, is_known.then(known)).await;
+    let look = look.expect("observed");
+    let report = host.kernel.apply(&diff(&look.desired, &look.observed)).await;
     let took = start.elapsed();
     assert!(report.done > 0 && report.failed.is_empty(), "{report:?}");
     host.network(APP).remotes.clear();

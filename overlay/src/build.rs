@@ -63,7 +63,7 @@ impl NodeState {
         for (ns, tables) in &intent.rules {
             // Only where we are anyway: rules alone make no namespace ours.
             let Some(ns) = namespaces.get_mut(ns) else { continue };
-            for (family, rules) in tables {
+            for (family, rules) in tables.iter() {
                 ns.tables.entry(*family).or_insert_with(Table::empty).merge(rules);
             }
         }

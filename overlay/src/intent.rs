@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv6Net};
 
 use crate::mac::MacAddr;
-use crate::nft::{Family, Rules};
+use crate::nft::Tables;
 use crate::sharing::{Parent, Sharing, Tagged};
 use crate::state::{NetnsKey, Wireguard};
 
@@ -29,7 +30,24 @@ pub struct Intent {
     /// Sandboxes that are served names, also if nothing else of ours is there: then their loopback device alone is up.
     pub sandboxes: BTreeSet<String>,
     /// Rules beside our own, for the tables of this host, its networks and its sandboxes. Those for another namespace are left out.
-    pub rules: BTreeMap<NetnsKey, BTreeMap<Family, Rules>>,
+    pub rules: BTreeMap<NetnsKey, Tables>,
+}
+
+impl Intent {
+    /// Shares with `other` the rules that are equal there: to compare the two costs little then.
+    pub fn share_rules(&mut self, other: &Self) {
+        let mut compared = BTreeMap::new();
+        let mut others = other.rules.iter().peekable();
+        for (ns, tables) in &mut self.rules {
+            while others.next_if(|(before, _)| *before < ns).is_some() {}
+            // A new sandbox has most likely those of the next one.
+            let Some((_, theirs)) = others.peek() else { return };
+            let which = [&*tables, *theirs].map(Arc::as_ptr);
+            if *compared.entry(which).or_insert_with(|| tables == *theirs) {
+                tables.clone_from(theirs);
+            }
+        }
+    }
 }
 
 /// This host's place in the underlay.

@@ -48,6 +48,7 @@ mod names;
 mod nft;
 pub mod plan;
 pub mod policies;
+mod scope;
 mod sharing;
 mod state;
 
@@ -60,8 +61,10 @@ pub use names::{
     LINK_GROUP, TUNNEL, engine_link_name, engine_name, port_mac, port_name, uplink_name,
 };
 pub use nft::{
-    Chain, Elements, Family, Rules, Ruleset, Set, Shape, Table, elements_script, table_script,
+    Chain, Elements, Family, Rules, Ruleset, Set, Shape, Table, Tables, elements_script,
+    table_script,
 };
+pub use scope::Scope;
 pub use sharing::{BRIDGE, Parent, Sharing, Tagged};
 pub use state::{
     FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, NodeState, PolicyRule, Port, PublicKey,

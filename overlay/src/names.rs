@@ -81,3 +81,9 @@ pub(crate) fn bridge_port_of(name: &str) -> Option<MacAddr> {
 pub(crate) fn is_for_engine(name: &str, kind: &LinkKind) -> bool {
     matches!(kind, LinkKind::Shared { .. }) && name.starts_with(ENGINE_LINK)
 }
+
+/// Whether a link in the host's namespace may be one that we make or use, by its name alone: ours begin alike, and a VLAN's has a dot.
+#[cfg(feature = "kernel")]
+pub(crate) fn may_be_ours(name: &str) -> bool {
+    name.starts_with("ov") || name.contains('.')
+}

@@ -67,6 +67,9 @@ pub struct Rules {
     pub shared: Vec<Arc<Elements>>,
 }
 
+/// The rules of others for one namespace. Shared: most sandboxes have the same.
+pub type Tables = Arc<BTreeMap<Family, Rules>>;
+
 /// What a table says, without its elements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruleset {

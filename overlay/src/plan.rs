@@ -12,6 +12,8 @@ mod step;
 use std::fmt;
 
 pub use diff::diff;
+#[cfg(feature = "kernel")]
+pub(crate) use model::forget_port;
 pub use step::{End, LinkChange, Object, Step, WireguardChange};
 #[cfg(feature = "kernel")]
 pub(crate) use step::{is_conntrack, sysctl_device};

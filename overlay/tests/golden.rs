@@ -135,8 +135,8 @@ fn with_a_vip(backend: &str) -> Intent {
     rules.elements.insert("slots4".into(), slots.collect());
     let mut intent = intent();
     let tables = BTreeMap::from([(Family::Inet, rules)]);
-    intent.rules.insert(NetnsKey::Sandbox("web".into()), tables.clone());
-    intent.rules.insert(NetnsKey::Network(VNI), tables);
+    intent.rules.insert(NetnsKey::Sandbox("web".into()), tables.clone().into());
+    intent.rules.insert(NetnsKey::Network(VNI), tables.into());
     intent
 }
 

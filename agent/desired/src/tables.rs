@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gossip::service::Selection;
 use gossip::{ClusterState, NetworkId};
 use ipnet::IpNet;
-use loadbalancer::{Host, HostNetwork, Inside, Mac, Network, Service};
+use loadbalancer::{Host, HostNetwork, Inside, Leg, Mac, Network, Service};
 use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, uplink_name};
 
 use super::policy_routing::Legs;
@@ -17,7 +17,7 @@ use super::{Peers, Site};
 use crate::local::LocalNode;
 
 /// Tables by namespace.
-pub(super) type Tables = BTreeMap<NetnsKey, BTreeMap<Family, Rules>>;
+pub(super) type Tables = BTreeMap<NetnsKey, overlay::Tables>;
 
 /// The tables of this host's sandboxes. What a network brings is made once for all of them.
 pub(super) fn sandboxes(
@@ -46,16 +46,22 @@ pub(super) fn sandboxes(
         Some((network, Arc::new(loadbalancer::inside(&inside))))
     };
     let brought: BTreeMap<NetworkId, Arc<Elements>> = on.into_iter().filter_map(brings).collect();
-    let table = |(sandbox, on): (&str, BTreeSet<NetworkId>)| {
+    let tables = |on: &BTreeSet<NetworkId>, legs: &[Leg]| {
         let shared: Vec<_> = on.iter().filter_map(|id| brought.get(id).cloned()).collect();
-        let legs = legs.of(sandbox);
         let is_balanced = !shared.is_empty() || !legs.is_empty();
         let balance = || rules(loadbalancer::sandbox(legs));
         let own = is_balanced.then(balance).unwrap_or_default();
         let mut rules = Rules { shared, ..own };
         rules.ruleset.chains.insert("names".into(), names());
-        let key = NetnsKey::Sandbox(sandbox.to_owned());
-        (key, BTreeMap::from([(Family::Inet, rules)]))
+        Arc::new(BTreeMap::from([(Family::Inet, rules)]))
+    };
+    let mut alike = BTreeMap::new();
+    let table = |(sandbox, on): (&str, BTreeSet<NetworkId>)| {
+        let tables = match legs.of(sandbox) {
+            [] => alike.entry(on).or_insert_with_key(|on| tables(on, &[])).clone(),
+            legs => tables(&on, legs),
+        };
+        (NetnsKey::Sandbox(sandbox.to_owned()), tables)
     };
     seen.into_iter().map(table).collect()
 }
@@ -88,7 +94,7 @@ pub(super) fn mesh(
             (Family::Inet, rules(loadbalancer::network(&network))),
             (Family::Bridge, rules(loadbalancer::bridge(&network))),
         ];
-        tables.insert(NetnsKey::Network(vni), both.into());
+        tables.insert(NetnsKey::Network(vni), Arc::new(both.into()));
         if let Some(uplink) = intent.uplink.as_ref().filter(|_| site.need.port) {
             published.push(HostNetwork {
                 uplink: uplink_name(vni),
@@ -109,7 +115,7 @@ pub(super) fn mesh(
             networks: published,
         };
         let table = BTreeMap::from([(Family::Inet, rules(loadbalancer::host(&host)))]);
-        tables.insert(NetnsKey::Host, table);
+        tables.insert(NetnsKey::Host, Arc::new(table));
     }
     tables
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use overlay::{Namespace, NetnsKey, NodeState};
+use overlay::{Intent, Namespace, NetnsKey, NodeState, Scope};
 use tokio::time::{Duration, Instant};
 
 use super::status::Failed;
@@ -27,6 +27,17 @@ struct Trouble {
 }
 
 impl Backoff {
+    /// What the sandboxes should be that there was trouble with lately.
+    pub(super) fn wanted(&self, intent: &Intent) -> NodeState {
+        if self.0.is_empty() {
+            return NodeState::default();
+        }
+        let mut scope = Scope::default();
+        self.doubtful().for_each(|sandbox| scope.add(sandbox));
+        let [intent] = scope.narrow([intent]);
+        NodeState::from_intent(&intent)
+    }
+
     /// Sandboxes to leave alone in the pass that begins.
     pub(super) fn resting(&self, wanted: &NodeState, now: Instant) -> BTreeSet<String> {
         let rests = |(name, trouble): &(&String, &Trouble)| {

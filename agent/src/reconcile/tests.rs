@@ -30,7 +30,8 @@ fn only_the_same_plan_in_a_row_counts_as_a_repeat() {
         }],
     };
     let mut repeats = Repeats::default();
-    let counts: Vec<_> = ["a", "a", "b", "a", "a", "a"].map(|p| repeats.count(made(p))).into();
+    let counts: Vec<_> =
+        ["a", "a", "b", "a", "a", "a"].map(|p| repeats.count(made(p), Instant::now())).into();
     assert_eq!(counts, [1, 2, 1, 1, 2, 3]);
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use desired::local::LocalNode;
 use desired::{Desired, Peers, Unreachable};
 use gossip::{ClusterState, Member, Members, NodeId};
-use overlay::NodeState;
 use tokio::sync::watch;
 
 /// What this host should carry, as it follows from all that was known at one moment.
@@ -22,8 +21,6 @@ pub struct Wanted {
     pub local: LocalNode,
     /// What follows from that.
     pub desired: Arc<Desired>,
-    /// The data plane of it, as it would stand in the kernel.
-    pub data_plane: Arc<NodeState>,
 }
 
 impl Wanted {
@@ -35,20 +32,13 @@ impl Wanted {
         local: LocalNode,
         last: Option<&Self>,
     ) -> Self {
-        let desired = desired::compute(&state, &peers, &unreachable, &local);
-        let (desired, data_plane) = match last {
-            Some(last) if *last.desired == desired => {
-                (last.desired.clone(), last.data_plane.clone())
-            }
-            last => {
-                let mut data_plane = NodeState::from_intent(&desired.intent);
-                if let Some(last) = last {
-                    data_plane = data_plane.sharing(&last.data_plane);
-                }
-                (Arc::new(desired), Arc::new(data_plane))
-            }
-        };
-        Self { state, peers, unreachable, local, desired, data_plane }
+        let mut desired = desired::compute(&state, &peers, &unreachable, &local);
+        if let Some(last) = last {
+            desired.intent.share_rules(&last.desired.intent);
+        }
+        let same = last.map(|last| last.desired.clone()).filter(|last| **last == desired);
+        let desired = same.unwrap_or_else(|| Arc::new(desired));
+        Self { state, peers, unreachable, local, desired }
     }
 
     /// Whether it follows from just this.

@@ -13,6 +13,7 @@ use super::elements::{Writer, close};
 use super::error::{ApplyError, ElementsError, NetlinkError, StepError, name};
 use super::netlink::{Client, errno, has_ipv6};
 use super::netns::{Netns, NetnsError};
+use super::notice::{Subject, Value};
 use super::owners::port_owner;
 use super::{Kernel, announce, link, nft, sysctls, tap, wireguard};
 use crate::nft::{elements_script, table_script};
@@ -32,7 +33,7 @@ pub struct ApplyReport {
 impl Kernel {
     /// Takes the steps in order. One that fails is recorded, and those that rest on it are left out; the others are taken.
     pub async fn apply(&self, plan: &Plan) -> ApplyReport {
-        let _own_steps = self.taking_steps(plan.steps.iter().flat_map(Step::namespaces));
+        self.echoes().forget_old();
         let mut pass = Pass {
             kernel: self,
             open: BTreeMap::new(),
@@ -68,7 +69,7 @@ impl Kernel {
             self.inner.writers.give_back(key, writer);
         }
         drop(pass);
-        self.listen().await;
+        self.listen_in(plan.steps.iter().flat_map(Step::namespaces).collect()).await;
         report
     }
 }
@@ -93,12 +94,13 @@ impl Pass<'_> {
 
     async fn writer(&mut self, key: &NetnsKey) -> Result<&mut Writer, ApplyError> {
         if !self.writers.contains_key(key) {
-            let (netns, _) = self.socket(key).await?;
-            let netns = netns.try_clone()?;
+            let netns = self.kernel.open(key).map_err(|e| no_namespace(key, e))?;
             let writer = self.kernel.inner.writers.take(key, &netns).await?;
             self.writers.insert(key.clone(), writer);
         }
-        Ok(self.writers.get_mut(key).expect("it was just opened"))
+        let writer = self.writers.get_mut(key).expect("it was just opened");
+        self.kernel.echoes().expect(key.clone(), Subject::Writer(writer.port_id()), Value::There);
+        Ok(writer)
     }
 
     async fn take(&mut self, step: &Step) -> Result<(), ApplyError> {
@@ -161,6 +163,7 @@ impl Pass<'_> {
             Step::AddPair { near, far } => self.add_pair(near, far).await?,
             Step::SetLink { ns, name, change } => self.set_link(ns, name, change).await?,
             Step::DelLink { ns, name } => {
+                self.kernel.echoes().expect(ns.clone(), Subject::Link(name.clone()), Value::Gone);
                 let (_, client) = self.socket(ns).await?;
                 let index = client.index(name).await?;
                 client.forget(name);
@@ -181,6 +184,8 @@ impl Pass<'_> {
 
     /// Steps about what hangs on a link, and about policy rules.
     async fn hang_on(&mut self, step: &Step) -> Result<(), ApplyError> {
+        let kernel = self.kernel;
+        let expect = |subject, value| kernel.echoes().expect(step.ns().clone(), subject, value);
         let (_, client) = self.socket(step.ns()).await?;
         let create = NLM_F_CREATE | NLM_F_EXCL;
         let replace = NLM_F_CREATE | NLM_F_REPLACE;
@@ -208,10 +213,14 @@ impl Pass<'_> {
             Step::DelRule { rule, .. } => (Message::DelRule(link::rule(rule)), 0),
             Step::SetFdb { device, mac, entry, .. } => {
                 let index = client.index(device).await?;
+                expect(Subject::Fdb(index, *mac), Value::There);
+                expect(Subject::Vtep(index, *mac), entry.vtep.map_or(Value::Gone, Value::Address));
                 (Message::NewNeighbour(link::fdb(index, *mac, entry)), replace)
             }
             Step::DelFdb { device, mac, entry, .. } => {
                 let index = client.index(device).await?;
+                expect(Subject::Fdb(index, *mac), Value::Gone);
+                expect(Subject::Vtep(index, *mac), Value::Gone);
                 (Message::DelNeighbour(link::fdb(index, *mac, entry)), 0)
             }
             Step::AddFlood { device, vtep, .. } => {
@@ -225,10 +234,12 @@ impl Pass<'_> {
             }
             Step::SetNeighbour { device, address, mac, .. } => {
                 let index = client.index(device).await?;
+                expect(Subject::Neighbour(index, *address), Value::Mac(*mac));
                 (Message::NewNeighbour(link::neighbour(index, *address, Some(*mac))), replace)
             }
             Step::DelNeighbour { device, address, .. } => {
                 let index = client.index(device).await?;
+                expect(Subject::Neighbour(index, *address), Value::Gone);
                 (Message::DelNeighbour(link::neighbour(index, *address, None)), 0)
             }
             _ => unreachable!("the other steps are taken by `request`"),

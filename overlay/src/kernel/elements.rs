@@ -137,6 +137,11 @@ impl Writer {
         Ok(Self { socket, ns, layouts: BTreeMap::new(), known: None })
     }
 
+    /// What notices of its changes say as their sender.
+    pub(crate) fn port_id(&self) -> u32 {
+        self.socket.port_id
+    }
+
     /// A table was written anew: its sets may have other types.
     pub(crate) fn forget(&mut self) {
         self.layouts.clear();

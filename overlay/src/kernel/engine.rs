@@ -54,7 +54,7 @@ impl Kernel {
         let message = link::new_engine_pair(near, (&far, &veth(Some(mac), mtu)), host.as_raw_fd());
         client.request(Message::NewLink(message), NLM_F_CREATE | NLM_F_EXCL).await?;
         // The next pass need not wait for the kernel to tell.
-        self.doubt([key]);
+        self.doubt_link(key, near.0.into());
         Ok(far)
     }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::mem;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use netlink_sys::constants::NETLINK_ROUTE;
@@ -18,9 +18,9 @@ use tracing::warn;
 
 use super::Kernel;
 use super::elements::close;
-use super::link::{ROUTE_PROTOCOL, STATIC};
 use super::netns::Netns;
-use super::rulesets::{Whose, goes_on, listen_to, listen_to_rules, tells_of};
+use super::notice::{self, Echoes, Notice};
+use super::rulesets::{goes_on, listen_to, listen_to_rules};
 use crate::state::NetnsKey;
 
 /// Wakes when something may have changed in a namespace of ours.
@@ -44,57 +44,52 @@ pub(crate) struct Listeners {
     tasks: Mutex<BTreeMap<NetnsKey, JoinHandle<()>>>,
 }
 
-/// Where something happened since it was last looked at.
+/// What may be otherwise than it was left.
 #[derive(Debug, Default)]
-pub(crate) struct Changed {
+pub(super) struct Doubts {
+    pub(super) namespaces: BTreeSet<NetnsKey>,
+    /// Single links in the namespaces of networks, by VNI.
+    pub(super) links: BTreeMap<u32, BTreeSet<String>>,
+}
+
+/// What was heard since it was last looked at.
+#[derive(Debug, Default)]
+struct Changed {
     wake: watch::Sender<()>,
-    of: Mutex<BTreeSet<NetnsKey>>,
-    /// How often anything happened in the host's namespace.
+    doubts: Mutex<Doubts>,
+    /// How often anything happened to links, addresses or routes in the host's namespace.
     host: AtomicU64,
-    /// Where we take steps ourselves, or did so until then: what the kernel tells of them comes a moment later.
-    ours: Mutex<BTreeMap<NetnsKey, Option<Instant>>>,
+    echoes: Mutex<Echoes>,
 }
 
 impl Changed {
-    fn tell(&self, keys: impl IntoIterator<Item = NetnsKey>) {
-        self.of.lock().unwrap_or_else(PoisonError::into_inner).extend(keys);
+    fn hear(&self, key: &NetnsKey, notice: Notice) {
+        match (notice, key) {
+            (Notice::Nothing, _) => return,
+            (Notice::Fact(subject, value), _)
+                if lock(&self.echoes).has(key.clone(), subject.clone(), value) =>
+            {
+                return;
+            }
+            (Notice::Link(name), NetnsKey::Network(vni)) => {
+                lock(&self.doubts).links.entry(*vni).or_default().insert(name)
+            }
+            _ => lock(&self.doubts).namespaces.insert(key.clone()),
+        };
         self.wake.send_replace(());
     }
 
-    /// Counts what happens in the host's namespace, whosever doing it is.
+    /// Links, addresses and routes of the host are of interest whosever they are.
     fn count(&self, key: &NetnsKey) {
         if *key == NetnsKey::Host {
             self.host.fetch_add(1, Ordering::Relaxed);
+            self.wake.send_replace(());
         }
-    }
-
-    /// As [`tell`](Self::tell), unless that is most likely our own doing.
-    fn tell_of_others(&self, key: &NetnsKey) {
-        if !self.ours().contains_key(key) {
-            self.tell([key.clone()]);
-        }
-    }
-
-    /// Where our own steps are heard now.
-    fn ours(&self) -> MutexGuard<'_, BTreeMap<NetnsKey, Option<Instant>>> {
-        let mut ours = self.ours.lock().unwrap_or_else(PoisonError::into_inner);
-        ours.retain(|_, until| until.is_none_or(|until| Instant::now() < until));
-        ours
     }
 }
 
-/// While this lives, and a moment longer, the kernel's notices of some namespaces are taken for those of our own steps. It marks them in no way.
-#[derive(Debug)]
-pub(crate) struct OwnSteps {
-    changed: Arc<Changed>,
-    of: BTreeSet<NetnsKey>,
-}
-
-impl Drop for OwnSteps {
-    fn drop(&mut self) {
-        let until = Some(Instant::now() + ECHO);
-        self.changed.ours().extend(mem::take(&mut self.of).into_iter().map(|key| (key, until)));
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Drop for Listeners {
@@ -105,7 +100,7 @@ impl Drop for Listeners {
 }
 
 impl Kernel {
-    /// Notices of changes in the host's namespace and every one mounted, made by anyone, us included.
+    /// Notices of changes in the host's namespace and every one mounted, made by anyone; by us, unless they are of single entries.
     pub async fn notices(&self) -> Notices {
         let notices = Notices(self.inner.listeners.changed.wake.subscribe());
         self.listen().await;
@@ -113,19 +108,13 @@ impl Kernel {
     }
 
     /// Where something happened since this was last asked.
-    pub(crate) fn noticed(&self) -> BTreeSet<NetnsKey> {
-        let mut of = self.inner.listeners.changed.of.lock().unwrap_or_else(PoisonError::into_inner);
-        mem::take(&mut *of)
+    pub(super) fn noticed(&self) -> Doubts {
+        mem::take(&mut *lock(&self.inner.listeners.changed.doubts))
     }
 
-    /// Takes steps in some namespaces until the value is dropped. Whoever does look there again a little later: what others did meanwhile went
-    /// unheard. In a sandbox everything is heard, since little of what happens there is ours.
-    pub(crate) fn taking_steps(&self, in_: impl IntoIterator<Item = NetnsKey>) -> OwnSteps {
-        let changed = self.inner.listeners.changed.clone();
-        let of: BTreeSet<_> =
-            in_.into_iter().filter(|key| !matches!(key, NetnsKey::Sandbox(_))).collect();
-        changed.ours().extend(of.iter().map(|key| (key.clone(), None)));
-        OwnSteps { changed, of }
+    /// What our own steps will be heard as.
+    pub(super) fn echoes(&self) -> MutexGuard<'_, Echoes> {
+        lock(&self.inner.listeners.changed.echoes)
     }
 
     /// How often links, addresses or routes of the host have changed: what was read of them is true until this is another number. `None` while
@@ -144,34 +133,39 @@ impl Kernel {
 
     /// Makes it seem that something happened there.
     pub(crate) fn doubt(&self, keys: impl IntoIterator<Item = NetnsKey>) {
-        self.inner.listeners.changed.tell(keys);
+        for key in keys {
+            self.inner.listeners.changed.hear(&key, Notice::Change);
+        }
+    }
+
+    /// Makes it seem that something happened to one link.
+    pub(crate) fn doubt_link(&self, key: NetnsKey, name: String) {
+        self.inner.listeners.changed.hear(&key, Notice::Link(name));
     }
 
     /// Listens in every namespace that is there, and no longer in those that are gone.
-    pub(crate) async fn listen(&self) {
+    pub async fn listen(&self) {
         let mut keys = BTreeSet::from([NetnsKey::Host]);
         keys.extend(self.mounts().list().unwrap_or_default());
-        let resting = self.resting();
-        keys.retain(|key| !resting.contains(key));
-        let gone: Vec<NetnsKey> = self.tasks(|tasks| {
-            tasks
-                .iter()
-                .filter(|(key, task)| !keys.contains(key) || task.is_finished())
-                .map(|(key, _)| key.clone())
-                .collect()
-        });
+        let gone: Vec<NetnsKey> =
+            self.tasks(|tasks| tasks.keys().filter(|key| !keys.contains(key)).cloned().collect());
         gone.iter().for_each(|key| self.ignore(key));
         self.inner.writers.keep_only(&keys);
-        for key in keys {
-            if self.tasks(|tasks| tasks.contains_key(&key)) {
+        self.listen_in(keys).await;
+    }
+
+    /// Listens in these, as far as they are there and not left alone.
+    pub(super) async fn listen_in(&self, keys: BTreeSet<NetnsKey>) {
+        for key in &keys - &self.resting() {
+            if self.tasks(|tasks| tasks.get(&key).is_some_and(|task| !task.is_finished())) {
                 continue;
             }
             // One that cannot be listened in is seen by the periodic pass.
             let Ok(ns) = self.open(&key) else { continue };
-            match listen_in(&key, &ns, self.inner.listeners.changed.clone()).await {
+            match listener(&key, &ns, self.inner.listeners.changed.clone()).await {
                 Ok(task) => {
                     // What happened before nobody heard.
-                    self.inner.listeners.changed.tell_of_others(&key);
+                    self.doubt([key.clone()]);
                     self.tasks(|tasks| drop(tasks.insert(key, task)));
                 }
                 Err(error) => warn!(namespace = %key, %error, "cannot listen for kernel events"),
@@ -188,7 +182,7 @@ impl Kernel {
     }
 
     fn tasks<T>(&self, f: impl FnOnce(&mut BTreeMap<NetnsKey, JoinHandle<()>>) -> T) -> T {
-        f(&mut self.inner.listeners.tasks.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut lock(&self.inner.listeners.tasks))
     }
 }
 
@@ -201,11 +195,7 @@ impl Drop for Ears {
     }
 }
 
-async fn listen_in(
-    key: &NetnsKey,
-    ns: &Netns,
-    changed: Arc<Changed>,
-) -> io::Result<JoinHandle<()>> {
+async fn listener(key: &NetnsKey, ns: &Netns, changed: Arc<Changed>) -> io::Result<JoinHandle<()>> {
     let mut groups = vec![
         libc::RTNLGRP_LINK,
         libc::RTNLGRP_IPV4_IFADDR,
@@ -226,26 +216,20 @@ async fn listen_in(
         let [links, rules] = &ears.0[..] else { return };
         let mut buffers = [(); 2].map(|()| Vec::with_capacity(BUFFER_BYTES));
         loop {
-            let mut heard = Notice::Nothing;
-            let mut read = next(&key, links, rules, &mut buffers).await;
+            let mut read = next(&key, &changed, links, rules, &mut buffers).await;
             // And what came with it.
-            for _ in 0..AT_ONCE {
-                heard = heard.max(*read.as_ref().unwrap_or(&Notice::Change));
-                if !goes_on(&read) {
-                    // Events were lost, if only one that says the namespace ended.
-                    changed.tell([key]);
+            for left in (0..AT_ONCE).rev() {
+                // An error says that events were lost, if only one that says the namespace ended.
+                let goes_on = goes_on(&read);
+                changed.hear(&key, read.unwrap_or(Notice::Change));
+                if !goes_on {
                     return;
                 }
-                match next(&key, links, rules, &mut buffers).now_or_never() {
+                let more = (left > 0).then(|| next(&key, &changed, links, rules, &mut buffers));
+                match more.and_then(|more| more.now_or_never()) {
                     Some(more) => read = more,
                     None => break,
                 }
-            }
-            changed.count(&key);
-            match heard {
-                Notice::Nothing => {}
-                Notice::Change => changed.tell_of_others(&key),
-                Notice::Host => changed.tell([key.clone()]),
             }
             if matches!(key, NetnsKey::Sandbox(_)) {
                 // What others do in their sandbox, however often, is not to keep the host busy: meanwhile its sockets are full, and lose the rest.
@@ -255,64 +239,27 @@ async fn listen_in(
     }))
 }
 
-/// What the kernel tells of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Notice {
-    /// Nothing that concerns us.
-    Nothing,
-    /// A change of what is ours, be it by us.
-    Change,
-    /// A change of the host's links, addresses or routes, which is of interest whoever made it.
-    Host,
-}
-
 /// The next notice of either socket. Cancel-safe: one that was not taken stays in its socket.
 async fn next(
     key: &NetnsKey,
+    changed: &Changed,
     links: &TokioSocket,
     rules: &TokioSocket,
     [of_links, of_rules]: &mut [Vec<u8>; 2],
 ) -> io::Result<Notice> {
     of_links.clear();
     of_rules.clear();
-    let change = |concerns_us| if concerns_us { Notice::Change } else { Notice::Nothing };
     tokio::select! {
-        read = links.recv(of_links) => read.map(|()| match key {
-            NetnsKey::Host => Notice::Host,
-            _ => change(matters(of_links)),
-        }),
-        // Others may change theirs many times a second.
-        read = rules.recv(of_rules) => read.map(|()| change(tells_of(of_rules, Whose::Ours))),
-    }
-}
-
-/// What the kernel does by itself in a namespace of ours is not our business: neighbours that it resolves, addresses of a link that it makes, and
-/// routes to them; what we wrote is. The kernel sends one message at a time: `nlmsghdr`, whose type begins at byte 4, then at byte 16 `ndmsg`, `ifaddrmsg` or `rtmsg`.
-fn matters(message: &[u8]) -> bool {
-    let number = |at: usize| Some(u16::from_ne_bytes([*message.get(at)?, *message.get(at + 1)?]));
-    match number(4) {
-        // ndm_state
-        Some(libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH) => {
-            matches!(number(24), None | Some(libc::NUD_PERMANENT | libc::NUD_NOARP | STATIC))
+        read = links.recv(of_links) => {
+            changed.count(key);
+            read.map(|()| notice::of_routing(key, of_links))
         }
-        // ifa_family, ifa_scope
-        Some(libc::RTM_NEWADDR | libc::RTM_DELADDR) => {
-            !matches!(message.get(16..20), Some([INET6, _, _, libc::RT_SCOPE_LINK]))
-        }
-        // rtm_protocol
-        Some(libc::RTM_NEWROUTE | libc::RTM_DELROUTE) => {
-            message.get(21).is_none_or(|protocol| *protocol == ROUTE_PROTOCOL)
-        }
-        _ => true,
+        read = rules.recv(of_rules) => read.map(|()| notice::of_rules(of_rules)),
     }
 }
 
 /// Between two notices of one sandbox.
 const PAUSE: Duration = Duration::from_secs(1);
-/// `AF_INET6`, as a message has it.
-const INET6: u8 = libc::AF_INET6 as u8;
-/// How long after a step the kernel may still tell of it.
-const ECHO: Duration = Duration::from_millis(100);
 /// More notices than a socket holds.
 const AT_ONCE: usize = 1_000;
 /// Notices are at most this long (`linux/netlink.h` NLMSG_GOODSIZE).

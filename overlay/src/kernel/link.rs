@@ -29,7 +29,7 @@ use crate::state::{Hop, Link, LinkKind, PolicyRule, Port, RouteKey, Vxlan};
 pub(crate) const ROUTE_PROTOCOL: u8 = 111;
 
 /// State of a forwarding entry that stays as it is: `NUD_NOARP`, which the bridge asks for, and `NUD_REACHABLE`, which VXLAN asks for.
-pub(crate) const STATIC: u16 = 0x42;
+const STATIC: u16 = 0x42;
 
 /// A bridge or a VXLAN device; `into` is the namespace it goes to, if it is not the socket's.
 pub(crate) fn new_link(name: &str, link: &Link, into: Option<RawFd>) -> LinkMessage {

@@ -70,6 +70,8 @@ pub(crate) struct Refusal {
 #[derive(Debug)]
 pub(crate) struct Netfilter {
     socket: Socket,
+    /// What notices of its changes say as their sender.
+    pub(crate) port_id: u32,
     sequence: u32,
     allowance: Allowance,
 }
@@ -83,12 +85,12 @@ impl Netfilter {
     /// Opens a socket in the namespace of the calling thread.
     pub(crate) fn open_here() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        socket.bind_auto()?;
+        let port_id = socket.bind_auto()?.port_number();
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
         // A namespace of a container may not allow it; the ordinary size does for fewer errors at once.
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BYTES);
-        Ok(Self { socket, sequence: 0, allowance: Allowance::ALL })
+        Ok(Self { socket, port_id, sequence: 0, allowance: Allowance::ALL })
     }
 
     /// From now on no more answers than this are read. A socket with a list that was too long is of no more use.

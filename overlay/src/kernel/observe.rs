@@ -1,11 +1,9 @@
-//! What stands: every object of ours, in every namespace of ours.
+//! What stands: every object of ours, in one namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use netlink_packet_route::address::AddressMessage;
@@ -21,53 +19,17 @@ use super::elements::{Tables, Writers, close};
 use super::error::{NetlinkError, ObserveError};
 use super::link::ROUTE_PROTOCOL;
 use super::lists::{Allowance, Lists};
-use super::netlink::has_ipv6;
-use super::netns::{Netns, NetnsError};
+use super::netlink::{errno, has_ipv6};
+use super::netns::Netns;
 use super::nft::Listed;
-use super::pairs::{RawLinks, join_pairs};
 use super::read::{self, RawLink};
 use super::tables::Wanted;
-use super::{Kernel, nft, sysctls, wireguard};
+use super::{nft, sysctls, wireguard};
 use crate::mac::MacAddr;
 use crate::names::{BRIDGE, LINK_GROUP, bridge_port_of, is_for_engine};
 use crate::nft::{Elements, Family, Shape, Table};
 use crate::plan::sysctl_device;
-use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, NodeState, RouteKey};
-
-/// What a pass need not look at.
-#[derive(Clone, Debug)]
-pub struct Known {
-    /// What stood after the last pass.
-    pub state: Arc<NodeState>,
-    /// Where that may be otherwise by now.
-    pub doubted: BTreeSet<NetnsKey>,
-}
-
-impl Known {
-    /// Whether it says all of a namespace that has to do with what is desired there. Of switches it knows those that were wanted before; and what can be
-    /// done in a sandbox depends on what others have there. A VLAN that is no longer wanted may be somebody's own, which only a look tells.
-    fn covers(&self, key: &NetnsKey, desired: &NodeState) -> bool {
-        let covered = match (self.state.namespaces.get(key), desired.namespaces.get(key)) {
-            (Some(stands), Some(wanted)) if Arc::ptr_eq(stands, wanted) => true,
-            (Some(stands), Some(wanted)) => {
-                let switches =
-                    || wanted.sysctls.keys().all(|path| stands.sysctls.contains_key(path));
-                let is_wanted = |(name, link): (&String, &Link)| {
-                    !matches!(link.kind, LinkKind::Tagged(_)) || wanted.links.contains_key(name)
-                };
-                !matches!(key, NetnsKey::Sandbox(_))
-                    && switches()
-                    && stands.links.iter().all(is_wanted)
-            }
-            (_, None) => true,
-            (None, Some(_)) => false,
-        };
-        covered && !self.doubted.contains(key)
-    }
-}
-
-/// What stands, and which sandboxes could not be read.
-pub(crate) type Observed = (NodeState, BTreeMap<NetnsKey, ObserveError>);
+use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey};
 
 /// How long it may take to look through a sandbox, but for its tables.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -76,139 +38,15 @@ const MOST_STRAYS: usize = 256;
 /// At most what the kernel lists of one element.
 const ELEMENT_BYTES: usize = 256;
 
-impl Kernel {
-    /// Lists all that is ours in the host's namespace and in every one mounted. `desired` says which switches are looked at, and which
-    /// shapes the tables are held against.
-    ///
-    /// # Errors
-    ///
-    /// If a list cannot be had: a plan made from half of what stands would be wrong.
-    pub async fn observe(&self, desired: &NodeState) -> Result<NodeState, ObserveError> {
-        let (state, unseen) = self.observe_most(desired).await?;
-        unseen.into_values().next().map_or(Ok(state), Err)
-    }
-
-    /// As [`observe`](Self::observe), but a sandbox that cannot be read, or is left alone, is taken for what it should be: those in it can see to
-    /// it that it cannot be read. Says which could not, and why.
-    ///
-    /// # Errors
-    ///
-    /// If the list of another namespace cannot be had.
-    pub async fn observe_most(&self, desired: &NodeState) -> Result<Observed, ObserveError> {
-        self.look(desired, None).await
-    }
-
-    /// As [`observe_most`](Self::observe_most), but takes what is `known` for what stands, and looks only where that is in doubt or something
-    /// happened since the last time. Looks everywhere if nothing is known.
-    ///
-    /// # Errors
-    ///
-    /// As [`observe_most`](Self::observe_most); then nothing is known any more.
-    pub async fn observe_changed(
-        &self,
-        desired: &NodeState,
-        known: Option<Known>,
-    ) -> Result<Observed, ObserveError> {
-        let noticed = self.noticed();
-        let filters = Path::new("/proc/sys/net/bridge").exists();
-        let as_before = self.inner.filters_bridges.swap(filters, Ordering::Relaxed) == filters;
-        let known = known.filter(|_| as_before).map(|mut known| {
-            known.doubted.extend(noticed);
-            known
-        });
-        self.look(desired, known.as_ref()).await
-    }
-
-    async fn look(
-        &self,
-        desired: &NodeState,
-        known: Option<&Known>,
-    ) -> Result<Observed, ObserveError> {
-        let mut due = vec![NetnsKey::Host];
-        due.extend(self.mounts().list().map_err(ObserveError::List)?);
-        let mut assumed = self.resting();
-        due.retain(|key| !assumed.contains(key));
-        let is_left = |key: &NetnsKey| known.is_some_and(|known| known.covers(key, desired));
-        let mut left: BTreeSet<_> = due.extract_if(.., |key| is_left(key)).collect();
-        let (mut state, mut links) = (NodeState::default(), RawLinks::new());
-        let mut unseen = BTreeMap::new();
-        while let Some(key) = due.pop() {
-            let ns = match self.open(&key) {
-                Ok(ns) => ns,
-                // A file without a mount is as good as nothing: it is made anew.
-                Err(NetnsError::NotANamespace { .. }) => continue,
-                // Let go since it was listed.
-                Err(NetnsError::Open { source, .. })
-                    if source.kind() == io::ErrorKind::NotFound =>
-                {
-                    continue;
-                }
-                Err(source) => return Err(ObserveError::Open { ns: key.to_string(), source }),
-            };
-            let wanted = desired.namespaces.get(&key).map(|wanted| &**wanted);
-            match namespace(&key, &ns, wanted, &self.inner.writers).await {
-                Ok((seen, raw)) => {
-                    // An end that is gone took the other one along.
-                    let stood = known.map(|known| &*known.state);
-                    due.extend(missing_ends(&seen, wanted, stood).filter_map(|far| left.take(far)));
-                    state.namespaces.insert(key.clone(), Arc::new(seen));
-                    links.insert(key, raw);
-                }
-                Err(error) if matches!(key, NetnsKey::Sandbox(_)) => {
-                    assumed.insert(key.clone());
-                    unseen.insert(key, error);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        // What was not looked at: sandboxes that are left alone are taken for what they should be, the others for what they were.
-        let mut unread = NodeState::default();
-        let as_known = left.into_iter().filter_map(|key| {
-            let stands = known?.state.namespaces.get(&key)?.clone();
-            Some((key, stands))
-        });
-        let as_wanted = assumed.into_iter().filter_map(|key| {
-            let wanted = desired.namespaces.get(&key)?.clone();
-            Some((key, wanted))
-        });
-        unread.namespaces.extend(as_known.chain(as_wanted));
-        join_pairs(&mut state, &links, desired, &unread);
-        state = state.sharing(desired);
-        state.namespaces.append(&mut unread.namespaces);
-        Ok((state, unseen))
-    }
-}
-
-/// Of wanted links that are not there: where the other ends are that stood.
-fn missing_ends<'a>(
-    seen: &Namespace,
-    wanted: Option<&'a Namespace>,
-    stood: Option<&NodeState>,
-) -> impl Iterator<Item = &'a NetnsKey> {
-    let links = wanted.into_iter().flat_map(|wanted| &wanted.links);
-    links
-        .filter(|(name, _)| !seen.links.contains_key(*name))
-        .filter_map(|(_, link)| link.far_end())
-        .filter(move |(far, name)| stood.is_some_and(|stood| stood.link(far, name).is_some()))
-        .map(|(far, _)| far)
-}
-
-async fn namespace(
+/// All that is ours in a namespace.
+pub(super) async fn namespace(
     key: &NetnsKey,
     ns: &Netns,
-    desired: Option<&Namespace>,
+    desired: Option<Arc<Namespace>>,
     writers: &Writers,
 ) -> Result<(Namespace, Vec<RawLink>), ObserveError> {
-    let but_for_tables = desired.map(|desired| Namespace {
-        links: desired.links.clone(),
-        addresses: desired.addresses.clone(),
-        routes: desired.routes.clone(),
-        rules: desired.rules.clone(),
-        sysctls: desired.sysctls.clone(),
-        ..Namespace::default()
-    });
-    let inside = key.clone();
-    let listed = ns.spawn(move || lists(&inside, but_for_tables.as_ref()));
+    let (inside, wanted, desired) = (key.clone(), desired.clone(), desired.as_deref());
+    let listed = ns.spawn(move || lists(&inside, wanted.as_deref()));
     let listed = match key {
         NetnsKey::Sandbox(_) => timeout(PATIENCE, listed)
             .await
@@ -234,6 +72,39 @@ async fn namespace(
     Ok((seen, raw))
 }
 
+/// Those links of these names that there are in a network's namespace, and its bridge; `None` if they cannot be read.
+pub(super) async fn some_links(
+    key: &NetnsKey,
+    ns: &Netns,
+    desired: Arc<Namespace>,
+    names: &BTreeSet<String>,
+) -> Option<BTreeMap<String, Link>> {
+    let (key, mut names) = (key.clone(), names.clone());
+    names.insert(BRIDGE.into());
+    let read = move || {
+        let (mut lists, mut answers) = (Lists::open_here(Allowance::ALL).ok()?, Vec::new());
+        for name in names {
+            match lists.request(get_link(Some(name))) {
+                Err(error) if error.errno == errno::ENODEV => {}
+                answer => answers.extend(answer.ok()?),
+            }
+        }
+        let mut seen = Namespace::default();
+        links(&key, &answers, &mut seen, Some(&desired)).ok()?;
+        Some(seen.links)
+    };
+    ns.spawn(read).await.ok()?
+}
+
+/// Asks for a link, or for all.
+fn get_link(name: Option<String>) -> RouteNetlinkMessage {
+    let mut message = LinkMessage::default();
+    // Counters are most of what the kernel would say of a link.
+    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    message.attributes.extend(name.map(LinkAttribute::IfName));
+    RouteNetlinkMessage::GetLink(message)
+}
+
 /// All but the tables, on the calling thread, so in its namespace.
 fn lists(
     key: &NetnsKey,
@@ -241,7 +112,8 @@ fn lists(
 ) -> Result<(Namespace, Vec<RawLink>), ObserveError> {
     let mut lists = Lists::open_here(Allowance::of(key, 0)).map_err(|e| enter(key, e))?;
     let mut seen = Namespace::default();
-    let (raw, all) = links(key, &mut lists, &mut seen, desired)?;
+    let listed = list(key, &mut lists, "links", get_link(None))?;
+    let (raw, all) = links(key, &listed, &mut seen, desired)?;
     let names: BTreeMap<u32, String> = raw.iter().map(|l| (l.index, l.name.clone())).collect();
     // In a sandbox our routes may go by links of an engine's.
     let ways = if matches!(key, NetnsKey::Sandbox(_)) { &all } else { &names };
@@ -351,15 +223,11 @@ fn list(
 /// Links that are ours: by their mark, or, in a hidden namespace, by a name that is wanted. And the names of all that are up.
 fn links(
     key: &NetnsKey,
-    lists: &mut Lists,
+    listed: &[RouteNetlinkMessage],
     seen: &mut Namespace,
     desired: Option<&Namespace>,
 ) -> Result<(Vec<RawLink>, BTreeMap<u32, String>), ObserveError> {
-    let mut message = LinkMessage::default();
-    // Counters are most of what the kernel would say of a link.
-    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
-    let message = RouteNetlinkMessage::GetLink(message);
-    let all: Vec<RawLink> = list(key, lists, "links", message)?
+    let all: Vec<RawLink> = listed
         .iter()
         .filter_map(|m| match m {
             RouteNetlinkMessage::NewLink(m) => Some(read::link(m)),
@@ -505,7 +373,7 @@ fn neighbours(
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         for answer in list(key, lists, "neighbours", request(family))? {
             let RouteNetlinkMessage::NewNeighbour(m) = answer else { continue };
-            let Some((index, address, mac)) = read::neighbour(&m) else { continue };
+            let Some((index, address, Some(mac))) = read::neighbour(&m) else { continue };
             if let Some(name) = names.get(&index).filter(|name| *name == BRIDGE) {
                 seen.neighbours.insert((name.clone(), address), mac);
             }
@@ -517,21 +385,6 @@ fn neighbours(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sharing::{Parent, Tagged};
-
-    #[test]
-    fn a_vlan_that_is_no_longer_wanted_is_looked_at_before_it_goes() {
-        let parent = Parent { index: 2, below: 2, name: "eth0".into() };
-        let mut host = Namespace::default();
-        host.links.insert("eth0.40".into(), Link::tagged(&Tagged { parent, id: 40 }));
-        let node = |host: &Namespace| {
-            let namespaces = [(NetnsKey::Host, Arc::new(host.clone()))].into();
-            Arc::new(NodeState { namespaces })
-        };
-        let known = Known { state: node(&host), doubted: BTreeSet::new() };
-        assert!(known.covers(&NetnsKey::Host, &node(&host)));
-        assert!(!known.covers(&NetnsKey::Host, &node(&Namespace::default())));
-    }
 
     #[test]
     fn without_ipv6_only_ipv4_is_missed() {

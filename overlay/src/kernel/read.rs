@@ -260,11 +260,8 @@ pub(crate) fn fdb(message: &NeighbourMessage) -> Option<(u32, MacAddr, FdbEntry)
     Some((message.header.ifindex, known?, FdbEntry { vtep, bridge: bridge && !own }))
 }
 
-/// Index of its device, address and MAC of a permanent neighbour.
-pub(crate) fn neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, MacAddr)> {
-    if message.header.state != NeighbourState::Permanent {
-        return None;
-    }
+/// Index of its device and address of a neighbour, and its MAC if it is a permanent one.
+pub(crate) fn neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, Option<MacAddr>)> {
     let (mut address, mut known) = (None, None);
     for attribute in &message.attributes {
         match attribute {
@@ -278,7 +275,8 @@ pub(crate) fn neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, MacA
             _ => {}
         }
     }
-    Some((message.header.ifindex, address?, known?))
+    let known = known.filter(|_| message.header.state == NeighbourState::Permanent);
+    Some((message.header.ifindex, address?, known))
 }
 
 fn mac(bytes: &[u8]) -> Option<MacAddr> {

@@ -16,7 +16,7 @@ impl Kernel {
     pub async fn teardown(&self) -> Result<ApplyReport, ObserveError> {
         let nothing = NodeState::default();
         // What is in a sandbox that cannot be read goes with its network.
-        let (observed, _) = self.observe_most(&nothing).await?;
+        let observed = self.observe_most(nothing.clone()).await?.observed;
         let mut report = self.apply(&diff(&nothing, &observed)).await;
         for key in self.mounts().list().map_err(ObserveError::List)? {
             self.ignore(&key);

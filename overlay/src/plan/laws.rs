@@ -1,5 +1,7 @@
 //! The laws of the diff, on the model: nothing to do between equals, and the steps lead where they should.
 
+mod scope;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use super::step::{Object, Step};
 use crate::intent::*;
 use crate::mac::MacAddr;
 use crate::names::{port_mac, port_name};
-use crate::nft::{Chain, Family, Rules, Set};
+use crate::nft::{Chain, Family, Rules, Set, Tables};
 use crate::policies::{Allowed, Policies};
 use crate::sharing::{Parent, Sharing, Tagged};
 use crate::state::{LinkKind, NetnsKey, NodeState, PolicyRule, Secret, Wireguard, WireguardPeer};
@@ -104,7 +106,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
 }
 
 /// A map and a set of services, in the host's table, a network's and a sandbox's.
-fn rules() -> impl Strategy<Value = BTreeMap<NetnsKey, BTreeMap<Family, Rules>>> {
+fn rules() -> impl Strategy<Value = BTreeMap<NetnsKey, Tables>> {
     let slots = prop::collection::btree_map(0_u8..6, 0_u8..3, 0..6);
     let one = (slots, any::<bool>()).prop_map(|(slots, chain)| {
         let mut rules = Rules::default();
@@ -128,7 +130,7 @@ fn rules() -> impl Strategy<Value = BTreeMap<NetnsKey, BTreeMap<Family, Rules>>>
             };
             rules.entry(ns).or_default().insert(family, one);
         }
-        rules
+        rules.into_iter().map(|(ns, tables)| (ns, Arc::new(tables))).collect()
     })
 }
 

@@ -181,7 +181,7 @@ fn set_link(link: &mut Link, change: &LinkChange) {
 }
 
 /// A link that leaves its bridge takes along what the bridge knew on it.
-fn forget_port(ns: &mut Namespace, name: &str) {
+pub(crate) fn forget_port(ns: &mut Namespace, name: &str) {
     for ((device, _), entry) in &mut ns.fdb {
         if device == name {
             entry.bridge = false;

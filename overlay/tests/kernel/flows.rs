@@ -50,7 +50,7 @@ fn rules(backend: u8) -> Rules {
 }
 
 async fn point_to(host: &mut Host, backend: u8) {
-    host.intent.rules.insert(key(), BTreeMap::from([(Family::Inet, rules(backend))]));
+    host.intent.rules.insert(key(), BTreeMap::from([(Family::Inet, rules(backend))]).into());
     host.settle().await;
 }
 

@@ -1,13 +1,12 @@
-//! Notices of rules that others change.
+//! Notices of what others change, and passes that go by them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common;
-use overlay::kernel::{Known, Notices};
+use overlay::kernel::{Known, Look, Notices};
 use overlay::plan::diff;
-use overlay::{NetnsKey, NodeState};
+use overlay::{Engine, Intent, NetnsKey, port_name};
 use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,7 +117,63 @@ async fn our_own_steps_wake_no_pass() {
     assert!(!quiet(&mut notices).await, "and so is where the host has a way to");
 }
 
-/// A pass that looks only where something happened finds what one that looks everywhere does.
+/// What a pass sees that knows `before` to stand.
+async fn look(host: &common::Host, before: &Intent) -> Look {
+    let known = Known { intent: before, doubted: BTreeSet::new() };
+    let look = host.kernel.observe_changed(&host.intent, Some(known)).await.expect("observed");
+    assert!(look.unseen.is_empty(), "{:?}", look.unseen);
+    look
+}
+
+/// Makes such a pass, and then one for each notice until all is quiet: a sandbox is heard once a second. Returns which namespaces they had to do
+/// with, and which they read.
+async fn follow(host: &common::Host, before: &Intent) -> [BTreeSet<NetnsKey>; 2] {
+    let mut notices = host.kernel.notices().await;
+    let (mut before, mut built, mut read) = (before, BTreeSet::new(), BTreeSet::new());
+    loop {
+        let look = look(host, before).await;
+        let report = host.kernel.apply(&diff(&look.desired, &look.observed)).await;
+        assert!(report.failed.is_empty(), "{:#?}", report.failed);
+        built.extend(look.desired.namespaces.into_keys());
+        read.extend(look.read);
+        before = &host.intent;
+        if timeout(Duration::from_millis(1_200), notices.changed()).await.is_err() {
+            return [built, read];
+        }
+    }
+}
+
+/// That is why it costs the same however many there are.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_endpoint_comes_and_goes_without_a_look_at_its_network_or_at_others() {
+    let Some(mut lab) = common::lab() else { return };
+    let [host, _] = &mut lab.hosts;
+    host.attach(common::APP, "a", 10);
+    host.know(common::APP, 20);
+    host.settle().await;
+    follow(host, &host.intent).await;
+    let (app, new) = (NetnsKey::Network(common::APP), NetnsKey::Sandbox("new".into()));
+    let carried = async |host: &common::Host, before: &Intent| {
+        let [built, read] = follow(host, before).await;
+        assert!(built.is_subset(&[NetnsKey::Host, app.clone(), new.clone()].into()), "{built:?}");
+        assert!(read.is_subset(&[new.clone()].into()), "{read:?}");
+        assert_eq!(host.plan().await.to_string(), "");
+    };
+
+    let without = host.intent.clone();
+    host.attach(common::APP, "new", 11);
+    host.know(common::APP, 21);
+    let mut engines = host.endpoint(common::APP, "engines", 12);
+    engines.engine = Some(Engine { sandbox_mounted: false });
+    host.network(common::APP).endpoints.insert("engines".into(), engines.clone());
+    carried(host, &without).await;
+    host.kernel.make_engine_pair(common::APP, engines.mac, 1450).await.expect("a pair");
+    carried(host, &host.intent).await;
+    let with = std::mem::replace(&mut host.intent, without);
+    carried(host, &with).await;
+}
+
+/// Also right after our own steps, whose notices are no news.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_broken_is_found_by_looking_where_something_happened() {
     let Some(mut lab) = common::lab() else { return };
@@ -126,31 +181,30 @@ async fn what_is_broken_is_found_by_looking_where_something_happened() {
     host.attach(common::APP, "a", 10);
     host.attach(common::APP, "b", 11);
     host.attach(common::OTHER, "c", 12);
+    host.know(common::APP, 20);
     host.settle().await;
-    let mut notices = host.kernel.notices().await;
-    let desired = Arc::new(NodeState::from_intent(&host.intent));
-    let changed = async || {
-        let known = Known { state: desired.clone(), doubted: BTreeSet::new() };
-        let seen = host.kernel.observe_changed(&desired, Some(known)).await;
-        let (seen, unseen) = seen.expect("observed");
-        assert!(unseen.is_empty(), "{unseen:?}");
-        diff(&desired, &seen)
-    };
+    follow(host, &host.intent).await;
+    let app = || NetnsKey::Network(common::APP);
+    let (own, remote) = (common::mac(common::APP, 10), common::mac(common::APP, 20));
+    let (port, address) = (port_name(own), format!("10.128.{}.20", common::APP as u8));
     for (ns, script) in [
-        (NetnsKey::Sandbox("a".into()), "ip link del eth0"),
-        (NetnsKey::Sandbox("b".into()), "ip addr flush dev eth0"),
-        (NetnsKey::Network(common::APP), "ip link del br0"),
-        (NetnsKey::Network(common::OTHER), "nft flush ruleset; ip link del up0"),
+        (app(), format!("ip neigh del {address} dev br0")),
+        (app(), format!("ip neigh replace {address} lladdr {own} dev br0 nud permanent")),
+        (app(), format!("bridge fdb replace {remote} dev vx0 dst 192.0.2.77 self static")),
+        (app(), format!("bridge fdb del {own} dev {port} master")),
+        (app(), format!("bridge link set dev {port} learning on; ip link set {port} down")),
+        (app(), format!("ip link set {port} nomaster; ip link set {port} master br0")),
+        (app(), "nft flush set bridge overlayd port_mac".into()),
+        (app(), "ip link set br0 mtu 1400".into()),
+        (app(), "ip link set up0 down; ip link set up0 up".into()),
+        (app(), "ip link del br0".into()),
+        (NetnsKey::Sandbox("a".into()), "ip link del eth0".into()),
+        (NetnsKey::Sandbox("b".into()), "ip addr flush dev eth0".into()),
+        (NetnsKey::Network(common::OTHER), "nft flush ruleset; ip link del up0".into()),
     ] {
-        // what the making of all this told: a sandbox is heard once a second
-        while timeout(Duration::from_millis(1_200), notices.changed()).await.is_ok() {}
-        assert!(changed().await.is_empty());
-        common::sh(&host.netns(&ns), script);
-        assert!(timeout(Duration::from_secs(5), notices.changed()).await.is_ok(), "{script}");
-        while timeout(Duration::from_millis(1_200), notices.changed()).await.is_ok() {}
-        let plan = changed().await;
-        assert!(!plan.is_empty(), "{script}");
-        assert_eq!(plan, host.plan().await, "{script}");
-        host.settle().await;
+        common::sh(&host.netns(&ns), &script);
+        assert!(!host.plan().await.is_empty(), "{script}");
+        follow(host, &host.intent).await;
+        assert_eq!(host.plan().await.to_string(), "", "{script}");
     }
 }

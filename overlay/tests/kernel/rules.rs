@@ -138,7 +138,7 @@ fn rules(changed: bool) -> Rules {
 
 /// In the network's table all of them, so that it is read and changed by `nft`; in the sandbox's none that need it.
 fn put(host: &mut Host, mut rules: Rules) {
-    let tables = |rules: &Rules| BTreeMap::from([(Family::Inet, rules.clone())]);
+    let tables = |rules: &Rules| BTreeMap::from([(Family::Inet, rules.clone())]).into();
     host.intent.rules.insert(NetnsKey::Network(APP), tables(&rules));
     rules.ruleset.sets.remove(LEFT_TO_NFT);
     rules.elements.remove(LEFT_TO_NFT);
@@ -368,9 +368,9 @@ async fn elements_count_what_they_were_found_for() {
         BTreeMap::from([(Family::Inet, rules)])
     };
     let key = NetnsKey::Sandbox(WEB.into());
-    host.intent.rules.insert(key.clone(), counted(&[]));
+    host.intent.rules.insert(key.clone(), counted(&[]).into());
     host.settle().await;
-    host.intent.rules.insert(key.clone(), counted(&["udp . 5353"]));
+    host.intent.rules.insert(key.clone(), counted(&["udp . 5353"]).into());
     assert_eq!(host.settle().await.steps.len(), 1);
 
     let web = host.sandbox(WEB);

@@ -103,7 +103,7 @@ impl Host {
             };
             (family, rules(table))
         });
-        self.intent.rules.insert(ns, tables.collect());
+        self.intent.rules.insert(ns, overlay::Tables::new(tables.collect()));
     }
 }
 

@@ -1,0 +1,82 @@
+//! A plan that is made within a scope does to the whole what one does that is made of the whole.
+
+use super::*;
+use crate::scope::Scope;
+
+/// `intent`, with those of the other's parts that `takes` says.
+fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -> Intent {
+    fn mix<K: Ord + Clone, V: Clone>(
+        ours: &mut BTreeMap<K, V>,
+        theirs: &BTreeMap<K, V>,
+        takes: &mut impl FnMut() -> bool,
+    ) {
+        ours.retain(|_, _| !takes());
+        ours.extend(theirs.clone().into_iter().filter(|_| takes()));
+    }
+    for (vni, network) in &mut intent.networks {
+        let Some(theirs) = other.networks.get(vni) else { continue };
+        mix(&mut network.endpoints, &theirs.endpoints, takes);
+        mix(&mut network.remotes, &theirs.remotes, takes);
+        mix(&mut network.routers, &theirs.routers, takes);
+        if let Some((ours, theirs)) = network.policies.as_mut().zip(theirs.policies.as_ref()) {
+            mix(&mut ours.closed, &theirs.closed, takes);
+            ours.allowed.retain(|_| !takes());
+            ours.allowed.extend(theirs.allowed.iter().filter(|_| takes()));
+        }
+    }
+    for (network, theirs) in intent.physical.values_mut().zip(other.physical.values()) {
+        mix(&mut network.endpoints, &theirs.endpoints, takes);
+    }
+    mix(&mut intent.rules, &other.rules, takes);
+    let mut seldom = || takes() && takes();
+    mix(&mut intent.networks, &other.networks, &mut seldom);
+    mix(&mut intent.physical, &other.physical, &mut seldom);
+    intent.members.retain(|_| !seldom());
+    if seldom() {
+        intent.tunnels.clone_from(&other.tunnels);
+    }
+    if seldom() {
+        intent.underlay.clone_from(&other.underlay);
+    }
+    intent
+}
+
+/// No address is given twice.
+fn sound(mut intent: Intent) -> Intent {
+    for network in intent.networks.values_mut() {
+        let mut given = BTreeSet::new();
+        network.remotes.retain(|_, remote| given.insert(remote.addresses.clone()));
+    }
+    intent
+}
+
+proptest! {
+    #[test]
+    fn the_steps_lead_to_the_whole_desired_state(
+        before in intent(),
+        other in intent(),
+        takes in prop::collection::vec(prop::bool::weighted(0.15), 101),
+    ) {
+        let mut takes = takes.into_iter().cycle();
+        let after = sound(mixed(before.clone(), &other, &mut || takes.next() == Some(true)));
+        let before = sound(before);
+        let parts = Scope::between(&before, &after).narrow([&before, &after]);
+        let [stood, wanted] = parts.each_ref().map(NodeState::from_intent);
+        let reached = run(&NodeState::from_intent(&before), &diff(&wanted, &stood).steps);
+        prop_assert_eq!(diff(&NodeState::from_intent(&after), &reached).to_string(), "");
+    }
+
+    #[test]
+    fn a_namespace_that_is_to_be_read_is_built_whole(intent in intent(), n in any::<usize>()) {
+        let whole = NodeState::from_intent(&intent);
+        let all = &whole.namespaces;
+        let (key, namespace) = all.iter().nth(n % all.len()).expect("one of them");
+        let mut scope = Scope::default();
+        scope.add(key.clone());
+        let [part] = scope.narrow([&intent]).each_ref().map(NodeState::from_intent);
+        prop_assert_eq!(&part.namespaces[key], namespace);
+        for (far, name) in namespace.links.values().filter_map(|link| link.far_end()) {
+            prop_assert_eq!(part.link(far, name), whole.link(far, name));
+        }
+    }
+}
