@@ -25,7 +25,7 @@ use desired::{Unreachable, macs};
 use gossip::{ClusterState, EndpointId, MemberState, Members, NetworkId, NodeId};
 use keeper::FileId;
 use overlay::kernel::Kernel;
-use overlay::{MacAddr, NetnsKey, link_local};
+use overlay::{NetnsKey, link_local};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -214,7 +214,7 @@ fn worth_probing(
     for (id, node) in state.nodes.iter().filter(|(id, _)| **id != this) {
         for network in &node.participations {
             if here.contains_key(network) {
-                let router = link_local(MacAddr(macs::router(*id, *network).0));
+                let router = link_local(macs::router(*id, *network));
                 paths.entry(*id).or_default().insert(*network, router);
             }
         }

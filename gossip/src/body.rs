@@ -15,12 +15,12 @@ use std::sync::Arc;
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use words::spec::PublishedPort;
+use words::{Hash, MacAddr, NetworkId, NodeId};
 
-use crate::id::{Hash, MacAddr, NetworkId, NodeId};
 use crate::keys::{NodeKey, PublicKey, Signature};
 use crate::record::{Draft, Record};
 use crate::settings::Settings;
-use crate::spec::PublishedPort;
 use crate::wire::{self, DecodeError};
 
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
@@ -177,7 +177,7 @@ pub trait Body: Serialize + DeserializeOwned + Send + Sync + 'static {
 }
 
 /// Most [parts](Body::parts) of each kind that count of what a node says of its own: thousands of endpoints with tens of names and labels. What fits into a
-/// node's [share](crate::Size::share) could take thirty times as much memory, on every node.
+/// node's [share](Role::share) could take thirty times as much memory, on every node.
 pub const MAX_PARTS: usize = 256 * 1024;
 
 /// An address family.
@@ -394,7 +394,7 @@ pub struct Participation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointBody {
     /// Its id.
-    pub id: crate::id::EndpointId,
+    pub id: words::EndpointId,
     /// The network it is on.
     pub network: NetworkId,
     /// Its name, unique in the network; the first to claim it holds it.
@@ -479,7 +479,7 @@ impl Body for ServiceBody {
 
     fn draft(&self) -> Draft {
         let Since { knew, checked, .. } = &self.since;
-        let crate::spec::ServiceSpec { allow_from, one_replica, external, .. } = &self.spec;
+        let words::spec::ServiceSpec { allow_from, one_replica, external, .. } = &self.spec;
         let value = match knew {
             None if allow_from.is_none() && !one_replica && external.is_empty() => {
                 wire::encode(self)

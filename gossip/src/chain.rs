@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use words::Hash;
+
 use crate::body::{Admission, Body, Kind, Removal};
-use crate::id::Hash;
 use crate::log::{At, Log};
 use crate::record::{Draft, Record};
 

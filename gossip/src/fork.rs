@@ -6,9 +6,9 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use words::{Hash, NodeId};
 
 use crate::body::{Body, Kind};
-use crate::id::{Hash, NodeId};
 use crate::keys::PublicKey;
 use crate::log::At;
 use crate::record::Record;

@@ -3,10 +3,10 @@
 use std::net::Ipv6Addr;
 
 use ipnet::{Ipv4Net, Ipv6Net};
+use words::{ClusterId, Hash};
 
 use crate::body::{Body, Family, Genesis, Kind};
 use crate::hlc::Hlc;
-use crate::id::{ClusterId, Hash};
 use crate::keys::{NodeKey, PublicKey};
 use crate::live::LiveSet;
 use crate::record::{Record, Stamp};

@@ -5,9 +5,10 @@ use std::fmt;
 use data_encoding::BASE64;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
+use words::{Hash, NodeId};
 use zeroize::Zeroizing;
 
-use crate::id::{Hash, NodeId};
+pub(crate) use words::SealPublicKey;
 
 /// An Ed25519 key pair. Printed as `[redacted]`.
 pub struct NodeKey {
@@ -142,10 +143,6 @@ impl fmt::Debug for SealKey {
         f.write_str("SealKey([redacted])")
     }
 }
-
-/// An X25519 public key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SealPublicKey(pub [u8; 32]);
 
 /// Bytes that are not a key.
 #[derive(Debug, thiserror::Error)]

@@ -14,7 +14,6 @@ mod chain;
 mod fork;
 pub mod genesis;
 mod hlc;
-mod id;
 mod keys;
 mod live;
 mod log;
@@ -25,7 +24,6 @@ mod sealed;
 pub mod service;
 mod settings;
 mod size;
-mod spec;
 mod state;
 mod store;
 mod swim;
@@ -45,10 +43,7 @@ pub use body::{
 };
 pub use fork::Fork;
 pub use hlc::Hlc;
-pub use id::{
-    ClusterId, EndpointId, Hash, MacAddr, NetworkId, NodeId, ParseIdError, PolicyId, ServiceId,
-};
-pub use keys::{KeyError, NodeKey, PublicKey, SealKey, SealPublicKey, Signature};
+pub use keys::{KeyError, NodeKey, PublicKey, SealKey, Signature};
 pub use live::LiveSet;
 pub use log::{At, Log};
 pub use members::{Member, MemberState, Members};
@@ -59,11 +54,14 @@ pub use replica::{
 };
 pub use sealed::{Opened, SealSession, SealToken, Sealer, is_sealed};
 pub use settings::{ParseWorkersMayError, Settings, WorkersMay};
-pub use size::Size;
-pub use spec::{ParsePartyError, Party};
 pub use state::{
     ClusterState, Deed, Endpoint, Endpoints, Forked, Network, Node, Refused, RemovedNode, Token,
 };
 pub use store::{Inserted, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};
 pub use trust::{Applicant, JoinToken, Passport, VerifiedPassport};
+pub use words::spec::{ParsePartyError, Party};
+pub use words::{
+    ClusterId, EndpointId, Hash, MacAddr, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,
+    ServiceId, Size,
+};

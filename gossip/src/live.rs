@@ -9,7 +9,8 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
-use crate::id::Hash;
+use words::Hash;
+
 use crate::keys::NodeKey;
 use crate::record::{self, Draft, Record, RecordError, RecordKey, Stamp};
 

@@ -3,11 +3,11 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use words::{Hash, Size};
+
 use crate::body::{Kind, Role};
-use crate::id::Hash;
 use crate::live::LiveSet;
 use crate::record::{Record, RecordKey};
-use crate::size::Size;
 
 /// The records held of one origin, all with good signatures. Equal for equal records, whatever the order of arrival.
 ///
@@ -424,7 +424,7 @@ fn order(a: &Record, b: &Record) -> Ordering {
 const MAX_STRAYS: usize = 128;
 pub(crate) const MAX_STRAY: usize = 1024;
 /// Superseded records and tombstones kept of one log, at most, but for those that one message brings.
-const MAX_DEAD: Size = Size::share(Role::Worker);
+const MAX_DEAD: Size = Role::Worker.share();
 
 #[cfg(test)]
 mod tests {

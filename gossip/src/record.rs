@@ -15,9 +15,9 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use words::{Hash, NodeId};
 
 use crate::hlc::Hlc;
-use crate::id::{Hash, NodeId};
 use crate::keys::{NodeKey, PublicKey, Signature};
 
 /// What a node wants to write: the rest of the envelope comes from its log.

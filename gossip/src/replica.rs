@@ -21,6 +21,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use words::NodeId;
 
 use self::own::Asking;
 pub use self::own::OwnLog;
@@ -28,7 +29,6 @@ pub use self::writing::{PrepareError, RecoverError};
 use crate::chain::is_chained;
 use crate::genesis::GenesisError;
 use crate::hlc::Hlc;
-use crate::id::NodeId;
 use crate::keys::NodeKey;
 use crate::members::{Member, MemberState, Members};
 use crate::record::{Record, RecordKey};

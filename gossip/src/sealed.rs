@@ -29,12 +29,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use words::{ClusterId, Hash, NodeId};
 use zeroize::Zeroizing;
 
 use self::budget::Budget;
 use self::pair::{Pair, ProcessSalt, Way};
 use self::window::Window;
-use crate::id::{ClusterId, Hash, NodeId};
 use crate::keys::{SealKey, SealPublicKey};
 
 /// Seals and opens this node's SWIM datagrams.

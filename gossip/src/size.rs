@@ -13,39 +13,25 @@
 
 use std::ops::{AddAssign, SubAssign};
 
-use serde::{Deserialize, Serialize};
+use words::Size;
 
 use crate::body::Role;
 use crate::record::Record;
 
-/// Records, and their bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Size {
-    /// How many.
-    pub records: usize,
-    /// How long they are together.
-    pub bytes: usize,
-}
-
-impl Size {
+impl Role {
     /// What a node may write: for a worker some thousands of endpoints, and what it holds of some ten thousand networks that
     /// there ever were; for a manager also ten thousands of services.
-    pub const fn share(role: Role) -> Self {
-        match role {
-            Role::Worker => Self { records: 64 * 1024, bytes: 16 * MIB },
-            Role::Manager => Self { records: 128 * 1024, bytes: 64 * MIB },
+    pub const fn share(self) -> Size {
+        match self {
+            Self::Worker => Size { records: 64 * 1024, bytes: 16 * MIB },
+            Self::Manager => Size { records: 128 * 1024, bytes: 64 * MIB },
         }
     }
+}
 
-    /// What others take of a node that may write this.
-    pub(crate) const fn tolerated(self) -> Self {
-        Self { records: 2 * self.records, bytes: 2 * self.bytes }
-    }
-
-    /// Whether this is as much as `limit`, by count or by bytes.
-    pub const fn reaches(self, limit: Self) -> bool {
-        self.records >= limit.records || self.bytes >= limit.bytes
-    }
+/// What others take of a node that may write so much.
+pub(crate) const fn tolerated(share: Size) -> Size {
+    Size { records: 2 * share.records, bytes: 2 * share.bytes }
 }
 
 impl AddAssign<&Record> for Size {

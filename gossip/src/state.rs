@@ -8,17 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use words::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId, Size};
+
 use crate::body::{
     DeedBody, EndpointBody, EndpointHealth, Genesis, NetworkBody, NetworkSettings, NodeFacts,
     PolicyBody, ReclaimPromise, Role, SignedDeed, Surroundings, TokenBody, Via,
 };
 use crate::hlc::Hlc;
-use crate::id::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId};
 use crate::keys::{PublicKey, SealPublicKey};
 use crate::log::At;
 use crate::record::Record;
 use crate::settings::Settings;
-use crate::size::Size;
 
 pub use backends::{Backend, Ineligible, Selection};
 pub use endpoints::Endpoints;
@@ -107,7 +107,7 @@ impl Node {
     /// Whether it has written more than an overlayd does: nothing more of it is taken, and of what only it may say nothing
     /// counts but its facts.
     pub fn is_overfull(&self) -> bool {
-        self.written.reaches(self.share.tolerated())
+        self.written.reaches(crate::size::tolerated(self.share))
     }
 }
 

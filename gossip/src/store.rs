@@ -12,15 +12,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use words::{ClusterId, Hash, NodeId, Size};
+
 use crate::body::{Admission, Body, Genesis, Kind, Role, SignedDeed};
 use crate::chain::Chain;
 use crate::fork::Fork;
 use crate::genesis::{self, GenesisError};
-use crate::id::{ClusterId, Hash, NodeId};
 use crate::keys::PublicKey;
 use crate::log::{Log, MAX_STRAY, Placed};
 use crate::record::Record;
-use crate::size::Size;
+use crate::size::tolerated;
 use crate::state::Refused;
 
 /// The records held, by origin. Pure; equal for equal records, whatever their order of arrival.
@@ -249,12 +250,12 @@ impl Store {
     /// What an admitted node may write.
     pub fn share(&self, node: NodeId) -> Size {
         let manager = self.admitted.get(&node).is_some_and(|admitted| admitted.manager);
-        Size::share(if manager { Role::Manager } else { Role::Worker })
+        if manager { Role::Manager.share() } else { Role::Worker.share() }
     }
 
     /// Whether a node has written so much that nothing more of it is taken.
     pub fn is_overfull(&self, node: NodeId) -> bool {
-        self.log(node).is_some_and(|log| log.size().reaches(self.share(node).tolerated()))
+        self.log(node).is_some_and(|log| log.size().reaches(tolerated(self.share(node))))
     }
 
     /// Whether only what outlives its removal is held of this node.

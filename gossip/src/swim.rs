@@ -21,10 +21,10 @@ use foca::{
 };
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
+use words::NodeId;
 
 use self::identity::SwimId;
 use self::packet::{PacketError, WireCodec};
-use crate::id::NodeId;
 use crate::members::MemberState;
 
 /// The SWIM part of a replica.

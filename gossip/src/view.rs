@@ -28,12 +28,13 @@ mod services;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use words::{Hash, NetworkId, NodeId, PolicyId};
+
 use crate::body::{
     Body, Claim, DeedBody, Kind, Lease, MAX_PARTS, NodeFacts, Participation, PolicyBody,
     ReclaimPromise, Reclaimed, SignedDeed, Surroundings, TokenBody, TokenRevocation, TunnelKey,
     Via,
 };
-use crate::id::{Hash, NetworkId, NodeId, PolicyId};
 use crate::keys::PublicKey;
 use crate::log::Log;
 use crate::record::Record;

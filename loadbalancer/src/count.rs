@@ -9,7 +9,7 @@
 //! ```
 //! Packets that are not translated cost one look at their connection.
 
-use crate::ruleset::Ruleset;
+use nft::Rules;
 
 /// Something that is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +47,7 @@ impl Counted {
 }
 
 /// Counts what a sandbox asks.
-pub(crate) fn in_sandbox(table: &mut Ruleset) {
+pub(crate) fn in_sandbox(table: &mut Rules) {
     let (sent, received) = ("vip_count_sent", "vip_count_received");
     let key = |ip: &str, side: &str| format!("ct original {ip} daddr . {ip} {side}");
     declare(table, "vip", |address| format!("type {address} . {address}"), key);
@@ -65,7 +65,7 @@ pub(crate) fn in_sandbox(table: &mut Ruleset) {
 }
 
 /// Counts what comes into a network by published ports.
-pub(crate) fn in_network(table: &mut Ruleset) {
+pub(crate) fn in_network(table: &mut Rules) {
     let key = |ip: &str, side: &str| {
         let port = if side == "daddr" { "dport" } else { "sport" };
         format!("{ip} {side} . meta l4proto . th {port}")
@@ -84,7 +84,7 @@ pub(crate) fn in_network(table: &mut Ruleset) {
 
 /// The sets, and the chains that fill them; `key` is by family and by which address of a packet is the backend's.
 fn declare(
-    table: &mut Ruleset,
+    table: &mut Rules,
     prefix: &str,
     kind: impl Fn(&str) -> String,
     key: impl Fn(&str, &str) -> String,

@@ -6,9 +6,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use nft::Rules;
 
 use crate::publish;
-use crate::ruleset::Ruleset;
 use crate::service::{Ip, Service, SourceIp};
 
 /// What the host's table is made of.
@@ -40,8 +40,8 @@ pub struct HostNetwork<'a> {
 }
 
 /// The table of the host's namespace (`inet`).
-pub fn host(host: &Host<'_>) -> Ruleset {
-    let mut table = Ruleset::default();
+pub fn host(host: &Host<'_>) -> Rules {
+    let mut table = Rules::default();
     for (d, name) in [("4", "ip"), ("6", "ip6")] {
         let to = format!("ipv{d}_addr . inet_service");
         table.map(format!("mesh_pub{d}"), format!("type inet_proto . inet_service : {to}"));
@@ -96,7 +96,7 @@ pub fn host(host: &Host<'_>) -> Ruleset {
     table
 }
 
-fn elements(table: &mut Ruleset, network: &HostNetwork<'_>) {
+fn elements(table: &mut Rules, network: &HostNetwork<'_>) {
     for subnet in &network.subnets {
         let d = Ip::of(subnet.addr()).digit();
         table

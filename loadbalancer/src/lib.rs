@@ -1,8 +1,9 @@
 //! Services as nft rules: virtual addresses, shares, affinity, published ports, the routing mesh.
 //!
 //! A [`Service`] has backends; [`slots`] deals them the slots of its flows' hash; [`sandbox()`] with [`inside()`], [`network()`] with
-//! [`bridge()`], and [`host()`] give the parts of the tables that carry it in each namespace, as [`Ruleset`]s: rules that stay while services come and go, and
-//! elements that follow them. A connection costs one lookup per map, however many services there are.
+//! [`bridge()`], and [`host()`] give the parts of the tables that carry it in each namespace, as [`Rules`]: rules that stay while services come and go, and
+//! elements that follow them. A connection costs one lookup per map, however many services there are. Names begin with `vip_`, `mesh_` or `leg_`, so that
+//! others' rules fit beside.
 //!
 //! Who is healthy and reachable is the caller's to say, and loading what this gives as well.
 //!
@@ -24,7 +25,7 @@
 //! let elements = inside(&Inside { services: vec![&web], ..Inside::default() });
 //! assert!(elements["vip_pick4"].contains("10.0.1.100 : goto vip_flow_16"));
 //! assert_eq!(elements["vip_slot4"].len(), 16);
-//! assert!(sandbox(&[]).sets.contains_key("vip_slot4"));
+//! assert!(sandbox(&[]).ruleset.sets.contains_key("vip_slot4"));
 //! ```
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
@@ -32,8 +33,8 @@
 mod count;
 mod host;
 mod network;
+mod pick;
 mod publish;
-mod ruleset;
 mod sandbox;
 mod service;
 pub mod slots;
@@ -42,11 +43,12 @@ mod vip;
 pub use count::Counted;
 pub use host::{Host, HostNetwork, host};
 pub use network::{
-    MESH_MARK, Mac, Network, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR, bridge, marks, network,
+    MESH_MARK, Network, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR, bridge, marks, network,
 };
+pub use nft::{Elements, Rules};
 pub use publish::Node;
-pub use ruleset::{Chain, Elements, Family, Ruleset, Set};
 pub use sandbox::{Inside, Leg, inside, sandbox};
 pub use service::{
     Affinity, Backend, EndpointMode, Protocol, PublishMode, Published, Service, SourceIp,
 };
+pub use words::MacAddr;

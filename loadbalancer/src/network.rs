@@ -12,20 +12,16 @@
 //! rule per family, `fwmark MESH_MARK/MESH_MARK`, that leads there.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::Ipv6Addr;
 
 use ipnet::IpNet;
+use nft::Rules;
+use words::MacAddr;
 
 use crate::count;
 use crate::publish::{self, Deals, Local, Picked, Place};
-use crate::ruleset::{Family, Ruleset};
 use crate::service::Service;
 use crate::vip;
-
-/// An Ethernet address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Mac(pub [u8; 6]);
 
 /// What a network's tables are made of.
 #[derive(Clone, Debug)]
@@ -33,9 +29,9 @@ pub struct Network<'a> {
     /// Services of the network.
     pub services: Vec<&'a Service>,
     /// This node's router MAC in the network.
-    pub router: Mac,
+    pub router: MacAddr,
     /// Those of the other nodes.
-    pub routers: BTreeSet<Mac>,
+    pub routers: BTreeSet<MacAddr>,
     /// Ranges beyond the network that endpoints lead to: what other routers send there is no published port's.
     pub beyond: Vec<IpNet>,
 }
@@ -47,11 +43,11 @@ pub const MESH_MARK: u32 = 0x8000_0000;
 pub const PLACEHOLDER_NEIGHBOUR: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xfe);
 
 /// Its MAC, which the bridge replaces by the router's. No endpoint and no router may have it.
-pub const PLACEHOLDER_MAC: Mac = Mac([0x02, 0, 0, 0, 0, 0xfe]);
+pub const PLACEHOLDER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
 
 /// The `inet` table of a network's namespace.
-pub fn network(network: &Network<'_>) -> Ruleset {
-    let mut table = Ruleset::default();
+pub fn network(network: &Network<'_>) -> Rules {
+    let mut table = Rules::default();
     publish::declare(&mut table, "mesh", Place::Any);
     table.map("mesh_zones", "typeof meta mark : ct zone");
     for mark in marks(&network.routers).values() {
@@ -130,8 +126,8 @@ pub fn network(network: &Network<'_>) -> Ruleset {
 }
 
 /// The `bridge` table of a network's namespace.
-pub fn bridge(network: &Network<'_>) -> Ruleset {
-    let mut table = Ruleset { family: Family::Bridge, ..Ruleset::default() };
+pub fn bridge(network: &Network<'_>) -> Rules {
+    let mut table = Rules::default();
     let own = network.router;
     table.map("mesh_mark_of", "type ether_addr : mark");
     table.map("mesh_mac_of", "type mark : ether_addr");
@@ -160,7 +156,7 @@ pub fn bridge(network: &Network<'_>) -> Ruleset {
 }
 
 /// A mark for each router, from its MAC alone but for collisions: conntrack keeps marks while routers come and go.
-pub fn marks(routers: &BTreeSet<Mac>) -> BTreeMap<Mac, u32> {
+pub fn marks(routers: &BTreeSet<MacAddr>) -> BTreeMap<MacAddr, u32> {
     let mut taken = BTreeSet::new();
     let mut marks = BTreeMap::new();
     for mac in routers {
@@ -177,25 +173,18 @@ pub fn marks(routers: &BTreeSet<Mac>) -> BTreeMap<Mac, u32> {
     marks
 }
 
-impl fmt::Display for Mac {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b, c, d, e, g] = self.0;
-        write!(f, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn marks_differ_and_last_while_others_come_and_go() {
-        let all: BTreeSet<Mac> =
-            (0..2000_u16).map(|i| Mac([2, 0x17, 0xc5, 9, (i >> 8) as u8, i as u8])).collect();
+        let all: BTreeSet<MacAddr> =
+            (0..2000_u16).map(|i| MacAddr([2, 0x17, 0xc5, 9, (i >> 8) as u8, i as u8])).collect();
         let before = marks(&all);
         assert_eq!(before.values().collect::<BTreeSet<_>>().len(), 2000);
         assert!(before.values().all(|mark| mark & MESH_MARK != 0));
-        let some: BTreeSet<Mac> = all.into_iter().step_by(2).collect();
+        let some: BTreeSet<MacAddr> = all.into_iter().step_by(2).collect();
         assert!(marks(&some).iter().all(|(mac, mark)| before[mac] == *mark));
     }
 }

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::ruleset::{Elements, Ruleset, SLOT, entry, pick_chain};
+use nft::{Elements, Rules, add_entry};
+
+use crate::pick::{SLOT, pick_chain, pick_chains};
 use crate::service::{Dealt, Ip, Protocol, PublishMode, Published, Service};
 
 /// An address of a node.
@@ -25,7 +27,7 @@ pub(crate) enum Place {
 }
 
 /// Sets, maps and chains that pick a backend by published port.
-pub(crate) fn declare(table: &mut Ruleset, prefix: &str, place: Place) {
+pub(crate) fn declare(table: &mut Rules, prefix: &str, place: Place) {
     for (ip, name) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
         let d = ip.digit();
         let (address, daddr) = match place {
@@ -43,7 +45,7 @@ pub(crate) fn declare(table: &mut Ruleset, prefix: &str, place: Place) {
         (Place::Address, Ip::V4) => "ip daddr . meta l4proto . th dport".into(),
         (Place::Address, Ip::V6) => "ip6 daddr . meta l4proto . th dport".into(),
     };
-    table.pick_chains(prefix, key, "th sport", &format!("{prefix}_slot"));
+    pick_chains(table, prefix, key, "th sport", &format!("{prefix}_slot"));
 }
 
 /// A port's elements in a sandbox. What this leaves out goes to the node that was asked, which knows.
@@ -123,11 +125,11 @@ impl Picked<'_> {
         }
         let d = self.ip.digit();
         let pick = pick_chain(prefix, self.service.affinity, dealt.class);
-        entry(elements, format!("{prefix}_pick{d}"), key, format_args!("goto {pick}"));
+        add_entry(elements, format!("{prefix}_pick{d}"), key, format_args!("goto {pick}"));
         for (slot, owner) in dealt.owners.iter().enumerate() {
             let key = format!("{key} . {slot}");
             let value = format_args!("{owner} . {}", self.target);
-            entry(elements, format!("{prefix}_slot{d}"), &key, value);
+            add_entry(elements, format!("{prefix}_slot{d}"), &key, value);
         }
     }
 }

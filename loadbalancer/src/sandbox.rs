@@ -4,10 +4,10 @@
 //! What a network brings is the same in every sandbox on it: [`inside`] makes its elements once, for the maps and sets of [`sandbox`].
 
 use ipnet::IpNet;
+use nft::{Elements, Rules, add_element};
 
 use crate::count;
 use crate::publish::{self, Deals, Node, Place};
-use crate::ruleset::{Elements, Ruleset, element};
 use crate::service::{Ip, Published, Service};
 use crate::vip;
 
@@ -50,8 +50,8 @@ impl Leg {
 }
 
 /// The table of a sandbox (`inet`), with the elements of its own `legs`. Those of its networks go beside them.
-pub fn sandbox(legs: &[Leg]) -> Ruleset {
-    let mut table = Ruleset::default();
+pub fn sandbox(legs: &[Leg]) -> Rules {
+    let mut table = Rules::default();
     vip::declare(&mut table);
     vip::refuse(&mut table, "output", "");
     publish::declare(&mut table, "mesh", Place::Any);
@@ -88,7 +88,7 @@ pub fn inside(inside: &Inside<'_>) -> Elements {
     if !inside.ports.is_empty() {
         for node in inside.nodes {
             let set = format!("mesh_nodes{}", Ip::of(node.address).digit());
-            element(&mut elements, set, node.address.to_string());
+            add_element(&mut elements, set, node.address.to_string());
         }
     }
     elements
@@ -97,7 +97,7 @@ pub fn inside(inside: &Inside<'_>) -> Elements {
 /// Connections from outside a leg's subnet are marked by leg, and their answers routed by that mark. A UDP server bound to the wildcard
 /// would answer from the default leg's address, or the first's where none is the default: its datagrams (those only) are translated to that address, so that the answer is
 /// translated back.
-fn answers(table: &mut Ruleset, legs: &[Leg]) {
+fn answers(table: &mut Rules, legs: &[Leg]) {
     if legs.iter().all(|leg| leg.default) {
         return;
     }
@@ -182,7 +182,11 @@ mod tests {
 
     #[test]
     fn a_leg_alone_with_the_default_routes_needs_no_help() {
-        assert!(!sandbox(&[leg("eth0", 1, true, "10.0.1.8/24")]).chains.contains_key("leg_in"));
-        assert!(sandbox(&[leg("eth0", 1, false, "10.0.1.8/24")]).chains.contains_key("leg_in"));
+        assert!(
+            !sandbox(&[leg("eth0", 1, true, "10.0.1.8/24")]).ruleset.chains.contains_key("leg_in")
+        );
+        assert!(
+            sandbox(&[leg("eth0", 1, false, "10.0.1.8/24")]).ruleset.chains.contains_key("leg_in")
+        );
     }
 }

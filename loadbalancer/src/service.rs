@@ -1,8 +1,9 @@
 //! What a service is, and which of its backends get new flows.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+pub use words::spec::{Affinity, Protocol, PublishMode, SourceIp};
 
 use crate::slots;
 
@@ -32,15 +33,6 @@ pub enum EndpointMode {
     DnsRoundRobin,
 }
 
-/// What a client's flows have in common.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Affinity {
-    /// Nothing: each flow is dealt by its own hash.
-    None,
-    /// All flows of a client's address go to one backend.
-    ClientIp,
-}
-
 /// One endpoint behind a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backend {
@@ -63,7 +55,7 @@ pub struct Backend {
 /// A published port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// Protocol.
+    /// TCP or UDP.
     pub protocol: Protocol,
     /// The port that clients use.
     pub port: u16,
@@ -77,32 +69,6 @@ pub struct Published {
     pub source: SourceIp,
     /// This node holds it. Only then does the host's table take it: what anybody else listens on is theirs.
     pub held: bool,
-}
-
-/// Transport protocol of a published port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "they say it")]
-pub enum Protocol {
-    Tcp,
-    Udp,
-}
-
-/// Where a port is published.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PublishMode {
-    /// On every node, for all backends.
-    Ingress,
-    /// On nodes with backends, for the ones there.
-    Host,
-}
-
-/// Whose address backends see on a published port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SourceIp {
-    /// The client's.
-    Keep,
-    /// The node's that was asked.
-    Snat,
 }
 
 /// An address family.
@@ -179,15 +145,6 @@ impl Ip {
             Self::V4 => '4',
             Self::V6 => '6',
         }
-    }
-}
-
-impl fmt::Display for Protocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-        })
     }
 }
 

@@ -1,11 +1,13 @@
 //! Virtual addresses: the whole key is the address, whatever the port and the protocol.
 
+use nft::{Elements, Rules, add_element, add_entry};
+
+use crate::pick::{SLOT, pick_chain, pick_chains};
 use crate::publish::Deals;
-use crate::ruleset::{Elements, Ruleset, SLOT, element, entry, pick_chain};
 use crate::service::{EndpointMode, Ip, Service};
 
 /// Sets and maps of a table, and the chains that translate what their verdicts lead there: `ip daddr vmap @vip_pick4`.
-pub(crate) fn declare(table: &mut Ruleset) {
+pub(crate) fn declare(table: &mut Rules) {
     for (ip, name) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
         let d = ip.digit();
         table.set(format!("vip_all{d}"), format!("typeof {name} daddr"));
@@ -13,11 +15,11 @@ pub(crate) fn declare(table: &mut Ruleset) {
         table.map(format!("vip_slot{d}"), format!("typeof {name} daddr . {SLOT} : {name} daddr"));
     }
     let daddr = |ip| if ip == Ip::V4 { "ip daddr" } else { "ip6 daddr" }.to_string();
-    table.pick_chains("vip", daddr, "th sport . th dport", "vip_slot");
+    pick_chains(table, "vip", daddr, "th sport . th dport", "vip_slot");
 }
 
 /// Refuses at a hook what goes to an address without backends, which stays as it is. `matches` comes before each rule.
-pub(crate) fn refuse(table: &mut Ruleset, hook: &str, matches: &str) {
+pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
     let refuse = |with: &str| {
         [
             format!("{matches}ip daddr @vip_all4 {with}"),
@@ -38,15 +40,15 @@ pub(crate) fn fill<'a>(elements: &mut Elements, deals: &mut Deals<'a>, service: 
     for vip in vips {
         let ip = Ip::of(*vip);
         let d = ip.digit();
-        element(elements, format!("vip_all{d}"), vip.to_string());
+        add_element(elements, format!("vip_all{d}"), vip.to_string());
         let dealt = deals.among_all(service, ip);
         if dealt.owners.is_empty() {
             continue;
         }
         let pick = pick_chain("vip", service.affinity, dealt.class);
-        entry(elements, format!("vip_pick{d}"), &vip.to_string(), format_args!("goto {pick}"));
+        add_entry(elements, format!("vip_pick{d}"), &vip.to_string(), format_args!("goto {pick}"));
         for (slot, owner) in dealt.owners.iter().enumerate() {
-            entry(elements, format!("vip_slot{d}"), &format!("{vip} . {slot}"), owner);
+            add_entry(elements, format!("vip_slot{d}"), &format!("{vip} . {slot}"), owner);
         }
     }
 }

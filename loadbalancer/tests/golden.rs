@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use common::{backend, ports, service};
 use loadbalancer::{
-    Affinity, Backend, Host, HostNetwork, Inside, Leg, Mac, Network, Node, Protocol, PublishMode,
-    Published, Service, SourceIp, bridge, host, inside, network, sandbox,
+    Affinity, Backend, Host, HostNetwork, Inside, Leg, MacAddr, Network, Node, Protocol,
+    PublishMode, Published, Service, SourceIp, bridge, host, inside, network, sandbox,
 };
 
 fn published(port: u16, mode: PublishMode, host_ip: Option<&str>, source: SourceIp) -> Published {
@@ -32,8 +32,8 @@ fn services() -> [Service; 2] {
 fn mesh(services: &[Service]) -> Network<'_> {
     Network {
         services: services.iter().collect(),
-        router: Mac([2, 0xaa, 0, 0, 0, 1]),
-        routers: [2, 3].map(|n| Mac([2, 0xaa, 0, 0, 0, n])).into(),
+        router: MacAddr([2, 0xaa, 0, 0, 0, 1]),
+        routers: [2, 3].map(|n| MacAddr([2, 0xaa, 0, 0, 0, n])).into(),
         beyond: Vec::new(),
     }
 }
@@ -55,22 +55,22 @@ fn table_of_a_sandbox() {
         leg("eth0", 1, true, ["10.0.2.8/24", "fd02::8/64"]),
         leg("eth1", 2, false, ["10.0.1.8/24", "fd01::8/64"]),
     ]);
-    table.extend(&inside(&Inside {
+    table.elements.extend(inside(&Inside {
         services: services.iter().collect(),
         ports: ports(&services),
         nodes: &[node("192.0.2.1", &["b1"]), node("192.0.2.2", &["b2", "b3"])],
     }));
-    insta::assert_snapshot!(table.script("overlayd"));
+    insta::assert_snapshot!(script("inet", &table));
 }
 
 #[test]
 fn table_of_a_network() {
-    insta::assert_snapshot!(network(&mesh(&services())).script("overlayd"));
+    insta::assert_snapshot!(script("inet", &network(&mesh(&services()))));
 }
 
 #[test]
 fn bridge_table_of_a_network() {
-    insta::assert_snapshot!(bridge(&mesh(&services())).script("overlayd"));
+    insta::assert_snapshot!(script("bridge", &bridge(&mesh(&services()))));
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn table_of_the_host() {
             services: services.iter().collect(),
         }],
     });
-    insta::assert_snapshot!(table.script("overlayd"));
+    insta::assert_snapshot!(script("inet", &table));
 }
 
 /// Rules stay as they are while services come and go: only elements are written, of sets that a table has anyway.
@@ -103,10 +103,10 @@ fn rules_do_not_depend_on_services() {
     let all = services();
     let elements =
         inside(&Inside { services: all.iter().collect(), ports: ports(&all), ..Inside::default() });
-    let declared = sandbox(&[]).sets;
+    let declared = sandbox(&[]).ruleset.sets;
     assert!(elements.len() > 8 && elements.keys().all(|set| declared.contains_key(set)));
     let (some, none) = (network(&mesh(&all)), network(&mesh(&[])));
-    assert_eq!((some.sets, some.chains), (none.sets, none.chains));
+    assert_eq!(some.ruleset, none.ruleset);
 }
 
 /// Two that publish one port, as two sides of a partition may: the first has it, in the host's table and in the network's.
@@ -130,4 +130,27 @@ fn a_port_published_twice_has_one_holder() {
     // By name: `db`, which has one backend and clients that stay with it.
     assert!(table.elements["mesh_pick4"].contains("tcp . 80 : goto mesh_client_1"));
     assert!(table.elements["mesh_slot4"].contains("tcp . 80 . 0 : 10.0.1.13 . 80"));
+}
+
+/// As a script to be read: chains before those that jump to them, and elements last.
+fn script(family: &str, rules: &nft::Rules) -> String {
+    let table = format!("{family} overlayd");
+    let mut out = format!("add table {table}\ndelete table {table}\ntable {table} {{\n");
+    for (name, nft::Set { map, spec }) in &rules.ruleset.sets {
+        out += &format!("\t{} {name} {{\n\t\t{spec}\n\t}}\n", if *map { "map" } else { "set" });
+    }
+    let mut chains: Vec<_> = rules.ruleset.chains.iter().collect();
+    chains.sort_by_key(|(_, chain)| chain.hook.is_some());
+    for (name, chain) in chains {
+        out += &format!("\tchain {name} {{\n");
+        out.extend(chain.hook.iter().map(|hook| format!("\t\t{hook}; policy accept;\n")));
+        out.extend(chain.rules.iter().map(|rule| format!("\t\t{rule}\n")));
+        out += "\t}\n";
+    }
+    out += "}\n";
+    for (set, elements) in rules.elements.iter().filter(|(_, elements)| !elements.is_empty()) {
+        let all: Vec<&str> = elements.iter().map(String::as_str).collect();
+        out += &format!("add element {table} {set} {{ {} }}\n", all.join(", "));
+    }
+    out
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use common::{Lab, backend, lab, ports, service, table_of};
 use loadbalancer::{
     Affinity, Backend, Counted, EndpointMode, Inside, Node, Protocol, PublishMode, Published,
-    Ruleset, Service, SourceIp,
+    Rules, Service, SourceIp,
 };
 
 const LASTS: [(&str, u8); 4] = [("c", 5), ("b1", 11), ("b2", 12), ("b3", 13)];
@@ -40,7 +40,7 @@ fn web(vip: u8) -> Service {
     service("web", vip, [("b1", backend(11)), ("b2", heavy), ("b3", backend(13))])
 }
 
-fn of<'a>(services: impl IntoIterator<Item = &'a Service>) -> Ruleset {
+fn of<'a>(services: impl IntoIterator<Item = &'a Service>) -> Rules {
     table_of(&Inside { services: services.into_iter().collect(), ..Inside::default() })
 }
 

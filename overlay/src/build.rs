@@ -10,11 +10,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use nft::{Elements, Family, Rules, Shape, Table, canonical, raw_mac, raw_v6};
+use words::link_local;
 
 use crate::intent::{Engine, Intent, LocalEndpoint, NetworkIntent, Tunnels};
-use crate::mac::link_local;
 use crate::names::{BRIDGE, TUNNEL, UPLINK, WIREGUARD, alias, port_name, uplink_name};
-use crate::nft::{Elements, Family, Rules, Shape, Table, canonical, raw_mac, raw_v6};
 use crate::policies;
 use crate::state::{
     FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, NodeState, Port, RouteKey, Vxlan,

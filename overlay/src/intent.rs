@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv6Net};
+use nft::Tables;
+use words::MacAddr;
 
-use crate::mac::MacAddr;
-use crate::nft::Tables;
 use crate::sharing::{Parent, Sharing, Tagged};
 use crate::state::{NetnsKey, Wireguard};
 

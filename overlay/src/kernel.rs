@@ -23,7 +23,7 @@ mod netfilter;
 mod netlink;
 pub mod netns;
 mod nf_tables;
-mod nft;
+mod nft_program;
 mod notice;
 mod observe;
 mod owners;

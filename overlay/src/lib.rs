@@ -43,9 +43,7 @@ mod build;
 mod intent;
 #[cfg(feature = "kernel")]
 pub mod kernel;
-mod mac;
 mod names;
-mod nft;
 pub mod plan;
 pub mod policies;
 mod scope;
@@ -56,7 +54,6 @@ pub use intent::{
     Engine, Intent, LegMark, LocalEndpoint, Mesh, NetworkIntent, PhysicalIntent, Ports,
     RemoteEndpoint, RemoteRouter, Tunnels, Underlay, Uplink,
 };
-pub use mac::{MacAddr, link_local};
 pub use names::{
     LINK_GROUP, TUNNEL, engine_link_name, engine_name, port_mac, port_name, uplink_name,
 };
@@ -70,3 +67,4 @@ pub use state::{
     FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, NodeState, PolicyRule, Port, PublicKey,
     RouteKey, Secret, Vxlan, Wireguard, WireguardPeer,
 };
+pub use words::{MacAddr, link_local};

@@ -3,8 +3,8 @@
 use std::iter;
 
 use data_encoding::BASE64URL_NOPAD;
+use words::MacAddr;
 
-use crate::mac::MacAddr;
 #[cfg(feature = "kernel")]
 use crate::state::LinkKind;
 

@@ -17,12 +17,12 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use nft::{Chain, Rules, Ruleset, Set, add_element, add_entry, canonical};
+use words::{MacAddr, link_local};
 
 use crate::intent::NetworkIntent;
 pub use crate::intent::{Allowed, Policies, ProtocolPort};
-use crate::mac::{MacAddr, link_local};
 use crate::names::port_name;
-use crate::nft::{Chain, Elements, Rules, Ruleset, Set, canonical, entry};
 
 /// A connection that began before it was looked at, and of which the server's packet came first.
 const TURNED: u32 = 1;
@@ -50,14 +50,14 @@ pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
         // Its link-local address is nobody's to reach: policies are about the others.
         for address in addresses(network, *mac).into_iter().chain([link_local(*mac).into()]) {
             let map = format!("policy_group{}", digit(address));
-            lead(&mut rules.elements, map, address, &group.to_string());
+            add_entry(&mut rules.elements, map, &address.to_string(), group);
         }
     }
     let here = network.endpoints.values().flat_map(|e| e.addresses.iter().map(IpNet::addr));
     let elsewhere = network.remotes.values().flat_map(|remote| remote.addresses.iter().copied());
     for address in here.chain(elsewhere) {
         let twice = canonical([address.to_string(), address.to_string()]);
-        add(&mut rules.elements, format!("policy_self{}", digit(address)), twice);
+        add_element(&mut rules.elements, format!("policy_self{}", digit(address)), twice);
     }
     for allowed in &policies.allowed {
         let port = |group: u32, from: Option<IpAddr>, (protocol, port): ProtocolPort| {
@@ -69,17 +69,17 @@ pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
         match allowed {
             Allowed::Host(group, from) => {
                 let host = canonical([group.to_string(), from.to_string()]);
-                add(&mut rules.elements, format!("policy_hosts{}", digit(*from)), host);
+                add_element(&mut rules.elements, format!("policy_hosts{}", digit(*from)), host);
             }
             Allowed::Port(group, from, to) => {
                 let set = format!("policy_ports{}", digit(*from));
                 for to in [*to, ping(from)] {
-                    add(&mut rules.elements, set.clone(), port(*group, Some(*from), to));
+                    add_element(&mut rules.elements, set.clone(), port(*group, Some(*from), to));
                 }
             }
             Allowed::Anybody(group, to) => {
                 for to in [*to].into_iter().chain(PINGS) {
-                    add(&mut rules.elements, "policy_anybody".into(), port(*group, None, to));
+                    add_element(&mut rules.elements, "policy_anybody", port(*group, None, to));
                 }
             }
         }
@@ -95,21 +95,21 @@ pub(crate) fn bridged(network: &NetworkIntent, policies: &Policies) -> Rules {
     }
     let elements = &mut rules.elements;
     for mac in policies.closed.keys() {
-        add(elements, "policy_closed".into(), mac.to_string());
+        add_element(elements, "policy_closed", mac.to_string());
         if network.endpoints.values().any(|endpoint| endpoint.mac == *mac) {
-            add(elements, "policy_ports".into(), port_name(*mac));
+            add_element(elements, "policy_ports", port_name(*mac));
         }
     }
     for endpoint in network.endpoints.values() {
         for address in endpoint.addresses.iter().map(IpNet::addr) {
             let map = format!("policy_mac{}", digit(address));
-            lead(elements, map, address, &endpoint.mac.to_string());
+            add_entry(elements, map, &address.to_string(), endpoint.mac);
         }
     }
     for (mac, remote) in &network.remotes {
         for address in &remote.addresses {
             let station = canonical([mac.to_string(), address.to_string()]);
-            add(elements, format!("policy_station{}", digit(*address)), station);
+            add_element(elements, format!("policy_station{}", digit(*address)), station);
         }
     }
     rules
@@ -364,17 +364,4 @@ fn ip(address: IpAddr) -> &'static str {
 
 fn digit(address: IpAddr) -> &'static str {
     FAMILIES[usize::from(address.is_ipv6())].2
-}
-
-fn add(elements: &mut Elements, set: String, element: String) {
-    elements.entry(set).or_default().insert(element);
-}
-
-/// Maps an address. Of two that have one the first stands: the kernel would refuse the whole transaction.
-fn lead(elements: &mut Elements, map: String, address: IpAddr, to: &str) {
-    let entries = elements.entry(map).or_default();
-    let key = entry(&address.to_string(), "");
-    if !entries.range(key.clone()..).next().is_some_and(|next| next.starts_with(&key)) {
-        entries.insert(key + to);
-    }
 }

@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::net::IpAddr;
 
+use nft::Tables;
+use words::MacAddr;
+
 use crate::intent::{Allowed, Intent, LocalEndpoint, NetworkIntent, PhysicalIntent, Policies};
-use crate::mac::MacAddr;
-use crate::nft::Tables;
 use crate::state::NetnsKey;
 
 /// What is kept of intents.

@@ -6,10 +6,10 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use nft::{Family, Table};
 use serde::{Deserialize, Serialize};
+use words::MacAddr;
 
-use crate::mac::MacAddr;
-use crate::nft::{Family, Table};
 use crate::sharing::{Parent, Sharing, Tagged};
 
 /// A network namespace that this crate works in.

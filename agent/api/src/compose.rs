@@ -1,6 +1,6 @@
 //! How Docker Compose marks what it has made, and knows it again.
 
-use gossip::service::Selector;
+use words::spec::Selector;
 
 /// Label with the project of a container or a network.
 pub const PROJECT: &str = "com.docker.compose.project";

@@ -1,6 +1,6 @@
 //! Settings of services, as people read them.
 
-use gossip::service::{HealthGate, Probe};
+use words::spec::{HealthGate, Probe};
 
 /// What decides whether a backend is healthy, in one line.
 pub fn health_text(health: &HealthGate) -> String {

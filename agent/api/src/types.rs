@@ -58,8 +58,8 @@ mod traffic;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use gossip::Size;
 use serde::{Deserialize, Serialize};
+use words::Size;
 
 pub use encryption::{Encryption, Tunnel};
 pub use networks::{Network, NetworkDetail, NetworkRequest};

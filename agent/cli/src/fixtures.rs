@@ -26,7 +26,7 @@ pub(super) fn nodes() -> Vec<Node> {
         admitted: "token".into(),
         ephemeral_seconds: None,
         written: gossip::Size { records: 120, bytes: 48_000 },
-        may_write: gossip::Size::share(gossip::Role::Worker),
+        may_write: gossip::Role::Worker.share(),
     };
     vec![
         Node {

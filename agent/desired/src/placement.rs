@@ -41,11 +41,11 @@ pub(super) fn network(
     site: &Site<'_>,
     legs: &Legs,
     left_out: &mut BTreeMap<EndpointId, String>,
-) -> Option<(NetworkIntent, BTreeMap<overlay::MacAddr, NodeId>)> {
+) -> Option<(NetworkIntent, BTreeMap<MacAddr, NodeId>)> {
     let network = site.network;
     state.nodes.get(&local.id)?.participations.get(&network.id)?;
     let router_mac = macs::router(local.id, network.id);
-    let mut taken = BTreeSet::from([router_mac, MacAddr(PLACEHOLDER_MAC.0)]);
+    let mut taken = BTreeSet::from([router_mac, PLACEHOLDER_MAC]);
     let mut endpoints = BTreeMap::new();
     let mut remotes = BTreeMap::new();
     let mut stations = BTreeMap::new();
@@ -90,7 +90,7 @@ pub(super) fn network(
             continue;
         }
         let remote = RemoteEndpoint { vtep, addresses: addresses_of(endpoint).collect() };
-        let mac = overlay::MacAddr(endpoint.body.mac.0);
+        let mac = endpoint.body.mac;
         remotes.insert(mac, remote);
         stations.insert(mac, endpoint.node);
     }
@@ -101,18 +101,13 @@ pub(super) fn network(
         let Some(vtep) = vtep(node.id) else { continue };
         let mac = macs::router(node.id, network.id);
         if taken.insert(mac) {
-            let mac = overlay::MacAddr(mac.0);
             routers.insert(mac, RemoteRouter { vtep });
             stations.insert(mac, node.id);
         }
     }
     let slot = local.kept.uplinks.get(&network.body.vni);
     let slot = slot.filter(|_| !network.body.internal || site.need.port);
-    let mesh = Mesh {
-        mark: MESH_MARK,
-        neighbour: PLACEHOLDER_NEIGHBOUR,
-        mac: overlay::MacAddr(PLACEHOLDER_MAC.0),
-    };
+    let mesh = Mesh { mark: MESH_MARK, neighbour: PLACEHOLDER_NEIGHBOUR, mac: PLACEHOLDER_MAC };
     let egress = leaves_by(state, network, unreachable, local.id);
     let egress = egress.filter(|node| *node != local.id);
     let intent = NetworkIntent {
@@ -120,12 +115,12 @@ pub(super) fn network(
         mtu: mtu(network, local),
         encrypted: network.body.encrypted,
         gateways: gateways(network),
-        router_mac: overlay::MacAddr(router_mac.0),
+        router_mac,
         internal: network.body.internal,
         multicast: network.settings.multicast,
         uplink: slot.map(|slot| uplink(state, network, local, *slot)),
         routes: routes(site),
-        egress: egress.map(|node| overlay::MacAddr(macs::router(node, network.id).0)),
+        egress: egress.map(|node| macs::router(node, network.id)),
         mesh: site.meshed.then_some(mesh),
         policies: None,
         endpoints,
@@ -151,7 +146,7 @@ pub(super) fn here(
     Some(LocalEndpoint {
         sandbox: place.sandbox.clone(),
         ifname: place.ifname.clone(),
-        mac: overlay::MacAddr(endpoint.body.mac.0),
+        mac: endpoint.body.mac,
         addresses: with_prefix(endpoint, network),
         default_route: place.default_route,
         leg: legs.mark(id),

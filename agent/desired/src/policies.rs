@@ -27,14 +27,14 @@ pub(super) fn of(
         |endpoint: &Endpoint| intent.endpoints.contains_key(&endpoint.body.id.to_string());
     // A MAC may be another's: then this one is not on the network.
     let is_there = |endpoint: &Endpoint| {
-        let remote = intent.remotes.get(&overlay::MacAddr(endpoint.body.mac.0));
+        let remote = intent.remotes.get(&endpoint.body.mac);
         remote.is_some_and(|remote| addresses_of(endpoint).eq(remote.addresses.iter().copied()))
     };
     let (mut closed, mut members) = (BTreeMap::new(), BTreeMap::<u32, Vec<EndpointId>>::new());
     for (id, group) in &groups {
         let endpoint = &state.endpoints[id];
         if is_here(endpoint) || is_there(endpoint) {
-            closed.insert(overlay::MacAddr(endpoint.body.mac.0), *group);
+            closed.insert(endpoint.body.mac, *group);
             members.entry(*group).or_default().push(*id);
         }
     }

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api::types::RESERVED_BY;
-use gossip::service::{self, PublishMode, PublishedPort, Selection, Service};
+use gossip::service::{Protocol, PublishMode, PublishedPort, Selection, Service};
 use gossip::{ClusterState, EndpointId, Network, NetworkId, NodeId, ServiceId};
 use ipnet::IpNet;
 use keeper::ports::HostPort;
-use loadbalancer::Protocol;
 
 use super::Peers;
 use crate::local::LocalNode;
@@ -272,25 +271,15 @@ fn published(port: &PublishedPort, protocol: Protocol) -> loadbalancer::Publishe
         protocol,
         port: port.published,
         target: port.target,
-        mode: match port.mode {
-            PublishMode::Ingress => loadbalancer::PublishMode::Ingress,
-            PublishMode::Host => loadbalancer::PublishMode::Host,
-        },
+        mode: port.mode,
         host_ip: port.host_ip,
-        source: match port.source_ip {
-            service::SourceIp::Keep => loadbalancer::SourceIp::Keep,
-            service::SourceIp::Snat => loadbalancer::SourceIp::Snat,
-        },
+        source: port.source_ip,
         held: false,
     }
 }
 
-fn protocol(protocol: service::Protocol) -> Option<Protocol> {
-    match protocol {
-        service::Protocol::Tcp => Some(Protocol::Tcp),
-        service::Protocol::Udp => Some(Protocol::Udp),
-        service::Protocol::Sctp => None,
-    }
+fn protocol(protocol: Protocol) -> Option<Protocol> {
+    Some(protocol).filter(|protocol| *protocol != Protocol::Sctp)
 }
 
 /// Addresses of a host, by interface.

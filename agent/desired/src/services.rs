@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use dns::Zone;
-use gossip::service::{self, Affinity, EndpointMode, Ineligible, Selection};
+use gossip::service::{self, EndpointMode, Ineligible, Selection};
 use gossip::{ClusterState, NetworkId, ServiceId};
 use loadbalancer::{Backend, Service};
 
@@ -42,14 +42,10 @@ pub(super) fn balanced(
                 }
                 EndpointMode::Dnsrr => loadbalancer::EndpointMode::DnsRoundRobin,
             };
-            let affinity = match service.body.spec.affinity {
-                Affinity::None => loadbalancer::Affinity::None,
-                Affinity::ClientIp => loadbalancer::Affinity::ClientIp,
-            };
             let seen = Service {
                 name: service.id.to_string(),
                 mode,
-                affinity,
+                affinity: service.body.spec.affinity,
                 local_first: service.body.spec.local_first,
                 backends: backends(selection, service, local, unreachable, site),
                 ports: published.of(Publisher::Service(service.id), site.network.id).to_vec(),

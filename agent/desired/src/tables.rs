@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gossip::service::Selection;
 use gossip::{ClusterState, NetworkId};
 use ipnet::IpNet;
-use loadbalancer::{Host, HostNetwork, Inside, Leg, Mac, Network, Service};
+use loadbalancer::{Host, HostNetwork, Inside, Leg, Network, Service};
 use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, uplink_name};
 
 use super::policy_routing::Legs;
@@ -49,7 +49,7 @@ pub(super) fn sandboxes(
     let tables = |on: &BTreeSet<NetworkId>, legs: &[Leg]| {
         let shared: Vec<_> = on.iter().filter_map(|id| brought.get(id).cloned()).collect();
         let is_balanced = !shared.is_empty() || !legs.is_empty();
-        let balance = || rules(loadbalancer::sandbox(legs));
+        let balance = || loadbalancer::sandbox(legs);
         let own = is_balanced.then(balance).unwrap_or_default();
         let mut rules = Rules { shared, ..own };
         rules.ruleset.chains.insert("names".into(), names());
@@ -86,13 +86,13 @@ pub(super) fn mesh(
         let publishing = services.iter().copied().filter(|service| !service.ports.is_empty());
         let network = Network {
             services: services.clone(),
-            router: Mac(intent.router_mac.0),
-            routers: intent.routers.keys().map(|mac| Mac(mac.0)).collect(),
+            router: intent.router_mac,
+            routers: intent.routers.keys().copied().collect(),
             beyond: intent.routes.keys().copied().collect(),
         };
         let both = [
-            (Family::Inet, rules(loadbalancer::network(&network))),
-            (Family::Bridge, rules(loadbalancer::bridge(&network))),
+            (Family::Inet, loadbalancer::network(&network)),
+            (Family::Bridge, loadbalancer::bridge(&network)),
         ];
         tables.insert(NetnsKey::Network(vni), Arc::new(both.into()));
         if let Some(uplink) = intent.uplink.as_ref().filter(|_| site.need.port) {
@@ -114,7 +114,7 @@ pub(super) fn mesh(
             uplinks: super::uplinks(state),
             networks: published,
         };
-        let table = BTreeMap::from([(Family::Inet, rules(loadbalancer::host(&host)))]);
+        let table = BTreeMap::from([(Family::Inet, loadbalancer::host(&host))]);
         tables.insert(NetnsKey::Host, Arc::new(table));
     }
     tables
@@ -135,19 +135,4 @@ fn names() -> overlay::Chain {
         "ip saddr != {asker} ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {ours}"
     );
     overlay::Chain::base("type nat hook output priority -110", [rule])
-}
-
-fn rules(ruleset: loadbalancer::Ruleset) -> Rules {
-    let set = |set: loadbalancer::Set| overlay::Set { map: set.map, spec: set.declaration };
-    let chain =
-        |chain: loadbalancer::Chain| overlay::Chain { hook: chain.hook, rules: chain.rules };
-    Rules {
-        ruleset: overlay::Ruleset {
-            sets: ruleset.sets.into_iter().map(|(name, s)| (name, set(s))).collect(),
-            counters: BTreeSet::new(),
-            chains: ruleset.chains.into_iter().map(|(name, c)| (name, chain(c))).collect(),
-        },
-        elements: ruleset.elements,
-        shared: Vec::new(),
-    }
 }

@@ -100,7 +100,7 @@ impl Cluster {
                 participations: BTreeSet::new(),
                 promise: None,
                 written: Size::default(),
-                share: Size::share(Role::Worker),
+                share: Role::Worker.share(),
             };
             state.nodes.insert(key.id(), node);
         }

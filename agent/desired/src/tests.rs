@@ -124,7 +124,7 @@ fn a_local_endpoint_brings_its_network_with_everyone_on_it() {
     assert_eq!(local.addresses, nets(&["10.0.0.2/24", "fd00::2/64"]));
     assert_eq!((local.sandbox.as_str(), local.ifname.as_str()), ("box-web", "eth0"));
     assert!(local.default_route);
-    let remote = &network.remotes[&overlay::MacAddr(scene.endpoint(db).body.mac.0)];
+    let remote = &network.remotes[&scene.endpoint(db).body.mac];
     assert_eq!(remote.vtep, IpAddr::from([192, 0, 2, 2]));
     assert_eq!(remote.addresses, ips(&["10.0.0.200", "fd00::8000:0:0:1"]));
     let vteps: Vec<_> = network.routers.values().map(|router| router.vtep).collect();
@@ -261,8 +261,8 @@ fn a_record_that_is_set_back_takes_no_mac_from_a_router_or_the_holder_of_an_addr
 
     let network = &desired.intent.networks[&scene.vni(app)];
     let honest = IpAddr::from([192, 0, 2, 3]);
-    assert_eq!(network.remotes[&overlay::MacAddr(held.0)].vtep, honest);
-    assert_eq!(network.routers[&overlay::MacAddr(router.0)].vtep, honest);
+    assert_eq!(network.remotes[&held].vtep, honest);
+    assert_eq!(network.routers[&router].vtep, honest);
     assert!(thieves.iter().all(|thief| desired.left_out[thief].contains("MAC")));
 }
 
@@ -390,7 +390,7 @@ fn an_encrypted_network_goes_by_tunnels_to_who_has_the_keys() {
     let app = scene.network("app", "10.0.0.0/24");
     scene.here(app, "web", "10.0.0.2");
     let db = scene.cluster.endpoint(1, app, "db", "10.0.0.200");
-    let mac = overlay::MacAddr(scene.endpoint(db).body.mac.0);
+    let mac = scene.endpoint(db).body.mac;
     assert_eq!(scene.compute().tunnels, None);
 
     let vni = scene.vni(app);

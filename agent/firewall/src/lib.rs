@@ -220,8 +220,8 @@ pub const PLACED: &str = "firewalld";
 
 #[cfg(test)]
 mod tests {
-    use gossip::service::Protocol;
     use ruleset::Kind;
+    use words::spec::Protocol;
 
     use super::*;
 

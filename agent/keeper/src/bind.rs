@@ -9,10 +9,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use gossip::service::Protocol;
 use nix::errno::Errno;
 use overlay::kernel::{PortOwner, Transport, port_owners};
 use socket2::{Domain, Socket, Type};
+use words::spec::Protocol;
 
 use crate::ports::HostPort;
 

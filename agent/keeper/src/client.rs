@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use dns::Zones;
 use dns::server::DomainSettings;
-use gossip::EndpointId;
 use overlay::kernel::netns::NetnsError;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::socket_peercred;
@@ -20,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use words::EndpointId;
 
 mod held;
 mod ports;

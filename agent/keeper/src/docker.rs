@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api::types::{PortRequest, Protocol, Published};
-use gossip::EndpointId;
 use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
+use words::EndpointId;
 
 /// Name of the driver, which is the name of the plugin's socket.
 pub const DRIVER: &str = "overlayd";

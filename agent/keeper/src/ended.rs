@@ -13,9 +13,9 @@ use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use gossip::EndpointId;
 use overlay::kernel::netns::Netns;
 use serde::{Deserialize, Serialize};
+use words::EndpointId;
 
 use crate::file_id::FileId;
 use crate::process::Process;

@@ -72,7 +72,7 @@ const AT_ONCE: usize = 100;
 mod tests {
     use std::net::TcpListener;
 
-    use gossip::service::Protocol;
+    use words::spec::Protocol;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use dns::ZonesChange;
 use dns::server::DomainSettings;
-use gossip::EndpointId;
 use serde::{Deserialize, Serialize};
+use words::EndpointId;
 
 use super::ended::Life;
 use crate::file_id::FileId;

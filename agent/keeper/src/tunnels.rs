@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr};
 
-use gossip::{NodeId, SealPublicKey};
 use overlay::{MacAddr, Secret};
 use serde::{Deserialize, Serialize};
+use words::{NodeId, SealPublicKey};
 
 /// The tunnels of this host, and what goes through them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -84,7 +84,7 @@ async fn links(agent: &Agent, sandbox: &str) -> io::Result<Links> {
         let addresses = link.addresses.iter().take(ADDRESSES).copied().collect();
         Elsewhere { ifname: link.name.clone(), addresses }
     });
-    let name = |link: Interface| Some((MacAddr(link.mac?.0), link.name));
+    let name = |link: Interface| Some((link.mac?, link.name));
     Ok(Links { names: all.into_iter().filter_map(name).collect(), default })
 }
 

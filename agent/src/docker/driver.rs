@@ -252,7 +252,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Refusal> {
     });
     placed.map_err(|error| Refusal::internal("disk", &error))?;
 
-    let mac = overlay::MacAddr(endpoint.body.mac.0);
+    let mac = endpoint.body.mac;
     // A pass that began before the endpoint was known may be about to remove the network, with all that is in it.
     agent.stands(id, None, SETTLE).await?;
     let here = agent.local_node(&joined, &state);

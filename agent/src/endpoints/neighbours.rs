@@ -57,7 +57,7 @@ async fn other(agent: &Agent, joined: &Joined, network: &Network, ip: Ipv4Addr) 
     let local = agent.local_node(joined, &state);
     // a VLAN that is about to be made says nothing yet
     let link: HostLink = desired::parent(&state, network, &local).ok()??.clone();
-    let own = MacAddr(macs::of_wanted(&network.body, &[ip.into()])?.0);
+    let own = macs::of_wanted(&network.body, &[ip.into()])?;
     match spawn_blocking(move || holder(&link, ip)).await {
         // an endpoint that had it, and has just ended
         Ok(Ok(mac)) => mac.filter(|mac| *mac != own),

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api::types::{PortRequest, Published, ServiceRequest, run};
-use gossip::service::PublishedPort;
 use ipnet::IpNet;
+use words::spec::PublishedPort;
 
 use super::diagnostic::{Findings, Place, suggest};
 use super::model::Network;
-use gossip::service::PortsByNumber;
 use ipam::subnet::gateway as usual_gateway;
+use words::spec::PortsByNumber;
 
 /// What networks and services lay claim to, each with its place, in the order of the files.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use api::compose::default_select;
 use api::types::{Affinity, EndpointMode, PortRequest, PublishMode, ServiceRequest, SourceIp};
-use gossip::Party;
-use gossip::service::{External, SpecError};
+use words::spec::Party;
+use words::spec::{External, SpecError};
 
 use super::checks::Claims;
 use super::diagnostic::{Findings, Place};

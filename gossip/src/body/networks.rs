@@ -5,9 +5,9 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
+use words::{Hash, NetworkId, NodeId};
 
 use super::{Body, Kind};
-use crate::id::{Hash, NetworkId, NodeId};
 use crate::record::{Draft, Record};
 use crate::wire::{self, DecodeError};
 

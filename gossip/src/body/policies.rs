@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use words::spec::{Exposed, Party};
+use words::{Hash, NetworkId, PolicyId};
 
-use crate::id::{Hash, NetworkId, PolicyId};
-use crate::spec::{Exposed, Party};
 use crate::wire;
 
 /// Lets one party of a network reach another. Key: its id. Of all records for one id, the one with the highest (revision, HLC, NodeId) prevails.
@@ -62,7 +62,7 @@ const POLICY_DOMAIN: &[u8] = b"ovl-policy1";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::Protocol;
+    use words::spec::Protocol;
 
     #[test]
     fn what_is_said_twice_is_one_policy() {

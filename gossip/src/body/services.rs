@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
+use words::spec::check::{MAX_LEN, name_error, result, spec_errors};
+use words::spec::{EndpointMode, ServiceSpec, SpecError};
+use words::{EndpointId, NetworkId, NodeId, ServiceId};
 
 use crate::hlc::Hlc;
-use crate::id::{EndpointId, NetworkId, NodeId, ServiceId};
 
-use crate::spec::check::{MAX_LEN, name_error, result, spec_errors};
-use crate::spec::{EndpointMode, ServiceSpec, SpecError};
 use crate::wire;
 
 /// When, and by whom, a name or port was claimed: the lowest holds.
@@ -187,6 +187,8 @@ impl EndpointHealth {
         cut
     }
 }
+
+const _: () = assert!(MAX_LEN + 16 * 1024 <= crate::record::Record::MAX_VALUE);
 
 #[cfg(test)]
 mod tests {

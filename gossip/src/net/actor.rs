@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
+use words::NodeId;
 
 pub(super) use self::pace::Pace;
 pub(super) use self::writing::Writes;
@@ -29,7 +30,6 @@ use super::places::{Met, usable};
 use super::socket::Socket;
 use super::witness::Witness;
 use crate::body::{Kind, NodeFacts, Role};
-use crate::id::NodeId;
 use crate::keys::PublicKey;
 use crate::members::Members;
 use crate::record::Record;

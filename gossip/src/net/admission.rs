@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, timeout};
+use words::{ClusterId, NodeId};
 
 use super::command::{self, Admission, AdmitError, Admitted, ApproveError, Command, PendingJoin};
 use super::frame::{self, FrameError};
@@ -16,7 +17,6 @@ use super::join::{FromJoiner, MAX_JOIN, REMINDER, ToJoiner};
 use super::link::Purpose;
 use super::peers::Peers;
 use crate::body::{Role, Via};
-use crate::id::{ClusterId, NodeId};
 use crate::keys::{NodeKey, PublicKey};
 use crate::members::MemberState;
 use crate::state::ClusterState;

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
+use words::NodeId;
 
 use super::frame::FrameError;
 use super::hello::DialError;
 use super::link::MAX_CALL;
 use crate::body::{Role, Via};
-use crate::id::NodeId;
 use crate::keys::{NodeKey, PublicKey};
 use crate::record::{Draft, Record};
 use crate::replica::{PrepareError, RecoverError};

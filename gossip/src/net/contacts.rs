@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tracing::debug;
+use words::NodeId;
 
 use super::hello::DialError;
 use super::link::Link;
 use super::peers::Peers;
-use crate::id::NodeId;
 
 /// Where to look, and when to look again.
 pub(super) struct Contacts {

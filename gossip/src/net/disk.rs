@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use tokio::sync::{mpsc, oneshot};
+use words::{ClusterId, NodeId};
 
-use crate::id::{ClusterId, NodeId};
 use crate::record::{Record, RecordKey};
 
 /// A disk that cannot be used.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
+use words::{ClusterId, NodeId};
 
 use super::admission::Admissions;
 use super::command::{
@@ -17,7 +18,6 @@ use super::hello::DialError;
 use super::link::MAX_CALL;
 use super::peers::{self, Peers};
 use crate::body::{Role, Via};
-use crate::id::{ClusterId, NodeId};
 use crate::keys::{NodeKey, PublicKey};
 use crate::members::Members;
 use crate::record::Draft;

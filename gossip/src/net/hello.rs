@@ -15,12 +15,12 @@ use std::time::Duration;
 use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
+use words::{ClusterId, NodeId};
 
 use super::frame::{self, FrameError};
 use super::socket::Socket;
 use super::tls::peer_key;
 use crate::genesis;
-use crate::id::{ClusterId, NodeId};
 use crate::keys::{PublicKey, SealPublicKey};
 use crate::record::Record;
 use crate::sealed::SealSession;

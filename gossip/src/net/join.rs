@@ -22,6 +22,7 @@ use quinn::{RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use words::{ClusterId, NodeId};
 
 use super::command::Admitted;
 use super::frame::{self, FrameError};
@@ -29,7 +30,6 @@ use super::hello::{self, DONE, DialError, Dialled, Hello};
 use super::link::{self, Purpose};
 use super::socket::Socket;
 use crate::body::Role;
-use crate::id::{ClusterId, NodeId};
 use crate::keys::PublicKey;
 use crate::trust::{
     Applicant, ApprovalRefusal, Challenge, Commitment, Committed, ExchangeError, JoinToken,

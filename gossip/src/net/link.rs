@@ -19,10 +19,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt, WriteError};
 use tokio::time::timeout;
+use words::NodeId;
 
 use super::frame::{self, FrameError};
 use super::hello::{DONE, REMOVED, REPLACED, VerifiedPeer};
-use crate::id::NodeId;
 use crate::record::Record;
 use crate::sealed::SealSession;
 use crate::sync::{self, SyncReply, SyncRequest};

@@ -11,6 +11,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::debug;
+use words::NodeId;
 
 use super::admission::Admissions;
 use super::command::{CallError, LeaveError, RpcCall};
@@ -22,7 +23,6 @@ use super::serve;
 use super::socket::Socket;
 use super::tls::widen;
 use crate::body::{NodeFacts, Role};
-use crate::id::NodeId;
 use crate::members::{MemberState, Members};
 use crate::record::Record;
 use crate::state::ClusterState;

@@ -6,8 +6,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
+use words::NodeId;
+
 use crate::body::NodeFacts;
-use crate::id::NodeId;
 
 /// Where each member was heard.
 #[derive(Debug, Default)]

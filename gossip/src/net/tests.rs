@@ -9,6 +9,7 @@ use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use words::NodeId;
 
 use super::frame::{self, FrameError};
 use super::hello::{self, Dialled, Hello, HelloRefusal, HelloReply, MemberHello};
@@ -18,7 +19,6 @@ use super::{Config, DialError, Handle, Identity, Socket, start};
 use crate::body::{Body, Removal, Role, Via};
 use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
-use crate::id::NodeId;
 use crate::keys::{NodeKey, SealKey};
 use crate::record::Draft;
 use crate::sync::{SyncReply, SyncRequest, encode_push};

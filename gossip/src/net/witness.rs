@@ -12,8 +12,8 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use tracing::warn;
+use words::NodeId;
 
-use crate::id::NodeId;
 use crate::log::At;
 
 /// The file, and what was written to it last.

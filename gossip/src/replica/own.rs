@@ -19,10 +19,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use words::NodeId;
+
 use super::Replica;
 use crate::body::{Body, Kind, Role};
 use crate::fork::Fork;
-use crate::id::NodeId;
 use crate::log::{At, Log};
 use crate::record::{Draft, Record};
 use crate::state::{ClusterState, Node, RemovedNode};

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use words::{NodeId, Size};
+
 use super::Replica;
 use crate::body::{Admission, Body, Kind, Removal, Role, Via};
 use crate::chain;
-use crate::id::NodeId;
 use crate::keys::{NodeKey, PublicKey};
 use crate::log::Log;
 use crate::record::{Draft, Record, RecordError, Stamp};
-use crate::size::Size;
+use crate::size::tolerated;
 use crate::state::ClusterState;
 use crate::store::admission_in;
 use crate::trust::Passport;
@@ -177,7 +178,7 @@ impl Replica {
         }
         let decides = records.iter().any(chain::is_chained);
         let grows = size.records > log.size().records || size.bytes > log.size().bytes;
-        grows && size.reaches(if decides { share.tolerated() } else { share })
+        grows && size.reaches(if decides { tolerated(share) } else { share })
     }
 
     /// Makes prepared records visible, and pushes them. They are on disk.

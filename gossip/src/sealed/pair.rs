@@ -6,9 +6,9 @@
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
+use words::{ClusterId, NodeId};
 use zeroize::Zeroizing;
 
-use crate::id::{ClusterId, NodeId};
 use crate::keys::{SealKey, SealPublicKey};
 
 /// What tells the processes of a sender apart, in clear: random, so that no nonce comes twice under one key.

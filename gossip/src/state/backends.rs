@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use words::spec::{HealthGate, Selector, ServiceSpec};
+use words::{EndpointId, NetworkId, NodeId, ServiceId};
+
 use crate::body::Health;
-use crate::id::{EndpointId, NetworkId, NodeId, ServiceId};
-use crate::spec::{HealthGate, Selector, ServiceSpec};
 
 use super::{ClusterState, Endpoint, Node, Service};
 

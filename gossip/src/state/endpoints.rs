@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Index;
 
-use crate::id::{EndpointId, NetworkId};
+use words::{EndpointId, NetworkId};
 
 use super::Endpoint;
 
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
     use crate::body::EndpointBody;
     use crate::hlc::Hlc;
-    use crate::id::{MacAddr, NodeId};
+    use words::{MacAddr, NodeId};
 
     fn endpoint(id: u8, network: u8) -> Endpoint {
         let node = NodeId::from_bytes([1; 16]);

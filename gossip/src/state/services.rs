@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use words::spec::{External, HealthGate, PublishMode, PublishedPort, ServiceSpec};
+use words::{EndpointId, NetworkId, NodeId, ServiceId};
+
 use crate::body::{Claim, Home, ServiceBody, ServiceNetwork, Since};
-use crate::id::{EndpointId, NetworkId, NodeId, ServiceId};
-use crate::spec::{External, HealthGate, PublishMode, PublishedPort, ServiceSpec};
 
 use super::{ClusterState, Endpoint, Selection};
 

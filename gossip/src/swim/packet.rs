@@ -12,9 +12,9 @@ use std::borrow::Cow;
 
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Member, Message};
+use words::NodeId;
 
 use super::SwimId;
-use crate::id::NodeId;
 use crate::wire::{self, DecodeError};
 
 /// foca's view of `gossip::wire`.

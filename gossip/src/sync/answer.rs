@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use words::NodeId;
+
 use super::message::{self, CHUNK, ListingEntry, MAX_SUMMARIES, Summary, SyncReply, SyncRequest};
-use crate::id::NodeId;
 use crate::log::At;
 use crate::record::RecordKey;
 use crate::store::Store;

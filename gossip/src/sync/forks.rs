@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use proptest::prelude::*;
+use words::{Hash, NodeId};
 
 use super::answer::answer;
 use super::message::{self, SyncReply};
@@ -12,7 +13,6 @@ use super::session::{Resume, Session};
 use crate::body::Kind;
 use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
-use crate::id::{Hash, NodeId};
 use crate::keys::NodeKey;
 use crate::live::LiveSet;
 use crate::record::{Draft, Record, Stamp};

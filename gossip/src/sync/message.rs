@@ -1,8 +1,8 @@
 //! The messages of anti-entropy and push, all bounded.
 
 use serde::{Deserialize, Serialize};
+use words::{Hash, NodeId};
 
-use crate::id::{Hash, NodeId};
 use crate::log::{At, Log};
 use crate::record::{Record, RecordKey};
 use crate::store::Store;

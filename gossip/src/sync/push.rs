@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-
-use crate::id::NodeId;
+use words::NodeId;
 
 /// A few peers that change slowly, so that connections are used again.
 pub(crate) struct Neighbours {

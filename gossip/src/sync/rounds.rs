@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
+use words::NodeId;
 
 use super::message::{self, SyncReply, SyncRequest};
 use super::session::{Resume, Session, Step};
-use crate::id::NodeId;
 use crate::store::Store;
 
 /// One comparison a second, one at a time.

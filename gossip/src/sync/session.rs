@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
+use words::{Hash, NodeId};
+
 use super::message::{ListingEntry, Summary, SyncReply, SyncRequest};
-use crate::id::{Hash, NodeId};
 use crate::live::LiveSet;
 use crate::log::At;
 use crate::record::{Record, RecordKey};

@@ -1,8 +1,8 @@
 //! Who asks to be let in.
 
 use serde::{Deserialize, Serialize};
+use words::NodeId;
 
-use crate::id::NodeId;
 use crate::keys::{NodeKey, PublicKey, SealKey, SealPublicKey};
 
 /// A node that asks to be let in: its keys, and its name.

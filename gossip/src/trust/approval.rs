@@ -20,9 +20,9 @@ use std::str::FromStr;
 
 use data_encoding::BASE32_NOPAD;
 use serde::{Deserialize, Serialize};
+use words::{ClusterId, Hash};
 
 use crate::body::Role;
-use crate::id::{ClusterId, Hash};
 use crate::keys::{PublicKey, Signature};
 use crate::trust::applicant::Applicant;
 use crate::trust::passport::Passport;

@@ -1,7 +1,8 @@
 //! The joiner's side of the approval exchange: [`Committed`], then [`Awaiting`].
 
+use words::ClusterId;
+
 use crate::body::Role;
-use crate::id::ClusterId;
 use crate::keys::{NodeKey, PublicKey, Signature};
 use crate::trust::applicant::Applicant;
 use crate::trust::approval::{Challenge, Commitment, JoinCode, Reveal, RevealAccepted, Transcript};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use words::{ClusterId, NodeId};
 
 use crate::body::{Genesis, Kind, Role};
 use crate::genesis::{self, GenesisError};
-use crate::id::{ClusterId, NodeId};
 use crate::keys::PublicKey;
 use crate::record::Record;
 use crate::state::ClusterState;

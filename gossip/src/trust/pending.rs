@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
+use words::{ClusterId, NodeId};
+
 use crate::body::Role;
-use crate::id::{ClusterId, NodeId};
 use crate::keys::NodeKey;
 use crate::trust::applicant::Applicant;
 use crate::trust::approval::{
@@ -424,7 +425,7 @@ mod tests {
     fn who_aborts_makes_room_for_others_and_not_for_itself() {
         let (now, mut manager) = (Instant::now(), Manager::new());
         let stranger = Source::Joiner("2001:db8::1".parse().expect("an address"));
-        let commitment = |n: u8| Commitment(crate::id::Hash::of(&[&[n]]));
+        let commitment = |n: u8| Commitment(words::Hash::of(&[&[n]]));
         let mut ask = |from, n| {
             let passport = manager.passport.clone();
             let asked = manager.commit_from(now, from, passport, commitment(n)).is_ok();

@@ -17,9 +17,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use words::ClusterId;
 
 use crate::body::{Body, Kind, Role, TokenBody, Via};
-use crate::id::ClusterId;
 use crate::keys::{NodeKey, PublicKey, Signature};
 use crate::record::Record;
 use crate::state::ClusterState;

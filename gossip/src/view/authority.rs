@@ -21,11 +21,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use words::{Hash, NodeId};
+
 use crate::body::{Admission, Body, Kind, Removal, Role, Via};
 use crate::chain::{Chain, MAX_TIPS};
 use crate::genesis;
 use crate::hlc::Hlc;
-use crate::id::{Hash, NodeId};
 use crate::keys::PublicKey;
 use crate::log::{At, Log};
 use crate::record::Record;

@@ -17,9 +17,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use words::{Hash, NetworkId, NodeId};
+
 use crate::body::{Claim, EndpointBody, NameHolders};
 use crate::hlc::Hlc;
-use crate::id::{Hash, NetworkId, NodeId};
 use crate::record::Record;
 use crate::state::{Endpoint, Endpoints, Network};
 

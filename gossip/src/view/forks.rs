@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use words::NodeId;
+
 use crate::fork::Fork;
-use crate::id::NodeId;
 use crate::state::Forked;
 
 use super::{Checked, View};

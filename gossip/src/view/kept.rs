@@ -8,8 +8,9 @@
 
 use std::collections::BTreeMap;
 
+use words::{Hash, NodeId};
+
 use crate::body::Kind;
-use crate::id::{Hash, NodeId};
 use crate::record::{Draft, Record};
 use crate::store::Store;
 

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use words::{NetworkId, ServiceId};
+
 use crate::body::{Claim, NetworkBody, NetworkRemoval, NetworkSettings};
-use crate::id::{NetworkId, ServiceId};
 use crate::record::Record;
 use crate::state::{Endpoints, Network, Service};
 

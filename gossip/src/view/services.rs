@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use words::spec::{Protocol, PublishedPort, is_bounded};
+use words::{EndpointId, NetworkId, NodeId, ServiceId};
+
 use crate::body::{Claim, Drain, EndpointHealth, Home, ServiceBody, ServiceRemoval};
-use crate::id::{EndpointId, NetworkId, NodeId, ServiceId};
-use crate::spec::{Protocol, PublishedPort, is_bounded};
 use crate::state::{Claimed, Endpoints, Network, Service, VipClaim};
 
 use super::View;

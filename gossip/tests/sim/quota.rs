@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gossip::{
     Body, DeedBody, Draft, Hlc, Kind, LiveSet, NodeId, NodeKey, PrepareError, Record, RingId, Role,
-    SignedDeed, Size, Stamp,
+    SignedDeed, Stamp,
 };
 
 use crate::case;
@@ -86,7 +86,7 @@ fn a_flood_of_unknown_records_is_bounded_holds_nobody_up_and_goes_with_its_autho
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
 
         let mut forger = Forger::of(&mut world, bad);
-        let share = Size::share(Role::Worker);
+        let share = Role::Worker.share();
         let count = 3 * share.bytes / Record::MAX_VALUE;
         let flood: Vec<_> =
             (0..count as u64).map(|n| forger.write(n, Some(vec![0; Record::MAX_VALUE]))).collect();
@@ -171,7 +171,7 @@ fn a_node_stops_at_its_share_and_may_still_make_room() {
             Draft { kind: UNKNOWN, key, value }
         };
         let value = || Some(vec![0; Record::MAX_VALUE]);
-        let fitting = Size::share(Role::Worker).bytes / Record::MAX_LEN - 1;
+        let fitting = Role::Worker.share().bytes / Record::MAX_LEN - 1;
         world.write(node, (0..fitting).map(|n| draft(n, value())).collect());
         let more = (fitting..fitting + 3).map(|n| draft(n, value())).collect();
         let refused = world.replica(node).prepare(unix_ms, more);

@@ -106,21 +106,10 @@ impl Change {
     }
 }
 
-/// The rules of a sandbox with these services, in the words of `overlay`.
+/// The rules of a sandbox with these services.
 pub(crate) fn rules(services: &[Service]) -> Rules {
     let inside = Inside { services: services.iter().collect(), ..Inside::default() };
-    let table = loadbalancer::sandbox(&[]);
-    let set = |s: loadbalancer::Set| overlay::Set { map: s.map, spec: s.declaration };
-    let chain = |c: loadbalancer::Chain| overlay::Chain { hook: c.hook, rules: c.rules };
-    Rules {
-        ruleset: overlay::Ruleset {
-            sets: table.sets.into_iter().map(|(name, s)| (name, set(s))).collect(),
-            counters: BTreeSet::new(),
-            chains: table.chains.into_iter().map(|(name, c)| (name, chain(c))).collect(),
-        },
-        elements: loadbalancer::inside(&inside),
-        shared: Vec::new(),
-    }
+    Rules { elements: loadbalancer::inside(&inside), ..loadbalancer::sandbox(&[]) }
 }
 
 /// Service number `n`, with these backends (last byte of the address, weight).

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use loadbalancer::{
-    Host, HostNetwork, MESH_MARK, Mac, Network, Node, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR,
-    Ruleset, Service, bridge, host, network,
+    Host, HostNetwork, MESH_MARK, MacAddr, Network, Node, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR,
+    Rules, Service, bridge, host, network,
 };
 
 use super::{Lab, lab};
@@ -50,8 +50,8 @@ pub(crate) fn mesh(test: &str) -> Option<Mesh> {
     Some(Mesh { lab, networks: Vec::new(), services: Vec::new(), places: Vec::new() })
 }
 
-pub(crate) fn router(host: &str) -> Mac {
-    Mac([2, 0xaa, 0, 0, 0, number(host)])
+pub(crate) fn router(host: &str) -> MacAddr {
+    MacAddr([2, 0xaa, 0, 0, 0, number(host)])
 }
 
 pub(crate) fn number(host: &str) -> u8 {
@@ -115,7 +115,7 @@ impl Mesh {
         ifname: &str,
     ) {
         let (lab, ns) = (&mut self.lab, inner(net, host));
-        let mac = Mac([2, 0x42, 0, 0, net, last]);
+        let mac = MacAddr([2, 0x42, 0, 0, net, last]);
         if ifname == "eth0" {
             lab.namespace(sandbox);
         }
@@ -155,7 +155,7 @@ impl Mesh {
     }
 
     /// The tables of network 1 on a host: `inet` and `bridge`.
-    pub(crate) fn tables(&self, host: &str) -> [Ruleset; 2] {
+    pub(crate) fn tables(&self, host: &str) -> [Rules; 2] {
         let services = self.seen_by(host);
         let peers = HOSTS.into_iter().map(|(peer, _)| peer).filter(|peer| *peer != host);
         let network_of = Network {
@@ -197,7 +197,7 @@ impl Mesh {
                 inet = network(&peers);
             }
             self.lab.load(&inner(*net, host), &inet);
-            self.lab.load(&inner(*net, host), &bridge);
+            self.lab.load_as(nft::Family::Bridge, &inner(*net, host), &bridge);
         }
     }
 

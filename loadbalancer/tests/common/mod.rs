@@ -9,17 +9,16 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-use loadbalancer::{Affinity, Backend, EndpointMode, Inside, Published, Ruleset, Service};
+use loadbalancer::{Affinity, Backend, EndpointMode, Inside, Published, Rules, Service};
+use nft::{Family, Table, table_script};
 
 const SERVER: &str = include_str!("server.py");
 const CLIENT: &str = include_str!("client.py");
 const ELEMENTS: &str = include_str!("elements.py");
 
 /// The table of a sandbox on one network.
-pub(crate) fn table_of(inside: &Inside<'_>) -> Ruleset {
-    let mut table = loadbalancer::sandbox(&[]);
-    table.extend(&loadbalancer::inside(inside));
-    table
+pub(crate) fn table_of(inside: &Inside<'_>) -> Rules {
+    Rules { elements: loadbalancer::inside(inside), ..loadbalancer::sandbox(&[]) }
 }
 
 /// The ports of services, each where it says.
@@ -78,22 +77,28 @@ impl Lab {
     }
 
     /// Loads a table, and sees that it is listed as it was written.
-    pub(crate) fn load(&self, ns: &str, table: &Ruleset) {
-        self.nft(ns, &table.script("overlayd"));
+    pub(crate) fn load(&self, ns: &str, table: &Rules) {
+        self.load_as(Family::Inet, ns, table);
+    }
+
+    pub(crate) fn load_as(&self, family: Family, ns: &str, table: &Rules) {
+        let mut whole = Table::empty();
+        whole.merge(table);
+        self.nft(ns, &table_script(family, &whole));
         let written: BTreeMap<String, BTreeSet<String>> = table
             .elements
             .iter()
             .filter(|(_, e)| !e.is_empty())
             .map(|(s, e)| (s.clone(), e.clone()))
             .collect();
-        assert_eq!(self.elements(ns, table), written);
+        assert_eq!(self.elements(ns, family), written);
     }
 
     /// Elements of the table as the kernel has them.
-    pub(crate) fn elements(&self, ns: &str, table: &Ruleset) -> BTreeMap<String, BTreeSet<String>> {
-        let family = format!("{:?}", table.family).to_lowercase();
+    pub(crate) fn elements(&self, ns: &str, family: Family) -> BTreeMap<String, BTreeSet<String>> {
+        let family = family.as_str();
         let json =
-            run(self.command(ns, "nft").args(["-j", "list", "table", &family, "overlayd"]), "");
+            run(self.command(ns, "nft").args(["-j", "list", "table", family, "overlayd"]), "");
         let lines = run(Command::new("python3").args(["-c", ELEMENTS]), &json);
         lines.lines().fold(BTreeMap::new(), |mut sets, line| {
             let (set, element) = line.split_once('\t').expect("a set and an element");
@@ -121,8 +126,8 @@ impl Lab {
     }
 
     /// Changes the elements of a loaded table, in one transaction.
-    pub(crate) fn change(&self, ns: &str, from: &Ruleset, to: &Ruleset) {
-        assert_eq!((&from.sets, &from.chains), (&to.sets, &to.chains), "only elements change");
+    pub(crate) fn change(&self, ns: &str, from: &Rules, to: &Rules) {
+        assert_eq!(from.ruleset, to.ruleset, "only elements change");
         let none = BTreeSet::new();
         let mut script = String::new();
         // A key is free before it is used anew.
@@ -134,7 +139,7 @@ impl Lab {
             }
         }
         self.nft(ns, &script);
-        assert_eq!(&self.elements(ns, to), &to.elements);
+        assert_eq!(&self.elements(ns, Family::Inet), &to.elements);
     }
 
     /// A server that answers with its name and the client's address.

@@ -3,11 +3,12 @@
 //! Answers to whoever came in by this host leave by it, so the way is chosen by connection, not by destination alone. What another host hands on
 //! leaves by this one: that host does not reach the other.
 
+use nft::{Chain, Elements, Rules, Ruleset, Set};
+use words::{MacAddr, link_local};
+
 use super::default_destination;
 use crate::intent::NetworkIntent;
-use crate::mac::{MacAddr, link_local};
 use crate::names::{BRIDGE, UPLINK};
-use crate::nft::{Chain, Elements, Rules, Ruleset, Set};
 use crate::state::{Hop, Namespace, PolicyRule, RouteKey};
 
 /// Adds the way, and returns the rules that lead to it.

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use words::MacAddr;
+
 use crate::intent::{LocalEndpoint, PhysicalIntent};
-use crate::mac::MacAddr;
 use crate::names::{alias, bridge_port_name, engine_link_name};
 use crate::sharing::Sharing;
 use crate::state::{Link, LinkKind, Namespace, NetnsKey, Port};

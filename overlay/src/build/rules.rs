@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use nft::{Chain, Ruleset, Set};
 
 use crate::intent::{Ports, Underlay};
 use crate::names::LINK_GROUP;
-use crate::nft::{Chain, Ruleset, Set};
 
 /// What leaves a host for workloads comes from these: clients' ports, where nobody expects a server.
 const FREE_PORTS: &str = "32768-65535";

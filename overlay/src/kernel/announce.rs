@@ -11,8 +11,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::libc;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
-
-use crate::mac::MacAddr;
+use words::MacAddr;
 
 /// The frame that announces an address.
 pub(crate) fn frame(address: IpAddr, mac: MacAddr) -> Vec<u8> {

@@ -6,6 +6,7 @@ use std::os::fd::AsRawFd;
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage as Message;
+use nft::{elements_script, table_script};
 use tracing::debug;
 
 use super::announce::Announcer;
@@ -15,8 +16,7 @@ use super::netlink::{Client, errno, has_ipv6};
 use super::netns::{Netns, NetnsError};
 use super::notice::{Subject, Value};
 use super::owners::port_owner;
-use super::{Kernel, announce, link, nft, sysctls, tap, wireguard};
-use crate::nft::{elements_script, table_script};
+use super::{Kernel, announce, link, nft_program, sysctls, tap, wireguard};
 use crate::plan::{End, LinkChange, Object, Plan, Step, WireguardChange};
 use crate::state::{Link, LinkKind, NetnsKey, Wireguard};
 
@@ -141,7 +141,7 @@ impl Pass<'_> {
             }
             Step::WriteTable { ns, family, table } => {
                 let (netns, _) = self.socket(ns).await?;
-                nft::run(netns, table_script(*family, table)).await?;
+                nft_program::run(netns, table_script(*family, table)).await?;
                 if let Some(writer) = self.writers.get_mut(ns) {
                     writer.forget();
                 }
@@ -153,7 +153,7 @@ impl Pass<'_> {
                         return Err(ApplyError::Altered);
                     }
                     let (netns, _) = self.socket(ns).await?;
-                    nft::run(netns, elements_script(*family, add, remove)).await?;
+                    nft_program::run(netns, elements_script(*family, add, remove)).await?;
                 }
             }
             Step::DelTable { ns, family } => {

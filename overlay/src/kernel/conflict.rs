@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use nix::libc;
 use socket2::{Domain, Protocol, Socket, Type};
+use words::MacAddr;
 
 use super::announce::{Announcer, probe};
 use super::parents::HostLink;
-use crate::mac::MacAddr;
 
 /// Asks by an interface of this host's who has an address, for a third of a second. To be called in the host's namespace, where it may wait.
 ///

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use nft::Family;
 use tokio::task::spawn_blocking;
 
 use super::Kernel;
@@ -10,7 +11,6 @@ use super::elements::close;
 use super::error::ObserveError;
 use super::lists::Allowance;
 use super::tables::Count;
-use crate::nft::Family;
 use crate::state::NetnsKey;
 
 impl Kernel {

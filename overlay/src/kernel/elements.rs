@@ -25,6 +25,8 @@ use std::thread;
 
 use known::Known;
 
+use nft::{Elements, Family, TABLE, split};
+
 use super::Kernel;
 use super::error::{ElementsError, NetlinkError, ObserveError};
 use super::layout::{Key, Layout};
@@ -37,9 +39,8 @@ use super::nf_tables::{
     LIST_ELEMENT, LIST_ELEMENTS, LIST_SET, LIST_TABLE, NEWSETELEM, SET_NAME, SUBSYSTEM, VALUE,
     number,
 };
-use super::nft::Listed;
+use super::nft_program::Listed;
 use super::tables::{self, Count, Wanted};
-use crate::nft::{Elements, Family, TABLE, split};
 use crate::state::NetnsKey;
 
 /// A batch must fit the socket's send buffer, 208 KiB by default.

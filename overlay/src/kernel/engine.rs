@@ -4,6 +4,7 @@ use std::os::fd::AsRawFd;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage as Message;
+use words::MacAddr;
 
 use super::apply::{no_namespace, not_shared};
 use super::error::ApplyError;
@@ -11,7 +12,6 @@ use super::netlink::{Client, errno};
 use super::{Kernel, link};
 use crate::build::physical::{self, bridge_port};
 use crate::intent::PhysicalIntent;
-use crate::mac::MacAddr;
 use crate::names::{bridge_port_name, engine_link_name, engine_name, port_name};
 use crate::plan::LinkChange;
 use crate::sharing::Sharing;

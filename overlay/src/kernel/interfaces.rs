@@ -6,10 +6,10 @@ use ipnet::IpNet;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::LinkMessage;
+use words::MacAddr;
 
 use super::lists::{Allowance, Lists};
 use super::{Kernel, link, read};
-use crate::mac::MacAddr;
 use crate::plan::LinkChange;
 use crate::state::NetnsKey;
 

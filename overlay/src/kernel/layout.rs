@@ -7,10 +7,10 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
+use nft::{entry, number, parse_mac, parse_number};
+use words::MacAddr;
 
 use super::netfilter::{Attributes, attribute, be32, text_of};
-use crate::mac::MacAddr;
-use crate::nft::{entry, number, parse_mac, parse_number};
 
 /// `linux/netfilter/nf_tables.h` NFTA_SET.
 const SET_FLAGS: u16 = 3;

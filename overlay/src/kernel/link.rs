@@ -19,8 +19,8 @@ use netlink_packet_route::route::{
     RouteVia,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use words::MacAddr;
 
-use crate::mac::MacAddr;
 use crate::names::LINK_GROUP;
 use crate::sharing::Sharing;
 use crate::state::{Hop, Link, LinkKind, PolicyRule, Port, RouteKey, Vxlan};

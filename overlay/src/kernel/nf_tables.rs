@@ -1,6 +1,6 @@
 //! Numbers of the kernel's nf_tables, as its headers have them.
 
-use crate::nft::Family;
+use nft::Family;
 
 /// `linux/netfilter/nfnetlink.h` NFNL_SUBSYS_NFTABLES.
 pub(crate) const SUBSYSTEM: u8 = 10;

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::libc;
+use words::MacAddr;
 
 use super::link::ROUTE_PROTOCOL;
 use super::netfilter::{attribute, text_of};
 use super::read;
 use super::rulesets::{Whose, tells_of};
-use crate::mac::MacAddr;
 use crate::names::{LINK_GROUP, may_be_ours, port_mac};
 use crate::state::NetnsKey;
 

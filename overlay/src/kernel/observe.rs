@@ -12,8 +12,10 @@ use netlink_packet_route::neighbour::NeighbourMessage;
 use netlink_packet_route::route::RouteMessage;
 use netlink_packet_route::rule::RuleMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use nft::{Elements, Family, Shape, Table};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use words::MacAddr;
 
 use super::elements::{Tables, Writers, close};
 use super::error::{NetlinkError, ObserveError};
@@ -21,13 +23,11 @@ use super::link::ROUTE_PROTOCOL;
 use super::lists::{Allowance, Lists};
 use super::netlink::{errno, has_ipv6};
 use super::netns::Netns;
-use super::nft::Listed;
+use super::nft_program::Listed;
 use super::read::{self, RawLink};
 use super::tables::Wanted;
-use super::{nft, sysctls, wireguard};
-use crate::mac::MacAddr;
+use super::{nft_program, sysctls, wireguard};
 use crate::names::{BRIDGE, LINK_GROUP, bridge_port_of, is_for_engine};
-use crate::nft::{Elements, Family, Shape, Table};
 use crate::plan::sysctl_device;
 use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey};
 
@@ -206,7 +206,7 @@ async fn tables(
         }
         _ => {}
     }
-    let listed = nft::list(ns, key).await;
+    let listed = nft_program::list(ns, key).await;
     listed.map(Arc::new).map_err(|source| ObserveError::Nft { ns: key.to_string(), source })
 }
 

@@ -4,8 +4,9 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use words::MacAddr;
+
 use super::read::RawLink;
-use crate::mac::MacAddr;
 use crate::names::{UPLINK, bridge_port_of, port_name, uplink_name};
 use crate::state::{Link, LinkKind, NetnsKey, NodeState};
 

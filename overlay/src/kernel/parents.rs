@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
+use words::MacAddr;
 
 use super::lists::{Allowance, Lists};
 use super::read;
-use crate::mac::MacAddr;
 use crate::sharing::Parent;
 use crate::state::{Link, LinkKind};
 

@@ -17,9 +17,9 @@ use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteType, RouteVia,
 };
 use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
+use words::MacAddr;
 
 use super::link::ROUTE_PROTOCOL;
-use crate::mac::MacAddr;
 use crate::sharing::{Parent, Sharing, Tagged};
 use crate::state::{FdbEntry, Hop, Link, LinkKind, PolicyRule, Port, RouteKey, Vxlan, Wireguard};
 

@@ -7,11 +7,11 @@ use std::io;
 
 use netlink_sys::constants::NETLINK_NETFILTER;
 use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
+use nft::TABLE;
 use tracing::warn;
 
 use super::Kernel;
 use super::netns::Netns;
-use crate::nft::TABLE;
 use crate::state::NetnsKey;
 
 /// Wakes when somebody else may have changed a ruleset.

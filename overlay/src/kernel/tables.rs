@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nft::{Family, TABLE};
+
 use super::error::NetlinkError;
 use super::layout::Layout;
 use super::netfilter::{Attributes, Message, Netfilter, attribute, attributes, be32, text_of};
@@ -10,8 +12,7 @@ use super::nf_tables::{
     ELEMENT_DATA, ELEMENT_KEY, ELEMENT_KEY_END, GETSETELEM, IN_TABLE, LIST_ELEMENTS, LIST_SET,
     LIST_TABLE, SET_NAME, SUBSYSTEM, VALUE, number,
 };
-use super::nft::Listed;
-use crate::nft::{Family, TABLE};
+use super::nft_program::Listed;
 
 /// `linux/netfilter/nf_tables.h` NFT_MSG.
 const GETGEN: u16 = (SUBSYSTEM as u16) << 8 | 16;
@@ -201,13 +202,13 @@ fn message(kind: u16, family: Family) -> Message {
 #[cfg(test)]
 mod tests {
     use super::super::netns::Mounts;
-    use super::super::nft;
+    use super::super::nft_program;
     use super::*;
     use crate::build::rules::{guards, host};
     use crate::intent::{Ports, Underlay};
-    use crate::nft::Table;
-    use crate::nft::{Chain, Elements, Rules, Set, Shape, table_script};
     use crate::state::NetnsKey;
+    use nft::Table;
+    use nft::{Chain, Elements, Rules, Set, Shape, table_script};
 
     type Counters = BTreeMap<String, u64>;
 
@@ -257,11 +258,13 @@ mod tests {
                     table.elements.insert(set.into(), [element.to_string()].into());
                 }
             }
-            nft::run(&ns, table_script(family, &table)).await.expect("written");
+            nft_program::run(&ns, table_script(family, &table)).await.expect("written");
         }
-        nft::run(&ns, "table inet theirs { chain a { counter; }; }".into()).await.expect("written");
+        nft_program::run(&ns, "table inet theirs { chain a { counter; }; }".into())
+            .await
+            .expect("written");
 
-        let listed = nft::list(&ns, &key).await.expect("listed");
+        let listed = nft_program::list(&ns, &key).await.expect("listed");
         let mut socket = Netfilter::open(&ns).await.expect("a socket");
         let read = read(&mut socket, None).expect("read").expect("known types");
         assert_eq!(read.keys().collect::<Vec<_>>(), [&Family::Inet, &Family::Bridge]);
@@ -276,7 +279,7 @@ mod tests {
         assert_eq!(counted["source_mac"], 0);
 
         let blocks = "add set inet overlayd blocks { type ipv4_addr; flags interval; }";
-        nft::run(&ns, blocks.into()).await.expect("written");
+        nft_program::run(&ns, blocks.into()).await.expect("written");
         assert!(super::read(&mut socket, None).expect("read").is_none(), "left to nft");
         let read = super::read(&mut socket, Some(&Wanted::new())).expect("read").expect("nothing");
         assert!(read.values().all(|table| table.has_others && table.elements.is_empty()));

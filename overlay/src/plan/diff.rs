@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use nft::Elements;
+
 use super::Plan;
 use super::model::{apply, elements_diff, entry};
 use super::step::{End, LinkChange, Step, WireguardChange, is_conntrack, sysctl_device};
 use crate::names::BRIDGE;
-use crate::nft::Elements;
 use crate::state::{LinkKind, Namespace, NetnsKey, NodeState, Vxlan};
 
 /// The steps that lead from `observed` to `desired`. Pure and total; empty if nothing differs.

@@ -7,15 +7,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use nft::{Chain, Family, Rules, Set, Tables};
 use proptest::prelude::*;
+use words::MacAddr;
 
 use super::diff::diff;
 use super::model;
 use super::step::{Object, Step};
 use crate::intent::*;
-use crate::mac::MacAddr;
 use crate::names::{port_mac, port_name};
-use crate::nft::{Chain, Family, Rules, Set, Tables};
 use crate::policies::{Allowed, Policies};
 use crate::sharing::{Parent, Sharing, Tagged};
 use crate::state::{LinkKind, NetnsKey, NodeState, PolicyRule, Secret, Wireguard, WireguardPeer};

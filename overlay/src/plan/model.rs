@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use nft::{Elements, split};
+
 use super::step::{End, LinkChange, Step, sysctl_device};
-use crate::nft::{Elements, split};
 use crate::state::{Link, LinkKind, Namespace, NetnsKey, NodeState, Port};
 
 /// Takes one step on a state.

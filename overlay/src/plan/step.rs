@@ -5,9 +5,9 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use nft::{Elements, Family, Table};
+use words::MacAddr;
 
-use crate::mac::MacAddr;
-use crate::nft::{Elements, Family, Table};
 use crate::state::{
     FdbEntry, Hop, Link, LinkKind, NetnsKey, PolicyRule, Port, PublicKey, RouteKey, Secret, Vxlan,
     Wireguard, WireguardPeer,

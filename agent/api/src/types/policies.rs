@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use gossip::service::Exposed;
 use serde::{Deserialize, Serialize};
+use words::spec::Exposed;
 
 /// Lets endpoints of a network reach others there. Those are closed from then on: what no policy allows does not reach them.
 ///

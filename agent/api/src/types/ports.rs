@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use gossip::service::{Protocol, PublishMode, PublishedPort, SourceIp};
 use serde::{Deserialize, Serialize};
+use words::spec::{Protocol, PublishMode, PublishedPort, SourceIp};
 
 /// Ports of nodes that should lead to a service, or to one endpoint: a run of them, one to one. An endpoint's are those of its own node, whatever
 /// the mode.

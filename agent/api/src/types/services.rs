@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use gossip::service as records;
-pub use gossip::service::{
+use serde::{Deserialize, Serialize};
+use words::spec as records;
+pub use words::spec::{
     Affinity, EndpointMode, Exposed, HealthCheck, HealthGate, Probe, Protocol, PublishMode,
     SourceIp,
 };
-use serde::{Deserialize, Serialize};
 
 use super::NetworkRequest;
 use super::ports::{Port, PortNotHeld, PortRequest};

@@ -385,7 +385,7 @@ fn nobody_takes_the_mac_that_stands_for_all_routers() {
     let app = scene.network("app", "10.0.0.0/24");
     scene.here(app, "web", "10.0.0.2");
     let thief = scene.cluster.endpoint(1, app, "thief", "10.0.0.200");
-    scene.body(thief).mac = MacAddr(loadbalancer::PLACEHOLDER_MAC.0);
+    scene.body(thief).mac = loadbalancer::PLACEHOLDER_MAC;
     let desired = scene.compute();
     assert!(desired.intent.networks[&scene.vni(app)].remotes.is_empty());
     assert!(desired.left_out[&thief].contains("MAC"));

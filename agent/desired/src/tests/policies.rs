@@ -33,7 +33,7 @@ fn a_host_knows_what_may_reach_its_own_endpoints_and_what_they_may_reach() {
     let policies = found(&scene).expect("closed");
     let group = |id: EndpointId| {
         let mac = scene.cluster.state.endpoints[&id].body.mac;
-        policies.closed[&overlay::MacAddr(mac.0)]
+        policies.closed[&mac]
     };
     let (own, b, c) = (group(own), group(b), group(c));
     let from = |n: u8| IpAddr::from([10, 0, 0, n]);

@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Mutex;
 
-use gossip::service::Protocol;
 use rustix::net::{SocketType, getsockname, sockopt};
 use tracing::info;
+use words::spec::Protocol;
 
 use crate::message::PortSockets;
 use crate::ports::HostPort;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use gossip::EndpointId;
 use tokio::net::UdpSocket;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
+use words::EndpointId;
 
 use crate::ended::{Asked, BUFFER, Life, mounted};
 use crate::file_id::FileId;

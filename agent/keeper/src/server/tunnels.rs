@@ -8,12 +8,12 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use api::error::Chain;
-use gossip::SealPublicKey;
 use overlay::kernel::netns::{Mounts, Netns};
 use overlay::kernel::{port_owner, tap};
 use overlay::{MacAddr, NetnsKey, TUNNEL};
 use tracing::{info, warn};
 use wireguard::{Engine, PublicKey, StaticSecret};
+use words::SealPublicKey;
 
 use crate::file_id::FileId;
 use crate::tunnels::{Own, Peer, PeerStatus, Tunnels as Wanted, TunnelsStatus};

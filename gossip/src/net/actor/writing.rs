@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 use tracing::{debug, info};
+use words::NodeId;
 
 use super::Actor;
 use crate::body::{Body, Role};
-use crate::id::NodeId;
 use crate::net::command::{Admission, AdmitError, Admitted, WriteError};
 use crate::net::join::unix_ms;
 use crate::record::{Draft, Record};

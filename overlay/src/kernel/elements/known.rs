@@ -6,8 +6,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use nft::{Family, canonical_element, entry, split};
+
 use super::{Change, Tables};
-use crate::nft::{Family, canonical_element, entry, split};
 
 /// Our tables at a generation of the rules.
 #[derive(Debug)]
@@ -68,12 +69,12 @@ mod tests {
     use super::super::super::lists::Allowance;
     use super::super::super::netfilter::Netfilter;
     use super::super::super::netns::{Mounts, Netns};
-    use super::super::super::{nft, tables};
+    use super::super::super::{nft_program, tables};
     use super::super::Writer;
     use super::*;
-    use crate::nft::Table;
-    use crate::nft::{Elements, Ruleset, Set, Shape, table_script};
     use crate::state::NetnsKey;
+    use nft::Table;
+    use nft::{Elements, Ruleset, Set, Shape, table_script};
 
     fn of(set: &str, elements: &[&str]) -> Elements {
         [(set.to_string(), elements.iter().map(ToString::to_string).collect())].into()
@@ -90,7 +91,7 @@ mod tests {
     }
 
     async fn by_hand(ns: &Netns, script: &str) {
-        nft::run(ns, script.into()).await.expect("written");
+        nft_program::run(ns, script.into()).await.expect("written");
     }
 
     #[tokio::test]
@@ -110,7 +111,7 @@ mod tests {
         let spec = "type ifname . ipv4_addr; flags interval";
         ruleset.sets.insert("ranges".into(), Set::of(spec));
         let table = Table { shape: Shape::Rules(ruleset), elements: Elements::new() };
-        nft::run(&ns, table_script(Family::Inet, &table)).await.expect("written");
+        nft_program::run(&ns, table_script(Family::Inet, &table)).await.expect("written");
 
         let mut other = Netfilter::open(&ns).await.expect("a socket");
         let mut writer = Writer::open(&ns).await.expect("a writer");

@@ -1,9 +1,9 @@
 //! Against bytes that the kernel gave for sets that `nft` declared.
 
+use nft::canonical;
 use proptest::prelude::*;
 
 use super::*;
-use crate::nft::canonical;
 
 /// What the kernel says of a set that `nft` declared.
 fn set(flags: u32, key: (u32, u32), data: Option<(u32, u32)>, user: &str) -> Vec<u8> {

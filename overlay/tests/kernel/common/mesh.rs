@@ -5,14 +5,11 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use loadbalancer::{
-    Affinity, Backend, EndpointMode, HostNetwork, MESH_MARK, Mac, PLACEHOLDER_MAC,
-    PLACEHOLDER_NEIGHBOUR, Protocol, PublishMode, Published, Ruleset, Service, SourceIp,
+    Affinity, Backend, EndpointMode, HostNetwork, MESH_MARK, PLACEHOLDER_MAC,
+    PLACEHOLDER_NEIGHBOUR, Protocol, PublishMode, Published, Service, SourceIp,
 };
 use overlay::kernel::netns::Netns;
-use overlay::{
-    Chain, Elements, Family, LINK_GROUP, MacAddr, Mesh, NetnsKey, NetworkIntent, Rules, Set,
-    uplink_name,
-};
+use overlay::{Family, LINK_GROUP, Mesh, NetnsKey, NetworkIntent, Rules, uplink_name};
 
 use super::{APP, Host, Lab, OTHER};
 
@@ -67,15 +64,12 @@ impl Lab {
 impl Host {
     fn publish(&mut self, services: &[Service]) {
         let network = self.network(APP);
-        network.mesh = Some(Mesh {
-            mark: MESH_MARK,
-            neighbour: PLACEHOLDER_NEIGHBOUR,
-            mac: MacAddr(PLACEHOLDER_MAC.0),
-        });
+        network.mesh =
+            Some(Mesh { mark: MESH_MARK, neighbour: PLACEHOLDER_NEIGHBOUR, mac: PLACEHOLDER_MAC });
         let inside = loadbalancer::Network {
             services: services.iter().collect(),
-            router: Mac(network.router_mac.0),
-            routers: network.routers.keys().map(|mac| Mac(mac.0)).collect(),
+            router: network.router_mac,
+            routers: network.routers.keys().copied().collect(),
             beyond: Vec::new(),
         };
         let tables = [loadbalancer::network(&inside), loadbalancer::bridge(&inside)];
@@ -94,15 +88,9 @@ impl Host {
         self.bring(NetnsKey::Host, [table]);
     }
 
-    /// Rules for the tables of a namespace.
-    pub(crate) fn bring(&mut self, ns: NetnsKey, tables: impl IntoIterator<Item = Ruleset>) {
-        let tables = tables.into_iter().map(|table| {
-            let family = match table.family {
-                loadbalancer::Family::Inet => Family::Inet,
-                loadbalancer::Family::Bridge => Family::Bridge,
-            };
-            (family, rules(table))
-        });
+    /// Rules for the tables of a namespace: `inet`, then `bridge`.
+    pub(crate) fn bring(&mut self, ns: NetnsKey, tables: impl IntoIterator<Item = Rules>) {
+        let tables = [Family::Inet, Family::Bridge].into_iter().zip(tables);
         self.intent.rules.insert(ns, overlay::Tables::new(tables.collect()));
     }
 }
@@ -115,17 +103,6 @@ fn host_network(vni: u32, network: &NetworkIntent) -> HostNetwork<'static> {
         subnets: network.gateways.iter().map(|net| net.trunc()).collect(),
         services: Vec::new(),
     }
-}
-
-fn rules(table: Ruleset) -> Rules {
-    let mut rules = Rules { elements: Elements::from_iter(table.elements), ..Rules::default() };
-    for (name, set) in table.sets {
-        rules.ruleset.sets.insert(name, Set { map: set.map, spec: set.declaration });
-    }
-    for (name, chain) in table.chains {
-        rules.ruleset.chains.insert(name, Chain { hook: chain.hook, rules: chain.rules });
-    }
-    rules
 }
 
 /// Answers on port 80 with its name and the client's address, until it is dropped.

@@ -4,11 +4,12 @@
 //! addresses are in their canonical form, MACs in lower case, names without quotes. `nft` takes all of these.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use crate::mac::MacAddr;
+use words::MacAddr;
 
 /// Elements by set or map.
 pub type Elements = BTreeMap<String, BTreeSet<String>>;
@@ -17,28 +18,42 @@ pub type Elements = BTreeMap<String, BTreeSet<String>>;
 const MAPS_TO: &str = " : ";
 
 /// A MAC as an element of a raw payload match.
-pub(crate) fn raw_mac(mac: MacAddr) -> String {
+pub fn raw_mac(mac: MacAddr) -> String {
     let n = mac.0.iter().fold(0_u64, |n, b| n << 8 | u64::from(*b));
     format!("{n:#x}")
 }
 
 /// An IPv6 address as an element of a raw payload match.
-pub(crate) fn raw_v6(address: Ipv6Addr) -> String {
+pub fn raw_v6(address: Ipv6Addr) -> String {
     format!("{:#x}", u128::from(address))
 }
 
 /// The parts of a key or a value, as we write them.
-pub(crate) fn canonical(parts: impl IntoIterator<Item = String>) -> String {
+pub fn canonical(parts: impl IntoIterator<Item = String>) -> String {
     parts.into_iter().map(|part| canonical_part(&part)).collect::<Vec<_>>().join(" . ")
 }
 
 /// A key and its value, both canonical.
-pub(crate) fn entry(key: &str, value: &str) -> String {
+pub fn entry(key: &str, value: &str) -> String {
     format!("{key}{MAPS_TO}{value}")
 }
 
+/// Adds an element of a set.
+pub fn add_element(elements: &mut Elements, set: impl Into<String>, element: String) {
+    elements.entry(set.into()).or_default().insert(element);
+}
+
+/// Adds an element of a map. Of two with one key the first stands: the kernel would refuse the whole transaction.
+pub fn add_entry(elements: &mut Elements, map: impl Into<String>, key: &str, value: impl Display) {
+    let elements = elements.entry(map.into()).or_default();
+    let key = entry(key, "");
+    if !elements.range(key.clone()..).next().is_some_and(|next| next.starts_with(&key)) {
+        elements.insert(format!("{key}{value}"));
+    }
+}
+
 /// A whole element, as we write it.
-pub(crate) fn canonical_element(element: &str) -> String {
+pub fn canonical_element(element: &str) -> String {
     let parts = |side: &str| canonical(side.split(" . ").map(|part| part.trim().to_string()));
     match split(element) {
         (key, Some(value)) => entry(&parts(key), &parts(value)),
@@ -47,7 +62,7 @@ pub(crate) fn canonical_element(element: &str) -> String {
 }
 
 /// Key and value; a set's element has no value.
-pub(crate) fn split(element: &str) -> (&str, Option<&str>) {
+pub fn split(element: &str) -> (&str, Option<&str>) {
     match element.split_once(MAPS_TO) {
         Some((key, value)) => (key, Some(value)),
         None => (element, None),
@@ -55,7 +70,7 @@ pub(crate) fn split(element: &str) -> (&str, Option<&str>) {
 }
 
 /// Whether an element is made of nothing but what ours are made of: what says more than that to `nft` becomes no part of a script.
-pub(crate) fn is_plain(element: &str) -> bool {
+pub fn is_plain(element: &str) -> bool {
     element.bytes().all(|b| b.is_ascii_alphanumeric() || b" .:/-_".contains(&b))
 }
 
@@ -76,12 +91,12 @@ pub(crate) fn displaced(add: &Elements, current: &Elements) -> Elements {
 }
 
 /// A number, as we write it.
-pub(crate) fn number(n: u128) -> String {
+pub fn number(n: u128) -> String {
     if n <= 0xffff { n.to_string() } else { format!("{n:#x}") }
 }
 
 /// The number that a part is, if it is one.
-pub(crate) fn parse_number(part: &str) -> Option<u128> {
+pub fn parse_number(part: &str) -> Option<u128> {
     match part.strip_prefix("0x") {
         Some(hex) => u128::from_str_radix(hex, 16).ok(),
         None if part.bytes().all(|b| b.is_ascii_digit()) => part.parse().ok(),
@@ -90,7 +105,7 @@ pub(crate) fn parse_number(part: &str) -> Option<u128> {
 }
 
 /// The MAC that a part is, if it is one.
-pub(crate) fn parse_mac(part: &str) -> Option<MacAddr> {
+pub fn parse_mac(part: &str) -> Option<MacAddr> {
     let mut bytes = [0; 6];
     let mut groups = part.split(':');
     for byte in &mut bytes {

@@ -1,7 +1,7 @@
 //! The specification of a service: the words in which people say what it is.
 
 mod by_number;
-pub(crate) mod check;
+pub mod check;
 mod external;
 mod party;
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::NodeId;
 
 pub use by_number::PortsByNumber;
-pub(crate) use check::is_bounded;
+pub use check::is_bounded;
 pub use check::{SpecError, check_name, check_ports};
 pub use external::External;
 pub use party::{ParsePartyError, Party};
@@ -49,7 +49,7 @@ pub struct ServiceSpec {
     /// Who on its networks may connect to its backends; everybody if `None`. Travels in the tail of the service's record.
     #[serde(skip)]
     pub allow_from: Option<BTreeSet<Party>>,
-    /// Whether there is to be one backend: those on other nodes than its [`Home`](crate::service::Home) get no traffic. Follows `allow_from`.
+    /// Whether there is to be one backend: those on other nodes than its home get no traffic. Follows `allow_from`.
     #[serde(skip)]
     pub one_replica: bool,
     /// What serves it outside the cluster, if a manager says so. Follows `one_replica`.

@@ -6,6 +6,7 @@ use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;
 use std::time::Duration;
 
+use nft::{Elements, Family, Set, Shape, TABLE, Table, canonical, entry, is_plain, number};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde_json::Value;
 use tokio::process::Command;
@@ -14,7 +15,6 @@ use tokio::time::timeout;
 
 use super::error::NftError;
 use super::netns::Netns;
-use crate::nft::{Elements, Family, Set, Shape, TABLE, Table, canonical, entry, is_plain, number};
 use crate::state::NetnsKey;
 
 /// A table as listed.
@@ -189,7 +189,7 @@ mod tests {
     use std::os::unix::fs::OpenOptionsExt as _;
 
     use super::*;
-    use crate::nft::Ruleset;
+    use nft::Ruleset;
 
     #[tokio::test]
     async fn one_that_hangs_is_ended() {

@@ -1,24 +1,21 @@
-//! The nft tables named `overlayd`: what they say, as scripts for `nft -f -`.
-//!
-//! A table has a *shape* (sets, maps, counters, chains, rules), written whole in one transaction when it differs, and *elements*,
-//! which are added and deleted alone. The digest of a shape is kept in the kernel as the name of an empty chain: `nft` 1.0.6 does not show a
-//! table's comment in its JSON.
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
 
 mod element;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::sync::Arc;
 
-pub use element::Elements;
 use element::displaced;
-pub(crate) use element::{canonical, canonical_element, entry, is_plain, raw_mac, raw_v6, split};
-#[cfg(feature = "kernel")]
-pub(crate) use element::{number, parse_mac, parse_number};
+pub use element::{
+    Elements, add_element, add_entry, canonical, canonical_element, entry, is_plain, number,
+    parse_mac, parse_number, raw_mac, raw_v6, split,
+};
 
 /// The name of our tables.
-pub(crate) const TABLE: &str = "overlayd";
+pub const TABLE: &str = "overlayd";
 
 const SHAPE_PREFIX: &str = "shape_";
 
@@ -51,7 +48,8 @@ pub struct Table {
 }
 
 impl Table {
-    pub(crate) fn empty() -> Self {
+    /// One that says nothing.
+    pub fn empty() -> Self {
         Self { shape: Shape::Rules(Ruleset::default()), elements: Elements::new() }
     }
 }
@@ -65,6 +63,39 @@ pub struct Rules {
     pub elements: Elements,
     /// Elements that several tables have in common, as canonical text: decimal numbers to 65,535, larger ones in hexadecimal.
     pub shared: Vec<Arc<Elements>>,
+}
+
+impl Rules {
+    /// Declares a set.
+    pub fn set(&mut self, name: impl Into<String>, spec: impl Into<String>) {
+        self.ruleset.sets.insert(name.into(), Set::of(spec));
+    }
+
+    /// Declares a map.
+    pub fn map(&mut self, name: impl Into<String>, spec: impl Into<String>) {
+        self.ruleset.sets.insert(name.into(), Set::map(spec));
+    }
+
+    /// Declares a chain; one without a hook is jumped to.
+    pub fn chain<R: Into<String>>(
+        &mut self,
+        name: &str,
+        hook: Option<&str>,
+        rules: impl IntoIterator<Item = R>,
+    ) {
+        let chain = Chain { hook: hook.map(Into::into), ..Chain::jumped_to(rules) };
+        self.ruleset.chains.insert(name.into(), chain);
+    }
+
+    /// As [`add_element`].
+    pub fn element(&mut self, set: impl Into<String>, element: String) {
+        add_element(&mut self.elements, set, element);
+    }
+
+    /// As [`add_entry`].
+    pub fn entry(&mut self, map: impl Into<String>, key: &str, value: impl Display) {
+        add_entry(&mut self.elements, map, key, value);
+    }
 }
 
 /// The rules of others for one namespace. Shared: most sandboxes have the same.
@@ -124,8 +155,7 @@ impl Set {
     }
 
     /// Whether packets add elements.
-    #[cfg(feature = "kernel")]
-    pub(crate) fn is_dynamic(&self) -> bool {
+    pub fn is_dynamic(&self) -> bool {
         self.spec.contains("dynamic")
     }
 }
@@ -162,7 +192,7 @@ impl Ruleset {
     }
 
     /// The name of the empty chain that says which shape stands: FNV-1a (64 bits) of the rules' text.
-    pub(crate) fn mark(&self) -> String {
+    pub fn mark(&self) -> String {
         let mut text = String::new();
         self.write(&mut text, &Elements::new());
         let digest = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |h, b| {
@@ -199,7 +229,7 @@ impl Ruleset {
 
 impl Table {
     /// What must go so that elements can come: the old value of a key, and whatever an interval may overlap.
-    pub(crate) fn displaced(&self, add: &Elements, current: &Elements) -> Elements {
+    pub fn displaced(&self, add: &Elements, current: &Elements) -> Elements {
         let mut gone = displaced(add, current);
         let Shape::Rules(rules) = &self.shape else { return gone };
         for set in add.keys().filter(|set| rules.sets.get(*set).is_some_and(Set::is_interval)) {
@@ -216,7 +246,7 @@ impl Table {
 
     /// Adds the rules and elements of others. An element with the name of an interface is left out if the name is an odd one: in a container it is
     /// chosen by those inside.
-    pub(crate) fn merge(&mut self, rules: &Rules) {
+    pub fn merge(&mut self, rules: &Rules) {
         match &mut self.shape {
             Shape::Rules(ours) => ours.merge(&rules.ruleset),
             Shape::Unknown => self.shape = Shape::Rules(rules.ruleset.clone()),

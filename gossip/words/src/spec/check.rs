@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::record::Record;
-
 use super::{
     Affinity, EndpointMode, External, HealthCheck, HealthGate, Probe, Protocol, PublishMode,
     PublishedPort, Selector, ServiceSpec,
@@ -243,15 +241,17 @@ pub fn check_name(name: &str) -> bool {
 }
 
 /// Whether the view can take a service that someone wrote without checking it.
-pub(crate) fn is_bounded(spec: &ServiceSpec) -> bool {
+pub fn is_bounded(spec: &ServiceSpec) -> bool {
     too_many_ports(&spec.ports).is_none()
 }
 
-pub(crate) fn result(errors: Vec<SpecError>) -> Result<(), Vec<SpecError>> {
+/// `Ok` if there are none.
+pub fn result(errors: Vec<SpecError>) -> Result<(), Vec<SpecError>> {
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
-pub(crate) fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
+/// All that is wrong with a specification.
+pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
     let mut errors: Vec<_> = name_error("name", "a service", &spec.name).into_iter().collect();
     if spec.name.starts_with("tasks.") {
         errors.push(SpecError::Tasks { name: spec.name.clone() });
@@ -364,7 +364,8 @@ fn health_errors(health: &HealthCheck) -> Vec<SpecError> {
     errors
 }
 
-pub(crate) fn name_error(field: &str, what: &'static str, name: &str) -> Option<SpecError> {
+/// What is wrong with the name in a field, if anything is.
+pub fn name_error(field: &str, what: &'static str, name: &str) -> Option<SpecError> {
     let error = || SpecError::Name { field: field.into(), what, name: name.into() };
     (!check_name(name)).then(error)
 }
@@ -404,8 +405,8 @@ const MAX_PORTS: usize = 4_096;
 const MAX_NAME: usize = 200;
 /// Longest key of a label, in bytes.
 const MAX_LABEL: usize = 256;
-/// Longest encoded service: leaves room for claims carried over and a tail.
-pub(crate) const MAX_LEN: usize = Record::MAX_VALUE - 16 * 1024;
+/// Longest encoded service: leaves room in its record for claims carried over and a tail.
+pub const MAX_LEN: usize = 48 * 1024;
 /// Most slots that one backend may be dealt for each of another's.
 const MAX_WEIGHT: u16 = 1_000;
 const MIN_INTERVAL_MS: u64 = 100;

@@ -1,0 +1,15 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod id;
+mod mac;
+mod size;
+pub mod spec;
+
+pub use id::{
+    ClusterId, EndpointId, Hash, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,
+    ServiceId,
+};
+pub use mac::{MacAddr, link_local};
+pub use size::Size;
