@@ -8,7 +8,7 @@ pub(crate) mod allowed;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use api::refusal::{Refusal, Relayed};
+use api::error::Failure;
 use api::types::{ApplyRequest, NetworkRequest, RemoveRequest};
 use futures_util::{StreamExt as _, stream};
 use gossip::service::PublishedPort;
@@ -130,11 +130,11 @@ pub(crate) enum Which {
 pub(crate) async fn ask_a_manager<T: DeserializeOwned>(
     joined: &Joined,
     command: &Command,
-) -> Result<T, Refusal> {
+) -> Result<T, Failure> {
     let (state, members) = (joined.state(), joined.members());
     let managers = managers(&state, &members);
     let body =
-        serde_json::to_vec(command).map_err(|error| Refusal::internal("internal", &error))?;
+        serde_json::to_vec(command).map_err(|error| Failure::internal("internal", &error))?;
     let mut reasons = Vec::new();
     for manager in managers {
         let request = Request::Command(body.clone());
@@ -157,22 +157,29 @@ pub(crate) async fn ask_a_manager<T: DeserializeOwned>(
             }
         };
         match answer {
-            Ok(Response::Command(answer)) => {
-                let answer: Result<T, Relayed> = serde_json::from_slice(&answer)
-                    .map_err(|error| Refusal::internal("bad_answer", &error))?;
-                return answer.map_err(Refusal::relayed);
-            }
+            Ok(Response::Command(answer)) => return decode(&answer),
             Ok(other) => {
                 reasons.push(format!("{}: unexpected answer {other:?}", state.node_name(manager)))
             }
             Err(error) => reasons.push(no_answer(joined, manager, &error)),
         }
     }
-    Err(Refusal::unavailable(
+    Err(Failure::unavailable(
         "no_manager",
         format!("no manager can be reached: {}", reasons.join("; ")),
     )
     .hint("this needs a manager; what runs goes on without one"))
+}
+
+/// An answer for another node.
+pub(crate) fn encode(answer: Result<serde_json::Value, Failure>) -> Vec<u8> {
+    serde_json::to_vec(&answer.map_err(|failure| (failure.status, failure))).unwrap_or_default()
+}
+
+fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Failure> {
+    let answer: Result<T, (u16, Failure)> =
+        serde_json::from_slice(answer).map_err(|error| Failure::internal("bad_answer", &error))?;
+    answer.map_err(|(status, failure)| Failure { status, ..failure })
 }
 
 /// Every manager, those that answer first.
@@ -195,19 +202,15 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     joined: &Joined,
     node: NodeId,
     command: &Command,
-) -> Result<T, Refusal> {
+) -> Result<T, Failure> {
     let body =
-        serde_json::to_vec(command).map_err(|error| Refusal::internal("internal", &error))?;
+        serde_json::to_vec(command).map_err(|error| Failure::internal("internal", &error))?;
     let unreachable = |why: String| {
-        Refusal::unavailable("unreachable", format!("no answer from {why}"))
+        Failure::unavailable("unreachable", format!("no answer from {why}"))
             .hint("overlayd node ls")
     };
     match call(&joined.gossip, node, &Request::Command(body), command.deadline()).await {
-        Ok(Response::Command(answer)) => {
-            let answer: Result<T, Relayed> = serde_json::from_slice(&answer)
-                .map_err(|error| Refusal::internal("bad_answer", &error))?;
-            answer.map_err(Refusal::relayed)
-        }
+        Ok(Response::Command(answer)) => decode(&answer),
         Ok(other) => {
             let name = joined.state().node_name(node);
             Err(unreachable(format!("{name}: unexpected answer {other:?}")))
@@ -268,6 +271,13 @@ mod tests {
 
     use super::*;
     use desired::testing::{Cluster, member};
+
+    #[test]
+    fn a_failure_survives_the_way_between_nodes() {
+        let failure =
+            Failure::unavailable("no_space", "nothing is free").because_of("h1").hint("wait");
+        assert_eq!(decode::<()>(&encode(Err(failure.clone()))), Err(failure));
+    }
 
     #[test]
     fn a_manager_that_answers_is_asked_first_and_workers_never() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use api::error::{Chain, Failure, Hint as _};
+use api::error::{Chain, Hint as _};
 use api::types::{InitRequest, JoinProgress, JoinRequest};
 use gossip::Passport;
 use nix::unistd::Uid;
@@ -90,7 +90,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         closing: supervisor.cancel().child_token(),
         supervisor: supervisor.clone(),
     });
-    port::hold(&agent).await.map_err(Failure::from)?;
+    port::hold(&agent).await?;
     let closing = agent.closing.clone();
     let serving = server::run(agent.clone(), listener, closing.clone());
     let api = supervisor.spawn("api", closing, serving);
@@ -149,7 +149,7 @@ async fn tell_alive<Never>() -> Never {
 async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result<()> {
     if let Some(passport) = passport {
         check_token_matches(agent, &passport)?;
-        let resumed = lifecycle::resume(agent, passport).await.map_err(Failure::from);
+        let resumed = lifecycle::resume(agent, passport).await;
         resumed.context("cannot go on in the cluster")?;
     } else if !agent.config.join.is_empty() {
         let scope = agent.supervisor.cancel().child_token();
@@ -236,7 +236,7 @@ async fn keep_joining(
                 Ok(_joined) => return Ok(()),
                 Err(refusal) if refusal.is_temporary() => tokio::time::sleep(JOIN_AGAIN).await,
                 Err(_) if !matches!(&*agent.phase.borrow(), Phase::Unjoined) => {}
-                Err(refusal) => return Err(anyhow::Error::from(Failure::from(refusal))),
+                Err(refusal) => return Err(anyhow::Error::from(refusal)),
             }
         }
     };
@@ -294,7 +294,7 @@ async fn init_alone(agent: &Arc<Agent>) -> anyhow::Result<()> {
         recovery: gossip::Hash::from_bytes(recovery.public().0).to_string(),
         ..InitRequest::default()
     };
-    let made = lifecycle::init(agent, request).await.map_err(Failure::from);
+    let made = lifecycle::init(agent, request).await;
     made.context("cannot make a cluster of this host alone")?;
     let path = agent.data_dir.recovery_key();
     warn!(path = %path.display(), "the recovery key outranks every manager: move it offline");

@@ -17,8 +17,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::error::Chain;
-use api::refusal::Refusal;
+use api::error::{Chain, Failure};
 use api::types::{AttachRequest, Endpoint, RESERVED_BY};
 use desired::addresses::claim_state;
 use desired::local::{Kept, LocalEndpoint};
@@ -54,7 +53,7 @@ pub(crate) use shown::{inspect, list};
 ///
 /// # Errors
 /// A bad request, an unknown network, a taken name or port, no address, or a data plane that refuses. Nothing is left behind.
-pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Refusal> {
+pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Failure> {
     check(&request)?;
     // before anything is held: others need not wait for whatever is at a path
     let (source, process) = sandbox_source(&request)?;
@@ -72,7 +71,7 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
         if pinned {
             let_go(agent, &sandbox);
         }
-        return Err(Refusal::not_found("no_process", "the process has ended"));
+        return Err(Failure::not_found("no_process", "the process has ended"));
     }
     if let Some(endpoint) = standing(agent, &joined, &network, &request, &sandbox) {
         return Ok(endpoint);
@@ -88,7 +87,7 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
 ///
 /// # Errors
 /// No such endpoint, one of another node, or a disk that refuses.
-pub(crate) async fn detach(agent: &Agent, name: &str) -> Result<(), Refusal> {
+pub(crate) async fn detach(agent: &Agent, name: &str) -> Result<(), Failure> {
     let joined = agent.joined()?;
     let id = find_own_endpoint(&joined, name)?;
     let _changing = agent.changing.lock().await;
@@ -103,7 +102,7 @@ pub(crate) async fn withdraw(
     agent: &Agent,
     joined: &Joined,
     ids: &[EndpointId],
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let places = forget(agent, joined, ids).await?;
     agent.reconcile.settled(SETTLE).await;
     places.iter().for_each(|place| let_go(agent, &place.sandbox));
@@ -118,7 +117,7 @@ pub(crate) async fn forget(
     agent: &Agent,
     joined: &Joined,
     ids: &[EndpointId],
-) -> Result<Vec<LocalEndpoint>, Refusal> {
+) -> Result<Vec<LocalEndpoint>, Failure> {
     joined.require_running()?;
     let state = joined.state();
     let own = ids.iter().filter_map(|id| state.endpoints.get(id)).filter(|e| e.node == joined.id);
@@ -145,7 +144,7 @@ async fn attach_pinned(
     id: EndpointId,
     sandbox: &str,
     process: Option<Process>,
-) -> Result<Endpoint, Refusal> {
+) -> Result<Endpoint, Failure> {
     let state = joined.state();
     let is_lost = |node| reach::host(joined, node) == Host::Lost;
     let replaced = check_network(network, request.name.as_deref(), &state, is_lost)?;
@@ -181,12 +180,12 @@ async fn attach_pinned(
         if !request.dns.is_empty() {
             let (sandbox, dns) = (sandbox.to_owned(), request.dns.clone());
             let given = agent.local.update(|kept| _ = kept.name_servers.insert(sandbox, dns));
-            given.map_err(|error| Refusal::internal("disk", &error))?;
+            given.map_err(|error| Failure::internal("disk", &error))?;
         }
         write(agent, joined, network, body, local).await?;
         if let Some(path) = &request.netns {
             let given = agent.local.update(|kept| _ = kept.given.insert(id, path.clone()));
-            given.map_err(|error| Refusal::internal("disk", &error))?;
+            given.map_err(|error| Failure::internal("disk", &error))?;
         }
         agent.stands(id, Some(sandbox), STAND).await?;
         if let Some(old) = replaced {
@@ -211,7 +210,7 @@ async fn attach_pinned(
     }
     let state = joined.state();
     let endpoint = state.endpoints.get(&id).ok_or_else(|| {
-        Refusal::conflict("refused", "the endpoint's record does not count").hint("overlayd status")
+        Failure::conflict("refused", "the endpoint's record does not count").hint("overlayd status")
     })?;
     Ok(shown(endpoint, &state, &claim_state(&state, endpoint), agent, joined))
 }
@@ -233,9 +232,9 @@ fn standing(
 }
 
 /// The namespace at a path.
-async fn open(source: PathBuf) -> Result<Netns, Refusal> {
+async fn open(source: PathBuf) -> Result<Netns, Failure> {
     let refusal =
-        Refusal::not_found("no_netns", format!("{} is no network namespace", source.display()));
+        Failure::not_found("no_netns", format!("{} is no network namespace", source.display()));
     // what is mounted there may not answer
     let opened = tokio::task::spawn_blocking(move || Netns::open(&source));
     match timeout(OPEN, opened).await {
@@ -247,15 +246,15 @@ async fn open(source: PathBuf) -> Result<Netns, Refusal> {
 }
 
 /// Mounts the namespace under the run directory, unless it is there already. Says whether it was mounted now.
-fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), Refusal> {
+fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), Failure> {
     let failed = |error: &(dyn std::error::Error + 'static)| {
-        Refusal::not_found("no_netns", "the namespace cannot be mounted").because(error)
+        Failure::not_found("no_netns", "the namespace cannot be mounted").because(error)
     };
     let source = &netns.place();
     let wanted = FileId::of(source).map_err(|error| failed(&error))?;
     let own = FileId::of(Path::new("/proc/self/ns/net")).map_err(|error| failed(&error))?;
     if wanted == own {
-        return Err(Refusal::bad_request("host_netns", "that is the host's own namespace")
+        return Err(Failure::bad_request("host_netns", "that is the host's own namespace")
             .hint("overlayd run makes a fresh one"));
     }
     let kept = agent.local.kept();
@@ -291,7 +290,7 @@ async fn place_in_sandbox(
     sandbox: &str,
     process: Option<Process>,
     state: &ClusterState,
-) -> Result<LocalEndpoint, Refusal> {
+) -> Result<LocalEndpoint, Failure> {
     let kept = agent.local.kept();
     let mut taken = BTreeSet::new();
     let mut has_default = false;
@@ -299,7 +298,7 @@ async fn place_in_sandbox(
         taken.insert(other.ifname.clone());
         has_default |= other.default_route;
         if state.endpoints.get(id).is_some_and(|e| e.body.network == network.id) {
-            return Err(Refusal::conflict(
+            return Err(Failure::conflict(
                 "already_attached",
                 format!("that sandbox is on network {} already", network.settings.name),
             )
@@ -307,11 +306,11 @@ async fn place_in_sandbox(
         }
     }
     let foreign = agent.kernel.interfaces(sandbox).await;
-    let foreign = foreign.map_err(|error| Refusal::internal("netns", &error))?;
+    let foreign = foreign.map_err(|error| Failure::internal("netns", &error))?;
     taken.extend(foreign.into_iter().map(|interface| interface.name));
     let ifname = match &request.ifname {
         Some(ifname) if taken.contains(ifname) => {
-            return Err(Refusal::conflict(
+            return Err(Failure::conflict(
                 "ifname_taken",
                 format!("that sandbox has an interface {ifname}"),
             ));
@@ -321,7 +320,7 @@ async fn place_in_sandbox(
     };
     // one that others made stays theirs
     let foreign = netns::has_default_route(&agent.kernel, sandbox).await;
-    has_default |= foreign.map_err(|error| Refusal::internal("netns", &error))?;
+    has_default |= foreign.map_err(|error| Failure::internal("netns", &error))?;
     let default_route = !has_default && !network.body.internal;
     Ok(LocalEndpoint { sandbox: sandbox.to_owned(), ifname, default_route, process })
 }
@@ -336,7 +335,7 @@ pub(crate) async fn write(
     network: &Network,
     body: EndpointBody,
     local: LocalEndpoint,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let _participating = joined.participating.lock().await;
     let state = joined.state();
     let kept = agent.local.kept();
@@ -344,7 +343,7 @@ pub(crate) async fn write(
     if own.map(|endpoint| endpoint.body.parts()).sum::<usize>() + body.parts() > MAX_PARTS {
         let message =
             format!("this host's endpoints would have over {MAX_PARTS} names, labels and ports");
-        return Err(Refusal::conflict("share_used", message).hint("fewer aliases or labels"));
+        return Err(Failure::conflict("share_used", message).hint("fewer aliases or labels"));
     }
     let mut has_way = network.body.is_physical();
     agent
@@ -353,9 +352,9 @@ pub(crate) async fn write(
             has_way = has_way || kept.take_uplink(network.body.vni).is_some();
             kept.endpoints.insert(body.id, local);
         })
-        .map_err(|error| Refusal::internal("disk", &error))?;
+        .map_err(|error| Failure::internal("disk", &error))?;
     if !has_way {
-        return Err(Refusal::conflict("too_many_networks", "this host has no uplink left"));
+        return Err(Failure::conflict("too_many_networks", "this host has no uplink left"));
     }
     let mut drafts: Vec<Draft> = Vec::new();
     let node = state.nodes.get(&joined.id);
@@ -367,7 +366,7 @@ pub(crate) async fn write(
 }
 
 /// Forgets endpoints' places, and ends this node's part in their networks if nothing else needs that.
-async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<(), Refusal> {
+async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<(), Failure> {
     let state = joined.state();
     let leads_out = |id: &EndpointId| {
         let network = state.endpoints.get(id).map(|endpoint| endpoint.body.network);
@@ -387,7 +386,7 @@ async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
             pass_on_default_route(kept, &gone.sandbox, leads_out);
         }
     });
-    forgotten.map_err(|error| Refusal::internal("disk", &error))?;
+    forgotten.map_err(|error| Failure::internal("disk", &error))?;
     participation::follow(joined, &agent.local, &agent.reconcile).await
 }
 
@@ -412,7 +411,7 @@ fn end_of(state: &ClusterState, endpoint: &gossip::Endpoint) -> Vec<Draft> {
 ///
 /// # Errors
 /// None does.
-async fn take_over(joined: &Joined, old: EndpointId, new: EndpointId) -> Result<(), Refusal> {
+async fn take_over(joined: &Joined, old: EndpointId, new: EndpointId) -> Result<(), Failure> {
     let has_it = |state: &ClusterState| {
         state.endpoints.get(&new).is_none_or(|endpoint| endpoint.conflict != Some(old))
     };
@@ -426,7 +425,7 @@ async fn take_over(joined: &Joined, old: EndpointId, new: EndpointId) -> Result<
     let message = format!(
         "the name is that of {of}, which does not answer here; no manager that cannot reach it either gave it free"
     );
-    Err(Refusal::conflict("name_taken", message)
+    Err(Failure::conflict("name_taken", message)
         .hint(format!("if {node} is gone for good: overlayd node rm {node}, on a manager")))
 }
 

@@ -21,7 +21,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use gossip::service::EndpointHealth;
 use overlay::NetnsKey;
 use tokio_util::sync::CancellationToken;
@@ -85,7 +85,7 @@ pub(crate) async fn run(
 }
 
 /// Makes the records say what the verdicts say. Returns how long to wait where it is too soon for some.
-async fn write(joined: &Joined, verdicts: &Verdicts) -> Result<Option<Duration>, Refusal> {
+async fn write(joined: &Joined, verdicts: &Verdicts) -> Result<Option<Duration>, Failure> {
     // between reading a record and writing it anew nobody else may: `draining` is another's word
     let _writing = joined.health.lock().await;
     let state = joined.state();

@@ -5,8 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use api::error::{FORKED_HINT, FULL_HINT, WAITING_HINT};
-use api::refusal::Refusal;
+use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
 use desired::local::Kept;
 use gossip::Members;
 use gossip::net::{Handle, WriteError};
@@ -105,7 +104,7 @@ impl Joined {
     ///
     /// # Errors
     /// The disk refuses, or the membership is over. Nothing was written.
-    pub(crate) async fn write(&self, drafts: Vec<Draft>) -> Result<Arc<ClusterState>, Refusal> {
+    pub(crate) async fn write(&self, drafts: Vec<Draft>) -> Result<Arc<ClusterState>, Failure> {
         let written = self.gossip.write(drafts).await;
         written.map_err(|error| not_written(&error))
     }
@@ -114,7 +113,7 @@ impl Joined {
     ///
     /// # Errors
     /// It is over.
-    pub(crate) fn require_running(&self) -> Result<(), Refusal> {
+    pub(crate) fn require_running(&self) -> Result<(), Failure> {
         if self.gossip_cancel.is_cancelled() { Err(over()) } else { Ok(()) }
     }
 
@@ -123,11 +122,11 @@ impl Joined {
     ///
     /// # Errors
     /// That is so.
-    pub(crate) fn require_own_log(&self) -> Result<(), Refusal> {
+    pub(crate) fn require_own_log(&self) -> Result<(), Failure> {
         match *self.gossip.own_log().borrow() {
             OwnLog::Current => Ok(()),
             OwnLog::Asking => Err(not_written(&WriteError::Prepare(PrepareError::Asking))),
-            OwnLog::Contested => Err(Refusal::conflict(
+            OwnLog::Contested => Err(Failure::conflict(
                 "forked",
                 "two machines run with this node's identity: it takes no new addresses",
             )
@@ -139,13 +138,13 @@ impl Joined {
     ///
     /// # Errors
     /// This node is a worker.
-    pub(crate) fn require_manager(&self, what: &str) -> Result<(), Refusal> {
+    pub(crate) fn require_manager(&self, what: &str) -> Result<(), Failure> {
         if self.is_manager() {
             return Ok(());
         }
         let state = self.state();
         let managers = state.node_names(state.managers().map(|node| node.id));
-        Err(Refusal::forbidden(
+        Err(Failure::forbidden(
             "not_a_manager",
             format!("this node is a worker, and a worker may not {what}"),
         )
@@ -154,29 +153,29 @@ impl Joined {
 }
 
 /// Why records were not written, for whoever asked.
-pub(crate) fn not_written(error: &WriteError) -> Refusal {
+pub(crate) fn not_written(error: &WriteError) -> Failure {
     match error {
-        WriteError::Removed => Refusal::conflict("removed", error)
+        WriteError::Removed => Failure::conflict("removed", error)
             .hint("overlayd node leave forgets the old cluster; then join again as a new node"),
         WriteError::Ended => over(),
         WriteError::Prepare(source @ PrepareError::Asking) => {
-            Refusal::unavailable("waiting_for_peer", source).hint(WAITING_HINT)
+            Failure::unavailable("waiting_for_peer", source).hint(WAITING_HINT)
         }
         WriteError::Prepare(PrepareError::Draft { source, .. }) => {
-            Refusal::bad_request("bad_record", "that does not fit into a record").because(source)
+            Failure::bad_request("bad_record", "that does not fit into a record").because(source)
         }
         WriteError::Prepare(source @ PrepareError::Full { .. }) => {
-            Refusal::conflict("share_used", source).hint(FULL_HINT)
+            Failure::conflict("share_used", source).hint(FULL_HINT)
         }
         WriteError::Prepare(source) => {
-            Refusal::unavailable("not_written", "this node cannot write records now")
+            Failure::unavailable("not_written", "this node cannot write records now")
                 .because(source)
                 .hint("it can as soon as it reaches another member: overlayd node ls")
         }
     }
 }
 
-fn over() -> Refusal {
-    Refusal::unavailable("ending", "this node's part in the cluster is ending")
+fn over() -> Failure {
+    Failure::unavailable("ending", "this node's part in the cluster is ending")
         .hint("overlayd status")
 }

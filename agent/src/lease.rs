@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use gossip::{Body as _, ClusterState, Lease, MemberState, Members, NodeId, Role};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -28,11 +28,11 @@ use crate::reach::{self, Host};
 ///
 /// # Errors
 /// Too short or too long, or the disk refuses.
-pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Refusal> {
+pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
     let seconds = u32::try_from(seconds).ok().filter(|seconds| Lease::SECONDS.contains(seconds));
     let seconds = seconds.ok_or_else(|| {
         let (from, to) = (Lease::SECONDS.start(), Lease::SECONDS.end() / 86_400);
-        Refusal::bad_request("bad_request", format!("a lease lasts between {from} s and {to} d"))
+        Failure::bad_request("bad_request", format!("a lease lasts between {from} s and {to} d"))
     })?;
     joined.write(vec![Lease { seconds }.draft()]).await.map(drop)
 }

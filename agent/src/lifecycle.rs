@@ -4,8 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::error::Chain;
-use api::refusal::Refusal;
+use api::error::{Chain, Failure};
 use api::types::{
     InitAnswer, InitRequest, JoinProgress, JoinRequest, SettingsRequest, TokenRequest,
 };
@@ -33,14 +32,14 @@ use crate::{advertise, lease, membership, nodes, reconnect, settings, status, to
 ///
 /// # Errors
 /// It belongs to a cluster already, no address others could reach it at, a taken port, or a disk that refuses.
-pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<InitAnswer, Refusal> {
+pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<InitAnswer, Failure> {
     // at once, rather than after a join that takes its time
     require_unjoined(agent)?;
     let _changing = agent.changing.lock().await;
     require_unjoined(agent)?;
     let recovery = parse_recovery(&request.recovery)?;
     let pool = request.pool.as_deref().map(str::parse::<Pool>).transpose();
-    let pool = pool.map_err(|error| Refusal::bad_request("bad_pool", error))?;
+    let pool = pool.map_err(|error| Failure::bad_request("bad_pool", error))?;
     if let Some(may) = &request.workers_may {
         settings::workers_may(may)?;
     }
@@ -64,7 +63,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     };
     let now = Hlc::from_unix_ms(unix_ms());
     let (genesis, _) = genesis::create(params, &identity.key, now).map_err(|error| {
-        Refusal::bad_request("bad_name", "that cannot name a cluster").because(&error)
+        Failure::bad_request("bad_name", "that cannot name a cluster").because(&error)
     })?;
     let passport = Passport(vec![genesis.clone()]);
     let records = vec![genesis];
@@ -97,7 +96,7 @@ pub(crate) async fn join_reporting(
         if let Some(seconds) = request.ephemeral_seconds {
             lease::take(&joined, seconds).await?;
         }
-        Ok::<_, Refusal>(joined)
+        Ok::<_, Failure>(joined)
     };
     let outcome = outcome.await;
     let last = match outcome {
@@ -107,7 +106,7 @@ pub(crate) async fn join_reporting(
             let node = nodes::shown(&joined, joined.id, &state, &members);
             JoinProgress::Joined { cluster: status::cluster(&state), node }
         }
-        Err(refusal) => JoinProgress::Failed { error: refusal.into_error() },
+        Err(refusal) => JoinProgress::Failed { error: refusal },
     };
     // whoever asked may have gone by now; the join stands all the same
     let _ = progress.send(last).await;
@@ -130,7 +129,7 @@ pub(crate) async fn join(
     agent: &Arc<Agent>,
     request: &JoinRequest,
     progress: &mpsc::Sender<JoinProgress>,
-) -> Result<Arc<Joined>, Refusal> {
+) -> Result<Arc<Joined>, Failure> {
     if let Ok(joined) = agent.joined() {
         return reconnect::at_peers(joined, request, progress).await;
     }
@@ -142,14 +141,14 @@ pub(crate) async fn join(
         None => JoinHow::Approval,
     };
     if request.peers.is_empty() {
-        return Err(Refusal::bad_request("bad_request", "name at least one member to join"));
+        return Err(Failure::bad_request("bad_request", "name at least one member to join"));
     }
     let _joining = Joining::begin(agent);
     let entry = tokio::select! {
         entry = be_let_in(agent, request, &how, progress) => entry?,
         // nothing is kept yet, so dropping the attempt undoes it
         () = progress.closed() => {
-            return Err(Refusal::unavailable("given_up", "nobody waits for this join any more"));
+            return Err(Failure::unavailable("given_up", "nobody waits for this join any more"));
         }
     };
     // no way back from here: half a member would be left. A listener that is slow misses this line
@@ -161,7 +160,7 @@ pub(crate) async fn join(
 ///
 /// # Errors
 /// The passport's node is not this one, no address, a taken port, or a disk that refuses.
-pub(crate) async fn resume(agent: &Arc<Agent>, passport: Passport) -> Result<Arc<Joined>, Refusal> {
+pub(crate) async fn resume(agent: &Arc<Agent>, passport: Passport) -> Result<Arc<Joined>, Failure> {
     let _changing = agent.changing.lock().await;
     let identity = identity(agent)?;
     let contacts = resolve_all(agent).await;
@@ -175,13 +174,13 @@ pub(crate) async fn resume(agent: &Arc<Agent>, passport: Passport) -> Result<Arc
 ///
 /// # Errors
 /// There is none, or the passport cannot be read.
-pub(crate) async fn pause(agent: &Agent, address: IpAddr) -> Result<Passport, Refusal> {
+pub(crate) async fn pause(agent: &Agent, address: IpAddr) -> Result<Passport, Failure> {
     let _changing = agent.changing.lock().await;
     let joined = agent.joined()?;
-    let disk = |error| Refusal::internal("disk", &error);
+    let disk = |error| Failure::internal("disk", &error);
     let passport = agent.data_dir.passport().map_err(disk)?;
     let passport =
-        passport.ok_or_else(|| Refusal::conflict("not_joined", "no passport is left"))?;
+        passport.ok_or_else(|| Failure::conflict("not_joined", "no passport is left"))?;
     if let Some(Advertised::Found(_)) = agent.data_dir.advertised() {
         // the way on which it was found may not be known then
         agent.data_dir.keep_advertised(&Advertised::Found(address)).map_err(disk)?;
@@ -197,7 +196,7 @@ pub(crate) async fn pause(agent: &Agent, address: IpAddr) -> Result<Passport, Re
 ///
 /// # Errors
 /// There is no such address.
-pub(crate) fn reached_today(agent: &Agent, peer: Option<SocketAddr>) -> Result<Reached, Refusal> {
+pub(crate) fn reached_today(agent: &Agent, peer: Option<SocketAddr>) -> Result<Reached, Failure> {
     let (given, found) = match agent.data_dir.advertised() {
         Some(Advertised::Given(given)) => (Some(given), None),
         Some(Advertised::Found(address)) => (None, Some(address)),
@@ -211,7 +210,7 @@ pub(crate) fn reached_today(agent: &Agent, peer: Option<SocketAddr>) -> Result<R
 ///
 /// # Errors
 /// Endpoints are left, this is the last manager of others, or nobody takes its addresses.
-pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Refusal> {
+pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
     // at once, rather than after a join that takes its time
     if matches!(&*agent.phase.borrow(), Phase::Starting | Phase::Joining) {
         agent.joined()?;
@@ -229,13 +228,13 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Refusal> {
                 .collect();
             if !own.is_empty() {
                 let message = format!("this node has endpoints: {}", own.join(", "));
-                return Err(Refusal::conflict("endpoints_left", message)
+                return Err(Failure::conflict("endpoints_left", message)
                     .hint("end their commands or detach them first"));
             }
             if state.nodes.len() > 1 {
                 let other_manager = state.managers().any(|node| node.id != joined.id);
                 if joined.is_manager() && !other_manager {
-                    return Err(Refusal::conflict(
+                    return Err(Failure::conflict(
                         "last_manager",
                         "this is the cluster's only manager; without one nobody can change it",
                     )
@@ -248,7 +247,7 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Refusal> {
         }
         Phase::Removed { .. } => {}
         Phase::Starting | Phase::Unjoined | Phase::Joining => {
-            return Err(Refusal::conflict("not_joined", "this host belongs to no cluster")
+            return Err(Failure::conflict("not_joined", "this host belongs to no cluster")
                 .hint("overlayd init makes one, overlayd join PEER joins one"));
         }
     }
@@ -262,11 +261,11 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// No other machine is known to run with it, or the disk refuses.
-pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Refusal> {
+pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
     let _changing = agent.changing.lock().await;
     let joined = agent.joined()?;
     if !joined.state().forked.contains_key(&joined.id) {
-        return Err(Refusal::conflict(
+        return Err(Failure::conflict(
             "not_forked",
             "no other machine is known to run with this node's identity",
         )
@@ -279,8 +278,8 @@ pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Refusal> {
 }
 
 /// Forgets identity and cluster. The membership, if there was one, has ended.
-async fn forget(agent: &Arc<Agent>) -> Result<(), Refusal> {
-    agent.data_dir.forget_identity().map_err(|error| Refusal::internal("disk", &error))?;
+async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
+    agent.data_dir.forget_identity().map_err(|error| Failure::internal("disk", &error))?;
     // lets go of the membership, which holds the socket too
     agent.phase.send_replace(Phase::Unjoined);
     // the next cluster meets another key, which the socket proves
@@ -293,9 +292,9 @@ async fn forget(agent: &Arc<Agent>) -> Result<(), Refusal> {
 /// Why an attempt at one peer failed.
 enum Attempt {
     /// Another peer, or another time, may do.
-    Again(Refusal),
+    Again(Failure),
     /// Nothing will do.
-    Final(Refusal),
+    Final(Failure),
 }
 
 /// Asks one peer after the other until one lets this host in.
@@ -304,7 +303,7 @@ async fn be_let_in(
     request: &JoinRequest,
     how: &JoinHow,
     progress: &mpsc::Sender<JoinProgress>,
-) -> Result<Entry, Refusal> {
+) -> Result<Entry, Failure> {
     let seconds = match how {
         JoinHow::Token(_) => JOIN_SECONDS,
         JoinHow::Approval => APPROVAL_SECONDS,
@@ -342,7 +341,7 @@ async fn ask_through(
     report(progress, JoinProgress::Contacting { peer: peer.to_owned() }).await;
     let address = resolve(peer).await.map_err(|error| {
         let message = format!("{peer} is no address and does not resolve to one");
-        Attempt::Again(Refusal::unavailable("unknown_peer", message).because(&error))
+        Attempt::Again(Failure::unavailable("unknown_peer", message).because(&error))
     })?;
     let identity = identity(agent).map_err(Attempt::Final)?;
     let wanted = wanted_advertise(agent, request.advertise.as_deref()).map_err(Attempt::Final)?;
@@ -382,7 +381,7 @@ struct Entry {
 }
 
 /// Keeps the passport and starts everything that a member runs. If that fails, a host that was no member is none.
-async fn enter(agent: &Arc<Agent>, entry: Entry) -> Result<Arc<Joined>, Refusal> {
+async fn enter(agent: &Arc<Agent>, entry: Entry) -> Result<Arc<Joined>, Failure> {
     let underlay = membership::underlay(agent, &entry.reached.addresses()).await?;
     let fresh = entry.fresh;
     let started = keep_and_start(agent, entry, underlay).await;
@@ -399,9 +398,9 @@ async fn keep_and_start(
     agent: &Arc<Agent>,
     entry: Entry,
     underlay: Underlay,
-) -> Result<Arc<Joined>, Refusal> {
+) -> Result<Arc<Joined>, Failure> {
     let Entry { socket, passport, records, reached, contacts, .. } = entry;
-    let disk = |error: &crate::data_dir::DataDirError| Refusal::internal("disk", error);
+    let disk = |error: &crate::data_dir::DataDirError| Failure::internal("disk", error);
     agent.data_dir.keep_passport(&passport).map_err(|error| disk(&error))?;
     agent.data_dir.keep_advertised(&reached.advertised()).map_err(|error| disk(&error))?;
     let records_db = agent.data_dir.cluster_db().map_err(|error| disk(&error))?;
@@ -424,10 +423,10 @@ async fn keep_and_start(
     membership::start(agent, underlay, config).await
 }
 
-fn not_left(error: &LeaveError) -> Refusal {
+fn not_left(error: &LeaveError) -> Failure {
     match error {
         LeaveError::Write(error) => not_written(error),
-        LeaveError::NobodyTold => Refusal::unavailable("nobody_told", error)
+        LeaveError::NobodyTold => Failure::unavailable("nobody_told", error)
             .hint("overlayd node rm NAME on a manager; overlayd node leave here again forgets the cluster"),
     }
 }
@@ -454,26 +453,26 @@ impl Drop for Joining<'_> {
     }
 }
 
-fn require_unjoined(agent: &Agent) -> Result<(), Refusal> {
+fn require_unjoined(agent: &Agent) -> Result<(), Failure> {
     match &*agent.phase.borrow() {
         Phase::Unjoined => Ok(()),
         Phase::Starting => {
-            Err(Refusal::unavailable("starting", "the agent is starting")
+            Err(Failure::unavailable("starting", "the agent is starting")
                 .hint("try again in a moment"))
         }
         Phase::Joining => {
-            Err(Refusal::conflict("joining", "this host is joining a cluster already")
+            Err(Failure::conflict("joining", "this host is joining a cluster already")
                 .hint("overlayd status"))
         }
         Phase::Joined(joined) => {
             let name = joined.state().genesis.name.clone();
-            Err(Refusal::conflict(
+            Err(Failure::conflict(
                 "already_joined",
                 format!("this host belongs to cluster {name} already"),
             )
             .hint("overlayd status; overlayd node leave leaves it"))
         }
-        Phase::Removed { by } => Err(Refusal::conflict(
+        Phase::Removed { by } => Err(Failure::conflict(
             "removed",
             format!("this node was removed from its cluster by {by}"),
         )
@@ -481,7 +480,7 @@ fn require_unjoined(agent: &Agent) -> Result<(), Refusal> {
     }
 }
 
-async fn mint(joined: &Joined, role: Role) -> Result<String, Refusal> {
+async fn mint(joined: &Joined, role: Role) -> Result<String, Failure> {
     let request = TokenRequest { role: Some(tokens::role_name(role)), ..TokenRequest::default() };
     Ok(tokens::create(joined, &request).await?.secret)
 }
@@ -500,7 +499,7 @@ fn shown(step: JoinStep) -> Option<JoinProgress> {
 
 fn refused(peer: &str, error: &net::JoinError) -> Attempt {
     let refusal =
-        Refusal::conflict(error.code(), format!("{peer} does not let this host in")).because(error);
+        Failure::conflict(error.code(), format!("{peer} does not let this host in")).because(error);
     let refusal = match error.hint() {
         Some(hint) => refusal.hint(hint),
         None => refusal,
@@ -508,17 +507,17 @@ fn refused(peer: &str, error: &net::JoinError) -> Attempt {
     if error.is_final() { Attempt::Final(refusal) } else { Attempt::Again(refusal) }
 }
 
-fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Refusal>) -> Refusal {
+fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Failure>) -> Failure {
     let peers = request.peers.join(", ");
     match (how, last) {
         (_, Some(last)) => {
-            Refusal::unavailable("timeout", format!("none of {peers} let this host in in time"))
+            Failure::unavailable("timeout", format!("none of {peers} let this host in in time"))
                 .because(&last)
                 .hint(
                     "is overlayd running there, and is its UDP port (7947) open between the hosts?",
                 )
         }
-        (JoinHow::Approval, None) => Refusal::unavailable(
+        (JoinHow::Approval, None) => Failure::unavailable(
             "timeout",
             "nobody approved this host in time",
         )
@@ -526,24 +525,24 @@ fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Refusal>) -> Ref
             "run overlayd join again, then overlayd node approve CODE on the manager that it names",
         ),
         (JoinHow::Token(_), None) => {
-            Refusal::unavailable("timeout", format!("none of {peers} answered in time")).hint(
+            Failure::unavailable("timeout", format!("none of {peers} answered in time")).hint(
                 "is overlayd running there, and is its UDP port (7947) open between the hosts?",
             )
         }
     }
 }
 
-fn parse_token(text: &str) -> Result<JoinToken, Refusal> {
+fn parse_token(text: &str) -> Result<JoinToken, Failure> {
     text.trim().parse().map_err(|error: ParseTokenError| {
-        Refusal::bad_request("bad_token", "that is no join token")
+        Failure::bad_request("bad_token", "that is no join token")
             .because(&error)
             .hint("overlayd token create, on a manager")
     })
 }
 
-fn parse_recovery(text: &str) -> Result<PublicKey, Refusal> {
+fn parse_recovery(text: &str) -> Result<PublicKey, Failure> {
     let bytes = text.parse::<gossip::Hash>().map_err(|error| {
-        Refusal::bad_request("bad_request", "that is no public key").because(&error)
+        Failure::bad_request("bad_request", "that is no public key").because(&error)
     })?;
     Ok(PublicKey(*bytes.as_bytes()))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use desired::local::LocalNode;
 use gossip::net::{self, RpcCall};
 use gossip::{ClusterState, NodeId, OwnLog};
@@ -38,7 +38,7 @@ pub(crate) async fn start(
     agent: &Arc<Agent>,
     underlay: Underlay,
     config: impl FnOnce(mpsc::Sender<RpcCall>) -> net::Config,
-) -> Result<Arc<Joined>, Refusal> {
+) -> Result<Arc<Joined>, Failure> {
     let cancel = agent.supervisor.cancel().child_token();
     let gossip_cancel = cancel.child_token();
     let (calls, incoming) = mpsc::channel(RPC_QUEUE);
@@ -46,9 +46,9 @@ pub(crate) async fn start(
     let (advertise, others) = (config.advertise, config.others.clone());
     let key = config.identity.key.clone();
     let tunnel = agent.data_dir.tunnel_key();
-    let tunnel = tunnel.map_err(|error| Refusal::internal("disk", &error))?;
+    let tunnel = tunnel.map_err(|error| Failure::internal("disk", &error))?;
     let started = net::start(config, gossip_cancel.clone()).await;
-    let (gossip, task) = started.map_err(|error| Refusal::internal("gossip", &error))?;
+    let (gossip, task) = started.map_err(|error| Failure::internal("gossip", &error))?;
     let state = gossip.state().borrow().clone();
     let joined = Arc::new(Joined {
         id: gossip.id(),
@@ -146,7 +146,7 @@ pub(crate) async fn start(
 ///
 /// # Errors
 /// There is none.
-pub(crate) async fn underlay(agent: &Agent, advertised: &[IpAddr]) -> Result<Underlay, Refusal> {
+pub(crate) async fn underlay(agent: &Agent, advertised: &[IpAddr]) -> Result<Underlay, Failure> {
     let mut own = Vec::new();
     for address in advertised {
         own.extend(link(agent, *address).await?);
@@ -167,13 +167,13 @@ pub(crate) async fn underlay(agent: &Agent, advertised: &[IpAddr]) -> Result<Und
         "no link of this host has the address {}, and no default route leads to where it may be",
         addresses.join(" or ")
     );
-    Err(Refusal::bad_request("no_address", message)
+    Err(Failure::bad_request("no_address", message)
         .hint("--advertise names an address that it has, or an interface"))
 }
 
-async fn link(agent: &Agent, address: IpAddr) -> Result<Option<Underlay>, Refusal> {
+async fn link(agent: &Agent, address: IpAddr) -> Result<Option<Underlay>, Failure> {
     let mtu = agent.kernel.underlay_mtu(address).await;
-    let mtu = mtu.map_err(|error| Refusal::internal("observe", &error))?;
+    let mtu = mtu.map_err(|error| Failure::internal("observe", &error))?;
     Ok(mtu.map(|mtu| Underlay { address, mtu, by_route: false }))
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::error::{Chain, Failure};
+use api::error::Chain;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -36,8 +36,7 @@ pub(crate) async fn run(agent: Arc<Agent>, cancel: CancellationToken) -> anyhow:
             info!(now = ?addresses, "this host's address has changed");
             // it may have left the cluster meanwhile
             let Ok(passport) = lifecycle::pause(&agent, addresses[0]).await else { continue };
-            while let Err(refusal) = lifecycle::resume(&agent, passport.clone()).await {
-                let error = Failure::from(refusal);
+            while let Err(error) = lifecycle::resume(&agent, passport.clone()).await {
                 warn!(error = %Chain(&error), "cannot go on from the new address yet");
                 sleep(AGAIN).await;
             }

@@ -1,6 +1,6 @@
 //! What nodes, networks, services and endpoints are called, and which one people mean.
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use gossip::service::Service;
 use gossip::{ClusterState, EndpointId, NodeId};
 
@@ -36,7 +36,7 @@ pub(crate) fn is_meant(endpoint: &gossip::Endpoint, state: &ClusterState, text: 
 ///
 /// # Errors
 /// None, several, or one of another node.
-pub(crate) fn find_own_endpoint(joined: &Joined, name: &str) -> Result<EndpointId, Refusal> {
+pub(crate) fn find_own_endpoint(joined: &Joined, name: &str) -> Result<EndpointId, Failure> {
     let state = joined.state();
     // another node's of that name cannot be meant
     let own = state.endpoints.values().filter(|e| e.node == joined.id);
@@ -47,7 +47,7 @@ pub(crate) fn find_own_endpoint(joined: &Joined, name: &str) -> Result<EndpointI
     let endpoint = find_endpoint(&state, name)?;
     let node = state.node_name(endpoint.node);
     let message = format!("endpoint {} is on {node}", full_name(endpoint, &state));
-    Err(Refusal::conflict("not_here", message).hint(format!("run it on {node}")))
+    Err(Failure::conflict("not_here", message).hint(format!("run it on {node}")))
 }
 
 /// The one endpoint that a text means: its name, `network/name`, its id or the start of it.
@@ -57,11 +57,11 @@ pub(crate) fn find_own_endpoint(joined: &Joined, name: &str) -> Result<EndpointI
 pub(crate) fn find_endpoint<'a>(
     state: &'a ClusterState,
     name: &str,
-) -> Result<&'a gossip::Endpoint, Refusal> {
+) -> Result<&'a gossip::Endpoint, Failure> {
     let found: Vec<_> = state.endpoints.values().filter(|e| is_meant(e, state, name)).collect();
     match found.as_slice() {
         [endpoint] => Ok(endpoint),
-        [] => Err(Refusal::not_found("unknown_endpoint", format!("no endpoint {name}"))
+        [] => Err(Failure::not_found("unknown_endpoint", format!("no endpoint {name}"))
             .hint("overlayd endpoint ls")),
         several => {
             let shown = |e: &&gossip::Endpoint| {
@@ -70,7 +70,7 @@ pub(crate) fn find_endpoint<'a>(
             };
             let mut names: Vec<_> = several.iter().map(shown).collect();
             names.sort();
-            Err(Refusal::bad_request(
+            Err(Failure::bad_request(
                 "ambiguous",
                 format!("{name} may be any of {}", names.join(", ")),
             )
@@ -83,11 +83,11 @@ pub(crate) fn find_endpoint<'a>(
 ///
 /// # Errors
 /// None, or several.
-pub(crate) fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Refusal> {
+pub(crate) fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Failure> {
     match state.find_nodes(name).as_slice() {
         [id] => Ok(*id),
         [] => {
-            Err(Refusal::not_found("unknown_node", format!("no node {name}"))
+            Err(Failure::not_found("unknown_node", format!("no node {name}"))
                 .hint("overlayd node ls"))
         }
         several => {
@@ -98,7 +98,7 @@ pub(crate) fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Refu
             };
             let names: Vec<_> = several.iter().map(shown).collect();
             let message = format!("{name} may be any of {}", names.join(", "));
-            Err(Refusal::bad_request("ambiguous", message).hint("write the start of its id"))
+            Err(Failure::bad_request("ambiguous", message).hint("write the start of its id"))
         }
     }
 }
@@ -110,9 +110,9 @@ pub(crate) fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Refu
 pub(crate) fn find_network<'a>(
     state: &'a ClusterState,
     name: &str,
-) -> Result<&'a gossip::Network, Refusal> {
+) -> Result<&'a gossip::Network, Failure> {
     state.find_network(name).ok_or_else(|| {
-        Refusal::not_found("unknown_network", format!("no network {name}"))
+        Failure::not_found("unknown_network", format!("no network {name}"))
             .hint(format!("overlayd network ls, or overlayd network create {name}"))
     })
 }
@@ -121,7 +121,7 @@ pub(crate) fn find_network<'a>(
 pub(crate) fn find_one_network<'a>(
     state: &'a ClusterState,
     name: &str,
-) -> Result<&'a gossip::Network, Refusal> {
+) -> Result<&'a gossip::Network, Failure> {
     let found = find_network(state, name)?;
     let named = state.networks.values().filter(|n| n.settings.name.eq_ignore_ascii_case(name));
     let named: Vec<_> = named.map(|network| network.id.to_string()).collect();
@@ -129,7 +129,7 @@ pub(crate) fn find_one_network<'a>(
         return Ok(found);
     }
     let message = format!("{name} may be any of the networks {}", named.join(", "));
-    Err(Refusal::bad_request("ambiguous", message)
+    Err(Failure::bad_request("ambiguous", message)
         .hint("overlayd network inspect ID tells them apart; write the start of an id"))
 }
 
@@ -140,15 +140,15 @@ pub(crate) fn find_one_network<'a>(
 pub(crate) fn find_service<'a>(
     state: &'a ClusterState,
     text: &str,
-) -> Result<&'a Service, Refusal> {
+) -> Result<&'a Service, Failure> {
     match state.find_services(text).as_slice() {
         [service] => Ok(service),
-        [] => Err(Refusal::not_found("unknown_service", format!("no service {text}"))
+        [] => Err(Failure::not_found("unknown_service", format!("no service {text}"))
             .hint("overlayd service ls")),
         several => {
             let shown = |service: &&Service| format!("{} ({})", service.name(), service.id);
             let names: Vec<_> = several.iter().map(shown).collect();
-            Err(Refusal::bad_request(
+            Err(Failure::bad_request(
                 "ambiguous",
                 format!("{text} may be any of {}", names.join(", ")),
             )
@@ -161,7 +161,7 @@ pub(crate) fn find_service<'a>(
 pub(crate) fn find_one_service<'a>(
     state: &'a ClusterState,
     text: &str,
-) -> Result<&'a Service, Refusal> {
+) -> Result<&'a Service, Failure> {
     let found = find_service(state, text)?;
     let name = found.body.spec.full_name();
     let is_id = found.id.to_string().starts_with(&text.to_ascii_lowercase());
@@ -171,7 +171,7 @@ pub(crate) fn find_one_service<'a>(
         return Ok(found);
     }
     let message = format!("{text} may be any of the services {}", same.join(", "));
-    Err(Refusal::bad_request("ambiguous", message)
+    Err(Failure::bad_request("ambiguous", message)
         .hint("overlayd service inspect ID tells them apart; write the start of an id"))
 }
 

@@ -4,7 +4,7 @@ pub(crate) mod check;
 pub(crate) mod inspect;
 pub(crate) mod routes;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{Network, NetworkRequest};
 use desired::addresses::gateway;
 use gossip::{Body as _, ClusterState, NetworkBody, NetworkRemoval, NetworkSettings, NodeId};
@@ -33,7 +33,7 @@ pub(crate) async fn create(
     joined: &Joined,
     request: NetworkRequest,
     nonce: [u8; 16],
-) -> Result<Network, Refusal> {
+) -> Result<Network, Failure> {
     check(&request)?;
     if joined.is_manager() {
         return create_for(joined, request, nonce, joined.id).await;
@@ -49,7 +49,7 @@ pub(crate) async fn create(
 ///
 /// # Errors
 /// Unknown network, endpoints on it, or no manager that answers.
-pub(crate) async fn remove(joined: &Joined, name: &str) -> Result<(), Refusal> {
+pub(crate) async fn remove(joined: &Joined, name: &str) -> Result<(), Failure> {
     let state = joined.state();
     let network = find_one_network(&state, name)?.id;
     if joined.is_manager() {
@@ -70,7 +70,7 @@ pub(crate) async fn create_for(
     request: NetworkRequest,
     nonce: [u8; 16],
     requested_by: NodeId,
-) -> Result<Network, Refusal> {
+) -> Result<Network, Failure> {
     let _creating = joined.creating.lock().await;
     create_locked(joined, request, nonce, requested_by).await
 }
@@ -84,7 +84,7 @@ pub(crate) async fn create_locked(
     request: NetworkRequest,
     nonce: [u8; 16],
     requested_by: NodeId,
-) -> Result<Network, Refusal> {
+) -> Result<Network, Failure> {
     check(&request)?;
     let state = joined.state();
     let mut networks = state.networks.values();
@@ -98,7 +98,7 @@ pub(crate) async fn create_locked(
     allowed::check_driver(&state, requested_by, check::driver(&request))?;
     allowed::check_subnets(&state, requested_by, &request.subnets)?;
     if let Some(other) = state.find_network(&request.name) {
-        return Err(Refusal::conflict(
+        return Err(Failure::conflict(
             "name_taken",
             format!("network {} exists already", other.settings.name),
         )
@@ -156,7 +156,7 @@ pub(crate) async fn create_locked(
     };
     let state = joined.write(vec![body.draft(), settings.draft()]).await?;
     let network = state.networks.get(&id).ok_or_else(|| {
-        Refusal::conflict("refused", "the network does not count: this node is no longer a manager")
+        Failure::conflict("refused", "the network does not count: this node is no longer a manager")
     })?;
     joined.allocator.share_new_network(id).await?;
     Ok(shown(network, &state))
@@ -170,14 +170,14 @@ pub(crate) async fn remove_for(
     joined: &Joined,
     name: &str,
     requested_by: NodeId,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     // or an apply puts a service on it meanwhile
     let _creating = joined.creating.lock().await;
     let state = joined.state();
     let network = find_network(&state, name)?;
     let name = &network.settings.name;
     if requested_by != joined.id && network.settings.requested_by != requested_by {
-        return Err(Refusal::forbidden(
+        return Err(Failure::forbidden(
             "not_yours",
             format!(
                 "network {name} was asked for by {}, and a worker may remove only what it asked for",
@@ -188,7 +188,7 @@ pub(crate) async fn remove_for(
     }
     let on_it: Vec<_> = state.endpoints.on(network.id).map(|e| place(e, &state)).collect();
     if !on_it.is_empty() {
-        return Err(Refusal::conflict(
+        return Err(Failure::conflict(
             "network_in_use",
             format!("network {name} has endpoints: {}", on_it.join(", ")),
         )
@@ -198,7 +198,7 @@ pub(crate) async fn remove_for(
         state.services_on(network.id).map(|service| service.name()).collect();
     services.sort();
     if !services.is_empty() {
-        return Err(Refusal::conflict(
+        return Err(Failure::conflict(
             "network_in_use",
             format!("network {name} has services: {}", services.join(", ")),
         )
@@ -248,11 +248,11 @@ pub(crate) fn shown(network: &gossip::Network, state: &ClusterState) -> Network 
 ///
 /// # Errors
 /// One has.
-pub(crate) fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Refusal> {
+pub(crate) fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure> {
     for network in state.networks.values() {
         let others = [network.body.subnet4.map(IpNet::from), network.body.subnet6.map(IpNet::from)];
         if let Some(other) = others.into_iter().flatten().find(|other| overlap(*other, subnet)) {
-            return Err(Refusal::conflict(
+            return Err(Failure::conflict(
                 "subnet_taken",
                 format!("{subnet} overlaps {other} of network {}", network.settings.name),
             ));

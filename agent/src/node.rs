@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use desired::Unreachable;
 use firewall::FirewallStatus;
 use gossip::EndpointId;
@@ -104,18 +104,18 @@ impl Agent {
     ///
     /// # Errors
     /// There is none: says what to do.
-    pub(crate) fn joined(&self) -> Result<Arc<Joined>, Refusal> {
+    pub(crate) fn joined(&self) -> Result<Arc<Joined>, Failure> {
         match &*self.phase.borrow() {
             Phase::Joined(joined) => Ok(joined.clone()),
             Phase::Unjoined => {
-                Err(Refusal::conflict("not_joined", "this host belongs to no cluster")
+                Err(Failure::conflict("not_joined", "this host belongs to no cluster")
                     .hint("overlayd init, or overlayd join PEER --token TOKEN"))
             }
-            Phase::Starting => Err(Refusal::unavailable("starting", "the agent is starting")
+            Phase::Starting => Err(Failure::unavailable("starting", "the agent is starting")
                 .hint("try again in a moment")),
-            Phase::Joining => Err(Refusal::unavailable("joining", "this host is being let in")
+            Phase::Joining => Err(Failure::unavailable("joining", "this host is being let in")
                 .hint("overlayd status shows when it is done")),
-            Phase::Removed { by } => Err(Refusal::conflict(
+            Phase::Removed { by } => Err(Failure::conflict(
                 "removed",
                 format!("this node was removed from its cluster by {by}"),
             )
@@ -138,7 +138,7 @@ impl Agent {
         id: EndpointId,
         sandbox: Option<&str>,
         patience: Duration,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Failure> {
         let (mut passes, mut keeper) = (self.reconcile.statuses(), self.keeper.subscribe());
         let standing = async {
             // each wait ends only with what it waits for, or with the agent
@@ -151,7 +151,7 @@ impl Agent {
             return Ok(());
         }
         let (passes, keeper) = (self.reconcile.status(), self.keeper.borrow().clone());
-        let mut refusal = Refusal::unavailable("data_plane", "the endpoint does not come to stand")
+        let mut refusal = Failure::unavailable("data_plane", "the endpoint does not come to stand")
             .hint("overlayd status; overlayd plan");
         let troubled = sandbox.and_then(|sandbox| passes.troubled.get(sandbox));
         let troubled = troubled.into_iter().flatten();

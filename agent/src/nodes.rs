@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{ApproveRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
 use gossip::net::{AdmitError, ApproveError};
 use gossip::{ClusterState, NodeId, RecoverError, Role, Via};
@@ -77,18 +77,18 @@ pub(crate) async fn remove(
     joined: &Joined,
     name: &str,
     force: bool,
-) -> Result<RemovedNode, Refusal> {
+) -> Result<RemovedNode, Failure> {
     joined.require_manager("remove nodes")?;
     let (state, members) = (joined.state(), joined.members());
     let id = find_node(&state, name)?;
     if id == joined.id {
-        return Err(Refusal::bad_request("bad_request", "this node cannot remove itself")
+        return Err(Failure::bad_request("bad_request", "this node cannot remove itself")
             .hint("overlayd node leave"));
     }
     let node = shown(joined, id, &state, &members);
     let recent = node.last_contact_seconds.filter(|seconds| *seconds < SEEN_RECENTLY_SECONDS);
     if let (Some(seconds), false) = (recent, force) {
-        return Err(Refusal::conflict(
+        return Err(Failure::conflict(
             "node_alive",
             format!("{} was heard of {seconds} s ago; its addresses may be given to others once it is removed", node.name),
         )
@@ -121,18 +121,18 @@ pub(crate) async fn promote(
     joined: &Joined,
     name: &str,
     request: &PromoteRequest,
-) -> Result<Node, Refusal> {
+) -> Result<Node, Failure> {
     let id = find_node(&joined.state(), name)?;
     match &request.recovery_key {
         Some(seed) => {
             let key = recovery::decode_seed(seed).ok_or_else(|| {
-                Refusal::bad_request("bad_key", "that is no recovery key").hint(
+                Failure::bad_request("bad_key", "that is no recovery key").hint(
                     "it is in the file that overlayd init wrote: overlayd-recovery-CLUSTER.key",
                 )
             })?;
             joined.gossip.recover(key, id).await.map_err(|error| match error {
-                RecoverError::Ended => Refusal::unavailable("ending", error),
-                error => Refusal::forbidden("not_promoted", error)
+                RecoverError::Ended => Failure::unavailable("ending", error),
+                error => Failure::forbidden("not_promoted", error)
                     .hint("overlayd status shows the start of the cluster's id, as the name of the key's file does"),
             })?;
         }
@@ -142,11 +142,11 @@ pub(crate) async fn promote(
             })?;
             let state = joined.state();
             let key = state.nodes.get(&id).map(|node| node.key);
-            let key = key.ok_or_else(|| Refusal::not_found("unknown_node", "it was removed"))?;
+            let key = key.ok_or_else(|| Failure::not_found("unknown_node", "it was removed"))?;
             let admitted = joined.gossip.admit(key, Role::Manager, Via::Approval).await;
             admitted.map_err(|error| {
                 let refusal =
-                    Refusal::conflict("not_promoted", "the node was not promoted").because(&error);
+                    Failure::conflict("not_promoted", "the node was not promoted").because(&error);
                 match error {
                     AdmitError::Demoted => refusal.hint(
                         "overlayd node leave, on it; then join again with a token of a manager: overlayd token create --role manager",
@@ -164,21 +164,21 @@ pub(crate) async fn promote(
 /// # Errors
 /// Unknown or ambiguous node, a worker asking, no other manager, or a node that is a worker, this one, or a manager by the
 /// recovery key.
-pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Refusal> {
+pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure> {
     joined.require_manager("demote nodes")?;
     let state = joined.state();
     let id = find_node(&state, name)?;
     let name = state.node_name(id);
     if !state.is_manager(id) {
-        return Err(Refusal::conflict("not_demoted", format!("{name} is a worker already")));
+        return Err(Failure::conflict("not_demoted", format!("{name} is a worker already")));
     }
     if id == joined.id {
         let others = state.managers().map(|node| node.id).filter(|other| *other != id);
         let others = state.node_names(others);
         return Err(match others.is_empty() {
-            true => Refusal::conflict("last_manager", format!("{name} is the only manager"))
+            true => Failure::conflict("last_manager", format!("{name} is the only manager"))
                 .hint("promote another first: overlayd node promote NODE"),
-            false => Refusal::conflict("not_demoted", "this node cannot demote itself")
+            false => Failure::conflict("not_demoted", "this node cannot demote itself")
                 .hint(format!("run it on another manager: {}", others.join(", "))),
         });
     }
@@ -186,7 +186,7 @@ pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Refusal>
     if state.is_manager(id) {
         let message =
             format!("the recovery key made {name} a manager, and no manager overrules it");
-        return Err(Refusal::conflict("not_demoted", message)
+        return Err(Failure::conflict("not_demoted", message)
             .hint("overlayd node leave, on it; then join again as a worker"));
     }
     Ok(shown(joined, id, &state, &joined.members()))
@@ -196,7 +196,7 @@ pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Refusal>
 ///
 /// # Errors
 /// This node is a worker.
-pub(crate) async fn pending(joined: &Joined) -> Result<Vec<PendingJoin>, Refusal> {
+pub(crate) async fn pending(joined: &Joined) -> Result<Vec<PendingJoin>, Failure> {
     joined.require_manager("let nodes in")?;
     Ok(joined.gossip.pending_joins().iter().map(pending_shown).collect())
 }
@@ -209,7 +209,7 @@ pub(crate) async fn approve(
     joined: &Joined,
     code: &str,
     request: &ApproveRequest,
-) -> Result<PendingJoin, Refusal> {
+) -> Result<PendingJoin, Failure> {
     joined.require_manager("let nodes in")?;
     let role = parse_role(request.role.as_deref())?;
     let pending = joined.gossip.approve(code, role).await;
@@ -220,7 +220,7 @@ pub(crate) async fn approve(
 ///
 /// # Errors
 /// Nobody's does, or this node is a worker.
-pub(crate) async fn reject(joined: &Joined, code: &str) -> Result<PendingJoin, Refusal> {
+pub(crate) async fn reject(joined: &Joined, code: &str) -> Result<PendingJoin, Failure> {
     joined.require_manager("turn nodes away")?;
     let pending = joined.gossip.reject(code).await;
     pending.map(|pending| pending_shown(&pending)).map_err(|error| not_decided(code, &error))
@@ -235,23 +235,23 @@ fn pending_shown(pending: &gossip::net::PendingJoin) -> PendingJoin {
     }
 }
 
-fn not_decided(code: &str, error: &ApproveError) -> Refusal {
+fn not_decided(code: &str, error: &ApproveError) -> Failure {
     match error {
         ApproveError::Parse(source) => {
-            Refusal::bad_request("bad_code", format!("{code:?} is no join code"))
+            Failure::bad_request("bad_code", format!("{code:?} is no join code"))
                 .because(source)
                 .hint("type the six characters that the joining host shows")
         }
         ApproveError::Decide(source) => {
-            Refusal::not_found("unknown_code", format!("nobody waits here with the code {code}"))
+            Failure::not_found("unknown_code", format!("nobody waits here with the code {code}"))
                 .because(source)
                 .hint("type what the joining host shows, on the manager that it names")
         }
-        ApproveError::Gone => Refusal::conflict("gone", error)
+        ApproveError::Gone => Failure::conflict("gone", error)
             .hint("run overlayd join there again: it shows a new code"),
         ApproveError::Admit(AdmitError::Write(source)) => not_written(source),
         ApproveError::Admit(source) => {
-            Refusal::conflict("not_let_in", "the node was not let in").because(source)
+            Failure::conflict("not_let_in", "the node was not let in").because(source)
         }
     }
 }

@@ -18,7 +18,7 @@ use gossip::{Body as _, ClusterState, Network, NetworkId, NetworkRemoval, NodeId
 
 pub(crate) use here::here;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{NetworkRequest, Pair, TestRequest};
 
 use crate::commands::{self, Command};
@@ -30,7 +30,7 @@ use crate::networks;
 ///
 /// # Errors
 /// A worker is asked, there are no two hosts, too many, or another test is going on. Nothing is left behind.
-pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<Pair>, Refusal> {
+pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<Pair>, Failure> {
     joined.require_manager("have other hosts try each other")?;
     let hosts = hosts(&joined.state(), &request.nodes)?;
     let network = begin(joined).await?;
@@ -46,7 +46,7 @@ pub(crate) fn is_passing(network: &Network) -> bool {
     network.settings.name == NAME
 }
 
-fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Refusal> {
+fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Failure> {
     let hosts: BTreeSet<NodeId> = match named {
         [] => state.nodes.keys().copied().collect(),
         named => {
@@ -54,14 +54,14 @@ fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Refusal>
         }
     };
     match hosts.len() {
-        0 | 1 => Err(Refusal::bad_request("no_pair", "there is no other host to try")
+        0 | 1 => Err(Failure::bad_request("no_pair", "there is no other host to try")
             .hint("overlayd node ls")),
         2..=MOST => {
             let mut hosts: Vec<_> = hosts.into_iter().collect();
             hosts.sort_by_key(|host| (state.node_name(*host), *host));
             Ok(hosts)
         }
-        many => Err(Refusal::bad_request(
+        many => Err(Failure::bad_request(
             "too_many_pairs",
             format!(
                 "{many} hosts are {} pairs; {MOST} hosts at a time are tried",
@@ -73,18 +73,18 @@ fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Refusal>
 }
 
 /// Makes the network, in place of one that was left behind.
-async fn begin(joined: &Joined) -> Result<NetworkId, Refusal> {
+async fn begin(joined: &Joined) -> Result<NetworkId, Failure> {
     let state = joined.state();
     if let Some(before) = state.networks.values().find(|network| is_passing(network)) {
         if state.endpoints.on(before.id).next().is_some() {
-            return Err(Refusal::conflict("test_running", "another test is going on")
+            return Err(Failure::conflict("test_running", "another test is going on")
                 .hint("try again in half a minute"));
         }
         joined.write(vec![NetworkRemoval { network: before.id }.draft()]).await?;
     }
     let request = NetworkRequest { name: NAME.into(), ..NetworkRequest::default() };
     let network = networks::create(joined, request, rand::random()).await?;
-    network.id.parse().map_err(|error| Refusal::internal("internal", &error))
+    network.id.parse().map_err(|error| Failure::internal("internal", &error))
 }
 
 /// What one host finds of the others, or why it does not say.

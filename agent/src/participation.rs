@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use desired::local::Kept;
 use desired::participation::wanted_networks;
 use gossip::service::Selection;
@@ -66,7 +66,7 @@ pub(crate) async fn follow(
     joined: &Joined,
     local: &LocalStore,
     reconcile: &Handle,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let _participating = joined.participating.lock().await;
     let state = joined.state();
     let kept = local.kept();
@@ -77,7 +77,7 @@ pub(crate) async fn follow(
         // not `any`: each takes its own
         lacking = change.vnis.iter().filter(|vni| kept.take_uplink(**vni).is_none()).count() > 0;
     });
-    update.map_err(|error| Refusal::internal("disk", &error))?;
+    update.map_err(|error| Failure::internal("disk", &error))?;
     // with more networks than uplinks this comes again and again
     let differs = !change.drafts.is_empty() || local.kept().uplinks != kept.uplinks;
     if !change.drafts.is_empty() {
@@ -87,7 +87,7 @@ pub(crate) async fn follow(
         reconcile.change();
     }
     if lacking {
-        return Err(Refusal::conflict("too_many_networks", "this host has no uplink left"));
+        return Err(Failure::conflict("too_many_networks", "this host has no uplink left"));
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ mod flows;
 
 use std::collections::BTreeSet;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{Policy, PolicyRequest, PolicyTest, PolicyVerdict};
 use desired::names_of;
 use desired::rules::{self, By, Rule, Rules, Verdict, members};
@@ -64,7 +64,7 @@ pub(crate) fn list(state: &ClusterState) -> Vec<Policy> {
 ///
 /// # Errors
 /// Not understood, a network that is not clear, a worker, or a disk that refuses.
-pub(crate) async fn allow(joined: &Joined, request: &PolicyRequest) -> Result<Policy, Refusal> {
+pub(crate) async fn allow(joined: &Joined, request: &PolicyRequest) -> Result<Policy, Failure> {
     let (from, to) = (party(&request.from)?, party(&request.to)?);
     joined.require_manager("change policies")?;
     let _creating = joined.creating.lock().await;
@@ -76,17 +76,17 @@ pub(crate) async fn allow(joined: &Joined, request: &PolicyRequest) -> Result<Po
             "service {} leads outside the cluster, where policies say nothing",
             service.name()
         );
-        return Err(Refusal::conflict("leads_outside", message)
+        return Err(Failure::conflict("leads_outside", message)
             .hint("they say who reaches endpoints on a network"));
     }
     let ports = request.ports.clone();
     let mut body = PolicyBody { network: network.id, from, to, ports, revision: 1, holds: true };
     if request.ports.iter().any(|ports| ports.first == 0 || ports.first > ports.last) {
-        return Err(Refusal::bad_request("bad_request", "ports are 1 to 65535"));
+        return Err(Failure::bad_request("bad_request", "ports are 1 to 65535"));
     }
     if !body.is_bounded() {
         let message = format!("a policy names at most {} ports", PolicyBody::MAX_PORTS);
-        return Err(Refusal::bad_request("bad_request", message)
+        return Err(Failure::bad_request("bad_request", message)
             .hint("without ports it allows all of them"));
     }
     let known = state.policies.get(&body.id());
@@ -98,19 +98,19 @@ pub(crate) async fn allow(joined: &Joined, request: &PolicyRequest) -> Result<Po
 }
 
 /// Refuses a network on which no host sees what endpoints say to each other.
-fn check_hold(network: &Network) -> Result<(), Refusal> {
+fn check_hold(network: &Network) -> Result<(), Failure> {
     let name = &network.settings.name;
     if !network.settings.routes.is_empty() {
         let message =
             format!("network {name} has routes by endpoints, and cannot have policies too");
-        return Err(Refusal::conflict("policies_and_routes", message)
+        return Err(Failure::conflict("policies_and_routes", message)
             .hint("a second network for what the policies are about"));
     }
     if !network.body.is_physical() {
         return Ok(());
     }
     let message = format!("policies have no hold on network {name}, a physical one");
-    Err(Refusal::bad_request("physical_network", message)
+    Err(Failure::bad_request("physical_network", message)
         .hint("a switch or a firewall of that network may; between overlayd's endpoints: an overlay network"))
 }
 
@@ -144,7 +144,7 @@ pub(crate) fn closing_by<'a>(service: &Service, state: &'a ClusterState) -> Opti
 ///
 /// # Errors
 /// None or several, a worker, or a disk that refuses.
-pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Refusal> {
+pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Failure> {
     joined.require_manager("change policies")?;
     let _creating = joined.creating.lock().await;
     let state = joined.state();
@@ -155,7 +155,7 @@ pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Refusal> {
     let meant: Vec<_> = state.policies.iter().filter(is_meant).collect();
     let [(_, policy)] = meant.as_slice() else {
         let message = format!("no policy {id}{}", if meant.is_empty() { "" } else { " alone" });
-        return Err(Refusal::not_found("unknown_policy", message)
+        return Err(Failure::not_found("unknown_policy", message)
             .hint("overlayd policy ls; what a service or a network says is changed there"));
     };
     let revision = policy.revision + 1;
@@ -167,7 +167,7 @@ pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// Not understood, a network that is not clear, or a party that is nobody.
-pub(crate) fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict, Refusal> {
+pub(crate) fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict, Failure> {
     let (from, to) = (party(&request.from)?, party(&request.to)?);
     let network = network_of(state, request.network.as_deref(), &from, &to)?;
     let selection = Selection::new(state);
@@ -222,7 +222,7 @@ pub(crate) async fn set(
     joined: &Joined,
     network: &str,
     change: impl FnOnce(&mut NetworkSettings),
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     joined.require_manager("change what networks allow")?;
     let _creating = joined.creating.lock().await;
     let state = joined.state();
@@ -249,8 +249,8 @@ fn shown(id: PolicyId, body: &PolicyBody, network: &Network) -> Policy {
     }
 }
 
-fn party(text: &str) -> Result<Party, Refusal> {
-    text.parse().map_err(|error| Refusal::bad_request("bad_request", error))
+fn party(text: &str) -> Result<Party, Failure> {
+    text.parse().map_err(|error| Failure::bad_request("bad_request", error))
 }
 
 /// The network that is named, or else the only one that has both.
@@ -259,7 +259,7 @@ fn network_of<'a>(
     named: Option<&str>,
     from: &Party,
     to: &Party,
-) -> Result<&'a Network, Refusal> {
+) -> Result<&'a Network, Failure> {
     if let Some(name) = named {
         return names::find_network(state, name);
     }
@@ -277,12 +277,12 @@ fn network_of<'a>(
     let names = || networks.iter().map(|n| n.settings.name.clone()).collect::<Vec<_>>().join(", ");
     match networks.as_slice() {
         [network] => Ok(network),
-        [] => Err(Refusal::bad_request(
+        [] => Err(Failure::bad_request(
             "no_common_network",
             format!("{from} and {to} are on no network together"),
         )
         .hint("overlayd endpoint ls")),
-        _ => Err(Refusal::bad_request(
+        _ => Err(Failure::bad_request(
             "ambiguous",
             format!("{from} and {to} are both on {}", names()),
         )
@@ -290,14 +290,14 @@ fn network_of<'a>(
     }
 }
 
-fn nobody(party: &Party, network: Option<&Network>) -> Refusal {
+fn nobody(party: &Party, network: Option<&Network>) -> Failure {
     let place = network.map_or("any network", |network| network.settings.name.as_str());
     let message = match party {
         Party::Everyone => format!("nobody is on {place}"),
         Party::Named(name) => format!("no endpoint and no service on {place} is called {name}"),
         Party::Labelled(..) => format!("no endpoint on {place} has the label {party}"),
     };
-    Refusal::not_found("unknown_party", message)
+    Failure::not_found("unknown_party", message)
         .hint("overlayd endpoint ls; a policy for what comes later takes --network NETWORK")
 }
 
@@ -330,7 +330,7 @@ mod tests {
     use super::*;
     use desired::testing::Cluster;
 
-    fn ask(cluster: &Cluster, from: &str, to: &str, port: u16) -> Result<PolicyVerdict, Refusal> {
+    fn ask(cluster: &Cluster, from: &str, to: &str, port: u16) -> Result<PolicyVerdict, Failure> {
         let port = Some(Exposed { first: port, last: port, protocol: Protocol::Tcp });
         let (from, to) = (from.into(), to.into());
         test(&cluster.state, &PolicyTest { network: None, from, to, port })

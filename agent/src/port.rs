@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use gossip::net::{self, Socket};
 use overlay::kernel::ProbeError;
 
@@ -19,10 +19,10 @@ use crate::node::Agent;
 pub(crate) fn wanted_advertise(
     agent: &Agent,
     given: Option<&str>,
-) -> Result<Option<Advertise>, Refusal> {
+) -> Result<Option<Advertise>, Failure> {
     let Some(text) = given else { return Ok(agent.config.advertise.clone()) };
     text.parse().map(Some).map_err(|error: crate::config::ParseValueError| {
-        Refusal::bad_request("bad_advertise", "that is nothing to advertise").because(&error)
+        Failure::bad_request("bad_advertise", "that is nothing to advertise").because(&error)
     })
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn reached_at(
     agent: &Agent,
     wanted: Option<Advertise>,
     otherwise: impl FnOnce(u16) -> Result<SocketAddr, AdvertiseError>,
-) -> Result<Reached, Refusal> {
+) -> Result<Reached, Failure> {
     let port = gossip_port(agent);
     let found = match &wanted {
         Some(given) => given.resolve(port),
@@ -66,7 +66,7 @@ pub(crate) fn reached_at(
     };
     let found = found.map(|mut all| Reached { given: wanted, address: all.remove(0), others: all });
     found.map_err(|error| {
-        Refusal::bad_request("no_address", "cannot tell which address others reach this host at")
+        Failure::bad_request("no_address", "cannot tell which address others reach this host at")
             .because(&error)
             .hint("say so: --advertise IP or --advertise INTERFACE")
     })
@@ -81,7 +81,7 @@ fn gossip_port(agent: &Agent) -> u16 {
 ///
 /// # Errors
 /// It is taken, or the identity cannot be read.
-pub(crate) async fn hold(agent: &Agent) -> Result<(), Refusal> {
+pub(crate) async fn hold(agent: &Agent) -> Result<(), Failure> {
     let identity = identity(agent)?;
     bind(agent, Ipv4Addr::UNSPECIFIED.into(), &identity).await.map(drop)
 }
@@ -90,12 +90,12 @@ pub(crate) async fn hold(agent: &Agent) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// The identity cannot be read, or the system has no more descriptors. Whoever needs the port next binds it.
-pub(crate) async fn renew(agent: &Agent) -> Result<(), Refusal> {
+pub(crate) async fn renew(agent: &Agent) -> Result<(), Failure> {
     let identity = identity(agent)?;
     let mut held = agent.socket.lock().await;
     if let Some((listen, socket)) = held.take() {
         let renewed = socket.renewed(&identity);
-        *held = Some((listen, renewed.map_err(|error| Refusal::internal("port", &error))?));
+        *held = Some((listen, renewed.map_err(|error| Failure::internal("port", &error))?));
     }
     Ok(())
 }
@@ -108,7 +108,7 @@ pub(crate) async fn bind(
     agent: &Agent,
     underlay: IpAddr,
     identity: &net::Identity,
-) -> Result<Socket, Refusal> {
+) -> Result<Socket, Failure> {
     let listen = agent.config.listen_address(underlay);
     let mut held = agent.socket.lock().await;
     match held.take() {
@@ -125,10 +125,10 @@ pub(crate) async fn bind(
             net::BindError::InUse { .. } => {
                 let owner = overlay::kernel::port_owner(port);
                 let message = format!("UDP port {port} is taken by {owner}");
-                Refusal::conflict("port_taken", message)
+                Failure::conflict("port_taken", message)
             }
             net::BindError::Refused { .. } => {
-                Refusal::bad_request("cannot_listen", format!("cannot listen on UDP {listen}"))
+                Failure::bad_request("cannot_listen", format!("cannot listen on UDP {listen}"))
                     .because(&error)
             }
         };
@@ -142,11 +142,11 @@ pub(crate) async fn bind(
 ///
 /// # Errors
 /// It is taken: says by whom.
-pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Refusal> {
+pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
     for lack in agent.kernel.probe(agent.config.ports.vxlan).await {
         if let ProbeError::PortTaken { port, owner } = &lack {
             let message = format!("UDP port {port}, which VXLAN needs, is taken by {owner}");
-            return Err(Refusal::conflict("port_taken", message).hint(
+            return Err(Failure::conflict("port_taken", message).hint(
                 "stop it, or choose another port for the cluster: ports.vxlan, before init",
             ));
         }
@@ -158,8 +158,8 @@ pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// The disk refuses.
-pub(crate) fn identity(agent: &Agent) -> Result<net::Identity, Refusal> {
-    agent.data_dir.identity().map_err(|error| Refusal::internal("disk", &error))
+pub(crate) fn identity(agent: &Agent) -> Result<net::Identity, Failure> {
+    agent.data_dir.identity().map_err(|error| Failure::internal("disk", &error))
 }
 
 /// How long connections may take to drain before the port is bound anew.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{JoinProgress, JoinRequest};
 use gossip::net::DialError;
 use gossip::{ClusterState, MemberState, Members, NodeId};
@@ -84,7 +84,7 @@ pub(crate) async fn at_peers(
     joined: Arc<Joined>,
     request: &JoinRequest,
     progress: &mpsc::Sender<JoinProgress>,
-) -> Result<Arc<Joined>, Refusal> {
+) -> Result<Arc<Joined>, Failure> {
     let name = joined.state().genesis.name.clone();
     let own = format!("this host belongs to cluster {name} already");
     let mut last = None;
@@ -95,20 +95,20 @@ pub(crate) async fn at_peers(
             Ok(address) => match joined.gossip.meet(address).await {
                 Ok(_) => return Ok(joined),
                 Err(error @ DialError::OtherCluster { .. }) => {
-                    return Err(Refusal::conflict("already_joined", own).because(&error).hint(
+                    return Err(Failure::conflict("already_joined", own).because(&error).hint(
                         "overlayd node leave leaves this host's cluster; then it can join another",
                     ));
                 }
-                Err(error) => Refusal::unavailable("no_member", error),
+                Err(error) => Failure::unavailable("no_member", error),
             },
-            Err(error) => Refusal::unavailable("unknown_peer", error),
+            Err(error) => Failure::unavailable("unknown_peer", error),
         };
         let error = refusal.to_string();
         let _ = progress.try_send(JoinProgress::PeerFailed { peer: peer.clone(), error });
         last = Some(refusal);
     }
     let message = format!("{own}, and no member of it answers at {}", request.peers.join(", "));
-    let refusal = Refusal::conflict("already_joined", message)
+    let refusal = Failure::conflict("already_joined", message)
         .hint("name a host where another member runs now; overlayd node leave leaves the cluster");
     Err(match &last {
         Some(last) => refusal.because(last),

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use gossip::NodeId;
 use gossip::net::RpcCall;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::commands::{Command, allowed};
+use crate::commands::{Command, allowed, encode};
 use crate::joined::Joined;
 use crate::ports::in_use_here;
 use crate::rpc::{Request, Response};
@@ -55,19 +55,19 @@ async fn carry_out(joined: &Joined, from: NodeId, command: &[u8]) -> Vec<u8> {
     let answer =
         match serde_json::from_slice(command) {
             Ok(command) => dispatch(joined, from, command).await,
-            Err(error) => Err(Refusal::bad_request("bad_request", "the command is not understood")
+            Err(error) => Err(Failure::bad_request("bad_request", "the command is not understood")
                 .because(&error)),
         };
-    serde_json::to_vec(&answer.map_err(Refusal::into_relayed)).unwrap_or_default()
+    encode(answer)
 }
 
 async fn dispatch(
     joined: &Joined,
     from: NodeId,
     command: Command,
-) -> Result<serde_json::Value, Refusal> {
-    let to_json = |error: serde_json::Error| Refusal::internal("internal", &error);
-    let bad_id = |error: gossip::ParseIdError| Refusal::bad_request("bad_request", error);
+) -> Result<serde_json::Value, Failure> {
+    let to_json = |error: serde_json::Error| Failure::internal("internal", &error);
+    let bad_id = |error: gossip::ParseIdError| Failure::bad_request("bad_request", error);
     if !matches!(
         command,
         Command::DrainEndpoint { .. }
@@ -114,7 +114,7 @@ async fn dispatch(
         }
         // what processes run here is told to those who decide about services, and to nobody else
         Command::PortsInUse { .. } if !joined.state().is_manager(from) => {
-            Err(Refusal::forbidden("not_a_manager", "only managers ask for the ports of others"))
+            Err(Failure::forbidden("not_a_manager", "only managers ask for the ports of others"))
         }
         Command::PortsInUse { ports } => {
             serde_json::to_value(in_use_here(joined, &ports).await).map_err(to_json)
@@ -133,7 +133,7 @@ async fn dispatch(
         }
         Command::Echo => Ok(serde_json::Value::Null),
         Command::Try { .. } if !joined.state().is_manager(from) => {
-            Err(Refusal::forbidden("not_a_manager", "only managers have others start a sandbox"))
+            Err(Failure::forbidden("not_a_manager", "only managers have others start a sandbox"))
         }
         Command::Try { network, nodes } => {
             let network = network.parse().map_err(bad_id)?;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{
     ApplyAnswer, ApplyRequest, ApproveRequest, AttachRequest, Backend, DrainEndpointRequest,
     DrainRequest, Drained, Endpoint, Event, Flows, InitAnswer, InitRequest, JoinProgress,
@@ -127,7 +127,7 @@ fn router(agent: Arc<Agent>) -> Router {
 }
 
 type Shared = State<Arc<Agent>>;
-type Answer<T> = Result<Json<T>, Refusal>;
+type Answer<T> = Result<Json<T>, Failure>;
 
 async fn get_status(State(agent): Shared) -> Json<Status> {
     Json(status::of(&agent).await)
@@ -351,13 +351,13 @@ async fn apply(State(agent): Shared, Input(request): Input<ApplyRequest>) -> Ans
         }
         Ok(answer)
     });
-    apply.await.map_err(|error| Refusal::internal("internal", &error))?.map(Json)
+    apply.await.map_err(|error| Failure::internal("internal", &error))?.map(Json)
 }
 
 async fn remove(State(agent): Shared, Input(request): Input<RemoveRequest>) -> Answer<ApplyAnswer> {
     let joined = agent.joined()?;
     let remove = tokio::spawn(async move { services::remove(&joined, request).await });
-    remove.await.map_err(|error| Refusal::internal("internal", &error))?.map(Json)
+    remove.await.map_err(|error| Failure::internal("internal", &error))?.map(Json)
 }
 
 async fn list_services(State(agent): Shared) -> Answer<Vec<Service>> {
@@ -481,16 +481,16 @@ async fn events(State(agent): Shared) -> Response {
     stream(Body::from_stream(lines.take_until(closing.cancelled_owned())))
 }
 
-async fn unknown(request: Request) -> Refusal {
-    Refusal::not_found("unknown_route", format!("no {} {}", request.method(), request.uri().path()))
+async fn unknown(request: Request) -> Failure {
+    Failure::not_found("unknown_route", format!("no {} {}", request.method(), request.uri().path()))
         .hint("is the command of another overlayd version than the agent?")
 }
 
 /// Carries out what must not end half-way when whoever asked has gone.
 async fn whole<T: Send + 'static>(
-    command: impl Future<Output = Result<T, Refusal>> + Send + 'static,
-) -> Result<T, Refusal> {
-    tokio::spawn(command).await.map_err(|error| Refusal::internal("internal", &error))?
+    command: impl Future<Output = Result<T, Failure>> + Send + 'static,
+) -> Result<T, Failure> {
+    tokio::spawn(command).await.map_err(|error| Failure::internal("internal", &error))?
 }
 
 /// An empty answer: `{}`.
@@ -501,11 +501,11 @@ struct Empty {}
 struct Input<T>(T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Input<T> {
-    type Rejection = Refusal;
+    type Rejection = Failure;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Refusal> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
         let malformed = |error: &(dyn std::error::Error + 'static)| {
-            Refusal::bad_request("bad_request", "the request's body is not what is expected here")
+            Failure::bad_request("bad_request", "the request's body is not what is expected here")
                 .because(error)
         };
         let body = Bytes::from_request(request, state).await;

@@ -16,8 +16,8 @@ mod taken;
 mod tests;
 mod write;
 
+use api::error::Failure;
 use api::names::check_name;
-use api::refusal::Refusal;
 use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
 use gossip::ClusterState;
 
@@ -37,7 +37,7 @@ pub(crate) use write::{apply_for, remove_for, remove_one_for};
 ///
 /// # Errors
 /// Everything that stands in the way of any of it; nothing is changed then. Or no manager that answers.
-pub(crate) async fn apply(joined: &Joined, request: ApplyRequest) -> Result<ApplyAnswer, Refusal> {
+pub(crate) async fn apply(joined: &Joined, request: ApplyRequest) -> Result<ApplyAnswer, Failure> {
     check_project(&request.project)?;
     let asker = plan::asker(&joined.state(), joined.id);
     let nonce = rand::random();
@@ -63,7 +63,7 @@ pub(crate) async fn apply(joined: &Joined, request: ApplyRequest) -> Result<Appl
 pub(crate) async fn remove(
     joined: &Joined,
     request: RemoveRequest,
-) -> Result<ApplyAnswer, Refusal> {
+) -> Result<ApplyAnswer, Failure> {
     check_project(&request.project)?;
     let asker = plan::asker(&joined.state(), joined.id);
     if asker.may_all {
@@ -85,7 +85,7 @@ pub(crate) async fn remove(
 ///
 /// # Errors
 /// Unknown or ambiguous, one that this worker did not ask for, or no manager that answers.
-pub(crate) async fn remove_one(joined: &Joined, name: &str) -> Result<(), Refusal> {
+pub(crate) async fn remove_one(joined: &Joined, name: &str) -> Result<(), Failure> {
     let service = find_one_service(&joined.state(), name)?.id;
     if joined.is_manager() {
         return remove_one_for(joined, &service.to_string(), joined.id).await;
@@ -96,9 +96,9 @@ pub(crate) async fn remove_one(joined: &Joined, name: &str) -> Result<(), Refusa
     Ok(())
 }
 
-fn check_project(project: &str) -> Result<(), Refusal> {
+fn check_project(project: &str) -> Result<(), Failure> {
     if project.contains('.') {
-        return Err(Refusal::bad_request("bad_name", format!("{project:?} cannot name a project"))
+        return Err(Failure::bad_request("bad_name", format!("{project:?} cannot name a project"))
             .hint("lower-case letters, digits, - and _, 63 at most"));
     }
     check_name("a project", project)

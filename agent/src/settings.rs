@@ -1,6 +1,6 @@
 //! Settings of the whole cluster, which managers write.
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::SettingsRequest;
 use gossip::{Body as _, Settings, WorkersMay};
 
@@ -10,7 +10,7 @@ use crate::joined::Joined;
 ///
 /// # Errors
 /// Not understood, a worker, or a disk that refuses.
-pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<(), Refusal> {
+pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<(), Failure> {
     let workers_may = request.workers_may.as_deref().map(workers_may).transpose()?;
     joined.require_manager("change the cluster's settings")?;
     let _creating = joined.creating.lock().await;
@@ -31,6 +31,6 @@ pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<()
 ///
 /// # Errors
 /// Not understood.
-pub(crate) fn workers_may(text: &str) -> Result<WorkersMay, Refusal> {
-    text.parse().map_err(|error| Refusal::bad_request("bad_request", error))
+pub(crate) fn workers_may(text: &str) -> Result<WorkersMay, Failure> {
+    text.parse().map_err(|error| Failure::bad_request("bad_request", error))
 }

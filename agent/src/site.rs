@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::Problem;
 use desired::addresses::families;
 use gossip::{Body as _, ClusterState, NodeId, Role, Surroundings};
@@ -149,12 +149,12 @@ impl<'a> Site<'a> {
     }
 
     /// Refuses each of these subnets that would hide something, and says what.
-    pub(crate) fn refusals(&self, subnets: &[IpNet]) -> Vec<Refusal> {
+    pub(crate) fn refusals(&self, subnets: &[IpNet]) -> Vec<Failure> {
         let taken = |subnet: &IpNet| {
             let mut reached = self.reached.iter().filter(|reached| reached.refuses());
             let reached = reached.find(|reached| overlap(reached.net, *subnet))?;
             let message = format!("{subnet} overlaps {}", self.shown(reached));
-            Some(Refusal::conflict("subnet_taken", message).hint("choose another subnet"))
+            Some(Failure::conflict("subnet_taken", message).hint("choose another subnet"))
         };
         subnets.iter().filter_map(taken).collect()
     }

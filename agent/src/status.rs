@@ -11,8 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::error::{Chain, FORKED_HINT, FULL_HINT, WAITING_HINT, told};
-use api::refusal::Refusal;
+use api::error::{Chain, FORKED_HINT, FULL_HINT, Failure, WAITING_HINT, told};
 use api::types::{
     Cluster, Convergence, DataPlane, HostNames, MemberCounts, PlanAnswer, Problem, RingStatus,
     Status,
@@ -100,14 +99,14 @@ pub(crate) fn rings(joined: &Joined) -> Vec<RingStatus> {
 ///
 /// # Errors
 /// Not joined, or the kernel cannot be read.
-pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Refusal> {
+pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
     agent.joined()?;
     let wanted = agent.reconcile.known(KNOWN).await.ok_or_else(|| {
-        Refusal::unavailable("starting", "it is not known yet what should be there")
+        Failure::unavailable("starting", "it is not known yet what should be there")
             .hint("try again in a moment")
     })?;
     let plan = reconcile::plan(&agent.kernel, &wanted).await;
-    let plan = plan.map_err(|error| Refusal::internal("observe", &error))?;
+    let plan = plan.map_err(|error| Failure::internal("observe", &error))?;
     let steps = plan.steps.iter().map(|step| told(&step.to_string())).collect();
     Ok(PlanAnswer { steps, failed: Vec::new() })
 }
@@ -116,7 +115,7 @@ pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Refusal> {
 ///
 /// # Errors
 /// As [`plan`].
-pub(crate) async fn verify(agent: &Agent, repair: bool) -> Result<PlanAnswer, Refusal> {
+pub(crate) async fn verify(agent: &Agent, repair: bool) -> Result<PlanAnswer, Failure> {
     let mut found = plan(agent).await?;
     if repair && !found.steps.is_empty() {
         agent.kernel.doubt_all();

@@ -1,6 +1,6 @@
 //! Join tokens: minted and ended by any manager; only their public half is shared.
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{MintedToken, Token, TokenRequest};
 use gossip::{Body as _, JoinToken, Members, Role, TokenRevocation};
 
@@ -21,19 +21,19 @@ pub(crate) fn list(joined: &Joined) -> Vec<Token> {
 pub(crate) async fn create(
     joined: &Joined,
     request: &TokenRequest,
-) -> Result<MintedToken, Refusal> {
+) -> Result<MintedToken, Failure> {
     joined.require_manager("mint tokens")?;
     let role = parse_role(request.role.as_deref())?;
     let uses = request.uses.or((role == Role::Manager).then_some(MANAGER_USES));
     if uses == Some(0) {
-        return Err(Refusal::bad_request(
+        return Err(Failure::bad_request(
             "bad_request",
             "a token that lets in 0 nodes is of no use",
         ));
     }
     let ttl_seconds = request.ttl_seconds.unwrap_or(TTL_SECONDS);
     if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
-        return Err(Refusal::bad_request(
+        return Err(Failure::bad_request(
             "bad_request",
             "a token lives between 1 second and 10 years",
         ));
@@ -44,7 +44,7 @@ pub(crate) async fn create(
             "to others the token would have expired: this host's clock is {} min behind theirs",
             behind_ms / 60_000
         );
-        return Err(Refusal::conflict("clock_behind", message)
+        return Err(Failure::conflict("clock_behind", message)
             .hint("set this host's clock: timedatectl; or make the token on another manager"));
     }
     let secret = JoinToken::new(joined.cluster, rand::random());
@@ -53,7 +53,7 @@ pub(crate) async fn create(
     let state = joined.write(vec![body.draft()]).await?;
     let token = state.tokens.get(&key).map(|token| shown(token, unix_ms(), &state));
     let token = token.ok_or_else(|| {
-        Refusal::conflict("refused", "the token does not count: this node is no longer a manager")
+        Failure::conflict("refused", "the token does not count: this node is no longer a manager")
     })?;
     Ok(MintedToken { token, secret: secret.to_string() })
 }
@@ -70,7 +70,7 @@ fn behind_ms(members: &Members) -> u64 {
 ///
 /// # Errors
 /// No such token, or this node is a worker.
-pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Refusal> {
+pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Failure> {
     joined.require_manager("revoke tokens")?;
     let state = joined.state();
     let by_secret = id.parse::<JoinToken>().ok().map(|token| token.public());
@@ -78,10 +78,10 @@ pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Refusal> {
         by_secret == Some(**key) || (id.len() >= MIN_ABBREVIATION && token_id(key).starts_with(id))
     });
     let key = *found.next().ok_or_else(|| {
-        Refusal::not_found("unknown_token", format!("no token {id}")).hint("overlayd token ls")
+        Failure::not_found("unknown_token", format!("no token {id}")).hint("overlayd token ls")
     })?;
     if found.next().is_some() {
-        return Err(Refusal::bad_request("ambiguous", format!("several tokens begin with {id}"))
+        return Err(Failure::bad_request("ambiguous", format!("several tokens begin with {id}"))
             .hint("overlayd token ls"));
     }
     joined.write(vec![TokenRevocation { key }.draft()]).await?;
@@ -92,11 +92,11 @@ pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// Neither `worker` nor `manager`.
-pub(crate) fn parse_role(role: Option<&str>) -> Result<Role, Refusal> {
+pub(crate) fn parse_role(role: Option<&str>) -> Result<Role, Failure> {
     match role {
         None | Some("worker") => Ok(Role::Worker),
         Some("manager") => Ok(Role::Manager),
-        Some(other) => Err(Refusal::bad_request("bad_request", format!("{other:?} is no role"))
+        Some(other) => Err(Failure::bad_request("bad_request", format!("{other:?} is no role"))
             .hint("worker or manager")),
     }
 }

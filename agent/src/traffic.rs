@@ -10,7 +10,7 @@ mod counts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{Traffic, TrafficOfBackend};
 use desired::addresses::addresses_of;
 use gossip::service::Selection;
@@ -27,7 +27,7 @@ pub(crate) use counts::{Counts, Row, here};
 ///
 /// # Errors
 /// This node's own namespaces cannot be read.
-pub(crate) async fn of_all(joined: &Joined) -> Result<Traffic, Refusal> {
+pub(crate) async fn of_all(joined: &Joined) -> Result<Traffic, Failure> {
     let mut rows = here(&joined.kernel, &joined.state()).await?;
     let (answers, silent) = commands::ask_all::<Vec<Row>>(joined, &Command::Traffic).await;
     rows.extend(answers.into_iter().flatten());

@@ -8,8 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::error::Chain;
-use api::refusal::Refusal;
+use api::error::{Chain, Failure};
 use gossip::{Body as _, TunnelKey};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -53,14 +52,14 @@ pub(crate) async fn run(
 ///
 /// # Errors
 /// The disk refuses. If that was the record's, the others hear of the key later.
-pub(crate) async fn rotate(agent: &Agent, joined: &Joined) -> Result<(), Refusal> {
+pub(crate) async fn rotate(agent: &Agent, joined: &Joined) -> Result<(), Failure> {
     let mut written = Ok(());
     // one at a time: what is in use is what the disk has
     joined.tunnel.send_if_modified(|key| {
         written = agent.data_dir.new_tunnel_key().map(|new| *key = new);
         written.is_ok()
     });
-    written.map_err(|error| Refusal::internal("disk", &error))?;
+    written.map_err(|error| Failure::internal("disk", &error))?;
     // who hears of it begins at once
     agent.reconcile.settled(SETTLE).await;
     tell(joined).await?;
@@ -68,7 +67,7 @@ pub(crate) async fn rotate(agent: &Agent, joined: &Joined) -> Result<(), Refusal
     Ok(())
 }
 
-async fn tell(joined: &Joined) -> Result<(), Refusal> {
+async fn tell(joined: &Joined) -> Result<(), Failure> {
     let own = TunnelKey { key: joined.tunnel.borrow().public() };
     let state = joined.state();
     match state.nodes.get(&joined.id) {

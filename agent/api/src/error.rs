@@ -7,6 +7,9 @@ use std::borrow::Cow;
 use std::error::Error;
 use std::fmt;
 
+use crate::client::ClientError;
+pub use crate::failure::Failure;
+
 /// Prints an error with all its causes on one line, outermost first.
 ///
 /// A cause whose text the error above it already ends with is left out.
@@ -18,47 +21,6 @@ impl fmt::Display for Chain<'_> {
         f.write_str(&layers(self.0).join(": "))
     }
 }
-
-/// An error ready to be shown: what failed, why, what to do.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
-    /// What failed.
-    pub what: String,
-    /// Why, outermost first.
-    pub why: Vec<String>,
-    /// What to do.
-    pub hint: Option<String>,
-}
-
-impl Failure {
-    /// A failure that explains itself.
-    pub fn new(what: impl Into<String>) -> Self {
-        Self { what: what.into(), why: Vec::new(), hint: None }
-    }
-
-    /// Adds a reason below those given so far.
-    #[must_use]
-    pub fn because(mut self, why: impl fmt::Display) -> Self {
-        self.why.push(why.to_string());
-        self
-    }
-
-    /// Sets the next step.
-    #[must_use]
-    pub fn hint(mut self, hint: impl Into<String>) -> Self {
-        self.hint = Some(hint.into());
-        self
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.what)?;
-        self.why.iter().try_for_each(|why| write!(f, ": {why}"))
-    }
-}
-
-impl Error for Failure {}
 
 /// Adds the next step to an error.
 pub trait Hint<T> {
@@ -89,8 +51,8 @@ impl<T, E: Into<anyhow::Error>> Hint<T> for Result<T, E> {
 /// ```
 pub fn report(error: &anyhow::Error) -> String {
     let failure = flatten(error);
-    let mut text = format!("error: {}\n", indent(&failure.what));
-    for why in &failure.why {
+    let mut text = format!("error: {}\n", indent(&failure.message));
+    for why in &failure.causes {
         text.push_str(&format!("  why: {}\n", indent(why)));
     }
     if let Some(hint) = &failure.hint {
@@ -132,9 +94,10 @@ fn flatten(error: &anyhow::Error) -> Failure {
     let mut hint = None;
     let mut next: Option<&(dyn Error + 'static)> = Some(error.as_ref());
     while let Some(layer) = next {
-        if let Some(failure) = layer.downcast_ref::<Failure>() {
-            lines.push(failure.what.clone());
-            lines.extend(failure.why.iter().cloned());
+        let of_client = layer.downcast_ref::<ClientError>().map(ClientError::failure);
+        if let Some(failure) = layer.downcast_ref::<Failure>().or(of_client.as_ref()) {
+            lines.push(failure.message.clone());
+            lines.extend(failure.causes.iter().cloned());
             hint = failure.hint.clone();
             break;
         }
@@ -142,7 +105,8 @@ fn flatten(error: &anyhow::Error) -> Failure {
         next = layer.source();
     }
     let mut lines = without_repeats(lines).into_iter();
-    Failure { what: lines.next().unwrap_or_default(), why: lines.collect(), hint }
+    let what = Failure::new(lines.next().unwrap_or_default());
+    Failure { causes: lines.collect(), hint, ..what }
 }
 
 /// The texts of an error and its causes.
@@ -233,7 +197,7 @@ mod tests {
         assert_eq!(told("a\nb\u{1b}"), "a\\nb\\u{1b}");
         assert_eq!(told(&"é".repeat(1_000_000)).chars().count(), TOLD + 1);
         assert_eq!(harmless("a\u{1b}[2Jb\r\u{9b}\u{202e}", &[]), "a\\u{1b}[2Jb\\r\\u{9b}\\u{202e}");
-        let error = anyhow::Error::from(Failure::new("no node \u{7}x").because("a\nb"));
+        let error = anyhow::Error::from(Failure::new("no node \u{7}x").because_of("a\nb"));
         assert_eq!(report(&error), "error: no node \\u{7}x\n  why: a\n       b\n");
     }
 }

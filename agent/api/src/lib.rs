@@ -4,8 +4,8 @@
 pub mod client;
 pub mod compose;
 pub mod error;
+mod failure;
 pub mod names;
-pub mod refusal;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod text;

@@ -1,12 +1,12 @@
 //! What may be a name: it resolves.
 
-use crate::refusal::Refusal;
+use crate::failure::Failure;
 
 /// Names are DNS names, so that they resolve: labels of letters, digits, `-` and `_`, 63 at most, lower case.
 ///
 /// # Errors
 /// Not such a name.
-pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
+pub fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     let good_label = |label: &str| {
         (1..=63).contains(&label.len())
             && !label.starts_with('-')
@@ -18,7 +18,7 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
     if name.len() <= 200 && !name.is_empty() && name.split('.').all(good_label) {
         return Ok(());
     }
-    Err(Refusal::bad_request("bad_name", format!("{name:?} cannot name {what}"))
+    Err(Failure::bad_request("bad_name", format!("{name:?} cannot name {what}"))
         .hint("lower-case letters, digits, - and _, with dots between labels of at most 63"))
 }
 

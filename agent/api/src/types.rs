@@ -45,7 +45,7 @@
 //! | POST `/v1/wait` | [`WaitRequest`] | `{}` |
 //! | GET `/v1/events` | | NDJSON of [`Event`] |
 //!
-//! An error is a status of 400 (bad request), 403, 404, 409 (conflict), 503 (not now) or 500 with an [`ApiError`].
+//! An error is a status of 400 (bad request), 403, 404, 409 (conflict), 503 (not now) or 500 with an [`Failure`].
 
 mod encryption;
 mod networks;
@@ -61,6 +61,8 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use words::Size;
 
+use crate::failure::Failure;
+
 pub use encryption::{Encryption, Tunnel};
 pub use networks::{Network, NetworkDetail, NetworkRequest};
 pub use pairs::{Pair, TestRequest, Through};
@@ -74,21 +76,6 @@ pub use services::{
     ServiceOnNetwork, ServiceRequest, SourceIp, Weight,
 };
 pub use traffic::{Traffic, TrafficOfBackend};
-
-/// Why a request failed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ApiError {
-    /// Stable, for programs: `not_joined`, `unknown_network`, `name_taken`…
-    pub code: String,
-    /// What failed.
-    pub message: String,
-    /// Why, outermost first.
-    #[serde(default)]
-    pub causes: Vec<String>,
-    /// What to do.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hint: Option<String>,
-}
 
 /// Answers in order: who am I, who is alive, is the data plane in sync, what is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -296,7 +283,7 @@ pub enum JoinProgress {
     /// Gave up.
     Failed {
         /// Why.
-        error: ApiError,
+        error: Failure,
     },
 }
 

@@ -6,7 +6,6 @@ mod next;
 mod request;
 
 use api::client::Client;
-use api::error::Failure;
 use api::types::{ApplyAnswer, ApplyRequest};
 
 use super::output::{Io, ListFormat, count};
@@ -59,7 +58,7 @@ pub(super) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
     let (prune, ports_later) = (args.prune, args.ports_later);
     let request = ApplyRequest { prune, ports_later, ..request::of(&stack) };
     let planned = client.apply(&ApplyRequest { dry_run: true, ..request.clone() }).await;
-    let planned = planned.map_err(Failure::from)?;
+    let planned = planned?;
     if args.dry_run {
         return print(&planned, args.format, io);
     }
@@ -67,11 +66,11 @@ pub(super) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
         show(&planned, io)?;
     }
     if !planned.changes.is_empty() || args.format.json {
-        let done = client.apply(&request).await.map_err(Failure::from)?;
+        let done = client.apply(&request).await?;
         finish(&planned, &done, args.format, io)?;
     }
     if !args.format.json && !args.format.quiet {
-        let services = client.services().await.map_err(Failure::from)?;
+        let services = client.services().await?;
         io.explain(&next::steps(&stack, &services, &args.files.for_compose()))?;
     }
     Ok(0)
@@ -80,7 +79,7 @@ pub(super) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
 pub(super) async fn diff(client: &Client, args: DiffArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let Some(stack) = stack(&args.files, io)? else { return Ok(2) };
     let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::of(&stack) };
-    let planned = client.apply(&request).await.map_err(Failure::from)?;
+    let planned = client.apply(&request).await?;
     print(&planned, args.format, io)?;
     Ok((!planned.changes.is_empty()).into())
 }
@@ -89,7 +88,7 @@ pub(super) async fn rm(client: &Client, args: RmArgs, io: &mut Io<'_>) -> anyhow
     let Some(stack) = stack(&args.files, io)? else { return Ok(1) };
     let mut request = request::removal(&stack);
     request.dry_run = true;
-    let planned = client.remove(&request).await.map_err(Failure::from)?;
+    let planned = client.remove(&request).await?;
     if args.dry_run {
         return print(&planned, args.format, io);
     }
@@ -100,7 +99,7 @@ pub(super) async fn rm(client: &Client, args: RmArgs, io: &mut Io<'_>) -> anyhow
         return Ok(0);
     }
     request.dry_run = false;
-    let done = client.remove(&request).await.map_err(Failure::from)?;
+    let done = client.remove(&request).await?;
     finish(&planned, &done, args.format, io)
 }
 

@@ -105,7 +105,7 @@ pub(super) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let ClusterCommand::Set { setting } = command;
-    client.set(&setting).await.map_err(Failure::from)?;
+    client.set(&setting).await?;
     if let Some(workers_may) = setting.workers_may {
         io.answer(&format!("workers-may={workers_may}\n"))?;
     }
@@ -183,9 +183,9 @@ pub(super) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> an
         timeout_seconds: args.timeout,
         ephemeral_seconds: args.ephemeral,
     };
-    let mut steps = client.join(&request).await.map_err(Failure::from)?;
+    let mut steps = client.join(&request).await?;
     let mut progress = Progress::default();
-    while let Some(step) = steps.next().await.map_err(Failure::from)? {
+    while let Some(step) = steps.next().await? {
         if args.json {
             io.json_line(&step)?;
         } else if !args.quiet || matches!(step, JoinProgress::Waiting { .. }) {
@@ -207,7 +207,7 @@ pub(super) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> an
                 }
                 return Ok(0);
             }
-            JoinProgress::Failed { error } => return Err(Failure::from(error).into()),
+            JoinProgress::Failed { error } => return Err(error.into()),
             _ => {}
         }
     }

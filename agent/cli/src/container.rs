@@ -24,16 +24,18 @@ pub(super) async fn find(wanted: &str) -> Result<Container, Failure> {
         command.args(["inspect", "--type", "container", "--format", FORMAT, "--", wanted]);
         match command.output().await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => failure = failure.because(format!("{engine} cannot be asked: {error}")),
+            Err(error) => {
+                failure = failure.because_of(format!("{engine} cannot be asked: {error}"))
+            }
             Ok(output) if !output.status.success() => {
                 let said = String::from_utf8_lossy(&output.stderr);
                 let said = said.trim().lines().last().unwrap_or_default();
-                failure = failure.because(format!("{engine} says: {said}"));
+                failure = failure.because_of(format!("{engine} says: {said}"));
             }
             Ok(output) => match read(&String::from_utf8_lossy(&output.stdout)) {
                 None => {
                     let stopped = format!("{engine} has one that does not run");
-                    failure = failure.because(stopped).hint(format!("{engine} start {wanted}"));
+                    failure = failure.because_of(stopped).hint(format!("{engine} start {wanted}"));
                 }
                 // `docker` may be Podman's
                 Some(container) if found.iter().any(|(_, other)| *other == container) => {}
@@ -43,9 +45,9 @@ pub(super) async fn find(wanted: &str) -> Result<Container, Failure> {
     }
     match found.as_slice() {
         [(_, container)] => Ok(container.clone()),
-        [] if failure.why.is_empty() => {
+        [] if failure.causes.is_empty() => {
             let why = format!("neither {} is installed", ENGINES.join(" nor "));
-            Err(failure.because(why).hint("overlayd attach --pid attaches any process's"))
+            Err(failure.because_of(why).hint("overlayd attach --pid attaches any process's"))
         }
         [] => Err(failure),
         several => {

@@ -73,7 +73,7 @@ impl DemoArgs {
 pub(super) async fn run(args: DemoArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     if !nix::unistd::geteuid().is_root() {
         return Err(Failure::new("only root may run the demo")
-            .because("it makes network namespaces")
+            .because_of("it makes network namespaces")
             .hint("use sudo")
             .into());
     }

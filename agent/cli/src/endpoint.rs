@@ -128,14 +128,14 @@ pub(super) async fn run(
 ) -> anyhow::Result<u8> {
     match command {
         EndpointCommand::Ls { network: Some(network), format } => {
-            let detail = client.network(&network).await.map_err(Failure::from)?;
+            let detail = client.network(&network).await?;
             print(detail.attached, format, io)
         }
         EndpointCommand::Ls { network: None, format } => {
-            print(client.endpoints().await.map_err(Failure::from)?, format, io)
+            print(client.endpoints().await?, format, io)
         }
         EndpointCommand::Inspect { endpoint, format } => {
-            let endpoint = client.endpoint(&endpoint).await.map_err(Failure::from)?;
+            let endpoint = client.endpoint(&endpoint).await?;
             format.print(&endpoint, details, io)
         }
     }
@@ -164,7 +164,7 @@ pub(super) async fn attach(
             let container = container::find(&wanted).await?;
             attach_container(client, request, container).await?
         }
-        None => client.attach(&request).await.map_err(Failure::from)?,
+        None => client.attach(&request).await?,
     };
     args.format.print_one(&endpoint, &endpoint.id, attached, io)
 }
@@ -198,7 +198,7 @@ async fn follow(
         let attaching = async {
             let container = container::find(wanted).await?;
             let process = Process::watchable(container.pid).map_err(|error| {
-                Failure::new(format!("container {wanted} is ending")).because(error)
+                Failure::new(format!("container {wanted} is ending")).because_of(error)
             })?;
             let endpoint = attach_container(client, request.clone(), container).await?;
             Ok::<_, Failure>((endpoint, process))
@@ -227,7 +227,7 @@ pub(super) async fn detach(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     if args.drain {
-        let drained = client.drain_endpoint(&args.endpoint).await.map_err(Failure::from)?;
+        let drained = client.drain_endpoint(&args.endpoint).await?;
         if drained.grace_ms > 0 {
             io.explain(&format!(
                 "No new flows go to it; it is detached in {}.\n",
@@ -236,7 +236,7 @@ pub(super) async fn detach(
             tokio::time::sleep(Duration::from_millis(drained.grace_ms)).await;
         }
     }
-    client.detach(&args.endpoint).await.map_err(Failure::from)?;
+    client.detach(&args.endpoint).await?;
     io.answer(&format!("{}\n", args.endpoint))?;
     Ok(0)
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use api::client::Client;
-use api::error::Failure;
 use api::types::RingStatus;
 use clap::Subcommand;
 
@@ -22,7 +21,7 @@ pub(super) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let IpamCommand::Status(format) = command;
-    let rings = client.ipam().await.map_err(Failure::from)?;
+    let rings = client.ipam().await?;
     format.print(&rings, |rings| table(rings) + &notes(rings), io)
 }
 

@@ -1,7 +1,6 @@
 //! `overlayd key …`
 
 use api::client::Client;
-use api::error::Failure;
 
 use super::output::Io;
 
@@ -17,7 +16,7 @@ pub(super) async fn run(
     KeyCommand::Rotate: KeyCommand,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    client.rotate_key().await.map_err(Failure::from)?;
+    client.rotate_key().await?;
     io.answer("This node's tunnels have a new key.\n")?;
     Ok(0)
 }

@@ -140,24 +140,24 @@ pub(super) async fn run(
     match command {
         NetworkCommand::Create(args) => create(client, args, io).await,
         NetworkCommand::Ls(format) => {
-            let mut networks = client.networks().await.map_err(Failure::from)?;
+            let mut networks = client.networks().await?;
             networks.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
             format.print(&networks, |network| &network.id, table, io)
         }
         NetworkCommand::Inspect { network, format } => {
-            let detail = client.network(&network).await.map_err(Failure::from)?;
+            let detail = client.network(&network).await?;
             format.print(&detail, details, io)
         }
         NetworkCommand::Connect(args) => connect(client, args, io).await,
         NetworkCommand::Disconnect { network, endpoint } => {
             let endpoint = format!("{network}/{endpoint}");
-            client.detach(&endpoint).await.map_err(Failure::from)?;
+            client.detach(&endpoint).await?;
             io.answer(&format!("{endpoint}\n"))?;
             Ok(0)
         }
         NetworkCommand::Rm { networks } => {
             for network in networks {
-                client.remove_network(&network).await.map_err(Failure::from)?;
+                client.remove_network(&network).await?;
                 io.answer(&format!("{network}\n"))?;
             }
             Ok(0)
@@ -192,7 +192,7 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
         labels: args.label.into_iter().collect(),
         mtu: args.mtu.or(options.mtu),
     };
-    let network = client.create_network(&request).await.map_err(Failure::from)?;
+    let network = client.create_network(&request).await?;
     args.format.print_one(&network, &network.id, created, io)
 }
 
@@ -246,7 +246,7 @@ fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
 
 /// The new endpoint has the name, the service and the labels of the other, and ends with the same process.
 async fn connect(client: &Client, args: ConnectArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let of = client.endpoint(&args.endpoint).await.map_err(Failure::from)?;
+    let of = client.endpoint(&args.endpoint).await?;
     if of.pid.is_none() {
         let message = format!("{} on {} has no process that overlayd knows here", of.name, of.node);
         return Err(Failure::new(message)
@@ -267,7 +267,7 @@ async fn connect(client: &Client, args: ConnectArgs, io: &mut Io<'_>) -> anyhow:
         pid: of.pid,
         ..AttachRequest::default()
     };
-    let endpoint = client.attach(&request).await.map_err(Failure::from)?;
+    let endpoint = client.attach(&request).await?;
     args.format.print_one(&endpoint, &endpoint.id, endpoint::attached, io)
 }
 

@@ -92,24 +92,24 @@ pub(super) async fn run(
 ) -> anyhow::Result<u8> {
     match command {
         NodeCommand::Ls(format) => {
-            let nodes = client.nodes().await.map_err(Failure::from)?;
+            let nodes = client.nodes().await?;
             format.print(&nodes, |node| &node.id, table, io)
         }
         NodeCommand::Inspect { node, format } => {
-            let nodes = client.nodes().await.map_err(Failure::from)?;
+            let nodes = client.nodes().await?;
             format.print(find(&nodes, &node)?, details, io)
         }
         NodeCommand::Approve { code, role, format } => {
             let request = ApproveRequest { role: Some(role.clone()) };
-            let joiner = client.approve(&code, &request).await.map_err(Failure::from)?;
+            let joiner = client.approve(&code, &request).await?;
             format.print(&joiner, |joiner| approved(joiner, &role), io)
         }
         NodeCommand::Reject { code, format } => {
-            let joiner = client.reject(&code).await.map_err(Failure::from)?;
+            let joiner = client.reject(&code).await?;
             format.print(&joiner, rejected, io)
         }
         NodeCommand::Drain { node, undo } => {
-            client.drain_node(&node, undo).await.map_err(Failure::from)?;
+            client.drain_node(&node, undo).await?;
             io.answer(&format!("{node}\n"))?;
             Ok(0)
         }
@@ -118,36 +118,36 @@ pub(super) async fn run(
             let node = match node {
                 Some(node) => node,
                 None => {
-                    let nodes = client.nodes().await.map_err(Failure::from)?;
+                    let nodes = client.nodes().await?;
                     let this = nodes.into_iter().find(|node| node.this);
                     this.map(|node| node.id).unwrap_or_default()
                 }
             };
             let request = PromoteRequest { recovery_key };
-            let node = client.promote(&node, &request).await.map_err(Failure::from)?;
+            let node = client.promote(&node, &request).await?;
             format.print(&node, role, io)
         }
         NodeCommand::Demote { node, format } => {
-            let node = client.demote(&node).await.map_err(Failure::from)?;
+            let node = client.demote(&node).await?;
             format.print(&node, role, io)
         }
         NodeCommand::Leave => {
-            client.leave().await.map_err(Failure::from)?;
+            client.leave().await?;
             io.explain("This node has left its cluster.\n")?;
             Ok(0)
         }
         NodeCommand::TrustDisk => {
-            client.trust_disk().await.map_err(Failure::from)?;
+            client.trust_disk().await?;
             io.explain("This node goes on from what its disk holds. You have asserted that this is no backup, snapshot or copy.\n")?;
             Ok(0)
         }
         NodeCommand::NewIdentity => {
-            client.new_identity().await.map_err(Failure::from)?;
+            client.new_identity().await?;
             io.explain("This machine has given up its identity; the other one keeps it. Now restart overlayd there, and join here as a new node.\n")?;
             Ok(0)
         }
         NodeCommand::Rm { node, force, format } => {
-            let removed = client.remove_node(&node, force).await.map_err(Failure::from)?;
+            let removed = client.remove_node(&node, force).await?;
             format.print(&removed, removal, io)
         }
     }
@@ -160,7 +160,8 @@ fn read_key(path: &Path) -> Result<String, Failure> {
         File::open(path)?.take(KEY_FILE).read_to_string(&mut text).map(|_| text)
     };
     read().map_err(|error| {
-        Failure::new(format!("cannot read the recovery key in {}", path.display())).because(error)
+        Failure::new(format!("cannot read the recovery key in {}", path.display()))
+            .because_of(error)
     })
 }
 
@@ -183,7 +184,7 @@ fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
         _ => {
             let which = list(matching.iter().map(|node| format!("{} ({})", node.name, node.id)));
             Err(Failure::new(format!("{wanted} may be any of {} members", matching.len()))
-                .because(which)
+                .because_of(which)
                 .hint("write more of the id"))
         }
     }
@@ -310,7 +311,7 @@ mod tests {
         let mut nodes = fixtures::nodes();
         nodes[2].id = nodes[1].id.clone();
         let error = find(&nodes, "bbb").expect_err("two match");
-        assert_eq!(error.what, "bbb may be any of 2 members");
+        assert_eq!(error.message, "bbb may be any of 2 members");
         assert!(find(&nodes, "zzz").is_err());
         nodes[2].name = "h2~ccc".into();
         assert!(find(&nodes, "h2").is_err(), "two are called so");

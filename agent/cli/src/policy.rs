@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api::client::Client;
-use api::error::Failure;
 use api::types::{Exposed, Flow, Flows, Policy, PolicyRequest, PolicyTest, Protocol};
 use clap::Subcommand;
 use tokio::signal::unix::{SignalKind, signal};
@@ -94,12 +93,12 @@ pub(super) async fn run(
         PolicyCommand::Allow { from, to, network, format } => {
             let (to, ports) = with_ports(&to)?;
             let request = PolicyRequest { network, from, to, ports };
-            let policy = client.allow(&request).await.map_err(Failure::from)?;
+            let policy = client.allow(&request).await?;
             let id = policy.id.clone().unwrap_or_default();
             format.print_one(&policy, &id, allowed, io)
         }
         PolicyCommand::Ls(format) => {
-            let policies = client.policies().await.map_err(Failure::from)?;
+            let policies = client.policies().await?;
             let id = |policy: &Policy| policy.id.as_deref().unwrap_or("-").to_owned();
             if format.quiet {
                 let own = policies.iter().filter(|policy| policy.id.is_some());
@@ -109,12 +108,12 @@ pub(super) async fn run(
             format.print(&policies, |_| "", table, io)
         }
         PolicyCommand::Rm { policies } => {
-            let before = client.policies().await.map_err(Failure::from)?;
+            let before = client.policies().await?;
             for policy in policies {
-                client.remove_policy(&policy).await.map_err(Failure::from)?;
+                client.remove_policy(&policy).await?;
                 io.answer(&format!("{policy}\n"))?;
             }
-            let after = client.policies().await.map_err(Failure::from)?;
+            let after = client.policies().await?;
             io.explain(&opened(&before, &after))?;
             Ok(0)
         }
@@ -128,13 +127,13 @@ pub(super) async fn run(
                 anyhow::bail!("one port at a time");
             }
             let request = PolicyTest { network, from, to, port };
-            let verdict = client.test_policy(&request).await.map_err(Failure::from)?;
+            let verdict = client.test_policy(&request).await?;
             let word = if verdict.allowed { "allowed" } else { "refused" };
             format.print(&verdict, |verdict| format!("{word}: {}\n", verdict.reason), io)?;
             Ok(u8::from(!verdict.allowed))
         }
         PolicyCommand::Isolate { network, undo } => {
-            client.isolate(&network, undo).await.map_err(Failure::from)?;
+            client.isolate(&network, undo).await?;
             let text = match undo {
                 false => "reach each other only as policies allow: overlayd policy ls",
                 true => "reach each other where no policy says otherwise",
@@ -143,7 +142,7 @@ pub(super) async fn run(
             Ok(0)
         }
         PolicyCommand::Refused { json } => {
-            let flows = client.refused().await.map_err(Failure::from)?;
+            let flows = client.refused().await?;
             if json {
                 io.json(&flows)?;
                 return Ok(0);
@@ -163,8 +162,8 @@ async fn learn(
     seconds: u64,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let name = client.network(network).await.map_err(Failure::from)?.network.name;
-    client.watch(&name, false).await.map_err(Failure::from)?;
+    let name = client.network(network).await?.network.name;
+    client.watch(&name, false).await?;
     io.explain(&format!("Watching {name}; Ctrl-C ends it early.\n"))?;
     let mut ended = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -173,8 +172,8 @@ async fn learn(
         _ = ended.recv() => {}
     }
     let (seen, refused) = tokio::join!(client.seen(), client.refused());
-    client.watch(&name, true).await.map_err(Failure::from)?;
-    let (seen, refused) = (seen.map_err(Failure::from)?, refused.map_err(Failure::from)?);
+    client.watch(&name, true).await?;
+    let (seen, refused) = (seen?, refused?);
     // What is refused now was not meant to be.
     let what = |flow: &Flow| Flow { packets: 0, ..flow.clone() };
     let refused: Vec<_> = refused.flows.iter().map(what).collect();

@@ -1,7 +1,6 @@
 //! `overlayd plan` and `verify`.
 
 use api::client::Client;
-use api::error::Failure;
 use api::types::PlanAnswer;
 
 use super::output::{Io, ShowFormat, count};
@@ -24,7 +23,7 @@ pub struct VerifyArgs {
 }
 
 pub(super) async fn plan(client: &Client, args: PlanArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let answer = client.plan().await.map_err(Failure::from)?;
+    let answer = client.plan().await?;
     args.format.print(&answer, steps, io)
 }
 
@@ -33,7 +32,7 @@ pub(super) async fn verify(
     args: VerifyArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let answer = client.verify(args.repair).await.map_err(Failure::from)?;
+    let answer = client.verify(args.repair).await?;
     let code = if args.repair { !answer.failed.is_empty() } else { !answer.steps.is_empty() };
     args.format.print(&answer, |answer| findings(answer, args.repair), io)?;
     Ok(code.into())

@@ -86,7 +86,7 @@ async fn requests(
     requests.extend(networks.into_iter().map(on));
     let mut subnets = Vec::new();
     for request in requests.iter().take_while(|_| !all.ips.is_empty()) {
-        let detail = client.network(&request.network).await.map_err(Failure::from)?;
+        let detail = client.network(&request.network).await?;
         subnets.push(detail.network.subnets);
     }
     for ip in all.ips {

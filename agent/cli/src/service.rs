@@ -1,7 +1,6 @@
 //! `overlayd service …`
 
 use api::client::Client;
-use api::error::Failure;
 use api::text::{health_text, millis};
 use api::types::{
     Affinity, Backend, EndpointMode, Port, PortNotHeld, PublishMode, Selector, Service,
@@ -65,21 +64,21 @@ pub(super) async fn run(
 ) -> anyhow::Result<u8> {
     match command {
         ServiceCommand::Ls(format) => {
-            let services = client.services().await.map_err(Failure::from)?;
+            let services = client.services().await?;
             format.print(&services, |service| &service.id, table, io)
         }
         ServiceCommand::Inspect { service, format } => {
-            let detail = client.service(&service).await.map_err(Failure::from)?;
+            let detail = client.service(&service).await?;
             format.print(&detail, details, io)
         }
         ServiceCommand::Ps { service, format } => {
-            let backends = client.backends(&service).await.map_err(Failure::from)?;
+            let backends = client.backends(&service).await?;
             format.print(&backends, |backend| &backend.id, backend_table, io)
         }
         ServiceCommand::Rm { services } => {
             for service in services {
                 let before = client.service(&service).await;
-                client.remove_service(&service).await.map_err(Failure::from)?;
+                client.remove_service(&service).await?;
                 io.answer(&format!("{service}\n"))?;
                 let was_closed =
                     |it: &ServiceDetail| it.service.allow_from.is_some() && !it.serving.is_empty();
@@ -90,7 +89,7 @@ pub(super) async fn run(
             Ok(0)
         }
         ServiceCommand::Move { service, node } => {
-            client.move_service(&service, &node).await.map_err(Failure::from)?;
+            client.move_service(&service, &node).await?;
             io.answer(&format!("{service}\n"))?;
             Ok(0)
         }
@@ -98,7 +97,7 @@ pub(super) async fn run(
             let mut drained = Vec::new();
             for backend in backends {
                 let backend = client.drain_backend(&service, &backend, undo).await;
-                drained.push(backend.map_err(Failure::from)?);
+                drained.push(backend?);
             }
             format.print(&drained, |backend| &backend.id, backend_table, io)
         }

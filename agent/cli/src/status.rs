@@ -1,7 +1,6 @@
 //! `overlayd status`, `wait` and `events`.
 
 use api::client::Client;
-use api::error::Failure;
 use api::types::{Convergence, DataPlane, Encryption, Event, HostNames, Status, WaitRequest};
 
 use super::output::{Fields, Io, ShowFormat, count, list, optional, parse_span, short, span};
@@ -44,7 +43,7 @@ pub(super) async fn status(
     args: StatusArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let status = client.status().await.map_err(Failure::from)?;
+    let status = client.status().await?;
     args.format.print(&status, render, io)
 }
 
@@ -55,7 +54,7 @@ pub(super) async fn wait(client: &Client, args: WaitArgs, _: &mut Io<'_>) -> any
         in_sync: args.in_sync,
         timeout_seconds: Some(args.timeout),
     };
-    client.wait(&request).await.map_err(Failure::from)?;
+    client.wait(&request).await?;
     Ok(0)
 }
 
@@ -64,8 +63,8 @@ pub(super) async fn events(
     args: EventsArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let mut events = client.events().await.map_err(Failure::from)?;
-    while let Some(event) = events.next().await.map_err(Failure::from)? {
+    let mut events = client.events().await?;
+    while let Some(event) = events.next().await? {
         if args.json {
             io.json_line(&event)?;
         } else {

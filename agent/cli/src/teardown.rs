@@ -42,7 +42,7 @@ pub struct TeardownArgs {
 pub(super) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     if !nix::unistd::geteuid().is_root() {
         return Err(Failure::new("only root may tear down")
-            .because("network interfaces and namespaces are removed")
+            .because_of("network interfaces and namespaces are removed")
             .hint("use sudo")
             .into());
     }
@@ -94,7 +94,7 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
         let mut failure =
             Failure::new(format!("{} could not be removed", count(failed.len(), "thing")))
                 .hint("try again; after a reboot nothing of the kernel's is left");
-        failure.why.extend(failed);
+        failure.causes.extend(failed);
         return Err(failure.into());
     }
     Owed::forget_all(run_dir).context("cannot remove the notes of what was deleted")?;
@@ -128,7 +128,7 @@ fn lock(run_dir: &Path) -> anyhow::Result<File> {
         Ok(()) => Ok(lock),
         Err(TryLockError::Error(error)) => Err(error).with_context(unusable),
         Err(TryLockError::WouldBlock) => Err(Failure::new("an agent is at work here")
-            .because(format!("it holds {}", path.display()))
+            .because_of(format!("it holds {}", path.display()))
             .hint("stop it first: `systemctl stop overlayd`, or Ctrl-C where it runs")
             .into()),
     }

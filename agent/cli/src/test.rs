@@ -1,7 +1,6 @@
 //! `overlayd test`.
 
 use api::client::Client;
-use api::error::Failure;
 use api::types::{Pair, TestRequest, Through};
 
 use super::output::{Io, ShowFormat, Table, count};
@@ -17,7 +16,7 @@ pub struct TestArgs {
 }
 
 pub(super) async fn test(client: &Client, args: TestArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let pairs = client.test(&TestRequest { nodes: args.nodes }).await.map_err(Failure::from)?;
+    let pairs = client.test(&TestRequest { nodes: args.nodes }).await?;
     args.format.print(&pairs, |pairs| render(pairs), io)?;
     Ok(u8::from(pairs.iter().any(|pair| pair.wrong.is_some())))
 }

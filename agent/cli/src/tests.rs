@@ -1,10 +1,8 @@
 //! Every command against an agent whose answers are the fixtures; what it prints is golden.
 
-use api::error::report;
+use api::error::{Failure, report};
 use api::testing::{Served, serve};
-use api::types::{
-    ApiError, ApplyAnswer, ApplyRequest, Drained, Event, JoinProgress, RemoveRequest,
-};
+use api::types::{ApplyAnswer, ApplyRequest, Drained, Event, JoinProgress, RemoveRequest};
 use axum::Json;
 use axum::Router;
 use axum::http::StatusCode;
@@ -152,12 +150,13 @@ async fn nothing() -> Json<serde_json::Value> {
     Json(serde_json::json!({}))
 }
 
-fn late() -> ApiError {
-    ApiError {
+fn late() -> Failure {
+    Failure {
         code: "timeout".into(),
         message: "not converged after 60 s".into(),
         causes: vec!["h3 is unreachable, last contact 3 h ago".into()],
         hint: Some("leave it out: --reachable".into()),
+        ..Failure::default()
     }
 }
 

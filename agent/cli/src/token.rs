@@ -1,7 +1,6 @@
 //! `overlayd token …`
 
 use api::client::Client;
-use api::error::Failure;
 use api::types::{MintedToken, Token, TokenRequest};
 use clap::Subcommand;
 
@@ -46,7 +45,7 @@ pub(super) async fn run(
     match command {
         TokenCommand::Create { role, ttl, uses, json, quiet } => {
             let request = TokenRequest { role: Some(role), ttl_seconds: ttl, uses };
-            let minted = client.create_token(&request).await.map_err(Failure::from)?;
+            let minted = client.create_token(&request).await?;
             if !json && !quiet {
                 io.explain(&description(&minted))?;
             }
@@ -54,13 +53,13 @@ pub(super) async fn run(
             format.print_one(&minted, &minted.secret, |minted| format!("{}\n", minted.secret), io)
         }
         TokenCommand::Ls(format) => {
-            let mut tokens = client.tokens().await.map_err(Failure::from)?;
+            let mut tokens = client.tokens().await?;
             tokens.sort_by(|a, b| a.id.cmp(&b.id));
             format.print(&tokens, |token| &token.id, table, io)
         }
         TokenCommand::Revoke { ids } => {
             for id in ids {
-                client.revoke_token(&id).await.map_err(Failure::from)?;
+                client.revoke_token(&id).await?;
                 io.answer(&format!("{id}\n"))?;
             }
             Ok(0)

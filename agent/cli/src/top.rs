@@ -8,7 +8,6 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use api::client::Client;
-use api::error::Failure;
 use api::types::{Traffic, TrafficOfBackend};
 use clap::Subcommand;
 
@@ -33,7 +32,7 @@ pub(super) async fn run(
 ) -> anyhow::Result<u8> {
     let TopCommand::Services { json } = command;
     if json || !std::io::stdout().is_terminal() {
-        let traffic = client.traffic().await.map_err(Failure::from)?;
+        let traffic = client.traffic().await?;
         if json {
             io.json(&traffic)?;
             return Ok(0);
@@ -46,7 +45,7 @@ pub(super) async fn run(
     let mut before: Option<Traffic> = None;
     loop {
         let now = tokio::select! {
-            now = client.traffic() => now.map_err(Failure::from)?,
+            now = client.traffic() => now?,
             () = screen.quit() => return Ok(0),
         };
         screen.show(|rows| rates(&now, before.as_ref(), rows))?;

@@ -8,7 +8,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use api::types::{ApiError, AttachRequest, Endpoint};
+use api::error::Failure;
+use api::types::{AttachRequest, Endpoint};
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -426,11 +427,12 @@ async fn attach(State(notes): State<Notes>, Json(request): Json<AttachRequest>) 
     let pid = request.pid.expect("`run` attaches a process");
     if request.network != "app" {
         notes.refused = Some(pid);
-        let error = ApiError {
+        let error = Failure {
             code: "unknown_network".into(),
             message: format!("there is no network {}", request.network),
             causes: Vec::new(),
             hint: Some("overlayd network ls".into()),
+            ..Failure::default()
         };
         return (StatusCode::NOT_FOUND, Json(error)).into_response();
     }

@@ -56,7 +56,7 @@ fn shown(error: &Failure) -> String {
 
 fn decode<T: DeserializeOwned>(stdin: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(stdin)
-        .map_err(|error| Failure::new("what netavark asks is not understood").because(error))
+        .map_err(|error| Failure::new("what netavark asks is not understood").because_of(error))
 }
 
 const API_VERSION: &str = "1.0.0";

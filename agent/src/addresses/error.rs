@@ -3,8 +3,7 @@
 use std::error::Error as _;
 use std::net::IpAddr;
 
-use api::error::{FORKED_HINT, WAITING_HINT};
-use api::refusal::Refusal;
+use api::error::{FORKED_HINT, Failure, WAITING_HINT};
 use gossip::net::WriteError;
 use ipnet::IpNet;
 
@@ -143,7 +142,7 @@ fn rests(resting: &usize, next_seconds: &Option<u64>) -> String {
     }
 }
 
-impl From<AddressError> for Refusal {
+impl From<AddressError> for Failure {
     fn from(error: AddressError) -> Self {
         let refusal = Self::conflict(error.code(), &error).because_all(error.source());
         match error.hint() {

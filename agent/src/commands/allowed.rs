@@ -1,7 +1,7 @@
 //! What a worker may have a manager do, and call its endpoints, as the cluster's settings say: decided by who asks, which the
 //! connection proves, and by nothing in what is asked. What a node asked for itself it may always remove.
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::ApplyRequest;
 use gossip::{ClusterState, NetworkBody, NodeId, WorkersMay};
 use ipnet::IpNet;
@@ -13,7 +13,7 @@ use crate::names;
 ///
 /// # Errors
 /// It is a worker, and workers may not: says what to type, and where.
-pub(crate) fn check(state: &ClusterState, from: NodeId, command: &Command) -> Result<(), Refusal> {
+pub(crate) fn check(state: &ClusterState, from: NodeId, command: &Command) -> Result<(), Failure> {
     match command {
         Command::Apply { request, .. } => check_apply(state, from, request),
         _ => Ok(()),
@@ -24,7 +24,7 @@ pub(crate) fn check(state: &ClusterState, from: NodeId, command: &Command) -> Re
 ///
 /// # Errors
 /// It has as many as it may.
-pub(crate) fn check_network(state: &ClusterState, from: NodeId, name: &str) -> Result<(), Refusal> {
+pub(crate) fn check_network(state: &ClusterState, from: NodeId, name: &str) -> Result<(), Failure> {
     let limit = state.settings.workers_may.networks;
     let own = state.networks.values().filter(|network| network.settings.requested_by == from);
     if state.is_manager(from) || own.count() < limit as usize {
@@ -48,7 +48,7 @@ pub(crate) fn check_reach(
     from: NodeId,
     name: &str,
     hosts: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let may = state.settings.workers_may;
     let (what, more) = if !state.may_name(from, name) {
         (format!("give names with a dot, as {name}"), WorkersMay { names: true, ..may })
@@ -70,13 +70,13 @@ pub(crate) fn check_driver(
     state: &ClusterState,
     from: NodeId,
     driver: &str,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     if driver == NetworkBody::OVERLAY || state.is_manager(from) {
         return Ok(());
     }
     let node = state.node_name(from);
     let what = format!("{node} is a worker, and workers may not make {driver} networks");
-    Err(Refusal::forbidden("workers_may_not", what).hint("run it on a manager"))
+    Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
 }
 
 /// The nodes that a network is to leave by, the first that is there.
@@ -87,12 +87,12 @@ pub(crate) fn egress(
     state: &ClusterState,
     from: NodeId,
     names: &[String],
-) -> Result<Vec<NodeId>, Refusal> {
+) -> Result<Vec<NodeId>, Failure> {
     let mut egress = Vec::new();
     for name in names {
         let node = names::find_node(state, name)?;
         if egress.contains(&node) {
-            return Err(Refusal::bad_request("bad_request", format!("{name} is named twice")));
+            return Err(Failure::bad_request("bad_request", format!("{name} is named twice")));
         }
         egress.push(node);
     }
@@ -100,7 +100,7 @@ pub(crate) fn egress(
         return Ok(egress);
     }
     let what = "a worker may have networks leave by its own address alone";
-    Err(Refusal::forbidden("workers_may_not", what).hint("run it on a manager"))
+    Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
 }
 
 /// Refuses subnets of which a few would leave nothing of the pools for others.
@@ -111,7 +111,7 @@ pub(crate) fn check_subnets(
     state: &ClusterState,
     from: NodeId,
     subnets: &[IpNet],
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let shortest = |subnet: &IpNet| if subnet.addr().is_ipv4() { 16 } else { 56 };
     let large = subnets.iter().find(|subnet| subnet.prefix_len() < shortest(subnet));
     let Some(large) = large.filter(|_| !state.is_manager(from)) else { return Ok(()) };
@@ -119,14 +119,14 @@ pub(crate) fn check_subnets(
     let what = format!(
         "{node} is a worker, and {large} is larger than the /{shortest} that workers may take"
     );
-    Err(Refusal::forbidden("workers_may_not", what).hint("run it on a manager"))
+    Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
 }
 
 /// Refuses a name for an endpoint of `node` that somebody outside may have.
 ///
 /// # Errors
 /// It has a dot, the node is a worker, and workers may not.
-pub(crate) fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Result<(), Refusal> {
+pub(crate) fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Result<(), Failure> {
     if state.may_name(node, name) {
         return Ok(());
     }
@@ -138,7 +138,7 @@ pub(crate) fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Resu
     Err(refusal(state, what, &format!("overlayd run with the name {name}"), more))
 }
 
-fn check_apply(state: &ClusterState, from: NodeId, request: &ApplyRequest) -> Result<(), Refusal> {
+fn check_apply(state: &ClusterState, from: NodeId, request: &ApplyRequest) -> Result<(), Failure> {
     let may = state.settings.workers_may;
     if state.is_manager(from) || request.services.is_empty() {
         return Ok(());
@@ -166,9 +166,9 @@ fn check_apply(state: &ClusterState, from: NodeId, request: &ApplyRequest) -> Re
 }
 
 /// Says what to type on a manager, and how one lets workers do the same.
-fn refusal(state: &ClusterState, what: String, command: &str, more: WorkersMay) -> Refusal {
+fn refusal(state: &ClusterState, what: String, command: &str, more: WorkersMay) -> Failure {
     let managers = state.node_names(state.managers().map(|node| node.id)).join(" or ");
-    Refusal::forbidden("workers_may_not", what).hint(format!(
+    Failure::forbidden("workers_may_not", what).hint(format!(
         "on {managers}: {command}; or, to let every worker: overlayd cluster set workers-may={more}"
     ))
 }
@@ -199,7 +199,7 @@ mod tests {
         let (manager, worker) = (cluster.node(1), cluster.node(2));
         let refused = |cluster: &Cluster, command: &Command| {
             assert!(check(&cluster.state, manager, command).is_ok());
-            let refusal = check(&cluster.state, worker, command).err()?.into_error();
+            let refusal = check(&cluster.state, worker, command).err()?;
             let hint = refusal.hint.expect("what to type");
             assert!(hint.contains("host0") && hint.contains("overlayd apply"), "{hint}");
             Some(hint.split('=').skip(1).collect::<Vec<_>>().join("="))
@@ -249,7 +249,7 @@ mod tests {
         };
         assert!(refused(worker, "10.128.0.0/10") && refused(worker, "fd00::/48"));
         assert!(!refused(worker, "10.128.0.0/16") && !refused(manager, "10.128.0.0/10"));
-        let refusal = check_network(&cluster.state, worker, "b").expect_err("one").into_error();
+        let refusal = check_network(&cluster.state, worker, "b").expect_err("one");
         assert_eq!(refusal.message, "host2 has as many networks as a worker may have: 1");
         let hint = refusal.hint.expect("what to type");
         assert!(

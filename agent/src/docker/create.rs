@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::NetworkRequest;
 use desired::addresses::families;
 use gossip::{ClusterState, Network};
@@ -34,16 +34,16 @@ pub(super) fn pool(
     agent: &Agent,
     joined: &Joined,
     request: &RequestPool,
-) -> Result<IpNet, Refusal> {
+) -> Result<IpNet, Failure> {
     let state = joined.state();
     if let Some(option) = request.options.keys().next() {
-        return Err(Refusal::bad_request("bad_request", format!("no IPAM option {option}")));
+        return Err(Failure::bad_request("bad_request", format!("no IPAM option {option}")));
     }
     if request.pool.is_empty() {
         return free(joined, &state, request.v6);
     }
     let subnet: IpNet = request.pool.parse().map_err(|error: ipnet::AddrParseError| {
-        Refusal::bad_request("bad_request", format!("{} is no subnet", request.pool))
+        Failure::bad_request("bad_request", format!("{} is no subnet", request.pool))
             .because(&error)
     })?;
     if appearing(agent, &state, subnet).is_some() {
@@ -52,7 +52,7 @@ pub(super) fn pool(
     let range = Some(&request.sub_pool).filter(|range| !range.is_empty());
     let range = range.map(|range| range.parse()).transpose();
     let range = range.map_err(|error: ipnet::AddrParseError| {
-        Refusal::bad_request("bad_request", format!("{} is no range", request.sub_pool))
+        Failure::bad_request("bad_request", format!("{} is no range", request.sub_pool))
             .because(&error)
     })?;
     check_request(&NetworkRequest {
@@ -77,10 +77,10 @@ pub(super) fn appearing<'a>(
     missing.find(|network| families(network).any(|(_, net)| net == subnet))
 }
 
-fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Refusal> {
+fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Failure> {
     let avoid = Site::of(joined, state).avoid();
     proposed(state, joined.id, is_v6, &avoid, rand::random()).ok_or_else(|| {
-        Refusal::conflict("no_subnet", "the cluster's pool has no free subnet")
+        Failure::conflict("no_subnet", "the cluster's pool has no free subnet")
             .hint("choose one: --subnet")
     })
 }
@@ -89,10 +89,10 @@ fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Ref
 ///
 /// # Errors
 /// Something that cannot be.
-pub(super) fn check(request: &CreateNetwork) -> Result<(), Refusal> {
+pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
     if request.ipv4.iter().any(|data| data.space != SPACE) {
         let message = "each host's Docker would give the same addresses to its own containers, unless overlayd gives them";
-        return Err(Refusal::bad_request("ipam_driver", message).hint(
+        return Err(Failure::bad_request("ipam_driver", message).hint(
             "docker network create -d overlayd --ipam-driver overlayd NAME; in Compose: ipam: {driver: overlayd}",
         ));
     }
@@ -103,17 +103,17 @@ pub(super) fn check(request: &CreateNetwork) -> Result<(), Refusal> {
             let value = value.as_str().unwrap_or_default();
             encrypted(value).ok_or_else(|| {
                 let message = format!("{ENCRYPTED}={value} is neither true nor false");
-                Refusal::bad_request("bad_request", message)
+                Failure::bad_request("bad_request", message)
             })?;
             continue;
         }
         let mtu = value.as_str().and_then(|value| value.parse::<u16>().ok());
         if name != MTU {
-            return Err(Refusal::bad_request("bad_request", format!("no option {name}"))
+            return Err(Failure::bad_request("bad_request", format!("no option {name}"))
                 .hint(format!("there are {ENCRYPTED} and {MTU}")));
         }
         let mtu = Some(mtu.ok_or_else(|| {
-            Refusal::bad_request("bad_request", format!("{MTU}={value} is no number of bytes"))
+            Failure::bad_request("bad_request", format!("{MTU}={value} is no number of bytes"))
         })?);
         check_request(&NetworkRequest { name: "new".into(), mtu, ..NetworkRequest::default() })?;
     }
@@ -129,13 +129,13 @@ pub(super) fn encrypted(value: &str) -> Option<bool> {
 ///
 /// # Errors
 /// Nobody looks at this Docker.
-pub(super) async fn is_seen(agent: &Agent) -> Result<(), Refusal> {
+pub(super) async fn is_seen(agent: &Agent) -> Result<(), Failure> {
     let mut docker = agent.docker.subscribe();
     let seen = timeout(SEEN_WITHIN, docker.wait_for(|docker| docker.answers)).await;
     if !matches!(seen, Ok(Ok(_))) {
         let socket = agent.config.docker.socket.display();
         let message = format!("overlayd's agent does not see Docker at {socket}");
-        return Err(Refusal::unavailable("docker_unseen", message)
+        return Err(Failure::unavailable("docker_unseen", message)
             .hint("docker: {socket: PATH} in /etc/overlayd/config.yaml says where it is"));
     }
     Ok(())

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::error::Chain;
-use api::refusal::Refusal;
+use api::error::{Chain, Failure};
 use desired::addresses::{families, gateway};
 use desired::local::{EngineEndpoint, LocalEndpoint};
 use desired::macs;
@@ -82,15 +81,15 @@ async fn until_known(mut own_log: watch::Receiver<OwnLog>, patience: Duration) {
 }
 
 /// One line, as `docker run` prints it.
-fn whole(refusal: Refusal) -> String {
-    let error = refusal.into_error();
+fn whole(refusal: Failure) -> String {
+    let error = refusal;
     let causes = error.causes.iter().map(|cause| format!(": {cause}")).collect::<String>();
     let hint = error.hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
     format!("overlayd: {}{causes}{hint}", error.message)
 }
 
 /// A network that this node makes in Docker stands for one of the cluster's, which its subnet tells; a user's has none yet.
-async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value, Refusal> {
+async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value, Failure> {
     let state = agent.joined()?.state();
     create::check(request)?;
     let subnet = |data: &PoolData| data.pool.parse().ok();
@@ -104,19 +103,19 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
     let kept = agent.local.update(|kept| {
         kept.docker_networks.insert(request.network.clone(), id);
     });
-    kept.map_err(|error| Refusal::internal("disk", &error))?;
+    kept.map_err(|error| Failure::internal("disk", &error))?;
     info!(network = network.settings.name, docker = request.network, "Docker knows the network");
     Ok(json!({}))
 }
 
 /// A network that was made in Docker ends there too, unless something is on it: then Docker, which does not heed a refusal here, gets it
 /// back. One that this node takes out of Docker is not known by then.
-async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Refusal> {
+async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure> {
     // It may be on its way into the cluster.
     let adopted = timeout(ADOPTED, agent.docker_adopting.lock()).await;
     let known = agent.local.kept().docker_networks.get(docker_id).copied();
     let forgotten = agent.local.update(|kept| _ = kept.docker_networks.remove(docker_id));
-    forgotten.map_err(|error| Refusal::internal("disk", &error))?;
+    forgotten.map_err(|error| Failure::internal("disk", &error))?;
     let Ok(joined) = agent.joined() else { return Ok(json!({})) };
     let state = joined.state();
     let known = known.and_then(|id| state.networks.get(&id));
@@ -134,7 +133,7 @@ async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Refusal
 }
 
 /// Writes the endpoint's record; its interface is made when it joins.
-async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value, Refusal> {
+async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let network = of_docker(agent, &state, &request.at.network)?;
@@ -143,7 +142,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
         return again(there, network, &request);
     }
     let bad = |error: &(dyn std::error::Error + 'static)| {
-        Refusal::bad_request("bad_request", "the interface is not understood").because(error)
+        Failure::bad_request("bad_request", "the interface is not understood").because(error)
     };
     let ipv4 = address(&request.interface.ipv4).map_err(|error| bad(&error))?;
     let ipv6 = address(&request.interface.ipv6).map_err(|error| bad(&error))?;
@@ -194,7 +193,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     let _changing = agent.changing.lock().await;
     let engine = EngineEndpoint { daemon, ..EngineEndpoint::default() };
     let kept = agent.local.update(|kept| _ = kept.engines.insert(id, engine));
-    kept.map_err(|error| Refusal::internal("disk", &error))?;
+    kept.map_err(|error| Failure::internal("disk", &error))?;
     if let Err(refusal) = endpoints::write(agent, &joined, network, body, place).await {
         if let Err(error) = endpoints::forget(agent, &joined, &[id]).await {
             warn!(endpoint = %id.short(), %error, "a refused endpoint stays for now");
@@ -213,7 +212,7 @@ fn again(
     there: &gossip::Endpoint,
     network: &Network,
     request: &CreateEndpoint,
-) -> Result<Value, Refusal> {
+) -> Result<Value, Failure> {
     let body = &there.body;
     let has = |text: &str, has: Option<IpAddr>| address(text).is_ok_and(|wanted| wanted == has);
     let given = &request.interface.mac;
@@ -223,7 +222,7 @@ fn again(
         && (given.is_empty() || given.eq_ignore_ascii_case(&body.mac.to_string()));
     if !is_same {
         let message = format!("endpoint {} is there, and another one", body.id.short());
-        return Err(Refusal::conflict("endpoint_exists", message));
+        return Err(Failure::conflict("endpoint_exists", message));
     }
     let mac = body.mac.to_string();
     let chosen = if given.is_empty() { json!({ "MacAddress": mac }) } else { json!({}) };
@@ -231,16 +230,16 @@ fn again(
 }
 
 /// Makes the interface that Docker will move into the sandbox; it carries traffic from its first moment there.
-async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Refusal> {
+async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let id = request.at.endpoint;
-    let unknown = || Refusal::not_found("unknown_endpoint", "that endpoint was never created");
+    let unknown = || Failure::not_found("unknown_endpoint", "that endpoint was never created");
     let endpoint = state.endpoints.get(&id).filter(|e| e.node == joined.id).ok_or_else(unknown)?;
     let network = state.networks.get(&endpoint.body.network).ok_or_else(unknown)?;
     let name = sandbox::name(&request.sandbox_key).ok_or_else(|| {
         let message = format!("{:?} is no sandbox's place", request.sandbox_key);
-        Refusal::bad_request("bad_request", message)
+        Failure::bad_request("bad_request", message)
     })?;
     let placed = agent.local.update(|kept| {
         if let Some(place) = kept.endpoints.get_mut(&id) {
@@ -250,7 +249,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Refusal> {
         let key = request.sandbox_key.clone();
         kept.engines.insert(id, EngineEndpoint { key, daemon, ..EngineEndpoint::default() });
     });
-    placed.map_err(|error| Refusal::internal("disk", &error))?;
+    placed.map_err(|error| Failure::internal("disk", &error))?;
 
     let mac = endpoint.body.mac;
     // A pass that began before the endpoint was known may be about to remove the network, with all that is in it.
@@ -259,7 +258,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Refusal> {
     let made = match network.body.is_physical() {
         true => {
             let there = desired::physical(&state, network, &here)
-                .map_err(|reason| Refusal::conflict("no_parent", reason))?;
+                .map_err(|reason| Failure::conflict("no_parent", reason))?;
             agent.kernel.make_engine_link(&there, mac).await
         }
         false => {
@@ -267,7 +266,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Refusal> {
             agent.kernel.make_engine_pair(network.body.vni, mac, mtu).await
         }
     };
-    let source = made.map_err(|error| Refusal::internal("data_plane", &error))?;
+    let source = made.map_err(|error| Failure::internal("data_plane", &error))?;
     agent.reconcile.looked(SETTLE).await;
     agent.stands(id, None, SETTLE).await?;
     tokio::spawn(sandbox::mount_when_there(agent.clone(), id));
@@ -280,14 +279,14 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Refusal> {
         gateway: out(false),
         gateway6: out(true).filter(|_| endpoint.body.ipv6.is_some()),
     };
-    serde_json::to_value(joined).map_err(|error| Refusal::internal("internal", &error))
+    serde_json::to_value(joined).map_err(|error| Failure::internal("internal", &error))
 }
 
 /// Gives an endpoint the ports of its container. Docker has one endpoint of each container publish them, on a network of ours or of its own,
 /// and moves them when that changes.
-async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Refusal> {
+async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     let wanted = request.ports().map_err(|error| {
-        Refusal::bad_request("bad_request", "the ports are not understood").because(&error)
+        Failure::bad_request("bad_request", "the ports are not understood").because(&error)
     })?;
     if wanted.is_empty() {
         return Ok(json!({}));
@@ -295,7 +294,7 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Refusal> {
     let joined = agent.joined()?;
     let _changing = agent.changing.lock().await;
     let state = joined.state();
-    let unknown = || Refusal::not_found("unknown_endpoint", "that endpoint was never created");
+    let unknown = || Failure::not_found("unknown_endpoint", "that endpoint was never created");
     let own = state.endpoints.get(&request.at.endpoint).filter(|e| e.node == joined.id);
     let before = &own.ok_or_else(unknown)?.body;
     if !before.ports.is_empty() {
@@ -317,7 +316,7 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Refusal> {
 }
 
 /// Takes an endpoint's ports back, and returns when they are free: Docker may be about to publish them on a bridge of its own.
-async fn unpublish(agent: &Agent, request: &EndpointRef) -> Result<Value, Refusal> {
+async fn unpublish(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let _changing = agent.changing.lock().await;
     let state = joined.state();
@@ -330,19 +329,19 @@ async fn unpublish(agent: &Agent, request: &EndpointRef) -> Result<Value, Refusa
     Ok(json!({}))
 }
 
-async fn delete_endpoint(agent: &Arc<Agent>, request: &EndpointRef) -> Result<Value, Refusal> {
+async fn delete_endpoint(agent: &Arc<Agent>, request: &EndpointRef) -> Result<Value, Failure> {
     end(agent, &*agent.joined()?, request.endpoint).await.map(|()| json!({}))
 }
 
 /// Docker's pools are the subnets themselves.
-fn request_pool(agent: &Agent, request: &RequestPool) -> Result<Value, Refusal> {
+fn request_pool(agent: &Agent, request: &RequestPool) -> Result<Value, Failure> {
     let subnet = create::pool(agent, &*agent.joined()?, request)?;
     agent.docker_pools.send_modify(|pools| _ = pools.insert(subnet));
     Ok(json!({ "PoolID": subnet, "Pool": subnet, "Data": {} }))
 }
 
 /// A pool is its network's, and ends with it.
-fn release_pool(agent: &Agent, request: &PoolRef) -> Result<Value, Refusal> {
+fn release_pool(agent: &Agent, request: &PoolRef) -> Result<Value, Failure> {
     no_longer_new(agent, &[pool(&request.pool)?].into());
     Ok(json!({}))
 }
@@ -352,11 +351,11 @@ fn no_longer_new(agent: &Agent, subnets: &BTreeSet<IpNet>) {
     agent.docker_pools.send_modify(|pools| pools.retain(|pool| !subnets.contains(pool)));
 }
 
-async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, Refusal> {
+async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let subnet = pool(&request.pool)?;
     let with_prefix = |address: IpAddr| format!("{address}/{}", subnet.prefix_len());
-    let wanted = request.wanted().map_err(|error| Refusal::bad_request("bad_request", error))?;
+    let wanted = request.wanted().map_err(|error| Failure::bad_request("bad_request", error))?;
     let state = joined.state();
     let known = of_subnet(&state, subnet).and_then(|id| state.networks.get(&id));
     let own = match known {
@@ -368,7 +367,7 @@ async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, R
     if request.is_gateway() || wanted == Some(own) {
         if wanted.is_some_and(|wanted| wanted != own) || !subnet.contains(&own) {
             let message = format!("the gateway of {subnet} is {own}");
-            return Err(Refusal::bad_request("bad_request", message));
+            return Err(Failure::bad_request("bad_request", message));
         }
         return Ok(json!({ "Address": with_prefix(own), "Data": {} }));
     }
@@ -380,16 +379,16 @@ async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, R
     let state = joined.state();
     let known = state.networks.get(&network);
     let known =
-        known.ok_or_else(|| Refusal::not_found("unknown_network", "the network is gone"))?;
+        known.ok_or_else(|| Failure::not_found("unknown_network", "the network is gone"))?;
     let addresses = reserve(agent, &joined, known, subnet.addr().is_ipv6(), wanted).await?;
     let address = addresses.ipv4.map(IpAddr::from).or(addresses.ipv6.map(IpAddr::from));
-    let address = address.ok_or_else(|| Refusal::not_found("no_address", "no address was had"))?;
+    let address = address.ok_or_else(|| Failure::not_found("no_address", "no address was had"))?;
     agent.docker_addresses.keep(network, address, addresses);
     Ok(json!({ "Address": with_prefix(address), "Data": {} }))
 }
 
 /// One that an endpoint has had goes with its record.
-fn release_address(agent: &Agent, request: &AddressRef) -> Result<Value, Refusal> {
+fn release_address(agent: &Agent, request: &AddressRef) -> Result<Value, Failure> {
     let subnet = pool(&request.pool)?;
     let Ok(joined) = agent.joined() else { return Ok(json!({})) };
     let state = joined.state();
@@ -407,14 +406,14 @@ async fn reserve(
     network: &Network,
     is_v6: bool,
     wanted: Option<IpAddr>,
-) -> Result<Addresses, Refusal> {
+) -> Result<Addresses, Failure> {
     let wanted: Vec<_> = wanted.into_iter().collect();
     let claim = Claim { network: network.id, name: None, wanted: &wanted };
     neighbours::take(agent, joined, network, &claim, Some(is_v6)).await
 }
 
-fn pool(id: &str) -> Result<IpNet, Refusal> {
-    id.parse().map_err(|_| Refusal::bad_request("bad_request", format!("no pool {id:?}")))
+fn pool(id: &str) -> Result<IpNet, Failure> {
+    id.parse().map_err(|_| Failure::bad_request("bad_request", format!("no pool {id:?}")))
 }
 
 /// The network of a subnet. Where a cut has let two have the same, one holds its name.
@@ -426,13 +425,13 @@ fn of_subnet(state: &ClusterState, subnet: IpNet) -> Option<NetworkId> {
 }
 
 /// The network of a subnet, which the cluster has a moment after Docker if Docker's user has made it.
-async fn once_there(joined: &joined::Joined, subnet: IpNet) -> Result<NetworkId, Refusal> {
+async fn once_there(joined: &joined::Joined, subnet: IpNet) -> Result<NetworkId, Failure> {
     let mut states = joined.gossip.state();
     let there = states.wait_for(|state| of_subnet(state, subnet).is_some());
     let there = timeout(APPEARS, there).await.ok().and_then(Result::ok);
     there.and_then(|state| of_subnet(&state, subnet)).ok_or_else(|| {
         let message = format!("the cluster has no network with the subnet {subnet}");
-        Refusal::not_found("unknown_network", message)
+        Failure::not_found("unknown_network", message)
             .hint("overlayd status says why Docker's network is not the cluster's")
     })
 }
@@ -442,20 +441,20 @@ fn of_docker<'a>(
     agent: &Agent,
     state: &'a ClusterState,
     docker_id: &str,
-) -> Result<&'a Network, Refusal> {
+) -> Result<&'a Network, Failure> {
     let id = agent.local.kept().docker_networks.get(docker_id).copied();
     let known = id.and_then(|id| state.networks.get(&id));
     let network = known.or_else(|| networks::of_user(state, docker_id));
     let network = network.ok_or_else(|| gone(docker_id))?;
     if network.removing {
         let message = format!("network {} is being removed", network.settings.name);
-        return Err(Refusal::conflict("network_removing", message));
+        return Err(Failure::conflict("network_removing", message));
     }
     Ok(network)
 }
 
-fn gone(network: &str) -> Refusal {
-    Refusal::not_found("unknown_network", format!("the cluster has no network {network}"))
+fn gone(network: &str) -> Failure {
+    Failure::not_found("unknown_network", format!("the cluster has no network {network}"))
         .hint("overlayd network ls")
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use gossip::{EndpointId, NodeId};
 
 use crate::endpoints;
@@ -25,7 +25,7 @@ pub(super) async fn end(
     agent: &Arc<Agent>,
     joined: &Joined,
     id: EndpointId,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     if !agent.local.kept().engines.contains_key(&id) {
         return Ok(());
     }

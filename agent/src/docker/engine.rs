@@ -194,7 +194,7 @@ impl Engine {
                 Err(refusal) => {
                     let message =
                         format!("Docker's network {name} is not in the cluster: {refusal}");
-                    let rule = refusal.into_error().hint.map(|hint| format!(" ({hint})"));
+                    let rule = refusal.hint.map(|hint| format!(" ({hint})"));
                     let rule = rule.unwrap_or_default();
                     changes.troubles.push(Trouble {
                         code: "docker_network_apart",

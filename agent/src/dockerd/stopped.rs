@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use api::compose::PROJECT;
-use api::refusal::Refusal;
+use api::error::Failure;
 use bollard::models::ContainerSummary;
 use bollard::query_parameters::ListContainersOptions;
 use futures_util::future::join_all;
@@ -62,7 +62,7 @@ pub(crate) async fn nowhere_else(
     joined: &Joined,
     state: &ClusterState,
     network: &Network,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let members = joined.members();
     let others = state.nodes.keys().filter(|id| **id != joined.id).map(|id| {
         let is_down = members.0.get(id).is_some_and(|member| member.state == MemberState::Down);
@@ -79,7 +79,7 @@ pub(crate) async fn nowhere_else(
     let (name, using) = (&network.settings.name, using.join(", "));
     let message =
         format!("network {name} stays: there are containers on it on {using}, or no answer");
-    Err(Refusal::conflict("network_in_use", message)
+    Err(Failure::conflict("network_in_use", message)
         .hint(format!("docker rm them there; or overlayd network rm {name}")))
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use api::error::Failure;
 use api::names::check_name;
-use api::refusal::Refusal;
 use api::types::AttachRequest;
 use desired::macs;
 use gossip::{ClusterState, EndpointId, MacAddr, Network, NodeId};
@@ -19,21 +19,21 @@ use crate::node::Agent;
 /// Where the namespace comes from, and the process that the endpoint lives as long as.
 pub(super) fn sandbox_source(
     request: &AttachRequest,
-) -> Result<(PathBuf, Option<Process>), Refusal> {
+) -> Result<(PathBuf, Option<Process>), Failure> {
     match (request.pid, &request.netns) {
         (Some(pid), None) => {
             let process = Process::watchable(pid).map_err(|error| {
-                Refusal::not_found("no_process", format!("no process {pid}")).because(&error)
+                Failure::not_found("no_process", format!("no process {pid}")).because(&error)
             })?;
             Ok((PathBuf::from(format!("/proc/{pid}/ns/net")), Some(process)))
         }
         (None, Some(path)) => Ok((PathBuf::from(path), None)),
-        _ => Err(Refusal::bad_request("bad_request", "name a sandbox, either by pid or by netns")),
+        _ => Err(Failure::bad_request("bad_request", "name a sandbox, either by pid or by netns")),
     }
 }
 
 /// Refuses names, interfaces and addresses that no endpoint can have.
-pub(super) fn check(request: &AttachRequest) -> Result<(), Refusal> {
+pub(super) fn check(request: &AttachRequest) -> Result<(), Failure> {
     for name in request.name.iter().chain(&request.aliases) {
         check_name("an endpoint", name)?;
     }
@@ -47,23 +47,23 @@ pub(super) fn check(request: &AttachRequest) -> Result<(), Refusal> {
             && ifname.bytes().all(|b| b.is_ascii_graphic());
         if !good {
             let message = format!("{ifname:?} cannot name an interface");
-            return Err(Refusal::bad_request("bad_name", message)
+            return Err(Failure::bad_request("bad_name", message)
                 .hint("1 to 15 printable characters, without / and :"));
         }
     }
     if request.dns.len() > MOST_NAME_SERVERS {
         let message = format!("at most {MOST_NAME_SERVERS} name servers");
-        return Err(Refusal::bad_request("bad_request", message));
+        return Err(Failure::bad_request("bad_request", message));
     }
     if request.dns.contains(&IpAddr::from([127, 0, 0, 11])) {
         let message = "127.0.0.11 is the sandbox's own name server, which is to ask another";
-        return Err(Refusal::bad_request("bad_request", message));
+        return Err(Failure::bad_request("bad_request", message));
     }
     // `podman network reload` names one twice
     let ips: BTreeSet<_> = request.ips.iter().collect();
     let v4 = ips.iter().filter(|ip| ip.is_ipv4()).count();
     if v4 > 1 || ips.len() - v4 > 1 {
-        return Err(Refusal::bad_request("bad_request", "at most one address of each family"));
+        return Err(Failure::bad_request("bad_request", "at most one address of each family"));
     }
     Ok(())
 }
@@ -74,7 +74,7 @@ pub(crate) fn check_parent(
     joined: &Joined,
     network: &Network,
     publishes: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     if !network.body.is_physical() {
         return Ok(());
     }
@@ -82,14 +82,14 @@ pub(crate) fn check_parent(
     if publishes {
         let message =
             format!("no ports are published into network {name}, which is a physical one");
-        return Err(Refusal::bad_request("physical_network", message)
+        return Err(Failure::bad_request("physical_network", message)
             .hint("an endpoint there is reached at its own address; ports are of the first --network, if that is an overlay"));
     }
     let state = joined.state();
     if let Some(first) = desired::first_there(&state, network) {
         let first = &first.settings.name;
         let message = format!("network {name} has the subnet of {first}, which was there first");
-        return Err(Refusal::conflict("subnet_taken", message).hint(format!(
+        return Err(Failure::conflict("subnet_taken", message).hint(format!(
             "use {first}, and remove the other one: overlayd network rm {}",
             network.id.short()
         )));
@@ -100,7 +100,7 @@ pub(crate) fn check_parent(
         None => Ok(()),
     });
     there.map_err(|reason| {
-        Refusal::conflict("no_parent", reason).hint(format!(
+        Failure::conflict("no_parent", reason).hint(format!(
             "overlayd network inspect {name} says which interface each host has for it"
         ))
     })
@@ -115,7 +115,7 @@ pub(crate) fn wanted_mac(
     network: &Network,
     ips: &[IpAddr],
     state: &ClusterState,
-) -> Result<MacAddr, Refusal> {
+) -> Result<MacAddr, Failure> {
     let bytes: Option<Vec<u8>> = text
         .split([':', '-'])
         .map(|byte| u8::from_str_radix(byte, 16).ok().filter(|_| byte.len() == 2))
@@ -123,21 +123,21 @@ pub(crate) fn wanted_mac(
     let mac = bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok());
     // the lowest bit of the first byte is a group's (IEEE 802, section 8.2)
     let mac = mac.filter(|mac| mac[0] & 1 == 0 && *mac != [0; 6]).ok_or_else(|| {
-        Refusal::bad_request("bad_request", format!("{text:?} is no MAC of one interface"))
+        Failure::bad_request("bad_request", format!("{text:?} is no MAC of one interface"))
             .hint("as in 02:00:5e:10:00:01")
     })?;
     // `podman network reload` asks for both as they were
     let is_theirs = macs::of_wanted(&network.body, ips) == Some(MacAddr(mac));
     if macs::is_derived(MacAddr(mac)) && !is_theirs || mac == PLACEHOLDER_MAC.0 {
         let message = format!("{text} is among the MACs that overlayd gives itself");
-        return Err(Refusal::conflict("mac_reserved", message)
+        return Err(Failure::conflict("mac_reserved", message)
             .hint("begin with another byte, as in 02:00:5e:10:00:01"));
     }
     match state.endpoints.on(network.id).find(|endpoint| endpoint.body.mac.0 == mac) {
         None => Ok(MacAddr(mac)),
         Some(owner) => {
             let message = format!("{text} is the MAC of {}", place(owner, state));
-            Err(Refusal::conflict("mac_taken", message))
+            Err(Failure::conflict("mac_taken", message))
         }
     }
 }
@@ -148,17 +148,17 @@ pub(super) fn check_network(
     name: Option<&str>,
     state: &ClusterState,
     is_lost: impl Fn(NodeId) -> bool,
-) -> Result<Option<EndpointId>, Refusal> {
+) -> Result<Option<EndpointId>, Failure> {
     if network.removing {
         let message = format!("network {} is being removed", network.settings.name);
-        return Err(Refusal::conflict("network_removing", message));
+        return Err(Failure::conflict("network_removing", message));
     }
     let Some(name) = name else { return Ok(None) };
     let has_name = |e: &&gossip::Endpoint| e.body.name.as_deref() == Some(name);
     let named = || state.endpoints.on(network.id).filter(has_name);
     match named().find(|endpoint| !is_lost(endpoint.node)) {
         None => Ok(named().find(|endpoint| endpoint.conflict.is_none()).map(|e| e.body.id)),
-        Some(other) => Err(Refusal::conflict(
+        Some(other) => Err(Failure::conflict(
             "name_taken",
             format!(
                 "network {} has an endpoint {} already",

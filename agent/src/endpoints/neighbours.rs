@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use desired::macs;
 use gossip::Network;
 use overlay::MacAddr;
@@ -25,7 +25,7 @@ pub(crate) async fn take(
     network: &Network,
     claim: &Claim<'_>,
     is_v6: Option<bool>,
-) -> Result<Addresses, Refusal> {
+) -> Result<Addresses, Failure> {
     let allocator = &joined.allocator;
     // those of others are kept until one is found that is nobody's, and then rest
     let mut others = Vec::new();
@@ -45,7 +45,7 @@ pub(crate) async fn take(
         if is_wanted || others.len() > TRIES {
             let message =
                 format!("{ip} is in use on network {name}: a machine there has it, {mac}");
-            return Err(Refusal::conflict("address_in_use", message)
+            return Err(Failure::conflict("address_in_use", message)
                 .hint("--ip-range and --aux-address of `overlayd network create` say what is not to be given out"));
         }
     }

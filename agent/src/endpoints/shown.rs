@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::Endpoint;
 use desired::addresses::{ClaimState, claim_state, claim_states};
 use gossip::ClusterState;
@@ -16,7 +16,7 @@ use crate::reach::{self, Host};
 ///
 /// # Errors
 /// Not joined.
-pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Refusal> {
+pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let standings = claim_states(&state);
@@ -34,7 +34,7 @@ pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Refusal> {
 ///
 /// # Errors
 /// Not joined, none, or several.
-pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<Endpoint, Refusal> {
+pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<Endpoint, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let endpoint = find_endpoint(&state, name)?;

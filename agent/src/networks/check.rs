@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
+use api::error::Failure;
 use api::names::check_name;
-use api::refusal::Refusal;
 use api::types::NetworkRequest;
 use gossip::{AddressPlan, NetworkBody, Parents};
 use ipam::subnet::{gateway, overlap};
@@ -16,7 +16,7 @@ use crate::host_routes;
 ///
 /// # Errors
 /// What is wrong.
-pub(crate) fn check(request: &NetworkRequest) -> Result<(), Refusal> {
+pub(crate) fn check(request: &NetworkRequest) -> Result<(), Failure> {
     check_name("a network", &request.name)?;
     if RESERVED.contains(&request.name.as_str()) {
         return Err(bad(format!("no network can be called {}", request.name))
@@ -99,7 +99,7 @@ pub(crate) fn mode(request: &NetworkRequest) -> String {
     }
 }
 
-fn check_subnets(request: &NetworkRequest) -> Result<(), Refusal> {
+fn check_subnets(request: &NetworkRequest) -> Result<(), Failure> {
     let mut families = [false; 2];
     for subnet in &request.subnets {
         let (seen, enabled, longest) = match subnet {
@@ -129,7 +129,7 @@ fn check_subnets(request: &NetworkRequest) -> Result<(), Refusal> {
 }
 
 /// Gateways, ranges and reserved addresses are of the subnets that are given with them.
-fn check_plan(request: &NetworkRequest) -> Result<(), Refusal> {
+fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
     let subnet = |address: IpAddr| {
         let is_alike = |net: &&IpNet| net.addr().is_ipv4() == address.is_ipv4();
         request.subnets.iter().find(is_alike).ok_or_else(|| {
@@ -176,7 +176,7 @@ fn check_plan(request: &NetworkRequest) -> Result<(), Refusal> {
 }
 
 /// What an endpoint leads to is beyond the network, and some of the world at most: answers to others leave by the host.
-fn check_routes(request: &NetworkRequest) -> Result<(), Refusal> {
+fn check_routes(request: &NetworkRequest) -> Result<(), Failure> {
     let names: usize = request.routes.values().map(|name| name.len() + 17).sum();
     if names > MOST {
         return Err(bad(format!("{} routes are too many", request.routes.len())));
@@ -201,7 +201,7 @@ fn check_routes(request: &NetworkRequest) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_physical(request: &NetworkRequest, driver: &str) -> Result<(), Refusal> {
+fn check_physical(request: &NetworkRequest, driver: &str) -> Result<(), Failure> {
     let modes: Vec<_> = Sharing::ALL.iter().filter(|(_, kind, _)| *kind == driver).collect();
     if modes.is_empty() {
         return Err(bad(format!("there is no driver {driver:?}")).hint(DRIVERS));
@@ -255,8 +255,8 @@ fn check_physical(request: &NetworkRequest, driver: &str) -> Result<(), Refusal>
     }
 }
 
-fn bad(message: String) -> Refusal {
-    Refusal::bad_request("bad_request", message)
+fn bad(message: String) -> Failure {
+    Failure::bad_request("bad_request", message)
 }
 
 /// Hosts that a network may leave by.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::NetworkDetail;
 
 use super::shown;
@@ -14,7 +14,7 @@ use crate::node::Agent;
 ///
 /// # Errors
 /// Not joined, or no such network.
-pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<NetworkDetail, Refusal> {
+pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<NetworkDetail, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let network = find_network(&state, name)?;

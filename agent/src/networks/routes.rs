@@ -1,6 +1,6 @@
 //! What endpoints may lead to: nothing that is somebody's here, or they could speak for him.
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use desired::rules::Rules;
 use gossip::service::Selection;
 use gossip::{ClusterState, Network, NodeFacts};
@@ -15,7 +15,7 @@ use super::check_free_in;
 pub(crate) fn check<'a>(
     state: &ClusterState,
     ranges: impl IntoIterator<Item = &'a IpNet>,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     for range in ranges {
         check_free_in(*range, state)?;
         let is_in = |node: &&gossip::Node| {
@@ -26,7 +26,7 @@ pub(crate) fn check<'a>(
         if let Some(host) = host {
             let host = state.node_name(host.id);
             let message = format!("no endpoint can lead to {range}: {host} is there");
-            return Err(Refusal::conflict("host_in_range", message)
+            return Err(Failure::conflict("host_in_range", message)
                 .hint("name the ranges beside it, one by one"));
         }
     }
@@ -42,13 +42,13 @@ pub(crate) fn check_apart(
     network: &Network,
     has_routes: bool,
     has_policies: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let is_guarded = || Rules::of(state, &Selection::new(state), network).is_some();
     if !has_routes || !(has_policies || is_guarded()) {
         return Ok(());
     }
     let name = &network.settings.name;
     let message = format!("network {name} cannot have both policies and routes by endpoints");
-    Err(Refusal::conflict("policies_and_routes", message)
+    Err(Failure::conflict("policies_and_routes", message)
         .hint("a second network for what the policies are about; overlayd policy ls"))
 }

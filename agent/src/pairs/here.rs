@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{Pair, Through};
 use futures_util::future::join_all;
 use gossip::{ClusterState, NetworkId, NodeId};
@@ -23,7 +23,7 @@ pub(crate) async fn here(
     joined: &Joined,
     network: NetworkId,
     others: &[NodeId],
-) -> Result<Vec<Pair>, Refusal> {
+) -> Result<Vec<Pair>, Failure> {
     commands::until_seen(joined, |state| state.networks.contains_key(&network)).await;
     let answers = join_all(others.iter().map(|other| by_gossip(joined, *other)));
     let (found, answers) = tokio::join!(from_sandbox(joined, network, others), answers);
@@ -57,9 +57,9 @@ async fn from_sandbox(
     joined: &Joined,
     network: NetworkId,
     others: &[NodeId],
-) -> Result<Vec<Found>, Refusal> {
+) -> Result<Vec<Found>, Failure> {
     let failed = |why: &str| {
-        Refusal::unavailable("no_sandbox", format!("no sandbox comes to stand: {}", why.trim()))
+        Failure::unavailable("no_sandbox", format!("no sandbox comes to stand: {}", why.trim()))
     };
     let program = std::env::current_exe().map_err(|error| failed(&error.to_string()))?;
     let mut run = Process::new(&program);

@@ -5,8 +5,7 @@ use std::io;
 use std::net::IpAddr;
 
 use api::compose;
-use api::error::Chain;
-use api::refusal::Refusal;
+use api::error::{Chain, Failure};
 use api::types::{Flow, Flows};
 use desired::addresses::addresses_of;
 use desired::names_of;
@@ -38,7 +37,7 @@ pub(crate) struct Row {
 ///
 /// # Errors
 /// This node's own namespaces cannot be read.
-pub(crate) async fn of_all(joined: &Joined, which: Which) -> Result<Flows, Refusal> {
+pub(crate) async fn of_all(joined: &Joined, which: Which) -> Result<Flows, Failure> {
     let own = here(&joined.kernel, which).await?;
     let command = Command::Flows { which };
     let (answers, silent) = commands::ask_all::<Vec<Row>>(joined, &command).await;
@@ -55,9 +54,9 @@ pub(crate) async fn of_all(joined: &Joined, which: Which) -> Result<Flows, Refus
 ///
 /// # Errors
 /// Its namespaces cannot be listed.
-pub(crate) async fn here(kernel: &Kernel, which: Which) -> Result<Vec<Row>, Refusal> {
+pub(crate) async fn here(kernel: &Kernel, which: Which) -> Result<Vec<Row>, Failure> {
     let listed = kernel.mounts().list();
-    let listed = listed.map_err(|error| Refusal::internal("observe", &io::Error::other(error)))?;
+    let listed = listed.map_err(|error| Failure::internal("observe", &io::Error::other(error)))?;
     let (family, sets) = match which {
         Which::Refused => (Family::Inet, REFUSED),
         Which::Seen => (Family::Bridge, SEEN),

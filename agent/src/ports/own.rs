@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{PortRequest, Published};
 use desired::host_ports;
 use desired::ports::{NodePort, Publisher, published_on};
@@ -36,7 +36,7 @@ pub(crate) async fn settle(
     network: &Network,
     requests: &[PortRequest],
     is_reserved: bool,
-) -> Result<Vec<PublishedPort>, Refusal> {
+) -> Result<Vec<PublishedPort>, Failure> {
     if requests.is_empty() {
         return Ok(Vec::new());
     }
@@ -78,7 +78,7 @@ pub(crate) async fn lead(
     joined: &Joined,
     network: &Network,
     ports: &[PublishedPort],
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     if ports.is_empty() {
         return Ok(());
     }
@@ -92,8 +92,8 @@ pub(crate) async fn lead(
     let keeper = agent.keeper.borrow().clone();
     Err(match keeper.refused.iter().find(|(port, _)| wanted.contains(port)) {
         Some((port, NotHeld::Taken { by })) => taken(port, by),
-        Some((port, why)) => Refusal::unavailable("port_not_held", format!("port {port} {why}")),
-        None => Refusal::unavailable("port_not_held", "its ports cannot be held")
+        Some((port, why)) => Failure::unavailable("port_not_held", format!("port {port} {why}")),
+        None => Failure::unavailable("port_not_held", "its ports cannot be held")
             .hint("overlayd status"),
     })
 }
@@ -202,10 +202,10 @@ fn choose(
     others: &[Other<'_>],
     avoid: &Avoid,
     begin: u16,
-) -> Result<Vec<PublishedPort>, Refusal> {
+) -> Result<Vec<PublishedPort>, Failure> {
     if requests.iter().any(|request| !request.nodes.is_empty()) {
         let message = "an endpoint's ports are published on its own node";
-        return Err(Refusal::bad_request("bad_request", message)
+        return Err(Failure::bad_request("bad_request", message)
             .hint("services publish on others: overlayd apply"));
     }
     let at = |request: &PortRequest, first| PublishedPort {
@@ -240,14 +240,14 @@ fn choose(
         let mut wanted = after.iter().chain(before).map(|start| at(request, *start));
         let free = wanted.find(is_free).ok_or_else(|| {
             let message = format!("no port of {first}-{last}/{} is free", request.protocol);
-            Refusal::conflict("port_taken", message)
+            Failure::conflict("port_taken", message)
         })?;
         ports.push(free);
     }
     let ports = in_runs(ports);
     check_ports(&ports).map_err(|errors| {
-        let refusals = errors.iter().map(|error| Refusal::bad_request("bad_port", error));
-        Refusal::several(refusals.collect()).expect("something is wrong")
+        let refusals = errors.iter().map(|error| Failure::bad_request("bad_port", error));
+        Failure::several(refusals.collect()).expect("something is wrong")
     })?;
     Ok(ports)
 }
@@ -287,15 +287,15 @@ fn is_given(requests: &[PortRequest], taken: &PortInUse) -> bool {
     })
 }
 
-fn taken(port: &dyn std::fmt::Display, by: &str) -> Refusal {
-    Refusal::conflict("port_taken", format!("port {port} is taken by {by}"))
+fn taken(port: &dyn std::fmt::Display, by: &str) -> Failure {
+    Failure::conflict("port_taken", format!("port {port} is taken by {by}"))
         .hint("stop what has it, or publish another port")
 }
 
-fn nowhere(port: &PublishedPort, network: &Network) -> Refusal {
+fn nowhere(port: &PublishedPort, network: &Network) -> Failure {
     let name = &network.settings.name;
     let message = format!("port {port} cannot be published: this host has no such address");
-    Refusal::bad_request("no_address", message)
+    Failure::bad_request("no_address", message)
         .hint(format!("ip address shows them; it has to be of a family that network {name} has"))
 }
 
@@ -321,7 +321,7 @@ mod tests {
         PortRequest { published: Published::OneOf(first, last), ..PortRequest::to(80) }
     }
 
-    fn shown(ports: Result<Vec<PublishedPort>, Refusal>) -> String {
+    fn shown(ports: Result<Vec<PublishedPort>, Failure>) -> String {
         let text = |port: &PublishedPort| format!("{port} to {}", port.target);
         match ports {
             Ok(ports) => ports.iter().map(text).collect::<Vec<_>>().join(", "),

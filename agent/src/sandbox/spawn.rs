@@ -47,7 +47,7 @@ pub async fn run(
 ) -> anyhow::Result<Ended> {
     if !nix::unistd::geteuid().is_root() {
         return Err(Failure::new("only root may run a command in a sandbox")
-            .because("making network namespaces needs its powers")
+            .because_of("making network namespaces needs its powers")
             .hint("use sudo")
             .into());
     }
@@ -133,7 +133,7 @@ impl Helper {
             .arg("--")
             .args(command)
             .spawn()
-            .map_err(|error| Failure::new("cannot start the sandbox's helper").because(error))?;
+            .map_err(|error| Failure::new("cannot start the sandbox's helper").because_of(error))?;
         // The child's ends must be closed here, or its end would never be seen.
         drop((go_read, report_write));
         let reports = pipe::Receiver::from_owned_fd(report_read)?;
@@ -274,7 +274,7 @@ async fn detach(client: &Client, endpoints: &[Endpoint]) {
 fn not_run(report: Report) -> Ended {
     match report {
         Report::Failed { exit, what, why, hint } => {
-            let failure = Failure { what, why: why.into_iter().collect(), hint };
+            let failure = Failure { causes: why.into_iter().collect(), hint, ..Failure::new(what) };
             Ended { exit, failure: Some(failure) }
         }
         Report::Ready => Ended { exit: FAILED, failure: Some(early_failure()) },

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{Backend, Drained};
 use desired::Unreachable;
 use gossip::service::{Drain, EndpointHealth, Health, HealthGate, Selection, ServiceSpec};
@@ -25,7 +25,7 @@ pub(crate) async fn drain_backend(
     service: &str,
     backend: &str,
     draining: bool,
-) -> Result<Backend, Refusal> {
+) -> Result<Backend, Failure> {
     let state = joined.state();
     let (endpoint, node) = find_backend(&state, service, backend)?;
     if node == joined.id {
@@ -41,7 +41,7 @@ pub(crate) async fn drain_backend(
     backends
         .into_iter()
         .find(|backend| backend.id == id)
-        .ok_or_else(|| Refusal::not_found("unknown_endpoint", format!("{backend} is gone by now")))
+        .ok_or_else(|| Failure::not_found("unknown_endpoint", format!("{backend} is gone by now")))
 }
 
 /// Drains an endpoint of this node for `from`, or puts it back.
@@ -53,13 +53,13 @@ pub(crate) async fn drain_backend_for(
     endpoint: EndpointId,
     draining: bool,
     from: NodeId,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     // its health is written beside this
     let _writing = joined.health.lock().await;
     let state = joined.state();
     if from != joined.id && !super::plan::asker(&state, from).may_all {
         let node = state.node_name(joined.id);
-        return Err(Refusal::forbidden(
+        return Err(Failure::forbidden(
             "not_yours",
             format!("a worker may drain only its own endpoints, and this one is on {node}"),
         )
@@ -67,7 +67,7 @@ pub(crate) async fn drain_backend_for(
     }
     let known = state.endpoints.get(&endpoint).filter(|e| e.node == joined.id);
     let known = known.ok_or_else(|| {
-        Refusal::not_found("unknown_endpoint", format!("endpoint {} is gone", endpoint.short()))
+        Failure::not_found("unknown_endpoint", format!("endpoint {} is gone", endpoint.short()))
     })?;
     if state.is_draining(endpoint) == draining {
         return Ok(());
@@ -80,7 +80,7 @@ pub(crate) async fn drain_backend_for(
 ///
 /// # Errors
 /// Unknown, ambiguous, of another node, or a disk that refuses.
-pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Drained, Refusal> {
+pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Drained, Failure> {
     let endpoint = names::find_own_endpoint(joined, name)?;
     drain_backend_for(joined, endpoint, true, joined.id).await?;
     let state = joined.state();
@@ -100,7 +100,7 @@ pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Draine
 ///
 /// # Errors
 /// Unknown or ambiguous, a worker asking for another, or no manager that answers.
-pub(crate) async fn drain_node(joined: &Joined, node: &str, draining: bool) -> Result<(), Refusal> {
+pub(crate) async fn drain_node(joined: &Joined, node: &str, draining: bool) -> Result<(), Failure> {
     let node = names::find_node(&joined.state(), node)?;
     if joined.is_manager() {
         return drain_node_for(joined, node, draining, joined.id).await;
@@ -120,11 +120,11 @@ pub(crate) async fn drain_node_for(
     node: NodeId,
     draining: bool,
     from: NodeId,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let _creating = joined.creating.lock().await;
     let state = joined.state();
     if from != node && !super::plan::asker(&state, from).may_all {
-        return Err(Refusal::forbidden(
+        return Err(Failure::forbidden(
             "not_yours",
             format!("a worker may drain only itself, not {}", state.node_name(node)),
         )
@@ -147,7 +147,7 @@ pub(crate) fn show_ends(
     draining: &Draining,
     service: &str,
     backends: &mut [Backend],
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let service = find_service(state, service)?.id;
     let ends = |id: EndpointId| draining.get(&(service, id)).copied();
     for backend in backends {
@@ -189,7 +189,7 @@ fn find_backend(
     state: &ClusterState,
     service: &str,
     text: &str,
-) -> Result<(EndpointId, NodeId), Refusal> {
+) -> Result<(EndpointId, NodeId), Failure> {
     let known = find_service(state, service)?;
     let backends = state.backends(known.id);
     let is_meant = |endpoint: &Endpoint| names::is_meant(endpoint, state, text);
@@ -197,14 +197,14 @@ fn find_backend(
         backends.iter().map(|b| b.endpoint).filter(|endpoint| is_meant(endpoint)).collect();
     match meant.as_slice() {
         [endpoint] => Ok((endpoint.body.id, endpoint.node)),
-        [] => Err(Refusal::not_found(
+        [] => Err(Failure::not_found(
             "unknown_endpoint",
             format!("service {service} has no backend {text}"),
         )
         .hint(format!("overlayd service ps {service}"))),
         several => {
             let names: Vec<_> = several.iter().map(|e| names::place(e, state)).collect();
-            Err(Refusal::bad_request(
+            Err(Failure::bad_request(
                 "ambiguous",
                 format!("{text} may be any of {}", names.join(", ")),
             )

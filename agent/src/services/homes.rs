@@ -10,7 +10,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use desired::Unreachable;
 use gossip::service::{Home, Selection, Service};
 use gossip::{Body as _, ClusterState, Endpoint, MemberState, NodeId, ServiceId};
@@ -183,7 +183,7 @@ fn after(service: &Service, node: Option<NodeId>, also: impl IntoIterator<Item =
 ///
 /// # Errors
 /// Unknown or ambiguous, nothing to move or nothing there, another's service, or no manager that answers.
-pub(crate) async fn move_to(joined: &Joined, service: &str, node: &str) -> Result<(), Refusal> {
+pub(crate) async fn move_to(joined: &Joined, service: &str, node: &str) -> Result<(), Failure> {
     let state = joined.state();
     let (service, node) = (find_one_service(&state, service)?.id, names::find_node(&state, node)?);
     if joined.is_manager() {
@@ -208,10 +208,10 @@ pub(crate) async fn move_for(
     service: ServiceId,
     node: NodeId,
     from: NodeId,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let state = joined.state();
     let Some(service) = state.services.get(&service) else {
-        return Err(Refusal::not_found("unknown_service", "the service is gone")
+        return Err(Failure::not_found("unknown_service", "the service is gone")
             .hint("overlayd service ls"));
     };
     let (name, on) = (service.name(), state.node_name(node));
@@ -220,7 +220,7 @@ pub(crate) async fn move_for(
     }
     if !service.body.spec.one_replica {
         let message = format!("service {name} serves wherever it runs: there is nothing to move");
-        return Err(Refusal::conflict("many_replicas", message)
+        return Err(Failure::conflict("many_replicas", message)
             .hint(format!("overlayd service drain {name} BACKEND keeps new flows from one")));
     }
     let selection = Selection::new(&state);
@@ -228,7 +228,7 @@ pub(crate) async fn move_for(
     let serves = backends.iter().any(|b| b.is_fit() && b.endpoint.node == node);
     if !serves || host(joined, node) == Host::Lost {
         let message = format!("nothing on {on} can serve {name}");
-        return Err(Refusal::conflict("no_backend", message)
+        return Err(Failure::conflict("no_backend", message)
             .hint(format!("start its container there first; overlayd service ps {name}")));
     }
     let elsewhere = backends.iter().filter(|b| b.is_fit()).map(|b| b.endpoint.node);

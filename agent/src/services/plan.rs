@@ -10,7 +10,7 @@ mod wanted;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{ApplyRequest, Change, FieldChange, NetworkRequest, RemoveRequest};
 use desired::addresses::{ClaimState, Rings, vips_on};
 use gossip::service::{Protocol, Service};
@@ -60,7 +60,7 @@ pub(crate) fn of_apply(
     state: &ClusterState,
     request: &ApplyRequest,
     asker: Asker,
-) -> Result<Plan, Refusal> {
+) -> Result<Plan, Failure> {
     of_apply_avoiding(state, request, asker, &BTreeSet::new())
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn of_apply_avoiding(
     request: &ApplyRequest,
     asker: Asker,
     avoid: &BTreeSet<(Protocol, u16)>,
-) -> Result<Plan, Refusal> {
+) -> Result<Plan, Failure> {
     let mut planner = Planner::new(state, &request.project, asker);
     let mut names = BTreeSet::new();
     for network in &request.networks {
@@ -106,7 +106,7 @@ pub(crate) fn of_removal(
     state: &ClusterState,
     request: &RemoveRequest,
     asker: Asker,
-) -> Result<Plan, Refusal> {
+) -> Result<Plan, Failure> {
     let mut planner = Planner::new(state, &request.project, asker);
     for service in planner.services_of_project() {
         if request.services.contains(&service.body.spec.name) {
@@ -129,7 +129,7 @@ pub(crate) fn of_end(
     service: &Service,
     state: &ClusterState,
     asker: Asker,
-) -> Result<Plan, Refusal> {
+) -> Result<Plan, Failure> {
     let mut planner = Planner::new(state, "", asker);
     planner.end_service(service);
     planner.done()
@@ -140,7 +140,7 @@ struct Planner<'a> {
     project: &'a str,
     asker: Asker,
     plan: Plan,
-    problems: Vec<Refusal>,
+    problems: Vec<Failure>,
     /// Made when first asked for; it takes all deeds.
     rings: Option<Rings<'a>>,
     vips: BTreeMap<NetworkId, BTreeMap<(ServiceId, IpAddr), ClaimState>>,
@@ -186,14 +186,14 @@ impl<'a> Planner<'a> {
         standings.get(&(service, vip)).is_some_and(ClaimState::counts)
     }
 
-    fn done(self) -> Result<Plan, Refusal> {
-        match Refusal::several(self.problems) {
+    fn done(self) -> Result<Plan, Failure> {
+        match Failure::several(self.problems) {
             Some(refusal) => Err(refusal),
             None => Ok(self.plan),
         }
     }
 
-    fn problem(&mut self, refusal: Refusal) {
+    fn problem(&mut self, refusal: Failure) {
         self.problems.push(refusal);
     }
 
@@ -282,7 +282,7 @@ impl<'a> Planner<'a> {
                 "service {name}: by its name a policy closes what serves it ({policy}), which would be open to all"
             );
             let hint = "end what serves it first; or overlayd policy ls, and rm";
-            return self.problem(Refusal::conflict("policy_needs_it", message).hint(hint));
+            return self.problem(Failure::conflict("policy_needs_it", message).hint(hint));
         }
         if self.may_change("service", &name, service.body.requested_by) {
             self.plan.end_services.insert(service.id);
@@ -296,9 +296,9 @@ pub(crate) fn asker(state: &ClusterState, node: NodeId) -> Asker {
     Asker { node, may_all: state.is_manager(node) }
 }
 
-pub(crate) fn not_yours(subject: &str, name: &str, by: NodeId, state: &ClusterState) -> Refusal {
+pub(crate) fn not_yours(subject: &str, name: &str, by: NodeId, state: &ClusterState) -> Failure {
     let by = state.node_name(by);
-    Refusal::forbidden(
+    Failure::forbidden(
         "not_yours",
         format!(
             "{subject} {name} was asked for by {by}, and a worker may change only what it asked for"
@@ -307,8 +307,8 @@ pub(crate) fn not_yours(subject: &str, name: &str, by: NodeId, state: &ClusterSt
     .hint("run it on a manager")
 }
 
-fn twice(subject: &str, name: &str) -> Refusal {
-    Refusal::bad_request("bad_request", format!("{subject} {name} is given twice"))
+fn twice(subject: &str, name: &str) -> Failure {
+    Failure::bad_request("bad_request", format!("{subject} {name} is given twice"))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{Backend, Port, PortConflict, Service, ServiceDetail, ServiceNetwork};
 use desired::Unreachable;
 use desired::addresses::{ClaimState, Rings, addresses_of, claim_states, vips_on};
@@ -33,7 +33,7 @@ pub(crate) fn inspect(
     state: &ClusterState,
     unreachable: &Unreachable,
     name: &str,
-) -> Result<ServiceDetail, Refusal> {
+) -> Result<ServiceDetail, Failure> {
     let service = find_service(state, name)?;
     let view = View::new(state, unreachable);
     let serving = view.backends(service);
@@ -48,7 +48,7 @@ pub(crate) fn backends(
     state: &ClusterState,
     unreachable: &Unreachable,
     name: &str,
-) -> Result<Vec<Backend>, Refusal> {
+) -> Result<Vec<Backend>, Failure> {
     Ok(View::new(state, unreachable).backends(find_service(state, name)?))
 }
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::ApplyRequest;
 use futures_util::{StreamExt as _, stream};
 use gossip::service::{Protocol, PublishMode, PublishedPort, Selection};
@@ -36,7 +36,7 @@ pub(super) async fn plan_of_apply(
     joined: &Joined,
     request: &ApplyRequest,
     asker: Asker,
-) -> Result<Plan, Refusal> {
+) -> Result<Plan, Failure> {
     let (mut avoid, mut silent) = (BTreeSet::new(), BTreeSet::new());
     let mut rounds = 0;
     loop {
@@ -221,11 +221,11 @@ fn believed(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<PortInUse>
     said
 }
 
-fn refused(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Refusal {
+fn refused(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Failure {
     let hint = "stop what has it, publish another port, leave that node out of the port's nodes, or apply with --ports-later";
-    let refusal = |message| Refusal::conflict("port_taken", message).hint(hint);
+    let refusal = |message| Failure::conflict("port_taken", message).hint(hint);
     let refusals = named(state, taken).into_iter().map(refusal).collect();
-    Refusal::several(refusals).expect("something is taken")
+    Failure::several(refusals).expect("something is taken")
 }
 
 /// Who has which port where.

@@ -6,7 +6,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::types::{ApiError, NetworkRequest, ServiceOnNetwork, ServiceRequest, SettingsRequest};
+use api::error::Failure;
+use api::types::{NetworkRequest, ServiceOnNetwork, ServiceRequest, SettingsRequest};
 use desired::Unreachable;
 use gossip::genesis::{self, GenesisParams};
 use gossip::net::{self, Config, Identity, Socket};
@@ -187,8 +188,8 @@ fn shop(subnet: &str, services: &[&str]) -> ApplyRequest {
     }
 }
 
-fn refusal<T>(result: Result<T, Refusal>) -> ApiError {
-    result.map(drop).expect_err("refused").into_error()
+fn refusal<T>(result: Result<T, Failure>) -> Failure {
+    result.map(drop).expect_err("refused")
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
 use gossip::service::{ServiceBody, ServiceNetwork, ServiceRemoval, Since};
 use gossip::{Body as _, ClusterState, Draft, Hash, NetworkId, NetworkRemoval, NodeId, ServiceId};
@@ -27,13 +27,13 @@ pub(crate) async fn apply_for(
     request: ApplyRequest,
     nonce: [u8; 16],
     from: NodeId,
-) -> Result<ApplyAnswer, Refusal> {
+) -> Result<ApplyAnswer, Failure> {
     super::check_project(&request.project)?;
     let _creating = joined.creating.lock().await;
     let state = joined.state();
     let plan = taken::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
     let subnets: Vec<_> = plan.create_networks.iter().flat_map(|n| n.subnets.clone()).collect();
-    if let Some(refusal) = Refusal::several(Site::of(joined, &state).refusals(&subnets)) {
+    if let Some(refusal) = Failure::several(Site::of(joined, &state).refusals(&subnets)) {
         return Err(refusal);
     }
     if request.dry_run || plan.changes.is_empty() {
@@ -50,7 +50,7 @@ pub(crate) async fn remove_for(
     joined: &Joined,
     request: &RemoveRequest,
     from: NodeId,
-) -> Result<ApplyAnswer, Refusal> {
+) -> Result<ApplyAnswer, Failure> {
     let _creating = joined.creating.lock().await;
     let state = joined.state();
     let plan = plan::of_removal(&state, request, plan::asker(&state, from))?;
@@ -68,7 +68,7 @@ pub(crate) async fn remove_one_for(
     joined: &Joined,
     service: &str,
     from: NodeId,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let _creating = joined.creating.lock().await;
     let state = joined.state();
     let service = find_service(&state, service)?;
@@ -83,7 +83,7 @@ async fn carry_out(
     plan: Plan,
     nonce: [u8; 16],
     from: NodeId,
-) -> Result<ApplyAnswer, Refusal> {
+) -> Result<ApplyAnswer, Failure> {
     // virtual addresses are kept until the records that use them are written
     let (mut created, mut promised) = (Vec::new(), Vips::new());
     let written = write(joined, &plan, &nonce, from, &mut created, &mut promised).await;
@@ -106,7 +106,7 @@ async fn write(
     from: NodeId,
     created: &mut Vec<NetworkId>,
     promised: &mut Vips,
-) -> Result<Arc<ClusterState>, Refusal> {
+) -> Result<Arc<ClusterState>, Failure> {
     for network in &plan.create_networks {
         let nonce = derived(nonce, "network", &network.name);
         let network = networks::create_locked(joined, network.clone(), nonce, from).await?;
@@ -122,7 +122,7 @@ async fn write(
         let body = body(&state, wanted, nonce, from, |network| promised.get(&(n, network)))?;
         if let Some(wrong) = body.check().err().and_then(|errors| errors.into_iter().next()) {
             let name = body.spec.full_name();
-            return Err(Refusal::bad_request("bad_service", format!("service {name}: {wrong}")));
+            return Err(Failure::bad_request("bad_service", format!("service {name}: {wrong}")));
         }
         drafts.push(body.draft());
     }
@@ -141,7 +141,7 @@ async fn take_vips(
     state: &ClusterState,
     services: &[Wanted],
     taken: &mut Vips,
-) -> Result<(), Refusal> {
+) -> Result<(), Failure> {
     let mut lacking: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (n, wanted) in services.iter().enumerate() {
         for (network, on) in wanted.networks.iter().filter(|(_, on)| on.lacks_vip) {
@@ -155,7 +155,7 @@ async fn take_vips(
         let addresses = addresses.map_err(|(n, error)| {
             let name = state.networks.get(&network).map(|network| network.settings.name.clone());
             let (service, name) = (wanted[n].0, name.unwrap_or_else(|| network.short()));
-            Refusal::from(error).within(format!("no VIP for service {service} on network {name}"))
+            Failure::from(error).within(format!("no VIP for service {service} on network {name}"))
         })?;
         taken.extend(lacking.iter().map(|(n, ..)| (*n, network)).zip(addresses));
     }
@@ -169,7 +169,7 @@ fn body<'a>(
     nonce: &[u8; 16],
     from: NodeId,
     taken: impl Fn(NetworkId) -> Option<&'a Addresses>,
-) -> Result<ServiceBody, Refusal> {
+) -> Result<ServiceBody, Failure> {
     let mut networks = BTreeMap::new();
     for (network, on) in &wanted.networks {
         let id = resolve(state, network)?;
@@ -194,7 +194,7 @@ fn body<'a>(
     })
 }
 
-fn resolve(state: &ClusterState, network: &NetworkRef) -> Result<NetworkId, Refusal> {
+fn resolve(state: &ClusterState, network: &NetworkRef) -> Result<NetworkId, Failure> {
     match network {
         NetworkRef::Known(id) => Ok(*id),
         NetworkRef::New(name) => names::find_network(state, name).map(|network| network.id),

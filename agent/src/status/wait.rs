@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::WaitRequest;
 
 use super::convergence;
@@ -13,7 +13,7 @@ use crate::node::Agent;
 ///
 /// # Errors
 /// Not joined, or it does not hold in time: says what is missing.
-pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Refusal> {
+pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Failure> {
     let deadline = Duration::from_secs(request.timeout_seconds.unwrap_or(WAIT_SECONDS));
     let joined = agent.joined()?;
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
@@ -41,12 +41,12 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Ref
         // gossip or the agent ended
         Some(_) if in_time => {
             joined.require_running().and(Err(
-                Refusal::unavailable("ending", "the agent is ending").hint("overlayd status")
+                Failure::unavailable("ending", "the agent is ending").hint("overlayd status")
             ))
         }
         Some(missing) => {
             let message = format!("not within {} s: {missing}", deadline.as_secs());
-            Err(Refusal::unavailable("timeout", message).hint("overlayd status"))
+            Err(Failure::unavailable("timeout", message).hint("overlayd status"))
         }
     }
 }

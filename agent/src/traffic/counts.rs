@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 
-use api::error::Chain;
-use api::refusal::Refusal;
+use api::error::{Chain, Failure};
 use desired::addresses::addresses_of;
 use gossip::service::{PublishedPort, Selection, Service};
 use gossip::{ClusterState, ServiceId};
@@ -38,9 +37,9 @@ pub(crate) struct Row {
 ///
 /// # Errors
 /// Its namespaces cannot be listed.
-pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Row>, Refusal> {
+pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Row>, Failure> {
     let listed = kernel.mounts().list();
-    let listed = listed.map_err(|error| Refusal::internal("observe", &io::Error::other(error)))?;
+    let listed = listed.map_err(|error| Failure::internal("observe", &io::Error::other(error)))?;
     let mut sums: BTreeMap<(ServiceId, IpAddr), Counts> = BTreeMap::new();
     let services = Services::new(state);
     for ns in listed {

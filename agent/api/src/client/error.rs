@@ -4,8 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::error::Failure;
-use crate::types::ApiError;
+use crate::failure::Failure;
 
 /// Why the agent did not do as it was asked.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +31,7 @@ pub enum ClientError {
     },
     /// The agent refused.
     #[error("{}", .0.message)]
-    Refused(ApiError),
+    Refused(Failure),
     /// The agent did not answer in time; it may still do as it was asked.
     #[error("the agent did not answer within {} s", .after.as_secs())]
     Timeout {
@@ -65,34 +64,33 @@ impl ClientError {
             _ => None,
         }
     }
-}
 
-impl From<ApiError> for Failure {
-    fn from(error: ApiError) -> Self {
-        Self { what: error.message, why: error.causes, hint: error.hint }
+    /// With what to do about it.
+    pub(crate) fn failure(&self) -> Failure {
+        let hint = match self {
+            Self::Refused(refused) => return refused.clone(),
+            Self::NotRunning { .. } => {
+                "start it with `systemctl start overlayd`, or `overlayd agent &` as root; if its socket is elsewhere, \
+                 name it by --socket or OVERLAYD_SOCKET"
+            }
+            Self::Denied { .. } => {
+                "run this as root, or as a member of the group `overlayd` (which is as powerful as root)"
+            }
+            Self::Timeout { .. } | Self::Broken { .. } => {
+                "see the agent's log: `journalctl -u overlayd`; `overlayd status` says whether it answers"
+            }
+            Self::Answer { .. } => {
+                "the agent may be of another version than this command: compare `overlayd --version` with `overlayd status`"
+            }
+            Self::Connect { .. } => "check the path given by --socket or OVERLAYD_SOCKET",
+        };
+        let why = std::error::Error::source(self).map(ToString::to_string);
+        Failure { causes: why.into_iter().collect(), ..Failure::new(self.to_string()).hint(hint) }
     }
 }
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
-        let hint = match &error {
-            ClientError::Refused(refused) => return refused.clone().into(),
-            ClientError::NotRunning { .. } => {
-                "start it with `systemctl start overlayd`, or `overlayd agent &` as root; if its socket is elsewhere, \
-                 name it by --socket or OVERLAYD_SOCKET"
-            }
-            ClientError::Denied { .. } => {
-                "run this as root, or as a member of the group `overlayd` (which is as powerful as root)"
-            }
-            ClientError::Timeout { .. } | ClientError::Broken { .. } => {
-                "see the agent's log: `journalctl -u overlayd`; `overlayd status` says whether it answers"
-            }
-            ClientError::Answer { .. } => {
-                "the agent may be of another version than this command: compare `overlayd --version` with `overlayd status`"
-            }
-            ClientError::Connect { .. } => "check the path given by --socket or OVERLAYD_SOCKET",
-        };
-        let why = std::error::Error::source(&error).map(ToString::to_string);
-        Self { what: error.to_string(), why: why.into_iter().collect(), hint: Some(hint.into()) }
+        error.failure()
     }
 }

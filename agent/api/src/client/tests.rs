@@ -6,7 +6,6 @@ use super::*;
 use crate::error::Failure;
 use crate::error::report;
 use crate::testing::serve;
-use crate::types::ApiError;
 
 #[tokio::test]
 async fn a_name_with_a_slash_reaches_the_agent_whole() {
@@ -54,11 +53,12 @@ async fn a_service_and_its_backend_reach_the_agent_whole() {
 
 #[tokio::test]
 async fn a_refusal_carries_its_causes_and_hint() {
-    let refusal = ApiError {
+    let refusal = Failure {
         code: "unknown_network".into(),
         message: "there is no network app".into(),
         causes: vec!["it was removed".into()],
         hint: Some("overlayd network ls".into()),
+        ..Failure::default()
     };
     let app = axum::Router::new()
         .route("/v1/endpoints", post(|| async { (StatusCode::NOT_FOUND, Json(refusal)) }));
@@ -82,11 +82,12 @@ async fn a_query_says_what_was_asked_for() {
         "/v1/nodes/{node}",
         delete(|Query(query): Query<Force>| async move {
             let code = if query.force { "forced" } else { "plain" };
-            let error = ApiError {
+            let error = Failure {
                 code: code.into(),
                 message: String::new(),
                 causes: Vec::new(),
                 hint: None,
+                ..Failure::default()
             };
             (StatusCode::CONFLICT, Json(error))
         }),

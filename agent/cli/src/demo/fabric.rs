@@ -94,7 +94,7 @@ fn ip(options: &[&str], script: &str) -> anyhow::Result<()> {
     }
     let said = String::from_utf8_lossy(&output.stderr);
     Err(Failure::new("cannot build the demo's hosts")
-        .because(format!("ip: {}", said.trim()))
+        .because_of(format!("ip: {}", said.trim()))
         .into())
 }
 

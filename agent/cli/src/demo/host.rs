@@ -64,7 +64,7 @@ impl Host {
                 let last: Vec<_> = said.lines().rev().take(10).collect();
                 let last: Vec<_> = last.into_iter().rev().collect();
                 return Err(Failure::new(format!("the agent of {} has ended", self.name()))
-                    .because(format!("{status}; the end of its log:\n{}", last.join("\n")))
+                    .because_of(format!("{status}; the end of its log:\n{}", last.join("\n")))
                     .into());
             }
             sleep(POLL).await;
@@ -92,7 +92,7 @@ impl Host {
             let said = String::from_utf8_lossy(&output.stderr);
             let what = format!("`{}` on {} failed", command.join(" "), self.name());
             return Err(Failure::new(what)
-                .because(format!("{}: {}", output.status, said.trim()))
+                .because_of(format!("{}: {}", output.status, said.trim()))
                 .into());
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -109,7 +109,7 @@ pub(super) fn exec(number: u8, command: &[OsString], io: &mut Io<'_>) -> anyhow:
     let name = fabric::namespace(number);
     let namespace = File::open(fabric::path(&name)).map_err(|error| {
         Failure::new(format!("the demo has no host {number}"))
-            .because(error)
+            .because_of(error)
             .hint("`overlayd demo` builds three; `ip netns` lists those that stand, as ovd-N")
     })?;
     setns(namespace, CloneFlags::CLONE_NEWNET).context("cannot enter the host")?;
@@ -127,7 +127,7 @@ pub(super) fn exec(number: u8, command: &[OsString], io: &mut Io<'_>) -> anyhow:
     let error = command.exec();
     let exit =
         if error.kind() == std::io::ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE };
-    let failure = Failure::new(format!("cannot execute {}", program.display())).because(error);
+    let failure = Failure::new(format!("cannot execute {}", program.display())).because_of(error);
     io.explain(&report(&failure.into()))?;
     Ok(exit)
 }

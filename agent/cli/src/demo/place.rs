@@ -33,7 +33,7 @@ impl Place {
                 Ok(place)
             }
             Taken::Held(pid) => Err(Failure::new("a demo stands already")
-                .because(format!("process {pid} has built it"))
+                .because_of(format!("process {pid} has built it"))
                 .hint("`overlayd demo down` ends it")
                 .into()),
         }

@@ -34,7 +34,7 @@ pub(super) fn check_programs() -> anyhow::Result<()> {
     let programs: Vec<_> = missing.iter().map(|(program, _)| *program).collect();
     let packages: Vec<_> = missing.iter().map(|(_, package)| *package).collect();
     Err(Failure::new("the demo lacks programs")
-        .because(format!("not in PATH: {}", programs.join(", ")))
+        .because_of(format!("not in PATH: {}", programs.join(", ")))
         .hint(format!("apt install {}", packages.join(" ")))
         .into())
 }
@@ -94,7 +94,7 @@ async fn init(host: &Host) -> anyhow::Result<InitAnswer> {
         recovery: recovery::encode_public(&key.public()),
         ..InitRequest::default()
     };
-    let answer = host.client.init(&request).await.map_err(Failure::from)?;
+    let answer = host.client.init(&request).await?;
     saved.name(&Path::new(place::DIRECTORY).join(recovery::file_name(&answer.cluster.id)))?;
     Ok(answer)
 }
@@ -121,15 +121,15 @@ async fn join(host: &Host, peer: &Host, token: Option<&String>) -> anyhow::Resul
         timeout_seconds: Some(DEADLINE.as_secs()),
         ephemeral_seconds: None,
     };
-    let mut steps = host.client.join(&request).await.map_err(Failure::from)?;
-    while let Some(step) = steps.next().await.map_err(Failure::from)? {
+    let mut steps = host.client.join(&request).await?;
+    while let Some(step) = steps.next().await? {
         match step {
             JoinProgress::Waiting { code, .. } => {
                 let worker = ApproveRequest::default();
-                peer.client.approve(&code, &worker).await.map_err(Failure::from)?;
+                peer.client.approve(&code, &worker).await?;
             }
             JoinProgress::Joined { .. } => return Ok(()),
-            JoinProgress::Failed { error } => return Err(Failure::from(error).into()),
+            JoinProgress::Failed { error } => return Err(error.into()),
             JoinProgress::Contacting { .. }
             | JoinProgress::PeerFailed { .. }
             | JoinProgress::Syncing => {}
@@ -142,12 +142,12 @@ async fn create_networks(hosts: &[Host]) -> anyhow::Result<()> {
     let creator = hosts.last().expect("there are two at least");
     for name in NETWORKS {
         let request = NetworkRequest { name: name.into(), ..NetworkRequest::default() };
-        creator.client.create_network(&request).await.map_err(Failure::from)?;
+        creator.client.create_network(&request).await?;
     }
     for host in hosts {
         eventually(async || {
             for name in NETWORKS {
-                host.client.network(name).await.map_err(Failure::from)?;
+                host.client.network(name).await?;
             }
             Ok(())
         })
@@ -169,12 +169,12 @@ async fn start_workloads(hosts: &[Host]) -> anyhow::Result<()> {
     second.run("db", "store", &["sleep", "infinity"])?;
     for (host, name) in [(last, "app/web"), (second, "app/api"), (second, "db/store")] {
         let up = eventually(async || {
-            let endpoint = host.client.endpoint(name).await.map_err(Failure::from)?;
+            let endpoint = host.client.endpoint(name).await?;
             match endpoint.state.as_str() {
                 "up" => Ok(()),
                 state => {
                     let failure = Failure::new(format!("{name} is {state}"));
-                    Err(endpoint.detail.into_iter().fold(failure, Failure::because).into())
+                    Err(endpoint.detail.into_iter().fold(failure, Failure::because_of).into())
                 }
             }
         });
@@ -189,15 +189,15 @@ async fn start_workloads(hosts: &[Host]) -> anyhow::Result<()> {
 async fn settle(hosts: &[Host]) -> anyhow::Result<()> {
     for host in hosts {
         eventually(async || {
-            let status = host.client.status().await.map_err(Failure::from)?;
+            let status = host.client.status().await?;
             let alive = status.members.alive;
             if alive == hosts.len() && status.data_plane.in_sync {
                 return Ok(());
             }
             let failure = Failure::new(format!("{} has not settled", host.name()))
-                .because(format!("it sees {alive} of {} hosts alive", hosts.len()));
+                .because_of(format!("it sees {alive} of {} hosts alive", hosts.len()));
             let steps = status.data_plane.failed.into_iter();
-            Err(steps.fold(failure, Failure::because).into())
+            Err(steps.fold(failure, Failure::because_of).into())
         })
         .await?;
     }
@@ -206,9 +206,9 @@ async fn settle(hosts: &[Host]) -> anyhow::Result<()> {
 
 /// What stands, and what to try.
 async fn standing(client: &Client, last: &Host) -> anyhow::Result<String> {
-    let nodes = client.nodes().await.map_err(Failure::from)?;
-    let networks = client.networks().await.map_err(Failure::from)?;
-    let endpoints = client.endpoints().await.map_err(Failure::from)?;
+    let nodes = client.nodes().await?;
+    let networks = client.networks().await?;
+    let endpoints = client.endpoints().await?;
     let program = std::env::args().next().unwrap_or_else(|| "overlayd".to_owned());
     Ok(format!(
         "{}\n{}\n{}\n\

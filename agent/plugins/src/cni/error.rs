@@ -55,8 +55,8 @@ impl From<ClientError> for CniError {
             ClientError::Denied { .. } | ClientError::Answer { .. } => REFUSED,
         };
         let failure = Failure::from(error);
-        let details: Vec<_> = failure.why.into_iter().chain(failure.hint).collect();
-        Self::new(code, failure.what).details(details.join("; "))
+        let details: Vec<_> = failure.causes.into_iter().chain(failure.hint).collect();
+        Self::new(code, failure.message).details(details.join("; "))
     }
 }
 

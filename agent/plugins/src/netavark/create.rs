@@ -64,7 +64,7 @@ impl Network {
         let options = self.options.iter().flatten();
         if let Some((key, _)) = options.clone().find(|(key, _)| !OPTIONS.contains(&key.as_str())) {
             return Err(Failure::new(format!("option {key} is not known"))
-                .because(format!("there are {}", OPTIONS.join(" and "))));
+                .because_of(format!("there are {}", OPTIONS.join(" and "))));
         }
         let socket = self.option("socket").map(PathBuf::from);
         let socket = socket.or_else(|| std::env::var_os("OVERLAYD_SOCKET").map(PathBuf::from));
@@ -83,7 +83,7 @@ impl Network {
             if !there.contains(&subnet.trunc()) {
                 let there: Vec<_> = there.iter().map(IpNet::to_string).collect();
                 return Err(Failure::new(format!("network {name} has no subnet {subnet}"))
-                    .because(format!("it has {}", there.join(" and ")))
+                    .because_of(format!("it has {}", there.join(" and ")))
                     .hint("leave --subnet out"));
             }
         }

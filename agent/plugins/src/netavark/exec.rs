@@ -45,7 +45,7 @@ pub(super) async fn setup(netns: &str, stdin: &[u8]) -> Result<Value, Failure> {
     let ports = exec.port_mappings.iter().flatten().map(PortMapping::requests);
     let ports: Vec<_> = ports
         .collect::<Result<_, _>>()
-        .map_err(|error| Failure::new("its ports cannot be published").because(error))?;
+        .map_err(|error| Failure::new("its ports cannot be published").because_of(error))?;
     let request = AttachRequest {
         network: exec.network.cluster_name().to_owned(),
         name: Some(exec.container_name.clone()),

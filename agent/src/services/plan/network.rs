@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::compose;
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::NetworkRequest;
 use gossip::{Network, NetworkSettings};
 use ipnet::IpNet;
@@ -63,7 +63,7 @@ impl Planner<'_> {
             let mut others = self.plan.create_networks.iter();
             let other = others.find(|n| n.subnets.iter().any(|other| overlaps(subnet, other)));
             if let Some(other) = other.map(|other| other.name.clone()) {
-                self.problem(Refusal::conflict(
+                self.problem(Failure::conflict(
                     "subnet_taken",
                     format!("{subnet} of network {} overlaps that of network {other}", wanted.name),
                 ));
@@ -85,7 +85,7 @@ impl Planner<'_> {
                 None => "is of no project".into(),
             };
             return self.problem(
-                Refusal::conflict(
+                Failure::conflict(
                     "not_of_project",
                     format!("network {name} exists already, and {whose}, not of {}", self.project),
                 )
@@ -94,7 +94,7 @@ impl Planner<'_> {
         }
         let differences = immutable_differences(network, wanted);
         if !differences.is_empty() {
-            let refusal = Refusal::conflict(
+            let refusal = Failure::conflict(
                 "network_differs",
                 format!("network {name} exists already, and what it is made of cannot change"),
             )
@@ -161,13 +161,13 @@ pub(super) fn project_of(network: &Network) -> Option<&str> {
     labels.get(compose::PROJECT).or_else(|| labels.get(ONCE)).map(String::as_str)
 }
 
-pub(super) fn removing(name: &str) -> Refusal {
-    Refusal::conflict("network_removing", format!("network {name} is being removed"))
+pub(super) fn removing(name: &str) -> Failure {
+    Failure::conflict("network_removing", format!("network {name} is being removed"))
 }
 
-fn in_use(name: &str, on_it: &[String]) -> Refusal {
+fn in_use(name: &str, on_it: &[String]) -> Failure {
     let message = format!("network {name} is in use: {}", on_it.join(", "));
-    Refusal::conflict("network_in_use", message).hint("end or detach them first")
+    Failure::conflict("network_in_use", message).hint("end or detach them first")
 }
 
 /// What `wanted` has otherwise than a network that is there, of what is fixed for its life.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{ApplyRequest, PortRequest, Published, run};
 use gossip::service::{Protocol, PublishedPort, Service, SpecError};
 use gossip::{Hash, NodeId};
@@ -69,7 +69,7 @@ impl<'a> Planner<'a> {
             None if field.is_empty() => format!("service {name}: {error}"),
             None => format!("service {name}: {field}: {error}"),
         };
-        self.problem(Refusal::bad_request("bad_service", message));
+        self.problem(Failure::bad_request("bad_service", message));
     }
 
     /// Every port of the request that can be meant.
@@ -91,7 +91,7 @@ impl<'a> Planner<'a> {
                 let enough = u32::from(first) + u32::from(count) <= u32::from(last) + 1;
                 if first == 0 || count == 0 || !enough {
                     let message = format!("{what}: {count} ports are not in {first}-{last}");
-                    self.problem(Refusal::bad_request("bad_request", message));
+                    self.problem(Failure::bad_request("bad_request", message));
                     continue;
                 }
                 let (name, service) = (name.clone(), service.name.as_str());
@@ -149,7 +149,7 @@ impl<'a> Planner<'a> {
                     let (free, protocol) = (free_ports(request.count), request.protocol);
                     let message =
                         format!("{}: there is no {free} of {first}-{last}/{protocol}", port.what);
-                    self.problem(Refusal::conflict("port_taken", message));
+                    self.problem(Failure::conflict("port_taken", message));
                 }
             }
         }
@@ -167,7 +167,7 @@ impl<'a> Planner<'a> {
         let own = self.own_ports(wanted.protocol, &wanted.nodes);
         if let Some((own, does)) = wanted.ports().find_map(|number| own.get_key_value(&number)) {
             self.problem(
-                Refusal::conflict(
+                Failure::conflict(
                     "port_taken",
                     format!("{what}: port {own}/udp of nodes is the cluster's own, for {does}"),
                 )
@@ -181,7 +181,7 @@ impl<'a> Planner<'a> {
         if let Some(other) = taken {
             let message =
                 format!("{what}: port {wanted} is asked for by service {} too", other.name);
-            self.problem(Refusal::conflict("port_taken", message));
+            self.problem(Failure::conflict("port_taken", message));
         }
         if port.holds(wanted) {
             return;
@@ -190,7 +190,7 @@ impl<'a> Planner<'a> {
             let by = self.state.node_name(holder.body.requested_by);
             let holder = holder.name();
             self.problem(
-                Refusal::conflict(
+                Failure::conflict(
                     "port_taken",
                     format!(
                         "{what}: port {wanted} is published by service {holder}, which {by} asked for"

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use api::compose;
-use api::refusal::Refusal;
+use api::error::Failure;
 use api::types::{NetworkRequest, ServiceOnNetwork, ServiceRequest, run};
 use desired::addresses::families;
 use gossip::service::{
@@ -33,7 +33,7 @@ impl Planner<'_> {
         let existing = self.existing(&name);
         if let Some(other) = self.named(&name).filter(|_| existing.is_none()) {
             let project = other.body.spec.project.as_deref().unwrap_or("none");
-            self.problem(Refusal::conflict(
+            self.problem(Failure::conflict(
                 "name_taken",
                 format!("service {name} exists already, and is of project {project}"),
             ));
@@ -51,7 +51,7 @@ impl Planner<'_> {
                 let message = format!(
                     "service {name} leads outside the cluster, and network {network} is internal"
                 );
-                self.problem(Refusal::conflict("network_internal", message));
+                self.problem(Failure::conflict("network_internal", message));
             }
         }
         let is_physical = |network: &NetworkRef| match network {
@@ -72,7 +72,7 @@ impl Planner<'_> {
                 "service {name} says whom it lets in, on a network with routes by endpoints"
             );
             return self.problem(
-                Refusal::conflict("policies_and_routes", message)
+                Failure::conflict("policies_and_routes", message)
                     .hint("a network cannot have both: put the service on another one"),
             );
         }
@@ -144,22 +144,22 @@ impl Planner<'_> {
             self.wrong(&name, ports, &error);
         }
         for error in request.allow_from.iter().flatten().filter_map(|p| p.parse::<Party>().err()) {
-            let refusal = Refusal::bad_request("bad_service", error);
+            let refusal = Failure::bad_request("bad_service", error);
             self.problem(refusal.within(format!("service {name}: allow_from")));
         }
         for error in request.external.iter().filter_map(|e| e.parse::<External>().err()) {
-            let refusal = Refusal::bad_request("bad_service", error);
+            let refusal = Failure::bad_request("bad_service", error);
             self.problem(refusal.within(format!("service {name}: external")));
         }
         if !request.external.is_empty() && !self.asker.may_all {
             let message =
                 format!("service {name} leads outside the cluster, which a manager may ask for");
             self.problem(
-                Refusal::forbidden("not_manager", message).hint("overlayd apply, on a manager"),
+                Failure::forbidden("not_manager", message).hint("overlayd apply, on a manager"),
             );
         }
         if request.networks.is_empty() {
-            self.problem(Refusal::bad_request(
+            self.problem(Failure::bad_request(
                 "bad_service",
                 format!("service {name} is on no network"),
             ));
@@ -176,20 +176,20 @@ impl Planner<'_> {
         let mut networks = BTreeMap::new();
         for (key, on) in &request.networks {
             for alias in on.aliases.iter().filter(|alias| !gossip::service::check_name(alias)) {
-                self.problem(Refusal::bad_request(
+                self.problem(Failure::bad_request(
                     "bad_name",
                     format!("service {name}: {alias:?} cannot be an alias"),
                 ));
             }
             let v4 = on.vips.iter().filter(|vip| vip.is_ipv4()).count();
             if v4 > 1 || on.vips.len() - v4 > 1 {
-                self.problem(Refusal::bad_request(
+                self.problem(Failure::bad_request(
                     "bad_request",
                     format!("service {name} on {key}: at most one VIP of each family"),
                 ));
             }
             if request.mode == EndpointMode::Dnsrr && !on.vips.is_empty() {
-                self.problem(Refusal::bad_request(
+                self.problem(Failure::bad_request(
                     "bad_service",
                     format!("service {name} on {key}: endpoint mode dnsrr has no virtual address"),
                 ));
@@ -205,7 +205,7 @@ impl Planner<'_> {
                 NetworkRef::Known(id) => self.on_network(*id, request, on, name, existing),
             };
             if networks.insert(network, wanted).is_some() {
-                self.problem(Refusal::bad_request(
+                self.problem(Failure::bad_request(
                     "bad_request",
                     format!("service {name} is given network {key} twice"),
                 ));
@@ -234,7 +234,7 @@ impl Planner<'_> {
             _ if requested => Some(NetworkRef::New(key.to_owned())),
             _ => {
                 self.problem(
-                    Refusal::not_found(
+                    Failure::not_found(
                         "unknown_network",
                         format!("service {service} is on network {key}, which does not exist"),
                     )
@@ -262,7 +262,7 @@ impl Planner<'_> {
         if let Some(holder) = holder {
             let holder = holder.name();
             self.problem(
-                Refusal::conflict(
+                Failure::conflict(
                     "name_taken",
                     format!("service {name}: on network {network_name} the name {} is that of service {holder}", request.name),
                 )
@@ -278,7 +278,7 @@ impl Planner<'_> {
         for vip in &on.vips {
             if !families(network).any(|(_, net)| net.contains(vip)) {
                 let nets: Vec<_> = families(network).map(|(_, net)| net.to_string()).collect();
-                self.problem(Refusal::bad_request(
+                self.problem(Failure::bad_request(
                     "not_in_subnet",
                     format!(
                         "service {name}: {vip} is not in network {network_name} ({})",
@@ -329,7 +329,7 @@ impl Planner<'_> {
             place(endpoint, self.state)
         );
         let hint = "choose another name; a manager may apply it as it is";
-        self.problem(Refusal::conflict("name_taken", message).hint(hint));
+        self.problem(Failure::conflict("name_taken", message).hint(hint));
     }
 
     /// The nodes that are named; `what` begins the message about one that is not known.
@@ -341,14 +341,14 @@ impl Planner<'_> {
                     nodes.insert(*node);
                 }
                 [] => self.problem(
-                    Refusal::not_found(
+                    Failure::not_found(
                         "unknown_node",
                         format!("{what} names node {text}, which is no member"),
                     )
                     .hint("overlayd node ls"),
                 ),
                 _ => self.problem(
-                    Refusal::bad_request(
+                    Failure::bad_request(
                         "ambiguous",
                         format!("{what} names node {text}, which may be any of several"),
                     )

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::refusal::Refusal;
+use api::error::Failure;
 use gossip::service::ServiceSpec;
 use gossip::{ClusterState, NodeId, Role, ServiceId};
 
@@ -30,7 +30,7 @@ impl Planner<'_> {
         let managers = self.state.managers().map(|node| node.id);
         let managers = self.state.node_names(managers).join(", ");
         self.problem(
-            Refusal::forbidden(
+            Failure::forbidden(
                 "too_many_ports",
                 format!(
                     "services of {who} would publish {ports} ports on the cluster's hosts, and may publish {limit}"

@@ -56,9 +56,9 @@ fn applied(cluster: &Cluster, request: &ApplyRequest) -> Vec<String> {
     lines(&of_apply(&cluster.state, request, manager(cluster)).expect("nothing in the way"))
 }
 
-fn refused(cluster: &Cluster, request: &ApplyRequest) -> api::types::ApiError {
+fn refused(cluster: &Cluster, request: &ApplyRequest) -> Failure {
     let plan = of_apply(&cluster.state, request, manager(cluster));
-    plan.expect_err("something is in the way").into_error()
+    plan.expect_err("something is in the way")
 }
 
 /// Makes the state as the plan wants it, for node `by`; VIPs are `.200` and above.
@@ -320,7 +320,7 @@ fn a_worker_changes_and_removes_what_it_asked_for_and_nothing_else() {
     let mut request = shop(&["shop_app"], vec![service("web", &["shop_app"])]);
     assert!(of_apply(&cluster.state, &request, worker).is_ok(), "nothing changes");
     request.services[0].local_first = true;
-    let code = |plan: Result<Plan, Refusal>| plan.expect_err("refused").into_error().code;
+    let code = |plan: Result<Plan, Failure>| plan.expect_err("refused").code;
     assert_eq!(code(of_apply(&cluster.state, &request, worker)), "not_yours");
     let removal = RemoveRequest {
         project: "shop".into(),
@@ -371,7 +371,7 @@ fn a_network_that_another_project_uses_is_not_removed() {
         ..RemoveRequest::default()
     };
     let error = of_removal(&cluster.state, &removal, manager(&cluster)).expect_err("in use");
-    assert_eq!(error.into_error().message, "network shop_app is in use: service blog_blog");
+    assert_eq!(error.message, "network shop_app is in use: service blog_blog");
 }
 
 #[test]

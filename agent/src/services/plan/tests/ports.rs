@@ -93,7 +93,6 @@ fn a_workers_services_take_few_ports_and_a_managers_as_many_as_it_says() {
     let mut more = few.clone();
     more.services.push(publishing("db", &[ports(50_000, 2)]));
     let refused = of_apply(&cluster.state, &more, worker(&cluster)).expect_err("two too many");
-    let refused = refused.into_error();
     assert_eq!(refused.code, "too_many_ports", "{refused:?}");
     assert!(refused.hint.is_some_and(|hint| hint.contains("host0")));
     planned(&cluster, &more);
