@@ -6,6 +6,8 @@ pub mod compose;
 pub mod error;
 mod failure;
 pub mod names;
+pub mod route;
+pub mod routes;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod text;

@@ -1,51 +1,5 @@
 //! What travels over the API. Field names are public: they are what `--json` prints.
-//!
-//! | method and path | body | answer |
-//! |---|---|---|
-//! | GET `/v1/status` | | [`Status`] |
-//! | POST `/v1/init` | [`InitRequest`] | [`InitAnswer`] |
-//! | POST `/v1/join` | [`JoinRequest`] | NDJSON of [`JoinProgress`], ends with `joined` or `failed` |
-//! | POST `/v1/leave` | | `{}` |
-//! | POST `/v1/new-identity` | | `{}` |
-//! | POST `/v1/trust-disk` | | `{}` |
-//! | POST `/v1/settings` | [`SettingsRequest`] | `{}` |
-//! | POST `/v1/key/rotate` | | `{}`: this node's tunnels have a new key |
-//! | GET `/v1/nodes` | | `[`[`Node`]`]` |
-//! | DELETE `/v1/nodes/{node}?force=BOOL` | | [`RemovedNode`] |
-//! | POST `/v1/nodes/{node}/promote` | [`PromoteRequest`] | [`Node`] |
-//! | POST `/v1/nodes/{node}/demote` | | [`Node`] |
-//! | GET `/v1/joins` | | `[`[`PendingJoin`]`]` |
-//! | POST `/v1/joins/{code}/approve` | [`ApproveRequest`] | [`PendingJoin`] |
-//! | POST `/v1/joins/{code}/reject` | | [`PendingJoin`] |
-//! | GET, POST `/v1/tokens` | [`TokenRequest`] | `[`[`Token`]`]`, [`MintedToken`] |
-//! | DELETE `/v1/tokens/{id}` | | `{}` |
-//! | GET, POST `/v1/networks` | [`NetworkRequest`] | `[`[`Network`]`]`, [`Network`] |
-//! | GET, DELETE `/v1/networks/{network}` | | [`NetworkDetail`], `{}` |
-//! | POST `/v1/networks/{network}/isolate`, `/watch` | [`SettingRequest`] | `{}` |
-//! | GET, POST `/v1/policies` | [`PolicyRequest`] | `[`[`Policy`]`]`, [`Policy`] |
-//! | DELETE `/v1/policies/{policy}` | | `{}` |
-//! | POST `/v1/policies/test` | [`PolicyTest`] | [`PolicyVerdict`] |
-//! | GET `/v1/flows/refused`, `/v1/flows/seen` | | [`Flows`]: who was refused by policies; who was seen on watched networks |
-//! | GET, POST `/v1/endpoints`, `?own=true` for this host's | [`AttachRequest`] | `[`[`Endpoint`]`]`, [`Endpoint`] |
-//! | GET, DELETE `/v1/endpoints/{endpoint}` | | [`Endpoint`], `{}` |
-//! | POST `/v1/drain` | [`DrainEndpointRequest`] | [`Drained`] |
-//! | POST `/v1/apply` | [`ApplyRequest`] | [`ApplyAnswer`] |
-//! | POST `/v1/remove` | [`RemoveRequest`] | [`ApplyAnswer`] |
-//! | GET `/v1/services` | | `[`[`Service`]`]` |
-//! | GET, DELETE `/v1/services/{service}` | | [`ServiceDetail`], `{}` |
-//! | GET `/v1/services/{service}/ps` | | `[`[`Backend`]`]` |
-//! | POST `/v1/services/{service}/backends/{backend}/drain` | [`DrainRequest`] | [`Backend`] |
-//! | POST `/v1/services/{service}/move` | [`MoveRequest`] | `{}` |
-//! | POST `/v1/nodes/{node}/drain` | [`DrainRequest`] | `{}` |
-//! | GET `/v1/traffic` | | [`Traffic`] |
-//! | POST `/v1/test` | [`TestRequest`] | `[`[`Pair`]`]` |
-//! | GET `/v1/ipam` | | `[`[`RingStatus`]`]` |
-//! | GET `/v1/plan` | | [`PlanAnswer`]: what the reconciler would do now |
-//! | POST `/v1/verify?repair=BOOL` | | [`PlanAnswer`] |
-//! | POST `/v1/wait` | [`WaitRequest`] | `{}` |
-//! | GET `/v1/events` | | NDJSON of [`Event`] |
-//!
-//! An error is a status of 400 (bad request), 403, 404, 409 (conflict), 503 (not now) or 500 with an [`Failure`].
+//! [`routes`](crate::routes) says where.
 
 mod encryption;
 mod networks;
@@ -76,6 +30,16 @@ pub use services::{
     ServiceOnNetwork, ServiceRequest, SourceIp, Weight,
 };
 pub use traffic::{Traffic, TrafficOfBackend};
+
+/// The answer that says no more than that it was done: `{}`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Done {}
+
+impl From<()> for Done {
+    fn from((): ()) -> Self {
+        Self {}
+    }
+}
 
 /// Answers in order: who am I, who is alive, is the data plane in sync, what is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use anyhow::Context;
 use api::client::Client;
 use api::error::Failure;
 use api::text::millis;
-use api::types::{AttachRequest, Endpoint, PortRequest};
+use api::types::{AttachRequest, DrainEndpointRequest, Endpoint, PortRequest};
 use clap::Subcommand;
 use keeper::process::Process;
 use plugins::attach_under_some_name;
@@ -132,7 +132,7 @@ pub(super) async fn run(
             print(detail.attached, format, io)
         }
         EndpointCommand::Ls { network: None, format } => {
-            print(client.endpoints().await?, format, io)
+            print(client.endpoints(false).await?, format, io)
         }
         EndpointCommand::Inspect { endpoint, format } => {
             let endpoint = client.endpoint(&endpoint).await?;
@@ -227,7 +227,8 @@ pub(super) async fn detach(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     if args.drain {
-        let drained = client.drain_endpoint(&args.endpoint).await?;
+        let request = DrainEndpointRequest { endpoint: args.endpoint.clone() };
+        let drained = client.drain_endpoint(&request).await?;
         if drained.grace_ms > 0 {
             io.explain(&format!(
                 "No new flows go to it; it is detached in {}.\n",

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{ApproveRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
+use api::types::{ApproveRequest, DrainRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
 use clap::Subcommand;
 
 use super::output::{
@@ -109,7 +109,7 @@ pub(super) async fn run(
             format.print(&joiner, rejected, io)
         }
         NodeCommand::Drain { node, undo } => {
-            client.drain_node(&node, undo).await?;
+            client.drain_node(&node, &DrainRequest { undo }).await?;
             io.answer(&format!("{node}\n"))?;
             Ok(0)
         }

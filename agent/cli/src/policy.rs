@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api::client::Client;
-use api::types::{Exposed, Flow, Flows, Policy, PolicyRequest, PolicyTest, Protocol};
+use api::types::{
+    Exposed, Flow, Flows, Policy, PolicyRequest, PolicyTest, Protocol, SettingRequest,
+};
 use clap::Subcommand;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -133,7 +135,7 @@ pub(super) async fn run(
             Ok(u8::from(!verdict.allowed))
         }
         PolicyCommand::Isolate { network, undo } => {
-            client.isolate(&network, undo).await?;
+            client.isolate(&network, &SettingRequest { undo }).await?;
             let text = match undo {
                 false => "reach each other only as policies allow: overlayd policy ls",
                 true => "reach each other where no policy says otherwise",
@@ -163,7 +165,7 @@ async fn learn(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let name = client.network(network).await?.network.name;
-    client.watch(&name, false).await?;
+    client.watch(&name, &SettingRequest { undo: false }).await?;
     io.explain(&format!("Watching {name}; Ctrl-C ends it early.\n"))?;
     let mut ended = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -172,7 +174,7 @@ async fn learn(
         _ = ended.recv() => {}
     }
     let (seen, refused) = tokio::join!(client.seen(), client.refused());
-    client.watch(&name, true).await?;
+    client.watch(&name, &SettingRequest { undo: true }).await?;
     let (seen, refused) = (seen?, refused?);
     // What is refused now was not meant to be.
     let what = |flow: &Flow| Flow { packets: 0, ..flow.clone() };

@@ -3,8 +3,8 @@
 use api::client::Client;
 use api::text::{health_text, millis};
 use api::types::{
-    Affinity, Backend, EndpointMode, Port, PortNotHeld, PublishMode, Selector, Service,
-    ServiceDetail, SourceIp,
+    Affinity, Backend, DrainRequest, EndpointMode, MoveRequest, Port, PortNotHeld, PublishMode,
+    Selector, Service, ServiceDetail, SourceIp,
 };
 use clap::Subcommand;
 
@@ -89,14 +89,15 @@ pub(super) async fn run(
             Ok(0)
         }
         ServiceCommand::Move { service, node } => {
-            client.move_service(&service, &node).await?;
+            client.move_service(&service, &MoveRequest { node: node.clone() }).await?;
             io.answer(&format!("{service}\n"))?;
             Ok(0)
         }
         ServiceCommand::Drain { service, backends, undo, format } => {
             let mut drained = Vec::new();
             for backend in backends {
-                let backend = client.drain_backend(&service, &backend, undo).await;
+                let backend =
+                    client.drain_backend(&service, &backend, &DrainRequest { undo }).await;
                 drained.push(backend?);
             }
             format.print(&drained, |backend| &backend.id, backend_table, io)

@@ -33,7 +33,7 @@ pub async fn release(
             // the next would be waited for as long
             Err(error @ ClientError::Timeout { .. }) => return Err(error),
             Err(error) => _ = refused.get_or_insert(error),
-            Ok(()) => {}
+            Ok(_) => {}
         }
     }
     refused.map_or(Ok(()), Err)
@@ -43,7 +43,7 @@ pub async fn release(
 pub async fn own(client: &Client) -> Result<Vec<Endpoint>, ClientError> {
     let until = Instant::now() + PATIENCE;
     loop {
-        let error = match client.own_endpoints().await {
+        let error = match client.endpoints(true).await {
             Ok(endpoints) => return Ok(endpoints),
             Err(error) => error,
         };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::client::Client;
 use api::error::Failure;
-use api::types::{AttachRequest, Endpoint};
+use api::types::{AttachRequest, DrainEndpointRequest, Endpoint};
 use futures_util::future::join_all;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -90,7 +90,9 @@ pub async fn run(
                 }
             };
             let drained = async {
-                let draining = join_all(endpoints.iter().map(|e| client.drain_endpoint(&e.id)));
+                let all = endpoints.iter().map(|e| DrainEndpointRequest { endpoint: e.id.clone() });
+                let all: Vec<_> = all.collect();
+                let draining = join_all(all.iter().map(|request| client.drain_endpoint(request)));
                 // without an agent nobody can be told
                 let drained = timeout(DRAIN_DEADLINE, draining).await.unwrap_or_default();
                 if drained.iter().flatten().any(|drained| drained.grace_ms > 0) {

@@ -51,8 +51,8 @@ pub enum ClientError {
         request: String,
         /// HTTP status.
         status: u16,
-        /// Why, if it is the body's fault.
-        source: Option<serde_json::Error>,
+        /// Why.
+        source: serde_json::Error,
     },
 }
 

@@ -56,7 +56,7 @@ impl<T: DeserializeOwned> Lines<T> {
         serde_json::from_slice(line).map_err(|source| ClientError::Answer {
             request: self.request.clone(),
             status: StatusCode::OK.into(),
-            source: Some(source),
+            source,
         })
     }
 }

@@ -6,6 +6,7 @@ use super::*;
 use crate::error::Failure;
 use crate::error::report;
 use crate::testing::serve;
+use crate::types::*;
 
 #[tokio::test]
 async fn a_name_with_a_slash_reaches_the_agent_whole() {
@@ -47,7 +48,10 @@ async fn a_service_and_its_backend_reach_the_agent_whole() {
     );
     let agent = serve(app);
     let client = Client::new(&agent.socket);
-    let backend = client.drain_backend("shop_web", "app/web 1", true).await.expect("served");
+    let backend = client
+        .drain_backend("shop_web", "app/web 1", &DrainRequest { undo: true })
+        .await
+        .expect("served");
     assert!(backend.ready);
 }
 

@@ -208,7 +208,7 @@ async fn settle(hosts: &[Host]) -> anyhow::Result<()> {
 async fn standing(client: &Client, last: &Host) -> anyhow::Result<String> {
     let nodes = client.nodes().await?;
     let networks = client.networks().await?;
-    let endpoints = client.endpoints().await?;
+    let endpoints = client.endpoints(false).await?;
     let program = std::env::args().next().unwrap_or_else(|| "overlayd".to_owned());
     Ok(format!(
         "{}\n{}\n{}\n\
