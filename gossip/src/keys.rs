@@ -114,27 +114,31 @@ impl<'de> Deserialize<'de> for Signature {
 
 /// An X25519 private key. Printed as `[redacted]`.
 #[derive(Clone)]
-pub struct SealKey(Zeroizing<[u8; 32]>);
+pub struct SealKey {
+    secret: Zeroizing<[u8; 32]>,
+    public: SealPublicKey,
+}
 
 impl SealKey {
     /// Wraps 32 random bytes.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(Zeroizing::new(bytes))
+        let public = x25519_dalek::x25519(bytes, x25519_dalek::X25519_BASEPOINT_BYTES);
+        Self { secret: Zeroizing::new(bytes), public: SealPublicKey(public) }
     }
 
     /// The bytes, to be kept secret.
     pub fn as_bytes(&self) -> &[u8; 32] {
-        &self.0
+        &self.secret
     }
 
     /// The public half.
     pub fn public(&self) -> SealPublicKey {
-        SealPublicKey(x25519_dalek::x25519(*self.0, x25519_dalek::X25519_BASEPOINT_BYTES))
+        self.public
     }
 
     /// The secret that this key shares with another.
     pub(crate) fn agree(&self, peer: &SealPublicKey) -> Zeroizing<[u8; 32]> {
-        Zeroizing::new(x25519_dalek::x25519(*self.0, peer.0))
+        Zeroizing::new(x25519_dalek::x25519(*self.secret, peer.0))
     }
 }
 

@@ -351,6 +351,17 @@ impl Replica {
         }
     }
 
+    /// Whether `node` is another member.
+    pub fn is_peer(&self, node: NodeId) -> bool {
+        self.peers.contains_key(&node)
+    }
+
+    /// Sends `node` a SWIM packet that it answers, if it knows this one.
+    pub fn greet(&mut self, node: NodeId) {
+        self.swim.greet(node);
+        self.send_swim();
+    }
+
     /// Compares with `node` now, or right after what is being fetched.
     pub fn sync_with(&mut self, now: Instant, node: NodeId) {
         if self.peers.contains_key(&node)
@@ -489,9 +500,11 @@ impl Replica {
 
     /// Lets in who is a member now, and throws out who no longer is.
     fn follow_members(&mut self, now: Instant) {
-        let state = self.state();
-        let members = || state.nodes.keys().copied().filter(|node| *node != self.node);
-        let mut peers: BTreeMap<_, _> = members().map(|node| (node, Peer::default())).collect();
+        let (mut members, mut removed) = view::members(&self.store);
+        members.remove(&self.node);
+        removed.remove(&self.node);
+        let mut peers: BTreeMap<_, _> =
+            members.iter().map(|node| (*node, Peer::default())).collect();
         for (node, peer) in std::mem::take(&mut self.peers) {
             match peers.get_mut(&node) {
                 Some(kept) => *kept = peer,
@@ -502,11 +515,9 @@ impl Replica {
         self.rounds.retain(|node| peers.contains_key(node));
         self.peers = peers;
         self.after_swim();
-        let others = |node: &NodeId| *node != self.node;
-        let removed = state.removed.keys().copied().filter(others).collect();
         let known =
-            |node: &NodeId| state.nodes.contains_key(node) || state.removed.contains_key(node);
-        let strangers = self.store.admitted().filter(|node| others(node) && !known(node)).collect();
+            |node: &NodeId| *node == self.node || members.contains(node) || removed.contains(node);
+        let strangers = self.store.admitted().filter(|node| !known(node)).collect();
         let forgotten = self.store.close(removed, strangers);
         if !forgotten.is_empty() {
             let forgotten = self.forgotten(forgotten);

@@ -139,24 +139,6 @@ impl Sealer {
         self.session
     }
 
-    /// The token for `session` of `peer` at `address`, to be sent in the QUIC hello. `None` without its key.
-    pub fn token_for(
-        &self,
-        peer: NodeId,
-        session: SealSession,
-        address: SocketAddr,
-    ) -> Option<SealToken> {
-        let state = self.peers.get(&peer)?;
-        Some(self.token(peer, state, session, address))
-    }
-
-    /// Takes the token that `peer` sent in its QUIC hello.
-    pub fn set_token(&mut self, peer: NodeId, token: SealToken) {
-        if let Some(state) = self.peers.get_mut(&peer) {
-            state.sending.token = token;
-        }
-    }
-
     /// Seals `payload` for `to`; `None` if its key is not known, or the payload is longer than a packet may be.
     pub fn seal(&mut self, to: NodeId, payload: &[u8]) -> Option<Vec<u8>> {
         if payload.len() > MAX_PAYLOAD {

@@ -194,7 +194,8 @@ impl Store {
         let mut new = Vec::new();
         self.admissions_first(records, |store, record| {
             let Some(key) = store.key_of(record.origin) else { return true };
-            let sound = record.verify(&key);
+            let is_held = store.log(record.origin).is_some_and(|log| log.holds(&record));
+            let sound = is_held || record.verify(&key);
             if sound {
                 let _ = store.insert_into(record, &mut new);
             }

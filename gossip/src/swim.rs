@@ -1,14 +1,14 @@
 //! Membership: a driver around foca, which is used unmodified.
 //!
-//! foca knows only nodes that records admit, and hears only packets whose sender the seal proved. Around it stand: the
-//! *gate* (a suspicion that was refuted must not end in a verdict), *re-announcing* (foca forgets a member it lost,
-//! and goes silent when it lost the last one; we keep calling every admitted node that is missing), and *asking again*
-//! (a suspicion of which nothing came is spread once more, for its suspect to refute).
+//! foca knows only nodes that records admit, and hears only packets whose sender the seal proved. Around it stand
+//! *re-announcing* (foca forgets a member it lost, and goes silent when it lost the last one; we keep calling every admitted
+//! node that is missing), and what keeps a [`suspicion`] of an innocent member from ending in a verdict.
 //!
 //! Verdicts are for people and for choosing whom to talk to. Nothing is placed or withdrawn by them.
 
 mod identity;
 mod packet;
+mod suspicion;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -36,6 +36,7 @@ pub(crate) struct Swim {
     suspects: BTreeMap<(SwimId, Incarnation), Instant>,
     rng: StdRng,
     announce_at: Instant,
+    tell_at: Instant,
     cluster_size: usize,
     started_as: u64,
 }
@@ -43,6 +44,8 @@ pub(crate) struct Swim {
 /// An admitted node other than ourselves.
 struct Peer {
     known_since: Instant,
+    /// From when on it can be expected to know this node, and to have answered it.
+    judged_from: Instant,
     shown: MemberState,
 }
 
@@ -56,7 +59,17 @@ impl Swim {
         let (timers, transmits) = (BTreeMap::new(), VecDeque::new());
         let outbox = Outbox { now, late: Duration::ZERO, timers, next: 0, transmits };
         let (peers, suspects, started_as) = (BTreeMap::new(), BTreeMap::new(), generation);
-        Self { foca, outbox, peers, suspects, rng, announce_at: now, cluster_size: 1, started_as }
+        Self {
+            foca,
+            outbox,
+            peers,
+            suspects,
+            rng,
+            announce_at: now,
+            tell_at: now,
+            cluster_size: 1,
+            started_as,
+        }
     }
 
     /// Sets who is admitted. Who no longer is, is thrown out.
@@ -68,7 +81,11 @@ impl Swim {
             let peer = self.peers.remove(&node);
             peers.insert(
                 node,
-                peer.unwrap_or(Peer { known_since: now, shown: MemberState::Unknown }),
+                peer.unwrap_or(Peer {
+                    known_since: now,
+                    judged_from: now + UNHEARD,
+                    shown: MemberState::Unknown,
+                }),
             );
         }
         self.peers = peers;
@@ -110,6 +127,9 @@ impl Swim {
                 return;
             }
         };
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.judged_from = peer.judged_from.min(now + SUSPICION_MAX);
+        }
         if let Some(generation) = checked.own_generation.filter(|g| *g > own.generation) {
             // An earlier process of ours with a faster clock, or a forger: pass it, or peers ignore us as outdated.
             let above = SwimId { generation: generation + 1, ..own };
@@ -130,7 +150,15 @@ impl Swim {
             if self.is_refuted(&timer) {
                 continue;
             }
+            if self.is_early(&timer) {
+                foca::Runtime::submit_after(&mut self.outbox, timer, TELL_EVERY);
+                continue;
+            }
             note("fire a timer", self.foca.handle_timer(timer, &mut self.outbox));
+        }
+        if self.tell_at <= now {
+            self.tell_at = now + TELL_EVERY;
+            self.tell_suspects();
         }
         if self.announce_at <= now {
             self.announce_at = now + ANNOUNCE_EVERY;
@@ -187,33 +215,6 @@ impl Swim {
         self.foca.identity().generation - self.started_as
     }
 
-    /// The gate: foca 2.0.0 takes a suspicion that was refuted meanwhile for a verdict and tells an innocent member
-    /// that it is down.
-    fn is_refuted(&self, timer: &Timer<SwimId>) -> bool {
-        let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
-        let suspect = Member::new(*member_id, *incarnation, State::Suspect);
-        !self.foca.iter_members().any(|member| *member == suspect)
-    }
-
-    /// Spreads suspicions once more of which nothing came. foca 2.0.0 has only the accuser wait for a verdict, and an accuser
-    /// that rejoins forgets that it does; when the news of it is spent on one side of a cut, the suspect never hears of it and
-    /// has nothing to refute. An acknowledged probe clears nobody. Since the same suspicion is no news, it is of the next
-    /// incarnation, which the suspect passes.
-    fn suspect_again(&mut self) {
-        let now = self.outbox.now;
-        let members = self.foca.iter_members().filter(|m| m.state() == State::Suspect);
-        let suspects = members.map(|m| (*m.id(), m.incarnation()));
-        let since = |suspect| (suspect, *self.suspects.get(&suspect).unwrap_or(&now));
-        self.suspects = suspects.map(since).collect();
-        let stale = self.suspects.iter().filter(|(_, since)| **since + STALE_SUSPICION <= now);
-        let again: Vec<_> = stale
-            .map(|((id, incarnation), _)| {
-                Member::new(*id, incarnation.saturating_add(1), State::Suspect)
-            })
-            .collect();
-        note("suspect again", self.foca.apply_many(again.into_iter(), true, &mut self.outbox));
-    }
-
     /// Calls some of the admitted nodes that foca does not count as members.
     fn announce(&mut self) {
         let now = self.outbox.now;
@@ -226,10 +227,15 @@ impl Swim {
         let count = if alone { ANNOUNCE_ALONE } else { ANNOUNCE_MISSING };
         let chosen = missing.map(|(node, _)| *node).sample(&mut self.rng, count);
         for node in chosen {
-            // An announcement reaches whatever identity the node has now.
-            let to = SwimId { node, generation: 0 };
-            note("announce", self.foca.announce(to, &mut self.outbox));
+            self.greet(node);
         }
+    }
+
+    /// Calls a node, which answers if it knows this one.
+    pub(crate) fn greet(&mut self, node: NodeId) {
+        // An announcement reaches whatever identity the node has now.
+        let to = SwimId { node, generation: 0 };
+        note("announce", self.foca.announce(to, &mut self.outbox));
     }
 }
 
@@ -285,7 +291,7 @@ impl foca::Runtime<SwimId> for Outbox {
     }
 }
 
-/// The settings of CLUSTER section 7, for a cluster of `size` nodes.
+/// foca's settings for a cluster of `size` nodes.
 fn config(size: usize) -> Config {
     let count = |n| NonZeroUsize::new(n).expect("a literal above zero");
     let suspicion = SUSPICION_MIN + SUSPICION_PER_NODE * size.min(64) as u32;
@@ -323,6 +329,8 @@ const MAX_HEARSAY: u64 = 1 << 48;
 const MAX_PASSED: u64 = 1 << 40;
 /// After so long without a word of it, a member that this process never heard of is down.
 const UNHEARD: Duration = Duration::from_secs(15);
+/// How often a suspect is told by its accuser.
+const TELL_EVERY: Duration = Duration::from_millis(400);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 const ANNOUNCE_ALONE: usize = 3;
 const ANNOUNCE_MISSING: usize = 2;
@@ -331,8 +339,6 @@ const MISSING_AFTER: Duration = Duration::from_secs(2);
 const SUSPICION_MIN: Duration = Duration::from_millis(1000);
 const SUSPICION_PER_NODE: Duration = Duration::from_millis(125);
 const SUSPICION_MAX: Duration = Duration::from_millis(2000);
-/// Longer than a suspicion lasts, and than the news of its end takes.
-const STALE_SUSPICION: Duration = Duration::from_secs(5);
 /// Who is so late waits twice as long for others.
 const LATE: Duration = Duration::from_millis(100);
 /// And nobody more than nine times as long.
@@ -341,175 +347,4 @@ const LATEST: Duration = Duration::from_millis(800);
 const FORGETS: u32 = 32;
 
 #[cfg(test)]
-mod tests {
-    use rand::SeedableRng;
-
-    use super::*;
-
-    fn node(n: u8) -> NodeId {
-        NodeId::from_bytes([n; 16])
-    }
-
-    /// A few members on a lossless network without delay.
-    struct Net {
-        now: Instant,
-        members: BTreeMap<NodeId, Swim>,
-        cut: Vec<NodeId>,
-        /// How often each gets to run.
-        every: Duration,
-    }
-
-    impl Net {
-        fn new(count: u8) -> Self {
-            let now = Instant::now();
-            let ids: Vec<_> = (1..=count).map(node).collect();
-            let mut members = BTreeMap::new();
-            for (i, id) in ids.iter().enumerate() {
-                let mut swim = Swim::new(*id, 1, now, StdRng::seed_from_u64(i as u64));
-                swim.set_peers(now, ids.clone());
-                members.insert(*id, swim);
-            }
-            Self { now, members, cut: Vec::new(), every: Duration::from_millis(10) }
-        }
-
-        fn run(&mut self, time: Duration) {
-            let end = self.now + time;
-            while self.now < end {
-                self.now += self.every;
-                let mut packets = VecDeque::new();
-                for (id, swim) in &mut self.members {
-                    swim.handle_timeout(self.now);
-                    while let Some((to, data)) = swim.poll_transmit() {
-                        packets.push_back((*id, to, data));
-                    }
-                }
-                while let Some((from, to, data)) = packets.pop_front() {
-                    if self.cut.contains(&from) || self.cut.contains(&to) {
-                        continue;
-                    }
-                    let Some(swim) = self.members.get_mut(&to) else { continue };
-                    swim.handle_data(self.now, from, &data);
-                    while let Some((next, data)) = swim.poll_transmit() {
-                        packets.push_back((to, next, data));
-                    }
-                }
-            }
-        }
-
-        fn states(&mut self, of: u8) -> BTreeMap<NodeId, MemberState> {
-            let swim = self.members.get_mut(&node(of)).expect("a member");
-            let _changed = swim.take_changed();
-            swim.states().collect()
-        }
-    }
-
-    #[test]
-    fn two_nodes_cut_apart_find_each_other_again() {
-        let mut net = Net::new(2);
-        net.run(Duration::from_secs(2));
-        assert_eq!(net.states(1)[&node(2)], MemberState::Alive);
-        assert_eq!(net.states(2)[&node(1)], MemberState::Alive);
-        net.cut = vec![node(2)];
-        net.run(Duration::from_secs(20));
-        assert_eq!(net.states(1)[&node(2)], MemberState::Down);
-        assert_eq!(net.states(2)[&node(1)], MemberState::Down);
-        net.cut.clear();
-        net.run(Duration::from_secs(3));
-        assert_eq!(net.states(1)[&node(2)], MemberState::Alive);
-        assert_eq!(net.states(2)[&node(1)], MemberState::Alive);
-    }
-
-    #[test]
-    fn who_is_late_itself_gives_others_more_time() {
-        let takes = |every| {
-            let mut net = Net::new(2);
-            net.run(Duration::from_secs(2));
-            (net.cut, net.every) = (vec![node(2)], Duration::from_millis(every));
-            let begun = net.now;
-            while net.states(1)[&node(2)] != MemberState::Down {
-                net.run(net.every);
-                assert!(net.now < begun + Duration::from_secs(30), "never taken for dead");
-            }
-            net.now - begun
-        };
-        let (idle, busy) = (takes(10), takes(300));
-        assert!(busy > 2 * idle, "{busy:?}, {idle:?}");
-    }
-
-    #[test]
-    fn a_member_that_was_never_heard_of_is_down_after_a_while() {
-        let mut net = Net::new(2);
-        net.cut = vec![node(2)];
-        net.run(UNHEARD / 2);
-        assert_eq!(net.states(1)[&node(2)], MemberState::Unknown);
-        net.run(UNHEARD);
-        assert_eq!(net.states(1)[&node(2)], MemberState::Down);
-    }
-
-    #[test]
-    fn a_refuted_suspicion_does_not_become_a_verdict() {
-        let mut net = Net::new(5);
-        net.run(Duration::from_secs(3));
-        // Cut for less than the suspicion lasts: suspected, then heard again.
-        net.cut = vec![node(2)];
-        let mut waited = Duration::ZERO;
-        while net.states(1)[&node(2)] != MemberState::Suspect {
-            net.run(Duration::from_millis(10));
-            waited += Duration::from_millis(10);
-            assert!(waited < Duration::from_secs(10), "never suspected");
-        }
-        net.cut.clear();
-        net.run(Duration::from_secs(6));
-        assert_eq!(net.states(1)[&node(2)], MemberState::Alive);
-        let rejoins = net.members.values().map(Swim::rejoins);
-        assert_eq!(rejoins.collect::<Vec<_>>(), [0; 5], "nobody had to renew its identity");
-    }
-
-    #[test]
-    fn a_forged_generation_of_ourselves_is_not_passed() {
-        for (generation, passed) in [(1_000, 1_001), (MAX_PASSED + 2, 1), (u64::MAX, 1)] {
-            let mut net = Net::new(2);
-            let (now, victim) = (net.now, node(1));
-            let id = |n, generation| SwimId { node: node(n), generation };
-            let message = foca::Message::<SwimId>::Gossip;
-            let header = foca::Header { src: id(2, 1), src_incarnation: 0, dst: id(1, 1), message };
-            let mut packet = crate::wire::encode(&header);
-            packet.extend_from_slice(&1u16.to_be_bytes());
-            let about = Member::new(id(1, generation), 0, State::Alive);
-            packet.extend_from_slice(&crate::wire::encode(&about));
-            let swim = net.members.get_mut(&victim).expect("a member");
-            swim.handle_data(now, node(2), &packet);
-            assert_eq!(swim.foca.identity().generation, passed, "{generation}");
-        }
-    }
-
-    #[test]
-    fn a_removed_node_is_thrown_out_and_not_heard_again() {
-        let mut net = Net::new(3);
-        net.run(Duration::from_secs(2));
-        let (now, left) = (net.now, [node(1), node(2)]);
-        for id in left {
-            let swim = net.members.get_mut(&id).expect("a member");
-            assert_eq!(swim.foca.num_members(), 2);
-            swim.set_peers(now, left);
-            assert_eq!(swim.foca.num_members(), 1, "at once");
-        }
-        net.run(Duration::from_secs(20));
-        assert_eq!(net.states(1).keys().copied().collect::<Vec<_>>(), [node(2)]);
-        let foca = &net.members[&node(1)].foca;
-        assert!(foca.iter_members().all(|m| m.id().node == node(2)));
-    }
-
-    #[test]
-    fn a_generation_forged_by_another_member_is_passed() {
-        let mut net = Net::new(3);
-        net.run(Duration::from_secs(2));
-        let forged = SwimId { node: node(3), generation: 1_000 };
-        let liar = net.members.get_mut(&node(1)).expect("a member");
-        let lie = Member::new(forged, 0, State::Alive);
-        liar.foca.apply_many([lie].into_iter(), true, &mut liar.outbox).expect("applied");
-        net.run(Duration::from_secs(10));
-        assert_eq!(net.states(2)[&node(3)], MemberState::Alive);
-        assert!(net.members[&node(3)].foca.identity().generation > 1_000);
-    }
-}
+mod tests;

@@ -104,6 +104,12 @@ pub(crate) fn derive_again(store: &Store, checked: &mut Checked) -> ClusterState
     state
 }
 
+/// Who is a member, and who was removed: what [`derive`] says of that, without all the rest.
+pub(crate) fn members(store: &Store) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    let authority = Authority::judge(store);
+    (authority.members.into_keys().collect(), authority.removed.into_keys().collect())
+}
+
 /// Of a removed node its last record, and its last authority records.
 pub(crate) type Known = (Option<(u64, u64, Hash)>, Option<Vec<Hash>>);
 

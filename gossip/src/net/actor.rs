@@ -188,7 +188,7 @@ impl Actor {
             Event::Connected(peer, address, how) => {
                 let node = peer.node();
                 self.replica.learn(now, unix_ms(), peer.passport);
-                if self.replica.state().nodes.contains_key(&node) {
+                if self.replica.is_peer(node) {
                     self.sealer.set_peer(node, peer.seal);
                     self.prove(node, address, how);
                     self.replica.heard_from(now, node);
@@ -454,14 +454,17 @@ impl Actor {
             if proved.clone().next() == Some(&facts.advertise.ip()) {
                 return None;
             }
+            let is_new = proved.clone().next().is_none();
             let mut addresses = usable(&self.facts, facts);
             let rank = |proved: &IpAddr| addresses.iter().position(|said| said.ip() == *proved);
             let at = proved.filter_map(rank).next();
             addresses.truncate(at.unwrap_or(addresses.len()));
-            let sought = Sought { addresses, is_known: at.is_some() };
+            let sought = Sought { addresses, is_known: at.is_some(), is_new };
             (!sought.addresses.is_empty()).then_some((node.id, sought))
         });
-        self.contacts.seek(Instant::now(), &self.peers, sought);
+        for node in self.contacts.seek(Instant::now(), &self.peers, sought) {
+            self.replica.greet(node);
+        }
     }
 
     /// `node` proved to be at `address`.
@@ -472,7 +475,8 @@ impl Actor {
         if proved.first() == Some(&used) && proved.contains(&address) {
             return;
         }
-        let state = self.replica.state();
+        // If that is behind, the next one lets the address count.
+        let state = self.published.state.borrow().clone();
         let facts = state.nodes.get(&node).and_then(|node| node.facts.as_ref());
         // one that speaks now from here and now from there would have the disk written each time
         let is_said = facts.is_some_and(|facts| facts.addresses().any(|said| said.ip() == used));

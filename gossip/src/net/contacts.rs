@@ -27,6 +27,8 @@ pub(super) struct Sought {
     pub(super) addresses: Vec<SocketAddr>,
     /// Whether it is spoken with at another one, which is not as good.
     pub(super) is_known: bool,
+    /// Whether it has never proved any.
+    pub(super) is_new: bool,
 }
 
 struct Pause {
@@ -37,33 +39,48 @@ struct Pause {
 impl Contacts {
     /// `given` by the operator, or the peer joined through.
     pub(super) fn new(given: Vec<SocketAddr>) -> Self {
-        Self { given, again: Pause::over(), sought: BTreeMap::new(), better: BTreeMap::new() }
+        Self {
+            given,
+            again: Pause::over(Instant::now()),
+            sought: BTreeMap::new(),
+            better: BTreeMap::new(),
+        }
     }
 
     /// Dials those of `sought` that are due; and what was given, while there is no connection with anybody.
+    ///
+    /// Returns those that are to be greeted by a sealed datagram instead. That proves an address as well, and spares every member a handshake
+    /// with every newcomer. It is heard only once the other has our records, and then that greets us.
+    #[must_use]
     pub(super) fn seek(
         &mut self,
         now: Instant,
         peers: &Peers,
         sought: impl Iterator<Item = (NodeId, Sought)>,
-    ) {
+    ) -> Vec<NodeId> {
         let mut known = std::mem::take(&mut self.sought);
-        let mut begun = 0;
+        let (mut begun, mut greeted) = (0, Vec::new());
         for (node, sought) in sought {
             let pause = known.remove(&node).filter(|(before, _)| *before == sought);
             let is_new = pause.is_none();
-            let mut pause = pause.map_or_else(Pause::over, |(_, pause)| pause);
-            let is_due = if sought.is_known {
+            let mut pause = pause.map_or(Pause::over(now), |(_, pause)| pause);
+            let may_dial = begun < MAX_BEGUN;
+            let is_due = if sought.is_new && sought.addresses.len() == 1 && pause.next <= GREETED {
+                if greeted.len() < MAX_GREETED && pause.take(now, MAX_PAUSE) {
+                    greeted.push(node);
+                }
+                false
+            } else if sought.is_known {
                 let first = Pause { until: now, next: FIRST_LOOK };
                 let better = self.better.entry(node).or_insert(first);
                 if is_new {
                     better.begin(now, MAX_LOOK);
                 }
-                better.take(now, MAX_LOOK)
+                may_dial && better.take(now, MAX_LOOK)
             } else {
-                pause.take(now, MAX_PAUSE)
+                may_dial && pause.take(now, MAX_PAUSE)
             };
-            if is_due && begun < MAX_BEGUN {
+            if is_due {
                 begun += 1;
                 let (peers, addresses) = (peers.clone(), sought.addresses.clone());
                 spawn(async move { peers.dial_each(&addresses, node).await });
@@ -72,19 +89,20 @@ impl Contacts {
         }
         self.better.retain(|_, pause| now.saturating_duration_since(pause.until) < MAX_LOOK);
         if peers.any_open() {
-            self.again = Pause::over();
+            self.again = Pause::over(now);
         } else if self.again.take(now, MAX_PAUSE) {
             for address in self.given.iter().copied() {
                 let peers = peers.clone();
                 spawn(async move { peers.dial(address, None).await });
             }
         }
+        greeted
     }
 }
 
 impl Pause {
-    fn over() -> Self {
-        Self { until: Instant::now(), next: MIN_PAUSE }
+    fn over(now: Instant) -> Self {
+        Self { until: now, next: MIN_PAUSE }
     }
 
     /// Whether it is over; begins a longer one then.
@@ -112,6 +130,10 @@ fn spawn(dialling: impl Future<Output = Result<Arc<Link>, DialError>> + Send + '
 
 /// Members dialled at once.
 const MAX_BEGUN: usize = 8;
+/// Members greeted at once: their answers fit the budget for datagrams from new addresses.
+const MAX_GREETED: usize = 64;
+/// The pause after the last greeting, the third.
+const GREETED: Duration = Duration::from_secs(4);
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// A better address may lead nowhere from here, or to strangers, or fail again and again: it is tried now and then, and is to stay whole for longer

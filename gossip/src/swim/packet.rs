@@ -130,7 +130,6 @@ pub(crate) fn check<'a>(
     if header.dst.node != own {
         return Err(PacketError::Stranger { node: header.dst.node });
     }
-    let header_len = data.len() - rest.len();
     if rest.len() < 2 {
         return Ok(Checked { data: Cow::Borrowed(data), own_generation: None });
     }
@@ -149,12 +148,15 @@ pub(crate) fn check<'a>(
     if members.len() == before {
         return Ok(Checked { data: Cow::Borrowed(data), own_generation });
     }
-    let mut kept = data[..header_len].to_vec();
-    kept.put_u16(members.len() as u16);
-    for member in &members {
-        kept.extend_from_slice(&wire::encode(member));
-    }
-    Ok(Checked { data: Cow::Owned(kept), own_generation })
+    Ok(Checked { data: Cow::Owned(encode(&header, &members)), own_generation })
+}
+
+/// A packet, as foca would write it.
+pub(super) fn encode(header: &Header<SwimId>, members: &[Member<SwimId>]) -> Vec<u8> {
+    let mut packet = wire::encode(header);
+    packet.put_u16(members.len() as u16);
+    packet.extend(members.iter().flat_map(wire::encode));
+    packet
 }
 
 /// More than a packet: decoding never sees longer input, since foca refuses it first.

@@ -1,0 +1,67 @@
+//! From a suspicion to a verdict: its suspect gets every chance to refute it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use foca::{Header, Member, Message, State, Timer};
+
+use super::identity::SwimId;
+use super::{Swim, note, packet};
+
+impl Swim {
+    /// The gate: foca 2.0.0 takes a suspicion that was refuted meanwhile for a verdict and tells an innocent member
+    /// that it is down.
+    pub(super) fn is_refuted(&self, timer: &Timer<SwimId>) -> bool {
+        let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
+        let suspect = Member::new(*member_id, *incarnation, State::Suspect);
+        !self.foca.iter_members().any(|member| *member == suspect)
+    }
+
+    /// Spreads suspicions once more of which nothing came. foca 2.0.0 has only the accuser wait for a verdict, and an accuser
+    /// that rejoins forgets that it does; when the news of it is spent on one side of a cut, the suspect never hears of it and
+    /// has nothing to refute. An acknowledged probe clears nobody. Since the same suspicion is no news, it is of the next
+    /// incarnation, which the suspect passes.
+    pub(super) fn suspect_again(&mut self) {
+        let now = self.outbox.now;
+        let members = self.foca.iter_members().filter(|m| m.state() == State::Suspect);
+        let suspects = members.map(|m| (*m.id(), m.incarnation()));
+        let since = |suspect| (suspect, *self.suspects.get(&suspect).unwrap_or(&now));
+        self.suspects = suspects.map(since).collect();
+        let stale = self.suspects.iter().filter(|(_, since)| **since + STALE_SUSPICION <= now);
+        let again: Vec<_> = stale
+            .map(|((id, incarnation), _)| {
+                Member::new(*id, incarnation.saturating_add(1), State::Suspect)
+            })
+            .collect();
+        note("suspect again", self.foca.apply_many(again.into_iter(), true, &mut self.outbox));
+    }
+
+    /// Whether a verdict has to wait, since its suspect may not know this node yet. Until our records reach it, it drops our probes, and those
+    /// that others make in our name: its silence says nothing.
+    pub(super) fn is_early(&self, timer: &Timer<SwimId>) -> bool {
+        let Timer::ChangeSuspectToDown { member_id, .. } = timer else { return false };
+        self.peers.get(&member_id.node).is_some_and(|peer| self.outbox.now < peer.judged_from)
+    }
+
+    /// Tells those whom this node accuses, in a ping: the acknowledgement refutes it (Lifeguard's buddy system). A rumour may never reach
+    /// them, or their answer not come back in time, behind the news of many others.
+    pub(super) fn tell_suspects(&mut self) {
+        let standing = self.outbox.timers.values().filter(|timer| !self.is_refuted(timer));
+        let accused = standing.filter_map(|timer| match timer {
+            Timer::ChangeSuspectToDown { member_id, incarnation, .. } => {
+                Some((*member_id, *incarnation))
+            }
+            _ => None,
+        });
+        for (dst, incarnation) in accused.collect::<BTreeSet<_>>() {
+            // foca keeps our own incarnation to itself; the first one is no news to anybody
+            let (src, message) = (*self.foca.identity(), Message::Ping(0));
+            let header = Header { src, src_incarnation: 0, dst, message };
+            let packet = packet::encode(&header, &[Member::new(dst, incarnation, State::Suspect)]);
+            self.outbox.transmits.push_back((dst.node, packet.into()));
+        }
+    }
+}
+
+/// Longer than a suspicion lasts, and than the news of its end takes.
+const STALE_SUSPICION: Duration = Duration::from_secs(5);

@@ -1,0 +1,210 @@
+//! A few members in virtual time.
+
+use rand::SeedableRng;
+
+use super::*;
+
+fn node(n: u8) -> NodeId {
+    NodeId::from_bytes([n; 16])
+}
+
+/// A few members on a lossless network without delay.
+struct Net {
+    now: Instant,
+    members: BTreeMap<NodeId, Swim>,
+    cut: Vec<NodeId>,
+    /// How often each gets to run.
+    every: Duration,
+}
+
+impl Net {
+    fn new(count: u8) -> Self {
+        let now = Instant::now();
+        let ids: Vec<_> = (1..=count).map(node).collect();
+        let mut members = BTreeMap::new();
+        for (i, id) in ids.iter().enumerate() {
+            let mut swim = Swim::new(*id, 1, now, StdRng::seed_from_u64(i as u64));
+            swim.set_peers(now, ids.clone());
+            members.insert(*id, swim);
+        }
+        Self { now, members, cut: Vec::new(), every: Duration::from_millis(10) }
+    }
+
+    fn run(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now += self.every;
+            let mut packets = VecDeque::new();
+            for (id, swim) in &mut self.members {
+                swim.handle_timeout(self.now);
+                while let Some((to, data)) = swim.poll_transmit() {
+                    packets.push_back((*id, to, data));
+                }
+            }
+            while let Some((from, to, data)) = packets.pop_front() {
+                if self.cut.contains(&from) || self.cut.contains(&to) {
+                    continue;
+                }
+                let Some(swim) = self.members.get_mut(&to) else { continue };
+                swim.handle_data(self.now, from, &data);
+                while let Some((next, data)) = swim.poll_transmit() {
+                    packets.push_back((to, next, data));
+                }
+            }
+        }
+    }
+
+    fn states(&mut self, of: u8) -> BTreeMap<NodeId, MemberState> {
+        let swim = self.members.get_mut(&node(of)).expect("a member");
+        let _changed = swim.take_changed();
+        swim.states().collect()
+    }
+}
+
+#[test]
+fn two_nodes_cut_apart_find_each_other_again() {
+    let mut net = Net::new(2);
+    net.run(Duration::from_secs(2));
+    assert_eq!(net.states(1)[&node(2)], MemberState::Alive);
+    assert_eq!(net.states(2)[&node(1)], MemberState::Alive);
+    net.cut = vec![node(2)];
+    net.run(Duration::from_secs(20));
+    assert_eq!(net.states(1)[&node(2)], MemberState::Down);
+    assert_eq!(net.states(2)[&node(1)], MemberState::Down);
+    net.cut.clear();
+    net.run(Duration::from_secs(3));
+    assert_eq!(net.states(1)[&node(2)], MemberState::Alive);
+    assert_eq!(net.states(2)[&node(1)], MemberState::Alive);
+}
+
+#[test]
+fn who_is_late_itself_gives_others_more_time() {
+    let takes = |every| {
+        let mut net = Net::new(2);
+        net.run(Duration::from_secs(2));
+        (net.cut, net.every) = (vec![node(2)], Duration::from_millis(every));
+        let begun = net.now;
+        while net.states(1)[&node(2)] != MemberState::Down {
+            net.run(net.every);
+            assert!(net.now < begun + Duration::from_secs(30), "never taken for dead");
+        }
+        net.now - begun
+    };
+    let (idle, busy) = (takes(10), takes(300));
+    assert!(busy > 2 * idle, "{busy:?}, {idle:?}");
+}
+
+#[test]
+fn a_member_that_was_never_heard_of_is_down_after_a_while() {
+    let mut net = Net::new(2);
+    net.cut = vec![node(2)];
+    net.run(UNHEARD / 2);
+    assert_eq!(net.states(1)[&node(2)], MemberState::Unknown);
+    net.run(UNHEARD);
+    assert_eq!(net.states(1)[&node(2)], MemberState::Down);
+}
+
+#[test]
+fn a_refuted_suspicion_does_not_become_a_verdict() {
+    let mut net = Net::new(5);
+    net.run(Duration::from_secs(3));
+    // Cut for less than the suspicion lasts: suspected, then heard again.
+    net.cut = vec![node(2)];
+    let mut waited = Duration::ZERO;
+    while net.states(1)[&node(2)] != MemberState::Suspect {
+        net.run(Duration::from_millis(10));
+        waited += Duration::from_millis(10);
+        assert!(waited < Duration::from_secs(10), "never suspected");
+    }
+    net.cut.clear();
+    net.run(Duration::from_secs(6));
+    assert_eq!(net.states(1)[&node(2)], MemberState::Alive);
+    let rejoins = net.members.values().map(Swim::rejoins);
+    assert_eq!(rejoins.collect::<Vec<_>>(), [0; 5], "nobody had to renew its identity");
+}
+
+/// As when many join at once: its records come late.
+#[test]
+fn who_does_not_know_us_yet_is_not_taken_for_dead() {
+    let mut net = Net::new(3);
+    let knows = |net: &mut Net, of: u8, all: &[u8]| {
+        let swim = net.members.get_mut(&node(of)).expect("a member");
+        swim.set_peers(net.now, all.iter().copied().map(node));
+    };
+    knows(&mut net, 2, &[1, 2]);
+    net.run(Duration::from_millis(20));
+    assert_eq!(net.states(3)[&node(2)], MemberState::Alive, "by hearsay");
+    // nobody passes a suspicion on
+    knows(&mut net, 1, &[1, 3]);
+    knows(&mut net, 2, &[2]);
+    net.run(UNHEARD / 2);
+    assert_eq!(net.states(3)[&node(2)], MemberState::Suspect);
+    knows(&mut net, 2, &[2, 3]);
+    net.run(UNHEARD);
+    assert_eq!(net.states(3)[&node(2)], MemberState::Alive);
+    assert_eq!(net.members[&node(2)].rejoins(), 0);
+}
+
+/// The rumour of a suspicion is spent within a moment, heard or not.
+#[test]
+fn a_suspect_that_has_missed_the_rumour_is_told_by_its_accuser() {
+    let mut net = Net::new(9);
+    net.run(Duration::from_secs(5));
+    let paused = net.members.remove(&node(9)).expect("a member");
+    while net.states(1)[&node(9)] != MemberState::Suspect {
+        net.run(net.every);
+    }
+    net.run(SUSPICION_MAX / 2);
+    net.members.insert(node(9), paused);
+    net.run(Duration::from_secs(6));
+    assert_eq!(net.states(1)[&node(9)], MemberState::Alive);
+    assert_eq!(net.members[&node(9)].rejoins(), 0);
+}
+
+#[test]
+fn a_forged_generation_of_ourselves_is_not_passed() {
+    for (generation, passed) in [(1_000, 1_001), (MAX_PASSED + 2, 1), (u64::MAX, 1)] {
+        let mut net = Net::new(2);
+        let (now, victim) = (net.now, node(1));
+        let id = |n, generation| SwimId { node: node(n), generation };
+        let message = foca::Message::<SwimId>::Gossip;
+        let header = foca::Header { src: id(2, 1), src_incarnation: 0, dst: id(1, 1), message };
+        let mut packet = crate::wire::encode(&header);
+        packet.extend_from_slice(&1u16.to_be_bytes());
+        let about = Member::new(id(1, generation), 0, State::Alive);
+        packet.extend_from_slice(&crate::wire::encode(&about));
+        let swim = net.members.get_mut(&victim).expect("a member");
+        swim.handle_data(now, node(2), &packet);
+        assert_eq!(swim.foca.identity().generation, passed, "{generation}");
+    }
+}
+
+#[test]
+fn a_removed_node_is_thrown_out_and_not_heard_again() {
+    let mut net = Net::new(3);
+    net.run(Duration::from_secs(2));
+    let (now, left) = (net.now, [node(1), node(2)]);
+    for id in left {
+        let swim = net.members.get_mut(&id).expect("a member");
+        assert_eq!(swim.foca.num_members(), 2);
+        swim.set_peers(now, left);
+        assert_eq!(swim.foca.num_members(), 1, "at once");
+    }
+    net.run(Duration::from_secs(20));
+    assert_eq!(net.states(1).keys().copied().collect::<Vec<_>>(), [node(2)]);
+    let foca = &net.members[&node(1)].foca;
+    assert!(foca.iter_members().all(|m| m.id().node == node(2)));
+}
+
+#[test]
+fn a_generation_forged_by_another_member_is_passed() {
+    let mut net = Net::new(3);
+    net.run(Duration::from_secs(2));
+    let forged = SwimId { node: node(3), generation: 1_000 };
+    let liar = net.members.get_mut(&node(1)).expect("a member");
+    let lie = Member::new(forged, 0, State::Alive);
+    liar.foca.apply_many([lie].into_iter(), true, &mut liar.outbox).expect("applied");
+    net.run(Duration::from_secs(10));
+    assert_eq!(net.states(2)[&node(3)], MemberState::Alive);
+    assert!(net.members[&node(3)].foca.identity().generation > 1_000);
+}
