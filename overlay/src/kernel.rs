@@ -40,11 +40,11 @@ mod tracked;
 mod underlay;
 mod wireguard;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use apply::ApplyReport;
 pub use conflict::holder;
@@ -64,7 +64,7 @@ pub use wireguard::{Tunnel, has_wireguard};
 use crate::state::NetnsKey;
 use elements::Writers;
 use events::Listeners;
-use netns::{Mounts, Netns, NetnsError};
+use netns::{Mounts, Netns, NetnsError, NetnsId};
 
 /// A host's kernel, seen from the namespace of the thread that made this. Clones are the same one.
 #[derive(Clone, Debug)]
@@ -78,6 +78,8 @@ struct Inner {
     mounts: Mounts,
     listeners: Listeners,
     writers: Writers,
+    /// Which namespace each sandbox is, as far as that was asked.
+    mounted: Mutex<BTreeMap<String, NetnsId>>,
     /// Sandboxes that are left alone.
     resting: Mutex<BTreeSet<NetnsKey>>,
     /// Whether `br_netfilter` was there at the last look: it brings switches to every namespace.
@@ -96,6 +98,7 @@ impl Kernel {
             mounts: Mounts::new(run_dir)?,
             listeners: Listeners::default(),
             writers: Writers::default(),
+            mounted: Mutex::default(),
             resting: Mutex::default(),
             filters_bridges: AtomicBool::default(),
         };
@@ -113,7 +116,7 @@ impl Kernel {
     ///
     /// As [`Mounts::create`].
     pub fn create_sandbox(&self, name: &str) -> Result<Netns, NetnsError> {
-        self.replaced(NetnsKey::Sandbox(name.into()), |ns| self.mounts().create(ns))
+        self.replaced(name, |ns| self.mounts().create(ns))
     }
 
     /// Mounts the namespace at a path, such as `/proc/PID/ns/net`, as a sandbox's.
@@ -122,12 +125,14 @@ impl Kernel {
     ///
     /// As [`Mounts::mount`].
     pub fn mount_sandbox(&self, name: &str, from: &Path) -> Result<Netns, NetnsError> {
-        self.replaced(NetnsKey::Sandbox(name.into()), |ns| self.mounts().mount(ns, from))
+        self.replaced(name, |ns| self.mounts().mount(ns, from))
     }
 
     /// Of what was there under that name nothing is known any more.
-    fn replaced<T>(&self, ns: NetnsKey, by: impl FnOnce(&NetnsKey) -> T) -> T {
+    fn replaced<T>(&self, name: &str, by: impl FnOnce(&NetnsKey) -> T) -> T {
+        let ns = NetnsKey::Sandbox(name.into());
         let replaced = by(&ns);
+        self.mounted().remove(name);
         self.doubt([ns]);
         replaced
     }
@@ -140,7 +145,35 @@ impl Kernel {
     pub fn unmount_sandbox(&self, name: &str) -> Result<(), NetnsError> {
         let ns = NetnsKey::Sandbox(name.into());
         self.ignore(&ns);
+        self.mounted().remove(name);
         self.mounts().unmount(&ns)
+    }
+
+    /// Which of these sandboxes a namespace is mounted as, if any.
+    ///
+    /// # Errors
+    ///
+    /// Of `fstat(2)`.
+    pub fn sandbox_of<'a>(
+        &self,
+        netns: &Netns,
+        among: impl IntoIterator<Item = &'a String>,
+    ) -> io::Result<Option<&'a String>> {
+        let (wanted, mut mounted) = (netns.id()?, self.mounted());
+        Ok(among.into_iter().find(|name| {
+            if mounted.get(*name).is_some_and(|known| *known != wanted) {
+                return false;
+            }
+            // Also if it is known to be that: somebody may have unmounted it, and its number be another's by now.
+            let there = self.open(&NetnsKey::Sandbox((*name).clone())).ok();
+            let there = there.and_then(|there| there.id().ok());
+            mounted.extend(there.map(|id| ((*name).clone(), id)));
+            there == Some(wanted)
+        }))
+    }
+
+    fn mounted(&self) -> MutexGuard<'_, BTreeMap<String, NetnsId>> {
+        self.inner.mounted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// From now on these sandboxes, and no others, are left alone: nothing is read or changed there, and what happens there wakes nobody.

@@ -7,13 +7,12 @@
 //! A namespace of which something is left out must not be read, since all the rest there would look like strays; nor may a table be written
 //! anew in it.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use nft::Tables;
-use words::MacAddr;
+use words::{MacAddr, changed, side_by_side};
 
 use crate::intent::{Allowed, Intent, LocalEndpoint, NetworkIntent, PhysicalIntent, Policies};
 use crate::state::NetnsKey;
@@ -21,10 +20,12 @@ use crate::state::NetnsKey;
 /// What is kept of intents.
 #[derive(Clone, Debug, Default)]
 pub struct Scope {
-    /// Namespaces of which nothing is left out, but for sandboxes.
+    /// Namespaces of which nothing is left out.
     whole: BTreeSet<NetnsKey>,
     /// Sandboxes, each with all its endpoints.
     sandboxes: BTreeSet<String>,
+    /// Sandboxes in whose tables elements change: a backend comes to all of them.
+    clients: BTreeSet<String>,
     /// Endpoints by MAC, here or elsewhere.
     stations: BTreeSet<MacAddr>,
     /// Addresses, with all that policies allow them.
@@ -55,6 +56,7 @@ impl Scope {
             scope.add(NetnsKey::Tunnels);
         }
         for (vni, both) in changed(&before.networks, networks) {
+            scope.add_endpoints(both.map(|of| Some(&of?.endpoints)));
             match both {
                 [Some(before), Some(now)] if frame(before) == frame(now) => {
                     scope.add_changes(*vni, before, now);
@@ -63,21 +65,24 @@ impl Scope {
             }
         }
         for (_, both) in changed(&before.physical, physical) {
-            match both {
-                [Some(before), Some(now)] if physical_frame(before) == physical_frame(now) => {
-                    scope.add_endpoints(&before.endpoints, &now.endpoints);
-                }
-                _ => scope.add(NetnsKey::Host),
+            scope.add_endpoints(both.map(|of| Some(&of?.endpoints)));
+            if both[0].map(physical_frame) != both[1].map(physical_frame) {
+                scope.add(NetnsKey::Host);
             }
         }
-        scope.sandboxes.extend(sandboxes.symmetric_difference(&before.sandboxes).cloned());
-        for (ns, both) in changed(&before.rules, rules) {
-            match (ns, both) {
-                (NetnsKey::Host, [Some(before), Some(now)]) if is_same_shape(before, now) => {}
-                (NetnsKey::Network(vni), [Some(before), Some(now)])
-                    if is_same_shape(before, now) =>
-                {
-                    scope.networks.insert(*vni);
+        for name in sandboxes.symmetric_difference(&before.sandboxes) {
+            scope.add(NetnsKey::Sandbox(name.clone()));
+        }
+        let mut compared = BTreeMap::new();
+        for (ns, both) in side_by_side(&before.rules, rules) {
+            let compare = || (both[0] == both[1], is_same_shape(both));
+            let (is_same, stays) = *compared.entry(which(both)).or_insert_with(compare);
+            match ns {
+                _ if is_same => {}
+                NetnsKey::Host if stays => {}
+                NetnsKey::Network(vni) if stays => _ = scope.networks.insert(*vni),
+                NetnsKey::Sandbox(name) if stays && sandboxes.contains(name) => {
+                    scope.clients.insert(name.clone());
                 }
                 _ => scope.add(ns.clone()),
             }
@@ -87,10 +92,10 @@ impl Scope {
 
     /// Keeps all of a namespace.
     pub fn add(&mut self, ns: NetnsKey) {
-        match ns {
-            NetnsKey::Sandbox(name) => self.sandboxes.insert(name),
-            ns => self.whole.insert(ns),
-        };
+        if let NetnsKey::Sandbox(name) = &ns {
+            self.sandboxes.insert(name.clone());
+        }
+        self.whole.insert(ns);
     }
 
     /// Keeps what a network has whatever its endpoints, and the endpoints with these MACs.
@@ -101,21 +106,31 @@ impl Scope {
 
     /// Whether nothing of a namespace is left out.
     pub fn is_whole(&self, ns: &NetnsKey) -> bool {
-        match ns {
-            NetnsKey::Sandbox(name) => self.sandboxes.contains(name),
-            ns => self.whole.contains(ns),
-        }
+        self.whole.contains(ns)
     }
 
     /// The intents with what is kept alone. The scope grows by what belongs to that: both ends of a veth, and the networks of endpoints.
-    pub fn narrow<const N: usize>(&mut self, intents: [&Intent; N]) -> [Intent; N] {
+    pub fn narrow(&mut self, intents: [&Intent; 2]) -> [Intent; 2] {
         intents.iter().for_each(|intent| self.add_sandboxes(intent));
         intents.iter().for_each(|intent| self.add_networks(intent));
-        intents.map(|intent| self.intent(intent))
+        let mut parts = intents.map(|intent| self.intent(intent));
+        let mut compared = BTreeMap::new();
+        for name in &self.clients {
+            let ns = NetnsKey::Sandbox(name.clone());
+            let both = intents.map(|intent| intent.rules.get(&ns));
+            let ([Some(a), Some(b)], false) = (both, self.is_whole(&ns)) else { continue };
+            let differ = || [without(a, b), without(b, a)];
+            for (part, tables) in
+                parts.iter_mut().zip(compared.entry(which(both)).or_insert_with(differ))
+            {
+                part.sandboxes.insert(name.clone());
+                part.rules.insert(ns.clone(), tables.clone());
+            }
+        }
+        parts
     }
 
     fn add_changes(&mut self, vni: u32, before: &NetworkIntent, now: &NetworkIntent) {
-        self.add_endpoints(&before.endpoints, &now.endpoints);
         self.add_stations(vni, changed(&before.remotes, &now.remotes).map(|(mac, _)| *mac));
         if let Some((before, now)) = before.policies.as_ref().zip(now.policies.as_ref()) {
             self.stations.extend(changed(&before.closed, &now.closed).map(|(mac, _)| *mac));
@@ -124,9 +139,11 @@ impl Scope {
         }
     }
 
-    fn add_endpoints(&mut self, before: &Endpoints, now: &Endpoints) {
+    fn add_endpoints(&mut self, both: [Option<&Endpoints>; 2]) {
+        let none = Endpoints::new();
+        let [before, now] = both.map(|of| of.unwrap_or(&none));
         for endpoint in changed(before, now).flat_map(|(_, both)| both).flatten() {
-            self.sandboxes.insert(endpoint.sandbox.clone());
+            self.add(NetnsKey::Sandbox(endpoint.sandbox.clone()));
             self.stations.insert(endpoint.mac);
         }
     }
@@ -168,7 +185,7 @@ impl Scope {
         };
         let namespaces = [NetnsKey::Host, NetnsKey::Tunnels].into_iter();
         let namespaces = namespaces.chain(self.networks.iter().copied().map(NetnsKey::Network));
-        let namespaces = namespaces.chain(self.sandboxes.iter().cloned().map(NetnsKey::Sandbox));
+        let namespaces = namespaces.chain(self.whole.iter().cloned());
         Intent {
             underlay: intent.underlay.clone(),
             members: intent.members.clone(),
@@ -237,8 +254,20 @@ fn physical_frame(network: &PhysicalIntent) -> PhysicalIntent {
     }
 }
 
+/// Tells pairs of tables apart. Most sandboxes have the very same, which are compared once.
+fn which(both: [Option<&Tables>; 2]) -> impl Ord + use<> {
+    both.map(|tables| tables.map(Arc::as_ptr))
+}
+
+/// Of tables of one shape, the elements that the other ones lack.
+fn without(tables: &Tables, others: &Tables) -> Tables {
+    let both = tables.iter().zip(others.values());
+    Arc::new(both.map(|((family, rules), other)| (*family, rules.without(other))).collect())
+}
+
 /// Whether elements are all in which they differ.
-fn is_same_shape(a: &Tables, b: &Tables) -> bool {
+fn is_same_shape(both: [Option<&Tables>; 2]) -> bool {
+    let [Some(a), Some(b)] = both else { return false };
     a.keys().eq(b.keys()) && a.values().zip(b.values()).all(|(a, b)| a.ruleset == b.ruleset)
 }
 
@@ -251,20 +280,4 @@ fn source(allowed: &Allowed) -> Option<IpAddr> {
 
 fn only<K: Ord, V: Clone>(all: &BTreeMap<K, V>, keys: impl Iterator<Item = K>) -> BTreeMap<K, V> {
     keys.filter_map(|key| all.get(&key).map(|value| (key, value.clone()))).collect()
-}
-
-/// The keys at which two maps differ, with what each has there. They are walked side by side.
-fn changed<'a, K: Ord, V: PartialEq>(
-    left: &'a BTreeMap<K, V>,
-    right: &'a BTreeMap<K, V>,
-) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])> {
-    let (mut left, mut right) = (left.iter().peekable(), right.iter().peekable());
-    let all = iter::from_fn(move || {
-        let both = left.peek().zip(right.peek());
-        let order = both.map_or(Ordering::Equal, |((left, _), (right, _))| left.cmp(right));
-        let next = [left.next_if(|_| order.is_le()), right.next_if(|_| order.is_ge())];
-        let (key, _) = next[0].or(next[1])?;
-        Some((key, next.map(|entry| entry.map(|(_, value)| value))))
-    });
-    all.filter(|(_, [left, right])| left != right)
 }

@@ -34,7 +34,7 @@ impl Backoff {
         }
         let mut scope = Scope::default();
         self.doubtful().for_each(|sandbox| scope.add(sandbox));
-        let [intent] = scope.narrow([intent]);
+        let [intent, _] = scope.narrow([intent; 2]);
         NodeState::from_intent(&intent)
     }
 

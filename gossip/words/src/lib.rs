@@ -2,11 +2,13 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod changed;
 mod id;
 mod mac;
 mod size;
 pub mod spec;
 
+pub use changed::{changed, side_by_side};
 pub use id::{
     ClusterId, EndpointId, Hash, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,
     ServiceId,

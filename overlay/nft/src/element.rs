@@ -90,6 +90,19 @@ pub(crate) fn displaced(add: &Elements, current: &Elements) -> Elements {
     displaced
 }
 
+/// What of `desired` is not in `current`.
+pub fn elements_diff(desired: &Elements, current: &Elements) -> Elements {
+    let none = BTreeSet::new();
+    desired
+        .iter()
+        .map(|(set, elements)| {
+            let present = current.get(set).unwrap_or(&none);
+            (set.clone(), elements.difference(present).cloned().collect::<BTreeSet<_>>())
+        })
+        .filter(|(_, elements)| !elements.is_empty())
+        .collect()
+}
+
 /// A number, as we write it.
 pub fn number(n: u128) -> String {
     if n <= 0xffff { n.to_string() } else { format!("{n:#x}") }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use element::displaced;
 pub use element::{
-    Elements, add_element, add_entry, canonical, canonical_element, entry, is_plain, number,
-    parse_mac, parse_number, raw_mac, raw_v6, split,
+    Elements, add_element, add_entry, canonical, canonical_element, elements_diff, entry, is_plain,
+    number, parse_mac, parse_number, raw_mac, raw_v6, split,
 };
 
 /// The name of our tables.
@@ -66,6 +66,19 @@ pub struct Rules {
 }
 
 impl Rules {
+    /// The elements that `other` lacks, with as much of the shape as it takes to change them: which sets have ranges.
+    #[must_use]
+    pub fn without(&self, other: &Self) -> Self {
+        let [ours, theirs] = [self, other].map(|rules| {
+            let mut table = Table::empty();
+            table.merge(rules);
+            table.elements
+        });
+        let mut ruleset = Ruleset { sets: self.ruleset.sets.clone(), ..Ruleset::default() };
+        ruleset.sets.retain(|_, set| set.is_interval());
+        Self { ruleset, shared: vec![Arc::new(elements_diff(&ours, &theirs))], ..Self::default() }
+    }
+
     /// Declares a set.
     pub fn set(&mut self, name: impl Into<String>, spec: impl Into<String>) {
         self.ruleset.sets.insert(name.into(), Set::of(spec));

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
+use super::netlink::has_ipv6;
 use crate::plan::is_conntrack;
 
 /// Whether the kernel has nothing to switch there, and so there is nothing to do: it has no IPv6, or `br_netfilter` is not loaded.
 fn lacks(path: &str) -> bool {
-    let is_missing = |family: &&str| !Path::new("/proc/sys").join(family).exists();
-    ["net/ipv6/", "net/bridge/"].iter().filter(|family| path.starts_with(**family)).any(is_missing)
+    (path.starts_with("net/ipv6/") && !has_ipv6())
+        || (path.starts_with("net/bridge/") && !Path::new("/proc/sys/net/bridge").exists())
 }
 
 /// What those that are wanted are now.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use nft::Elements;
+use nft::{Elements, elements_diff};
 
 use super::Plan;
-use super::model::{apply, elements_diff, entry};
+use super::model::{apply, entry};
 use super::step::{End, LinkChange, Step, WireguardChange, is_conntrack, sysctl_device};
 use crate::names::BRIDGE;
 use crate::state::{LinkKind, Namespace, NetnsKey, NodeState, Vxlan};

@@ -1,9 +1,8 @@
 //! What a step does to a state, as far as this crate counts on it. The diff goes by it to know what a removal takes along.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use nft::{Elements, split};
+use nft::split;
 
 use super::step::{End, LinkChange, Step, sysctl_device};
 use crate::state::{Link, LinkKind, Namespace, NetnsKey, NodeState, Port};
@@ -225,17 +224,4 @@ fn remove_here(ns: &mut Namespace, name: &str) {
         }
         forget_port(ns, &port);
     }
-}
-
-/// Sets that differ: what to add, what to remove.
-pub(crate) fn elements_diff(desired: &Elements, current: &Elements) -> Elements {
-    let none = BTreeSet::new();
-    desired
-        .iter()
-        .map(|(set, elements)| {
-            let present = current.get(set).unwrap_or(&none);
-            (set.clone(), elements.difference(present).cloned().collect::<BTreeSet<_>>())
-        })
-        .filter(|(_, elements)| !elements.is_empty())
-        .collect()
 }

@@ -28,6 +28,13 @@ fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -
         mix(&mut network.endpoints, &theirs.endpoints, takes);
     }
     mix(&mut intent.rules, &other.rules, takes);
+    // backends come and go
+    for rules in intent.rules.values_mut().flat_map(|tables| Arc::make_mut(tables).values_mut()) {
+        rules.elements.values_mut().for_each(|slots| slots.retain(|_| !takes()));
+        for slot in (0..6).filter(|_| takes()) {
+            rules.entry("slots", &slot.to_string(), "10.0.0.9");
+        }
+    }
     let mut seldom = || takes() && takes();
     mix(&mut intent.networks, &other.networks, &mut seldom);
     mix(&mut intent.physical, &other.physical, &mut seldom);
@@ -41,8 +48,9 @@ fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -
     intent
 }
 
-/// No address is given twice.
+/// As the agent makes them: a sandbox with rules is served names, and no address is given twice.
 fn sound(mut intent: Intent) -> Intent {
+    intent.sandboxes.insert("s0".into());
     for network in intent.networks.values_mut() {
         let mut given = BTreeSet::new();
         network.remotes.retain(|_, remote| given.insert(remote.addresses.clone()));
@@ -73,7 +81,7 @@ proptest! {
         let (key, namespace) = all.iter().nth(n % all.len()).expect("one of them");
         let mut scope = Scope::default();
         scope.add(key.clone());
-        let [part] = scope.narrow([&intent]).each_ref().map(NodeState::from_intent);
+        let [part, _] = scope.narrow([&intent; 2]).each_ref().map(NodeState::from_intent);
         prop_assert_eq!(&part.namespaces[key], namespace);
         for (far, name) in namespace.links.values().filter_map(|link| link.far_end()) {
             prop_assert_eq!(part.link(far, name), whole.link(far, name));
