@@ -27,7 +27,6 @@ use gossip::{
 };
 use keeper::FileId;
 use keeper::process::Process;
-use overlay::NetnsKey;
 use overlay::kernel::netns::Netns;
 use plugins::Attachment;
 use tokio::time::timeout;
@@ -258,13 +257,9 @@ fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), F
             .hint("overlayd run makes a fresh one"));
     }
     let kept = agent.local.kept();
-    let known: BTreeSet<_> = kept.endpoints.values().map(|e| &e.sandbox).collect();
-    let same = |sandbox: &&&String| {
-        let mounted = agent.kernel.mounts().path(&NetnsKey::Sandbox((**sandbox).clone()));
-        mounted.is_ok_and(|path| FileId::of(&path).is_ok_and(|there| there == wanted))
-    };
-    if let Some(sandbox) = known.iter().find(same) {
-        return Ok(((*sandbox).clone(), false));
+    let known = agent.kernel.sandbox_of(netns, kept.endpoints.values().map(|e| &e.sandbox));
+    if let Some(sandbox) = known.map_err(|error| failed(&error))? {
+        return Ok((sandbox.clone(), false));
     }
     let sandbox = id.short();
     agent.kernel.mount_sandbox(&sandbox, source).map_err(|error| failed(&error))?;

@@ -36,7 +36,7 @@ pub(crate) async fn run(agent: Arc<Agent>, cancel: CancellationToken) -> anyhow:
         let rest = async {
             tokio::select! {
                 // cancel-safe: watches
-                changed = kept.changed() => if changed.is_err() { cancel.cancelled().await },
+                alive = async { kept.wait_for(|kept| kept.held != held).await.is_ok() } => if !alive { cancel.cancelled().await },
                 () = rules.changed() => {}
                 () = others_than(&ours, &mut links) => {}
                 () = sleep(LOOK_AGAIN) => {}

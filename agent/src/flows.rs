@@ -149,10 +149,9 @@ fn due(
 ) -> BTreeSet<NetnsKey> {
     let Some(swept) = swept else { return rules.keys().cloned().collect() };
     let mut compared = Compared::default();
-    let mut ends_more = |ns: &NetnsKey, rules: &Rules| {
-        swept.get(ns).is_some_and(|before| compared.ends_more(rules, before))
-    };
-    rules.iter().filter(|(ns, rules)| ends_more(ns, rules)).map(|(ns, _)| ns.clone()).collect()
+    let both = words::side_by_side(swept, rules).filter_map(|(ns, [a, b])| Some((ns, a?, b?)));
+    let due = both.filter(|(_, before, now)| compared.ends_more(now, before));
+    due.map(|(ns, ..)| ns.clone()).collect()
 }
 
 /// The rules of many namespaces, which are made together: anew only when something has changed since.

@@ -38,6 +38,11 @@ pub(crate) fn is_meant(endpoint: &gossip::Endpoint, state: &ClusterState, text: 
 /// None, several, or one of another node.
 pub(crate) fn find_own_endpoint(joined: &Joined, name: &str) -> Result<EndpointId, Failure> {
     let state = joined.state();
+    // as programs say it
+    let by_id = name.parse().ok().and_then(|id| state.endpoints.get(&id));
+    if let Some(endpoint) = by_id.filter(|endpoint| endpoint.node == joined.id) {
+        return Ok(endpoint.body.id);
+    }
     // another node's of that name cannot be meant
     let own = state.endpoints.values().filter(|e| e.node == joined.id);
     let own: Vec<_> = own.filter(|e| is_meant(e, &state, name)).collect();

@@ -235,7 +235,7 @@ impl Reconciler {
             let path = self.kernel.mounts().path(&NetnsKey::Sandbox(sandbox.clone())).ok()?;
             Some((sandbox.clone(), path))
         };
-        let sandboxes: BTreeMap<_, _> = desired.intent.sandboxes.iter().filter_map(path).collect();
+        let sandboxes = Arc::new(desired.intent.sandboxes.iter().filter_map(path).collect());
         let ports = desired.ports.keys().copied();
         let (reserved, ports) = ports.partition(|port| desired.reserved.contains(port));
         let networks = desired.intent.networks.keys();

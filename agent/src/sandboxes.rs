@@ -1,13 +1,14 @@
 //! Ends endpoints whose sandbox is over: at once when their process ends, soon when their namespace is gone from where it was
 //! given, at start when either came meanwhile.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
+use std::iter;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use desired::local::LocalEndpoint;
+use desired::local::Kept;
 use gossip::{EndpointId, OwnLog};
 use keeper::FileId;
 use keeper::process::Process;
@@ -32,18 +33,18 @@ pub(crate) async fn run(
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut kept = agent.local.watch();
-    let mut watched = BTreeSet::new();
+    let mut watched = Arc::<Kept>::default();
     let mut ends = JoinSet::new();
     let mut looks = tokio::time::interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let endpoints = kept.borrow_and_update().endpoints.clone();
-        for (id, endpoint) in &endpoints {
-            if let (Some(process), true) = (endpoint.process, watched.insert(*id)) {
+        let now = kept.borrow_and_update().clone();
+        for (id, both) in words::changed(&watched.endpoints, &now.endpoints) {
+            if let [None, Some(process)] = both.map(|place| place?.process) {
                 ends.spawn(end_of(*id, process));
             }
         }
-        watched.retain(|id| endpoints.contains_key(id));
+        watched = now;
         tokio::select! {
             // cancel-safe: a token
             () = cancel.cancelled() => return Ok(()),
@@ -59,21 +60,11 @@ pub(crate) async fn run(
             }
             // cancel-safe: join_next takes nothing unless it returns
             Some(ended) = ends.join_next() => {
-                let (id, result) = ended?;
-                if let Err(error) = result {
-                    // attach has made sure that it can be; its endpoint stays until someone detaches it
-                    warn!(endpoint = %id.short(), %error, "a sandbox's process cannot be watched");
-                    continue;
-                }
                 let withdrawn = async {
                     let _changing = agent.changing.lock().await;
                     // with all whose process is gone as well: one after the other they would go on getting flows
-                    let kept = agent.local.kept();
-                    let gone = |place: &LocalEndpoint| place.process.is_some_and(|p| !p.has_pid());
-                    let gone = kept.endpoints.iter().filter(|(_, place)| gone(place));
-                    let mut over: BTreeSet<_> = gone.map(|(id, _)| *id).collect();
-                    over.insert(id);
-                    let over: Vec<_> = over.into_iter().collect();
+                    let all = iter::once(ended).chain(iter::from_fn(|| ends.try_join_next()));
+                    let over: Vec<_> = all.flatten().flatten().collect();
                     withdraw(&agent, &joined, &over, "its process ended").await;
                 };
                 // a withdrawal that the end of the membership cuts short is finished at the next start
@@ -112,8 +103,11 @@ fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
     }
 }
 
-async fn end_of(id: EndpointId, process: Process) -> (EndpointId, io::Result<()>) {
-    (id, process.ended().await)
+/// The endpoint, when its process has ended.
+async fn end_of(id: EndpointId, process: Process) -> Option<EndpointId> {
+    // attach has made sure that it can be; its endpoint stays until someone detaches it
+    let unwatched = |error: &io::Error| warn!(endpoint = %id.short(), %error, "a sandbox's process cannot be watched");
+    process.ended().await.inspect_err(unwatched).ok().map(|()| id)
 }
 
 /// Ends what a crash or a reboot left, before the first attach. The caller holds `changing`: records without a sandbox, sandboxes without a record or without a process,

@@ -316,6 +316,7 @@ mod tests {
                 ("s2".into(), view(&["n2", "gone", "n1"], true)),
                 ("inside".into(), view(&["n1"], false)),
             ]
+            .map(|(name, view)| (name, view.into()))
             .into(),
             ttl: 5,
             ..Zones::default()

@@ -56,7 +56,7 @@ impl ZonesChange {
         Self {
             whole: false,
             networks: changed(&old.networks, &new.networks, zone),
-            sandboxes: changed(&old.sandboxes, &new.sandboxes, |_, new| new.clone()),
+            sandboxes: changed(&old.sandboxes, &new.sandboxes, |_, new| (**new).clone()),
             ttl: (old.ttl != new.ttl).then_some(new.ttl),
             upstreams: (old.upstreams != new.upstreams).then(|| new.upstreams.clone()),
         }
@@ -110,18 +110,14 @@ fn changed<K: Ord + Clone, V: PartialEq, C>(
     new: &BTreeMap<K, V>,
     change: impl Fn(Option<&V>, &V) -> C,
 ) -> BTreeMap<K, Option<C>> {
-    let gone = old.keys().filter(|key| !new.contains_key(*key)).map(|key| (key.clone(), None));
-    let put = new.iter().filter_map(|(key, value)| {
-        let before = old.get(key);
-        (before != Some(value)).then(|| (key.clone(), Some(change(before, value))))
-    });
-    gone.chain(put).collect()
+    let changed = words::changed(old, new);
+    changed.map(|(key, [old, new])| (key.clone(), new.map(|new| change(old, new)))).collect()
 }
 
-fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<V>>) {
+fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<impl Into<V>>>) {
     for (key, value) in changes {
         match value {
-            Some(value) => map.insert(key, value),
+            Some(value) => map.insert(key, value.into()),
             None => map.remove(&key),
         };
     }
@@ -171,8 +167,8 @@ mod tests {
             host in prop::collection::vec(address(), 0..2),
             forward in any::<bool>(),
             engine in any::<bool>(),
-        ) -> SandboxView {
-            SandboxView { networks, host, forward, engine, ..SandboxView::default() }
+        ) -> std::sync::Arc<SandboxView> {
+            SandboxView { networks, host, forward, engine, ..SandboxView::default() }.into()
         }
     }
 

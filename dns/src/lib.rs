@@ -15,7 +15,7 @@
 //! let app = Zone { name: "app".into(), ..Zone::default() };
 //! zones.networks.insert("app".into(), app);
 //! zones.networks.get_mut("app").unwrap().names.insert("web".into(), vec!["10.128.0.2".parse().unwrap()]);
-//! zones.sandboxes.insert("s1".into(), SandboxView { networks: vec!["app".into()], ..SandboxView::default() });
+//! zones.sandboxes.insert("s1".into(), SandboxView { networks: vec!["app".into()], ..SandboxView::default() }.into());
 //!
 //! let name = Name::from_str("Web.app.").unwrap();
 //! assert!(matches!(dns::answer(&zones, "s1", &name, RecordType::A), Answer::Found(found) if found.len() == 1));

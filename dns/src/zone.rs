@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Everything that this host's resolvers answer from. Sent whole to whoever holds the sockets.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Everything that this host's resolvers answer from. It travels as [`ZonesChange`](crate::ZonesChange)s.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zones {
     /// The zone of each network with a local endpoint, by a key that [`SandboxView::networks`] uses.
     pub networks: BTreeMap<String, Zone>,
-    /// What each sandbox sees, by the sandbox's id.
-    pub sandboxes: BTreeMap<String, SandboxView>,
+    /// What each sandbox sees, by the sandbox's id. Most see the same.
+    pub sandboxes: BTreeMap<String, Arc<SandboxView>>,
     /// Lifetime of an answer, in seconds.
     pub ttl: u32,
     /// Where everything else is asked.

@@ -70,7 +70,7 @@ fn zones(upstream: Option<SocketAddr>) -> Zones {
     let view = SandboxView { networks: vec!["n".into()], forward: true, ..Default::default() };
     Zones {
         networks: [("n".into(), zone)].into(),
-        sandboxes: [("s".into(), view)].into(),
+        sandboxes: [("s".into(), view.into())].into(),
         ttl: 5,
         upstreams: Upstreams { servers: upstream.into_iter().collect() },
     }
@@ -260,7 +260,7 @@ async fn reply_that_the_upstream_cuts_is_fetched_by_stream() {
 /// With an engine in the sandbox, which is internal to us or not.
 fn with_engine(upstream: SocketAddr, forward: bool) -> Zones {
     let mut zones = zones(Some(upstream));
-    let view = zones.sandboxes.get_mut("s").unwrap();
+    let view = Arc::make_mut(zones.sandboxes.get_mut("s").unwrap());
     (view.engine, view.forward) = (true, forward);
     zones
 }

@@ -7,7 +7,7 @@
 //! there is: a relay can leave nothing out, and what was superseded or deleted can be told from what is missing.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use words::Hash;
 
@@ -17,7 +17,8 @@ use crate::record::{self, Draft, Record, RecordError, RecordKey, Stamp};
 /// The live entries of one log, with the hash over them.
 #[derive(Clone, Debug, Default)]
 pub struct LiveSet {
-    buckets: BTreeMap<u8, Bucket>,
+    /// Shared: each write is signed on a copy of the set.
+    buckets: BTreeMap<u8, Arc<Bucket>>,
     /// Computed when it is asked for, which is often: whenever nodes compare what they hold.
     root: OnceLock<Hash>,
 }
@@ -113,7 +114,7 @@ impl LiveSet {
 
     pub(crate) fn put(&mut self, key: RecordKey, content: Option<Hash>) {
         let index = Self::bucket_of(&key);
-        let bucket = self.buckets.entry(index).or_default();
+        let bucket = Arc::make_mut(self.buckets.entry(index).or_default());
         match content {
             Some(hash) => bucket.entries.insert(key, hash),
             None => bucket.entries.remove(&key),
@@ -132,7 +133,7 @@ impl<'a> FromIterator<&'a Record> for LiveSet {
         let mut set = Self::default();
         for record in records.into_iter().filter(|record| record.is_lasting()) {
             let key = record.record_key();
-            let bucket = set.buckets.entry(Self::bucket_of(&key)).or_default();
+            let bucket = Arc::make_mut(set.buckets.entry(Self::bucket_of(&key)).or_default());
             bucket.entries.insert(key, record.content_hash());
         }
         set

@@ -25,6 +25,7 @@ mod zones;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use dns::Zones;
 use gossip::service::Selection;
@@ -58,7 +59,7 @@ pub struct Desired {
     /// The data plane.
     pub intent: Intent,
     /// What the resolvers answer.
-    pub zones: Zones,
+    pub zones: Arc<Zones>,
     /// Published ports that this host should hold.
     pub ports: BTreeMap<HostPort, Publisher>,
     /// Those of them that container engines hold themselves.
@@ -66,7 +67,7 @@ pub struct Desired {
     /// How the keeper carries encrypted networks to other hosts, if there are any and the kernel does not.
     pub tunnels: Option<Tunnels>,
     /// What each endpoint of this host lives as long as.
-    pub lives: BTreeMap<EndpointId, Life>,
+    pub lives: Arc<BTreeMap<EndpointId, Life>>,
     /// Endpoints on networks of this host that are left out, and why.
     pub left_out: BTreeMap<EndpointId, String>,
 }
@@ -87,6 +88,9 @@ pub fn compute(
             left_out.extend(standing.reason(state).map(|reason| (*id, reason)));
         }
     }
+    let mut here: Vec<_> = local.endpoints(state).collect();
+    // the network with the default route first, then by interface
+    here.sort_by_key(|(_, place)| (&place.sandbox, !place.default_route, &place.ifname));
     let legs = Legs::new(local, &sites);
     let (mut networks, mut stations) = (BTreeMap::new(), Stations::new());
     let mut physical = BTreeMap::new();
@@ -113,12 +117,12 @@ pub fn compute(
         services::balanced(state, local, unreachable, &rings, &selection, &sites, &published);
     let own = own::balanced(state, &sites, &published);
     let others = state.nodes.keys().filter(|node| **node != local.id);
-    let mut rules = tables::sandboxes(state, peers, &selection, local, &balanced, &legs);
+    let mut rules = tables::sandboxes(state, peers, &selection, local, &here, &balanced, &legs);
     rules.extend(tables::mesh(state, local, &sites, &networks, &balanced, &own));
     let tunnels = tunnels::tunnels(state, peers, local, &stations);
     let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
     let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));
-    let zones = zones::zones(state, local, unreachable, &sites, &balanced);
+    let zones = zones::zones(state, local, unreachable, &here, &sites, &balanced);
     let intent = Intent {
         sandboxes: zones.sandboxes.keys().cloned().collect(),
         underlay: overlay::Underlay {
@@ -140,11 +144,11 @@ pub fn compute(
     let reserved = published.reserved(state);
     Desired {
         intent,
-        zones,
+        zones: Arc::new(zones),
         ports: published.ports,
         reserved,
         tunnels: tunnels.filter(|_| !local.wireguard_in_kernel),
-        lives: lives(state, local),
+        lives: Arc::new(lives(&here, local)),
         left_out,
     }
 }
@@ -161,15 +165,15 @@ pub fn names(state: &ClusterState, unreachable: &Unreachable, local: &LocalNode)
 }
 
 /// An endpoint ends with its process, or when the namespace is gone from where an engine or a person has it.
-fn lives(state: &ClusterState, local: &LocalNode) -> BTreeMap<EndpointId, Life> {
-    let life = |(endpoint, place): (&gossip::Endpoint, &LocalEndpoint)| {
+fn lives(here: &[Placed<'_>], local: &LocalNode) -> BTreeMap<EndpointId, Life> {
+    let life = |(endpoint, place): &Placed<'_>| {
         let id = endpoint.body.id;
         let engine =
             local.kept.engines.get(&id).map(|engine| &engine.key).filter(|key| !key.is_empty());
         let namespace = local.kept.given.get(&id).or(engine).map(PathBuf::from);
         (id, Life { process: place.process, namespace })
     };
-    local.endpoints(state).map(life).collect()
+    here.iter().map(life).collect()
 }
 
 /// Bytes of MTU inside a network on this host: its own setting, or what the underlay link leaves after VXLAN, and WireGuard if it is encrypted.
@@ -207,6 +211,14 @@ pub fn uplink(state: &ClusterState, network: &Network, local: &LocalNode, slot: 
     Uplink { host: ends(even), inner: ends(odd) }
 }
 
+/// An endpoint of this host, and where it is.
+type Placed<'a> = (&'a gossip::Endpoint, &'a LocalEndpoint);
+
+/// Each sandbox with its endpoints, of those in order of their sandboxes.
+fn by_sandbox<'a>(here: &'a [Placed<'a>]) -> impl Iterator<Item = (&'a String, &'a [Placed<'a>])> {
+    here.chunk_by(|(_, a), (_, b)| a.sandbox == b.sandbox).map(|its| (&its[0].1.sandbox, its))
+}
+
 /// A network that this host takes part in, and how its endpoints stand.
 struct Site<'a> {
     network: &'a Network,
@@ -231,7 +243,7 @@ impl<'a> Site<'a> {
         let counts = |id| standings.get(id).is_some_and(ClaimState::counts);
         let on_it = state.endpoints.on(network.id);
         let mut endpoints: Vec<_> = on_it.filter(|e| counts(&e.body.id)).collect();
-        endpoints.sort_by_key(|endpoint| (endpoint.claimed, endpoint.body.id));
+        endpoints.sort_by_cached_key(|endpoint| (endpoint.claimed, endpoint.body.id));
         Self { network, need, meshed, standings, endpoints }
     }
 }

@@ -13,7 +13,7 @@ use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, upli
 use super::policy_routing::Legs;
 use super::published::Within;
 use super::services::Balanced;
-use super::{Peers, Site};
+use super::{Peers, Placed, Site, by_sandbox};
 use crate::local::LocalNode;
 
 /// Tables by namespace.
@@ -25,14 +25,12 @@ pub(super) fn sandboxes(
     peers: &Peers,
     selection: &Selection<'_>,
     local: &LocalNode,
+    here: &[Placed<'_>],
     balanced: &Balanced,
     legs: &Legs,
 ) -> Tables {
-    let mut seen: BTreeMap<&str, BTreeSet<NetworkId>> = BTreeMap::new();
-    for (endpoint, place) in local.endpoints(state) {
-        seen.entry(&place.sandbox).or_default().insert(endpoint.body.network);
-    }
-    let on: BTreeSet<_> = seen.values().flatten().copied().collect();
+    let networks = |of: &[Placed<'_>]| of.iter().map(|(e, _)| e.body.network).collect();
+    let on: BTreeSet<_> = networks(here);
     let within = Within::new(state, selection, peers, local);
     let (nodes, ports) = (within.nodes(), within.ports());
     let brings = |network: NetworkId| {
@@ -56,14 +54,15 @@ pub(super) fn sandboxes(
         Arc::new(BTreeMap::from([(Family::Inet, rules)]))
     };
     let mut alike = BTreeMap::new();
-    let table = |(sandbox, on): (&str, BTreeSet<NetworkId>)| {
+    let table = |(sandbox, its): (&String, _)| {
+        let on = networks(its);
         let tables = match legs.of(sandbox) {
             [] => alike.entry(on).or_insert_with_key(|on| tables(on, &[])).clone(),
             legs => tables(&on, legs),
         };
         (NetnsKey::Sandbox(sandbox.to_owned()), tables)
     };
-    seen.into_iter().map(table).collect()
+    by_sandbox(here).map(table).collect()
 }
 
 /// What carries published ports: the tables of networks through which some node publishes one, and this host's, if it publishes any itself.

@@ -1,28 +1,31 @@
 //! The names of this host's networks, and what each of its sandboxes sees.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use dns::{SandboxView, Upstreams, Zone, Zones};
 use gossip::{ClusterState, Endpoint, NodeId};
 
 use super::services::{self, Balanced};
 use super::unreachable::Unreachable;
-use super::{Site, srv, uplink};
+use super::{Placed, Site, by_sandbox, srv, uplink};
 use crate::addresses::addresses_of;
-use crate::local::{LocalEndpoint, LocalNode};
+use crate::local::LocalNode;
 
 /// Zones by network id, and what each sandbox on this host sees of them.
 pub(super) fn zones(
     state: &ClusterState,
     local: &LocalNode,
     unreachable: &Unreachable,
+    placed: &[Placed<'_>],
     sites: &[Site<'_>],
     balanced: &Balanced,
 ) -> Zones {
     let here: Vec<_> = sites.iter().filter(|site| site.need.endpoint).collect();
     Zones {
-        sandboxes: sandboxes(state, local, sites),
+        sandboxes: sandboxes(state, local, placed, sites),
         upstreams: Upstreams { servers: local.dns_upstreams.clone() },
         ..named(state, local, unreachable, here, balanced)
     }
@@ -64,14 +67,15 @@ fn zone(state: &ClusterState, own: NodeId, unreachable: &Unreachable, site: &Sit
         addresses_of(endpoint).filter(|_| !is_out).collect()
     };
     let mut names: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
-    let mut pointers = BTreeMap::new();
+    let mut pointers = Vec::new();
     for endpoint in endpoints.iter().filter(|endpoint| endpoint.conflict.is_none()) {
         let Some(name) = endpoint.body.name.as_deref().map(str::to_lowercase) else { continue };
-        if names.contains_key(&name) || !may_name(endpoint, &name) {
-            continue;
+        if may_name(endpoint, &name)
+            && let Entry::Vacant(free) = names.entry(name)
+        {
+            pointers.extend(addresses_of(endpoint).map(|address| (address, free.key().clone())));
+            free.insert(in_reach(endpoint));
         }
-        pointers.extend(addresses_of(endpoint).map(|address| (address, name.clone())));
-        names.insert(name, in_reach(endpoint));
     }
     let mut aliases: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     for endpoint in endpoints {
@@ -96,45 +100,45 @@ fn zone(state: &ClusterState, own: NodeId, unreachable: &Unreachable, site: &Sit
         None => network.settings.name.to_lowercase(),
         Some(_) => network.id.to_string(),
     };
-    Zone { name, names, pointers, services: BTreeMap::new() }
+    Zone { name, names, pointers: pointers.into_iter().collect(), services: BTreeMap::new() }
 }
 
 fn sandboxes(
     state: &ClusterState,
     local: &LocalNode,
+    placed: &[Placed<'_>],
     sites: &[Site<'_>],
-) -> BTreeMap<String, SandboxView> {
-    let mut attached: BTreeMap<&str, Vec<(&LocalEndpoint, &Site<'_>)>> = BTreeMap::new();
-    for (endpoint, place) in local.endpoints(state) {
-        if local.kept.engines.get(&endpoint.body.id).is_some_and(|engine| !engine.mounted) {
-            continue;
-        }
-        let site = sites.iter().find(|site| site.network.id == endpoint.body.network);
-        let Some(site) = site else { continue };
-        attached.entry(&place.sandbox).or_default().push((place, site));
-    }
-    let view = |(sandbox, mut attached): (&str, Vec<(&LocalEndpoint, &Site<'_>)>)| {
-        let own = local.kept.name_servers.get(sandbox).into_iter().flatten();
-        let servers = own.map(|server| SocketAddr::new(*server, DNS_PORT)).collect();
-        // the network with the default route first, then by interface
-        attached.sort_by_key(|(place, _)| (!place.default_route, &place.ifname));
-        let mut ways_out = attached.iter().filter_map(|(_, site)| {
-            let slot = local.kept.uplinks.get(&site.network.body.vni)?;
-            (!site.network.body.internal).then(|| uplink(state, site.network, local, *slot))
+) -> BTreeMap<String, Arc<SandboxView>> {
+    let view = |(on, servers): &(Vec<usize>, &[IpAddr])| {
+        let networks = || on.iter().map(|at| sites[*at].network);
+        let mut ways_out = networks().filter_map(|network| {
+            let slot = local.kept.uplinks.get(&network.body.vni)?;
+            (!network.body.internal).then(|| uplink(state, network, local, *slot))
         });
-        let view = SandboxView {
-            networks: attached.iter().map(|(_, site)| site.network.id.to_string()).collect(),
+        let servers = servers.iter().map(|server| SocketAddr::new(*server, DNS_PORT)).collect();
+        Arc::new(SandboxView {
+            networks: networks().map(|network| network.id.to_string()).collect(),
             host: ways_out.next().map_or_else(Vec::new, |uplink| {
                 uplink.host.iter().map(ipnet::IpNet::addr).collect()
             }),
-            forward: attached.iter().any(|(_, site)| !site.network.body.internal),
+            forward: networks().any(|network| !network.body.internal),
             // Any container that was attached may have one: who asks it sees whether it is there.
             engine: true,
             upstreams: Upstreams { servers },
-        };
-        (sandbox.to_owned(), view)
+        })
     };
-    attached.into_iter().map(view).collect()
+    let site = |(endpoint, _): &Placed<'_>| {
+        let is_there = local.kept.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
+        sites.iter().position(|site| site.network.id == endpoint.body.network).filter(|_| is_there)
+    };
+    let mut alike = BTreeMap::new();
+    let views = by_sandbox(placed).filter_map(|(sandbox, its)| {
+        let on: Vec<_> = its.iter().filter_map(site).collect();
+        let servers = local.kept.name_servers.get(sandbox).map_or(&[][..], Vec::as_slice);
+        (!on.is_empty())
+            .then(|| (sandbox.clone(), alike.entry((on, servers)).or_insert_with_key(view).clone()))
+    });
+    views.collect()
 }
 
 const DNS_PORT: u16 = 53;

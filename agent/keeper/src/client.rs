@@ -43,17 +43,17 @@ use crate::tunnels::{Tunnels, TunnelsStatus};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeeperIntent {
     /// The zones.
-    pub zones: Zones,
+    pub zones: Arc<Zones>,
     /// What this host is answered, if it is.
     pub host: Option<Arc<HostNames>>,
     /// Where the namespace of each sandbox is mounted that has a name server.
-    pub sandboxes: BTreeMap<String, PathBuf>,
+    pub sandboxes: Arc<BTreeMap<String, PathBuf>>,
     /// Where the namespace of each network is mounted, by VNI.
     pub networks: BTreeMap<u32, PathBuf>,
     /// The encrypted networks, if there are any.
     pub tunnels: Option<Tunnels>,
     /// What each endpoint of this host lives as long as.
-    pub lives: BTreeMap<EndpointId, Life>,
+    pub lives: Arc<BTreeMap<EndpointId, Life>>,
     /// The ports of the host that nobody else may listen on.
     pub ports: BTreeSet<HostPort>,
     /// Further ones, which container engines hold themselves: they are none of the keeper's business.
@@ -330,6 +330,7 @@ impl Client {
         }
         let mut held = Held {
             told: None,
+            look_at: Instant::now(),
             carried: None,
             serving,
             ports: Ports::held(hello.holding),

@@ -85,14 +85,14 @@ impl LivesChange {
         old: Option<&BTreeMap<EndpointId, Life>>,
         new: &BTreeMap<EndpointId, Life>,
     ) -> Self {
-        let before = |id| old.and_then(|old| old.get(id));
-        let gone = old.into_iter().flat_map(BTreeMap::keys).filter(|id| !new.contains_key(id));
-        let changed = new.iter().filter(|(id, life)| before(id) != Some(life));
-        Self {
-            whole: old.is_none(),
-            gone: gone.copied().collect(),
-            new: changed.map(|(id, life)| (*id, life.clone())).collect(),
+        let mut change = Self { whole: old.is_none(), ..Self::default() };
+        for (id, [_, life]) in words::changed(old.unwrap_or(&BTreeMap::new()), new) {
+            match life {
+                Some(life) => change.new.extend([(*id, life.clone())]),
+                None => change.gone.extend([*id]),
+            }
         }
+        change
     }
 
     /// Whether it changes nothing.

@@ -215,13 +215,20 @@ fn intent(host: u8, sandboxes: &[(&str, &Namespace)]) -> KeeperIntent {
     let view = SandboxView { networks: vec!["n".into()], ..SandboxView::default() };
     let zones = Zones {
         networks: [("n".into(), zone)].into(),
-        sandboxes: sandboxes.iter().map(|(name, _)| (name.to_string(), view.clone())).collect(),
+        sandboxes: sandboxes
+            .iter()
+            .map(|(name, _)| (name.to_string(), view.clone().into()))
+            .collect(),
         ttl: 5,
         ..Zones::default()
     };
     let at = |(name, namespace): &(&str, &Namespace)| (name.to_string(), namespace.path());
     let sandboxes = sandboxes.iter().map(at).collect();
-    KeeperIntent { zones, sandboxes, ..KeeperIntent::default() }
+    KeeperIntent {
+        zones: Arc::new(zones),
+        sandboxes: Arc::new(sandboxes),
+        ..KeeperIntent::default()
+    }
 }
 
 fn web(host: u8) -> IpAddr {

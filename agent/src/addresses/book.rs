@@ -3,6 +3,7 @@
 //! The view shows what is used. The book adds what was just promised and stands in no record yet, and what was freed: that
 //! rests for a while, and goes back to the same name if it asks again.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -17,6 +18,9 @@ pub(super) struct Book {
     rings: BTreeMap<RingId, Memory>,
     held: Held,
 }
+
+/// Indices, each with the name of who uses it.
+type Used<'a> = BTreeMap<u128, Option<Cow<'a, str>>>;
 
 type Held = Arc<Mutex<BTreeMap<(RingId, u128), Promise>>>;
 
@@ -34,7 +38,7 @@ enum Promise {
 #[derive(Debug)]
 struct Memory {
     history: History,
-    seen: BTreeMap<u128, Option<String>>,
+    seen: Used<'static>,
 }
 
 /// An index promised to someone. Keep it until a record of this node uses the index: dropping it ends the promise, some time
@@ -72,13 +76,15 @@ impl Book {
 
     /// Notes what this node's endpoints use now, and the services to which it gave virtual addresses, and so what they have freed since the last time.
     pub(super) fn observe(&mut self, state: &ClusterState, now_ms: u64) {
-        let mut used: BTreeMap<RingId, BTreeMap<u128, Option<String>>> = BTreeMap::new();
+        let mut used: BTreeMap<RingId, Vec<_>> = BTreeMap::new();
         for endpoint in state.endpoints.values().filter(|e| e.node == self.node) {
             let Some(network) = state.networks.get(&endpoint.body.network) else { continue };
             for (ring, net) in families(network) {
                 let index = address_of(endpoint, ring).and_then(|a| ipam::subnet::index(net, a));
                 let Some(index) = index else { continue };
-                used.entry(ring).or_default().insert(index, endpoint.body.name.clone());
+                used.entry(ring)
+                    .or_default()
+                    .push((index, endpoint.body.name.as_deref().map(Cow::from)));
             }
         }
         for service in state.services.values() {
@@ -88,7 +94,7 @@ impl Book {
                 let index = |(ring, net)| Some((ring, ipam::subnet::index(net, vip.address)?));
                 for (ring, index) in families(network).filter_map(index) {
                     let name = vip_label(&service.body.spec.full_name());
-                    used.entry(ring).or_default().insert(index, Some(name));
+                    used.entry(ring).or_default().push((index, Some(name.into())));
                 }
             }
         }
@@ -96,7 +102,7 @@ impl Book {
             self.rings.entry(*ring).or_default();
         }
         for (ring, memory) in &mut self.rings {
-            memory.observe(used.remove(ring).unwrap_or_default(), now_ms);
+            memory.observe(&used.remove(ring).into_iter().flatten().collect(), now_ms);
         }
         let recorded = |(ring, index): &(RingId, u128)| {
             self.rings.get(ring).is_some_and(|memory| memory.seen.contains_key(index))
@@ -203,16 +209,17 @@ impl Drop for Hold {
 }
 
 impl Memory {
-    fn observe(&mut self, used: BTreeMap<u128, Option<String>>, now_ms: u64) {
-        for (index, name) in &self.seen {
-            if !used.contains_key(index) {
-                self.history.freed(*index, name.as_deref(), now_ms);
-            }
+    fn observe(&mut self, used: &Used<'_>, now_ms: u64) {
+        let changed = words::changed(&self.seen, used);
+        for index in changed.map(|(index, _)| *index).collect::<Vec<_>>() {
+            let before = self.seen.remove(&index).flatten();
+            let Some(name) = used.get(&index) else {
+                self.history.freed(index, before.as_deref(), now_ms);
+                continue;
+            };
+            self.history.taken(index);
+            self.seen.insert(index, name.as_ref().map(|name| name.to_string().into()));
         }
-        for index in used.keys() {
-            self.history.taken(*index);
-        }
-        self.seen = used;
     }
 }
 

@@ -1,6 +1,6 @@
 //! Which endpoints serve a service, as far as records say; whether this node can reach them is another matter.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use words::spec::{HealthGate, Selector, ServiceSpec};
@@ -56,6 +56,7 @@ pub enum Ineligible<'a> {
 #[derive(Debug)]
 pub struct Selection<'a> {
     state: &'a ClusterState,
+    /// Of the words that its services select by.
     by_word: BTreeMap<(NetworkId, Word<'a>), Vec<&'a Endpoint>>,
 }
 
@@ -79,9 +80,17 @@ impl<'a> Selection<'a> {
     /// Sorts the endpoints of `state`.
     pub fn new(state: &'a ClusterState) -> Self {
         let mut by_word: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for endpoint in state.endpoints.values() {
+        for body in state.services.values().map(|service| &service.body) {
+            for word in body.spec.select.iter().filter_map(candidates) {
+                by_word.extend(body.networks.keys().map(|network| ((*network, word), Vec::new())));
+            }
+        }
+        let networks: BTreeSet<_> = by_word.keys().map(|(network, _)| *network).collect();
+        for endpoint in networks.into_iter().flat_map(|network| state.endpoints.on(network)) {
             for word in words(endpoint) {
-                by_word.entry((endpoint.body.network, word)).or_default().push(endpoint);
+                if let Some(found) = by_word.get_mut(&(endpoint.body.network, word)) {
+                    found.push(endpoint);
+                }
             }
         }
         Self { state, by_word }
@@ -147,9 +156,13 @@ impl<'a> Selection<'a> {
         let mut found: BTreeMap<EndpointId, &'a Endpoint> = BTreeMap::new();
         for network in networks {
             for word in spec.select.iter().filter_map(candidates) {
-                let endpoints = self.by_word.get(&(network, word)).into_iter().flatten();
+                let sorted = self.by_word.get(&(network, word));
+                // of a service that is not there yet
+                let all = sorted.is_none().then(|| self.state.endpoints.on(network));
+                let endpoints =
+                    sorted.into_iter().flatten().copied().chain(all.into_iter().flatten());
                 let selected = endpoints.filter(|endpoint| selects(spec, endpoint));
-                found.extend(selected.map(|endpoint| (endpoint.body.id, *endpoint)));
+                found.extend(selected.map(|endpoint| (endpoint.body.id, endpoint)));
             }
         }
         found.into_values().collect()

@@ -77,6 +77,17 @@ impl Endpoints {
     }
 }
 
+impl FromIterator<Endpoint> for Endpoints {
+    /// Of endpoints with different ids.
+    fn from_iter<I: IntoIterator<Item = Endpoint>>(endpoints: I) -> Self {
+        let mut all: Vec<_> = endpoints.into_iter().collect();
+        let key = |endpoint: &Endpoint| (endpoint.body.network, endpoint.body.id);
+        all.sort_by_cached_key(key);
+        let networks = all.iter().map(key).map(|(network, id)| (id, network)).collect();
+        Self { by_network: all.into_iter().map(|one| (key(&one), one)).collect(), networks }
+    }
+}
+
 impl Index<&EndpointId> for Endpoints {
     type Output = Endpoint;
 

@@ -25,7 +25,6 @@ use crate::record::Record;
 use crate::state::{Endpoint, Endpoints, Network};
 
 use super::View;
-use super::claims::Claims;
 
 /// Endpoints of members on known networks, removed ones included. One on a network not known (yet) is left out.
 pub(super) fn derive(view: &mut View<'_>, networks: &BTreeMap<NetworkId, Network>) -> Endpoints {
@@ -45,14 +44,13 @@ pub(super) fn derive(view: &mut View<'_>, networks: &BTreeMap<NetworkId, Network
     stated.sort_by_cached_key(|(record, body)| {
         (!body.id.is_of(record.origin), is_false(view, record), view.claim(record), record.version)
     });
-    let mut endpoints = Endpoints::default();
-    let mut claims = Claims::new();
-    let mut named = Vec::new();
+    let (mut endpoints, mut ids) = (Vec::with_capacity(stated.len()), BTreeSet::new());
+    let mut named = Vec::with_capacity(stated.len());
     for (record, body) in stated {
         if !networks.contains_key(&body.network) {
             continue;
         }
-        if endpoints.contains_key(&body.id) {
+        if !ids.insert(body.id) {
             view.refuse(record, "its id is another node's endpoint");
             continue;
         }
@@ -65,17 +63,20 @@ pub(super) fn derive(view: &mut View<'_>, networks: &BTreeMap<NetworkId, Network
             let name = (body.network, name.to_lowercase());
             let weight: (bool, Reverse<Option<Hlc>>, bool, Claim) =
                 (!replaced_for.is_empty(), Reverse(said), is_false(view, record), claimed);
-            claims.claim(name.clone(), weight, body.id);
-            named.push((name, body.id));
+            named.push((name, weight, body.id, endpoints.len()));
         }
         let (node, body, conflict) = (record.origin, body.clone(), None);
         let endpoint = Endpoint { node, body, claimed, first_for, replaced_for, conflict };
-        endpoints.insert(endpoint);
+        endpoints.push(endpoint);
     }
-    for (name, id) in named {
-        endpoints.get_mut(&id).expect("just made").conflict = claims.conflict(&name, id);
+    // the lowest claim holds
+    named.sort_unstable();
+    for rivals in named.chunk_by(|a, b| a.0 == b.0) {
+        for (.., at) in &rivals[1..] {
+            endpoints[*at].conflict = Some(rivals[0].2);
+        }
     }
-    endpoints
+    endpoints.into_iter().collect()
 }
 
 /// Whether the date of a record is known to be false.

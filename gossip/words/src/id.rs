@@ -1,5 +1,6 @@
 //! Identifiers: fixed bytes, shown as lower-case base32 without padding (RFC 4648, section 6).
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
@@ -24,8 +25,26 @@ pub enum ParseIdError {
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $bytes:literal, $what:literal) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub struct $name([u8; $bytes]);
+
+        /// That of the bytes. They are random, so the first nearly always decides, without a call of `memcmp`.
+        impl Ord for $name {
+            #[inline]
+            fn cmp(&self, other: &Self) -> Ordering {
+                match self.0[0].cmp(&other.0[0]) {
+                    Ordering::Equal if self.0 != other.0 => self.0.cmp(&other.0),
+                    order => order,
+                }
+            }
+        }
+
+        impl PartialOrd for $name {
+            #[inline]
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
+            }
+        }
 
         impl $name {
             /// Length in bytes.
@@ -49,7 +68,7 @@ macro_rules! id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&base32().encode(&self.0))
+                f.write_str(base32().encode_mut_str(&self.0, &mut [0; usize::div_ceil($bytes * 8, 5)]))
             }
         }
 

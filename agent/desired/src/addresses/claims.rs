@@ -1,6 +1,6 @@
 //! Whether who claims an address may use it, judged from one view.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 
 use gossip::service::Claim;
@@ -125,7 +125,8 @@ pub fn claim_states(state: &ClusterState) -> BTreeMap<EndpointId, ClaimState> {
 pub fn claim_state(state: &ClusterState, endpoint: &Endpoint) -> ClaimState {
     let network = state.networks.get(&endpoint.body.network);
     let spaces = network.map_or_else(Vec::new, |network| Rings::new(state).of_network(network));
-    judge_all(endpoint, &spaces, &Latest::of(state, endpoint.body.network))
+    let is_its = |address: &IpAddr| addresses_of(endpoint).any(|own| own == *address);
+    judge_all(endpoint, &spaces, &Latest::of(state, endpoint.body.network, is_its))
 }
 
 /// How each endpoint of a network stands.
@@ -135,36 +136,43 @@ pub fn claim_states_on(
     network: &Network,
 ) -> BTreeMap<EndpointId, ClaimState> {
     let spaces = rings.of_network(network);
-    let latest = Latest::of(state, network.id);
+    let latest = Latest::of(state, network.id, |_| true);
     let judge = |endpoint: &Endpoint| (endpoint.body.id, judge_all(endpoint, &spaces, &latest));
     state.endpoints.on(network.id).map(judge).collect()
 }
 
 /// Of those to whom one node gave one address, the last: the others end, and that has not arrived yet.
+/// Only of addresses that were given more than once.
 #[derive(Debug, Default)]
-pub(super) struct Latest(BTreeMap<(NodeId, IpAddr), (Claim, User)>);
+pub(super) struct Latest(BTreeMap<(NodeId, IpAddr), User>);
 
 impl Latest {
-    /// Of one network.
-    pub(super) fn of(state: &ClusterState, network: NetworkId) -> Self {
-        let mut latest = Self::default();
+    /// Of those addresses of one network that `matter`.
+    pub(super) fn of(
+        state: &ClusterState,
+        network: NetworkId,
+        matter: impl Fn(&IpAddr) -> bool,
+    ) -> Self {
+        let mut given: Vec<((NodeId, IpAddr), Claim, User)> = Vec::new();
         for endpoint in state.endpoints.on(network) {
-            for address in addresses_of(endpoint) {
+            for address in addresses_of(endpoint).filter(&matter) {
                 let user = User::Endpoint(endpoint.body.id);
-                latest.note(endpoint.node, address, endpoint.claimed, user);
+                given.push(((endpoint.node, address), endpoint.claimed, user));
             }
         }
-        for (service, address) in stated_vips(state, network) {
+        for (service, address) in stated_vips(state, network).filter(|(_, vip)| matter(vip)) {
             for claim in claims(service, network, address) {
-                latest.note(claim.1, address, claim, User::Service(service.id));
+                given.push(((claim.1, address), claim, User::Service(service.id)));
             }
         }
+        let mut seen = HashSet::with_capacity(given.len());
+        let twice: BTreeSet<_> =
+            given.iter().map(|((_, ip), ..)| *ip).filter(|ip| !seen.insert(*ip)).collect();
+        given.retain(|((_, address), ..)| twice.contains(address));
+        given.sort_unstable();
+        let mut latest = Self::default();
+        latest.0.extend(given.into_iter().map(|(what, _, user)| (what, user)));
         latest
-    }
-
-    fn note(&mut self, node: NodeId, address: IpAddr, claim: Claim, user: User) {
-        let last = self.0.entry((node, address)).or_insert((claim, user));
-        *last = (*last).max((claim, user));
     }
 }
 
@@ -199,7 +207,7 @@ pub(super) fn judge(
             false => ClaimState::Pending { address, owner: holder },
         };
     }
-    let last = latest.0.get(&(holder, address)).map(|(_, user)| *user);
+    let last = latest.0.get(&(holder, address)).copied();
     match last.filter(|last| *last != user) {
         Some(by) => ClaimState::Superseded { address, by },
         None if owner.contested => ClaimState::HeldContested { address },

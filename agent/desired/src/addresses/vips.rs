@@ -4,7 +4,7 @@
 //! record of the service by the *owner of the index* states it: only the owner hands an index out, and it counts what any
 //! service states of its indices as used.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use gossip::service::Service;
@@ -21,7 +21,8 @@ pub fn vips_on(
     network: &Network,
 ) -> BTreeMap<(ServiceId, IpAddr), ClaimState> {
     let spaces = rings.of_network(network);
-    let latest = Latest::of(state, network.id);
+    let vips: BTreeSet<_> = stated_vips(state, network.id).map(|(_, vip)| vip).collect();
+    let latest = Latest::of(state, network.id, |address| vips.contains(address));
     let stated = stated_vips(state, network.id);
     let judge = |(service, address): (&Service, IpAddr)| {
         let user = User::Service(service.id);

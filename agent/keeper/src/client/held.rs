@@ -10,9 +10,11 @@ use api::error::Chain;
 use dns::ZonesChange;
 use dns::server::Sockets;
 use overlay::kernel::netns::Netns;
+use tokio::time::Instant;
+use words::changed;
 
 use super::ports::Ports;
-use super::{ClientError, ENCRYPTED, HostNames, KeeperIntent, request};
+use super::{ClientError, ENCRYPTED, HostNames, KeeperIntent, LOOK_AGAIN, request};
 use crate::file_id::FileId;
 use crate::frames::Frames;
 use crate::message::{self, LivesChange, Request};
@@ -25,6 +27,8 @@ pub(super) struct Held {
     /// The intent whose encrypted networks it carries; `None` if it does not carry all.
     pub(super) carried: Option<Arc<KeeperIntent>>,
     pub(super) serving: BTreeMap<String, FileId>,
+    /// When to see again whether the sandboxes that it serves are still in the same namespaces.
+    pub(super) look_at: Instant,
     /// Why it does not answer this host.
     pub(super) host: Option<String>,
     pub(super) ports: Ports,
@@ -39,18 +43,24 @@ impl Held {
     ) -> Result<BTreeMap<String, ClientError>, ClientError> {
         // The zones come first: a sandbox has its names from its first question on.
         let change = match &self.told {
+            Some(old) if Arc::ptr_eq(&old.zones, &intent.zones) => ZonesChange::default(),
             Some(old) => ZonesChange::between(&old.zones, &intent.zones),
             None => ZonesChange::whole(&intent.zones),
         };
         // Also if nothing changed: an answer shows that it does not hang.
         request(frames, &Request::Zones(change), &[]).await?;
         self.bring_domain(frames, intent.host.as_deref()).await?;
-        let lives = self.told.as_deref().map(|old| &old.lives);
+        let lives = self.told.as_deref().map(|old| &*old.lives);
         let lives = LivesChange::between(lives, &intent.lives);
         if !lives.is_empty() {
             request(frames, &Request::Lives(lives), &[]).await?;
         }
-        self.told = Some(intent.clone());
+        let before = self.told.replace(intent.clone());
+        // While things change, and but for now and then, only sandboxes that do are looked at.
+        let before = before.filter(|before| *before != intent && Instant::now() < self.look_at);
+        if before.is_none() {
+            self.look_at = Instant::now() + LOOK_AGAIN;
+        }
 
         let mut failures = BTreeMap::new();
         // Before the sandboxes: after a keeper has died frames wait for this.
@@ -66,7 +76,10 @@ impl Held {
         }
 
         let mut places: BTreeMap<String, (&Path, Answers)> = BTreeMap::new();
-        let sandboxes = intent.sandboxes.iter();
+        let none = BTreeMap::new();
+        let changed =
+            changed(before.as_ref().map_or(&none, |old| &old.sandboxes), &intent.sandboxes);
+        let sandboxes = changed.filter_map(|(name, [_, at])| Some((name, at?)));
         places.extend(sandboxes.map(|(name, at)| (name.clone(), (at.as_path(), Answers::Names))));
         let networks = intent.networks.iter();
         places.extend(
@@ -75,7 +88,8 @@ impl Held {
         let host = intent.host.as_ref().map(|host| (message::host(host.listen), host.listen));
         let own = Path::new("/proc/self/ns/net");
         places.extend(host.iter().map(|(name, at)| (name.clone(), (own, Answers::Host(*at)))));
-        let gone = self.serving.keys().filter(|name| !places.contains_key(*name));
+        let is_wanted = |name| intent.sandboxes.contains_key(name) || places.contains_key(name);
+        let gone = self.serving.keys().filter(|name| !is_wanted(*name));
         for name in gone.cloned().collect::<Vec<_>>() {
             self.drop(frames, &name).await?;
         }
@@ -115,6 +129,9 @@ impl Held {
         // Another program may have the port: then nothing is wrong with the keeper.
         let refused = host.and_then(|(name, _)| failures.remove(&name));
         self.host = refused.map(|error| Chain(&error).to_string());
+        if !failures.is_empty() {
+            self.look_at = Instant::now();
+        }
         self.ports.bring_to(frames, &intent.ports).await?;
         Ok(failures)
     }
@@ -128,6 +145,7 @@ impl Held {
         let Some(host) = host else { return Ok(()) };
         let old = self.told.as_ref().and_then(|old| old.host.as_deref());
         let zones = match old {
+            Some(old) if std::ptr::eq(old, host) => return Ok(()),
             Some(old) => ZonesChange::between(&old.zones, &host.zones),
             None => ZonesChange::whole(&host.zones),
         };
