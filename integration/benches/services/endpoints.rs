@@ -1,18 +1,22 @@
 //! What it costs a host to start and end an endpoint, by how many it has already.
 
+use std::fs;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use integration::{Lab, eventually};
+use integration::{Host, Job, Lab, eventually};
 
 use crate::stats::median;
 use crate::{Effort, work};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     println!("\n### An endpoint more, by how many there are\n");
-    println!("`overlayd run --network app -- true`, {STARTS} times, on one host.\n");
     println!(
-        "| endpoints on the host | one start, ms | agent's processor time for each, ms |\n|---|---|---|"
+        "`overlayd run --network app -- true` on one host; the same as a backend of one of {SERVICES} services, which every sandbox there balances.\n"
+    );
+    println!(
+        "| endpoints on the host | start and end, ms | of the first | agent's processor time, ms | of the first | as a backend: start and end, ms | processor time, ms |\n|---|---|---|---|---|---|---|"
     );
     let lab = Lab::quiet(1)?;
     let host = lab.host(1);
@@ -20,26 +24,55 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     eventually("the agent answers", LONG, || host.json(&["status"]))?;
     host.overlayd(&["init"])?.ok()?;
     host.overlayd(&["network", "create", "app", "--subnet", "10.9.0.0/20"])?.ok()?;
-    let mut standing = Vec::new();
+    let services: String =
+        (0..SERVICES).map(|n| format!("  v{n}: {{networks: [app]}}\n")).collect();
+    let file = lab.directory().join("stack.yaml");
+    fs::write(
+        &file,
+        format!("name: p\nservices:\n{services}networks:\n  app: {{external: true}}\n"),
+    )?;
+    host.overlayd(&["apply", "-f", &file.to_string_lossy()])?.ok()?;
+    let (mut standing, mut first) = (Vec::new(), None);
     for count in effort.endpoints {
         while standing.len() < *count {
-            let name = format!("s{}", standing.len());
-            standing.push(host.run("app", &name, &["sleep", "3600"])?);
+            let (name, service) = (format!("s{}", standing.len()), format!("v{}", standing.len()));
+            standing.push(host.run_with(
+                "app",
+                &name,
+                &["--service", &service],
+                &["sleep", "3600"],
+            )?);
         }
-        // What follows the last start is not part of the next one.
-        std::thread::sleep(effort.calm / 10);
-        let (mut took, before) = (Vec::new(), work::of_jobs(&agent)?);
-        for _ in 0..STARTS {
-            let begun = Instant::now();
-            host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
-            took.push(begun.elapsed().as_secs_f64() * 1000.0);
-        }
-        std::thread::sleep(effort.calm / 10);
-        let each = (work::of_jobs(&agent)? - before) * 1000.0 / STARTS as f64;
-        println!("| {count} | {:.0} | {each:.0} |", median(took));
+        let [took, work] = starts(effort, host, &agent, &[])?;
+        let [as_backend, its_work] = starts(effort, host, &agent, &["--service", "v0"])?;
+        let [least_took, least_work] = *first.get_or_insert([took, work]);
+        println!(
+            "| {count} | {took:.0} | {:.1} | {work:.0} | {:.1} | {as_backend:.0} | {its_work:.0} |",
+            took / least_took,
+            work / least_work
+        );
     }
     Ok(())
 }
 
-const STARTS: usize = 10;
+/// Milliseconds that one takes, and those of the agent's processor time. Medians of rounds: once a minute the agent looks at everything.
+fn starts(effort: &Effort, host: &Host, agent: &[Job], flags: &[&str]) -> Result<[f64; 2]> {
+    let command = [&["run", "--network", "app"], flags, &["--", "true"]].concat();
+    let (mut took, mut worked) = (Vec::new(), Vec::new());
+    let (count, aftermath) = (effort.containers.div_ceil(2), effort.calm / 15);
+    sleep(aftermath);
+    for _ in 0..effort.rounds.div_ceil(5) {
+        let before = work::of_jobs(agent)?;
+        for _ in 0..count {
+            let begun = Instant::now();
+            host.overlayd(&command)?.ok()?;
+            took.push(begun.elapsed().as_secs_f64() * 1000.0);
+        }
+        sleep(aftermath);
+        worked.push((work::of_jobs(agent)? - before) * 1000.0 / count as f64);
+    }
+    Ok([took, worked].map(median))
+}
+
+const SERVICES: usize = 20;
 const LONG: Duration = Duration::from_secs(30);
