@@ -1,14 +1,13 @@
 //! Ends endpoints whose sandbox is over: at once when their process ends, soon when their namespace is gone from where it was
 //! given, at start when either came meanwhile.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::iter;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use desired::local::Kept;
+use desired::local::{Kept, LocalEndpoint};
 use gossip::{EndpointId, OwnLog};
 use keeper::FileId;
 use keeper::process::Process;
@@ -60,11 +59,16 @@ pub(crate) async fn run(
             }
             // cancel-safe: join_next takes nothing unless it returns
             Some(ended) = ends.join_next() => {
+                let Some(id) = ended? else { continue };
                 let withdrawn = async {
                     let _changing = agent.changing.lock().await;
                     // with all whose process is gone as well: one after the other they would go on getting flows
-                    let all = iter::once(ended).chain(iter::from_fn(|| ends.try_join_next()));
-                    let over: Vec<_> = all.flatten().flatten().collect();
+                    let kept = agent.local.kept();
+                    let gone = |place: &LocalEndpoint| place.process.is_some_and(|p| !p.has_pid());
+                    let gone = kept.endpoints.iter().filter(|(_, place)| gone(place));
+                    let mut over: BTreeSet<_> = gone.map(|(id, _)| *id).collect();
+                    over.insert(id);
+                    let over: Vec<_> = over.into_iter().collect();
                     withdraw(&agent, &joined, &over, "its process ended").await;
                 };
                 // a withdrawal that the end of the membership cuts short is finished at the next start

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, pidfd_open, test_kill_process};
 use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -45,6 +45,12 @@ impl Process {
             Some(_pidfd) => Ok(process),
             None => Err(io::Error::from_raw_os_error(nix::errno::Errno::ESRCH as i32)),
         }
+    }
+
+    /// Whether some process has its pid: says no sooner than the kernel has forgotten it, and costs one system call.
+    pub fn has_pid(&self) -> bool {
+        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
+        pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH))
     }
 
     /// Whether it still runs.
