@@ -172,15 +172,18 @@ impl Reconciler {
             debug!(steps = plan.steps.len(), "changing the data plane");
             let report = self.kernel.apply(&plan).await;
             for error in &report.failed {
-                memory.looks.failed(&error.step);
                 let step = Failed::step(error);
+                let is_blocked = matches!(error.source, ApplyError::Blocked(_));
                 // what rests on something that failed for all is not the sandbox's fault
-                let follows = matches!(error.source, ApplyError::Blocked(_)) && !failed.is_empty();
+                let follows = is_blocked && !failed.is_empty();
                 match step.sandbox(desired) {
+                    // it is found missing when the rest is over
+                    Some(name) if resting.contains(&name) && is_blocked => continue,
                     Some(name) if resting.contains(&name) => {}
                     Some(name) if !follows => sandboxes.entry(name).or_default().push(step),
                     _ => failed.push(step),
                 }
+                memory.looks.failed(&error.step);
             }
         }
         memory.left = Some(desired.clone());

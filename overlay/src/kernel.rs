@@ -143,10 +143,11 @@ impl Kernel {
     ///
     /// As [`Mounts::unmount`].
     pub fn unmount_sandbox(&self, name: &str) -> Result<(), NetnsError> {
-        let ns = NetnsKey::Sandbox(name.into());
-        self.ignore(&ns);
-        self.mounted().remove(name);
-        self.mounts().unmount(&ns)
+        // A pass that is in it just now keeps a socket there: the next one closes that.
+        self.replaced(name, |ns| {
+            self.ignore(ns);
+            self.mounts().unmount(ns)
+        })
     }
 
     /// Which of these sandboxes a namespace is mounted as, if any.

@@ -279,6 +279,9 @@ async fn who_undoes_everything_in_a_sandbox_is_left_alone_and_holds_up_nobody() 
 
     let status = host.handle.status();
     assert!(status.in_sync && status.standing.contains(&stands), "{status:#?}");
+    sleep(60 * PAUSE).await;
+    let passes = host.handle.status().begun - status.begun;
+    assert!(passes < 25, "{passes} passes for a port that cannot be made while its sandbox rests");
     sh(&host.inside(), "ip link del br0");
     eventually("a bridge that was deleted is made again", || {
         try_sh(&web, "ping -c1 -W1 10.128.0.1").is_ok()
