@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use integration::{Job, Lab, eventually};
 
 use crate::{Effort, work};
@@ -11,14 +11,14 @@ use crate::{Effort, work};
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     println!("\n### Many hosts join at once\n");
     println!(
-        "Everyone on this one machine. *Taken for dead* counts verdicts that the first host hears of; all are false. *Calm* is the last of them after the last join.\n"
+        "Everyone on this one machine. *Taken for dead* counts how often any agent says so of another; each is false. *Calm* is the last of them after the last join.\n"
     );
     println!(
         "| hosts | all have joined, s | taken for dead | calm after, s | one agent then, % of a core |\n|---|---|---|---|---|"
     );
     for count in effort.hosts {
         let lab = Lab::quiet(*count)?;
-        let agents: Vec<Job> =
+        let mut agents: Vec<Job> =
             lab.hosts().iter().map(|host| host.spawn_agent(&[])).collect::<Result<_>>()?;
         for host in lab.hosts() {
             eventually("an agent answers", LONG, || host.json(&["status"]))?;
@@ -26,8 +26,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         let h1 = lab.host(1);
         h1.overlayd(&["init"])?.ok()?;
         let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
-        let events = h1.spawn(&["events"])?;
-        let verdicts = || events.stdout().lines().filter(|line| line.contains(" down")).count();
+        let verdicts = || agents.iter().map(|a| a.stderr().matches(DOWN).count()).sum::<usize>();
 
         let begun = Instant::now();
         let join = ["join", &h1.address(), "--token", token.trim(), "--timeout", "120s"];
@@ -39,7 +38,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         let joined = begun.elapsed();
         let (begun, mut seen, mut calm) = (Instant::now(), verdicts(), Duration::ZERO);
         while begun.elapsed() < effort.calm {
-            std::thread::sleep(Duration::from_millis(100));
+            std::thread::sleep(Duration::from_millis(500));
             let now = verdicts();
             if now > seen {
                 (seen, calm) = (now, begun.elapsed());
@@ -48,6 +47,11 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         let before = work::of_jobs(&agents)?;
         std::thread::sleep(effort.calm / 2);
         let share = (work::of_jobs(&agents)? - before) / (effort.calm / 2).as_secs_f64();
+        drop(agents.pop());
+        eventually("a true verdict is counted", LONG, || {
+            ensure!(agents[0].stderr().contains(DOWN), "the first host says nothing");
+            Ok(())
+        })?;
         println!(
             "| {count} | {:.1} | {seen} | {:.1} | {:.1} |",
             joined.as_secs_f64(),
@@ -58,4 +62,6 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
+/// What an agent logs of a member that is down, if it shares no network with it.
+const DOWN: &str = "out of reach";
 const LONG: Duration = Duration::from_secs(180);
