@@ -7,12 +7,12 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup.sh
 . integration/programs.sh
 
-# nextest runs three labs at a time, cargo one.
+# nextest runs several labs at a time, cargo one.
 if cargo nextest --version >/dev/null 2>&1; then
     profile=default
     if [ "${CI:-}" = true ]; then profile=ci; fi
     # most of them wait for something
-    threads=$(($(nproc) * 3 / 2))
+    threads=$(($(nproc) * 2))
     run_tests() {
         cargo nextest run --locked --no-fail-fast --profile "$profile" --test-threads "$threads" "$@"
     }
