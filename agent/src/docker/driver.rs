@@ -81,11 +81,9 @@ async fn until_known(mut own_log: watch::Receiver<OwnLog>, patience: Duration) {
 }
 
 /// One line, as `docker run` prints it.
-fn whole(refusal: Failure) -> String {
-    let error = refusal;
-    let causes = error.causes.iter().map(|cause| format!(": {cause}")).collect::<String>();
-    let hint = error.hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
-    format!("overlayd: {}{causes}{hint}", error.message)
+fn whole(failure: Failure) -> String {
+    let hint = failure.hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
+    format!("overlayd: {failure}{hint}")
 }
 
 /// A network that this node makes in Docker stands for one of the cluster's, which its subnet tells; a user's has none yet.
