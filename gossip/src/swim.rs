@@ -46,6 +46,8 @@ struct Peer {
     known_since: Instant,
     /// From when on it can be expected to know this node, and to have answered it.
     judged_from: Instant,
+    /// Whether a packet has come from itself.
+    has_spoken: bool,
     shown: MemberState,
 }
 
@@ -84,9 +86,18 @@ impl Swim {
                 peer.unwrap_or(Peer {
                     known_since: now,
                     judged_from: now + UNHEARD,
+                    has_spoken: false,
                     shown: MemberState::Unknown,
                 }),
             );
+        }
+        // While others join, records are late.
+        if peers.values().any(|peer| peer.known_since == now) {
+            let then = now + self.outbox.stretched(UNHEARD);
+            for peer in peers.values_mut().filter(|peer| !peer.has_spoken) {
+                peer.judged_from =
+                    then.min(peer.known_since + UNHEARD_AT_MOST).max(peer.judged_from);
+            }
         }
         self.peers = peers;
         let peers = &self.peers;
@@ -129,6 +140,7 @@ impl Swim {
         };
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.judged_from = peer.judged_from.min(now + SUSPICION_MAX);
+            peer.has_spoken = true;
         }
         if let Some(generation) = checked.own_generation.filter(|g| *g > own.generation) {
             // An earlier process of ours with a faster clock, or a forger: pass it, or peers ignore us as outdated.
@@ -190,9 +202,7 @@ impl Swim {
                 Some(State::Alive) => MemberState::Alive,
                 Some(State::Suspect) => MemberState::Suspect,
                 // foca forgets whom it declared down; we do not.
-                _ if peer.shown == MemberState::Unknown
-                    && self.outbox.now < peer.known_since + UNHEARD =>
-                {
+                _ if peer.shown == MemberState::Unknown && self.outbox.now < peer.judged_from => {
                     MemberState::Unknown
                 }
                 _ => MemberState::Down,
@@ -260,11 +270,13 @@ impl Outbox {
         match event {
             Timer::ProbeRandomMember(_)
             | Timer::SendIndirectProbe { .. }
-            | Timer::ChangeSuspectToDown { .. } => {
-                after + after.mul_f64(self.late.div_duration_f64(LATE))
-            }
+            | Timer::ChangeSuspectToDown { .. } => self.stretched(after),
             _ => after,
         }
+    }
+
+    fn stretched(&self, after: Duration) -> Duration {
+        after + after.mul_f64(self.late.div_duration_f64(LATE))
     }
 }
 
@@ -329,6 +341,8 @@ const MAX_HEARSAY: u64 = 1 << 48;
 const MAX_PASSED: u64 = 1 << 40;
 /// After so long without a word of it, a member that this process never heard of is down.
 const UNHEARD: Duration = Duration::from_secs(15);
+/// That time begins anew with each newcomer, up to this in all.
+const UNHEARD_AT_MOST: Duration = Duration::from_secs(90);
 /// How often a suspect is told by its accuser.
 const TELL_EVERY: Duration = Duration::from_millis(400);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);

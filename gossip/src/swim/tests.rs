@@ -105,6 +105,19 @@ fn a_member_that_was_never_heard_of_is_down_after_a_while() {
 }
 
 #[test]
+fn it_is_waited_for_while_others_join_but_not_for_ever() {
+    let mut net = Net::new(1);
+    let begun = net.now;
+    for last in 2..20 {
+        let swim = net.members.get_mut(&node(1)).expect("a member");
+        swim.set_peers(net.now, (1..=last).map(node));
+        net.run(Duration::from_secs(7));
+        let is_down = net.states(1)[&node(2)] == MemberState::Down;
+        assert_eq!(is_down, net.now >= begun + UNHEARD_AT_MOST, "{last}");
+    }
+}
+
+#[test]
 fn a_refuted_suspicion_does_not_become_a_verdict() {
     let mut net = Net::new(5);
     net.run(Duration::from_secs(3));
