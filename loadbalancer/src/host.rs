@@ -6,10 +6,10 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
-use nft::Rules;
+use nft::{Rules, element};
 
 use crate::publish;
-use crate::service::{Ip, Service, SourceIp};
+use crate::service::{Ip, Published, Service, SourceIp};
 
 /// What the host's table is made of.
 #[derive(Clone, Debug, Default)]
@@ -99,24 +99,20 @@ pub fn host(host: &Host<'_>) -> Rules {
 fn elements(table: &mut Rules, network: &HostNetwork<'_>) {
     for subnet in &network.subnets {
         let d = Ip::of(subnet.addr()).digit();
-        table
-            .element(format!("mesh_inside{d}"), format!("{} . {}", network.uplink, subnet.trunc()));
+        table.element(format!("mesh_inside{d}"), element![&*network.uplink, *subnet]);
     }
     for port in publish::local(&network.services).iter().filter(|port| port.published.held) {
         for ip in port.published.families() {
             let Some(inner) = network.inner.iter().find(|a| Ip::of(**a) == ip) else { continue };
-            let d = ip.digit();
-            let key = port.published.key();
-            let to = format!("{inner} . {}", port.alias);
-            match port.published.host_ip.filter(|address| !address.is_unspecified()) {
-                Some(address) => {
-                    table.entry(format!("mesh_at{d}"), &format!("{address} . {key}"), to);
-                }
-                None => table.entry(format!("mesh_pub{d}"), &key, to),
-            }
-            if port.published.source == SourceIp::Snat {
-                let key = publish::key(port.published.protocol, port.alias);
-                table.element(format!("mesh_snat{d}"), format!("{inner} . {key}"));
+            let (d, inner, alias) = (ip.digit(), *inner, port.alias);
+            let Published { protocol, port, host_ip, source, .. } = *port.published;
+            let (map, element) = match host_ip.filter(|address| !address.is_unspecified()) {
+                Some(at) => ("mesh_at", element![at, protocol, port => inner, alias]),
+                None => ("mesh_pub", element![protocol, port => inner, alias]),
+            };
+            table.element(format!("{map}{d}"), element);
+            if source == SourceIp::Snat {
+                table.element(format!("mesh_snat{d}"), element![inner, protocol, alias]);
             }
         }
     }

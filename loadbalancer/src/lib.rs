@@ -23,7 +23,7 @@
 //!     ports: Vec::new(),
 //! };
 //! let elements = inside(&Inside { services: vec![&web], ..Inside::default() });
-//! assert!(elements["vip_pick4"].contains("10.0.1.100 : goto vip_flow_16"));
+//! assert_eq!(nft::texts(&elements["vip_pick4"]), ["10.0.1.100 : goto vip_flow_16"]);
 //! assert_eq!(elements["vip_slot4"].len(), 16);
 //! assert!(sandbox(&[]).ruleset.sets.contains_key("vip_slot4"));
 //! ```

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
 use ipnet::IpNet;
-use nft::Rules;
+use nft::{Rules, Value, element};
 use words::MacAddr;
 
 use crate::count;
@@ -52,8 +52,8 @@ pub fn network(network: &Network<'_>) -> Rules {
     table.map("mesh_zones", "typeof meta mark : ct zone");
     for mark in marks(&network.routers).values() {
         // Zone 0 is that of everything else. Two routers that share a zone meet in it only by the same client port at both.
-        let zone = 1 + mark % 0xffff;
-        table.entry("mesh_zones", &format!("{mark:#x}"), zone);
+        let zone = Value::Zone(1 + (mark % 0xffff) as u16);
+        table.element("mesh_zones", element![*mark => zone]);
     }
     table.chain(
         "mesh_zone",
@@ -115,10 +115,10 @@ pub fn network(network: &Network<'_>) -> Rules {
         vip::fill(&mut table.elements, &mut deals, service);
     }
     for Local { service, published, alias } in publish::local(&network.services) {
-        let key = publish::key(published.protocol, alias);
+        let key = [published.protocol.into(), alias.into()];
         for ip in published.families() {
             let dealt = deals.here(service, ip, published.mode);
-            let picked = Picked { service, target: published.target, ip };
+            let picked = Picked { service, target: Some(published.target), ip };
             picked.fill(&mut table.elements, "mesh", &key, dealt);
         }
     }
@@ -132,8 +132,8 @@ pub fn bridge(network: &Network<'_>) -> Rules {
     table.map("mesh_mark_of", "type ether_addr : mark");
     table.map("mesh_mac_of", "type mark : ether_addr");
     for (mac, mark) in marks(&network.routers) {
-        table.entry("mesh_mark_of", &mac.to_string(), format_args!("{mark:#x}"));
-        table.entry("mesh_mac_of", &format!("{mark:#x}"), mac);
+        table.element("mesh_mark_of", element![mac => mark]);
+        table.element("mesh_mac_of", element![mark => mac]);
     }
     // After the guards. Unicast IP from a router to a sandbox is lifted to this router; what is for this router comes to it anyway.
     let beyond = network.beyond.iter().map(|range| match range {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use nft::{Elements, Rules, add_entry};
+use nft::{Element, Elements, Rules, Value, add_element};
 
 use crate::pick::{SLOT, pick_chain, pick_chains};
 use crate::service::{Dealt, Ip, Protocol, PublishMode, Published, Service};
@@ -56,32 +56,25 @@ pub(crate) fn translate_here<'a>(
     port: &Published,
     nodes: &[Node],
 ) {
+    let picked = |ip| Picked { service, target: Some(port.target), ip };
+    let at = |address: IpAddr| [address.into(), port.protocol.into(), port.port.into()];
     match (port.mode, port.host_ip) {
         (PublishMode::Ingress, Some(address)) if address.is_loopback() => {}
         (PublishMode::Ingress, Some(address)) if !address.is_unspecified() => {
             let ip = Ip::of(address);
-            let key = format!("{address} . {}", port.key());
-            Picked { service, target: port.target, ip }.fill(
-                elements,
-                "mesh_at",
-                &key,
-                deals.among_all(service, ip),
-            );
+            picked(ip).fill(elements, "mesh_at", &at(address), deals.among_all(service, ip));
         }
         (PublishMode::Ingress, _) => {
+            let key = [port.protocol.into(), port.port.into()];
             for ip in port.families() {
-                let dealt = deals.among_all(service, ip);
-                let picked = Picked { service, target: port.target, ip };
-                picked.fill(elements, "mesh", &port.key(), dealt);
+                picked(ip).fill(elements, "mesh", &key, deals.among_all(service, ip));
             }
         }
         (PublishMode::Host, _) => {
             for node in nodes.iter().filter(|node| port.is_on(node.address)) {
                 let ip = Ip::of(node.address);
                 let dealt = service.deal(ip, |key, _| node.backends.contains(key));
-                let key = format!("{} . {}", node.address, port.key());
-                let picked = Picked { service, target: port.target, ip };
-                picked.fill(elements, "mesh_at", &key, &dealt);
+                picked(ip).fill(elements, "mesh_at", &at(node.address), &dealt);
             }
         }
     }
@@ -110,36 +103,34 @@ impl<'a> Deals<'a> {
     }
 }
 
-/// What a published port leads to in one family.
+/// What a virtual address or a published port leads to in one family.
 pub(crate) struct Picked<'a> {
     pub(crate) service: &'a Service,
-    pub(crate) target: u16,
+    /// `None` where the port stays.
+    pub(crate) target: Option<u16>,
     pub(crate) ip: Ip,
 }
 
 impl Picked<'_> {
     /// Adds its elements under `key`; none without backends.
-    pub(crate) fn fill(&self, elements: &mut Elements, prefix: &str, key: &str, dealt: &Dealt) {
+    pub(crate) fn fill(&self, elements: &mut Elements, prefix: &str, key: &[Value], dealt: &Dealt) {
         if dealt.owners.is_empty() {
             return;
         }
         let d = self.ip.digit();
         let pick = pick_chain(prefix, self.service.affinity, dealt.class);
-        add_entry(elements, format!("{prefix}_pick{d}"), key, format_args!("goto {pick}"));
-        for (slot, owner) in dealt.owners.iter().enumerate() {
-            let key = format!("{key} . {slot}");
-            let value = format_args!("{owner} . {}", self.target);
-            add_entry(elements, format!("{prefix}_slot{d}"), &key, value);
+        let pick = Element::new(key, &[Value::Goto(pick.into())]);
+        add_element(elements, format!("{prefix}_pick{d}"), pick);
+        let slots = format!("{prefix}_slot{d}");
+        for (slot, owner) in (0..).map(Value::Number).zip(&dealt.owners) {
+            let to: Vec<_> =
+                [(*owner).into()].into_iter().chain(self.target.map(Value::Port)).collect();
+            add_element(elements, &slots, Element::new(&[key, &[slot]].concat(), &to));
         }
     }
 }
 
 impl Published {
-    /// Protocol and port, as a key.
-    pub(crate) fn key(&self) -> String {
-        key(self.protocol, self.port)
-    }
-
     pub(crate) fn families(&self) -> impl Iterator<Item = Ip> {
         let only = self.host_ip.map(Ip::of);
         Ip::BOTH.into_iter().filter(move |ip| only.is_none_or(|only| only == *ip))
@@ -153,10 +144,6 @@ impl Published {
             Some(ip) => ip == address,
         }
     }
-}
-
-pub(crate) fn key(protocol: Protocol, port: u16) -> String {
-    format!("{protocol} . {port}")
 }
 
 /// A port as this node publishes it.

@@ -4,7 +4,7 @@
 //! What a network brings is the same in every sandbox on it: [`inside`] makes its elements once, for the maps and sets of [`sandbox`].
 
 use ipnet::IpNet;
-use nft::{Elements, Rules, add_element};
+use nft::{Elements, Rules, add_element, element};
 
 use crate::count;
 use crate::publish::{self, Deals, Node, Place};
@@ -88,7 +88,7 @@ pub fn inside(inside: &Inside<'_>) -> Elements {
     if !inside.ports.is_empty() {
         for node in inside.nodes {
             let set = format!("mesh_nodes{}", Ip::of(node.address).digit());
-            add_element(&mut elements, set, node.address.to_string());
+            add_element(&mut elements, set, element![node.address]);
         }
     }
     elements
@@ -135,16 +135,16 @@ fn answers(table: &mut Rules, legs: &[Leg]) {
     for leg in legs {
         for net in &leg.addresses {
             let d = Ip::of(net.addr()).digit();
-            table.element(format!("leg_inside{d}"), format!("{} . {}", leg.ifname, net.trunc()));
+            table.element(format!("leg_inside{d}"), element![&*leg.ifname, *net]);
         }
         if leg.default {
             continue;
         }
-        table.entry("leg_mark", &leg.ifname, leg.mark());
+        table.element("leg_mark", element![&*leg.ifname => leg.mark()]);
         for ip in Ip::BOTH {
             if let Some((_, address)) = primary(ip).filter(|(primary, _)| *primary != leg) {
-                let mark = (leg.mark() | wildcard).to_string();
-                table.entry(format!("leg_primary{}", ip.digit()), &mark, address);
+                let mark = leg.mark() | wildcard;
+                table.element(format!("leg_primary{}", ip.digit()), element![mark => address]);
             }
         }
     }
@@ -160,7 +160,7 @@ mod tests {
     }
 
     fn elements(legs: &[Leg], set: &str) -> Vec<String> {
-        sandbox(legs).elements.remove(set).into_iter().flatten().collect()
+        nft::texts(sandbox(legs).elements.get(set).into_iter().flatten())
     }
 
     #[test]

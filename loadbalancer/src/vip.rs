@@ -1,9 +1,9 @@
 //! Virtual addresses: the whole key is the address, whatever the port and the protocol.
 
-use nft::{Elements, Rules, add_element, add_entry};
+use nft::{Elements, Rules, add_element, element};
 
-use crate::pick::{SLOT, pick_chain, pick_chains};
-use crate::publish::Deals;
+use crate::pick::{SLOT, pick_chains};
+use crate::publish::{Deals, Picked};
 use crate::service::{EndpointMode, Ip, Service};
 
 /// Sets and maps of a table, and the chains that translate what their verdicts lead there: `ip daddr vmap @vip_pick4`.
@@ -39,16 +39,8 @@ pub(crate) fn fill<'a>(elements: &mut Elements, deals: &mut Deals<'a>, service: 
     let EndpointMode::Vip(vips) = &service.mode else { return };
     for vip in vips {
         let ip = Ip::of(*vip);
-        let d = ip.digit();
-        add_element(elements, format!("vip_all{d}"), vip.to_string());
+        add_element(elements, format!("vip_all{}", ip.digit()), element![*vip]);
         let dealt = deals.among_all(service, ip);
-        if dealt.owners.is_empty() {
-            continue;
-        }
-        let pick = pick_chain("vip", service.affinity, dealt.class);
-        add_entry(elements, format!("vip_pick{d}"), &vip.to_string(), format_args!("goto {pick}"));
-        for (slot, owner) in dealt.owners.iter().enumerate() {
-            add_entry(elements, format!("vip_slot{d}"), &format!("{vip} . {slot}"), owner);
-        }
+        Picked { service, target: None, ip }.fill(elements, "vip", &[(*vip).into()], dealt);
     }
 }

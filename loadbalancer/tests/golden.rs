@@ -123,13 +123,17 @@ fn a_port_published_twice_has_one_holder() {
         }],
         ..Host::default()
     });
-    let pub4: Vec<&str> = table.elements["mesh_pub4"].iter().map(String::as_str).collect();
+    let pub4 = nft::texts(&table.elements["mesh_pub4"]);
     assert_eq!(pub4, ["tcp . 80 : 169.254.240.1 . 80", "tcp . 81 : 169.254.240.1 . 81"]);
     let services = [web, db];
     let table = network(&mesh(&services));
     // By name: `db`, which has one backend and clients that stay with it.
-    assert!(table.elements["mesh_pick4"].contains("tcp . 80 : goto mesh_client_1"));
-    assert!(table.elements["mesh_slot4"].contains("tcp . 80 . 0 : 10.0.1.13 . 80"));
+    assert!(
+        nft::texts(&table.elements["mesh_pick4"]).contains(&"tcp . 80 : goto mesh_client_1".into())
+    );
+    assert!(
+        nft::texts(&table.elements["mesh_slot4"]).contains(&"tcp . 80 . 0 : 10.0.1.13 . 80".into())
+    );
 }
 
 /// As a script to be read: chains before those that jump to them, and elements last.
@@ -149,7 +153,7 @@ fn script(family: &str, rules: &nft::Rules) -> String {
     }
     out += "}\n";
     for (set, elements) in rules.elements.iter().filter(|(_, elements)| !elements.is_empty()) {
-        let all: Vec<&str> = elements.iter().map(String::as_str).collect();
+        let all = nft::texts(elements);
         out += &format!("add element {table} {set} {{ {} }}\n", all.join(", "));
     }
     out

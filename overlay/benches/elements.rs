@@ -8,13 +8,14 @@ mod common;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
+use std::net::IpAddr;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use common::{APP, Host, lab};
 use overlay::kernel::netns::Netns;
 use overlay::plan::{Plan, Step};
-use overlay::{Elements, Family, NetnsKey, NodeState, Rules, Set, elements_script};
+use overlay::{Element, Elements, Family, NetnsKey, NodeState, Rules, Set};
 
 const SANDBOX: &str = "web";
 const SLOTS: u32 = 16;
@@ -25,9 +26,7 @@ async fn main() {
     let Some(mut lab) = lab() else { return };
     let host = &mut lab.hosts[0];
     host.attach(APP, SANDBOX, 5);
-    println!(
-        "services | write table | 1 element: nft | alone | in a row | observe: first | again | elements"
-    );
+    println!("services | write table | 1 element: nft | alone | in a row | observe: first | again");
     for services in [1, 100, 1_000, 10_000] {
         row(host, services).await;
     }
@@ -51,10 +50,10 @@ async fn row(host: &mut Host, services: u32) {
     // A process, its thread and its namespace, as apply runs it.
     let process = median(10, async || {
         let (old, new) = changes();
-        nft(&web, elements_script(Family::Inet, &one(&new), &one(&old)));
+        nft(&web, format!("delete element inet overlayd {MAP} {{ {old} }}; add element inet overlayd {MAP} {{ {new} }}\n"));
     })
     .await;
-    // A pass that changes nothing else: sockets are opened, the map's types are asked for.
+    // A pass that changes nothing else.
     let alone = median(50, async || apply(host, vec![step(&key, changes())]).await).await;
     // Many in one pass: what each costs.
     let (few, many) = (2, 402);
@@ -83,13 +82,8 @@ async fn row(host: &mut Host, services: u32) {
     });
     let again = again.await;
     assert!(plan.is_empty(), "as it was: {plan}");
-    let read = timed(async || {
-        let elements = host.kernel.elements(&key, Family::Inet, MAP).await.expect("read");
-        assert_eq!(elements.map(|e| e.len()), Some((services * SLOTS) as usize));
-    });
     println!(
-        "{services:>8} | {written:>11.1?} | {process:>14.1?} | {alone:>7.0?} | {in_a_row:>8.1?} | {first:>14.1?} | {again:>7.1?} | {:>8.1?}",
-        read.await
+        "{services:>8} | {written:>11.1?} | {process:>14.1?} | {alone:>7.0?} | {in_a_row:>8.1?} | {first:>14.1?} | {again:>7.1?}"
     );
 }
 
@@ -102,16 +96,16 @@ fn rules(services: u32) -> Rules {
     rules
 }
 
-fn element(service: u32, slot: u32, backend: u8) -> String {
-    let (high, low) = (service / 250, service % 250 + 1);
-    format!("10.129.{high}.{low} . {slot} : 10.128.1.{backend}")
+fn element(service: u32, slot: u32, backend: u8) -> Element {
+    let vip = IpAddr::from((0x0a81_0000 + service).to_be_bytes());
+    overlay::element![vip, slot => IpAddr::from([10, 128, 1, backend])]
 }
 
-fn one(element: &str) -> Elements {
-    Elements::from([(MAP.to_string(), BTreeSet::from([element.to_string()]))])
+fn one(element: &Element) -> Elements {
+    Elements::from([(MAP.to_string(), BTreeSet::from([element.clone()]))])
 }
 
-fn step(ns: &NetnsKey, (old, new): (String, String)) -> Step {
+fn step(ns: &NetnsKey, (old, new): (Element, Element)) -> Step {
     let (add, remove) = (one(&new), one(&old));
     Step::ChangeElements { ns: ns.clone(), family: Family::Inet, add, remove }
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use common::{APP, Lab, eventually, lab, mac, pings};
 use overlay::policies::{Allowed, Policies};
+use words::spec::Protocol;
 
 /// What was measured in a round: new connections and requests in a second, and Gbit/s of a stream.
 type Figures = [f64; 3];
@@ -72,7 +73,8 @@ fn policies(count: u32) -> Policies {
     let from = |n: u32| IpAddr::from(Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 129, 0, 0)) + n));
     let client = "10.128.1.5".parse().expect("an address");
     let others = (1..count).map(from).chain([client]);
-    let allowed = others.map(|from| Allowed::Port(7, from, ("tcp", SERVER.port()))).collect();
+    let allowed =
+        others.map(|from| Allowed::Port(7, from, (Protocol::Tcp, SERVER.port()))).collect();
     Policies { closed: [(mac(APP, 9), 7)].into(), allowed, watched: false }
 }
 

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use nft::{Elements, Family, Rules, Shape, Table, canonical, raw_mac, raw_v6};
+use nft::{Elements, Family, Rules, Shape, Table, Value, add_element, element};
 use words::link_local;
 
 use crate::intent::{Engine, Intent, LocalEndpoint, NetworkIntent, Tunnels};
@@ -124,7 +124,7 @@ fn host_table(intent: &Intent) -> Table {
     let mut elements = speakers(intent, false);
     for member in intent.members.iter().flatten() {
         let set = if member.is_ipv4() { "members4" } else { "members6" };
-        elements.entry(set.into()).or_default().insert(member.to_string());
+        add_element(&mut elements, set, element![*member]);
     }
     Table { shape: Shape::Rules(rules::host(&intent.underlay)), elements }
 }
@@ -142,8 +142,7 @@ fn speakers(intent: &Intent, encrypted: bool) -> Elements {
             let itself = [vtep];
             for from in others.get(&vtep).copied().unwrap_or(&itself) {
                 let set = if from.is_ipv4() { "speaks4" } else { "speaks6" };
-                let element = canonical([from.to_string(), raw_mac(mac)]);
-                elements.entry(set.into()).or_default().insert(element);
+                add_element(&mut elements, set, element![*from, Value::RawMac(mac)]);
             }
         }
     }
@@ -317,28 +316,21 @@ fn hidden_sysctls(network: &NetworkIntent) -> BTreeMap<String, String> {
 
 fn guards_table(network: &NetworkIntent) -> Table {
     let mut elements: Elements = Elements::new();
-    let mut add = |set: &str, port: &str, value: String| {
-        let element = format!("{port} . {value}");
-        elements.entry(set.into()).or_default().insert(element);
-    };
     for endpoint in network.endpoints.values() {
         let port = port_name(endpoint.mac);
-        add("port_mac", &port, endpoint.mac.to_string());
-        let mut v6 = vec![link_local(endpoint.mac)];
-        for address in &endpoint.addresses {
-            match address.addr() {
-                IpAddr::V4(a) => add("port_ip4", &port, a.to_string()),
-                IpAddr::V6(a) => v6.push(a),
+        let mut add = |set, value: Value| add_element(&mut elements, set, element![&*port, value]);
+        add("port_mac", endpoint.mac.into());
+        let addresses = endpoint.addresses.iter().map(IpNet::addr);
+        for address in addresses.chain([link_local(endpoint.mac).into()]) {
+            add(if address.is_ipv4() { "port_ip4" } else { "port_ip6" }, address.into());
+            if let IpAddr::V6(address) = address {
+                add("port_nd", Value::RawAddress(address));
             }
-        }
-        for address in v6 {
-            add("port_ip6", &port, address.to_string());
-            add("port_nd", &port, raw_v6(address));
         }
         let has = |ip: &IpAddr| endpoint.addresses.iter().any(|own| own.addr() == *ip);
         for (range, _) in network.routes.iter().filter(|(_, via)| via.as_ref().is_some_and(has)) {
             let set = if range.addr().is_ipv4() { "port_net4" } else { "port_net6" };
-            add(set, &port, range.to_string());
+            add(set, (*range).into());
         }
     }
     Table { shape: Shape::Rules(rules::guards()), elements }

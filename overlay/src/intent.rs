@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ipnet::{IpNet, Ipv6Net};
 use nft::Tables;
 use words::MacAddr;
+use words::spec::Protocol;
 
 use crate::sharing::{Parent, Sharing, Tagged};
 use crate::state::{NetnsKey, Wireguard};
@@ -235,5 +236,5 @@ pub enum Allowed {
     Anybody(u32, ProtocolPort),
 }
 
-/// A protocol, by the name that `nft` has for it, and a port.
-pub type ProtocolPort = (&'static str, u16);
+/// A protocol and a port.
+pub type ProtocolPort = (Protocol, u16);

@@ -10,7 +10,7 @@
 //! A change of one backend in one sandbox (`benches/elements.rs`, two busy cores, no optimisation) takes 16 ms by an `nft` process, which for the
 //! most part waits for the kernel when it closes its socket; 80 us by [`plan`] and `kernel` in a pass of its own, and 13 us in a pass with
 //! others. None of them depends on the number of services (1 to 10,000, of 16 slots each). To observe a sandbox takes 3 to 13 ms with one
-//! service, and 1 to 2.6 s with 160,000 elements (6.7 s when `nft` lists them); 0.2 s as long as nobody else changes rules there: then they are
+//! service, and 1 to 2.6 s with 160,000 elements; 0.2 s as long as nobody else changes rules there: then they are
 //! known without reading.
 //!
 //! ```
@@ -58,8 +58,8 @@ pub use names::{
     LINK_GROUP, TUNNEL, engine_link_name, engine_name, port_mac, port_name, uplink_name,
 };
 pub use nft::{
-    Chain, Elements, Family, Rules, Ruleset, Set, Shape, Table, Tables, elements_script,
-    table_script,
+    Chain, Element, Elements, Family, Rules, Ruleset, Set, Shape, Table, Tables, Value, element,
+    elements_diff, table_script, texts,
 };
 pub use scope::Scope;
 pub use sharing::{BRIDGE, Parent, Sharing, Tagged};

@@ -17,7 +17,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nft::{Chain, Rules, Ruleset, Set, add_element, add_entry, canonical};
+use nft::{Chain, Rules, Ruleset, Set, Value, add_element, element};
 use words::{MacAddr, link_local};
 
 use crate::intent::NetworkIntent;
@@ -38,7 +38,7 @@ pub const REFUSED: [&str; 2] = ["policy_refused4", "policy_refused6"];
 pub const SEEN: [&str; 2] = ["policy_seen4", "policy_seen6"];
 
 /// Asks for an echo, as type and code are read where others have their source port: type 8, and 128 for IPv6.
-const PINGS: [ProtocolPort; 2] = [("icmp", 8 << 8), ("ipv6-icmp", 128 << 8)];
+const PINGS: [(Value, u16); 2] = [(Value::Protocol(1), 8 << 8), (Value::Protocol(58), 128 << 8)];
 
 /// The families, as `nft` names them in payloads and in types, and as sets end.
 const FAMILIES: [(&str, &str, &str); 2] = [("ip", "ipv4_addr", "4"), ("ip6", "ipv6_addr", "6")];
@@ -49,37 +49,28 @@ pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
     for (mac, group) in &policies.closed {
         // Its link-local address is nobody's to reach: policies are about the others.
         for address in addresses(network, *mac).into_iter().chain([link_local(*mac).into()]) {
-            let map = format!("policy_group{}", digit(address));
-            add_entry(&mut rules.elements, map, &address.to_string(), group);
+            rules.element(format!("policy_group{}", digit(address)), element![address => *group]);
         }
     }
     let here = network.endpoints.values().flat_map(|e| e.addresses.iter().map(IpNet::addr));
     let elsewhere = network.remotes.values().flat_map(|remote| remote.addresses.iter().copied());
     for address in here.chain(elsewhere) {
-        let twice = canonical([address.to_string(), address.to_string()]);
-        add_element(&mut rules.elements, format!("policy_self{}", digit(address)), twice);
+        rules.element(format!("policy_self{}", digit(address)), element![address, address]);
     }
     for allowed in &policies.allowed {
-        let port = |group: u32, from: Option<IpAddr>, (protocol, port): ProtocolPort| {
-            let from = from.map(|from| from.to_string());
-            let ends = [protocol.to_string(), port.to_string()];
-            canonical([group.to_string()].into_iter().chain(from).chain(ends))
-        };
-        let ping = |from: &IpAddr| PINGS[usize::from(from.is_ipv6())];
-        match allowed {
+        match *allowed {
             Allowed::Host(group, from) => {
-                let host = canonical([group.to_string(), from.to_string()]);
-                add_element(&mut rules.elements, format!("policy_hosts{}", digit(*from)), host);
+                rules.element(format!("policy_hosts{}", digit(from)), element![group, from]);
             }
-            Allowed::Port(group, from, to) => {
-                let set = format!("policy_ports{}", digit(*from));
-                for to in [*to, ping(from)] {
-                    add_element(&mut rules.elements, set.clone(), port(*group, Some(*from), to));
-                }
+            Allowed::Port(group, from, (protocol, port)) => {
+                let set = format!("policy_ports{}", digit(from));
+                let (icmp, echo) = PINGS[usize::from(from.is_ipv6())].clone();
+                rules.element(&set, element![group, from, protocol, port]);
+                rules.element(set, element![group, from, icmp, echo]);
             }
-            Allowed::Anybody(group, to) => {
-                for to in [*to].into_iter().chain(PINGS) {
-                    add_element(&mut rules.elements, "policy_anybody", port(*group, None, to));
+            Allowed::Anybody(group, (protocol, port)) => {
+                for (protocol, port) in [(protocol.into(), port)].into_iter().chain(PINGS) {
+                    rules.element("policy_anybody", element![group, protocol, port]);
                 }
             }
         }
@@ -95,20 +86,20 @@ pub(crate) fn bridged(network: &NetworkIntent, policies: &Policies) -> Rules {
     }
     let elements = &mut rules.elements;
     for mac in policies.closed.keys() {
-        add_element(elements, "policy_closed", mac.to_string());
+        add_element(elements, "policy_closed", element![*mac]);
         if network.endpoints.values().any(|endpoint| endpoint.mac == *mac) {
-            add_element(elements, "policy_ports", port_name(*mac));
+            add_element(elements, "policy_ports", element![&*port_name(*mac)]);
         }
     }
     for endpoint in network.endpoints.values() {
         for address in endpoint.addresses.iter().map(IpNet::addr) {
             let map = format!("policy_mac{}", digit(address));
-            add_entry(elements, map, &address.to_string(), endpoint.mac);
+            add_element(elements, map, element![address => endpoint.mac]);
         }
     }
     for (mac, remote) in &network.remotes {
         for address in &remote.addresses {
-            let station = canonical([mac.to_string(), address.to_string()]);
+            let station = element![*mac, *address];
             add_element(elements, format!("policy_station{}", digit(*address)), station);
         }
     }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use nft::Tables;
+use nft::{Rules, Tables};
 use words::{MacAddr, changed, side_by_side};
 
 use crate::intent::{Allowed, Intent, LocalEndpoint, NetworkIntent, PhysicalIntent, Policies};
@@ -119,7 +119,7 @@ impl Scope {
             let ns = NetnsKey::Sandbox(name.clone());
             let both = intents.map(|intent| intent.rules.get(&ns));
             let ([Some(a), Some(b)], false) = (both, self.is_whole(&ns)) else { continue };
-            let differ = || [without(a, b), without(b, a)];
+            let differ = || differences(a, b);
             for (part, tables) in
                 parts.iter_mut().zip(compared.entry(which(both)).or_insert_with(differ))
             {
@@ -259,10 +259,13 @@ fn which(both: [Option<&Tables>; 2]) -> impl Ord + use<> {
     both.map(|tables| tables.map(Arc::as_ptr))
 }
 
-/// Of tables of one shape, the elements that the other ones lack.
-fn without(tables: &Tables, others: &Tables) -> Tables {
-    let both = tables.iter().zip(others.values());
-    Arc::new(both.map(|((family, rules), other)| (*family, rules.without(other))).collect())
+/// Of each of two tables of one shape, the elements that the other lacks.
+fn differences(a: &Tables, b: &Tables) -> [Tables; 2] {
+    let both = a.iter().zip(b.values()).map(|((family, a), b)| {
+        let [a, b] = Rules::differences([a, b]);
+        ((*family, a), (*family, b))
+    });
+    <[_; 2]>::from(both.unzip()).map(Arc::new)
 }
 
 /// Whether elements are all in which they differ.

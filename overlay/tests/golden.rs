@@ -8,8 +8,9 @@ use overlay::policies::{Allowed, Policies};
 use overlay::{
     Chain, Family, Intent, LegMark, LocalEndpoint, MacAddr, Mesh, NetnsKey, NetworkIntent,
     NodeState, Ports, RemoteEndpoint, RemoteRouter, Rules, Secret, Set, Tunnels, Underlay, Uplink,
-    Wireguard, WireguardPeer, elements_script, table_script,
+    Wireguard, WireguardPeer, element, table_script,
 };
+use words::spec::Protocol;
 
 const VNI: u32 = 0x10_0001;
 
@@ -96,9 +97,9 @@ fn scripts_of_a_network_with_policies() {
     network.policies = Some(Policies {
         closed: [(MacAddr([2, 0x42, 0, 0, 1, 5]), 7)].into(),
         allowed: [
-            Allowed::Port(7, from, ("tcp", 5432)),
+            Allowed::Port(7, from, (Protocol::Tcp, 5432)),
             Allowed::Host(7, from),
-            Allowed::Anybody(7, ("udp", 53)),
+            Allowed::Anybody(7, (Protocol::Udp, 53)),
         ]
         .into(),
         watched: true,
@@ -131,7 +132,9 @@ fn with_a_vip(backend: &str) -> Intent {
         .ruleset
         .chains
         .insert("vips".into(), Chain::base("type nat hook output priority -110", [pick]));
-    let slots = (0..2).map(|slot| format!("10.128.1.100 . {slot:#x} : {backend}"));
+    let [vip, backend] =
+        ["10.128.1.100", backend].map(|ip| ip.parse::<std::net::IpAddr>().expect("an address"));
+    let slots = (0..2_u32).map(|slot| element![vip, slot => backend]);
     rules.elements.insert("slots4".into(), slots.collect());
     let mut intent = intent();
     let tables = BTreeMap::from([(Family::Inet, rules)]);
@@ -159,14 +162,6 @@ fn plan_of_a_backend_that_changes() {
     let desired = NodeState::from_intent(&with_a_vip("10.128.1.10"));
     let plan = diff(&desired, &NodeState::from_intent(&with_a_vip("10.128.1.9")));
     insta::assert_snapshot!(plan);
-}
-
-#[test]
-fn script_of_changed_elements() {
-    let sets = |element: &str| {
-        BTreeMap::from([("members4".to_string(), BTreeSet::from([element.to_string()]))])
-    };
-    insta::assert_snapshot!(elements_script(Family::Inet, &sets("192.0.2.3"), &sets("192.0.2.2")));
 }
 
 #[test]

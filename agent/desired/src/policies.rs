@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use gossip::service::{Exposed, Protocol, Selection};
+use gossip::service::{Exposed, Selection};
 use gossip::{ClusterState, Endpoint, EndpointId, Network};
 use overlay::NetworkIntent;
 use overlay::policies::{Allowed, Policies, ProtocolPort};
@@ -73,10 +73,6 @@ fn allow(
 }
 
 fn each(ports: &Exposed) -> impl Iterator<Item = ProtocolPort> + use<> {
-    let protocol = match ports.protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-        Protocol::Sctp => "sctp",
-    };
+    let protocol = ports.protocol;
     (ports.first..=ports.last).map(move |port| (protocol, port))
 }

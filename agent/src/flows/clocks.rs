@@ -15,7 +15,7 @@ use gossip::service::{Backend, EndpointMode, Ineligible, PublishedPort, Selectio
 use gossip::{ClusterState, EndpointId, Network, NetworkId, ServiceId};
 use overlay::NetnsKey;
 
-use super::rules::{Ends, Family, NetworkRules, Published, Rules, ServiceRules, number_of};
+use super::rules::{Ends, Family, NetworkRules, Published, Rules, ServiceRules};
 
 /// When the last connections to backends that leave end, as far as they come from this node.
 pub(crate) type Draining = BTreeMap<(ServiceId, EndpointId), Instant>;
@@ -247,7 +247,7 @@ impl Look<'_> {
 }
 
 fn publish(port: &PublishedPort, publisher: Publisher, rules: &mut NetworkRules) {
-    let protocol = number_of(port.protocol);
+    let protocol = port.protocol.number();
     for (number, target) in desired::pairs(port) {
         let publishers = rules.ports.entry((protocol, number)).or_default();
         rules.aliases |= !publishers.is_empty();

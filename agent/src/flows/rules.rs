@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use desired::ports::Publisher;
 use gossip::NetworkId;
-use gossip::service::Protocol;
 use ipnet::IpNet;
 use keeper::ports::HostPort;
 use overlay::kernel::Flow;
@@ -114,7 +113,7 @@ impl Published {
                 true => address.is_ipv4() == to.is_ipv4(),
                 false => address == to,
             };
-            number_of(port.protocol) == flow.protocol
+            port.protocol.number() == flow.protocol
                 && flow.port == Some(port.port)
                 && port.address.is_none_or(at)
         };
@@ -239,15 +238,6 @@ impl ServiceRules {
 impl Family {
     pub(super) fn of(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
-    }
-}
-
-/// The number of an IP protocol.
-pub(super) fn number_of(protocol: Protocol) -> u8 {
-    match protocol {
-        Protocol::Tcp => 6,
-        Protocol::Udp => 17,
-        Protocol::Sctp => 132,
     }
 }
 

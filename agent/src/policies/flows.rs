@@ -13,7 +13,7 @@ use gossip::service::Selection;
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId};
 use overlay::kernel::Kernel;
 use overlay::policies::{REFUSED, SEEN};
-use overlay::{Family, NetnsKey};
+use overlay::{Element, Family, NetnsKey, Value};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
@@ -66,14 +66,14 @@ pub(crate) async fn here(kernel: &Kernel, which: Which) -> Result<Vec<Row>, Fail
         let NetnsKey::Network(vni) = ns else { continue };
         for set in sets {
             let counted = match kernel.counters(&ns, family, set).await {
-                Ok(counted) => counted.unwrap_or_default(),
+                Ok(counted) => counted,
                 Err(error) => {
                     // it has no policies, or is gone by now
                     debug!(%ns, set, error = %Chain(&error), "nothing is counted");
                     continue;
                 }
             };
-            let row = |(flow, count): (String, _)| read(vni, &flow, count);
+            let row = |(flow, count): (Element, _)| read(vni, flow.key(), count);
             rows.extend(counted.into_iter().filter_map(row));
         }
     }
@@ -83,16 +83,11 @@ pub(crate) async fn here(kernel: &Kernel, which: Which) -> Result<Vec<Row>, Fail
 }
 
 /// From `CLIENT . SERVER . PROTOCOL . PORT`.
-fn read(vni: u32, flow: &str, count: overlay::kernel::Count) -> Option<Row> {
-    let mut parts = flow.split(" . ");
-    Some(Row {
-        vni,
-        from: parts.next()?.parse().ok()?,
-        to: parts.next()?.parse().ok()?,
-        protocol: parts.next()?.to_owned(),
-        port: parts.next()?.parse().ok()?,
-        packets: count.packets,
-    })
+fn read(vni: u32, flow: &[Value], count: overlay::kernel::Count) -> Option<Row> {
+    let [Value::Address(from), Value::Address(to), ref protocol, Value::Port(port)] = *flow else {
+        return None;
+    };
+    Some(Row { vni, from, to, protocol: protocol.to_string(), port, packets: count.packets })
 }
 
 /// Sums, with what people call the endpoints: all that serve a service are that service.

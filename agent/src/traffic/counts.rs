@@ -10,7 +10,7 @@ use gossip::service::{PublishedPort, Selection, Service};
 use gossip::{ClusterState, ServiceId};
 use loadbalancer::Counted;
 use overlay::kernel::Kernel;
-use overlay::{Family, NetnsKey};
+use overlay::{Family, NetnsKey, Value};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
@@ -51,15 +51,15 @@ pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Ro
             };
             for set in sets {
                 let elements = match kernel.counters(&ns, Family::Inet, &set).await {
-                    Ok(elements) => elements.unwrap_or_default(),
+                    Ok(elements) => elements,
                     Err(error) => {
                         // it has no services, or is gone by now
                         debug!(%ns, set, error = %Chain(&error), "nothing is counted");
                         continue;
                     }
                 };
-                for (key, count) in elements {
-                    let Some((service, backend)) = services.of(&key) else { continue };
+                for (element, count) in elements {
+                    let Some((service, backend)) = services.of(element.key()) else { continue };
                     let mut counts = Counts::default();
                     match counted {
                         Counted::Connections => counts.connections = count.packets,
@@ -124,23 +124,22 @@ impl<'a> Services<'a> {
 
     /// By a counter's key: `ORIGINAL DESTINATION . BACKEND` or `BACKEND . PROTOCOL . PORT`. Of several services that publish ports of one
     /// backend, by its port; where that is not counted, or several publish the same, the first.
-    fn of(&self, key: &str) -> Option<(ServiceId, IpAddr)> {
-        let mut parts = key.split(" . ");
-        let first: IpAddr = parts.next()?.parse().ok()?;
-        let second = parts.next()?;
-        let Ok(backend) = second.parse::<IpAddr>() else {
-            let port: u16 = parts.next()?.parse().ok()?;
-            let leads_to = |published: &PublishedPort| {
-                let last = u32::from(published.target) + u32::from(published.count);
-                published.protocol.to_string() == second
-                    && (u32::from(published.target)..last).contains(&u32::from(port))
-            };
-            let mut services = self.published.get(&first)?.iter();
-            let service = services.find(|s| s.body.spec.ports.iter().any(leads_to))?;
-            return Some((service.id, first));
-        };
-        let by_node = || self.published.get(&backend)?.first().map(|service| service.id);
-        Some((self.vips.get(&first).copied().or_else(by_node)?, backend))
+    fn of(&self, key: &[Value]) -> Option<(ServiceId, IpAddr)> {
+        match *key {
+            [Value::Address(asked), Value::Address(backend)] => {
+                let by_node = || self.published.get(&backend)?.first().map(|service| service.id);
+                Some((self.vips.get(&asked).copied().or_else(by_node)?, backend))
+            }
+            [Value::Address(backend), Value::Protocol(protocol), Value::Port(port)] => {
+                let leads_to = |published: &PublishedPort| {
+                    published.protocol.number() == protocol
+                        && port.checked_sub(published.target).is_some_and(|n| n < published.count)
+                };
+                let mut services = self.published.get(&backend)?.iter();
+                Some((services.find(|s| s.body.spec.ports.iter().any(leads_to))?.id, backend))
+            }
+            _ => None,
+        }
     }
 }
 
@@ -150,6 +149,7 @@ const MOST_ROWS: usize = 5_000;
 #[cfg(test)]
 mod tests {
     use gossip::service::Protocol;
+    use overlay::element;
 
     use super::*;
     use desired::testing::Cluster;
@@ -176,21 +176,22 @@ mod tests {
             service.body.spec.ports = vec![port];
         }
         let services = Services::new(&cluster.state);
-        let address: IpAddr = "10.0.0.2".parse().expect("an address");
+        let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
+        let address = ip("10.0.0.2");
         for (key, service) in [
-            ("10.0.0.100 . 10.0.0.2", Some(web)),
-            ("10.0.0.101 . 10.0.0.2", Some(dns)),
-            ("10.0.0.2 . tcp . 8080", Some(web)),
-            ("10.0.0.2 . udp . 55", Some(dns)),
-            ("10.0.0.2 . tcp . 53", None),
-            ("10.0.0.2 . udp . 56", None),
-            ("10.0.0.3 . tcp . 8080", None),
-            ("192.0.2.1 . 10.0.0.3", None),
-            ("nothing", None),
+            (element![ip("10.0.0.100"), ip("10.0.0.2")], Some(web)),
+            (element![ip("10.0.0.101"), ip("10.0.0.2")], Some(dns)),
+            (element![ip("10.0.0.2"), Protocol::Tcp, 8080_u16], Some(web)),
+            (element![ip("10.0.0.2"), Protocol::Udp, 55_u16], Some(dns)),
+            (element![ip("10.0.0.2"), Protocol::Tcp, 53_u16], None),
+            (element![ip("10.0.0.2"), Protocol::Udp, 56_u16], None),
+            (element![ip("10.0.0.3"), Protocol::Tcp, 8080_u16], None),
+            (element![ip("192.0.2.1"), ip("10.0.0.3")], None),
+            (element!["nothing"], None),
         ] {
-            assert_eq!(services.of(key), service.map(|service| (service, address)), "{key}");
+            assert_eq!(services.of(key.key()), service.map(|service| (service, address)), "{key}");
         }
         // a node's address does not say which of the two it was
-        assert!(services.of("192.0.2.1 . 10.0.0.2").is_some());
+        assert!(services.of(element![ip("192.0.2.1"), ip("10.0.0.2")].key()).is_some());
     }
 }

@@ -8,7 +8,7 @@ use integration::{Lab, Namespace};
 use loadbalancer::{Affinity, Backend, EndpointMode, Inside, Service};
 use overlay::kernel::Kernel;
 use overlay::plan::{Plan, Step};
-use overlay::{Elements, Family, NetnsKey, Rules, Shape, Table};
+use overlay::{Elements, Family, NetnsKey, Rules, Shape, Table, elements_diff};
 use tokio::runtime::Runtime;
 
 /// A switch with namespaces on it.
@@ -86,15 +86,7 @@ impl Change {
     /// What leads from `these` services to `those`.
     pub(crate) fn between(these: &[Service], those: &[Service]) -> Self {
         let (before, after) = (rules(these).elements, rules(those).elements);
-        let less = |all: &Elements, some: &Elements| {
-            let none = BTreeSet::new();
-            let left = all.iter().map(|(set, elements)| {
-                let rest = elements.difference(some.get(set).unwrap_or(&none)).cloned().collect();
-                (set.clone(), rest)
-            });
-            left.filter(|(_, rest): &(String, BTreeSet<String>)| !rest.is_empty()).collect()
-        };
-        Self { add: less(&after, &before), remove: less(&before, &after) }
+        Self { add: elements_diff(&after, &before), remove: elements_diff(&before, &after) }
     }
 
     pub(crate) fn back(self) -> Self {

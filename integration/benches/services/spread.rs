@@ -83,7 +83,7 @@ fn count(flows: usize) -> Result<BTreeMap<u8, usize>> {
 fn slots(service: &Service) -> BTreeMap<u8, usize> {
     let table = crate::net::rules(std::slice::from_ref(service));
     let mut slots = BTreeMap::new();
-    for element in &table.elements["vip_slot4"] {
+    for element in overlay::texts(&table.elements["vip_slot4"]) {
         let last = element.rsplit('.').next().and_then(|last| last.parse().ok());
         *slots.entry(last.unwrap_or_default()).or_default() += 1;
     }

@@ -16,6 +16,13 @@ const SERVER: &str = include_str!("server.py");
 const CLIENT: &str = include_str!("client.py");
 const ELEMENTS: &str = include_str!("elements.py");
 
+/// The elements of a table, as `nft` should list them.
+fn written(table: &Rules) -> BTreeMap<String, BTreeSet<String>> {
+    let sets = table.elements.iter().filter(|(_, of)| !of.is_empty());
+    let text = |element: &nft::Element| element.to_string().replace('"', "");
+    sets.map(|(set, of)| (set.clone(), of.iter().map(text).collect())).collect()
+}
+
 /// The table of a sandbox on one network.
 pub(crate) fn table_of(inside: &Inside<'_>) -> Rules {
     Rules { elements: loadbalancer::inside(inside), ..loadbalancer::sandbox(&[]) }
@@ -85,13 +92,7 @@ impl Lab {
         let mut whole = Table::empty();
         whole.merge(table);
         self.nft(ns, &table_script(family, &whole));
-        let written: BTreeMap<String, BTreeSet<String>> = table
-            .elements
-            .iter()
-            .filter(|(_, e)| !e.is_empty())
-            .map(|(s, e)| (s.clone(), e.clone()))
-            .collect();
-        assert_eq!(self.elements(ns, family), written);
+        assert_eq!(self.elements(ns, family), written(table));
     }
 
     /// Elements of the table as the kernel has them.
@@ -139,7 +140,7 @@ impl Lab {
             }
         }
         self.nft(ns, &script);
-        assert_eq!(&self.elements(ns, Family::Inet), &to.elements);
+        assert_eq!(self.elements(ns, Family::Inet), written(to));
     }
 
     /// A server that answers with its name and the client's address.

@@ -2,17 +2,15 @@
 #![forbid(unsafe_code)]
 
 mod element;
+mod value;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::{Display, Write as _};
+use std::fmt::Write as _;
 use std::sync::Arc;
 
-use element::displaced;
-pub use element::{
-    Elements, add_element, add_entry, canonical, canonical_element, elements_diff, entry, is_plain,
-    number, parse_mac, parse_number, raw_mac, raw_v6, split,
-};
+pub use element::{Element, Elements, add_element, elements_diff, texts};
+pub use value::Value;
 
 /// The name of our tables.
 pub const TABLE: &str = "overlayd";
@@ -43,7 +41,7 @@ impl Family {
 pub struct Table {
     /// Sets, maps, counters, chains and rules; written whole.
     pub shape: Shape,
-    /// By set or map; changed one by one. Elements are as nft's language has them, parts joined by ` . `, key and value by ` : `.
+    /// By set or map; changed one by one.
     pub elements: Elements,
 }
 
@@ -59,24 +57,24 @@ impl Table {
 pub struct Rules {
     /// What is declared. Names that we use ourselves are shared: see [`Ruleset::merge`].
     pub ruleset: Ruleset,
-    /// By set or map: `KEY` or `KEY : VALUE` as nft's language has them, parts joined by ` . `, protocols by name. A key has one value.
+    /// By set or map. A key has one value.
     pub elements: Elements,
-    /// Elements that several tables have in common, as canonical text: decimal numbers to 65,535, larger ones in hexadecimal.
+    /// Elements that several tables have in common.
     pub shared: Vec<Arc<Elements>>,
 }
 
 impl Rules {
-    /// The elements that `other` lacks, with as much of the shape as it takes to change them: which sets have ranges.
-    #[must_use]
-    pub fn without(&self, other: &Self) -> Self {
-        let [ours, theirs] = [self, other].map(|rules| {
+    /// Of each of two the elements that the other lacks, with as much of the shape as it takes to change them: which sets have ranges.
+    pub fn differences(both: [&Self; 2]) -> [Self; 2] {
+        let mut ruleset = Ruleset { sets: both[0].ruleset.sets.clone(), ..Ruleset::default() };
+        ruleset.sets.retain(|_, set| set.is_interval());
+        let [a, b] = both.map(|rules| {
             let mut table = Table::empty();
             table.merge(rules);
             table.elements
         });
-        let mut ruleset = Ruleset { sets: self.ruleset.sets.clone(), ..Ruleset::default() };
-        ruleset.sets.retain(|_, set| set.is_interval());
-        Self { ruleset, shared: vec![Arc::new(elements_diff(&ours, &theirs))], ..Self::default() }
+        let of = |elements| Self { ruleset: ruleset.clone(), elements, shared: Vec::new() };
+        [of(elements_diff(&a, &b)), of(elements_diff(&b, &a))]
     }
 
     /// Declares a set.
@@ -101,13 +99,8 @@ impl Rules {
     }
 
     /// As [`add_element`].
-    pub fn element(&mut self, set: impl Into<String>, element: String) {
+    pub fn element(&mut self, set: impl Into<String>, element: Element) {
         add_element(&mut self.elements, set, element);
-    }
-
-    /// As [`add_entry`].
-    pub fn entry(&mut self, map: impl Into<String>, key: &str, value: impl Display) {
-        add_entry(&mut self.elements, map, key, value);
     }
 }
 
@@ -219,8 +212,7 @@ impl Ruleset {
             let kind = if set.map { "map" } else { "set" };
             let _ = writeln!(out, "\t{kind} {name} {{\n\t\t{}", set.spec);
             if let Some(e) = elements.get(name).filter(|e| !e.is_empty()) {
-                let _ =
-                    writeln!(out, "\t\telements = {{ {} }}", join(e.iter().map(String::as_str)));
+                let _ = writeln!(out, "\t\telements = {{ {} }}", texts(e).join(", "));
             }
             out.push_str("\t}\n");
         }
@@ -243,16 +235,15 @@ impl Ruleset {
 impl Table {
     /// What must go so that elements can come: the old value of a key, and whatever an interval may overlap.
     pub fn displaced(&self, add: &Elements, current: &Elements) -> Elements {
-        let mut gone = displaced(add, current);
-        let Shape::Rules(rules) = &self.shape else { return gone };
-        for set in add.keys().filter(|set| rules.sets.get(*set).is_some_and(Set::is_interval)) {
-            let wanted = self.elements.get(set);
+        let is_interval = |set| matches!(&self.shape, Shape::Rules(rules) if rules.sets.get(set).is_some_and(Set::is_interval));
+        let mut gone = Elements::new();
+        for (set, new) in add {
             let Some(present) = current.get(set) else { continue };
-            let old = present.iter().filter(|e| !wanted.is_some_and(|w| w.contains(*e)));
-            let old: BTreeSet<String> = old.cloned().collect();
-            if !old.is_empty() {
-                gone.insert(set.clone(), old);
-            }
+            let old = match self.elements.get(set) {
+                Some(wanted) if is_interval(set) => present - wanted,
+                _ => new.iter().filter_map(|one| one.rival_in(present)).cloned().collect(),
+            };
+            gone.extend((!old.is_empty()).then(|| (set.clone(), old)));
         }
         gone
     }
@@ -265,7 +256,7 @@ impl Table {
             Shape::Unknown => self.shape = Shape::Rules(rules.ruleset.clone()),
         }
         for (set, elements) in rules.elements.iter().filter(|(_, e)| !e.is_empty()) {
-            let elements = elements.iter().map(|e| canonical_element(e)).filter(|e| is_plain(e));
+            let elements = elements.iter().filter(|element| element.is_plain()).cloned();
             self.elements.entry(set.clone()).or_default().extend(elements);
         }
         let shared = rules.shared.iter().flat_map(|elements| elements.iter());
@@ -291,23 +282,4 @@ pub fn table_script(family: Family, table: &Table) -> String {
     }
     out.push_str("}\n");
     out
-}
-
-/// The script that changes elements, in one transaction. Old ones go first: a key has one value.
-pub fn elements_script(family: Family, add: &Elements, remove: &Elements) -> String {
-    let mut out = String::new();
-    let f = family.as_str();
-    for (set, elements) in remove.iter().filter(|(_, e)| !e.is_empty()) {
-        let keys = join(elements.iter().map(|e| split(e).0));
-        let _ = writeln!(out, "delete element {f} {TABLE} {set} {{ {keys} }}");
-    }
-    for (set, elements) in add.iter().filter(|(_, e)| !e.is_empty()) {
-        let elements = join(elements.iter().map(String::as_str));
-        let _ = writeln!(out, "add element {f} {TABLE} {set} {{ {elements} }}");
-    }
-    out
-}
-
-fn join<'a>(elements: impl Iterator<Item = &'a str>) -> String {
-    elements.collect::<Vec<_>>().join(", ")
 }

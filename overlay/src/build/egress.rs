@@ -3,7 +3,7 @@
 //! Answers to whoever came in by this host leave by it, so the way is chosen by connection, not by destination alone. What another host hands on
 //! leaves by this one: that host does not reach the other.
 
-use nft::{Chain, Elements, Rules, Ruleset, Set};
+use nft::{Chain, Elements, Rules, Ruleset, Set, element};
 use words::{MacAddr, link_local};
 
 use super::default_destination;
@@ -52,7 +52,7 @@ pub(super) fn lead(
         chains: [("egress".to_owned(), chain)].into(),
         ..Ruleset::default()
     };
-    let routers = network.routers.keys().map(ToString::to_string).collect();
+    let routers = network.routers.keys().map(|mac| element![*mac]).collect();
     let elements = Elements::from([(ROUTERS.to_owned(), routers)]);
     Rules { ruleset, elements, ..Rules::default() }
 }

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use nft::{elements_script, table_script};
+use nft::table_script;
 use tracing::debug;
 
 use super::announce::Announcer;
@@ -142,19 +142,9 @@ impl Pass<'_> {
             Step::WriteTable { ns, family, table } => {
                 let (netns, _) = self.socket(ns).await?;
                 nft_program::run(netns, table_script(*family, table)).await?;
-                if let Some(writer) = self.writers.get_mut(ns) {
-                    writer.forget();
-                }
             }
             Step::ChangeElements { ns, family, add, remove } => {
-                if !self.writer(ns).await?.change(*family, add, remove).await? {
-                    // What is removed was seen there: in a sandbox others may have written it, and then it is no part of a script.
-                    if matches!(ns, NetnsKey::Sandbox(_)) {
-                        return Err(ApplyError::Altered);
-                    }
-                    let (netns, _) = self.socket(ns).await?;
-                    nft_program::run(netns, elements_script(*family, add, remove)).await?;
-                }
+                self.writer(ns).await?.change(*family, add, remove).await?;
             }
             Step::DelTable { ns, family } => {
                 self.writer(ns).await?.remove_table(*family)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use nft::Family;
+use nft::{Element, Family};
 use tokio::task::spawn_blocking;
 
 use super::Kernel;
@@ -14,8 +14,7 @@ use super::tables::Count;
 use crate::state::NetnsKey;
 
 impl Kernel {
-    /// Reads the counters of a set or map of ours that is declared with `counter`, by element as [`Rules`](crate::Rules) have them, dynamic ones
-    /// included; `None` if its types are known to the `nft` program alone.
+    /// Reads the counters of a set or map of ours that is declared with `counter`, by element, dynamic ones included.
     ///
     /// # Errors
     ///
@@ -25,7 +24,7 @@ impl Kernel {
         ns: &NetnsKey,
         family: Family,
         set: &str,
-    ) -> Result<Option<BTreeMap<String, Count>>, ObserveError> {
+    ) -> Result<BTreeMap<Element, Count>, ObserveError> {
         let name = ns.to_string();
         let open = self.open(ns);
         let open = open.map_err(|source| ObserveError::Open { ns: name.clone(), source })?;
@@ -35,16 +34,16 @@ impl Kernel {
         // Many elements take their time: not on the runtime.
         let counted = spawn_blocking(move || (writer.counted(family, &set, allowance), writer));
         let (counted, writer) = counted.await.map_err(|e| enter(io::Error::other(e)))?;
-        if matches!(&counted, Err(e) if e.source.errno == 0) {
+        if matches!(&counted, Err(e) if e.errno == 0) {
             // There is more to be read.
             close([writer]);
         } else {
             self.inner.writers.give_back(ns.clone(), writer);
         }
-        counted.map_err(|e| ObserveError::Netlink {
+        counted.map_err(|source| ObserveError::Netlink {
             ns: name,
             what: "the counters of a set",
-            source: e.source,
+            source,
         })
     }
 }

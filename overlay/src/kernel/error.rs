@@ -54,9 +54,6 @@ pub enum NftError {
     /// It was ended.
     #[error("`nft` was not done within {0:?}")]
     Late(Duration),
-    /// It printed something that we do not read.
-    #[error("cannot read the answer of `nft`")]
-    Answer(#[source] serde_json::Error),
 }
 
 /// The kernel refused to change elements. The transaction that they belong to was not made.
@@ -94,9 +91,6 @@ pub enum ObserveError {
     /// The kernel refused to list something.
     #[error("cannot list {what} in namespace {ns}")]
     Netlink { ns: String, what: &'static str, source: NetlinkError },
-    /// The tables cannot be listed.
-    #[error("cannot list the nft tables in namespace {ns}")]
-    Nft { ns: String, source: NftError },
 }
 
 /// Why a step was not taken.
@@ -143,9 +137,6 @@ pub enum ApplyError {
     /// Elements were refused.
     #[error("the elements were not changed")]
     Elements(#[from] ElementsError),
-    /// Somebody in a sandbox has changed its table since it was looked at.
-    #[error("the sets are not as they were written")]
-    Altered,
     /// The namespace is not there, or cannot be made or removed.
     #[error("no namespace {ns}")]
     Netns { ns: NetnsKey, source: NetnsError },

@@ -106,9 +106,10 @@ impl Netfilter {
         self.answers(sequence)
     }
 
-    /// Lists everything of a sort, each from its attributes on. A list that changes while it is read is read again, a few times.
+    /// Lists everything of a sort, each from its attributes on. A list that changes while it is read is read again: on the host others
+    /// may make many transactions in a row.
     pub(crate) fn dump(&mut self, message: &Message) -> Result<Vec<Vec<u8>>, NetlinkError> {
-        let mut tries = 5;
+        let mut tries = 50;
         loop {
             let mut bytes = Vec::new();
             let sequence = self.write(&mut bytes, message, DUMP, 0);
@@ -287,11 +288,6 @@ impl Attributes {
         self.put(kind | NESTED, inner)
     }
 
-    /// Bytes so far.
-    pub(crate) fn len(&self) -> usize {
-        self.0.len()
-    }
-
     #[cfg(test)]
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
@@ -354,7 +350,7 @@ mod tests {
         let read: Vec<_> = attributes(outer.bytes()).collect();
         assert_eq!(read, [(7, &[1, 2, 3, 4, 5][..]), (2, inner.bytes())]);
         assert_eq!(attribute(inner.bytes(), 1).map(text_of), Some("web".into()));
-        assert_eq!(outer.len(), 12 + 4 + inner.len());
+        assert_eq!(outer.0.len(), 12 + 4 + inner.0.len());
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub(crate) const DELSETELEM: u16 = (SUBSYSTEM as u16) << 8 | 14;
 pub(crate) const IN_TABLE: u16 = 1;
 /// NFTA_SET.
 pub(crate) const SET_NAME: u16 = 2;
+pub(crate) const SET_FLAGS: u16 = 3;
 /// NFTA_SET_ELEM_LIST and NFTA_LIST.
 pub(crate) const LIST_TABLE: u16 = 1;
 pub(crate) const LIST_SET: u16 = 2;

@@ -12,7 +12,7 @@ use netlink_packet_route::neighbour::NeighbourMessage;
 use netlink_packet_route::route::RouteMessage;
 use netlink_packet_route::rule::RuleMessage;
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use nft::{Elements, Family, Shape, Table};
+use nft::{Elements, Shape, Table};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use words::MacAddr;
@@ -23,10 +23,9 @@ use super::link::ROUTE_PROTOCOL;
 use super::lists::{Allowance, Lists};
 use super::netlink::{errno, has_ipv6};
 use super::netns::Netns;
-use super::nft_program::Listed;
 use super::read::{self, RawLink};
 use super::tables::Wanted;
-use super::{nft_program, sysctls, wireguard};
+use super::{sysctls, wireguard};
 use crate::names::{BRIDGE, LINK_GROUP, bridge_port_of, is_for_engine};
 use crate::plan::sysctl_device;
 use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey};
@@ -172,8 +171,7 @@ fn assume_ipv6(seen: &mut Namespace, desired: &Namespace) {
     seen.neighbours.extend(neighbours.map(|(key, mac)| (key.clone(), *mac)));
 }
 
-/// Our tables: straight from the kernel, or by the `nft` program, which knows every type. In a sandbox what we do not know is none of ours: it is
-/// written anew, and `nft` does not get to see it.
+/// Our tables.
 async fn tables(
     key: &NetnsKey,
     ns: &Netns,
@@ -192,22 +190,13 @@ async fn tables(
     // Many elements take their time: not on the runtime.
     let read = spawn_blocking(move || (writer.tables(Some(&wanted), allowance), writer)).await;
     let (tables, writer) = read.map_err(|e| enter(key, io::Error::other(e)))?;
-    if let (Err(source), NetnsKey::Sandbox(_)) = (&tables, key) {
+    match tables {
+        Ok(_) => writers.give_back(key.clone(), writer),
         // There may be more to be read.
-        close([writer]);
-        let (ns, source) = (key.to_string(), source.clone());
-        return Err(ObserveError::Netlink { ns, what: "the nft tables", source });
+        Err(_) => close([writer]),
     }
-    writers.give_back(key.clone(), writer);
-    match (tables, key) {
-        (Ok(Some(tables)), _) => return Ok(tables),
-        (Ok(None), NetnsKey::Sandbox(_)) => {
-            return Ok(Arc::new([(Family::Inet, Listed::default())].into()));
-        }
-        _ => {}
-    }
-    let listed = nft_program::list(ns, key).await;
-    listed.map(Arc::new).map_err(|source| ObserveError::Nft { ns: key.to_string(), source })
+    let (ns, what) = (key.to_string(), "the nft tables");
+    tables.map_err(|source| ObserveError::Netlink { ns, what, source })
 }
 
 fn list(

@@ -2,28 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nft::{Family, TABLE};
+use nft::{Element, Elements, Family, Shape, TABLE, Table};
 
 use super::error::NetlinkError;
 use super::layout::Layout;
 use super::netfilter::{Attributes, Message, Netfilter, attribute, attributes, be32, text_of};
 use super::netlink::errno;
 use super::nf_tables::{
-    ELEMENT_DATA, ELEMENT_KEY, ELEMENT_KEY_END, GETSETELEM, IN_TABLE, LIST_ELEMENTS, LIST_SET,
-    LIST_TABLE, SET_NAME, SUBSYSTEM, VALUE, number,
+    GETSET, GETSETELEM, IN_TABLE, LIST_ELEMENTS, LIST_SET, LIST_TABLE, SET_FLAGS, SET_NAME,
+    SUBSYSTEM, number,
 };
-use super::nft_program::Listed;
 
 /// `linux/netfilter/nf_tables.h` NFT_MSG.
 const GETGEN: u16 = (SUBSYSTEM as u16) << 8 | 16;
 const GETTABLE: u16 = (SUBSYSTEM as u16) << 8 | 1;
 const GETCHAIN: u16 = (SUBSYSTEM as u16) << 8 | 4;
 const GETRULE: u16 = (SUBSYSTEM as u16) << 8 | 7;
-const GETSET: u16 = (SUBSYSTEM as u16) << 8 | 10;
 const GETOBJ: u16 = (SUBSYSTEM as u16) << 8 | 19;
 const CHAIN_NAME: u16 = 3;
 const RULE_CHAIN: u16 = 2;
-const SET_FLAGS: u16 = 3;
 const OBJECT_NAME: u16 = 2;
 const OBJECT_TYPE: u16 = 3;
 const OBJECT_DATA: u16 = 4;
@@ -51,27 +48,55 @@ pub struct Count {
     pub bytes: u64,
 }
 
+/// A table as listed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Listed {
+    /// Number of rules, by chain.
+    pub(crate) chains: BTreeMap<String, usize>,
+    /// Elements of sets and maps.
+    pub(crate) elements: Elements,
+    /// It has sets that are not wanted, or elements that we would not write: those were not read.
+    pub(crate) has_others: bool,
+}
+
+impl Listed {
+    /// As a table of that shape, if it is of that shape. Rules are counted, not read: ours are written whole, so this sees whatever is
+    /// flushed, added or removed by hand. Of another shape nothing is told: names and elements may be anybody's.
+    pub(crate) fn as_table(&self, wanted: Option<&Shape>) -> Table {
+        let Some(shape) = wanted.filter(|wanted| self.is(wanted)) else {
+            return Table { shape: Shape::Unknown, elements: Elements::new() };
+        };
+        let mut elements = self.elements.clone();
+        elements.retain(|_, of| !of.is_empty());
+        Table { shape: shape.clone(), elements }
+    }
+
+    fn is(&self, wanted: &Shape) -> bool {
+        let Shape::Rules(rules) = wanted else { return false };
+        let mut chains: BTreeMap<String, usize> =
+            rules.chains.iter().map(|(name, c)| (name.clone(), c.rules.len())).collect();
+        chains.insert(rules.mark(), 0);
+        !self.has_others && chains == self.chains && rules.sets.keys().eq(self.elements.keys())
+    }
+}
+
 /// Names of the sets that are wanted, by family.
 pub(crate) type Wanted = BTreeMap<Family, BTreeSet<String>>;
 
-/// Our tables in the socket's namespace, without counters and, but for tests, sets that are not `wanted`; `None` if one has elements whose type only
-/// the `nft` program knows.
+/// Our tables in the socket's namespace, without counters and, but for tests, sets that are not `wanted`.
 pub(crate) fn read(
     socket: &mut Netfilter,
     wanted: Option<&Wanted>,
-) -> Result<Option<BTreeMap<Family, Listed>>, NetlinkError> {
+) -> Result<BTreeMap<Family, Listed>, NetlinkError> {
     let mut tables = BTreeMap::new();
     for family in [Family::Inet, Family::Bridge] {
         match socket.request(&message(GETTABLE, family)) {
-            Ok(_) => {
-                let Some(listed) = table(socket, family, wanted)? else { return Ok(None) };
-                tables.insert(family, listed);
-            }
+            Ok(_) => _ = tables.insert(family, table(socket, family, wanted)?),
             Err(e) if e.errno == errno::ENOENT => {}
             Err(e) => return Err(e),
         }
     }
-    Ok(Some(tables))
+    Ok(tables)
 }
 
 /// The generation of all rules in the socket's namespace: every transaction makes another one, whoever's it is.
@@ -111,7 +136,7 @@ fn table(
     socket: &mut Netfilter,
     family: Family,
     wanted: Option<&Wanted>,
-) -> Result<Option<Listed>, NetlinkError> {
+) -> Result<Listed, NetlinkError> {
     let mut listed = Listed::default();
     for chain in socket.dump(&message(GETCHAIN, family))?.iter().filter(|e| ours(e)) {
         listed.chains.entry(name(chain, CHAIN_NAME)).or_default();
@@ -129,38 +154,30 @@ fn table(
             listed.has_others = true;
             continue;
         }
-        let listed_elements = match Layout::read(set) {
+        let elements = match Layout::read(set) {
             _ if flags & DYNAMIC != 0 => Some(BTreeSet::new()),
-            Some(layout) => elements(socket, family, &name, &layout)?,
+            Some(layout) => {
+                each(&dump_elements(socket, family, &name)?).map(|e| layout.element(e)).collect()
+            }
             None => None,
         };
-        let Some(elements) = listed_elements else { return Ok(None) };
-        listed.elements.insert(name, elements);
+        listed.has_others |= elements.is_none();
+        listed.elements.extend(elements.map(|elements| (name, elements)));
     }
-    Ok(Some(listed))
+    Ok(listed)
 }
 
-/// All elements of a set; `None` if one is not as the layout says.
-pub(crate) fn elements(
-    socket: &mut Netfilter,
-    family: Family,
-    set: &str,
-    layout: &Layout,
-) -> Result<Option<BTreeSet<String>>, NetlinkError> {
-    let answers = dump_elements(socket, family, set)?;
-    Ok(each(&answers).map(|element| text(element, layout)).collect())
-}
-
-/// Elements of a set with what its counters say; `None` if one is not as the layout says. Those without a counter are left out.
+/// Elements of a set with what its counters say. Those without a counter are left out, and those that we would not write.
 pub(crate) fn counted(
     socket: &mut Netfilter,
     family: Family,
     set: &str,
-    layout: &Layout,
-) -> Result<Option<BTreeMap<String, Count>>, NetlinkError> {
-    let answers = dump_elements(socket, family, set)?;
-    let counted = each(&answers).filter_map(|element| Some((element, count(element)?)));
-    Ok(counted.map(|(element, count)| Some((text(element, layout)?, count))).collect())
+) -> Result<BTreeMap<Element, Count>, NetlinkError> {
+    let body = Attributes::default().text(IN_TABLE, TABLE).text(SET_NAME, set);
+    let described = socket.request(&Message { body, ..message(GETSET, family) })?;
+    let layout = described.first().and_then(|set| Layout::read(set));
+    let counted = |element| Some((layout.as_ref()?.element(element)?, count(element)?));
+    Ok(each(&dump_elements(socket, family, set)?).filter_map(counted).collect())
 }
 
 fn dump_elements(
@@ -176,12 +193,6 @@ fn each(answers: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> {
     answers.iter().flat_map(|answer| {
         attributes(attribute(answer, LIST_ELEMENTS).unwrap_or_default()).map(|(_, e)| e)
     })
-}
-
-fn text(element: &[u8], layout: &Layout) -> Option<String> {
-    let key = |kind| attribute(attribute(element, kind)?, VALUE);
-    let (start, end) = (key(ELEMENT_KEY)?, key(ELEMENT_KEY_END));
-    layout.text(start, end, attribute(element, ELEMENT_DATA))
 }
 
 fn count(element: &[u8]) -> Option<Count> {
@@ -207,10 +218,8 @@ mod tests {
     use crate::build::rules::{guards, host};
     use crate::intent::{Ports, Underlay};
     use crate::state::NetnsKey;
-    use nft::Table;
-    use nft::{Chain, Elements, Rules, Set, Shape, table_script};
-
-    type Counters = BTreeMap<String, u64>;
+    use nft::{Chain, Rules, Set, Value, element, table_script};
+    use std::net::IpAddr;
 
     fn services() -> Rules {
         let mut rules = Rules::default();
@@ -222,17 +231,15 @@ mod tests {
         let pick = Chain::jumped_to(["tcp dport { 80, 443 } accept", "counter"]);
         rules.ruleset.chains.insert("pick".into(), pick);
         // More than one answer takes.
-        let slot = |n: u32| format!("10.0.{}.{} . {} : 10.1.0.1", n / 256, n % 256, n % 16);
-        rules.elements = Elements::from([
-            ("slots".into(), (0..3000).map(slot).collect()),
-            ("kind".into(), ["10.0.0.1 : goto pick", "10.0.0.2 : drop"].map(String::from).into()),
-            ("counted".into(), ["fd00::1".to_string()].into()),
-        ]);
+        let ip = |n: u32| IpAddr::from(n.to_be_bytes());
+        (0..3000).for_each(|n| rules.element("slots", element![ip(n), n % 16 => ip(1)]));
+        rules.element("kind", element![ip(1) => Value::Goto("pick".into())]);
+        rules.element("counted", element![IpAddr::from([0xfd_u8; 16])]);
         rules
     }
 
     #[tokio::test]
-    async fn tables_are_read_as_nft_lists_them() {
+    async fn tables_are_read_as_nft_has_written_them() {
         if !nix::unistd::geteuid().is_root() {
             eprintln!("skipped: needs root");
             return;
@@ -249,39 +256,26 @@ mod tests {
             gossip: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         };
+        let run = async |script: &str| nft_program::run(&ns, script.into()).await.expect("written");
+        run("table inet theirs { chain a { counter; }; }").await;
+        let mut socket = Netfilter::open(&ns).await.expect("a socket");
         for (family, ours) in [(Family::Inet, host(&underlay)), (Family::Bridge, guards())] {
             let mut table = Table { shape: Shape::Rules(ours), elements: Elements::new() };
             table.merge(&services());
-            let sets = [("members4", "192.0.2.1"), ("port_mac", "p1 . 02:42:00:00:01:05")];
-            for (set, element) in sets {
-                if matches!(&table.shape, Shape::Rules(rules) if rules.sets.contains_key(set)) {
-                    table.elements.insert(set.into(), [element.to_string()].into());
-                }
+            let mut seen =
+                || read(&mut socket, None).expect("read")[&family].as_table(Some(&table.shape));
+            for (verb, what) in [
+                ("add set", "blocks { type ipv4_addr; flags interval; }"),
+                ("add element", "kind { 10.0.0.2 : drop }"),
+            ] {
+                run(&table_script(family, &table)).await;
+                assert_eq!(seen(), table);
+                run(&format!("{verb} {} overlayd {what}", family.as_str())).await;
+                assert_eq!(seen(), Table { shape: Shape::Unknown, elements: Elements::new() });
             }
-            nft_program::run(&ns, table_script(family, &table)).await.expect("written");
         }
-        nft_program::run(&ns, "table inet theirs { chain a { counter; }; }".into())
-            .await
-            .expect("written");
-
-        let listed = nft_program::list(&ns, &key).await.expect("listed");
-        let mut socket = Netfilter::open(&ns).await.expect("a socket");
-        let read = read(&mut socket, None).expect("read").expect("known types");
-        assert_eq!(read.keys().collect::<Vec<_>>(), [&Family::Inet, &Family::Bridge]);
-        let mut counted = Counters::new();
-        for (family, listed) in listed {
-            assert_eq!(read[&family].chains, listed.chains);
-            assert_eq!(read[&family].elements, listed.elements);
-            assert_eq!(listed.elements["slots"].len(), 3000);
-            counted.extend(listed.counters);
-        }
-        assert_eq!(counters(&mut socket).expect("read").into_iter().collect::<Counters>(), counted);
-        assert_eq!(counted["source_mac"], 0);
-
-        let blocks = "add set inet overlayd blocks { type ipv4_addr; flags interval; }";
-        nft_program::run(&ns, blocks.into()).await.expect("written");
-        assert!(super::read(&mut socket, None).expect("read").is_none(), "left to nft");
-        let read = super::read(&mut socket, Some(&Wanted::new())).expect("read").expect("nothing");
+        assert!(counters(&mut socket).expect("read").contains(&("source_mac".into(), 0)));
+        let read = read(&mut socket, Some(&Wanted::new())).expect("read");
         assert!(read.values().all(|table| table.has_others && table.elements.is_empty()));
     }
 }

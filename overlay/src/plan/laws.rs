@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use nft::{Chain, Family, Rules, Set, Tables};
 use proptest::prelude::*;
 use words::MacAddr;
+use words::spec::Protocol;
 
 use super::diff::diff;
 use super::model;
@@ -66,7 +67,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                 closed: (2..5).chain(8..12).map(|n| (mac(n + 32 * which), n.into())).collect(),
                 allowed: inside(which, 7)
                     .iter()
-                    .map(|from| Allowed::Port(2, from.addr(), ("tcp", mtu as u16)))
+                    .map(|from| Allowed::Port(2, from.addr(), (Protocol::Tcp, mtu as u16)))
                     .collect(),
                 watched: published,
             }),
@@ -115,7 +116,9 @@ fn rules() -> impl Strategy<Value = BTreeMap<NetnsKey, Tables>> {
             let chain = Chain::base("type nat hook output priority -110", ["counter"]);
             rules.ruleset.chains.insert("vips".into(), chain);
         }
-        let slots = slots.into_iter().map(|(slot, backend)| format!("{slot} : 10.0.0.{backend}"));
+        let slots = slots.into_iter().map(
+            |(slot, backend)| nft::element![u32::from(slot) => IpAddr::from([10, 0, 0, backend])],
+        );
         rules.elements.insert("slots".into(), slots.collect());
         rules
     });

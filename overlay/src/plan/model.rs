@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nft::split;
+use nft::add_element;
 
 use super::step::{End, LinkChange, Step, sysctl_device};
 use crate::state::{Link, LinkKind, Namespace, NetnsKey, NodeState, Port};
@@ -60,14 +60,7 @@ fn apply_inside(ns: &mut Namespace, step: &Step) {
                 present.retain(|e| !elements.contains(e));
             }
             for (set, elements) in add {
-                let present = table.elements.entry(set.clone()).or_default();
-                for element in elements {
-                    // The kernel refuses a second value for a key.
-                    let key = split(element);
-                    if key.1.is_none() || !present.iter().any(|e| split(e).0 == key.0) {
-                        present.insert(element.clone());
-                    }
-                }
+                elements.iter().for_each(|e| add_element(&mut table.elements, set, e.clone()));
             }
             table.elements.retain(|_, elements| !elements.is_empty());
         }

@@ -282,8 +282,7 @@ impl fmt::Display for Step {
                 write!(f, "change table {} overlayd:", family.as_str())?;
                 for (sign, sets) in [('+', add), ('-', remove)] {
                     for (set, elements) in sets {
-                        let elements: Vec<_> = elements.iter().map(String::as_str).collect();
-                        write!(f, " {sign}{set} {{ {} }}", elements.join(", "))?;
+                        write!(f, " {sign}{set} {{ {} }}", nft::texts(elements).join(", "))?;
                     }
                 }
                 Ok(())

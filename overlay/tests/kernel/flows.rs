@@ -36,7 +36,10 @@ fn rules(backend: u8) -> Rules {
     }
     let (v6, v4): (BTreeSet<_>, BTreeSet<_>) = VIPS.iter().partition(|vip| vip.contains(':'));
     let to = |vips: BTreeSet<&str>, net: &str| {
-        vips.iter().map(|vip| format!("{vip} : {net}{backend}")).collect()
+        let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
+        vips.iter()
+            .map(|vip| overlay::element![ip(vip) => ip(&format!("{net}{backend}"))])
+            .collect()
     };
     rules.elements.insert("vips4".into(), to(v4, "10.9.0."));
     rules.elements.insert("vips6".into(), to(v6, "fd09::"));

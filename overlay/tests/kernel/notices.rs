@@ -94,9 +94,6 @@ async fn our_own_steps_wake_no_pass() {
     host.attach(common::APP, "a", 10);
     host.settle().await;
     let mut notices = host.kernel.notices().await;
-    let quiet = async |notices: &mut Notices| {
-        timeout(Duration::from_millis(1_200), notices.changed()).await.is_err()
-    };
     // Something else may happen meanwhile, as an address that proves to be nobody else's; but not every time.
     let mut told = true;
     for n in 20..25 {
@@ -117,6 +114,11 @@ async fn our_own_steps_wake_no_pass() {
     assert!(!quiet(&mut notices).await, "and so is where the host has a way to");
 }
 
+/// Whether no notice comes: a sandbox is heard once a second.
+async fn quiet(notices: &mut Notices) -> bool {
+    timeout(Duration::from_millis(1_200), notices.changed()).await.is_err()
+}
+
 /// What a pass sees that knows `before` to stand.
 async fn look(host: &common::Host, before: &Intent) -> Look {
     let known = Known { intent: before, doubted: BTreeSet::new() };
@@ -125,7 +127,7 @@ async fn look(host: &common::Host, before: &Intent) -> Look {
     look
 }
 
-/// Makes such a pass, and then one for each notice until all is quiet: a sandbox is heard once a second. Returns which namespaces they had to do
+/// Makes such a pass, and then one for each notice until all is quiet. Returns which namespaces they had to do
 /// with, and which they read.
 async fn follow(host: &common::Host, before: &Intent) -> [BTreeSet<NetnsKey>; 2] {
     let mut notices = host.kernel.notices().await;
@@ -137,13 +139,12 @@ async fn follow(host: &common::Host, before: &Intent) -> [BTreeSet<NetnsKey>; 2]
         built.extend(look.desired.namespaces.into_keys());
         read.extend(look.read);
         before = &host.intent;
-        if timeout(Duration::from_millis(1_200), notices.changed()).await.is_err() {
+        if quiet(&mut notices).await {
             return [built, read];
         }
     }
 }
 
-/// That is why it costs the same however many there are.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_endpoint_comes_and_goes_without_a_look_at_its_network_or_at_others() {
     let Some(mut lab) = common::lab() else { return };
@@ -203,7 +204,14 @@ async fn what_is_broken_is_found_by_looking_where_something_happened() {
         (NetnsKey::Network(common::OTHER), "nft flush ruleset; ip link del up0".into()),
     ] {
         common::sh(&host.netns(&ns), &script);
-        assert!(!host.plan().await.is_empty(), "{script}");
+        let whole = host.plan().await;
+        assert!(!whole.is_empty(), "{script}");
+        // all of it has been told of
+        let mut notices = host.kernel.notices().await;
+        while !quiet(&mut notices).await {}
+        let seen = look(host, &host.intent).await;
+        assert_eq!(diff(&seen.desired, &seen.observed).to_string(), whole.to_string(), "{script}");
+        assert!(host.kernel.apply(&whole).await.failed.is_empty(), "{script}");
         follow(host, &host.intent).await;
         assert_eq!(host.plan().await.to_string(), "", "{script}");
     }

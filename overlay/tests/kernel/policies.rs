@@ -8,6 +8,7 @@ use crate::common::{APP, Lab, eventually, lab, mac, pings, sh};
 use overlay::kernel::netns::Netns;
 use overlay::policies::{Allowed, Policies, REFUSED, SEEN};
 use overlay::{Family, NetnsKey};
+use words::spec::Protocol;
 
 const CLIENT: &str = include_str!("../../../loadbalancer/tests/common/client.py");
 const E: [&str; 2] = ["10.128.1.9", "fd00:0:0:1::9"];
@@ -49,11 +50,11 @@ impl Lab {
 }
 
 /// Endpoint `n` may send to a port of `e`.
-fn may(n: u8, protocol: &'static str) -> [Allowed; 2] {
+fn may(n: u8, protocol: Protocol) -> [Allowed; 2] {
     may_at(n, protocol, 80)
 }
 
-fn may_at(n: u8, protocol: &'static str, port: u16) -> [Allowed; 2] {
+fn may_at(n: u8, protocol: Protocol, port: u16) -> [Allowed; 2] {
     [format!("10.128.1.{n}"), format!("fd00:0:0:1::{n}")]
         .map(|from| Allowed::Port(7, from.parse().expect("an address"), (protocol, port)))
 }
@@ -70,7 +71,7 @@ fn ask(client: &Netns, protocol: &str, address: &str) -> String {
 #[tokio::test]
 async fn a_closed_endpoint_is_reached_as_allowed_and_in_no_other_way() {
     let Some((mut lab, _servers)) = four().await else { return };
-    lab.close(&may(5, "tcp")).await;
+    lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
     let (c, d, e, f) = (a.sandbox("c"), a.sandbox("d"), b.sandbox("e"), b.sandbox("f"));
     for (to, own) in E.iter().zip(["10.128.1.5", "fd00:0:0:1::5"]) {
@@ -107,7 +108,7 @@ async fn a_closed_endpoint_is_reached_as_allowed_and_in_no_other_way() {
     }
     let key = NetnsKey::Network(APP);
     let seen = a.kernel.counters(&key, Family::Bridge, SEEN[0]).await.expect("a set");
-    let seen: Vec<_> = seen.expect("known types").into_keys().collect();
+    let seen = overlay::texts(seen.keys());
     let from =
         |n: u8, to: u8, protocol: &str| format!("10.128.1.{n} . 10.128.1.{to} . {protocol} . 80");
     assert!(seen.contains(&from(5, 9, "tcp")) && seen.contains(&from(6, 9, "udp")), "{seen:?}");
@@ -115,10 +116,13 @@ async fn a_closed_endpoint_is_reached_as_allowed_and_in_no_other_way() {
     for (host, client) in [(a, "10.128.1.6"), (b, "10.128.1.10")] {
         let key = NetnsKey::Network(APP);
         let refused = host.kernel.counters(&key, Family::Inet, REFUSED[0]).await;
-        let refused = refused.expect("a set").expect("known types");
+        let refused = refused.expect("a set");
         for to in ["tcp . 80", "udp . 80"] {
             let flow = format!("{client} . 10.128.1.9 . {to}");
-            assert!(refused[&flow].packets > 0, "{flow} in {refused:?}");
+            assert!(
+                refused.iter().any(|(of, count)| of.to_string() == flow && count.packets > 0),
+                "{flow} in {refused:?}"
+            );
         }
         assert!(host.drops(key, "refused_by_policy").await > 0);
     }
@@ -133,7 +137,7 @@ async fn open_connections_end_with_what_allowed_them() {
     for (client, flow) in &mut flows {
         assert_eq!(flow.say(), "tcp e=1,udp e=1", "{client}");
     }
-    let both = [may(5, "tcp"), may(5, "udp")].concat();
+    let both = [may(5, Protocol::Tcp), may(5, Protocol::Udp)].concat();
     lab.close(&both).await;
     for (client, flow) in &mut flows {
         let said = flow.say();
@@ -159,7 +163,7 @@ async fn who_speaks_first_and_by_which_ports_saves_no_connection() {
     let held = [("c", "0"), ("d", "0"), ("d", "999")];
     let pull = |(client, port)| Child::run(&a.sandbox(client), PULL, &[port, "50000"]);
     let mut held = held.map(pull);
-    lab.close(&may_at(5, "tcp", 50_000)).await;
+    lab.close(&may_at(5, Protocol::Tcp, 50_000)).await;
     let said = held.each_mut().map(|client| client.line());
     assert_eq!(said, ["goes on", "ended", "ended"]);
     // What has ended does not come back, whatever its client makes of being told.
@@ -176,7 +180,7 @@ async fn a_client_at_a_port_that_all_may_reach_is_taken_for_no_server() {
     let mut held = Child::run(&a.sandbox("c"), PULL, &["80", "5432"]);
     for host in &mut lab.hosts {
         let closed = [(mac(APP, 9), 7), (mac(APP, 5), 8)].into();
-        let allowed = [Allowed::Anybody(8, ("tcp", 80))].into();
+        let allowed = [Allowed::Anybody(8, (Protocol::Tcp, 80))].into();
         host.network(APP).policies = Some(Policies { closed, allowed, watched: false });
         host.settle().await;
     }
@@ -186,7 +190,7 @@ async fn a_client_at_a_port_that_all_may_reach_is_taken_for_no_server() {
 #[tokio::test]
 async fn errors_are_taken_from_the_other_end_alone() {
     let Some((mut lab, _servers)) = four().await else { return };
-    lab.close(&may(5, "tcp")).await;
+    lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
     for (from, told) in [(b.sandbox("f"), "nothing"), (a.sandbox("d"), "refused")] {
         let mut asks = Child::run(&b.sandbox("e"), ASK, &[]);
@@ -198,7 +202,7 @@ async fn errors_are_taken_from_the_other_end_alone() {
 #[tokio::test]
 async fn there_is_no_way_around() {
     let Some((mut lab, _servers)) = four().await else { return };
-    lab.close(&may(5, "tcp")).await;
+    lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
     let (c, d, e, f) = (a.sandbox("c"), a.sandbox("d"), b.sandbox("e"), b.sandbox("f"));
     // by the gateway
@@ -264,12 +268,13 @@ async fn a_published_port_stays_open_to_all_and_no_other() {
         );
     };
     open(&lab);
-    let published = ["tcp", "udp"].map(|protocol| Allowed::Anybody(7, (protocol, 80)));
+    let published =
+        [Protocol::Tcp, Protocol::Udp].map(|protocol| Allowed::Anybody(7, (protocol, 80)));
     lab.close(&published).await;
     open(&lab);
     let d = lab.hosts[0].sandbox("d");
     assert!(ask(&d, "tcp", E[0]).starts_with('e'), "what all reach, those inside reach too");
-    lab.close(&may(5, "tcp")).await;
+    lab.close(&may(5, Protocol::Tcp)).await;
     for protocol in ["tcp", "udp"] {
         let run = || {
             Command::new("python3")

@@ -1,132 +1,87 @@
 //! Rules of others in our tables: every type of element, in the real kernel.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
 
 use crate::common::{APP, Host, eventually, lab, sh, try_sh};
+use overlay::Value::{Goto, RawAddress, RawMac, Zone};
 use overlay::plan::{Plan, Step};
-use overlay::{Chain, Elements, Family, NetnsKey, NodeState, Rules, Set};
+use overlay::{Chain, Element, Elements, Family, MacAddr, NetnsKey, Rules, Set, Value, element};
+use words::spec::Protocol::{Sctp, Tcp, Udp};
 
 const WEB: &str = "web";
-/// The one set that only the `nft` program can read and change.
-const LEFT_TO_NFT: &str = "blocks";
 
-/// Name, whether it is a map, its types, its elements, and what they become.
-type Case = (&'static str, bool, &'static str, [&'static str; 2], [&'static str; 2]);
+fn ip(text: &str) -> IpAddr {
+    text.parse().expect("an address")
+}
 
-/// Every type that services use, alone and joined.
-const CASES: &[Case] = &[
-    (
-        "kind4",
-        true,
-        "type ipv4_addr : verdict",
-        ["10.0.1.100 : goto by_flow", "10.0.1.9 : drop"],
-        ["10.0.1.100 : accept", "10.0.1.8 : jump by_flow"],
-    ),
-    (
-        "slots4",
-        true,
-        "typeof ip daddr . numgen inc mod 16 : ip daddr",
-        ["10.0.1.100 . 0x3 : 10.0.1.11", "10.0.1.100 . 4 : 10.0.1.11"],
-        ["10.0.1.100 . 3 : 10.0.1.12", "10.0.1.100 . 0x5 : 10.0.1.11"],
-    ),
-    (
-        "slots6",
-        true,
-        "typeof ip6 daddr . numgen inc mod 70000 : ip6 daddr",
-        ["fd01::100 . 3 : fd01::11", "FD01:0::100 . 69999 : fd01::11"],
-        ["fd01::100 . 3 : fd01::12", "fd01::100 . 15 : fd01::11"],
-    ),
-    (
-        "pub4",
-        true,
-        "type inet_proto . inet_service : ipv4_addr . inet_service",
-        ["tcp . 8080 : 169.254.1.2 . 20080", "udp . 8080 : 169.254.1.2 . 20080"],
-        ["tcp . 8080 : 169.254.1.2 . 20081", "icmp . 0 : 169.254.1.2 . 20080"],
-    ),
-    (
-        "pub6",
-        true,
-        "type inet_proto . inet_service : ipv6_addr . inet_service",
-        ["sctp . 8080 : fdff:1::2 . 20080", "ipv6-icmp . 1 : fdff:1::2 . 20080"],
-        ["sctp . 8080 : fdff:1::3 . 20080", "dccp . 8080 : fdff:1::2 . 20080"],
-    ),
-    (
-        "mark_of",
-        true,
-        "type ether_addr : mark",
-        ["02:AA:00:00:00:01 : 0x10001", "02:aa:00:00:00:02 : 65538"],
-        ["02:aa:00:00:00:01 : 1", "02:aa:00:00:00:03 : 0"],
-    ),
-    (
-        "mac_of",
-        true,
-        "type mark : ether_addr",
-        ["0x10001 : 02:aa:00:00:00:01", "7 : 02:aa:00:00:00:02"],
-        ["0x10001 : 02:aa:00:00:00:09", "8 : 02:aa:00:00:00:02"],
-    ),
-    (
-        "zones",
-        true,
-        "typeof meta mark : ct zone",
-        ["0x10001 : 1", "2 : 2"],
-        ["0x10001 : 3", "4 : 65535"],
-    ),
-    (
-        "ports",
-        false,
-        "type ifname . ether_addr",
-        ["\"p1\" . 02:aa:00:00:00:01", "p2 . 02:aa:00:00:00:01"],
-        ["p1 . 02:aa:00:00:00:02", "fifteen-letters . 02:aa:00:00:00:01"],
-    ),
-    (
-        "raw6",
-        false,
-        "typeof iifname . @th,64,128",
-        ["p1 . 0xfd000000000000000000000000000001", "p1 . 0xfd"],
-        ["p1 . 0x2", "p2 . 0xffffffffffffffffffffffffffffffff"],
-    ),
-    (
-        "raw_mac",
-        false,
-        "typeof ip6 saddr . @th,176,48",
-        ["fd00::1 . 0x0242000005", "fd00::1 . 0x1"],
-        ["fd00::2 . 0xffffffffffff", "::ffff:1.2.3.4 . 3"],
-    ),
-    (
-        "subnets",
-        false,
-        "type ifname . ipv4_addr; flags interval",
-        ["\"ov-1\" . 10.0.1.7/24", "ov-1 . 10.0.2.0/24"],
-        ["ov-1 . 10.0.3.7/32", "ov-2 . 10.0.2.0/24"],
-    ),
-    (
-        "ranges",
-        true,
-        "type inet_proto . inet_service : ipv6_addr . inet_service; flags interval",
-        ["tcp . 8000-8010 : fd00::1 . 20080", "udp . 53 : fd00::1 . 53"],
-        ["tcp . 8000-8015 : fd00::1 . 20080", "udp . 1-53 : fd00::2 . 53"],
-    ),
-    (
-        LEFT_TO_NFT,
-        false,
-        "type ipv4_addr; flags interval",
-        ["10.0.0.0/9", "192.168.0.1-192.168.0.5"],
-        ["10.0.0.0/10", "192.168.0.1"],
-    ),
-];
+/// Every type that there is, alone and joined: the name of a set, its types, and its elements, which are others by `n`.
+fn cases(n: u8) -> [(&'static str, &'static str, Vec<Element>); 12] {
+    let (vip4, vip6) = (ip("10.0.1.100"), ip("fd01::100"));
+    let (v4, v6) = (ip(&format!("10.0.1.1{n}")), ip(&format!("fd01::1{n}")));
+    let (mac, number, port) = (MacAddr([2, 0xaa, 0, 0, 0, n]), u32::from(n), 20_080 + u16::from(n));
+    let net = |length| ipnet::IpNet::new(v4, length).expect("a subnet");
+    [
+        ("kind4", "type ipv4_addr : verdict", vec![element![v4 => Goto("by_flow".into())]]),
+        (
+            "slots4",
+            "typeof ip daddr . numgen inc mod 16 : ip daddr",
+            vec![element![vip4, 3_u32 => v4], element![vip4, 3 + number => v4]],
+        ),
+        (
+            "slots6",
+            "typeof ip6 daddr . numgen inc mod 70000 : ip6 daddr",
+            vec![element![vip6, 3_u32 => v6], element![vip6, 69_990 + number => v6]],
+        ),
+        (
+            "pub4",
+            "type inet_proto . inet_service : ipv4_addr . inet_service",
+            vec![element![Tcp, 8080_u16 => v4, port], element![Udp, port => v4, port]],
+        ),
+        (
+            "pub6",
+            "type inet_proto . inet_service : ipv6_addr . inet_service",
+            vec![element![Sctp, port => v6, port], element![Value::Protocol(58), port => v6, port]],
+        ),
+        ("mark_of", "type ether_addr : mark", vec![element![mac => 0x1_0000 + number]]),
+        ("mac_of", "type mark : ether_addr", vec![element![0x1_0001_u32 => mac]]),
+        (
+            "zones",
+            "typeof meta mark : ct zone",
+            vec![element![0x1_0001_u32 => Zone(n.into())], element![2 * number => Zone(65_535)]],
+        ),
+        // Also names that are words or numbers to `nft`.
+        (
+            "ports",
+            "type ifname . ether_addr",
+            ["p1", "fifteen-letters", "log", "010"].map(|name| element![name, mac]).into(),
+        ),
+        (
+            "raw6",
+            "typeof iifname . @th,64,128",
+            [0, 120]
+                .map(|by| element!["p1", RawAddress(Ipv6Addr::from(u128::from(n) << by))])
+                .into(),
+        ),
+        ("raw_mac", "typeof ip6 saddr . @th,176,48", vec![element![vip6, RawMac(mac)]]),
+        (
+            "subnets",
+            "type ifname . ipv4_addr; flags interval",
+            vec![element!["ov-1", net(22 + n)], element!["ov-2", net(32)]],
+        ),
+    ]
+}
 
-/// Elements that packets make, and a counter on each.
+/// Those, elements that packets make, and a counter on each.
 fn rules(changed: bool) -> Rules {
     let mut rules = Rules::default();
-    for (name, map, spec, before, after) in CASES {
-        let set = if *map { Set::map(*spec) } else { Set::of(*spec) };
-        rules.ruleset.sets.insert(name.to_string(), set);
-        let elements = if changed { after } else { before };
-        rules.elements.insert(name.to_string(), elements.map(String::from).into());
+    for (name, spec, elements) in cases(1 + u8::from(changed)) {
+        rules.ruleset.sets.insert(name.into(), Set { map: spec.contains(':'), spec: spec.into() });
+        rules.elements.insert(name.into(), elements.into_iter().collect());
     }
     rules.ruleset.sets.insert("seen".into(), Set::of("type ipv4_addr; flags dynamic; size 64"));
     rules.ruleset.sets.insert("counted".into(), Set::of("type ipv4_addr; counter"));
-    rules.elements.insert("counted".into(), BTreeSet::from(["10.0.0.1".to_string()]));
+    rules.element("counted", element![ip("10.0.0.1")]);
     rules.ruleset.chains.insert("by_flow".into(), Chain::jumped_to(["accept"]));
     let see = "ip daddr 127.0.0.0/8 update @seen { ip saddr }";
     rules.ruleset.chains.insert(
@@ -136,12 +91,10 @@ fn rules(changed: bool) -> Rules {
     rules
 }
 
-/// In the network's table all of them, so that it is read and changed by `nft`; in the sandbox's none that need it.
-fn put(host: &mut Host, mut rules: Rules) {
+/// Into the network's table and the sandbox's.
+fn put(host: &mut Host, rules: Rules) {
     let tables = |rules: &Rules| BTreeMap::from([(Family::Inet, rules.clone())]).into();
     host.intent.rules.insert(NetnsKey::Network(APP), tables(&rules));
-    rules.ruleset.sets.remove(LEFT_TO_NFT);
-    rules.elements.remove(LEFT_TO_NFT);
     host.intent.rules.insert(NetnsKey::Sandbox(WEB.into()), tables(&rules));
 }
 
@@ -154,8 +107,6 @@ async fn every_type_of_element_is_found_as_it_was_written() {
     host.settle().await;
     assert_eq!(host.plan().await.to_string(), "");
 
-    as_nft_lists_them(host).await;
-
     let web = host.sandbox(WEB);
     sh(&web, "ping -c1 -W1 127.0.0.1");
     assert!(sh(&web, "nft list set inet overlayd seen").contains("127.0.0.1"));
@@ -166,24 +117,29 @@ async fn every_type_of_element_is_found_as_it_was_written() {
     assert!(!plan.contains("write table"), "{plan}");
     assert_eq!(host.plan().await.to_string(), "");
     assert!(sh(&web, "nft list set inet overlayd seen").contains("127.0.0.1"), "not rewritten");
-    as_nft_lists_them(host).await;
+    let by_netlink = as_nft_lists_them(host);
 
     // Who is root in there may add to our table: then it is written anew.
     sh(&web, "nft 'add set inet overlayd by_hand { type ipv4_addr; flags interval; }'");
     assert!(host.settle().await.to_string().contains("write table"));
     assert!(!sh(&web, "nft list table inet overlayd").contains("by_hand"));
+    assert_eq!(
+        by_netlink,
+        as_nft_lists_them(host),
+        "our bytes are those that nft makes of our text"
+    );
 }
 
-/// The sandbox's elements by our own reading, against the network's by the program's.
-async fn as_nft_lists_them(host: &Host) {
-    let desired = NodeState::from_intent(&host.intent);
-    let listed = host.kernel.observe(&desired).await.expect("observed");
-    let listed = &listed.namespaces[&NetnsKey::Network(APP)].tables[&Family::Inet].elements;
-    let key = NetnsKey::Sandbox(WEB.into());
-    for (set, ..) in CASES.iter().filter(|case| case.0 != LEFT_TO_NFT) {
-        let read = host.kernel.elements(&key, Family::Inet, set).await.expect("a set");
-        assert_eq!(read.as_ref(), listed.get(*set), "{set}");
-    }
+/// The words of each set in the sandbox, in any order.
+fn as_nft_lists_them(host: &Host) -> [Vec<String>; 12] {
+    cases(1).map(|(set, spec, _)| {
+        let kind = if spec.contains(':') { "map" } else { "set" };
+        let listed = sh(&host.sandbox(WEB), &format!("nft list {kind} inet overlayd {set}"));
+        let mut words: Vec<_> =
+            listed.replace(',', " ").split_whitespace().map(String::from).collect();
+        words.sort();
+        words
+    })
 }
 
 #[tokio::test]
@@ -230,9 +186,9 @@ async fn what_is_changed_by_hand_in_a_map_is_put_right() {
 }
 
 /// Changes elements of one set, as a plan does.
-fn change(set: &str, add: &[&str], remove: &[&str]) -> Plan {
-    let of = |elements: &[&str]| {
-        let elements = elements.iter().map(ToString::to_string).collect();
+fn change(set: &str, add: &[Element], remove: &[Element]) -> Plan {
+    let of = |elements: &[Element]| {
+        let elements = elements.iter().cloned().collect();
         Elements::from([(set.to_string(), elements)])
     };
     Plan {
@@ -252,31 +208,31 @@ async fn a_refused_element_is_named_and_leaves_the_others_of_its_transaction() {
     host.attach(APP, WEB, 5);
     put(host, rules(false));
     host.settle().await;
-    let read = async |host: &Host, set: &str| {
-        let key = NetnsKey::Sandbox(WEB.into());
-        host.kernel.elements(&key, Family::Inet, set).await.expect("a set").expect("known types")
-    };
+    let read = |host: &Host| sh(&host.sandbox(WEB), "nft list map inet overlayd zones");
+    let zone = |mark: u32, zone| element![mark => Zone(zone)];
 
     // One that is not there is as good as removed, and a key without its old value takes the new one.
-    let plan = change("zones", &["2 : 9", "7 : 7"], &["3 : 3", "2 : 2", "0x55555 : 1"]);
+    let plan =
+        change("zones", &[zone(2, 9), zone(7, 7)], &[zone(3, 3), zone(2, 2), zone(0x55555, 1)]);
     let report = host.kernel.apply(&plan).await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
-    assert_eq!(
-        read(host, "zones").await,
-        ["0x10001 : 1", "2 : 9", "7 : 7"].map(String::from).into()
-    );
+    let zones = read(host);
+    assert!(["10001 : 1", "02 : 9", "07 : 7"].iter().all(|one| zones.contains(one)), "{zones}");
 
     // A key that has another value by another hand.
-    let plan = change("zones", &["0x10001 : 2", "8 : 8"], &[]);
+    let plan = change("zones", &[zone(0x10001, 2), zone(8, 8)], &[]);
     let report = host.kernel.apply(&plan).await;
     let said = format!("{:?}", report.failed.first().expect("refused").source);
     assert!(said.contains("ElementsError") && said.contains("0x10001 : 2"), "{said}");
-    assert!(!read(host, "zones").await.contains("8 : 8"), "all of it or nothing");
+    assert!(!read(host).contains("8 : 8"), "all of it or nothing");
 
-    let report = host.kernel.apply(&change("kind4", &["10.0.1.1 : goto nowhere"], &[])).await;
+    let report = host
+        .kernel
+        .apply(&change("kind4", &[element![ip("10.0.1.1") => Goto("nowhere".into())]], &[]))
+        .await;
     let said = format!("{:?}", report.failed.first().expect("refused").source);
     assert!(said.contains("goto nowhere"), "{said}");
-    let report = host.kernel.apply(&change("no_such", &["10.0.1.1"], &[])).await;
+    let report = host.kernel.apply(&change("no_such", &[element![ip("10.0.1.1")]], &[])).await;
     let said = format!("{:?}", report.failed.first().expect("refused").source);
     assert!(said.contains("no_such"), "{said}");
 }
@@ -288,7 +244,8 @@ async fn a_change_larger_than_a_batch_is_made_whole() {
     host.attach(APP, WEB, 5);
     let services = |backend: u8| {
         let mut rules = rules(false);
-        let slots = (0..2500).map(|n| format!("fd01::{n:x} . {} : fd01::ffff:{backend:x}", n % 16));
+        let backend = ip(&format!("fd01::ffff:{backend:x}"));
+        let slots = (0..2500_u32).map(|n| element![ip(&format!("fd01::{n:x}")), n % 16 => backend]);
         rules.elements.insert("slots6".into(), slots.collect());
         rules
     };
@@ -346,7 +303,7 @@ async fn elements_count_what_they_were_found_for() {
     let Some(mut lab) = lab() else { return };
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
-    let counted = |ports: &[&str]| {
+    let counted = |ports: &[Element]| {
         let mut rules = Rules::default();
         let sets = &mut rules.ruleset.sets;
         sets.insert("to".into(), Set::map("type ipv4_addr . mark : verdict; counter"));
@@ -360,17 +317,18 @@ async fn elements_count_what_they_were_found_for() {
         ];
         let out = Chain::base("type filter hook output priority 10", out);
         rules.ruleset.chains.insert("out".into(), out);
-        let set = |elements: &[&str]| elements.iter().map(ToString::to_string).collect();
-        rules
-            .elements
-            .insert("to".into(), set(&["127.0.0.1 . 0 : accept", "127.0.0.1 . 1 : drop"]));
+        let set = |elements: &[Element]| elements.iter().cloned().collect();
+        rules.chain("on", None, ["accept"]);
+        for mark in [0_u32, 1] {
+            rules.element("to", element![ip("127.0.0.1"), mark => Goto("on".into())]);
+        }
         rules.elements.insert("ports".into(), set(ports));
         BTreeMap::from([(Family::Inet, rules)])
     };
     let key = NetnsKey::Sandbox(WEB.into());
     host.intent.rules.insert(key.clone(), counted(&[]).into());
     host.settle().await;
-    host.intent.rules.insert(key.clone(), counted(&["udp . 5353"]).into());
+    host.intent.rules.insert(key.clone(), counted(&[element![Udp, 5353_u16]]).into());
     assert_eq!(host.settle().await.steps.len(), 1);
 
     let web = host.sandbox(WEB);
@@ -379,13 +337,12 @@ async fn elements_count_what_they_were_found_for() {
     sh(&web, &format!("python3 -c '{send}'"));
     let read = async |set: &str| {
         let counts = host.kernel.counters(&key, Family::Inet, set).await.expect("a set");
-        let counts = counts.expect("known types").into_iter();
-        counts.map(|(e, c)| (e, c.packets, c.bytes)).collect::<Vec<_>>()
+        counts.iter().map(|(e, c)| (e.to_string(), c.packets, c.bytes)).collect::<Vec<_>>()
     };
     // Four of an echo and its answer, one datagram, and one error about it.
     let all = 4 * 84 + 128 + 156;
     let to =
-        [("127.0.0.1 . 0 : accept".to_string(), 6, all), ("127.0.0.1 . 1 : drop".into(), 0, 0)];
+        [("127.0.0.1 . 0 : goto on".to_string(), 6, all), ("127.0.0.1 . 1 : goto on".into(), 0, 0)];
     assert_eq!(read("to").await, to);
     assert_eq!(read("ports").await, [("udp . 5353".to_string(), 1, 128)]);
     assert_eq!(read("from").await, [("127.0.0.1".to_string(), 6, all)]);

@@ -49,7 +49,7 @@ fn elements(desired: &Desired, ns: NetnsKey, set: &str) -> Vec<String> {
     let rules = rules.unwrap_or(&none);
     let shared = rules.shared.iter().map(|elements| &**elements);
     let sets = shared.chain([&rules.elements]).filter_map(|elements| elements.get(set));
-    sets.flatten().cloned().collect()
+    overlay::texts(sets.flatten())
 }
 
 fn held(desired: &Desired) -> Vec<String> {

@@ -41,10 +41,10 @@ fn a_host_knows_what_may_reach_its_own_endpoints_and_what_they_may_reach() {
         Allowed::Host(own, from(2)),
         Allowed::Host(own, from(129)),
         Allowed::Host(own, from(130)),
-        Allowed::Anybody(b, ("tcp", 80)),
-        Allowed::Anybody(b, ("tcp", 81)),
-        Allowed::Port(c, from(2), ("tcp", 80)),
-        Allowed::Port(c, from(2), ("tcp", 81)),
+        Allowed::Anybody(b, (Protocol::Tcp, 80)),
+        Allowed::Anybody(b, (Protocol::Tcp, 81)),
+        Allowed::Port(c, from(2), (Protocol::Tcp, 80)),
+        Allowed::Port(c, from(2), (Protocol::Tcp, 81)),
     ];
     assert_eq!(policies.allowed, expected.into(), "between two others it has no say");
 }

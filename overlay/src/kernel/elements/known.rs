@@ -3,10 +3,9 @@
 //! The kernel numbers the generations of a namespace's rules, one for each transaction that changed something. A batch of ours names the generation
 //! that it was made for, and is refused if it is another: so after it, what stands is what stood and our changes, at the next generation.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use nft::{Family, canonical_element, entry, split};
+use nft::Family;
 
 use super::{Change, Tables};
 
@@ -37,16 +36,15 @@ impl Known {
         let mut changed = false;
         for change in changes {
             let Some(elements) = table.elements.get_mut(change.set) else { return false };
-            let element = canonical_element(change.element);
-            let held = find(elements, split(&element).0);
+            let held = change.element.rival_in(elements).cloned();
             if change.remove {
                 changed |= held.as_ref().is_some_and(|held| elements.remove(held));
-            } else if held.as_ref().is_some_and(|held| *held != element) {
+            } else if held.as_ref().is_some_and(|held| held != change.element) {
                 // The kernel refuses a second value for a key.
                 return false;
             }
-            if change.add.is_some() {
-                changed |= elements.insert(element);
+            if change.add {
+                changed |= elements.insert(change.element.clone());
             }
         }
         if changed {
@@ -55,13 +53,6 @@ impl Known {
         }
         true
     }
-}
-
-/// The element that has a key.
-fn find(elements: &BTreeSet<String>, key: &str) -> Option<String> {
-    let entry = entry(key, "");
-    let mapped = || elements.range(entry.clone()..).next().filter(|e| e.starts_with(&entry));
-    elements.get(key).or_else(mapped).cloned()
 }
 
 #[cfg(test)]
@@ -74,18 +65,23 @@ mod tests {
     use super::*;
     use crate::state::NetnsKey;
     use nft::Table;
-    use nft::{Elements, Ruleset, Set, Shape, table_script};
+    use nft::{Element, Elements, Ruleset, Set, Shape, element, table_script};
+    use std::net::IpAddr;
 
-    fn of(set: &str, elements: &[&str]) -> Elements {
-        [(set.to_string(), elements.iter().map(ToString::to_string).collect())].into()
+    fn of(set: &str, elements: &[Element]) -> Elements {
+        [(set.to_string(), elements.iter().cloned().collect())].into()
+    }
+
+    fn ip(last: u8) -> IpAddr {
+        [10, 0, 0, last].into()
     }
 
     /// What the writer says is what another socket reads; whether it knew without reading.
     fn agree(writer: &mut Writer, other: &mut Netfilter, after: &str) -> bool {
         let generation = tables::generation(other).expect("a generation");
         let knew = writer.known.as_ref().is_some_and(|k| k.generation() == generation);
-        let said = writer.tables(None, Allowance::ALL).expect("tables").expect("known types");
-        let read = tables::read(other, None).expect("tables").expect("known types");
+        let said = writer.tables(None, Allowance::ALL).expect("tables");
+        let read = tables::read(other, None).expect("tables");
         assert_eq!(*said, read, "after {after}");
         knew
     }
@@ -117,34 +113,37 @@ mod tests {
         let mut writer = Writer::open(&ns).await.expect("a writer");
         assert!(!agree(&mut writer, &mut other, "nothing"));
         let none = Elements::new();
-        let many: Vec<String> =
-            (0..3000).map(|n| format!("10.1.{}.{} . 1 : 10.0.0.1", n / 200, n % 200)).collect();
-        let many: Vec<&str> = many.iter().map(String::as_str).collect();
+        let many: Vec<_> = (0..3000_u32).map(|n| element![ip(2), n => ip(1)]).collect();
+        let net: ipnet::IpNet = "10.0.1.7/24".parse().expect("a subnet");
         let mut ours = async |add: &Elements, remove: &Elements, known: bool| {
             let after = format!("+{add:?} -{remove:?}");
             let _ = writer.change(Family::Inet, add, remove).await;
             assert_eq!(agree(&mut writer, &mut other, &after), known, "after {after}");
         };
-        ours(&of("slots", &["10.0.0.1 . 1 : 10.0.0.9", "10.0.0.1 . 0x2 : 10.0.0.9"]), &none, true)
-            .await;
+        ours(
+            &of("slots", &[element![ip(1), 1_u32 => ip(9)], element![ip(1), 2_u32 => ip(9)]]),
+            &none,
+            true,
+        )
+        .await;
         ours(&of("slots", &many), &none, true).await;
         ours(
-            &of("slots", &["10.0.0.1 . 1 : 10.0.0.8"]),
-            &of("slots", &["10.0.0.1 . 1 : 10.0.0.9"]),
+            &of("slots", &[element![ip(1), 1_u32 => ip(8)]]),
+            &of("slots", &[element![ip(1), 1_u32 => ip(9)]]),
             true,
         )
         .await;
         ours(&none, &of("slots", &many), true).await;
-        ours(&of("hosts", &["10.0.0.1", "10.0.0.10"]), &none, true).await;
-        ours(&of("ranges", &["\"ov-1\" . 10.0.1.7/24"]), &none, true).await;
-        ours(&none, &of("hosts", &["10.0.0.1"]), true).await;
+        ours(&of("hosts", &[element![ip(1)], element![ip(10)]]), &none, true).await;
+        ours(&of("ranges", &[element!["ov-1", net]]), &none, true).await;
+        ours(&none, &of("hosts", &[element![ip(1)]]), true).await;
         // What stands already makes no generation.
-        ours(&of("hosts", &["10.0.0.10"]), &none, true).await;
-        ours(&of("hosts", &["10.0.0.11"]), &none, true).await;
+        ours(&of("hosts", &[element![ip(10)]]), &none, true).await;
+        ours(&of("hosts", &[element![ip(11)]]), &none, true).await;
         // What is refused as well: a second value for a key, and what nothing is known of.
-        ours(&of("slots", &["10.0.0.1 . 1 : 10.0.0.7"]), &none, true).await;
-        ours(&of("no_such", &["10.0.0.1"]), &none, true).await;
-        ours(&none, &of("hosts", &["10.0.0.77"]), true).await;
+        ours(&of("slots", &[element![ip(1), 1_u32 => ip(7)]]), &none, true).await;
+        ours(&of("no_such", &[element![ip(1)]]), &none, true).await;
+        ours(&none, &of("hosts", &[element![ip(77)]]), true).await;
 
         for change in [
             "add element inet overlayd hosts { 10.0.0.20 }",
@@ -154,12 +153,12 @@ mod tests {
         ] {
             by_hand(&ns, change).await;
             // Ours is made on top of it, and what it says of the rest is not believed.
-            ours(&of("hosts", &["10.0.0.12"]), &of("hosts", &["10.0.0.20"]), false).await;
-            ours(&none, &of("hosts", &["10.0.0.12"]), true).await;
+            ours(&of("hosts", &[element![ip(12)]]), &of("hosts", &[element![ip(20)]]), false).await;
+            ours(&none, &of("hosts", &[element![ip(12)]]), true).await;
         }
         by_hand(&ns, &table_script(Family::Inet, &table)).await;
         ours(&none, &none, false).await;
         by_hand(&ns, "delete table inet overlayd").await;
-        ours(&of("hosts", &["10.0.0.12"]), &none, false).await;
+        ours(&of("hosts", &[element![ip(12)]]), &none, false).await;
     }
 }

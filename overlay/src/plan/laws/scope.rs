@@ -31,8 +31,8 @@ fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -
     // backends come and go
     for rules in intent.rules.values_mut().flat_map(|tables| Arc::make_mut(tables).values_mut()) {
         rules.elements.values_mut().for_each(|slots| slots.retain(|_| !takes()));
-        for slot in (0..6).filter(|_| takes()) {
-            rules.entry("slots", &slot.to_string(), "10.0.0.9");
+        for slot in (0..6_u32).filter(|_| takes()) {
+            rules.element("slots", nft::element![slot => IpAddr::from([10, 0, 0, 9])]);
         }
     }
     let mut seldom = || takes() && takes();
