@@ -75,6 +75,6 @@ pub fn held(service: &Service) -> impl Iterator<Item = (&PublishedPort, &Claimed
 }
 
 /// Whether the mesh carries connections of this protocol.
-fn is_carried(protocol: Protocol) -> bool {
+pub(crate) fn is_carried(protocol: Protocol) -> bool {
     matches!(protocol, Protocol::Tcp | Protocol::Udp)
 }

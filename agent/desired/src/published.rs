@@ -4,15 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api::types::RESERVED_BY;
-use gossip::service::{Protocol, PublishMode, PublishedPort, Selection, Service};
+use gossip::service::{PublishMode, PublishedPort, Selection, Service};
 use gossip::{ClusterState, EndpointId, Network, NetworkId, NodeId, ServiceId};
 use ipnet::IpNet;
 use keeper::ports::HostPort;
 
 use super::Peers;
-use crate::local::LocalNode;
-use crate::ports::mesh_network;
-use crate::ports::{NodePort, Publisher, held};
+use crate::local::{Interfaces, LocalNode};
+use crate::ports::{NodePort, Publisher, held, is_carried, mesh_network};
 
 /// The ports that this host publishes.
 #[derive(Debug, Default)]
@@ -25,7 +24,9 @@ pub(super) struct Published {
 impl Published {
     pub(super) fn new(ports: &[NodePort<'_>], local: &LocalNode) -> Self {
         let mut published = Self::default();
-        for NodePort { publisher, port, network } in ports {
+        for NodePort { publisher, port, network } in
+            ports.iter().filter(|on| is_carried(on.port.protocol))
+        {
             published.add(*publisher, port, network, local);
         }
         published
@@ -71,7 +72,6 @@ impl Published {
         network: &Network,
         local: &LocalNode,
     ) {
-        let Some(protocol) = protocol(port.protocol) else { return };
         let (_, ports) = self.by_publisher.entry(publisher).or_insert((network.id, Vec::new()));
         for address in addresses(port, families(network), &local.interfaces) {
             for (number, target) in pairs(port) {
@@ -82,7 +82,7 @@ impl Published {
                     target,
                     host_ip: address,
                     held: holder == publisher && local.kept.held.contains(&at),
-                    ..published(port, protocol)
+                    ..published(port)
                 });
             }
         }
@@ -212,14 +212,12 @@ impl<'a> Within<'a> {
         let mut ports: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (service, (port, _)) in claimed {
             let network = mesh_network(self.state, service);
-            let (Some(network), Some(protocol)) = (network, protocol(port.protocol)) else {
-                continue;
-            };
+            let Some(network) = network else { continue };
             for host_ip in self.addresses(service, port) {
                 for (number, target) in pairs(port) {
                     // two services may publish one port where their backends run: the first has it where both do
-                    if taken.insert((host_ip, protocol, number)) {
-                        let here = published(port, protocol);
+                    if taken.insert((host_ip, port.protocol, number)) {
+                        let here = published(port);
                         let at = loadbalancer::Published { port: number, target, host_ip, ..here };
                         ports.entry(network.id).or_default().push((service.id, at));
                     }
@@ -266,9 +264,9 @@ fn is_on(only: IpAddr, ip: IpAddr) -> bool {
     if only.is_unspecified() { only.is_ipv4() == ip.is_ipv4() } else { only == ip }
 }
 
-fn published(port: &PublishedPort, protocol: Protocol) -> loadbalancer::Published {
+fn published(port: &PublishedPort) -> loadbalancer::Published {
     loadbalancer::Published {
-        protocol,
+        protocol: port.protocol,
         port: port.published,
         target: port.target,
         mode: port.mode,
@@ -277,10 +275,3 @@ fn published(port: &PublishedPort, protocol: Protocol) -> loadbalancer::Publishe
         held: false,
     }
 }
-
-fn protocol(protocol: Protocol) -> Option<Protocol> {
-    Some(protocol).filter(|protocol| *protocol != Protocol::Sctp)
-}
-
-/// Addresses of a host, by interface.
-type Interfaces = BTreeMap<String, BTreeSet<IpAddr>>;

@@ -104,13 +104,10 @@ pub(crate) async fn let_go(agent: &Agent, ports: &[PublishedPort]) {
     agent.reconcile.settled(PATIENCE).await;
     let intent = agent.keeper_intent.borrow().clone();
     let is_left = |held: &HostPort| {
-        let is_held = |port: &PublishedPort| {
-            port.protocol == held.protocol && port.ports().any(|number| number == held.port)
-        };
         let is_wanted = intent
             .as_ref()
             .is_some_and(|intent| intent.ports.contains(held) || intent.reserved.contains(held));
-        !is_wanted && ports.iter().any(is_held)
+        !is_wanted && ports.iter().any(|port| port.has(held.protocol, held.port))
     };
     let mut keeper = agent.keeper.subscribe();
     let free = keeper.wait_for(|status| !status.held.iter().any(is_left));
@@ -146,14 +143,12 @@ pub(crate) fn in_the_way(
         }
         let by = format!("endpoint {}", full_name(endpoint, state));
         let protocol = port.protocol;
-        let has =
-            |number: &u16| number.checked_sub(own.published).is_some_and(|nth| nth < own.count);
         let at = |port| PortInUse {
             port: HostPort { protocol, port, address },
             by: by.clone(),
             project: None,
         };
-        in_use.extend(port.ports().filter(has).map(at));
+        in_use.extend(port.ports().filter(|number| own.has(protocol, *number)).map(at));
     }
     in_use
 }
@@ -224,25 +219,17 @@ fn choose(
     }
     for request in requests {
         let Some((first, last)) = request.published.choices() else { continue };
-        let fits =
-            |start: &u16| u32::from(*start) + u32::from(request.count) <= u32::from(last) + 1;
-        let starts: Vec<_> = (first..=last).take_while(fits).collect();
         let is_free = |port: &PublishedPort| {
             let mut settled = others.iter().map(|other| other.port).chain(&ports);
             !settled.any(|other| other.overlaps(port))
                 && !port.ports().any(|number| avoid.contains(&(port.protocol, number)))
         };
-        let begin = match request.published {
-            Published::Dynamic => usize::from(begin) % starts.len().max(1),
-            Published::Fixed(_) | Published::OneOf(..) => 0,
-        };
-        let (before, after) = starts.split_at(begin);
-        let mut wanted = after.iter().chain(before).map(|start| at(request, *start));
-        let free = wanted.find(is_free).ok_or_else(|| {
+        let begin = if request.published == Published::Dynamic { begin } else { 0 };
+        let free = request.choose(begin, is_free).ok_or_else(|| {
             let message = format!("no port of {first}-{last}/{} is free", request.protocol);
             Failure::conflict("port_taken", message)
         })?;
-        ports.push(free);
+        ports.push(at(request, free));
     }
     let ports = in_runs(ports);
     check_ports(&ports).map_err(|errors| {
@@ -279,10 +266,7 @@ fn in_runs(mut ports: Vec<PublishedPort>) -> Vec<PublishedPort> {
 /// Whether a port was asked for by its number.
 fn is_given(requests: &[PortRequest], taken: &PortInUse) -> bool {
     requests.iter().any(|request| match request.published {
-        Published::Fixed(first) => {
-            let port = request.at(first);
-            port.protocol == taken.port.protocol && port.ports().any(|n| n == taken.port.port)
-        }
+        Published::Fixed(first) => request.at(first).has(taken.port.protocol, taken.port.port),
         Published::Dynamic | Published::OneOf(..) => false,
     })
 }

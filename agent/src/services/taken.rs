@@ -207,13 +207,7 @@ async fn ask_all(
 
 /// What counts of what a node says: what it was asked, in no more words than fit a message.
 fn believed(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<PortInUse> {
-    let is_asked = |at: &HostPort| {
-        let has = |port: &PublishedPort| {
-            let last = u32::from(port.published) + u32::from(port.count);
-            (u32::from(port.published)..last).contains(&u32::from(at.port))
-        };
-        asked.iter().any(|port| port.protocol == at.protocol && has(port))
-    };
+    let is_asked = |at: &HostPort| asked.iter().any(|port| port.has(at.protocol, at.port));
     said.retain(|taken| is_asked(&taken.port));
     for taken in &mut said {
         taken.by = taken.by.chars().take(LONGEST_OWNER).collect();

@@ -322,6 +322,12 @@ impl PublishedPort {
         (u32::from(self.published)..end).map_while(|port| u16::try_from(port).ok())
     }
 
+    /// Whether that is one of the ports of the node.
+    pub fn has(&self, protocol: Protocol, port: u16) -> bool {
+        self.protocol == protocol
+            && port.checked_sub(self.published).is_some_and(|n| n < self.count)
+    }
+
     /// Whether one socket could not serve both where both are published: they share a port, a protocol, and an address and
     /// interface.
     pub fn overlaps(&self, other: &Self) -> bool {

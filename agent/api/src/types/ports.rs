@@ -139,6 +139,14 @@ impl PortRequest {
             name: self.name.clone(),
         }
     }
+
+    /// The first of its [choices](Published::choices) from which a run of ports is free, beginning with the `begin`th and going round.
+    pub fn choose(&self, begin: u16, is_free: impl Fn(&PublishedPort) -> bool) -> Option<u16> {
+        let (first, last) = self.published.choices()?;
+        let starts = first..=last.checked_sub(self.count.saturating_sub(1))?;
+        let round = starts.clone().cycle().skip(usize::from(begin).checked_rem(starts.len())?);
+        round.take(starts.len()).find(|start| is_free(&self.at(*start)))
+    }
 }
 
 impl Published {

@@ -131,16 +131,12 @@ impl<'a> Planner<'a> {
             let seed =
                 Hash::of(&[b"ovl-port", port.name.as_bytes(), &request.target.to_be_bytes()]);
             let [high, low, ..] = seed.truncated();
-            let starts = u32::from(last - first + 1 - (request.count - 1));
-            let begin = u32::from(u16::from_be_bytes([high, low])) % starts;
-            let is_free = |start: &u16| {
-                let wanted = request.at(*start);
+            let is_free = |wanted: &PublishedPort| {
                 let is_taken =
                     |port| own.contains_key(&port) || avoid.contains(&(request.protocol, port));
-                !near.iter().any(|other| other.overlaps(&wanted)) && !wanted.ports().any(is_taken)
+                !near.iter().any(|other| other.overlaps(wanted)) && !wanted.ports().any(is_taken)
             };
-            let start = (begin..starts).chain(0..begin).filter_map(|at| u16::try_from(at).ok());
-            match start.map(|at| first + at).find(is_free) {
+            match request.choose(u16::from_be_bytes([high, low]), is_free) {
                 Some(start) => {
                     asked[index].settle(start);
                     asked[index].chosen = true;
