@@ -182,10 +182,7 @@ fn a_forged_generation_of_ourselves_is_not_passed() {
         let id = |n, generation| SwimId { node: node(n), generation };
         let message = foca::Message::<SwimId>::Gossip;
         let header = foca::Header { src: id(2, 1), src_incarnation: 0, dst: id(1, 1), message };
-        let mut packet = crate::wire::encode(&header);
-        packet.extend_from_slice(&1u16.to_be_bytes());
-        let about = Member::new(id(1, generation), 0, State::Alive);
-        packet.extend_from_slice(&crate::wire::encode(&about));
+        let packet = packet::encode(&header, &[Member::new(id(1, generation), 0, State::Alive)]);
         let swim = net.members.get_mut(&victim).expect("a member");
         swim.handle_data(now, node(2), &packet);
         assert_eq!(swim.foca.identity().generation, passed, "{generation}");
