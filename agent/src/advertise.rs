@@ -4,8 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use gossip::net::source_toward;
-use nix::ifaddrs::getifaddrs;
-use overlay::kernel::netns;
+use overlay::kernel::here;
 
 use crate::config::{Advertise, AdvertiseHost, AdvertisedPlace};
 
@@ -134,7 +133,7 @@ pub(crate) enum AdvertiseError {
     },
     /// The kernel does not list its addresses.
     #[error("cannot list this host's addresses")]
-    List(#[from] nix::Error),
+    List(#[from] std::io::Error),
 }
 
 struct List<'a>(&'a [IpAddr]);
@@ -160,15 +159,8 @@ fn interface_address(name: &str) -> Result<IpAddr, AdvertiseError> {
 
 /// This host's addresses that others may reach, with their interfaces; ours and loopback are left out.
 fn addresses() -> Result<Vec<(String, IpAddr)>, AdvertiseError> {
-    let mut found = Vec::new();
-    for interface in getifaddrs()? {
-        let Some(address) = interface.address else { continue };
-        let Some(address) = netns::ip(&address) else { continue };
-        if is_global(address) && !interface.interface_name.starts_with("ov-") {
-            found.push((interface.interface_name, address));
-        }
-    }
-    Ok(found)
+    let all = here::addresses()?.into_iter().map(|(link, net)| (link, net.addr()));
+    Ok(all.filter(|(link, address)| is_global(*address) && !link.starts_with("ov-")).collect())
 }
 
 fn is_global(address: IpAddr) -> bool {

@@ -17,7 +17,6 @@ mod firewalls;
 mod flows;
 mod health;
 mod host_names;
-mod host_routes;
 mod joined;
 mod lease;
 mod lifecycle;

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use desired::local::{Interfaces, Kept};
 use gossip::wire;
-use overlay::kernel::netns;
+use overlay::kernel::here;
 
 use crate::data_dir::write_whole;
 
@@ -114,11 +114,9 @@ fn decode(bytes: &[u8]) -> Result<Kept, LocalStoreError> {
 /// Addresses of this host's interfaces, but for link-local ones. What cannot be read is left out: it is read again at each look.
 pub(crate) fn interfaces() -> Interfaces {
     let mut interfaces = Interfaces::new();
-    for interface in nix::ifaddrs::getifaddrs().into_iter().flatten() {
-        let Some(address) = interface.address else { continue };
-        let link_local = |a: &IpAddr| matches!(a, IpAddr::V6(a) if a.is_unicast_link_local());
-        if let Some(address) = netns::ip(&address).filter(|address| !link_local(address)) {
-            interfaces.entry(interface.interface_name).or_default().insert(address);
+    for (link, net) in here::addresses().unwrap_or_default() {
+        if !matches!(net.addr(), IpAddr::V6(address) if address.is_unicast_link_local()) {
+            interfaces.entry(link).or_default().insert(net.addr());
         }
     }
     interfaces

@@ -3,17 +3,18 @@
 use std::io;
 
 use overlay::NetnsKey;
-use overlay::kernel::Kernel;
 use overlay::kernel::netns::{Netns, NetnsError};
-
-use crate::host_routes;
+use overlay::kernel::{Kernel, here};
 
 /// Whether a sandbox has a default route, whoever made it.
 ///
 /// # Errors
 /// The namespace is gone, or cannot be entered.
 pub(crate) async fn has_default_route(kernel: &Kernel, sandbox: &str) -> io::Result<bool> {
-    open(kernel, sandbox).map_err(io::Error::other)?.spawn(host_routes::has_default).await
+    open(kernel, sandbox)
+        .map_err(io::Error::other)?
+        .spawn(|| here::default_routes().next().is_some())
+        .await
 }
 
 /// The namespace of a sandbox.

@@ -10,6 +10,7 @@ use desired::addresses::gateway;
 use gossip::{Body as _, ClusterState, NetworkBody, NetworkRemoval, NetworkSettings, NodeId};
 use ipam::subnet::overlap;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use overlay::kernel::here::foreign_routes;
 
 use crate::addresses::Wanted;
 use crate::commands::{self, Command, allowed};
@@ -34,7 +35,13 @@ pub(crate) async fn create(
     request: NetworkRequest,
     nonce: [u8; 16],
 ) -> Result<Network, Failure> {
-    check(&request)?;
+    check(&request).map_err(|refusal| {
+        let on_parent = foreign_routes().find(|route| Some(&route.link) == request.parent.as_ref());
+        match on_parent.filter(|_| refusal.hint.as_deref() == Some(check::WHICH_SUBNET)) {
+            Some(route) => refusal.hint(format!("--subnet {}", route.destination)),
+            None => refusal,
+        }
+    })?;
     if joined.is_manager() {
         return create_for(joined, request, nonce, joined.id).await;
     }

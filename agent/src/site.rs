@@ -20,12 +20,12 @@ use desired::addresses::families;
 use gossip::{Body as _, ClusterState, NodeId, Role, Surroundings};
 use ipam::subnet::overlap;
 use ipnet::IpNet;
+use overlay::kernel::here::foreign_routes;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::addresses::Avoid;
-use crate::host_routes;
 use crate::joined::Joined;
 
 /// Tells the others what this host reaches, for the life of a membership.
@@ -62,7 +62,7 @@ pub(crate) async fn run(joined: Arc<Joined>, cancel: CancellationToken) -> anyho
 
 /// What this host reaches now: private ranges first, since a record has its limits.
 fn here(upstreams: &[SocketAddr]) -> Surroundings {
-    let routes: BTreeSet<_> = host_routes::list().into_iter().map(|r| r.destination).collect();
+    let routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
     let mut routes: Vec<_> = routes.into_iter().collect();
     if routes.len() > Surroundings::MAX_ROUTES {
         routes = IpNet::aggregate(&routes);

@@ -14,6 +14,7 @@ mod engine;
 mod error;
 mod events;
 mod flows;
+pub mod here;
 mod interfaces;
 mod layout;
 mod link;

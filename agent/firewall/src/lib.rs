@@ -66,7 +66,11 @@ pub async fn remove(run_dir: &Path) -> (usize, Vec<String>) {
 /// # Errors
 /// The rules cannot be listed.
 pub async fn blocked() -> Result<Vec<Blocked>, RunError> {
-    Ok(blocked_in(&look::tables().await?, &Interfaces::here().uplinks, &look::way_out()))
+    Ok(blocked_in(
+        &look::tables().await?,
+        &Interfaces::here().uplinks,
+        &overlay::kernel::here::default_link().unwrap_or_default(),
+    ))
 }
 
 /// One pass: looks, changes what is to be changed for these interfaces, and says what is left. Unless it may add anything, it removes
@@ -94,7 +98,11 @@ pub async fn settle(
     }
     let blocked = match ours.uplinks.is_empty() {
         true => Vec::new(),
-        false => blocked_in(&tables, &ours.uplinks, &look::way_out()),
+        false => blocked_in(
+            &tables,
+            &ours.uplinks,
+            &overlay::kernel::here::default_link().unwrap_or_default(),
+        ),
     };
     FirewallStatus { blocked, bypassed: bypassed_in(&tables, held), failed }
 }

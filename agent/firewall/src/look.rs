@@ -113,19 +113,6 @@ impl Interfaces {
     }
 }
 
-/// The interface of this namespace's default route; empty if there is none.
-pub(crate) fn way_out() -> String {
-    way_out_in(&std::fs::read_to_string("/proc/self/net/route").unwrap_or_default())
-}
-
-/// Of the default routes of `/proc/net/route` (name, destination, gateway, flags, references, use, metric, mask) the first.
-fn way_out_in(routes: &str) -> String {
-    let words = routes.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let mut defaults = words
-        .filter(|words| (words.get(1), words.get(7)) == (Some(&"00000000"), Some(&"00000000")));
-    defaults.next().and_then(|words| words.first().map(ToString::to_string)).unwrap_or_default()
-}
-
 /// What `ufw` was told, one command a line; empty if it cannot say.
 pub(crate) async fn ufw_added() -> String {
     run("ufw", &["show", "added"]).await.unwrap_or_default()
@@ -199,15 +186,6 @@ mod tests {
         assert_eq!(Interfaces::of(devices), Interfaces { uplinks, has_ports: false });
         assert!(Interfaces::of("ovbAAAJAkIAAAFm: 0\n").has_ports);
         assert!(!Interfaces::of("ovbadmin: 0\n").has_ports);
-    }
-
-    #[test]
-    fn the_way_out_is_the_default_routes() {
-        let routes = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\n\
-            eth1\t000200C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\n\
-            eth0\t00000000\tFE0200C0\t0003\t0\t0\t0\t00000000\t0\n";
-        assert_eq!(way_out_in(routes), "eth0");
-        assert_eq!(way_out_in(""), "");
     }
 
     #[tokio::test]

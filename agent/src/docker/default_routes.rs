@@ -8,7 +8,6 @@ use gossip::{EndpointId, MacAddr};
 use overlay::kernel::Interface;
 use tracing::{debug, warn};
 
-use crate::host_routes;
 use crate::joined::Joined;
 use crate::netns;
 use crate::node::Agent;
@@ -77,7 +76,7 @@ struct Links {
 async fn links(agent: &Agent, sandbox: &str) -> io::Result<Links> {
     let all = agent.kernel.interfaces(sandbox).await?;
     let netns = netns::open(&agent.kernel, sandbox).map_err(io::Error::other)?;
-    let default = netns.spawn(host_routes::default_link).await?;
+    let default = netns.spawn(overlay::kernel::here::default_link).await?;
     let default = all.iter().find(|link| Some(&link.name) == default.as_ref());
     let default = default.map(|link| {
         // an engine gives it one of each family; whoever is inside may add any number

@@ -2,7 +2,6 @@
 //! go with the link, whoever removes it.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
@@ -49,10 +48,7 @@ impl Resolved {
                 continue;
             }
             let link = uplink_name(network.body.vni);
-            let index = fs::read_to_string(format!("/sys/class/net/{link}/ifindex"));
-            let Some(index) = index.ok().and_then(|index| index.trim().parse().ok()) else {
-                continue;
-            };
+            let Ok(index) = nix::net::if_::if_nametoindex(&*link) else { continue };
             let domains = domains(network);
             // it forgets when it is started anew without its files
             let knows = Path::new(STATE).join(format!("netif/{index}")).exists();

@@ -10,8 +10,6 @@ use ipam::subnet::{gateway, overlap};
 use ipnet::IpNet;
 use overlay::{BRIDGE, Sharing};
 
-use crate::host_routes;
-
 /// Checks a request.
 ///
 /// # Errors
@@ -234,12 +232,7 @@ fn check_physical(request: &NetworkRequest, driver: &str) -> Result<(), Failure>
     }
     if request.subnets.is_empty() {
         let refusal = bad(format!("a {driver} network has a subnet already: say which"));
-        let routes = host_routes::list();
-        let here = routes.iter().find(|route| Some(&route.link) == request.parent.as_ref());
-        return Err(match here {
-            Some(here) => refusal.hint(format!("--subnet {}", here.destination)),
-            None => refusal.hint("--subnet CIDR"),
-        });
+        return Err(refusal.hint(WHICH_SUBNET));
     }
     let unfit = [
         (request.encrypted == Some(true), "encrypted", "its frames go as they are"),
@@ -259,6 +252,8 @@ fn bad(message: String) -> Failure {
     Failure::bad_request("bad_request", message)
 }
 
+/// The hint where a physical network lacks its subnet. The host may know which that is.
+pub(crate) const WHICH_SUBNET: &str = "--subnet CIDR";
 /// Hosts that a network may leave by.
 const MOST_EGRESS: usize = 8;
 /// What Docker calls the networks that it always has.

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +10,6 @@ use std::thread;
 use nix::libc;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use nix::sys::socket::SockaddrStorage;
 use nix::sys::stat::fstat;
 use nix::sys::statfs::{FsType, fstatfs};
 use tokio::sync::oneshot;
@@ -340,9 +338,4 @@ impl Mounts {
             failed(e.into())
         })
     }
-}
-/// The IP address of an interface's entry in the thread's own namespace, if that is what it has.
-pub fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
-    let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
-    v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
 }

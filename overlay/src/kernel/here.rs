@@ -1,0 +1,137 @@
+//! What the calling thread's network namespace has, whoever made it: addresses and routes.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::sys::socket::SockaddrStorage;
+use words::MacAddr;
+
+/// All addresses with their interfaces, in the kernel's order.
+///
+/// # Errors
+/// Of `getifaddrs(3)`.
+pub fn addresses() -> io::Result<Vec<(String, IpNet)>> {
+    let ip = |address: Option<SockaddrStorage>| {
+        let v4 = address?.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
+        v4.or_else(|| address?.as_sockaddr_in6().map(|v6| v6.ip().into()))
+    };
+    let address = |entry: InterfaceAddress| {
+        let net = IpNet::with_netmask(ip(entry.address)?, ip(entry.netmask)?).ok()?;
+        Some((entry.interface_name, net))
+    };
+    Ok(getifaddrs()?.filter_map(address).collect())
+}
+
+/// The MAC of an interface, if there is such.
+///
+/// # Errors
+/// Of `getifaddrs(3)`.
+pub fn mac(link: &str) -> io::Result<Option<MacAddr>> {
+    let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == link);
+    Ok(entries.find_map(|entry| entry.address?.as_link_addr()?.addr()).map(MacAddr))
+}
+
+/// A route, as `proc_pid_net(5)` has it: of IPv4 those of the main table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// Where to.
+    pub destination: IpNet,
+    /// Unspecified for what is on the link.
+    pub gateway: IpAddr,
+    /// The lowest wins.
+    pub metric: u32,
+    /// By which interface.
+    pub link: String,
+}
+
+/// Routes to somewhere in particular, but for ours, link-local ones and multicast. Half of all addresses is a default route too: tunnels override
+/// the real one that way.
+pub fn foreign_routes() -> impl Iterator<Item = Route> {
+    routes(u64::MAX).filter(Route::is_foreign)
+}
+
+/// Those of IPv4 first. Only the beginning of each table is read, where they are: in a sandbox there may be millions of others.
+pub fn default_routes() -> impl Iterator<Item = Route> {
+    routes(1 << 20).filter(|route| route.destination.prefix_len() == 0)
+}
+
+/// By which link the IPv4 default route goes, but for ours of last resort.
+pub fn default_link() -> Option<String> {
+    let routes = default_routes().filter(|r| r.gateway.is_ipv4() && r.metric < LAST_RESORT);
+    routes.min_by_key(|route| route.metric).map(|route| route.link)
+}
+
+/// From so many bytes of each table. Without IPv6 there is none of that.
+fn routes(bytes: u64) -> impl Iterator<Item = Route> {
+    let open = |table| File::open(format!("/proc/thread-self/net/{table}")).ok();
+    let lines =
+        move |table: File| BufReader::new(table.take(bytes)).split(b'\n').map_while(Result::ok);
+    let tables = ["route", "ipv6_route"].map(open).into_iter().flatten();
+    tables.flat_map(lines).filter_map(|line| Route::read(&String::from_utf8_lossy(&line)))
+}
+
+impl Route {
+    fn read(line: &str) -> Option<Self> {
+        let hex = |text| u32::from_str_radix(text, 16).ok();
+        let v4 = |text| Some(Ipv4Addr::from(hex(text)?.to_ne_bytes()).into());
+        let v6 = |text| Some(Ipv6Addr::from(u128::from_str_radix(text, 16).ok()?).into());
+        let fields: Vec<_> = line.split_ascii_whitespace().collect();
+        let (destination, gateway, metric, link) = match fields[..] {
+            [link, to, via, _, _, _, metric, mask, _, _, _] => {
+                // older kernels print it with a sign
+                let metric = metric.parse::<i64>().ok()? as u32;
+                (IpNet::with_netmask(v4(to)?, v4(mask)?), v4(via)?, metric, link)
+            }
+            // by `lo` goes what leads nowhere
+            [to, length, _, _, via, metric, _, _, _, link] if link != "lo" => {
+                (IpNet::new(v6(to)?, hex(length)?.try_into().ok()?), v6(via)?, hex(metric)?, link)
+            }
+            _ => return None,
+        };
+        Some(Self { destination: destination.ok()?, gateway, metric, link: link.to_owned() })
+    }
+
+    fn is_foreign(&self) -> bool {
+        let to = self.destination.addr();
+        let is_local =
+            matches!(to, IpAddr::V6(to) if to.is_unicast_link_local() || to.is_multicast());
+        let is_ours = self.link.starts_with("ov-") || self.link == "lo";
+        !is_ours && !is_local && self.destination.prefix_len() > 1
+    }
+}
+
+/// Metrics of our routes for where nothing else leads outside begin above this.
+const LAST_RESORT: u32 = 1 << 24;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_of_the_kernel_are_read() {
+        let v4 = |link, to, mask| format!("{link}\t{to}\t0102000A\t0003\t0\t0\t9\t{mask}\t0\t0\t0");
+        let v6 = |link, to: u128, bits| {
+            format!("{to:032x} {bits} {0:032} 00 {0:031}1 00000400 1 0 3 {link}", 0)
+        };
+        for (line, said) in [
+            (v4("eth0", "0002000A", "00FFFFFF"), Some("10.0.2.0/24 10.0.2.1 9 eth0 true")),
+            (v4("ov-1", "0002000A", "00FFFFFF"), Some("10.0.2.0/24 10.0.2.1 9 ov-1 false")),
+            (v4("tun0", "00000080", "00000080"), Some("128.0.0.0/1 10.0.2.1 9 tun0 false")),
+            (v4("eth0", "00000000", "00000000"), Some("0.0.0.0/0 10.0.2.1 9 eth0 false")),
+            (v4("Iface", "Destination", "Mask"), None),
+            (v6("eth0", 0xfd << 120, "40"), Some("fd00::/64 ::1 1024 eth0 true")),
+            (v6("eth0", 0xfe80 << 112, "40"), Some("fe80::/64 ::1 1024 eth0 false")),
+            (v6("eth0", 0, "00"), Some("::/0 ::1 1024 eth0 false")),
+            (v6("lo", 0, "00"), None),
+        ] {
+            let say = |route: Route| {
+                let Route { destination, gateway, metric, link } = &route;
+                format!("{destination} {gateway} {metric} {link} {}", route.is_foreign())
+            };
+            assert_eq!(Route::read(&line).map(say).as_deref(), said, "{line}");
+        }
+    }
+}
