@@ -63,6 +63,9 @@ pub(crate) fn find_endpoint<'a>(
     state: &'a ClusterState,
     name: &str,
 ) -> Result<&'a gossip::Endpoint, Failure> {
+    if let Some(endpoint) = name.parse().ok().and_then(|id| state.endpoints.get(&id)) {
+        return Ok(endpoint);
+    }
     let found: Vec<_> = state.endpoints.values().filter(|e| is_meant(e, state, name)).collect();
     match found.as_slice() {
         [endpoint] => Ok(endpoint),
@@ -130,7 +133,7 @@ pub(crate) fn find_one_network<'a>(
     let found = find_network(state, name)?;
     let named = state.networks.values().filter(|n| n.settings.name.eq_ignore_ascii_case(name));
     let named: Vec<_> = named.map(|network| network.id.to_string()).collect();
-    if named.len() < 2 {
+    if named.len() < 2 || name.parse() == Ok(found.id) {
         return Ok(found);
     }
     let message = format!("{name} may be any of the networks {}", named.join(", "));
@@ -238,5 +241,24 @@ mod tests {
         let refusal = find_one_network(&cluster.state, "app").expect_err("two").to_string();
         assert!([app, other].iter().all(|id| refusal.contains(&id.to_string())), "{refusal}");
         assert_eq!(find_one_network(&cluster.state, &other.to_string()).expect("by id").id, other);
+    }
+
+    #[test]
+    fn nobody_takes_an_id_by_a_name() {
+        let mut cluster = Cluster::new(3);
+        let (node, worker) = (cluster.node(1), cluster.node(2));
+        let facts = cluster.state.nodes.get_mut(&worker).and_then(|worker| worker.facts.as_mut());
+        facts.expect("a member").name = node.to_string();
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        cluster.network(0, &app.to_string(), "10.0.1.0/24");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        cluster.service(0, app, &web.to_string(), "10.0.0.101");
+        let db = cluster.endpoint(0, app, "db", "10.0.0.2");
+        cluster.endpoint(2, app, &db.to_string(), "10.0.0.3");
+        let state = &cluster.state;
+        assert_eq!(find_node(state, &node.to_string()), Ok(node));
+        assert_eq!(find_one_network(state, &app.to_string()).map(|found| found.id), Ok(app));
+        assert_eq!(find_one_service(state, &web.to_string()).map(|found| found.id), Ok(web));
+        assert_eq!(find_endpoint(state, &db.to_string()).map(|found| found.body.id), Ok(db));
     }
 }

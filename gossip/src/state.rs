@@ -6,6 +6,7 @@ mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use words::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId, Size};
@@ -218,10 +219,12 @@ impl ClusterState {
     pub fn find_network(&self, name_or_id: &str) -> Option<&Network> {
         let by_name =
             |n: &&Network| n.settings.name.eq_ignore_ascii_case(name_or_id) && n.conflict.is_none();
-        self.networks.values().find(by_name).or_else(|| {
-            let mut found = self.networks.values().filter(|n| abbreviates(name_or_id, &n.id));
-            found.next().filter(|_| found.next().is_none())
-        })
+        by_id(&self.networks, name_or_id).or_else(|| self.networks.values().find(by_name)).or_else(
+            || {
+                let mut found = self.networks.values().filter(|n| abbreviates(name_or_id, &n.id));
+                found.next().filter(|_| found.next().is_none())
+            },
+        )
     }
 
     /// A node's name as people see it: its own, with the start of its id if another has it that is a manager, or was let in before:
@@ -252,6 +255,9 @@ impl ClusterState {
     /// The members that a name, in any case, a full id, or the start of one may mean. A name that several have means each of them, also
     /// the one that [`node_name`](Self::node_name) shows without more.
     pub fn find_nodes(&self, name_or_id: &str) -> Vec<NodeId> {
+        if let Some(node) = by_id(&self.nodes, name_or_id) {
+            return vec![node.id];
+        }
         let is_named = |node: &&Node| {
             let own = node.facts.as_ref().map(|facts| &facts.name);
             own.is_some_and(|own| own.eq_ignore_ascii_case(name_or_id))
@@ -296,6 +302,11 @@ impl ClusterState {
         let ids: Vec<_> = self.removed.keys().map(|id| id.as_bytes().as_slice()).collect();
         Hash::of(&ids)
     }
+}
+
+/// What has this whole id. That goes before any name: a worker may call what is its own by the id of another's.
+fn by_id<'a, I: FromStr + Ord, T>(all: &'a BTreeMap<I, T>, text: &str) -> Option<&'a T> {
+    all.get(&text.to_ascii_lowercase().parse().ok()?)
 }
 
 fn abbreviates(text: &str, id: &impl ToString) -> bool {

@@ -168,6 +168,9 @@ impl ClusterState {
     /// The services that a text may mean, in any case: the one with this full name, else those with this name, else those whose id
     /// begins with it (four characters or more).
     pub fn find_services(&self, text: &str) -> Vec<&Service> {
+        if let Some(service) = super::by_id(&self.services, text) {
+            return vec![service];
+        }
         let text = text.to_ascii_lowercase();
         let all = || self.services.values();
         let full = |s: &&Service| s.conflict.is_none() && s.body.spec.full_name() == text;
