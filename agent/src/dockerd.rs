@@ -13,7 +13,7 @@ use gossip::{EndpointId, service};
 use keeper::process::Process;
 
 pub(crate) use exec::Container;
-pub(crate) use stopped::{has_containers, name_projects, nowhere_else};
+pub(crate) use stopped::{HAS_CONTAINERS, has_containers, name_projects, nowhere_else};
 pub use withdraw::withdraw;
 
 /// What Docker and the cluster do not have alike.

@@ -33,7 +33,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::addresses::Claim;
-use crate::commands::allowed;
+use crate::allowed;
 use crate::joined::Joined;
 use crate::names::{find_network, find_own_endpoint, place};
 use crate::netns;

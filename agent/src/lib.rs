@@ -3,8 +3,9 @@
 
 pub mod addresses;
 mod advertise;
+mod allowed;
+mod calls;
 mod clock;
-mod commands;
 pub mod config;
 pub mod daemon;
 mod data_dir;

@@ -5,17 +5,18 @@ pub(crate) mod inspect;
 pub(crate) mod routes;
 
 use api::error::Failure;
+use api::routes as api_routes;
 use api::types::{Network, NetworkRequest};
 use desired::addresses::gateway;
-use gossip::{Body as _, ClusterState, NetworkBody, NetworkRemoval, NetworkSettings, NodeId};
+use gossip::{Body as _, ClusterState, NetworkBody, NetworkRemoval, NetworkSettings};
 use ipam::subnet::overlap;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use overlay::kernel::here::foreign_routes;
 
 use crate::addresses::Wanted;
-use crate::commands::{self, Command, allowed};
-use crate::joined::Joined;
-use crate::names::{find_network, find_one_network, place};
+use crate::allowed;
+use crate::calls::Caller;
+use crate::names::{find_one_network, place};
 use crate::site::Site;
 pub(crate) use check::check;
 
@@ -31,67 +32,34 @@ pub(crate) fn list(state: &ClusterState) -> Vec<Network> {
 /// # Errors
 /// A bad request, a taken name or subnet, no free number, or no manager that answers.
 pub(crate) async fn create(
-    joined: &Joined,
+    caller: Caller<'_>,
     request: NetworkRequest,
-    nonce: [u8; 16],
 ) -> Result<Network, Failure> {
     check(&request).map_err(|refusal| {
-        let on_parent = foreign_routes().find(|route| Some(&route.link) == request.parent.as_ref());
-        match on_parent.filter(|_| refusal.hint.as_deref() == Some(check::WHICH_SUBNET)) {
+        let lacks = refusal.hint.as_deref() == Some(check::WHICH_SUBNET);
+        let parent = request.parent.as_ref().filter(|_| lacks && caller.from == caller.joined.id);
+        match parent.and_then(|parent| foreign_routes().find(|route| route.link == *parent)) {
             Some(route) => refusal.hint(format!("--subnet {}", route.destination)),
             None => refusal,
         }
     })?;
-    if joined.is_manager() {
-        return create_for(joined, request, nonce, joined.id).await;
+    if caller.relays() {
+        let seen = |state: &ClusterState, made: &Network| state.find_network(&made.id).is_some();
+        return caller.relay(api_routes::create_network, (request,), seen).await;
     }
-    let command = Command::CreateNetwork { nonce, request: Box::new(request) };
-    let network: Network = commands::ask_a_manager(joined, &command).await?;
-    let id = network.id.clone();
-    commands::until_seen(joined, |state| state.find_network(&id).is_some()).await;
-    Ok(network)
+    let _creating = caller.joined.creating.lock().await;
+    create_locked(caller, request).await
 }
 
-/// Removes a network, here or, on a worker, through a manager.
+/// As [`create`], on this manager, which holds `creating`.
 ///
 /// # Errors
-/// Unknown network, endpoints on it, or no manager that answers.
-pub(crate) async fn remove(joined: &Joined, name: &str) -> Result<(), Failure> {
-    let state = joined.state();
-    let network = find_one_network(&state, name)?.id;
-    if joined.is_manager() {
-        return remove_for(joined, &network.to_string(), joined.id).await;
-    }
-    let command = Command::RemoveNetwork { network: network.to_string() };
-    let _: () = commands::ask_a_manager(joined, &command).await?;
-    commands::until_seen(joined, |state| !state.networks.contains_key(&network)).await;
-    Ok(())
-}
-
-/// Creates a network on this manager for `requested_by`. The same nonce from the same node is the same network.
-///
-/// # Errors
-/// As [`create`].
-pub(crate) async fn create_for(
-    joined: &Joined,
-    request: NetworkRequest,
-    nonce: [u8; 16],
-    requested_by: NodeId,
-) -> Result<Network, Failure> {
-    let _creating = joined.creating.lock().await;
-    create_locked(joined, request, nonce, requested_by).await
-}
-
-/// As [`create_for`]; the caller holds `creating`.
-///
-/// # Errors
-/// As [`create`].
+/// As there.
 pub(crate) async fn create_locked(
-    joined: &Joined,
+    caller: Caller<'_>,
     request: NetworkRequest,
-    nonce: [u8; 16],
-    requested_by: NodeId,
 ) -> Result<Network, Failure> {
+    let Caller { joined, from: requested_by, nonce } = caller;
     check(&request)?;
     let state = joined.state();
     let mut networks = state.networks.values();
@@ -169,19 +137,21 @@ pub(crate) async fn create_locked(
     Ok(shown(network, &state))
 }
 
-/// Removes a network on this manager for `requested_by`.
+/// Removes a network, here or, on a worker, through a manager. A worker may remove what it asked for.
 ///
 /// # Errors
-/// As [`remove`]; a worker may remove what it asked for.
-pub(crate) async fn remove_for(
-    joined: &Joined,
-    name: &str,
-    requested_by: NodeId,
-) -> Result<(), Failure> {
+/// Unknown network, another's, endpoints on it, or no manager that answers.
+pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure> {
+    let Caller { joined, from: requested_by, .. } = caller;
+    if caller.relays() {
+        let id = find_one_network(&joined.state(), name)?.id;
+        let gone = |state: &ClusterState, _: &_| !state.networks.contains_key(&id);
+        return caller.relay(api_routes::remove_network, (id.to_string(),), gone).await.map(drop);
+    }
     // or an apply puts a service on it meanwhile
     let _creating = joined.creating.lock().await;
     let state = joined.state();
-    let network = find_network(&state, name)?;
+    let network = find_one_network(&state, name)?;
     let name = &network.settings.name;
     if requested_by != joined.id && network.settings.requested_by != requested_by {
         return Err(Failure::forbidden(

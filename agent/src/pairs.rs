@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   the manager that is asked -- makes a network for the time ------------------> all hosts
-//!                             -- Command::Try --> each starts a sandbox on it, as `overlayd run` does
+//!                             -- asks them -----> each starts a sandbox on it, as `overlayd run` does
 //!                             <------------------ what that reached, and how its agent reaches the others
 //!                             -- removes the network --> the sandboxes end
 //! ```
@@ -16,12 +16,12 @@ use std::collections::BTreeSet;
 use futures_util::future::join_all;
 use gossip::{Body as _, ClusterState, Network, NetworkId, NetworkRemoval, NodeId};
 
-pub(crate) use here::here;
+pub(crate) use here::{ECHO, TRY, here};
 
 use api::error::Failure;
 use api::types::{NetworkRequest, Pair, TestRequest};
 
-use crate::commands::{self, Command};
+use crate::calls;
 use crate::joined::Joined;
 use crate::names;
 use crate::networks;
@@ -37,7 +37,7 @@ pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<P
     let asked = hosts.iter().map(|host| of_one(joined, *host, network, &hosts));
     let pairs = join_all(asked).await.concat();
     joined.write(vec![NetworkRemoval { network }.draft()]).await?;
-    commands::until_seen(joined, |state| !state.networks.contains_key(&network)).await;
+    calls::until_seen(joined, |state| !state.networks.contains_key(&network)).await;
     Ok(pairs)
 }
 
@@ -83,7 +83,7 @@ async fn begin(joined: &Joined) -> Result<NetworkId, Failure> {
         joined.write(vec![NetworkRemoval { network: before.id }.draft()]).await?;
     }
     let request = NetworkRequest { name: NAME.into(), ..NetworkRequest::default() };
-    let network = networks::create(joined, request, rand::random()).await?;
+    let network = networks::create(joined.caller(), request).await?;
     network.id.parse().map_err(|error| Failure::internal("internal", &error))
 }
 
@@ -92,15 +92,11 @@ async fn of_one(joined: &Joined, host: NodeId, network: NetworkId, hosts: &[Node
     let others: Vec<NodeId> = hosts.iter().filter(|other| **other != host).copied().collect();
     let found = match host == joined.id {
         true => here(joined, network, &others).await,
-        false => {
-            let nodes = others.iter().map(ToString::to_string).collect();
-            let command = Command::Try { network: network.to_string(), nodes };
-            // one that is off says nothing for longer than a test has to wait
-            match commands::ask::<()>(joined, host, &Command::Echo).await {
-                Ok(()) => commands::ask(joined, host, &command).await,
-                Err(refusal) => Err(refusal),
-            }
-        }
+        // one that is off says nothing for longer than a test has to wait
+        false => match ECHO.ask(joined, host, &()).await {
+            Ok(()) => TRY.ask(joined, host, &(network, others.clone())).await,
+            Err(refusal) => Err(refusal),
+        },
     };
     let state = joined.state();
     found.unwrap_or_else(|refusal| {

@@ -24,7 +24,7 @@ use crate::joined::Joined;
 use crate::names;
 use crate::names::own_name;
 
-pub(crate) use flows::{here, of_all};
+pub(crate) use flows::{FLOWS, Which, here, of_all};
 
 /// What lets endpoints reach others, or closes them, by network.
 pub(crate) fn list(state: &ClusterState) -> Vec<Policy> {

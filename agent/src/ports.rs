@@ -11,9 +11,13 @@ use gossip::service::PublishedPort;
 use keeper::in_use::{self, PortInUse};
 use keeper::ports::{HostPort, NotHeld};
 
+use crate::calls::Call;
 use crate::dockerd;
 use crate::joined::Joined;
 use crate::local;
+
+/// Asks a node for [`in_use_here`]. What runs there is told to those who decide about services, and to nobody else.
+pub(crate) const IN_USE: Call<Vec<PublishedPort>, Vec<PortInUse>> = Call::new("ports_in_use");
 
 /// Which of these ports another process has on this node.
 pub(crate) async fn in_use_here(joined: &Joined, ports: &[PublishedPort]) -> Vec<PortInUse> {

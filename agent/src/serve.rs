@@ -1,150 +1,85 @@
-//! What other nodes ask of this one: commands, and addresses.
+//! What other nodes may ask of this one: all of it is listed here. Whoever reaches the API's socket is root on this host; a node is not, so a new
+//! route is closed to others until it has a line below. Who asks is known by the key of the connection, never by anything that it says.
 
 use std::sync::Arc;
 
 use api::error::Failure;
+use api::routes;
 use gossip::NodeId;
 use gossip::net::RpcCall;
+use serde_json::Value;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
-use crate::commands::{Command, allowed, encode};
+use crate::calls::{Asked, Call, Caller, encode};
 use crate::joined::Joined;
-use crate::ports::in_use_here;
 use crate::rpc::{Request, Response};
-use crate::{dockerd, networks, pairs, policies, services, traffic};
+use crate::{dockerd, networks, pairs, policies, ports, services, traffic};
 
 /// Answers what other nodes ask, each call on its own task.
 pub(crate) async fn serve(
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,
-    cancel: CancellationToken,
+    cancel: tokio_util::sync::CancellationToken,
 ) -> anyhow::Result<()> {
-    loop {
-        tokio::select! {
-            // cancel-safe: a token
-            () = cancel.cancelled() => return Ok(()),
-            // cancel-safe: recv takes nothing unless it returns
-            call = incoming.recv() => {
-                let Some(call) = call else { return Ok(()) };
-                let joined = joined.clone();
-                tokio::spawn(async move {
-                    let answer = answer(&joined, &call).await.encode();
-                    // the asker may have given up
-                    let _ = call.reply.send(answer);
-                });
+    while let Some(Some(RpcCall { from, request, reply })) =
+        cancel.run_until_cancelled(incoming.recv()).await
+    {
+        let joined = joined.clone();
+        tokio::spawn(async move {
+            let response = match Request::decode(&request) {
+                Ok(Request::Space(ask)) => {
+                    Response::Space(joined.allocator.answer(from, &ask).await)
+                }
+                Ok(Request::Command(ask)) => {
+                    Response::Command(encode(answer(&joined, from, &ask).await))
+                }
+                Err(_) => Response::Unknown,
+            };
+            // the asker may have given up
+            let _ = reply.send(response.encode());
+        });
+    }
+    Ok(())
+}
+
+async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Failure> {
+    let unknown = || Failure::bad_request("bad_request", "the command is not understood");
+    let malformed = |error: serde_json::Error| unknown().because(&error);
+    let Asked { call, nonce, arguments } = serde_json::from_slice(asked).map_err(malformed)?;
+    macro_rules! on {
+        ($($call:expr, $arguments:pat => $answer:expr;)*) => {$(
+            let known = Call::from($call);
+            if known.name == call {
+                let $arguments = known.arguments(arguments).map_err(malformed)?;
+                return known.answer($answer);
             }
-        }
+        )*};
     }
-}
-
-async fn answer(joined: &Joined, call: &RpcCall) -> Response {
-    match Request::decode(&call.request) {
-        Ok(Request::Space(request)) => {
-            Response::Space(joined.allocator.answer(call.from, &request).await)
-        }
-        Ok(Request::Command(command)) => {
-            Response::Command(carry_out(joined, call.from, &command).await)
-        }
-        Err(_) => Response::Unknown,
+    let of_manager = |what| match joined.state().is_manager(from) {
+        true => Ok(joined),
+        false => Err(Failure::forbidden("not_a_manager", format!("only managers {what}"))),
+    };
+    // What only this host can say or do.
+    on! {
+        pairs::ECHO, () => ();
+        pairs::TRY, (network, nodes) => pairs::here(of_manager("have others start a sandbox")?, network, &nodes).await?;
+        ports::IN_USE, ports => ports::in_use_here(of_manager("ask for the ports of others")?, &ports).await;
+        traffic::COUNTED, () => traffic::here(&joined.kernel, &joined.state()).await?;
+        policies::FLOWS, which => policies::here(&joined.kernel, which).await?;
+        dockerd::HAS_CONTAINERS, network => dockerd::has_containers(joined, network).await;
+        services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;
     }
-}
-
-/// Carries out what `from` asks, and answers in JSON.
-async fn carry_out(joined: &Joined, from: NodeId, command: &[u8]) -> Vec<u8> {
-    let answer =
-        match serde_json::from_slice(command) {
-            Ok(command) => dispatch(joined, from, command).await,
-            Err(error) => Err(Failure::bad_request("bad_request", "the command is not understood")
-                .because(&error)),
-        };
-    encode(answer)
-}
-
-async fn dispatch(
-    joined: &Joined,
-    from: NodeId,
-    command: Command,
-) -> Result<serde_json::Value, Failure> {
-    let to_json = |error: serde_json::Error| Failure::internal("internal", &error);
-    let bad_id = |error: gossip::ParseIdError| Failure::bad_request("bad_request", error);
-    if !matches!(
-        command,
-        Command::DrainEndpoint { .. }
-            | Command::PortsInUse { .. }
-            | Command::Traffic
-            | Command::Flows { .. }
-            | Command::HasContainers { .. }
-            | Command::Echo
-            | Command::Try { .. }
-    ) {
-        joined.require_manager("carry out commands of others")?;
+    // Requests of the API that a worker relays.
+    joined.require_manager("carry out commands of others")?;
+    let caller = Caller { joined, from, nonce };
+    on! {
+        routes::create_network, (request,) => networks::create(caller, request).await?;
+        routes::remove_network, (name,) => networks::remove(caller, &name).await?;
+        routes::apply, (request,) => services::apply(caller, request).await?;
+        routes::remove, (request,) => services::remove(caller, request).await?;
+        routes::remove_service, (name,) => services::remove_one(caller, &name).await?;
+        routes::move_service, (name, to) => services::move_to(caller, &name, &to.node).await?;
+        routes::drain_node, (node, request) => services::drain_node(caller, &node, !request.undo).await?;
     }
-    allowed::check(&joined.state(), from, &command)?;
-    match command {
-        Command::CreateNetwork { nonce, request } => {
-            let network = networks::create_for(joined, *request, nonce, from).await?;
-            serde_json::to_value(network).map_err(to_json)
-        }
-        Command::RemoveNetwork { network } => {
-            networks::remove_for(joined, &network, from).await?;
-            Ok(serde_json::Value::Null)
-        }
-        Command::Apply { nonce, request } => {
-            let answer = services::apply_for(joined, request, nonce, from).await?;
-            serde_json::to_value(answer).map_err(to_json)
-        }
-        Command::Remove { request } => {
-            let answer = services::remove_for(joined, &request, from).await?;
-            serde_json::to_value(answer).map_err(to_json)
-        }
-        Command::RemoveService { service } => {
-            services::remove_one_for(joined, &service, from).await?;
-            Ok(serde_json::Value::Null)
-        }
-        Command::MoveService { service, node } => {
-            let (service, node) = (service.parse().map_err(bad_id)?, node.parse().map_err(bad_id)?);
-            services::move_for(joined, service, node, from).await?;
-            Ok(serde_json::Value::Null)
-        }
-        Command::DrainNode { node, draining } => {
-            let node = node.parse().map_err(bad_id)?;
-            services::drain_node_for(joined, node, draining, from).await?;
-            Ok(serde_json::Value::Null)
-        }
-        // what processes run here is told to those who decide about services, and to nobody else
-        Command::PortsInUse { .. } if !joined.state().is_manager(from) => {
-            Err(Failure::forbidden("not_a_manager", "only managers ask for the ports of others"))
-        }
-        Command::PortsInUse { ports } => {
-            serde_json::to_value(in_use_here(joined, &ports).await).map_err(to_json)
-        }
-        Command::Traffic => {
-            let rows = traffic::here(&joined.kernel, &joined.state()).await?;
-            serde_json::to_value(rows).map_err(to_json)
-        }
-        Command::Flows { which } => {
-            let rows = policies::here(&joined.kernel, which).await?;
-            serde_json::to_value(rows).map_err(to_json)
-        }
-        Command::HasContainers { network } => {
-            let network = network.parse().map_err(bad_id)?;
-            Ok(dockerd::has_containers(joined, network).await.into())
-        }
-        Command::Echo => Ok(serde_json::Value::Null),
-        Command::Try { .. } if !joined.state().is_manager(from) => {
-            Err(Failure::forbidden("not_a_manager", "only managers have others start a sandbox"))
-        }
-        Command::Try { network, nodes } => {
-            let network = network.parse().map_err(bad_id)?;
-            let nodes = nodes.iter().map(|node| node.parse()).collect::<Result<Vec<_>, _>>();
-            let pairs = pairs::here(joined, network, &nodes.map_err(bad_id)?).await?;
-            serde_json::to_value(pairs).map_err(to_json)
-        }
-        Command::DrainEndpoint { endpoint, draining } => {
-            let endpoint = endpoint.parse().map_err(bad_id)?;
-            services::drain_backend_for(joined, endpoint, draining, from).await?;
-            Ok(serde_json::Value::Null)
-        }
-    }
+    Err(unknown())
 }

@@ -22,8 +22,8 @@ use tokio::net::UnixListener;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use crate::commands::Which;
 use crate::node::Agent;
+use crate::policies::Which;
 use crate::ports::{held, not_held};
 use crate::{
     docker, endpoints, lifecycle, metrics, networks, nodes, pairs, policies, services, settings,
@@ -120,7 +120,7 @@ fn of_members(api: &mut Api) {
         nodes::demote(&*agent.joined()?, &node).await
     });
     api.on(routes::drain_node, |agent, (node, request)| async move {
-        services::drain_node(&*agent.joined()?, &node, !request.undo).await
+        services::drain_node(agent.joined()?.caller(), &node, !request.undo).await
     });
     api.on(routes::joins, |agent, ()| async move { nodes::pending(&*agent.joined()?).await });
     api.on(routes::approve, |agent, (code, request)| async move {
@@ -151,10 +151,10 @@ fn of_networks(api: &mut Api) {
         |agent, (name,)| async move { networks::inspect::inspect(&agent, &name) },
     );
     api.on(routes::create_network, |agent, (request,)| async move {
-        networks::create(&*agent.joined()?, request, rand::random()).await
+        networks::create(agent.joined()?.caller(), request).await
     });
     api.on(routes::remove_network, |agent, (name,)| async move {
-        networks::remove(&*agent.joined()?, &name).await
+        networks::remove(agent.joined()?.caller(), &name).await
     });
     api.on(routes::isolate, |agent, (name, request)| async move {
         let joined = agent.joined()?;
@@ -207,7 +207,7 @@ fn of_endpoints(api: &mut Api) {
 fn of_services(api: &mut Api) {
     api.on(routes::apply, |agent, (request,)| whole(apply(agent, request)));
     api.on(routes::remove, |agent, (request,)| {
-        whole(async move { services::remove(&*agent.joined()?, request).await })
+        whole(async move { services::remove(agent.joined()?.caller(), request).await })
     });
     api.on(routes::services, |agent, ()| async move {
         Ok(services::list(&agent.joined()?.state(), &agent.unreachable.borrow().clone()))
@@ -226,10 +226,10 @@ fn of_services(api: &mut Api) {
         Ok(backends)
     });
     api.on(routes::remove_service, |agent, (name,)| async move {
-        services::remove_one(&*agent.joined()?, &name).await
+        services::remove_one(agent.joined()?.caller(), &name).await
     });
     api.on(routes::move_service, |agent, (name, request)| async move {
-        services::move_to(&*agent.joined()?, &name, &request.node).await
+        services::move_to(agent.joined()?.caller(), &name, &request.node).await
     });
     api.on(routes::drain_backend, |agent, (name, backend, request)| async move {
         services::drain_backend(&*agent.joined()?, &name, &backend, !request.undo).await
@@ -239,7 +239,7 @@ fn of_services(api: &mut Api) {
 
 async fn apply(agent: Arc<Agent>, request: ApplyRequest) -> Result<ApplyAnswer, Failure> {
     let joined = agent.joined()?;
-    let answer = services::apply(&joined, request).await?;
+    let answer = services::apply(joined.caller(), request).await?;
     if answer.applied && !answer.changes.is_empty() {
         held::settled(&agent, &joined, PUBLISHED).await;
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   apply, rm     any node: plan on its own view (dry run ends here)
-//!                 manager:  plan again, take VIPs, write     <- a worker has one do it (commands)
+//!                 manager:  plan again, take VIPs, write     <- a worker relays it to one
 //!   drain         the endpoint's own node writes its health; a manager writes that of a node
 //!   ls, ps        any node, from its own view
 //! ```
@@ -16,44 +16,54 @@ mod taken;
 mod tests;
 mod write;
 
+use std::time::Duration;
+
 use api::error::Failure;
 use api::names::check_name;
+use api::routes;
 use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
 use gossip::ClusterState;
 
-use crate::commands::{self, Command};
-use crate::joined::Joined;
+use crate::allowed;
+use crate::calls::{Call, Caller};
 use crate::names::find_one_service;
+use crate::site::Site;
 
 pub(crate) use drain::{
-    drain_backend, drain_backend_for, drain_endpoint, drain_node, drain_node_for, show_ends,
+    DRAIN, drain_backend, drain_backend_for, drain_endpoint, drain_node, show_ends,
 };
-pub(crate) use homes::{move_for, move_to, run as keep_homes};
+pub(crate) use homes::{move_to, run as keep_homes};
 pub(crate) use plan::{OF_WORKER, at_their_share, overruled};
 pub(crate) use shown::{backends, inspect, list};
-pub(crate) use write::{apply_for, remove_for, remove_one_for};
 
 /// Makes a project's networks and services what they should be, here or, on a worker, through a manager.
 ///
 /// # Errors
 /// Everything that stands in the way of any of it; nothing is changed then. Or no manager that answers.
-pub(crate) async fn apply(joined: &Joined, request: ApplyRequest) -> Result<ApplyAnswer, Failure> {
+pub(crate) async fn apply(
+    caller: Caller<'_>,
+    request: ApplyRequest,
+) -> Result<ApplyAnswer, Failure> {
     check_project(&request.project)?;
-    let asker = plan::asker(&joined.state(), joined.id);
-    let nonce = rand::random();
-    if asker.may_all {
-        return apply_for(joined, request, nonce, joined.id).await;
+    let Caller { joined, from, .. } = caller;
+    if caller.relays() {
+        let done = |state: &ClusterState, _: &_| {
+            let left = || plan::of_apply(state, &request, plan::asker(state, from));
+            request.dry_run || left().is_ok_and(|plan| plan.changes.is_empty())
+        };
+        return caller
+            .relay(Call::from(routes::apply).within(APPLY), (request.clone(),), done)
+            .await;
     }
-    let command = Command::Apply { nonce, request: request.clone() };
-    let answer: ApplyAnswer = commands::ask_a_manager(joined, &command).await?;
-    if request.dry_run {
-        return Ok(answer);
+    allowed::check_apply(&joined.state(), from, &request)?;
+    let _creating = joined.creating.lock().await;
+    let state = joined.state();
+    let plan = taken::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
+    let subnets: Vec<_> = plan.create_networks.iter().flat_map(|n| n.subnets.clone()).collect();
+    if let Some(refusal) = Failure::several(Site::of(joined, &state).refusals(&subnets)) {
+        return Err(refusal);
     }
-    let done = |state: &ClusterState| {
-        plan::of_apply(state, &request, asker).is_ok_and(|plan| plan.changes.is_empty())
-    };
-    commands::until_seen(joined, done).await;
-    Ok(answer)
+    write::carry_out(caller, plan, request.dry_run).await
 }
 
 /// Removes services and networks of a project, here or, on a worker, through a manager.
@@ -61,39 +71,36 @@ pub(crate) async fn apply(joined: &Joined, request: ApplyRequest) -> Result<Appl
 /// # Errors
 /// Everything that stands in the way of any of it; nothing is changed then. Or no manager that answers.
 pub(crate) async fn remove(
-    joined: &Joined,
+    caller: Caller<'_>,
     request: RemoveRequest,
 ) -> Result<ApplyAnswer, Failure> {
     check_project(&request.project)?;
-    let asker = plan::asker(&joined.state(), joined.id);
-    if asker.may_all {
-        return remove_for(joined, &request, joined.id).await;
+    let plan =
+        |state: &ClusterState| plan::of_removal(state, &request, plan::asker(state, caller.from));
+    if caller.relays() && !request.dry_run {
+        let gone =
+            |state: &ClusterState, _: &_| plan(state).is_ok_and(|plan| plan.changes.is_empty());
+        return caller.relay(routes::remove, (request.clone(),), gone).await;
     }
-    if request.dry_run {
-        return plan::of_removal(&joined.state(), &request, asker).map(|plan| plan.answer(false));
-    }
-    let command = Command::Remove { request: request.clone() };
-    let answer: ApplyAnswer = commands::ask_a_manager(joined, &command).await?;
-    let gone = |state: &ClusterState| {
-        plan::of_removal(state, &request, asker).is_ok_and(|plan| plan.changes.is_empty())
-    };
-    commands::until_seen(joined, gone).await;
-    Ok(answer)
+    let _creating = caller.joined.creating.lock().await;
+    write::carry_out(caller, plan(&caller.joined.state())?, request.dry_run).await
 }
 
 /// Removes one service, here or, on a worker, through a manager.
 ///
 /// # Errors
 /// Unknown or ambiguous, one that this worker did not ask for, or no manager that answers.
-pub(crate) async fn remove_one(joined: &Joined, name: &str) -> Result<(), Failure> {
-    let service = find_one_service(&joined.state(), name)?.id;
-    if joined.is_manager() {
-        return remove_one_for(joined, &service.to_string(), joined.id).await;
+pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Failure> {
+    if caller.relays() {
+        let id = find_one_service(&caller.joined.state(), name)?.id;
+        let gone = |state: &ClusterState, _: &_| !state.services.contains_key(&id);
+        return caller.relay(routes::remove_service, (id.to_string(),), gone).await.map(drop);
     }
-    let command = Command::RemoveService { service: service.to_string() };
-    let _: () = commands::ask_a_manager(joined, &command).await?;
-    commands::until_seen(joined, |state| !state.services.contains_key(&service)).await;
-    Ok(())
+    let _creating = caller.joined.creating.lock().await;
+    let state = caller.joined.state();
+    let plan =
+        plan::of_end(find_one_service(&state, name)?, &state, plan::asker(&state, caller.from))?;
+    write::carry_out(caller, plan, false).await.map(drop)
 }
 
 fn check_project(project: &str) -> Result<(), Failure> {
@@ -103,3 +110,7 @@ fn check_project(project: &str) -> Result<(), Failure> {
     }
     check_name("a project", project)
 }
+
+/// How long a manager may take for it. One that is still at it when another is asked makes networks twice: it asks nodes for ports in use, and
+/// owners for addresses, many at a time.
+const APPLY: Duration = Duration::from_secs(20);

@@ -16,12 +16,15 @@ use desired::addresses::addresses_of;
 use gossip::service::Selection;
 use gossip::{ClusterState, EndpointId, NodeId, ServiceId};
 
+use crate::calls::Call;
 use crate::clock::unix_ms;
-use crate::commands::{self, Command};
 use crate::joined::Joined;
 use crate::names;
 
 pub(crate) use counts::{Counts, Row, here};
+
+/// Asks a node what it has counted.
+pub(crate) const COUNTED: Call<(), Vec<Row>> = Call::new("counted");
 
 /// The traffic of all services, as all members have counted it.
 ///
@@ -29,7 +32,7 @@ pub(crate) use counts::{Counts, Row, here};
 /// This node's own namespaces cannot be read.
 pub(crate) async fn of_all(joined: &Joined) -> Result<Traffic, Failure> {
     let mut rows = here(&joined.kernel, &joined.state()).await?;
-    let (answers, silent) = commands::ask_all::<Vec<Row>>(joined, &Command::Traffic).await;
+    let (answers, silent) = COUNTED.ask_all(joined, &()).await;
     rows.extend(answers.into_iter().flatten());
     Ok(shown(&joined.state(), &rows, &silent))
 }

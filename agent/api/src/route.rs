@@ -24,6 +24,8 @@ use crate::failure::Failure;
 /// An endpoint that takes the tuple `In` (segments of its path, a flag, a JSON body) and answers `Out`.
 #[derive(Debug)]
 pub struct Route<In, Out> {
+    /// That of the client's method. A worker relays it by that.
+    pub name: &'static str,
     method: Method,
     path: &'static str,
     read: fn(&Call) -> Result<In, Failure>,
@@ -32,11 +34,12 @@ pub struct Route<In, Out> {
 
 impl<In, Out> Route<In, Out> {
     pub(crate) const fn new(
+        name: &'static str,
         method: Method,
         path: &'static str,
         read: fn(&Call) -> Result<In, Failure>,
     ) -> Self {
-        Self { method, path, read, answer: PhantomData }
+        Self { name, method, path, read, answer: PhantomData }
     }
 }
 

@@ -22,7 +22,7 @@ macro_rules! routes {
             #[doc = concat!("`", stringify!($method), " ", $path, $("?", stringify!($flag), "=BOOL",)? "`:")]
             $(#[$doc])*
             pub const $name: Route<($(kind!($segment, String),)* $(kind!($flag, bool),)? $($type,)?), $answer> =
-                Route::new(Method::$method, $path, |_call| {
+                Route::new(stringify!($name), Method::$method, $path, |_call| {
                     Ok(($(_call.segment(stringify!($segment)),)* $(_call.flag(stringify!($flag))?,)? $(_call.body::<$type>()?,)?))
                 });
         )*

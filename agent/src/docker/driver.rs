@@ -124,7 +124,7 @@ async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure
         made::give_back(agent, network).await;
     } else if joined.require_running().is_ok() {
         dockerd::nowhere_else(&joined, &state, network).await?;
-        remove(&joined, &network.id.to_string()).await?;
+        remove(joined.caller(), &network.id.to_string()).await?;
         info!(network = network.settings.name, "removed by Docker's user");
     }
     Ok(json!({}))

@@ -25,6 +25,7 @@ use super::endpoints::{end, own_id};
 use super::made::wanted;
 use super::names::{self, Container};
 use super::{default_routes, health, networks, revive, sandbox};
+use crate::calls::Caller;
 use crate::dockerd::{DockerStatus, Trouble, connect, is_up};
 use crate::joined::Joined;
 use crate::networks::create;
@@ -186,7 +187,7 @@ impl Engine {
         for (docker_id, request) in changes.adopt {
             let name = request.name.clone();
             let Some(nonce) = protocol::half(&docker_id) else { continue };
-            match create(&self.joined, request, nonce).await {
+            match create(Caller { nonce, ..self.joined.caller() }, request).await {
                 Ok(made) => {
                     info!(network = name, "made by Docker's user");
                     changes.known.extend(made.id.parse().map(|id| (docker_id, id)));

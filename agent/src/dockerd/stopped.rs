@@ -13,8 +13,11 @@ use keeper::in_use::PortInUse;
 use tokio::time::timeout;
 
 use super::{connect, may_connect};
-use crate::commands::{Command, ask};
+use crate::calls::Call;
 use crate::joined::Joined;
+
+/// Asks a node for [`has_containers`].
+pub(crate) const HAS_CONTAINERS: Call<NetworkId, bool> = Call::new("has_containers");
 
 /// Whether this host's Docker has containers on a network. If it had the network and does not answer now, it may.
 pub(crate) async fn has_containers(joined: &Joined, network: NetworkId) -> bool {
@@ -67,8 +70,8 @@ pub(crate) async fn nowhere_else(
     let others = state.nodes.keys().filter(|id| **id != joined.id).map(|id| {
         let is_down = members.0.get(id).is_some_and(|member| member.state == MemberState::Down);
         async move {
-            let command = Command::HasContainers { network: network.id.to_string() };
-            let is_free = !is_down && matches!(ask(joined, *id, &command).await, Ok(false));
+            let is_free =
+                !is_down && matches!(HAS_CONTAINERS.ask(joined, *id, &network.id).await, Ok(false));
             (!is_free).then(|| state.node_name(*id))
         }
     });

@@ -8,12 +8,18 @@ use api::types::{Pair, Through};
 use futures_util::future::join_all;
 use gossip::{ClusterState, NetworkId, NodeId};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
-use tokio::process::{Child, Command as Process};
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::probe::{Found, Way};
-use crate::commands::{self, Command};
+use crate::calls::{self, Call};
 use crate::joined::Joined;
+
+/// Asks a node for no more than an answer.
+pub(crate) const ECHO: Call<(), ()> = Call::new("echo");
+/// Has a node do [`here`].
+pub(crate) const TRY: Call<(NetworkId, Vec<NodeId>), Vec<Pair>> =
+    Call::new("try").within(Duration::from_secs(25));
 
 /// Tries `others` from a sandbox of this host, and by gossip. The sandbox answers the others until the network goes.
 ///
@@ -24,7 +30,7 @@ pub(crate) async fn here(
     network: NetworkId,
     others: &[NodeId],
 ) -> Result<Vec<Pair>, Failure> {
-    commands::until_seen(joined, |state| state.networks.contains_key(&network)).await;
+    calls::until_seen(joined, |state| state.networks.contains_key(&network)).await;
     let answers = join_all(others.iter().map(|other| by_gossip(joined, *other)));
     let (found, answers) = tokio::join!(from_sandbox(joined, network, others), answers);
     let (found, state) = (found?, joined.state());
@@ -47,9 +53,9 @@ pub(crate) async fn here(
 
 async fn by_gossip(joined: &Joined, other: NodeId) -> Option<f64> {
     // the first exchange may have to make the connection
-    let _: () = commands::ask(joined, other, &Command::Echo).await.ok()?;
+    ECHO.ask(joined, other, &()).await.ok()?;
     let begun = Instant::now();
-    let _: () = commands::ask(joined, other, &Command::Echo).await.ok()?;
+    ECHO.ask(joined, other, &()).await.ok()?;
     Some(begun.elapsed().as_secs_f64() * 1e3)
 }
 
@@ -62,7 +68,7 @@ async fn from_sandbox(
         Failure::unavailable("no_sandbox", format!("no sandbox comes to stand: {}", why.trim()))
     };
     let program = std::env::current_exe().map_err(|error| failed(&error.to_string()))?;
-    let mut run = Process::new(&program);
+    let mut run = Command::new(&program);
     run.arg("--socket").arg(&joined.api).args(["run", "--network", &network.to_string()]);
     run.args(["--name", &name_of(joined.id), "--"]).arg(&program).arg("sandbox-try");
     run.args(others.iter().map(|other| name_of(*other)));

@@ -17,9 +17,21 @@ use overlay::{Element, Family, NetnsKey, Value};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
-use crate::commands::{self, Command, Which};
+use crate::calls::Call;
 use crate::joined::Joined;
 use crate::names::own_name;
+
+/// Asks a node for the flows that it has counted.
+pub(crate) const FLOWS: Call<Which, Vec<Row>> = Call::new("flows");
+
+/// Which flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Which {
+    /// Those that policies refused.
+    Refused,
+    /// Those that were seen on watched networks.
+    Seen,
+}
 
 /// Packets of one endpoint to a port of another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,8 +51,7 @@ pub(crate) struct Row {
 /// This node's own namespaces cannot be read.
 pub(crate) async fn of_all(joined: &Joined, which: Which) -> Result<Flows, Failure> {
     let own = here(&joined.kernel, which).await?;
-    let command = Command::Flows { which };
-    let (answers, silent) = commands::ask_all::<Vec<Row>>(joined, &command).await;
+    let (answers, silent) = FLOWS.ask_all(joined, &which).await;
     let state = joined.state();
     let answers = || answers.iter().chain([&own]);
     let cut = answers().any(|rows| rows.len() >= MOST_ROWS);

@@ -3,18 +3,22 @@
 use std::time::Instant;
 
 use api::error::Failure;
-use api::types::{Backend, Drained};
+use api::routes;
+use api::types::{Backend, DrainRequest, Drained};
 use desired::Unreachable;
 use gossip::service::{Drain, EndpointHealth, Health, HealthGate, Selection, ServiceSpec};
 use gossip::{Body as _, ClusterState, Endpoint, EndpointId, NodeId};
 
 use super::shown;
+use crate::calls::{self, Call, Caller};
 use crate::clock::unix_ms;
-use crate::commands::{self, Command};
 use crate::flows::Draining;
 use crate::joined::Joined;
 use crate::names;
 use crate::names::find_service;
+
+/// Has a node drain an endpoint of its own, or put it back.
+pub(crate) const DRAIN: Call<(EndpointId, bool), ()> = Call::new("drain_own");
 
 /// Drains a backend of a service, or puts it back: here, or at the node that it is on.
 ///
@@ -31,10 +35,9 @@ pub(crate) async fn drain_backend(
     if node == joined.id {
         drain_backend_for(joined, endpoint, draining, joined.id).await?;
     } else {
-        let command = Command::DrainEndpoint { endpoint: endpoint.to_string(), draining };
-        let _: () = commands::ask(joined, node, &command).await?;
+        DRAIN.ask(joined, node, &(endpoint, draining)).await?;
         let is_so = |state: &ClusterState| state.is_draining(endpoint) == draining;
-        commands::until_seen(joined, is_so).await;
+        calls::until_seen(joined, is_so).await;
     }
     let backends = shown::backends(&joined.state(), &Unreachable::default(), service)?;
     let id = endpoint.to_string();
@@ -57,7 +60,7 @@ pub(crate) async fn drain_backend_for(
     // its health is written beside this
     let _writing = joined.health.lock().await;
     let state = joined.state();
-    if from != joined.id && !super::plan::asker(&state, from).may_all {
+    if from != joined.id && !state.is_manager(from) {
         let node = state.node_name(joined.id);
         return Err(Failure::forbidden(
             "not_yours",
@@ -100,30 +103,21 @@ pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Draine
 ///
 /// # Errors
 /// Unknown or ambiguous, a worker asking for another, or no manager that answers.
-pub(crate) async fn drain_node(joined: &Joined, node: &str, draining: bool) -> Result<(), Failure> {
-    let node = names::find_node(&joined.state(), node)?;
-    if joined.is_manager() {
-        return drain_node_for(joined, node, draining, joined.id).await;
-    }
-    let command = Command::DrainNode { node: node.to_string(), draining };
-    let _: () = commands::ask_a_manager(joined, &command).await?;
-    commands::until_seen(joined, |state| state.drained.contains(&node) == draining).await;
-    Ok(())
-}
-
-/// Drains a node, or puts it back, on this manager for `from`.
-///
-/// # Errors
-/// A worker asking for another, or a disk that refuses.
-pub(crate) async fn drain_node_for(
-    joined: &Joined,
-    node: NodeId,
+pub(crate) async fn drain_node(
+    caller: Caller<'_>,
+    node: &str,
     draining: bool,
-    from: NodeId,
 ) -> Result<(), Failure> {
+    let Caller { joined, from, .. } = caller;
+    let node = names::find_node(&joined.state(), node)?;
+    if caller.relays() {
+        let is_so = |state: &ClusterState, _: &_| state.drained.contains(&node) == draining;
+        let request = (node.to_string(), DrainRequest { undo: !draining });
+        return caller.relay(routes::drain_node, request, is_so).await.map(drop);
+    }
     let _creating = joined.creating.lock().await;
     let state = joined.state();
-    if from != node && !super::plan::asker(&state, from).may_all {
+    if from != node && !state.is_manager(from) {
         return Err(Failure::forbidden(
             "not_yours",
             format!("a worker may drain only itself, not {}", state.node_name(node)),

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::error::Failure;
+use api::routes;
+use api::types::MoveRequest;
 use desired::Unreachable;
 use gossip::service::{Home, Selection, Service};
 use gossip::{Body as _, ClusterState, Endpoint, MemberState, NodeId, ServiceId};
@@ -19,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::plan;
+use crate::calls::Caller;
 use crate::clock::until;
-use crate::commands::{self, Command};
 use crate::joined::Joined;
 use crate::names;
 use crate::names::find_one_service;
@@ -183,39 +185,20 @@ fn after(service: &Service, node: Option<NodeId>, also: impl IntoIterator<Item =
 ///
 /// # Errors
 /// Unknown or ambiguous, nothing to move or nothing there, another's service, or no manager that answers.
-pub(crate) async fn move_to(joined: &Joined, service: &str, node: &str) -> Result<(), Failure> {
+pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Result<(), Failure> {
+    let Caller { joined, from, .. } = caller;
     let state = joined.state();
-    let (service, node) = (find_one_service(&state, service)?.id, names::find_node(&state, node)?);
-    if joined.is_manager() {
-        return move_for(joined, service, node, joined.id).await;
+    let (service, node) = (find_one_service(&state, service)?, names::find_node(&state, node)?);
+    if caller.relays() {
+        let is_there = |state: &ClusterState, _: &_| {
+            let home = state.services.get(&service.id).and_then(|service| service.home.as_ref());
+            home.is_some_and(|home| home.node == Some(node))
+        };
+        let request = (service.id.to_string(), MoveRequest { node: node.to_string() });
+        return caller.relay(routes::move_service, request, is_there).await.map(drop);
     }
-    let command = Command::MoveService { service: service.to_string(), node: node.to_string() };
-    let _: () = commands::ask_a_manager(joined, &command).await?;
-    let is_there = |state: &ClusterState| {
-        let home = state.services.get(&service).and_then(|service| service.home.as_ref());
-        home.is_some_and(|home| home.node == Some(node))
-    };
-    commands::until_seen(joined, is_there).await;
-    Ok(())
-}
-
-/// As [`move_to`], on this manager for `from`.
-///
-/// # Errors
-/// As there.
-pub(crate) async fn move_for(
-    joined: &Joined,
-    service: ServiceId,
-    node: NodeId,
-    from: NodeId,
-) -> Result<(), Failure> {
-    let state = joined.state();
-    let Some(service) = state.services.get(&service) else {
-        return Err(Failure::not_found("unknown_service", "the service is gone")
-            .hint("overlayd service ls"));
-    };
     let (name, on) = (service.name(), state.node_name(node));
-    if !plan::asker(&state, from).may_all && service.body.requested_by != from {
+    if !state.is_manager(from) && service.body.requested_by != from {
         return Err(plan::not_yours("service", &name, service.body.requested_by, &state));
     }
     if !service.body.spec.one_replica {

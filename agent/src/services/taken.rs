@@ -10,20 +10,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::time::Duration;
 
 use api::error::Failure;
 use api::types::ApplyRequest;
-use futures_util::{StreamExt as _, stream};
 use gossip::service::{Protocol, PublishMode, PublishedPort, Selection};
 use gossip::{ClusterState, MemberState, NetworkId, NodeId};
 use keeper::in_use::PortInUse;
 use keeper::ports::HostPort;
 
 use super::plan::{self, Asker, NetworkRef, Plan, Wanted};
-use crate::commands::{self, Command};
+use crate::calls;
 use crate::joined::Joined;
-use crate::ports::{in_use_here, own};
+use crate::ports::{IN_USE, in_use_here, own};
 
 /// The ports that each node is asked for.
 type Questions = BTreeMap<NodeId, Vec<PublishedPort>>;
@@ -177,32 +175,19 @@ async fn ask_all(
     let members = joined.members();
     let is_down =
         |node: &NodeId| members.0.get(node).is_some_and(|member| member.state == MemberState::Down);
-    let (down, up): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        questions.into_iter().partition(|(node, _)| is_down(node));
-    silent.extend(down.into_keys());
-    let mut unheard: BTreeSet<_> = up.keys().copied().collect();
-    let asking = up.into_iter().map(|(node, ports)| async move {
-        if node == joined.id {
-            return (node, Ok(in_use_here(joined, &ports).await));
-        }
-        let question = Command::PortsInUse { ports: ports.clone() };
-        let answer = commands::ask(joined, node, &question).await;
-        (node, answer.map(|said| believed(&ports, said)))
-    });
-    let mut answers = std::pin::pin!(stream::iter(asking).buffer_unordered(ASKED_AT_ONCE));
-    let mut taken: Vec<(NodeId, PortInUse)> = Vec::new();
-    let heard = async {
-        while let Some((node, answer)) = answers.next().await {
-            if let Ok(in_use) = answer {
-                unheard.remove(&node);
-                taken.extend(in_use.into_iter().map(|port| (node, port)));
-            }
-        }
-    };
-    // what has come by then counts
-    let _ = tokio::time::timeout(TOGETHER, heard).await;
-    silent.extend(unheard);
-    taken
+    let (down, up): (BTreeSet<_>, _) = questions.keys().copied().partition(is_down);
+    let questions = &questions;
+    let (taken, unheard) = calls::gather(up, |node| async move {
+        let ports = &questions[&node];
+        let in_use = match node == joined.id {
+            true => in_use_here(joined, ports).await,
+            false => believed(ports, IN_USE.ask(joined, node, ports).await?),
+        };
+        Ok(in_use.into_iter().map(|port| (node, port)).collect::<Vec<_>>())
+    })
+    .await;
+    silent.extend(&down | &unheard);
+    taken.concat()
 }
 
 /// What counts of what a node says: what it was asked, in no more words than fit a message.
@@ -250,10 +235,6 @@ fn unasked(state: &ClusterState, silent: &BTreeSet<NodeId>) -> Option<String> {
     ))
 }
 
-/// How long all nodes together may take to answer.
-const TOGETHER: Duration = Duration::from_secs(2);
-/// Nodes that are asked at the same time.
-const ASKED_AT_ONCE: usize = 64;
 /// How often other ports are chosen in place of taken ones.
 const ROUNDS: u32 = 8;
 /// Ports or nodes that one message names.

@@ -27,7 +27,7 @@ use super::*;
 use crate::addresses::{Allocator, Claim};
 use crate::clock::unix_ms;
 use crate::endpoints::disputes;
-use crate::joined::Underlay;
+use crate::joined::{Joined, Underlay};
 use crate::names::find_service;
 use crate::networks;
 use crate::serve;
@@ -153,7 +153,8 @@ impl Member {
     }
 
     async fn applied(&self, request: &ApplyRequest) -> Vec<String> {
-        let answer = apply(&self.joined, request.clone()).await.expect("nothing in the way");
+        let answer =
+            apply(self.joined.caller(), request.clone()).await.expect("nothing in the way");
         let line = |c: &api::types::Change| format!("{} {}", c.action, c.name);
         answer.changes.iter().map(line).collect()
     }
@@ -218,13 +219,16 @@ async fn applying_twice_writes_nothing_the_second_time() {
         networks: ["shop_app".into()].into(),
         dry_run: false,
     };
-    let error = refusal(networks::remove(&manager.joined, "shop_app").await);
+    let error = refusal(networks::remove(manager.joined.caller(), "shop_app").await);
     assert_eq!(error.message, "network shop_app has services: shop_db, shop_web");
-    let answer = remove(&manager.joined, removal.clone()).await.expect("nothing in the way");
+    let answer =
+        remove(manager.joined.caller(), removal.clone()).await.expect("nothing in the way");
     assert_eq!(answer.changes.len(), 3);
     let state = manager.joined.state();
     assert!(state.services.is_empty() && state.networks.is_empty());
-    assert!(remove(&manager.joined, removal).await.expect("gone already").changes.is_empty());
+    assert!(
+        remove(manager.joined.caller(), removal).await.expect("gone already").changes.is_empty()
+    );
     manager.stop().await;
 }
 
@@ -233,7 +237,7 @@ async fn more_services_than_addresses_are_refused_whole() {
     let manager = Member::first().await;
     // six usable addresses, of which the first is the gateway's
     let request = shop("203.0.113.0/29", &["a", "b", "c", "d", "e", "f"]);
-    let error = refusal(apply(&manager.joined, request).await);
+    let error = refusal(apply(manager.joined.caller(), request).await);
     assert_eq!(error.code, "no_space");
     assert!(
         error.message.starts_with("no VIP for service shop_f on network shop_app: "),
@@ -249,7 +253,7 @@ async fn a_worker_has_a_manager_do_it_and_changes_only_its_own() {
     let manager = Member::first().await;
     let worker = manager.admit(1, Role::Worker).await;
     let mut request = shop("203.0.113.0/24", &["web"]);
-    let error = refusal(apply(&worker.joined, request.clone()).await);
+    let error = refusal(apply(worker.joined.caller(), request.clone()).await);
     assert_eq!(error.code, "workers_may_not");
     assert!(manager.joined.state().networks.is_empty(), "nothing is half-applied");
     manager.lets_workers("networks=1,services").await;
@@ -265,14 +269,36 @@ async fn a_worker_has_a_manager_do_it_and_changes_only_its_own() {
     others.services[0].local_first = true;
     assert_eq!(manager.applied(&others).await, ["create shop_db"]);
     worker.sees(|state| state.services.len() == 2).await;
-    assert_eq!(refusal(remove_one(&worker.joined, "db").await).code, "not_yours");
+    assert_eq!(refusal(remove_one(worker.joined.caller(), "db").await).code, "not_yours");
     others.services[1].local_first = true;
-    assert_eq!(refusal(apply(&worker.joined, others).await).code, "not_yours");
-    remove_one(&worker.joined, "shop_web").await.expect("its own");
+    assert_eq!(refusal(apply(worker.joined.caller(), others).await).code, "not_yours");
+    remove_one(worker.joined.caller(), "shop_web").await.expect("its own");
     assert!(find_service(&worker.joined.state(), "web").is_err());
 
     manager.stop().await;
     worker.stop().await;
+}
+
+#[tokio::test]
+async fn a_worker_gets_no_further_by_other_routes_or_by_another_worker() {
+    let manager = Member::first().await;
+    let (owner, other) =
+        (manager.admit(1, Role::Worker).await, manager.admit(2, Role::Worker).await);
+    owner.applied(&shop("203.0.113.0/24", &[])).await;
+    for member in [&owner, &other] {
+        member.sees(|state| state.nodes.values().filter(|n| n.facts.is_some()).count() == 3).await;
+    }
+    let remove = Call::from(routes::remove_network);
+    for (at, code) in [(&manager, "not_yours"), (&owner, "not_a_manager")] {
+        let asked = remove.ask(&other.joined, at.joined.id, &("shop_app".into(),)).await;
+        assert_eq!(refusal(asked).code, code);
+    }
+    let tokens = other.joined.caller().relay(routes::tokens, (), |_, _| true);
+    assert_eq!(refusal(tokens.await).message, "the command is not understood");
+    assert_eq!(manager.joined.state().networks.len(), 1);
+    for member in [manager, owner, other] {
+        member.stop().await;
+    }
 }
 
 #[tokio::test]
@@ -294,13 +320,13 @@ async fn a_drained_backend_says_so_and_comes_back() {
     let error = refusal(drain_backend(&worker.joined, "web", "web2", true).await);
     assert_eq!(error.code, "not_yours");
 
-    drain_node(&worker.joined, "host1", true).await.expect("a worker drains itself");
+    drain_node(worker.joined.caller(), "host1", true).await.expect("a worker drains itself");
     let ready = |member: &Member| list(&member.joined.state(), &Unreachable::default())[0].ready;
     assert_eq!(ready(&worker), 1);
-    assert_eq!(refusal(drain_node(&worker.joined, "host0", true).await).code, "not_yours");
-    drain_node(&manager.joined, "host1", false).await.expect("a manager puts it back");
-    drain_node(&manager.joined, "host1", true).await.expect("and out again");
-    drain_node(&manager.joined, "host1", false).await.expect("and back");
+    assert_eq!(refusal(drain_node(worker.joined.caller(), "host0", true).await).code, "not_yours");
+    drain_node(manager.joined.caller(), "host1", false).await.expect("a manager puts it back");
+    drain_node(manager.joined.caller(), "host1", true).await.expect("and out again");
+    drain_node(manager.joined.caller(), "host1", false).await.expect("and back");
     assert_eq!(ready(&manager), 2);
     worker.stop().await;
     manager.stop().await;

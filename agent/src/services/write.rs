@@ -4,95 +4,37 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::error::Failure;
-use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
+use api::types::ApplyAnswer;
 use gossip::service::{ServiceBody, ServiceNetwork, ServiceRemoval, Since};
 use gossip::{Body as _, ClusterState, Draft, Hash, NetworkId, NetworkRemoval, NodeId, ServiceId};
 use tracing::warn;
 
-use super::plan::{self, NetworkRef, Plan, Wanted};
-use super::taken;
+use super::plan::{NetworkRef, Plan, Wanted};
 use crate::addresses::Addresses;
+use crate::calls::Caller;
 use crate::joined::Joined;
 use crate::names;
-use crate::names::find_service;
 use crate::networks;
-use crate::site::Site;
-
-/// Applies on this manager for `from`. A retry with the same nonce makes the same services.
-///
-/// # Errors
-/// As [`apply`](super::apply).
-pub(crate) async fn apply_for(
-    joined: &Joined,
-    request: ApplyRequest,
-    nonce: [u8; 16],
-    from: NodeId,
-) -> Result<ApplyAnswer, Failure> {
-    super::check_project(&request.project)?;
-    let _creating = joined.creating.lock().await;
-    let state = joined.state();
-    let plan = taken::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
-    let subnets: Vec<_> = plan.create_networks.iter().flat_map(|n| n.subnets.clone()).collect();
-    if let Some(refusal) = Failure::several(Site::of(joined, &state).refusals(&subnets)) {
-        return Err(refusal);
-    }
-    if request.dry_run || plan.changes.is_empty() {
-        return Ok(plan.answer(!request.dry_run));
-    }
-    carry_out(joined, plan, nonce, from).await
-}
-
-/// Removes what `request` names on this manager for `from`.
-///
-/// # Errors
-/// As [`remove`](super::remove).
-pub(crate) async fn remove_for(
-    joined: &Joined,
-    request: &RemoveRequest,
-    from: NodeId,
-) -> Result<ApplyAnswer, Failure> {
-    let _creating = joined.creating.lock().await;
-    let state = joined.state();
-    let plan = plan::of_removal(&state, request, plan::asker(&state, from))?;
-    if request.dry_run || plan.changes.is_empty() {
-        return Ok(plan.answer(!request.dry_run));
-    }
-    carry_out(joined, plan, [0; 16], from).await
-}
-
-/// Removes one service on this manager for `from`.
-///
-/// # Errors
-/// As [`remove_one`](super::remove_one).
-pub(crate) async fn remove_one_for(
-    joined: &Joined,
-    service: &str,
-    from: NodeId,
-) -> Result<(), Failure> {
-    let _creating = joined.creating.lock().await;
-    let state = joined.state();
-    let service = find_service(&state, service)?;
-    let plan = plan::of_end(service, &state, plan::asker(&state, from))?;
-    carry_out(joined, plan, [0; 16], from).await.map(drop)
-}
 
 /// The caller holds `creating`, and made the plan since. Networks come before what is on them; all else is one write, and if
 /// that cannot be, the networks go again.
-async fn carry_out(
-    joined: &Joined,
+pub(super) async fn carry_out(
+    caller: Caller<'_>,
     plan: Plan,
-    nonce: [u8; 16],
-    from: NodeId,
+    dry_run: bool,
 ) -> Result<ApplyAnswer, Failure> {
+    if dry_run || plan.changes.is_empty() {
+        return Ok(plan.answer(!dry_run));
+    }
     // virtual addresses are kept until the records that use them are written
     let (mut created, mut promised) = (Vec::new(), Vips::new());
-    let written = write(joined, &plan, &nonce, from, &mut created, &mut promised).await;
+    let written = write(caller, &plan, &mut created, &mut promised).await;
     if written.is_err() {
         promised.into_values().for_each(Addresses::release);
     }
     if written.is_err() && !created.is_empty() {
         let removals = created.into_iter().map(|network| NetworkRemoval { network }.draft());
-        if let Err(error) = joined.write(removals.collect()).await {
+        if let Err(error) = caller.joined.write(removals.collect()).await {
             warn!(%error, "networks of an apply that failed stay");
         }
     }
@@ -100,16 +42,15 @@ async fn carry_out(
 }
 
 async fn write(
-    joined: &Joined,
+    caller: Caller<'_>,
     plan: &Plan,
-    nonce: &[u8; 16],
-    from: NodeId,
     created: &mut Vec<NetworkId>,
     promised: &mut Vips,
 ) -> Result<Arc<ClusterState>, Failure> {
+    let Caller { joined, from, ref nonce } = caller;
     for network in &plan.create_networks {
         let nonce = derived(nonce, "network", &network.name);
-        let network = networks::create_locked(joined, network.clone(), nonce, from).await?;
+        let network = networks::create_locked(Caller { nonce, ..caller }, network.clone()).await?;
         created.extend(network.id.parse::<NetworkId>());
     }
     let state = joined.state();

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use keeper::docker::BORN;
 
 use super::{Planner, facts};
-use crate::commands::allowed;
+use crate::allowed;
 use crate::names;
 use crate::networks::{self, check};
 

@@ -5,10 +5,9 @@ use std::time::Instant;
 
 use api::types::{PortRequest, Published};
 use gossip::service::PublishedPort;
-use keeper::in_use::PortInUse;
 
 use super::*;
-use crate::commands::{self, Command};
+use crate::ports::IN_USE;
 
 fn publishing(port: PortRequest) -> ApplyRequest {
     let mut request = shop("203.0.113.0/24", &["web"]);
@@ -38,7 +37,7 @@ async fn a_port_that_a_process_has_is_refused_on_each_node_that_would_publish_it
     for dry_run in [true, false] {
         for member in [&manager, &worker] {
             let request = ApplyRequest { dry_run, ..publishing(fixed(port)) };
-            let error = refusal(apply(&member.joined, request).await);
+            let error = refusal(apply(member.joined.caller(), request).await);
             assert_eq!(error.code, "port_taken");
             assert_eq!(error.causes.len(), 2, "{error:?}");
             for node in ["host0", "host1"] {
@@ -53,7 +52,7 @@ async fn a_port_that_a_process_has_is_refused_on_each_node_that_would_publish_it
     let state = manager.joined.state();
     assert!(state.services.is_empty() && state.networks.is_empty(), "nothing was written");
     let on_one = PortRequest { nodes: ["host1".into()].into(), ..fixed(port) };
-    let error = refusal(apply(&manager.joined, publishing(on_one)).await);
+    let error = refusal(apply(manager.joined.caller(), publishing(on_one)).await);
     assert!(error.message.ends_with("on host1") && error.hint.is_some(), "{error:?}");
     // nothing of the service runs anywhere, so nobody would publish it
     let where_it_runs = PortRequest { mode: api::types::PublishMode::Host, ..fixed(port) };
@@ -61,11 +60,11 @@ async fn a_port_that_a_process_has_is_refused_on_each_node_that_would_publish_it
     assert_eq!(manager.applied(&request).await.len(), 2);
 
     let later = ApplyRequest { dry_run: true, ports_later: true, ..publishing(fixed(port)) };
-    let answer = apply(&worker.joined, later).await.expect("nothing in the way");
+    let answer = apply(worker.joined.caller(), later).await.expect("nothing in the way");
     let notices = answer.notices.iter().filter(|notice| notice.contains(" is taken by "));
     assert_eq!((answer.changes.len(), notices.count()), (2, 2), "{answer:?}");
-    let question = Command::PortsInUse { ports: vec![PublishedPort::new(port, 80)] };
-    let asked = commands::ask::<Vec<PortInUse>>(&worker.joined, manager.joined.id, &question);
+    let question = vec![PublishedPort::new(port, 80)];
+    let asked = IN_USE.ask(&worker.joined, manager.joined.id, &question);
     assert_eq!(refusal(asked.await).code, "not_a_manager", "a worker learns nothing of others");
 
     drop(server);
@@ -99,7 +98,7 @@ async fn a_port_that_may_be_chosen_is_one_that_nobody_has() {
     let only = PortRequest { published: Published::OneOf(taken, taken), ..PortRequest::to(81) };
     let mut request = publishing(only);
     request.services[0].name = "other".into();
-    assert_eq!(refusal(apply(&manager.joined, request).await).code, "port_taken");
+    assert_eq!(refusal(apply(manager.joined.caller(), request).await).code, "port_taken");
     manager.stop().await;
 }
 
@@ -120,12 +119,13 @@ async fn a_node_that_is_silent_stops_nothing_and_is_named() {
     own.ports = vec![PublishedPort::new(port, 80)];
     worker.joined.write(vec![own.draft()]).await.expect("a good disk");
     manager.sees(|state| state.endpoints.values().any(|e| !e.body.ports.is_empty())).await;
-    let error = refusal(apply(&manager.joined, publishing(fixed(port))).await);
+    let error = refusal(apply(manager.joined.caller(), publishing(fixed(port))).await);
     assert!(error.message.contains(" is taken by endpoint other_app/own"), "{error:?}");
 
     worker.stop().await;
     let begun = Instant::now();
-    let answer = apply(&manager.joined, publishing(fixed(port))).await.expect("nothing in the way");
+    let answer =
+        apply(manager.joined.caller(), publishing(fixed(port))).await.expect("nothing in the way");
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
     assert!(answer.applied);
     let named = |notice: &String| notice.starts_with("no answer from host1: ");

@@ -6,19 +6,7 @@ use api::types::ApplyRequest;
 use gossip::{ClusterState, NetworkBody, NodeId, WorkersMay};
 use ipnet::IpNet;
 
-use super::Command;
 use crate::names;
-
-/// Refuses a command that `from` may not give.
-///
-/// # Errors
-/// It is a worker, and workers may not: says what to type, and where.
-pub(crate) fn check(state: &ClusterState, from: NodeId, command: &Command) -> Result<(), Failure> {
-    match command {
-        Command::Apply { request, .. } => check_apply(state, from, request),
-        _ => Ok(()),
-    }
-}
 
 /// Refuses one network more than a worker may have. The caller sees to it that no other is made meanwhile.
 ///
@@ -138,7 +126,15 @@ pub(crate) fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Resu
     Err(refusal(state, what, &format!("overlayd run with the name {name}"), more))
 }
 
-fn check_apply(state: &ClusterState, from: NodeId, request: &ApplyRequest) -> Result<(), Failure> {
+/// Refuses services that `from` may not ask for.
+///
+/// # Errors
+/// It is a worker, and workers may not: says what to type, and where.
+pub(crate) fn check_apply(
+    state: &ClusterState,
+    from: NodeId,
+    request: &ApplyRequest,
+) -> Result<(), Failure> {
     let may = state.settings.workers_may;
     if state.is_manager(from) || request.services.is_empty() {
         return Ok(());
@@ -182,24 +178,23 @@ mod tests {
     use super::*;
     use desired::testing::Cluster;
 
-    fn apply(name: &str, ports: usize) -> Command {
+    fn apply(name: &str, ports: usize) -> ApplyRequest {
         let service = ServiceRequest {
             name: name.into(),
             networks: BTreeMap::from([("app".to_owned(), ServiceOnNetwork::default())]),
             ports: vec![PortRequest::to(80); ports],
             ..ServiceRequest::default()
         };
-        let request = ApplyRequest { services: vec![service], ..ApplyRequest::default() };
-        Command::Apply { nonce: [0; 16], request }
+        ApplyRequest { services: vec![service], ..ApplyRequest::default() }
     }
 
     #[test]
     fn services_ports_and_names_of_others_are_a_managers_unless_the_cluster_says_otherwise() {
         let mut cluster = Cluster::new(3);
         let (manager, worker) = (cluster.node(1), cluster.node(2));
-        let refused = |cluster: &Cluster, command: &Command| {
-            assert!(check(&cluster.state, manager, command).is_ok());
-            let refusal = check(&cluster.state, worker, command).err()?;
+        let refused = |cluster: &Cluster, command: &ApplyRequest| {
+            assert!(check_apply(&cluster.state, manager, command).is_ok());
+            let refusal = check_apply(&cluster.state, worker, command).err()?;
             let hint = refusal.hint.expect("what to type");
             assert!(hint.contains("host0") && hint.contains("overlayd apply"), "{hint}");
             Some(hint.split('=').skip(1).collect::<Vec<_>>().join("="))
@@ -214,7 +209,7 @@ mod tests {
         assert_eq!(refused(&cluster, &outside).as_deref(), Some("services,names"));
         cluster.state.settings.workers_may = may("services,ports,names");
         assert!([db, web, outside].iter().all(|command| refused(&cluster, command).is_none()));
-        let only_networks = Command::Apply { nonce: [0; 16], request: ApplyRequest::default() };
+        let only_networks = ApplyRequest::default();
         cluster.state.settings.workers_may = may("nothing");
         assert_eq!(refused(&cluster, &only_networks), None, "each is counted when it is made");
     }
