@@ -31,7 +31,6 @@ use desired::addresses::{MANAGER_RINGS, Rings, to_holder};
 use gossip::net::{Handle, WriteError};
 use gossip::{Body as _, ClusterState, NodeId, NodeKey, OwnLog, Role, SignedDeed};
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 pub use error::AddressError;
@@ -64,7 +63,7 @@ impl Allocator {
     /// Keeps the book, copies deeds to this node into its own log, does its part in taking back what removed nodes held, and on a manager gets
     /// a share of VNIs and subnets.
     /// Runs for the life of a membership.
-    pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
+    pub async fn run(self: Arc<Self>) {
         let (mut states, mut own_log) = (self.gossip.state(), self.gossip.own_log());
         let (mut failing, mut reclaiming) = (false, Reclaiming::default());
         loop {
@@ -85,8 +84,6 @@ impl Allocator {
             }
             failing = kept.is_err();
             tokio::select! {
-                // cancel-safe: a token
-                () = cancel.cancelled() => return,
                 // cancel-safe: a watch; what changed meanwhile is seen at the next turn
                 changed = states.changed() => if changed.is_err() { return },
                 // cancel-safe: a watch

@@ -66,7 +66,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let unreachable = watch::Sender::new(Arc::new(reach::recall(&config.run_dir)));
     let agent = Arc::new(Agent {
         config,
-        data_dir,
+        data_dir: Arc::new(data_dir),
         local: Arc::new(local),
         surroundings: Surroundings::default(),
         kernel,
@@ -104,13 +104,11 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             Ok(())
         }
     });
-    let scope = supervisor.cancel().child_token();
-    supervisor.spawn("firewall", scope.clone(), firewalls::run(agent.clone(), scope));
-    let scope = supervisor.cancel().child_token();
-    supervisor.spawn("address", scope.clone(), moved::run(agent.clone(), scope));
+    let (kernel, config, kept) = (agent.kernel.clone(), agent.config.clone(), agent.local.watch());
+    supervisor.follow("firewall", firewalls::run(kernel, config, kept, agent.firewall.clone()));
+    supervisor.follow("address", moved::run(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {
-        let scope = supervisor.cancel().child_token();
-        supervisor.spawn("metrics", scope.clone(), metrics::run(agent.clone(), at, scope));
+        supervisor.follow("metrics", metrics::run(agent.clone(), at));
     }
     let running = async {
         begin(&agent, passport).await?;
@@ -152,8 +150,7 @@ async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result
         let resumed = lifecycle::resume(agent, passport).await;
         resumed.context("cannot go on in the cluster")?;
     } else if !agent.config.join.is_empty() {
-        let scope = agent.supervisor.cancel().child_token();
-        agent.supervisor.spawn("join", scope.clone(), keep_joining(agent.clone(), scope));
+        agent.supervisor.follow("join", keep_joining(agent.clone()));
     } else if agent.config.init_if_alone {
         init_alone(agent).await?;
     }
@@ -195,10 +192,7 @@ async fn stage(name: &str, ends: impl Future<Output = ()>) {
 }
 
 /// Joins what the configuration names, for as long as it takes; a refusal that no patience mends ends the agent.
-async fn keep_joining(
-    agent: Arc<Agent>,
-    cancel: tokio_util::sync::CancellationToken,
-) -> anyhow::Result<()> {
+async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
     let (progress, mut lines) = mpsc::channel(8);
     let logged = async {
         let mut said = BTreeMap::new();
@@ -243,10 +237,8 @@ async fn keep_joining(
     tokio::select! {
         outcome = joining => outcome?,
         () = logged => {}
-        () = cancel.cancelled() => return Ok(()),
     }
-    cancel.cancelled().await;
-    Ok(())
+    std::future::pending().await
 }
 
 /// `--join` with an identity rejoins its own cluster; a token of another is a mistake that should not pass silently.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::Chain;
-use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::dockerd;
@@ -12,36 +11,17 @@ use crate::joined::Joined;
 use crate::node::{Agent, Phase};
 
 /// Whether others have put this node out; ends its endpoints then. Runs for the life of a membership.
-///
-/// # Errors
-/// None: ends with the membership.
-pub(crate) async fn watch_removal(
-    agent: Arc<Agent>,
-    joined: Arc<Joined>,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
-    let mut removed = joined.gossip.removed();
-    let by = tokio::select! {
-        () = cancel.cancelled() => return Ok(()),
-        // cancel-safe: a watch
-        found = removed.wait_for(Option::is_some) => match found {
-            Ok(by) => by.clone().unwrap_or_default(),
-            Err(_closed) => return Ok(()),
-        },
-    };
-    put_out(agent, joined, by, &cancel).await
+pub(crate) async fn watch_removal(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
+    let by = joined.gossip.removed().wait_for(Option::is_some).await?.clone();
+    put_out(agent, joined, by.unwrap_or_default()).await
 }
 
 /// Ends the part in the cluster of a node that is no member any more, by whom or what it is put out. For a task of the membership, which ends
 /// with that.
-///
-/// # Errors
-/// None.
 pub(crate) async fn put_out(
     agent: Arc<Agent>,
     joined: Arc<Joined>,
     by: String,
-    cancel: &CancellationToken,
 ) -> anyhow::Result<()> {
     // Not from within: ending the membership waits for its tasks. Nor does it hold on to the membership, which keeps the
     // port open: a node that leaves is removed too, by itself, and waits for the port meanwhile.
@@ -58,8 +38,7 @@ pub(crate) async fn put_out(
         agent.events.announce("node", by.clone(), "removed_us", None);
         agent.phase.send_replace(Phase::Removed { by });
     });
-    cancel.cancelled().await;
-    Ok(())
+    std::future::pending().await
 }
 
 /// Stops what a membership runs, in an order in which each part still finds what it needs. Its data plane stays. Not for its own tasks to call.

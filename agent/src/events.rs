@@ -6,7 +6,6 @@ use std::sync::Arc;
 use api::types::Event;
 use gossip::{ClusterState, MemberState, Members, NodeId};
 use tokio::sync::broadcast;
-use tokio_util::sync::CancellationToken;
 
 use crate::clock::unix_ms;
 use crate::joined::Joined;
@@ -45,23 +44,15 @@ impl Events {
     }
 
     /// Follows one membership and announces what changes in it.
-    ///
-    /// # Errors
-    /// None: ends with the membership.
-    pub(crate) async fn follow(
-        self,
-        joined: Arc<Joined>,
-        cancel: CancellationToken,
-    ) -> anyhow::Result<()> {
+    pub(crate) async fn follow(self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let mut states = joined.gossip.state();
         let mut members = joined.gossip.members();
         let mut before = (states.borrow_and_update().clone(), members.borrow_and_update().clone());
         loop {
-            // every arm is a watch or a token: nothing is lost when another wins
+            // every arm is a watch: nothing is lost when another wins
             tokio::select! {
-                () = cancel.cancelled() => return Ok(()),
-                changed = states.changed() => if changed.is_err() { return Ok(()) },
-                changed = members.changed() => if changed.is_err() { return Ok(()) },
+                changed = states.changed() => changed?,
+                changed = members.changed() => changed?,
             }
             let after = (states.borrow_and_update().clone(), members.borrow_and_update().clone());
             // in a large cluster it is a lot to look at, and mostly for nobody

@@ -3,23 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use desired::local::Kept;
 use firewall::{Blocked, FirewallStatus, Interfaces, settle};
+use overlay::kernel::Kernel;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::config::Firewall;
-use crate::node::Agent;
+use crate::config::{Config, Firewall};
+use crate::tasks::publish;
 
 /// Keeps other firewalls as they should be, for the life of the agent.
-///
-/// # Errors
-/// None: ends when cancelled.
-pub(crate) async fn run(agent: Arc<Agent>, cancel: CancellationToken) -> anyhow::Result<()> {
-    let mut kept = agent.local.watch();
-    let mut links = agent.kernel.notices().await;
-    let mut rules = agent.kernel.ruleset_notices().await;
-    let may_add = agent.config.firewall == Firewall::Integrate;
+pub(crate) async fn run(
+    kernel: Kernel,
+    config: Config,
+    mut kept: watch::Receiver<Arc<Kept>>,
+    told: watch::Sender<Arc<FirewallStatus>>,
+) -> anyhow::Result<()> {
+    let (mut links, mut rules) = (kernel.notices().await, kernel.ruleset_notices().await);
+    let may_add = config.firewall == Firewall::Integrate;
     let mut before = None;
     loop {
         let begun = Instant::now();
@@ -28,26 +30,20 @@ pub(crate) async fn run(agent: Arc<Agent>, cancel: CancellationToken) -> anyhow:
         // with nothing to let through, and nothing of ours left, nobody has to look
         let idle = ours.is_empty() && before.as_ref() == Some(&ours);
         if !idle {
-            let status = settle(agent.run_dir(), may_add, &ours, &held).await;
+            let status = settle(&config.run_dir, may_add, &ours, &held).await;
             before = status.failed.is_empty().then_some(ours.clone());
-            publish(&agent, status);
+            tell(&told, &Arc::new(status));
         }
         let next = begun + rest_after(begun.elapsed());
-        let rest = async {
-            tokio::select! {
-                // cancel-safe: watches
-                alive = async { kept.wait_for(|kept| kept.held != held).await.is_ok() } => if !alive { cancel.cancelled().await },
-                () = rules.changed() => {}
-                () = others_than(&ours, &mut links) => {}
-                () = sleep(LOOK_AGAIN) => {}
-            }
-            // one look for many changes
-            sleep_until(next).await;
-        };
         tokio::select! {
-            () = cancel.cancelled() => return Ok(()), // cancel-safe: a token
-            () = rest => {} // a change that is forgotten is seen by the look that follows
+            // a change that is forgotten is seen by the look that follows
+            others = kept.wait_for(|kept| kept.held != held) => drop(others?),
+            () = rules.changed() => {}
+            () = others_than(&ours, &kernel, &mut links) => {}
+            () = sleep(LOOK_AGAIN) => {}
         }
+        // one look for many changes
+        sleep_until(next).await;
     }
 }
 
@@ -58,30 +54,31 @@ fn rest_after(took: Duration) -> Duration {
 }
 
 /// Returns when this host has other interfaces of ours.
-async fn others_than(ours: &Interfaces, links: &mut overlay::kernel::Notices) {
-    while Interfaces::here() == *ours {
+async fn others_than(ours: &Interfaces, kernel: &Kernel, links: &mut overlay::kernel::Notices) {
+    let mut seen = None;
+    loop {
+        // most notices are of other namespaces
+        let changes = kernel.host_changes();
+        if (changes.is_none() || changes != seen) && Interfaces::here() != *ours {
+            return;
+        }
+        seen = changes;
         links.changed().await;
     }
 }
 
-fn publish(agent: &Agent, status: FirewallStatus) {
-    agent.firewall.send_if_modified(|before| {
-        if **before == status {
-            return false;
-        }
-        for failed in status.failed.iter().filter(|failed| !before.failed.contains(failed)) {
-            warn!(failed, "another firewall cannot be changed");
-        }
-        for blocked in status.blocked.iter().filter(|blocked| !before.blocked.contains(blocked)) {
-            let Blocked { table, chain, what, .. } = blocked;
-            warn!(table, chain, what, "another firewall drops what networks need");
-        }
-        if status.blocked.is_empty() && !before.blocked.is_empty() {
-            info!("no other firewall drops what networks need");
-        }
-        *before = Arc::new(status);
-        true
-    });
+fn tell(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>) {
+    let Some(before) = publish(told, status.clone()) else { return };
+    for failed in status.failed.iter().filter(|failed| !before.failed.contains(failed)) {
+        warn!(failed, "another firewall cannot be changed");
+    }
+    for blocked in status.blocked.iter().filter(|blocked| !before.blocked.contains(blocked)) {
+        let Blocked { table, chain, what, .. } = blocked;
+        warn!(table, chain, what, "another firewall drops what networks need");
+    }
+    if status.blocked.is_empty() && !before.blocked.is_empty() {
+        info!("no other firewall drops what networks need");
+    }
 }
 
 /// How often others' rules are looked at although no change was heard: legacy tables change in silence.

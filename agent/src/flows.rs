@@ -26,11 +26,11 @@ use overlay::NetnsKey;
 use overlay::kernel::netns::NetnsError;
 use overlay::kernel::{FlowsError, Kernel};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::clock::until;
 use crate::reconcile::{Handle, Wanted};
+use crate::tasks::publish;
 
 use clocks::{Clocks, Ruled};
 use rules::{Compared, Rules};
@@ -50,16 +50,7 @@ pub(crate) struct Flows {
 
 impl Flows {
     /// Does so for the life of a membership.
-    ///
-    /// # Errors
-    /// None: ends with the membership.
-    pub(crate) async fn run(self, cancel: CancellationToken) -> anyhow::Result<()> {
-        // what was about to end does so at the next start
-        cancel.run_until_cancelled(self.follow()).await;
-        Ok(())
-    }
-
-    async fn follow(&self) {
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
         let mut views = self.reconcile.wanted();
         let mut clocks = Clocks::new(Instant::now());
         let mut swept: Option<BTreeMap<NetnsKey, Rules>> = None;
@@ -68,13 +59,7 @@ impl Flows {
         while let Ok(Some(view)) = views.wait_for(Option::is_some).await.map(|view| view.clone()) {
             let now = Instant::now();
             let Ruled { rules, draining, next } = rule(&mut clocks, &view, now);
-            self.draining.send_if_modified(|shown| {
-                let differs = **shown != draining;
-                if differs {
-                    *shown = Arc::new(draining);
-                }
-                differs
-            });
+            publish(&self.draining, Arc::new(draining));
             let mut due = due(swept.as_ref(), &rules);
             let changed = !due.is_empty();
             if changed {
@@ -103,6 +88,7 @@ impl Flows {
                 () = until(wake) => {}
             }
         }
+        Ok(())
     }
 
     /// Ends in one namespace what is to end. The rules are made when all flows are listed, of what was wanted before anybody could make them: no flow is

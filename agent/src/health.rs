@@ -24,7 +24,6 @@ use std::time::Duration;
 use api::error::Failure;
 use gossip::service::EndpointHealth;
 use overlay::NetnsKey;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::clock::unix_ms;
@@ -35,15 +34,7 @@ use records::{Change, Verdicts};
 pub(crate) use command::Ways;
 
 /// Checks this node's endpoints for the life of a membership. Where `asks_docker`, Docker has its word on those of its containers.
-///
-/// # Errors
-/// None but a bug's: ends with the membership.
-pub(crate) async fn run(
-    joined: Arc<Joined>,
-    ways: Ways,
-    asks_docker: bool,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
+pub(crate) async fn run(joined: Arc<Joined>, ways: Ways, asks_docker: bool) -> anyhow::Result<()> {
     let (mut states, mut kept) = (joined.gossip.state(), joined.kept.clone());
     let mut docker = ways.containers.clone();
     let mut checks = Checks::new(ways);
@@ -57,12 +48,7 @@ pub(crate) async fn run(
         let mut verdicts = checks.verdicts();
         let said = docker.borrow_and_update().clone().or((!asks_docker).then(Default::default));
         engine::add(&mut verdicts, places.engines.keys(), said.as_ref());
-        let written = tokio::select! {
-            // what is not written now is at the next start
-            () = cancel.cancelled() => return Ok(()),
-            written = write(&joined, &verdicts) => written,
-        };
-        let (wait, failed) = match written {
+        let (wait, failed) = match write(&joined, &verdicts).await {
             Ok(wait) => (wait, None),
             Err(refusal) => (Some(RETRY), Some(refusal.to_string())),
         };
@@ -71,10 +57,8 @@ pub(crate) async fn run(
         }
         unwritten = failed;
         tokio::select! {
-            // cancel-safe: a token
-            () = cancel.cancelled() => return Ok(()),
             // cancel-safe: watches, and a notice that is kept until someone waits for it
-            changed = states.changed() => if changed.is_err() { return Ok(()) },
+            changed = states.changed() => changed?,
             changed = kept.changed() => changed?,
             changed = docker.changed() => changed?,
             () = checks.changed() => {}

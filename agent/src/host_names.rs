@@ -18,7 +18,6 @@ use dns::server::DomainSettings;
 use keeper::client::{HostNames, KeeperIntent};
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 
 use crate::reconcile::Handle;
 
@@ -39,12 +38,9 @@ pub(crate) struct Names {
 
 impl Names {
     /// Keeps them current for the life of a membership.
-    ///
-    /// # Errors
-    /// None: ends with the membership.
-    pub(crate) async fn run(self, cancel: CancellationToken) -> anyhow::Result<()> {
-        // Apart: systemd-resolved may be slow to hear, or not there. What was about to be told is found missing at the next start.
-        cancel.run_until_cancelled(async { tokio::join!(self.answer(), self.lead()) }).await;
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
+        // Apart: systemd-resolved may be slow to hear, or not there.
+        tokio::join!(self.answer(), self.lead());
         Ok(())
     }
 

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use api::error::Failure;
 use gossip::{Body as _, ClusterState, Lease, MemberState, Members, NodeId, Role};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::ending;
@@ -38,22 +37,10 @@ pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
 }
 
 /// Ends what is over, for the life of a membership.
-///
-/// # Errors
-/// None: ends with the membership.
-pub(crate) async fn run(
-    agent: Arc<Agent>,
-    joined: Arc<Joined>,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
+pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut silences = Silences::default();
     loop {
-        tokio::select! {
-            // cancel-safe: a token
-            () = cancel.cancelled() => return Ok(()),
-            // cancel-safe: a point in time
-            () = tokio::time::sleep(LOOK) => {}
-        }
+        tokio::time::sleep(LOOK).await;
         let (state, members) = (joined.state(), joined.members());
         let goes_on = |node| reach::host(&joined, node) == Host::AgentLost;
         for node in silences.over(Instant::now(), silent(joined.id, &state, &members, goes_on)) {
@@ -61,7 +48,7 @@ pub(crate) async fn run(
                 let seconds = state.nodes.get(&node).and_then(|node| node.lease);
                 let seconds = seconds.unwrap_or_default();
                 let by = format!("its lease: no manager had answered for {seconds} s");
-                return ending::put_out(agent, joined, by, &cancel).await;
+                return ending::put_out(agent, joined, by).await;
             }
             info!(node = %state.node_name(node), "its lease is over: it is removed");
             if let Err(error) = joined.gossip.remove(node).await {

@@ -52,6 +52,7 @@ mod settings;
 mod site;
 mod status;
 mod supervisor;
+mod tasks;
 mod tokens;
 mod traffic;
 mod tunnel_key;

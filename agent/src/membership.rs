@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use api::error::Failure;
 use desired::local::LocalNode;
+use futures_util::FutureExt as _;
 use gossip::net::{self, RpcCall};
 use gossip::{ClusterState, NodeId, OwnLog};
 use overlay::kernel::{HostLink, host_links};
 use overlay::{Secret, Tagged};
 use tokio::sync::{Mutex, mpsc, watch};
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::info;
 
@@ -73,69 +73,7 @@ pub(crate) async fn start(
         gossip,
     });
     agent.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
-    spawn(agent, &joined, "rpc", |_, joined, cancel| serve::serve(joined, incoming, cancel));
-    spawn(agent, &joined, "addresses", |_, joined, cancel| async move {
-        joined.allocator.clone().run(cancel).await;
-        Ok(())
-    });
-    ports::held::forget_what_fell(agent);
-    let outside = Outside::recall(&agent.config.run_dir, agent.unreachable.clone());
-    spawn(agent, &joined, "reconcile", |agent, joined, cancel| async move {
-        reconciler(&agent, &joined).run(cancel).await;
-        Ok(())
-    });
-    spawn(agent, &joined, "ports", ports::held::run);
-    spawn(agent, &joined, "events", |agent, joined, cancel| {
-        agent.events.clone().follow(joined, cancel)
-    });
-    spawn(agent, &joined, "reach", |agent, joined, cancel| {
-        Reach::new(&agent.config.run_dir, agent.unreachable.clone()).run(joined, cancel)
-    });
-    spawn(agent, &joined, "flows", |agent, _, cancel| {
-        let (kernel, reconcile) = (agent.kernel.clone(), agent.reconcile.clone());
-        Flows { kernel, reconcile, draining: agent.draining.clone() }.run(cancel)
-    });
-    spawn(agent, &joined, "outside", |_, joined, cancel| outside.run(joined, cancel));
-    if *joined.gossip.own_log().borrow() == OwnLog::Asking {
-        spawn(agent, &joined, "own-log", sandboxes::withdraw_once_written);
-    } else {
-        sandboxes::withdraw_what_is_over(agent, &joined).await;
-    }
-    spawn(agent, &joined, "sandboxes", sandboxes::run);
-    spawn(agent, &joined, "participation", |agent, joined, cancel| {
-        participation::run(joined, agent.local.clone(), agent.reconcile.clone(), cancel)
-    });
-    if agent.config.docker.plugin_socket.is_some() {
-        spawn(agent, &joined, "docker", docker::run);
-    }
-    spawn(agent, &joined, "health", |agent, joined, cancel| {
-        let ways = health::Ways {
-            run_dir: agent.run_dir().to_owned(),
-            docker: joined.docker.clone(),
-            containers: agent.docker_containers.subscribe(),
-        };
-        health::run(joined, ways, agent.config.docker.plugin_socket.is_some(), cancel)
-    });
-    spawn(agent, &joined, "reconnect", |agent, joined, cancel| {
-        reconnect::run(joined, agent.config.join.clone(), cancel)
-    });
-    spawn(agent, &joined, "site", |_, joined, cancel| site::run(joined, cancel));
-    if let Some(listen) = agent.config.dns.listen {
-        let names = Names {
-            reconcile: agent.reconcile.clone(),
-            keeper: agent.keeper_intent.clone(),
-            listen,
-            transfer_keys: agent.config.dns.transfer_keys.clone(),
-        };
-        spawn(agent, &joined, "host-names", |_, _, cancel| names.run(cancel));
-    }
-    spawn(agent, &joined, "tunnel-key", tunnel_key::run);
-    spawn(agent, &joined, "disputes", |_, joined, cancel| disputes::run(joined, cancel));
-    spawn(agent, &joined, "homes", |agent, joined, cancel| {
-        services::keep_homes(joined, agent.unreachable.subscribe(), cancel)
-    });
-    spawn(agent, &joined, "removal", ending::watch_removal);
-    spawn(agent, &joined, "lease", lease::run);
+    Tasks { agent, joined: &joined }.start(incoming).await;
     info!(node = %joined.id.short(), cluster = %state.genesis.name, "member of the cluster");
     agent.phase.send_replace(Phase::Joined(joined.clone()));
     Ok(joined)
@@ -228,28 +166,92 @@ fn reconciler(agent: &Arc<Agent>, joined: &Arc<Joined>) -> Reconciler {
     }
 }
 
-/// Runs a task for the life of the membership. One that ends because gossip did has nothing to report: gossip itself
-/// says why.
-fn spawn<F>(
-    agent: &Arc<Agent>,
-    joined: &Arc<Joined>,
-    name: &'static str,
-    task: impl FnOnce(Arc<Agent>, Arc<Joined>, CancellationToken) -> F,
-) where
-    F: Future<Output = anyhow::Result<()>> + Send + 'static,
-{
-    let cancel = joined.cancel.clone();
-    let task = task(agent.clone(), joined.clone(), cancel.clone());
-    let gossip_cancel = joined.gossip_cancel.clone();
-    let gossip = joined.gossip.clone();
-    let task = joined.tasks.track_future(async move {
-        task.await?;
-        if gossip.state().has_changed().is_err() {
-            gossip_cancel.cancelled().await;
+/// Starts the tasks of a membership, each with what it uses.
+struct Tasks<'a> {
+    agent: &'a Arc<Agent>,
+    joined: &'a Arc<Joined>,
+}
+
+impl Tasks<'_> {
+    async fn start(&self, incoming: mpsc::Receiver<RpcCall>) {
+        let (agent, config, cancel) = (self.agent, &self.agent.config, &self.joined.cancel);
+        let (joined, reconcile) = (|| self.joined.clone(), || agent.reconcile.clone());
+        self.follow("rpc", serve::serve(joined(), incoming));
+        self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
+        ports::held::forget_what_fell(agent);
+        let outside = Outside::recall(&config.run_dir, agent.unreachable.clone());
+        self.spawn("reconcile", reconciler(agent, self.joined).run(cancel.clone()).map(Ok));
+        let (intents, statuses) = (agent.keeper_intent.subscribe(), agent.keeper.subscribe());
+        let (local, events) = (agent.local.clone(), agent.events.clone());
+        self.follow("ports", ports::held::run(intents, statuses, local, reconcile(), events));
+        self.follow("events", agent.events.clone().follow(joined()));
+        self.follow("reach", Reach::new(&config.run_dir, agent.unreachable.clone()).run(joined()));
+        let (kernel, draining) = (agent.kernel.clone(), agent.draining.clone());
+        self.follow("flows", Flows { kernel, reconcile: reconcile(), draining }.run());
+        self.follow("outside", outside.run(joined()));
+        if *self.joined.gossip.own_log().borrow() == OwnLog::Asking {
+            self.follow("own-log", sandboxes::withdraw_once_written(agent.clone(), joined()));
+        } else {
+            sandboxes::withdraw_what_is_over(agent, self.joined).await;
         }
-        Ok(())
-    });
-    agent.supervisor.spawn(name, joined.gossip_cancel.clone(), task);
+        self.follow("sandboxes", sandboxes::run(agent.clone(), joined()));
+        self.follow(
+            "participation",
+            participation::run(joined(), agent.local.clone(), reconcile()),
+        );
+        let has_docker = config.docker.plugin_socket.is_some();
+        if has_docker {
+            self.spawn("docker", docker::run(agent.clone(), joined(), cancel.clone()));
+        }
+        let ways = health::Ways {
+            run_dir: config.run_dir.clone(),
+            docker: config.docker.socket.clone(),
+            containers: agent.docker_containers.subscribe(),
+        };
+        self.follow("health", health::run(joined(), ways, has_docker));
+        self.follow("reconnect", reconnect::run(joined(), config.join.clone()));
+        self.follow("site", site::run(joined()));
+        if let Some(listen) = config.dns.listen {
+            let (keeper, transfer_keys) =
+                (agent.keeper_intent.clone(), config.dns.transfer_keys.clone());
+            let names = Names { reconcile: reconcile(), keeper, listen, transfer_keys };
+            self.follow("host-names", names.run());
+        }
+        self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
+        self.follow("disputes", disputes::run(joined()));
+        self.follow("homes", services::keep_homes(joined(), agent.unreachable.subscribe()));
+        self.follow("removal", ending::watch_removal(agent.clone(), joined()));
+        self.follow("lease", lease::run(agent.clone(), joined()));
+    }
+
+    /// Runs a task, and drops it when the membership ends.
+    fn follow(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        let task = self.joined.cancel.clone().run_until_cancelled_owned(task.boxed());
+        self.spawn(name, task.map(|ended| ended.unwrap_or(Ok(()))));
+    }
+
+    /// Runs a task that has something to finish when the membership ends. One that ends because gossip did has nothing to report: gossip itself
+    /// says why.
+    fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        let (states, scope) = (self.joined.gossip.state(), self.joined.gossip_cancel.clone());
+        let task = self.joined.tasks.track_future(async move {
+            let ended = task.await;
+            if states.has_changed().is_ok() && !scope.is_cancelled() {
+                return ended;
+            }
+            scope.cancelled().await;
+            Ok(())
+        });
+        self.agent.supervisor.spawn(name, self.joined.gossip_cancel.clone(), task.boxed());
+    }
 }
 
 const RPC_QUEUE: usize = 256;

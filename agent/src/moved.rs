@@ -7,45 +7,34 @@ use std::time::Duration;
 
 use api::error::Chain;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::node::Agent;
 use crate::{lifecycle, membership};
 
 /// Watches the address by which others reach this host, for the life of the agent.
-///
-/// # Errors
-/// None: ends when it is cancelled.
-pub(crate) async fn run(agent: Arc<Agent>, cancel: CancellationToken) -> anyhow::Result<()> {
+pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
     let mut notices = agent.kernel.notices().await;
-    let following = async {
-        loop {
-            // cancel-safe: a notice, and a point in time
-            tokio::select! {
-                () = notices.changed() => {}
-                () = sleep(LOOK_AGAIN) => {}
-            }
-            sleep(PAUSE).await;
-            let Some(addresses) = elsewhere(&agent).await else { continue };
-            // one that is renewed may be back in a moment
-            sleep(PAUSE).await;
-            if elsewhere(&agent).await.as_ref() != Some(&addresses) {
-                continue;
-            }
-            info!(now = ?addresses, "this host's address has changed");
-            // it may have left the cluster meanwhile
-            let Ok(passport) = lifecycle::pause(&agent, addresses[0]).await else { continue };
-            while let Err(error) = lifecycle::resume(&agent, passport.clone()).await {
-                warn!(error = %Chain(&error), "cannot go on from the new address yet");
-                sleep(AGAIN).await;
-            }
+    loop {
+        // cancel-safe: a notice, and a point in time
+        tokio::select! {
+            () = notices.changed() => {}
+            () = sleep(LOOK_AGAIN) => {}
         }
-    };
-    tokio::select! {
-        // cancel-safe: a token; whoever cancels it ends the agent
-        () = cancel.cancelled() => Ok(()),
-        never = following => never,
+        sleep(PAUSE).await;
+        let Some(addresses) = elsewhere(&agent).await else { continue };
+        // one that is renewed may be back in a moment
+        sleep(PAUSE).await;
+        if elsewhere(&agent).await.as_ref() != Some(&addresses) {
+            continue;
+        }
+        info!(now = ?addresses, "this host's address has changed");
+        // it may have left the cluster meanwhile
+        let Ok(passport) = lifecycle::pause(&agent, addresses[0]).await else { continue };
+        while let Err(error) = lifecycle::resume(&agent, passport.clone()).await {
+            warn!(error = %Chain(&error), "cannot go on from the new address yet");
+            sleep(AGAIN).await;
+        }
     }
 }
 

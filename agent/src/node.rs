@@ -34,7 +34,7 @@ pub(crate) struct Agent {
     /// As read at start.
     pub(crate) config: Config,
     /// Keys and passport.
-    pub(crate) data_dir: DataDir,
+    pub(crate) data_dir: Arc<DataDir>,
     /// What only this host knows.
     pub(crate) local: Arc<LocalStore>,
     /// What the host's namespace has beside.

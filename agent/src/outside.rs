@@ -20,7 +20,6 @@ use gossip::{ClusterState, NodeId, wire};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::data_dir::write_whole;
@@ -50,14 +49,7 @@ impl Outside {
     }
 
     /// Looks for the life of a membership.
-    ///
-    /// # Errors
-    /// None: ends with the membership.
-    pub(crate) async fn run(
-        mut self,
-        joined: Arc<Joined>,
-        cancel: CancellationToken,
-    ) -> anyhow::Result<()> {
+    pub(crate) async fn run(mut self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let mut states = joined.gossip.state();
         let names = &Forwarder::new();
         let upstreams = &Upstreams { servers: joined.upstreams.clone() };
@@ -74,14 +66,7 @@ impl Outside {
             self.known.retain(|external, _| wanted.contains(external));
             self.publish();
             let mut looking = pin!(stream::iter(looks).buffer_unordered(AT_ONCE));
-            loop {
-                let found = tokio::select! {
-                    // cancel-safe: a token
-                    () = cancel.cancelled() => return Ok(()),
-                    // cancel-safe: what is looked at stays in the stream
-                    found = looking.next() => found,
-                };
-                let Some((external, found)) = found else { break };
+            while let Some((external, found)) = looking.next().await {
                 self.known.insert(external, found);
                 // one that takes its time keeps nobody waiting
                 self.publish();
@@ -91,18 +76,10 @@ impl Outside {
             {
                 warn!(%error, "what is outside the cluster is not kept");
             }
-            let others_wanted = async {
-                while states.changed().await.is_ok() {
-                    if self::wanted(&states.borrow_and_update(), joined.id) != wanted {
-                        return;
-                    }
-                }
-            };
+            let others_wanted = states.wait_for(|state| self::wanted(state, joined.id) != wanted);
             tokio::select! {
-                // cancel-safe: a token
-                () = cancel.cancelled() => return Ok(()),
                 // what changes meanwhile is seen in the next turn
-                () = others_wanted => {}
+                others = others_wanted => drop(others?),
                 () = sleep(AGAIN), if !wanted.is_empty() => {}
             }
         }

@@ -14,7 +14,6 @@ use desired::local::Kept;
 use desired::participation::wanted_networks;
 use gossip::service::Selection;
 use gossip::{Body as _, ClusterState, Draft, NetworkId, NodeId, Participation};
-use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::joined::Joined;
@@ -22,36 +21,26 @@ use crate::local::LocalStore;
 use crate::reconcile::Handle;
 
 /// Keeps this node's part in networks what it needs, for the life of a membership.
-///
-/// # Errors
-/// None: ends with the membership.
 pub(crate) async fn run(
     joined: Arc<Joined>,
     local: Arc<LocalStore>,
     reconcile: Handle,
-    cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let (mut states, mut kept) = (joined.gossip.state(), local.watch());
     let mut failed: Option<String> = None;
     loop {
         states.borrow_and_update();
         kept.borrow_and_update();
-        let followed = tokio::select! {
-            // what it was about to write is found missing at the next start
-            () = cancel.cancelled() => return Ok(()),
-            followed = follow(&joined, &local, &reconcile) => followed,
-        };
+        let followed = follow(&joined, &local, &reconcile).await;
         let error = followed.err().map(|error| error.to_string());
         if let Some(error) = error.as_ref().filter(|_| error != failed) {
             warn!(%error, "this node's part in networks cannot be written");
         }
         failed = error;
         tokio::select! {
-            // cancel-safe: a token
-            () = cancel.cancelled() => return Ok(()),
             // cancel-safe: watches
-            changed = states.changed() => if changed.is_err() { return Ok(()) },
-            changed = kept.changed() => if changed.is_err() { return Ok(()) },
+            changed = states.changed() => changed?,
+            changed = kept.changed() => changed?,
             // cancel-safe: a point in time
             () = tokio::time::sleep(RETRY), if failed.is_some() => {}
         }

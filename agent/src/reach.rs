@@ -27,11 +27,11 @@ use keeper::FileId;
 use overlay::kernel::Kernel;
 use overlay::{NetnsKey, link_local};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::data_dir::write_whole;
 use crate::joined::Joined;
+use crate::tasks::publish;
 use echo::Echo;
 use ended::Questions;
 use verdict::{Interest, Verdicts};
@@ -75,14 +75,7 @@ impl Reach {
     }
 
     /// Does so for the life of a membership.
-    ///
-    /// # Errors
-    /// None: ends with the membership.
-    pub(crate) async fn run(
-        self,
-        joined: Arc<Joined>,
-        cancel: CancellationToken,
-    ) -> anyhow::Result<()> {
+    pub(crate) async fn run(self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
         let mut kept = joined.kept.clone();
         let mut verdicts = Verdicts::after(self.unreachable.borrow().nodes.clone());
@@ -116,22 +109,13 @@ impl Reach {
             nodes.extend(down.iter().filter(|node| !paths.contains_key(node)));
             look_elsewhere(&joined, &state, nodes.difference(&self.unreachable.borrow().nodes));
             self.publish(&state, nodes, over);
-            let answering = verdicts.answering();
-            joined.tunnels.send_if_modified(|now| {
-                let differs = **now != answering;
-                if differs {
-                    *now = Arc::new(answering);
-                }
-                differs
-            });
+            publish(&joined.tunnels, Arc::new(verdicts.answering()));
             let next = verdicts.next_due(now);
             tokio::select! {
-                // cancel-safe: a token
-                () = cancel.cancelled() => return Ok(()),
                 // cancel-safe: watches
-                changed = states.changed() => if changed.is_err() { return Ok(()) },
-                changed = members.changed() => if changed.is_err() { return Ok(()) },
-                changed = kept.changed() => if changed.is_err() { return Ok(()) },
+                changed = states.changed() => changed?,
+                changed = members.changed() => changed?,
+                changed = kept.changed() => changed?,
                 // cancel-safe: an answer that is not read stays in its socket
                 (answer, network) = echoes.answer() => {
                     let peer = match &answer {

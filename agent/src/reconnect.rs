@@ -12,43 +12,27 @@ use api::types::{JoinProgress, JoinRequest};
 use gossip::net::DialError;
 use gossip::{ClusterState, MemberState, Members, NodeId};
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use crate::joined::Joined;
 use crate::resolve::resolve;
 
 /// Looks for the others by name while none answers, for the life of a membership. Some names are `configured`.
-///
-/// # Errors
-/// None: ends with the membership.
-pub(crate) async fn run(
-    joined: Arc<Joined>,
-    configured: Vec<String>,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
+pub(crate) async fn run(joined: Arc<Joined>, configured: Vec<String>) -> anyhow::Result<()> {
     let mut members = joined.gossip.members();
-    let seeking = async {
-        // ends with gossip, which says why
-        while members.wait_for(|members| is_alone(members)).await.is_ok() {
-            let mut pause = FIRST;
-            while is_alone(&members.borrow()) {
-                tokio::time::sleep(pause).await;
-                pause = (2 * pause).min(LAST);
-                for name in names(&configured, &joined.state(), joined.id) {
-                    if let Some(node) = find(&joined, &name).await {
-                        info!(%name, node = %node.short(), "found a member by its name");
-                        break;
-                    }
+    // ends with gossip, which says why
+    while members.wait_for(|members| is_alone(members)).await.is_ok() {
+        let mut pause = FIRST;
+        while is_alone(&members.borrow()) {
+            tokio::time::sleep(pause).await;
+            pause = (2 * pause).min(LAST);
+            for name in names(&configured, &joined.state(), joined.id) {
+                if let Some(node) = find(&joined, &name).await {
+                    info!(%name, node = %node.short(), "found a member by its name");
+                    break;
                 }
             }
         }
-    };
-    tokio::select! {
-        // cancel-safe: a token
-        () = cancel.cancelled() => {}
-        // nothing is held between two steps
-        () = seeking => cancel.cancelled().await,
     }
     Ok(())
 }
@@ -77,9 +61,6 @@ fn names(configured: &[String], state: &ClusterState, this: NodeId) -> BTreeSet<
 }
 
 /// Has a member look for the others at the peers that a person names, one after the other.
-///
-/// # Errors
-/// None of them is a member of its cluster.
 pub(crate) async fn at_peers(
     joined: Arc<Joined>,
     request: &JoinRequest,

@@ -1,7 +1,7 @@
 //! Ends endpoints whose sandbox is over: at once when their process ends, soon when their namespace is gone from where it was
 //! given, at start when either came meanwhile.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +15,6 @@ use overlay::NetnsKey;
 use plugins::owed::Owed;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::joined::Joined;
@@ -23,14 +22,7 @@ use crate::node::Agent;
 use crate::{docker, endpoints};
 
 /// Watches over this node's sandboxes for the life of a membership.
-///
-/// # Errors
-/// None but a bug's: ends with the membership.
-pub(crate) async fn run(
-    agent: Arc<Agent>,
-    joined: Arc<Joined>,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
+pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut kept = agent.local.watch();
     let mut watched = Arc::<Kept>::default();
     let mut ends = JoinSet::new();
@@ -45,37 +37,20 @@ pub(crate) async fn run(
         }
         watched = now;
         tokio::select! {
-            // cancel-safe: a token
-            () = cancel.cancelled() => return Ok(()),
             // cancel-safe: a watch
             changed = kept.changed() => changed?,
             // cancel-safe: a clock
-            _ = looks.tick() => {
-                // what the end of the membership cuts short is finished at the next start
-                tokio::select! {
-                    () = cancel.cancelled() => return Ok(()),
-                    () = look(&agent, &joined) => {}
-                }
-            }
+            _ = looks.tick() => look(&agent, &joined).await,
             // cancel-safe: join_next takes nothing unless it returns
             Some(ended) = ends.join_next() => {
                 let Some(id) = ended? else { continue };
-                let withdrawn = async {
-                    let _changing = agent.changing.lock().await;
-                    // with all whose process is gone as well: one after the other they would go on getting flows
-                    let kept = agent.local.kept();
-                    let gone = |place: &LocalEndpoint| place.process.is_some_and(|p| !p.has_pid());
-                    let gone = kept.endpoints.iter().filter(|(_, place)| gone(place));
-                    let mut over: BTreeSet<_> = gone.map(|(id, _)| *id).collect();
-                    over.insert(id);
-                    let over: Vec<_> = over.into_iter().collect();
-                    withdraw(&agent, &joined, &over, "its process ended").await;
-                };
-                // a withdrawal that the end of the membership cuts short is finished at the next start
-                tokio::select! {
-                    () = cancel.cancelled() => return Ok(()),
-                    () = withdrawn => {}
-                }
+                let _changing = agent.changing.lock().await;
+                // with all whose process is gone as well: one after the other they would go on getting flows
+                let kept = agent.local.kept();
+                let is_gone = |place: &LocalEndpoint| place.process.is_some_and(|p| !p.has_pid());
+                let gone = kept.endpoints.iter().filter(|(other, place)| **other != id && is_gone(place));
+                let over: Vec<_> = gone.map(|(id, _)| *id).chain([id]).collect();
+                withdraw(&agent, &joined, &over, "its process ended").await;
             }
         }
     }
@@ -152,30 +127,15 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
 }
 
 /// As [`withdraw_what_is_over`], as soon as this node knows all that it has written: its disk may be an old one.
-///
-/// # Errors
-/// None: ends with the membership.
 pub(crate) async fn withdraw_once_written(
     agent: Arc<Agent>,
     joined: Arc<Joined>,
-    cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut own_log = joined.gossip.own_log();
-    let withdrawn = async {
-        // gossip's end is that of the membership
-        if own_log.wait_for(|own_log| *own_log != OwnLog::Asking).await.is_ok() {
-            let _changing = agent.changing.lock().await;
-            withdraw_what_is_over(&agent, &joined).await;
-        }
-    };
-    tokio::select! {
-        // cancel-safe: a token
-        () = cancel.cancelled() => return Ok(()),
-        // what is cut short is finished at the next start
-        () = withdrawn => {}
-    }
-    cancel.cancelled().await;
-    Ok(())
+    joined.gossip.own_log().wait_for(|own_log| *own_log != OwnLog::Asking).await?;
+    let changing = agent.changing.lock().await;
+    withdraw_what_is_over(&agent, &joined).await;
+    drop(changing);
+    std::future::pending().await
 }
 
 /// Ends what was deleted while no agent answered; what cannot be ended now stays owed.

@@ -19,11 +19,8 @@ use crate::{dockerd, networks, pairs, policies, ports, services, traffic};
 pub(crate) async fn serve(
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,
-    cancel: tokio_util::sync::CancellationToken,
 ) -> anyhow::Result<()> {
-    while let Some(Some(RpcCall { from, request, reply })) =
-        cancel.run_until_cancelled(incoming.recv()).await
-    {
+    while let Some(RpcCall { from, request, reply }) = incoming.recv().await {
         let joined = joined.clone();
         tokio::spawn(async move {
             let response = match Request::decode(&request) {

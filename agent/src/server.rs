@@ -97,7 +97,9 @@ fn of_this_node(api: &mut Api) {
         Ok(())
     });
     api.on(routes::rotate_key, |agent, ()| {
-        whole(async move { tunnel_key::rotate(&agent, &*agent.joined()?).await })
+        whole(async move {
+            tunnel_key::rotate(&agent.data_dir, &agent.reconcile, &*agent.joined()?).await
+        })
     });
     api.on(routes::plan, |agent, ()| async move { status::plan(&agent).await });
     api.on(routes::verify, |agent, (repair,)| async move { status::verify(&agent, repair).await });

@@ -22,42 +22,31 @@ use ipam::subnet::overlap;
 use ipnet::IpNet;
 use overlay::kernel::here::foreign_routes;
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::addresses::Avoid;
 use crate::joined::Joined;
 
 /// Tells the others what this host reaches, for the life of a membership.
-///
-/// # Errors
-/// None: ends with the membership.
-pub(crate) async fn run(joined: Arc<Joined>, cancel: CancellationToken) -> anyhow::Result<()> {
+pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut notices = joined.kernel.notices().await;
-    let telling = async {
-        loop {
-            let here = here(&joined.upstreams);
-            let state = joined.state();
-            let said = state.nodes.get(&joined.id).map(|node| &node.surroundings);
-            if said.is_some_and(|said| *said != here)
-                && let Err(error) = joined.write(vec![here.draft()]).await
-            {
-                debug!(%error, "what this host reaches is not written for now");
-            }
-            // cancel-safe: a notice, and a point in time
-            tokio::select! {
-                () = notices.changed() => {}
-                () = sleep(LOOK_AGAIN) => {}
-            }
-            // one look for many changes
-            sleep(PAUSE).await;
+    loop {
+        let here = here(&joined.upstreams);
+        let state = joined.state();
+        let said = state.nodes.get(&joined.id).map(|node| &node.surroundings);
+        if said.is_some_and(|said| *said != here)
+            && let Err(error) = joined.write(vec![here.draft()]).await
+        {
+            debug!(%error, "what this host reaches is not written for now");
         }
-    };
-    tokio::select! {
-        () = cancel.cancelled() => {} // cancel-safe: a token
-        () = telling => {}
+        // cancel-safe: a notice, and a point in time
+        tokio::select! {
+            () = notices.changed() => {}
+            () = sleep(LOOK_AGAIN) => {}
+        }
+        // one look for many changes
+        sleep(PAUSE).await;
     }
-    Ok(())
 }
 
 /// What this host reaches now: private ranges first, since a record has its limits.

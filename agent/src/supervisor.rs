@@ -61,6 +61,16 @@ impl Supervisor {
         })
     }
 
+    /// Runs `task` until everything is to end, and drops it then.
+    pub(crate) fn follow(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        let task = self.cancel.clone().run_until_cancelled_owned(task);
+        self.spawn(name, self.cancel.clone(), async { task.await.unwrap_or(Ok(())) });
+    }
+
     /// Cancels everything and returns when it has ended.
     pub(crate) async fn shut_down(&self) {
         self.cancel.cancel();

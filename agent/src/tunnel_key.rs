@@ -11,25 +11,22 @@ use std::time::Duration;
 use api::error::{Chain, Failure};
 use gossip::{Body as _, TunnelKey};
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use crate::data_dir::DataDir;
 use crate::joined::Joined;
-use crate::node::Agent;
+use crate::reconcile::Handle;
 
 /// Tells the others, and changes the key when it is old, for the life of a membership.
-///
-/// # Errors
-/// None: ends with the membership.
 pub(crate) async fn run(
-    agent: Arc<Agent>,
+    data_dir: Arc<DataDir>,
+    reconcile: Handle,
     joined: Arc<Joined>,
-    cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut states = joined.gossip.state();
     loop {
-        if agent.data_dir.tunnel_key_age() > LIFETIME
-            && let Err(error) = rotate(&agent, &joined).await
+        if data_dir.tunnel_key_age() > LIFETIME
+            && let Err(error) = rotate(&data_dir, &reconcile, &joined).await
         {
             warn!(error = %Chain(&error), "the key of this node's tunnels is old, and stays");
         }
@@ -38,10 +35,8 @@ pub(crate) async fn run(
             debug!(error = %Chain(&error), "the key of this node's tunnels is not known yet");
         }
         tokio::select! {
-            // cancel-safe: a token
-            () = cancel.cancelled() => return Ok(()),
             // cancel-safe: a watch
-            changed = states.changed() => if changed.is_err() { return Ok(()) },
+            changed = states.changed() => changed?,
             // cancel-safe: a point in time
             () = sleep(LOOK_AGAIN) => {}
         }
@@ -52,16 +47,20 @@ pub(crate) async fn run(
 ///
 /// # Errors
 /// The disk refuses. If that was the record's, the others hear of the key later.
-pub(crate) async fn rotate(agent: &Agent, joined: &Joined) -> Result<(), Failure> {
+pub(crate) async fn rotate(
+    data_dir: &DataDir,
+    reconcile: &Handle,
+    joined: &Joined,
+) -> Result<(), Failure> {
     let mut written = Ok(());
     // one at a time: what is in use is what the disk has
     joined.tunnel.send_if_modified(|key| {
-        written = agent.data_dir.new_tunnel_key().map(|new| *key = new);
+        written = data_dir.new_tunnel_key().map(|new| *key = new);
         written.is_ok()
     });
     written.map_err(|error| Failure::internal("disk", &error))?;
     // who hears of it begins at once
-    agent.reconcile.settled(SETTLE).await;
+    reconcile.settled(SETTLE).await;
     tell(joined).await?;
     info!("this node's tunnels have a new key");
     Ok(())

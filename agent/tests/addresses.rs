@@ -29,7 +29,7 @@ struct Node {
     advertise: SocketAddr,
     cancel: CancellationToken,
     task: JoinHandle<Result<(), net::NetError>>,
-    keeps_up: JoinHandle<()>,
+    keeps_up: JoinHandle<Option<()>>,
     _dir: TempDir,
 }
 
@@ -85,7 +85,8 @@ impl Node {
         let (gossip, task) = net::start(config, cancel.clone()).await.expect("a good disk");
         let addresses = Arc::new(Allocator::new(gossip.clone(), key));
         tokio::spawn(serve(addresses.clone(), calls));
-        let keeps_up = tokio::spawn(addresses.clone().run(cancel.clone()));
+        let keeps_up =
+            tokio::spawn(cancel.clone().run_until_cancelled_owned(addresses.clone().run()));
         Self { gossip, addresses, advertise, cancel, task, keeps_up, _dir: dir }
     }
 

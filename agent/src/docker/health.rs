@@ -30,13 +30,7 @@ pub(super) async fn tell(agent: &Agent, joined: &Joined, containers: &[Container
         endpoints.map(move |id| (id, told.clone())).collect::<Vec<_>>()
     };
     let now: Containers = containers.iter().flat_map(of).collect();
-    agent.docker_containers.send_if_modified(|before| {
-        let differs = before.as_ref() != Some(&now);
-        if differs {
-            *before = Some(now.clone());
-        }
-        differs
-    });
+    crate::tasks::publish(&agent.docker_containers, Some(now.clone()));
     let mut states = joined.gossip.state();
     let written = states.wait_for(|state| {
         let is_new = |id: &EndpointId| {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use gossip::{
     Body as _, ClusterState, Endpoint, EndpointId, Hash, Hlc, NameHolders, NetworkId, NodeId,
 };
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::clock::unix_ms;
@@ -17,27 +16,17 @@ use crate::names::{full_name, place};
 use crate::reach::{Host, host};
 
 /// Watches over names for the life of a membership.
-///
-/// # Errors
-/// None: ends with the membership.
-pub(crate) async fn run(joined: Arc<Joined>, cancel: CancellationToken) -> anyhow::Result<()> {
+pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
     let mut tunnels = joined.tunnels.subscribe();
-    tokio::select! {
-        // cancel-safe: a token
-        () = cancel.cancelled() => return Ok(()),
-        // cancel-safe: a watch
-        () = joined.caught_up() => {}
-    }
+    joined.caught_up().await;
     let mut disputes = Disputes::new(states.borrow_and_update().clone());
     loop {
         tokio::select! {
-            // cancel-safe: a token
-            () = cancel.cancelled() => return Ok(()),
             // cancel-safe: watches
-            changed = states.changed() => if changed.is_err() { return Ok(()) },
-            changed = members.changed() => if changed.is_err() { return Ok(()) },
-            changed = tunnels.changed() => if changed.is_err() { return Ok(()) },
+            changed = states.changed() => changed?,
+            changed = members.changed() => changed?,
+            changed = tunnels.changed() => changed?,
         }
         let state = states.borrow_and_update().clone();
         members.borrow_and_update();

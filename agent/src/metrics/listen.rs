@@ -18,32 +18,19 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::node::Agent;
 
-/// Serves them at `at` until cancelled.
-///
-/// # Errors
-/// None: while the address cannot be had `status` says so, and it is tried again.
-pub(crate) async fn run(
-    agent: Arc<Agent>,
-    at: SocketAddr,
-    cancel: CancellationToken,
-) -> anyhow::Result<()> {
-    cancel.run_until_cancelled(serve(agent, at)).await;
-    Ok(())
-}
-
-async fn serve(agent: Arc<Agent>, at: SocketAddr) {
+/// Serves them at `at`. While the address cannot be had `status` says so, and it is tried again.
+pub(crate) async fn run(agent: Arc<Agent>, at: SocketAddr) -> anyhow::Result<()> {
     let listener = bind(&agent, at).await;
     let router = Router::new()
         .route("/metrics", get(latest))
         .with_state(Arc::new(Latest { agent, text: Mutex::default() }));
     let room = Arc::new(Semaphore::new(CONNECTIONS));
     loop {
-        let Ok(permit) = room.clone().acquire_owned().await else { return };
+        let permit = room.clone().acquire_owned().await?;
         let Ok((stream, _)) = listener.accept().await else {
             sleep(PAUSE).await;
             continue;

@@ -17,43 +17,46 @@ use api::error::Chain;
 use keeper::client::{KeeperIntent, KeeperStatus};
 use keeper::ports::{HostPort, NotHeld};
 use overlay::NetnsKey;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use crate::events::Events;
 use crate::joined::Joined;
-use crate::local::LocalStoreError;
+use crate::local::LocalStore;
 use crate::node::Agent;
 use crate::participation;
+use crate::reconcile::Handle;
 
 /// Follows the keeper for the life of a membership.
-///
-/// # Errors
-/// None but a bug's: ends with the membership.
 pub(crate) async fn run(
-    agent: Arc<Agent>,
-    _joined: Arc<Joined>,
-    cancel: CancellationToken,
+    mut intents: watch::Receiver<Option<Arc<KeeperIntent>>>,
+    mut statuses: watch::Receiver<Arc<KeeperStatus>>,
+    local: Arc<LocalStore>,
+    reconcile: Handle,
+    events: Events,
 ) -> anyhow::Result<()> {
-    let mut intents = agent.keeper_intent.subscribe();
-    let mut statuses = agent.keeper.subscribe();
     let mut before = Arc::<KeeperStatus>::default();
     let mut unwritten = false;
     loop {
         let intent = intents.borrow_and_update().clone();
         let status = statuses.borrow_and_update().clone();
-        let written = intent.map_or(Ok(()), |intent| follow(&agent, &intent, &status));
+        let kept = local.kept();
+        let held = intent.map(|intent| after(&kept.held, &intent, &status));
+        let written = match held.filter(|held| *held != kept.held) {
+            // the table follows
+            Some(held) => local.update(|kept| kept.held = held).map(|()| reconcile.change()),
+            None => Ok(()),
+        };
         if let (Err(error), false) = (&written, unwritten) {
             warn!(error = %Chain(error), "which ports are held cannot be kept");
         }
         unwritten = written.is_err();
         if status.connected || !status.refused.is_empty() {
-            report(&agent, &before, &status);
+            report(&events, &before, &status);
             before = status;
         }
         tokio::select! {
-            // cancel-safe: a token
-            () = cancel.cancelled() => return Ok(()),
             // cancel-safe: watches
             changed = intents.changed() => changed?,
             changed = statuses.changed() => changed?,
@@ -109,21 +112,6 @@ pub(crate) fn forget_what_fell(agent: &Agent) {
     }
 }
 
-fn follow(
-    agent: &Agent,
-    intent: &KeeperIntent,
-    status: &KeeperStatus,
-) -> Result<(), LocalStoreError> {
-    let kept = agent.local.kept();
-    let held = after(&kept.held, intent, status);
-    if held != kept.held {
-        agent.local.update(|kept| kept.held = held)?;
-        // the table follows
-        agent.reconcile.change();
-    }
-    Ok(())
-}
-
 /// What is held, given what was.
 fn after(
     before: &BTreeSet<HostPort>,
@@ -137,16 +125,16 @@ fn after(
 }
 
 /// Tells of ports that could not be held, and of those that can be again.
-fn report(agent: &Agent, before: &KeeperStatus, now: &KeeperStatus) {
+fn report(events: &Events, before: &KeeperStatus, now: &KeeperStatus) {
     for (port, why) in &now.refused {
         if before.refused.get(port) != Some(why) {
             warn!(%port, %why, "a published port is not held, and not published here");
-            agent.events.announce("port", port.to_string(), "refused", Some(why.to_string()));
+            events.announce("port", port.to_string(), "refused", Some(why.to_string()));
         }
     }
     for port in before.refused.keys().filter(|port| now.held.contains(port)) {
         info!(%port, "a published port is held by now");
-        agent.events.announce("port", port.to_string(), "held", None);
+        events.announce("port", port.to_string(), "held", None);
     }
 }
 

@@ -17,7 +17,6 @@ use desired::Unreachable;
 use gossip::service::{Home, Selection, Service};
 use gossip::{Body as _, ClusterState, Endpoint, MemberState, NodeId, ServiceId};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::plan;
@@ -29,22 +28,13 @@ use crate::names::find_one_service;
 use crate::reach::{Host, host};
 
 /// Looks after homes for the life of a membership.
-///
-/// # Errors
-/// None: ends with the membership.
 pub(crate) async fn run(
     joined: Arc<Joined>,
     mut unreachable: watch::Receiver<Arc<Unreachable>>,
-    cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
     let mut tunnels = joined.tunnels.subscribe();
-    tokio::select! {
-        // cancel-safe: a token
-        () = cancel.cancelled() => return Ok(()),
-        // cancel-safe: a watch
-        () = joined.caught_up() => {}
-    }
+    joined.caught_up().await;
     let mut homes = Homes::default();
     loop {
         let state = states.borrow_and_update().clone();
@@ -72,13 +62,11 @@ pub(crate) async fn run(
             }
         }
         tokio::select! {
-            // cancel-safe: a token
-            () = cancel.cancelled() => return Ok(()),
             // cancel-safe: watches
-            changed = states.changed() => if changed.is_err() { return Ok(()) },
-            changed = members.changed() => if changed.is_err() { return Ok(()) },
-            changed = tunnels.changed() => if changed.is_err() { return Ok(()) },
-            changed = unreachable.changed() => if changed.is_err() { return Ok(()) },
+            changed = states.changed() => changed?,
+            changed = members.changed() => changed?,
+            changed = tunnels.changed() => changed?,
+            changed = unreachable.changed() => changed?,
             // cancel-safe: a point in time
             () = until(next) => {}
         }

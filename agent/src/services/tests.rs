@@ -120,8 +120,8 @@ impl Member {
             tasks: TaskTracker::new(),
             gossip: handle,
         });
-        tokio::spawn(serve::serve(joined.clone(), calls, cancel.clone()));
-        tokio::spawn(joined.allocator.clone().run(cancel));
+        tokio::spawn(serve::serve(joined.clone(), calls));
+        tokio::spawn(joined.allocator.clone().run());
         Self { joined, gossip, _dir: dir }
     }
 
@@ -336,7 +336,7 @@ async fn a_drained_backend_says_so_and_comes_back() {
 async fn who_held_a_name_first_keeps_it_although_its_record_is_dated_anew() {
     let manager = Member::first().await;
     let joined = &manager.joined;
-    tokio::spawn(disputes::run(joined.clone(), joined.cancel.clone()));
+    tokio::spawn(disputes::run(joined.clone()));
     let worker = manager.admit(1, Role::Worker).await;
     manager.applied(&shop("203.0.113.0/24", &[])).await;
     worker.sees(|state| !state.networks.is_empty()).await;
