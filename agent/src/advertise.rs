@@ -3,48 +3,46 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use config::{Advertise, AdvertiseHost, AdvertisedPlace};
 use gossip::net::source_toward;
 use overlay::kernel::here;
 
-use crate::config::{Advertise, AdvertiseHost, AdvertisedPlace};
-
-impl Advertise {
-    /// The addresses and ports meant, today, each once: one at least. An interface that is missing is left out if there is another place.
-    ///
-    /// # Errors
-    /// No interface exists and has a usable address, or they are of both families.
-    pub(crate) fn resolve(&self, default_port: u16) -> Result<Vec<SocketAddr>, AdvertiseError> {
-        let (mut found, mut missing) = (Vec::new(), None);
-        for place in &self.0 {
-            match place.resolve(default_port) {
-                Ok(address) if found.contains(&address) => {}
-                Ok(address) => found.push(address),
-                Err(error) => missing = missing.or(Some(error)),
-            }
+/// The addresses and ports meant, today, each once: one at least. An interface that is missing is left out if there is another place.
+///
+/// # Errors
+/// No interface exists and has a usable address, or they are of both families.
+pub(crate) fn resolve(
+    given: &Advertise,
+    default_port: u16,
+) -> Result<Vec<SocketAddr>, AdvertiseError> {
+    let (mut found, mut missing) = (Vec::new(), None);
+    for place in &given.0 {
+        match address_of(place, default_port) {
+            Ok(address) if found.contains(&address) => {}
+            Ok(address) => found.push(address),
+            Err(error) => missing = missing.or(Some(error)),
         }
-        let families = found.iter().map(SocketAddr::is_ipv4);
-        match (found.first(), missing) {
-            (None, Some(missing)) => Err(missing),
-            // alone it is for trying things out on one host
-            (Some(_), _) if found.len() > 1 && found.iter().any(|at| at.ip().is_loopback()) => {
-                Err(AdvertiseError::Loopback)
-            }
-            (Some(first), _) if !families.clone().all(|is_v4| is_v4 == first.is_ipv4()) => {
-                Err(AdvertiseError::Families)
-            }
-            _ => Ok(found),
+    }
+    let families = found.iter().map(SocketAddr::is_ipv4);
+    match (found.first(), missing) {
+        (None, Some(missing)) => Err(missing),
+        // alone it is for trying things out on one host
+        (Some(_), _) if found.len() > 1 && found.iter().any(|at| at.ip().is_loopback()) => {
+            Err(AdvertiseError::Loopback)
         }
+        (Some(first), _) if !families.clone().all(|is_v4| is_v4 == first.is_ipv4()) => {
+            Err(AdvertiseError::Families)
+        }
+        _ => Ok(found),
     }
 }
 
-impl AdvertisedPlace {
-    fn resolve(&self, default_port: u16) -> Result<SocketAddr, AdvertiseError> {
-        let address = match &self.host {
-            AdvertiseHost::Ip(address) => *address,
-            AdvertiseHost::Interface(name) => interface_address(name)?,
-        };
-        Ok(SocketAddr::new(address, self.port.unwrap_or(default_port)))
-    }
+fn address_of(place: &AdvertisedPlace, default_port: u16) -> Result<SocketAddr, AdvertiseError> {
+    let address = match &place.host {
+        AdvertiseHost::Ip(address) => *address,
+        AdvertiseHost::Interface(name) => interface_address(name)?,
+    };
+    Ok(SocketAddr::new(address, place.port.unwrap_or(default_port)))
 }
 
 /// The source address of the route to `peer`: what a joiner advertises unless told.
@@ -182,7 +180,7 @@ mod tests {
 
     #[test]
     fn an_interface_that_is_not_there_is_named() {
-        let missing = "ovt-none".parse::<Advertise>().expect("well formed").resolve(1);
+        let missing = resolve(&"ovt-none".parse().expect("well formed"), 1);
         let error = missing.expect_err("no such interface").to_string();
         assert!(error.contains("ovt-none"), "{error}");
     }

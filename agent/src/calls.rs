@@ -9,13 +9,13 @@ use std::time::Duration;
 use api::error::Failure;
 use api::route::Route;
 use futures_util::{StreamExt as _, stream};
+use gossip::net::rpc::{self, Request, Response, RpcError};
 use gossip::{ClusterState, MemberState, Members, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::joined::Joined;
-use crate::rpc::{self, Request, Response, RpcError};
 
 /// What a node may ask of another with `In`, which answers `Out`.
 pub(crate) struct Call<In, Out> {

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use allocator::Reserved;
 use anyhow::Context as _;
 use api::error::{Chain, Hint as _};
 use api::types::{InitRequest, JoinProgress, JoinRequest};
+use config::{Config, Wireguard};
 use gossip::Passport;
 use nix::unistd::Uid;
 use overlay::NetnsKey;
@@ -17,8 +19,6 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinHandle;
 use tracing::{debug, error, info, warn};
 
-use crate::addresses::Reserved;
-use crate::config::{Config, Wireguard};
 use crate::data_dir::{DataDir, lock_dir};
 use crate::events::Events;
 use crate::local::{LocalStore, Surroundings};
@@ -97,7 +97,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let scope = supervisor.cancel().child_token();
     supervisor.spawn("keeper", scope.clone(), {
         let (run_dir, intent) = (agent.run_dir().to_owned(), agent.keeper_intent.subscribe());
-        let plugin = agent.config.docker.plugin_socket.clone();
+        let plugin = agent.config.docker_plugin();
         let client = keeper::client::run(run_dir, plugin, intent, agent.keeper.clone(), scope);
         async move {
             client.await;

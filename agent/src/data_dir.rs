@@ -19,10 +19,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use config::{Advertise, ParseValueError};
 use gossip::net::Identity;
 use gossip::{NodeKey, Passport, SealKey, trust, wire};
-
-use crate::config::{Advertise, ParseValueError};
 
 /// A locked data directory.
 #[derive(Debug)]

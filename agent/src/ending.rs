@@ -59,7 +59,7 @@ pub(crate) async fn end(agent: &Agent, joined: &Joined) {
     if let Err(error) = agent.local.update(|kept| *kept = Default::default()) {
         warn!(%error, "the local database cannot be emptied");
     }
-    if agent.config.docker.plugin_socket.is_some() {
+    if agent.config.docker_plugin().is_some() {
         for failed in dockerd::withdraw(&agent.config.docker.socket).await {
             warn!("{failed}");
         }

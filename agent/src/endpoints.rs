@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use allocator::Claim;
 use api::error::{Chain, Failure};
 use api::types::{AttachRequest, Endpoint, RESERVED_BY};
 use desired::addresses::claim_state;
@@ -29,18 +30,17 @@ use keeper::FileId;
 use keeper::process::Process;
 use overlay::kernel::netns::Netns;
 use plugins::Attachment;
+use requests::allowed;
+use requests::names::{find_network, find_own_endpoint, place};
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::addresses::Claim;
-use crate::allowed;
 use crate::joined::Joined;
-use crate::names::{find_network, find_own_endpoint, place};
 use crate::netns;
 use crate::node::Agent;
+use crate::participation;
 use crate::ports::own;
 use crate::reach::{self, Host};
-use crate::{participation, sandbox};
 
 use asked::{check, check_network, sandbox_source};
 use shown::shown;
@@ -88,7 +88,7 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
 /// No such endpoint, one of another node, or a disk that refuses.
 pub(crate) async fn detach(agent: &Agent, name: &str) -> Result<(), Failure> {
     let joined = agent.joined()?;
-    let id = find_own_endpoint(&joined, name)?;
+    let id = find_own_endpoint(&joined.state(), joined.id, name)?;
     let _changing = agent.changing.lock().await;
     withdraw(agent, &joined, &[id]).await
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use config::{Config, Firewall};
 use desired::local::Kept;
 use firewall::{Blocked, FirewallStatus, Interfaces, settle};
 use overlay::kernel::Kernel;
@@ -10,7 +11,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use crate::config::{Config, Firewall};
 use crate::tasks::publish;
 
 /// Keeps other firewalls as they should be, for the life of the agent.

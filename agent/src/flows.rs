@@ -14,14 +14,12 @@
 //! A TCP connection whose entry is gone is reset by whoever gets its next segment. Idle ones live: each namespace has its own time for
 //! established connections, 5 days unless someone changes it, and the entry of a longer silence is made anew to the same slot.
 
-mod clocks;
-mod rules;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::error::Chain;
+use desired::flows::{Clocks, Compared, Draining, Ruled, Rules};
 use overlay::NetnsKey;
 use overlay::kernel::netns::NetnsError;
 use overlay::kernel::{FlowsError, Kernel};
@@ -31,11 +29,6 @@ use tracing::{debug, warn};
 use crate::clock::until;
 use crate::reconcile::{Handle, Wanted};
 use crate::tasks::publish;
-
-use clocks::{Clocks, Ruled};
-use rules::{Compared, Rules};
-
-pub(crate) use clocks::Draining;
 
 /// Ends flows.
 #[derive(Debug)]

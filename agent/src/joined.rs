@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use allocator::Allocator;
 use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
 use desired::local::Kept;
 use gossip::Members;
@@ -14,8 +15,6 @@ use overlay::kernel::Kernel;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use crate::addresses::Allocator;
 
 /// The link by which this host reaches others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,12 +1,9 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-pub mod addresses;
 mod advertise;
-mod allowed;
 mod calls;
 mod clock;
-pub mod config;
 pub mod daemon;
 mod data_dir;
 mod docker;
@@ -22,11 +19,9 @@ mod joined;
 mod lease;
 mod lifecycle;
 pub mod local;
-pub mod logging;
 mod membership;
 mod metrics;
 mod moved;
-mod names;
 mod netns;
 mod networks;
 mod node;
@@ -42,8 +37,6 @@ pub mod reconcile;
 mod reconnect;
 pub mod recovery;
 mod resolve;
-pub mod rpc;
-pub mod sandbox;
 mod sandboxes;
 mod serve;
 mod server;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use allocator::Allocator;
 use api::error::Failure;
 use desired::local::LocalNode;
 use futures_util::FutureExt as _;
@@ -15,7 +16,6 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio_util::task::TaskTracker;
 use tracing::info;
 
-use crate::addresses::Allocator;
 use crate::ending;
 use crate::endpoints::disputes;
 use crate::flows::Flows;
@@ -199,7 +199,7 @@ impl Tasks<'_> {
             "participation",
             participation::run(joined(), agent.local.clone(), reconcile()),
         );
-        let has_docker = config.docker.plugin_socket.is_some();
+        let has_docker = config.docker_plugin().is_some();
         if has_docker {
             self.spawn("docker", docker::run(agent.clone(), joined(), cancel.clone()));
         }

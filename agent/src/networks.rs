@@ -1,31 +1,19 @@
 //! Networks: created and removed by managers, for whoever asks.
 
-pub(crate) mod check;
 pub(crate) mod inspect;
-pub(crate) mod routes;
 
+use allocator::Wanted;
 use api::error::Failure;
-use api::routes as api_routes;
 use api::types::{Network, NetworkRequest};
-use desired::addresses::gateway;
 use gossip::{Body as _, ClusterState, NetworkBody, NetworkRemoval, NetworkSettings};
-use ipam::subnet::overlap;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use overlay::kernel::here::foreign_routes;
+use requests::allowed;
+use requests::names::{find_one_network, place};
+use requests::networks::{check, check_free_in, routes, shown};
 
-use crate::addresses::Wanted;
-use crate::allowed;
 use crate::calls::Caller;
-use crate::names::{find_one_network, place};
 use crate::site::Site;
-pub(crate) use check::check;
-
-/// Every network, by name.
-pub(crate) fn list(state: &ClusterState) -> Vec<Network> {
-    let mut networks: Vec<_> = state.networks.values().map(|n| shown(n, state)).collect();
-    networks.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
-    networks
-}
 
 /// Creates a network, here or, on a worker, through a manager. The same nonce again is the same network.
 ///
@@ -45,7 +33,7 @@ pub(crate) async fn create(
     })?;
     if caller.relays() {
         let seen = |state: &ClusterState, made: &Network| state.find_network(&made.id).is_some();
-        return caller.relay(api_routes::create_network, (request,), seen).await;
+        return caller.relay(api::routes::create_network, (request,), seen).await;
     }
     let _creating = caller.joined.creating.lock().await;
     create_locked(caller, request).await
@@ -146,7 +134,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
     if caller.relays() {
         let id = find_one_network(&joined.state(), name)?.id;
         let gone = |state: &ClusterState, _: &_| !state.networks.contains_key(&id);
-        return caller.relay(api_routes::remove_network, (id.to_string(),), gone).await.map(drop);
+        return caller.relay(api::routes::remove_network, (id.to_string(),), gone).await.map(drop);
     }
     // or an apply puts a service on it meanwhile
     let _creating = joined.creating.lock().await;
@@ -182,59 +170,6 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
         .hint("overlayd service rm, first"));
     }
     joined.write(vec![NetworkRemoval { network: network.id }.draft()]).await?;
-    Ok(())
-}
-
-/// A network as people see it.
-pub(crate) fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
-    let body = &network.body;
-    let parents = &network.settings.parents;
-    let subnets: Vec<IpNet> =
-        body.subnet4.map(IpNet::from).into_iter().chain(body.subnet6.map(IpNet::from)).collect();
-    Network {
-        id: network.id.to_string(),
-        name: network.settings.name.clone(),
-        driver: body.driver.clone(),
-        mode: Some(body.mode.clone()).filter(|mode| !mode.is_empty()),
-        parent: Some(parents.everywhere.clone()).filter(|parent| !parent.is_empty()),
-        parents: parents.by_node.clone(),
-        vni: body.vni,
-        gateways: subnets.iter().map(|net| gateway(body, *net)).collect(),
-        ip_ranges: body.plan.ranges.iter().copied().collect(),
-        aux_addresses: body.plan.aux.clone(),
-        routes: network.settings.routes.clone(),
-        egress: network.settings.egress.iter().map(|node| state.node_name(*node)).collect(),
-        subnets,
-        encrypted: body.encrypted,
-        internal: body.internal,
-        isolated: network.settings.isolated,
-        multicast: network.settings.multicast,
-        hosts: network.settings.hosts,
-        labels: network.settings.labels.clone(),
-        endpoints: state.endpoints.on(network.id).count(),
-        state: match (network.removing, network.conflict) {
-            (true, _) => "removing",
-            (false, Some(_)) => "conflicted",
-            (false, None) => "active",
-        }
-        .into(),
-    }
-}
-
-/// Whether no network has addresses of `subnet`.
-///
-/// # Errors
-/// One has.
-pub(crate) fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure> {
-    for network in state.networks.values() {
-        let others = [network.body.subnet4.map(IpNet::from), network.body.subnet6.map(IpNet::from)];
-        if let Some(other) = others.into_iter().flatten().find(|other| overlap(*other, subnet)) {
-            return Err(Failure::conflict(
-                "subnet_taken",
-                format!("{subnet} overlaps {other} of network {}", network.settings.name),
-            ));
-        }
-    }
     Ok(())
 }
 

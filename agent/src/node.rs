@@ -6,8 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use allocator::Reserved;
 use api::error::Failure;
+use config::Config;
 use desired::Unreachable;
+use desired::flows::Draining;
 use firewall::FirewallStatus;
 use gossip::EndpointId;
 use gossip::net::Socket;
@@ -17,12 +20,9 @@ use overlay::kernel::Kernel;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::addresses::Reserved;
-use crate::config::Config;
 use crate::data_dir::DataDir;
 use crate::dockerd::{Containers, DockerStatus};
 use crate::events::Events;
-use crate::flows::Draining;
 use crate::joined::Joined;
 use crate::local::{LocalStore, Surroundings};
 use crate::reconcile;

@@ -7,9 +7,9 @@ use api::types::{ApproveRequest, Node, PendingJoin, PromoteRequest, RemovedNode}
 use gossip::net::{AdmitError, ApproveError};
 use gossip::{ClusterState, NodeId, RecoverError, Role, Via};
 use gossip::{MemberState, Members};
+use requests::names::{find_node, full_name};
 
 use crate::joined::{Joined, not_written};
-use crate::names::{find_node, full_name};
 use crate::reach::{self, Host};
 use crate::recovery;
 use crate::tokens::{parse_role, role_name};

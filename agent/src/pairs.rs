@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use gossip::{Body as _, ClusterState, Network, NetworkId, NetworkRemoval, NodeId};
+use requests::names;
 
 pub(crate) use here::{ECHO, TRY, here};
 
@@ -23,7 +24,6 @@ use api::types::{NetworkRequest, Pair, TestRequest};
 
 use crate::calls;
 use crate::joined::Joined;
-use crate::names;
 use crate::networks;
 
 /// Tries each way between hosts.

@@ -9,135 +9,27 @@
 
 mod flows;
 
-use std::collections::BTreeSet;
-
 use api::error::Failure;
-use api::types::{Policy, PolicyRequest, PolicyTest, PolicyVerdict};
-use desired::names_of;
-use desired::rules::{self, By, Rule, Rules, Verdict, members};
-use gossip::service::{Backend, Selection, Service};
-use gossip::{
-    Body as _, ClusterState, Network, NetworkId, NetworkSettings, Party, PolicyBody, PolicyId,
-};
+use api::types::{Policy, PolicyRequest};
+use gossip::{Body as _, NetworkSettings};
+use requests::{names, policies};
 
 use crate::joined::Joined;
-use crate::names;
-use crate::names::own_name;
 
 pub(crate) use flows::{FLOWS, Which, here, of_all};
-
-/// What lets endpoints reach others, or closes them, by network.
-pub(crate) fn list(state: &ClusterState) -> Vec<Policy> {
-    let mut policies = Vec::new();
-    for network in state.networks.values() {
-        let name = &network.settings.name;
-        let closing = |to: &str, set_by: String| Policy {
-            id: None,
-            network: name.clone(),
-            from: "nobody".into(),
-            to: to.into(),
-            ports: BTreeSet::new(),
-            set_by: Some(set_by),
-        };
-        if network.settings.isolated {
-            policies.push(closing("*", "network".into()));
-        }
-        for service in state.services_on(network.id) {
-            let Some(from) = &service.body.spec.allow_from else { continue };
-            let closed = closing(&service.body.spec.name, format!("service {}", service.name()));
-            if from.is_empty() {
-                policies.push(closed.clone());
-            }
-            let allowed = from.iter().map(ToString::to_string);
-            policies.extend(allowed.map(|from| Policy { from, ..closed.clone() }));
-        }
-        policies.extend(state.policies_on(network.id).map(|(id, body)| shown(id, body, network)));
-    }
-    policies.sort_by(|a, b| {
-        let key = |p: &Policy| (p.network.clone(), p.to.clone(), p.from.clone(), p.id.clone());
-        key(a).cmp(&key(b))
-    });
-    policies
-}
 
 /// Lets one party reach another. What is allowed already stays as it is.
 ///
 /// # Errors
 /// Not understood, a network that is not clear, a worker, or a disk that refuses.
 pub(crate) async fn allow(joined: &Joined, request: &PolicyRequest) -> Result<Policy, Failure> {
-    let (from, to) = (party(&request.from)?, party(&request.to)?);
     joined.require_manager("change policies")?;
     let _creating = joined.creating.lock().await;
-    let state = joined.state();
-    let network = network_of(&state, request.network.as_deref(), &from, &to)?;
-    check_hold(network)?;
-    if let Some(service) = outside(&state, network, &to) {
-        let message = format!(
-            "service {} leads outside the cluster, where policies say nothing",
-            service.name()
-        );
-        return Err(Failure::conflict("leads_outside", message)
-            .hint("they say who reaches endpoints on a network"));
+    let (new, policy) = policies::allow(&joined.state(), request)?;
+    if let Some(new) = new {
+        joined.write(vec![new.draft()]).await?;
     }
-    let ports = request.ports.clone();
-    let mut body = PolicyBody { network: network.id, from, to, ports, revision: 1, holds: true };
-    if request.ports.iter().any(|ports| ports.first == 0 || ports.first > ports.last) {
-        return Err(Failure::bad_request("bad_request", "ports are 1 to 65535"));
-    }
-    if !body.is_bounded() {
-        let message = format!("a policy names at most {} ports", PolicyBody::MAX_PORTS);
-        return Err(Failure::bad_request("bad_request", message)
-            .hint("without ports it allows all of them"));
-    }
-    let known = state.policies.get(&body.id());
-    if !known.is_some_and(|known| known.holds) {
-        body.revision += known.map_or(0, |known| known.revision);
-        joined.write(vec![body.draft()]).await?;
-    }
-    Ok(shown(body.id(), &body, network))
-}
-
-/// Refuses a network on which no host sees what endpoints say to each other.
-fn check_hold(network: &Network) -> Result<(), Failure> {
-    let name = &network.settings.name;
-    if !network.settings.routes.is_empty() {
-        let message =
-            format!("network {name} has routes by endpoints, and cannot have policies too");
-        return Err(Failure::conflict("policies_and_routes", message)
-            .hint("a second network for what the policies are about"));
-    }
-    if !network.body.is_physical() {
-        return Ok(());
-    }
-    let message = format!("policies have no hold on network {name}, a physical one");
-    Err(Failure::bad_request("physical_network", message)
-        .hint("a switch or a firewall of that network may; between overlayd's endpoints: an overlay network"))
-}
-
-/// The service that a party names and that leads outside the cluster.
-fn outside<'a>(state: &'a ClusterState, network: &Network, party: &Party) -> Option<&'a Service> {
-    let Party::Named(name) = party else { return None };
-    let is_meant = |service: &&Service| answers_to(service, network.id, name);
-    state.services_on(network.id).filter(is_meant).find(|s| s.external().next().is_some())
-}
-
-/// Whether a name of a network, or an alias there, is a service's.
-fn answers_to(service: &Service, network: NetworkId, name: &str) -> bool {
-    let on = service.body.networks.get(&network);
-    names_of(service, network).iter().any(|own| own == name)
-        || on.is_some_and(|on| on.aliases.iter().any(|alias| alias.to_lowercase() == name))
-}
-
-/// The policy that closes endpoints by nothing but the name of a service, which they serve and do not say so themselves.
-pub(crate) fn closing_by<'a>(service: &Service, state: &'a ClusterState) -> Option<&'a PolicyBody> {
-    let names_it = |policy: &&PolicyBody| {
-        let Party::Named(name) = &policy.to else { return false };
-        let is_meant = answers_to(service, policy.network, name);
-        let says_so =
-            |backend: &Backend<'_>| rules::claims(backend.endpoint).any(|own| own == *name);
-        policy.holds && is_meant && !state.backends(service.id).iter().all(says_so)
-    };
-    state.policies.values().find(names_it)
+    Ok(policy)
 }
 
 /// Ends a policy, by its id or the start of that.
@@ -147,71 +39,7 @@ pub(crate) fn closing_by<'a>(service: &Service, state: &'a ClusterState) -> Opti
 pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Failure> {
     joined.require_manager("change policies")?;
     let _creating = joined.creating.lock().await;
-    let state = joined.state();
-    let text = id.to_ascii_lowercase();
-    let is_meant = |(id, policy): &(&PolicyId, &PolicyBody)| {
-        policy.holds && text.len() >= 4 && id.to_string().starts_with(&text)
-    };
-    let meant: Vec<_> = state.policies.iter().filter(is_meant).collect();
-    let [(_, policy)] = meant.as_slice() else {
-        let message = format!("no policy {id}{}", if meant.is_empty() { "" } else { " alone" });
-        return Err(Failure::not_found("unknown_policy", message)
-            .hint("overlayd policy ls; what a service or a network says is changed there"));
-    };
-    let revision = policy.revision + 1;
-    let ended = PolicyBody { revision, holds: false, ..(*policy).clone() };
-    joined.write(vec![ended.draft()]).await.map(drop)
-}
-
-/// Whether all of one party reach all of another, and what decides.
-///
-/// # Errors
-/// Not understood, a network that is not clear, or a party that is nobody.
-pub(crate) fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict, Failure> {
-    let (from, to) = (party(&request.from)?, party(&request.to)?);
-    let network = network_of(state, request.network.as_deref(), &from, &to)?;
-    let selection = Selection::new(state);
-    let mut ends = [&from, &to].into_iter().map(|party| {
-        let members = members(state, &selection, network, party);
-        if members.is_empty() { Err(nobody(party, Some(network))) } else { Ok(members) }
-    });
-    let (Some(clients), Some(servers)) = (ends.next(), ends.next()) else { unreachable!("two") };
-    let (clients, servers) = (clients?, servers?);
-    let verdict = |allowed, reason| {
-        Ok(PolicyVerdict { network: network.settings.name.clone(), allowed, reason })
-    };
-    let rules = Rules::of(state, &selection, network);
-    let at = request.port.map_or_else(String::new, |port| format!(" at {port}"));
-    let pairs = clients.iter().flat_map(|c| servers.iter().map(move |s| (*c, *s)));
-    let mut by = None;
-    for (client, server) in pairs.filter(|(client, server)| client != server) {
-        match rules.as_ref().map(|rules| rules.verdict(client, server, request.port)) {
-            None | Some(Verdict::Open) => {}
-            Some(Verdict::Allowed(rule)) => by = by.or(Some(rule)),
-            Some(Verdict::Refused) => {
-                let [client, server_name] =
-                    [client, server].map(|id| own_name(&state.endpoints[&id]));
-                let about = rules.iter().flat_map(|rules| rules.about(server));
-                let about: Vec<_> = about.map(|rule| why(state, rule)).collect();
-                let about = match about.as_slice() {
-                    [] => "nothing is allowed to reach it".into(),
-                    some => format!("what is allowed: {}", some.join("; ")),
-                };
-                return verdict(
-                    false,
-                    format!("{client} does not reach {server_name}{at}: {about}"),
-                );
-            }
-        }
-    }
-    let reason = match by {
-        Some(rule) if request.port.is_none() && !rule.ports.is_empty() => {
-            format!("{from} reaches {to} at some ports: {}", why(state, rule))
-        }
-        Some(rule) => format!("{from} reaches {to}{at}: {}", why(state, rule)),
-        None => format!("{from} reaches {to}{at}: no policy closes it"),
-    };
-    verdict(true, reason)
+    joined.write(vec![policies::remove(&joined.state(), id)?.draft()]).await.map(drop)
 }
 
 /// Changes settings of a network on this manager.
@@ -227,7 +55,7 @@ pub(crate) async fn set(
     let _creating = joined.creating.lock().await;
     let state = joined.state();
     let network = names::find_network(&state, network)?;
-    check_hold(network)?;
+    policies::check_hold(network)?;
     let before = &network.settings;
     let mut after = before.clone();
     change(&mut after);
@@ -236,156 +64,4 @@ pub(crate) async fn set(
         joined.write(vec![after.draft()]).await?;
     }
     Ok(())
-}
-
-fn shown(id: PolicyId, body: &PolicyBody, network: &Network) -> Policy {
-    Policy {
-        id: Some(id.to_string()),
-        network: network.settings.name.clone(),
-        from: body.from.to_string(),
-        to: body.to.to_string(),
-        ports: body.ports.clone(),
-        set_by: None,
-    }
-}
-
-fn party(text: &str) -> Result<Party, Failure> {
-    text.parse().map_err(|error| Failure::bad_request("bad_request", error))
-}
-
-/// The network that is named, or else the only one that has both.
-fn network_of<'a>(
-    state: &'a ClusterState,
-    named: Option<&str>,
-    from: &Party,
-    to: &Party,
-) -> Result<&'a Network, Failure> {
-    if let Some(name) = named {
-        return names::find_network(state, name);
-    }
-    let selection = Selection::new(state);
-    let has = |network: &Network, party| !members(state, &selection, network, party).is_empty();
-    let overlays = || state.networks.values().filter(|network| !network.body.is_physical());
-    let mut networks: Vec<_> = overlays().filter(|n| has(n, from)).collect();
-    if networks.is_empty() {
-        return Err(nobody(from, None));
-    }
-    if !overlays().any(|network| has(network, to)) {
-        return Err(nobody(to, None));
-    }
-    networks.retain(|network| has(network, to));
-    let names = || networks.iter().map(|n| n.settings.name.clone()).collect::<Vec<_>>().join(", ");
-    match networks.as_slice() {
-        [network] => Ok(network),
-        [] => Err(Failure::bad_request(
-            "no_common_network",
-            format!("{from} and {to} are on no network together"),
-        )
-        .hint("overlayd endpoint ls")),
-        _ => Err(Failure::bad_request(
-            "ambiguous",
-            format!("{from} and {to} are both on {}", names()),
-        )
-        .hint("--network NETWORK says which")),
-    }
-}
-
-fn nobody(party: &Party, network: Option<&Network>) -> Failure {
-    let place = network.map_or("any network", |network| network.settings.name.as_str());
-    let message = match party {
-        Party::Everyone => format!("nobody is on {place}"),
-        Party::Named(name) => format!("no endpoint and no service on {place} is called {name}"),
-        Party::Labelled(..) => format!("no endpoint on {place} has the label {party}"),
-    };
-    Failure::not_found("unknown_party", message)
-        .hint("overlayd endpoint ls; a policy for what comes later takes --network NETWORK")
-}
-
-/// What lets somebody in, for people.
-fn why(state: &ClusterState, rule: &Rule) -> String {
-    let service = |id| {
-        state
-            .services
-            .get(id)
-            .map_or_else(String::new, |service| format!("service {}", service.name()))
-    };
-    let ports = || rule.ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    match &rule.by {
-        By::Policy(id) => {
-            let said = state.policies.get(id).map_or_else(String::new, ToString::to_string);
-            format!("policy {} ({said})", id.short())
-        }
-        By::Service(id) => format!("allow_from of {}", service(id)),
-        By::Published(id) => format!("{} publishes {}, for everybody", service(id), ports()),
-        By::Endpoint(_) => format!("its host publishes {}, for everybody", ports()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use gossip::service::{Exposed, Protocol};
-
-    use super::*;
-    use desired::testing::Cluster;
-
-    fn ask(cluster: &Cluster, from: &str, to: &str, port: u16) -> Result<PolicyVerdict, Failure> {
-        let port = Some(Exposed { first: port, last: port, protocol: Protocol::Tcp });
-        let (from, to) = (from.into(), to.into());
-        test(&cluster.state, &PolicyTest { network: None, from, to, port })
-    }
-
-    #[test]
-    fn a_verdict_says_what_decides() {
-        let mut cluster = Cluster::new(2);
-        let app = cluster.network(0, "app", "10.0.0.0/24");
-        cluster.endpoint(0, app, "web", "10.0.0.2");
-        cluster.endpoint(1, app, "db", "10.0.0.3");
-        let reason = |cluster: &Cluster, from: &str, to: &str, port| {
-            let verdict = ask(cluster, from, to, port).expect("both are there");
-            (verdict.allowed, verdict.reason)
-        };
-        let open = "web reaches db at 80/tcp: no policy closes it";
-        assert_eq!(reason(&cluster, "web", "db", 80), (true, open.into()));
-        let ports: BTreeSet<_> = [Exposed { first: 80, last: 81, protocol: Protocol::Tcp }].into();
-        let (from, to) = (Party::Named("web".into()), Party::Named("db".into()));
-        let policy = PolicyBody { network: app, from, to, ports, revision: 1, holds: true };
-        let id = policy.id();
-        cluster.state.policies.insert(id, policy);
-        let by = format!("policy {} (web to db:80-81/tcp)", id.short());
-        let allowed = format!("web reaches db at 81/tcp: {by}");
-        assert_eq!(reason(&cluster, "web", "db", 81), (true, allowed));
-        let refused = format!("web does not reach db at 82/tcp: what is allowed: {by}");
-        assert_eq!(reason(&cluster, "*", "db", 82), (false, refused));
-        assert!(reason(&cluster, "db", "web", 1).0);
-        cluster.state.networks.get_mut(&app).expect("made").settings.isolated = true;
-        let nothing = "db does not reach web at 1/tcp: nothing is allowed to reach it";
-        assert_eq!(reason(&cluster, "db", "web", 1), (false, nothing.into()));
-        let listed = list(&cluster.state);
-        let listed: Vec<_> = listed.iter().map(|p| (p.from.as_str(), p.to.as_str())).collect();
-        assert_eq!(listed, [("nobody", "*"), ("web", "db")]);
-    }
-
-    #[test]
-    fn the_network_is_the_one_that_has_both() {
-        let mut cluster = Cluster::new(1);
-        let [app, db] = [("app", "10.0.0"), ("db", "10.0.1")].map(|(name, subnet)| {
-            let id = cluster.network(0, name, &format!("{subnet}.0/24"));
-            cluster.endpoint(0, id, "web", &format!("{subnet}.2"));
-            (id, subnet)
-        });
-        cluster.endpoint(0, db.0, "db", &format!("{}.3", db.1));
-        cluster.endpoint(0, app.0, "cache", &format!("{}.3", app.1));
-        assert_eq!(ask(&cluster, "web", "db", 1).expect("one has").network, "db");
-        for (from, to, why) in [
-            ("web", "web", "web and web are both on"),
-            ("cache", "db", "cache and db are on no network together"),
-            ("web", "nobody", "no endpoint and no service on any network is called nobody"),
-            ("a=b", "web", "no endpoint on any network has the label a=b"),
-        ] {
-            let refusal = ask(&cluster, from, to, 1).expect_err(why).to_string();
-            assert!(refusal.starts_with(why), "{refusal}");
-        }
-    }
 }

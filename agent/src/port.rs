@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use api::error::Failure;
+use config::Advertise;
 use gossip::net::{self, Socket};
 use overlay::kernel::ProbeError;
 
-use crate::advertise::AdvertiseError;
-use crate::config::Advertise;
+use crate::advertise::{AdvertiseError, resolve};
 use crate::data_dir::Advertised;
 use crate::node::Agent;
 
@@ -21,7 +21,7 @@ pub(crate) fn wanted_advertise(
     given: Option<&str>,
 ) -> Result<Option<Advertise>, Failure> {
     let Some(text) = given else { return Ok(agent.config.advertise.clone()) };
-    text.parse().map(Some).map_err(|error: crate::config::ParseValueError| {
+    text.parse().map(Some).map_err(|error: config::ParseValueError| {
         Failure::bad_request("bad_advertise", "that is nothing to advertise").because(&error)
     })
 }
@@ -61,7 +61,7 @@ pub(crate) fn reached_at(
 ) -> Result<Reached, Failure> {
     let port = gossip_port(agent);
     let found = match &wanted {
-        Some(given) => given.resolve(port),
+        Some(given) => resolve(given, port),
         None => otherwise(port).map(|address| vec![address]),
     };
     let found = found.map(|mut all| Reached { given: wanted, address: all.remove(0), others: all });

@@ -7,12 +7,12 @@ use api::error::Failure;
 use api::routes;
 use gossip::NodeId;
 use gossip::net::RpcCall;
+use gossip::net::rpc::{Request, Response};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::calls::{Asked, Call, Caller, encode};
 use crate::joined::Joined;
-use crate::rpc::{Request, Response};
 use crate::{dockerd, networks, pairs, policies, ports, services, traffic};
 
 /// Answers what other nodes ask, each call on its own task.

@@ -144,10 +144,9 @@ fn of_members(api: &mut Api) {
 }
 
 fn of_networks(api: &mut Api) {
-    api.on(
-        routes::networks,
-        |agent, ()| async move { Ok(networks::list(&agent.joined()?.state())) },
-    );
+    api.on(routes::networks, |agent, ()| async move {
+        Ok(requests::networks::list(&agent.joined()?.state()))
+    });
     api.on(
         routes::network,
         |agent, (name,)| async move { networks::inspect::inspect(&agent, &name) },
@@ -171,10 +170,9 @@ fn of_networks(api: &mut Api) {
         policies::set(&*agent.joined()?, &name, |settings| settings.watched = !request.undo).await
     });
     api.on(routes::ipam, |agent, ()| async move { Ok(status::rings(&*agent.joined()?)) });
-    api.on(
-        routes::policies,
-        |agent, ()| async move { Ok(policies::list(&agent.joined()?.state())) },
-    );
+    api.on(routes::policies, |agent, ()| async move {
+        Ok(requests::policies::list(&agent.joined()?.state()))
+    });
     api.on(routes::allow, |agent, (request,)| async move {
         policies::allow(&*agent.joined()?, &request).await
     });
@@ -182,7 +180,7 @@ fn of_networks(api: &mut Api) {
         policies::remove(&*agent.joined()?, &id).await
     });
     api.on(routes::test_policy, |agent, (request,)| async move {
-        policies::test(&agent.joined()?.state(), &request)
+        requests::policies::test(&agent.joined()?.state(), &request)
     });
     api.on(routes::refused, |agent, ()| async move {
         policies::of_all(&*agent.joined()?, Which::Refused).await
@@ -212,18 +210,20 @@ fn of_services(api: &mut Api) {
         whole(async move { services::remove(agent.joined()?.caller(), request).await })
     });
     api.on(routes::services, |agent, ()| async move {
-        Ok(services::list(&agent.joined()?.state(), &agent.unreachable.borrow().clone()))
+        Ok(requests::services::list(&agent.joined()?.state(), &agent.unreachable.borrow().clone()))
     });
     api.on(routes::service, |agent, (name,)| async move {
         let state = agent.joined()?.state();
-        let mut detail = services::inspect(&state, &agent.unreachable.borrow().clone(), &name)?;
+        let mut detail =
+            requests::services::inspect(&state, &agent.unreachable.borrow().clone(), &name)?;
         services::show_ends(&state, &agent.draining.borrow(), &name, &mut detail.serving)?;
         detail.not_held = not_held(&detail.service, &agent.keeper.borrow().refused);
         Ok(detail)
     });
     api.on(routes::backends, |agent, (name,)| async move {
         let state = agent.joined()?.state();
-        let mut backends = services::backends(&state, &agent.unreachable.borrow().clone(), &name)?;
+        let mut backends =
+            requests::services::backends(&state, &agent.unreachable.borrow().clone(), &name)?;
         services::show_ends(&state, &agent.draining.borrow(), &name, &mut backends)?;
         Ok(backends)
     });

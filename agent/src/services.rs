@@ -9,8 +9,6 @@
 
 mod drain;
 mod homes;
-mod plan;
-mod shown;
 mod taken;
 #[cfg(test)]
 mod tests;
@@ -23,18 +21,17 @@ use api::names::check_name;
 use api::routes;
 use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
 use gossip::ClusterState;
+use requests::allowed;
+use requests::names::find_one_service;
+use requests::plan;
 
-use crate::allowed;
 use crate::calls::{Call, Caller};
-use crate::names::find_one_service;
 use crate::site::Site;
 
 pub(crate) use drain::{
     DRAIN, drain_backend, drain_backend_for, drain_endpoint, drain_node, show_ends,
 };
 pub(crate) use homes::{move_to, run as keep_homes};
-pub(crate) use plan::{OF_WORKER, at_their_share, overruled};
-pub(crate) use shown::{backends, inspect, list};
 
 /// Makes a project's networks and services what they should be, here or, on a worker, through a manager.
 ///

@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use allocator::Avoid;
 use api::error::Failure;
 use api::types::Problem;
 use desired::addresses::families;
@@ -24,7 +25,6 @@ use overlay::kernel::here::foreign_routes;
 use tokio::time::sleep;
 use tracing::debug;
 
-use crate::addresses::Avoid;
 use crate::joined::Joined;
 
 /// Tells the others what this host reaches, for the life of a membership.

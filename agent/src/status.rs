@@ -20,14 +20,13 @@ use desired::addresses::claim_states;
 use firewall::{Blocked, Bypassed, FirewallStatus};
 use gossip::{ClusterState, MemberState, Members, NodeId, OwnLog};
 use keeper::client::KeeperStatus;
+use requests::names::full_name;
 
-use crate::addresses;
 use crate::dockerd::Trouble;
 use crate::joined::Joined;
-use crate::names::full_name;
 use crate::node::{Agent, Phase};
 use crate::site::Site;
-use crate::{nodes, reconcile, services};
+use crate::{nodes, reconcile};
 
 pub(crate) use wait::wait;
 
@@ -92,7 +91,7 @@ pub(crate) async fn of(agent: &Agent) -> Status {
 
 /// Who holds what of each index space.
 pub(crate) fn rings(joined: &Joined) -> Vec<RingStatus> {
-    addresses::ring_status(&joined.state(), &joined.members())
+    allocator::ring_status(&joined.state(), &joined.members())
 }
 
 /// What the reconciler would do now.
@@ -218,7 +217,7 @@ fn describe(status: &mut Status, agent: &Agent, joined: &Arc<Joined>) {
     problems.extend(replicas::problems(&state, &agent.unreachable.borrow()));
     for service in state.services.values() {
         let name = service.body.spec.full_name();
-        if let Some(others) = services::overruled(service, &state) {
+        if let Some(others) = requests::plan::overruled(service, &state) {
             let by = state.node_name(service.written_by);
             problems.push(problem(
                 "service_overruled",
@@ -353,11 +352,11 @@ fn share_problems(problems: &mut Vec<Problem>, state: &ClusterState) {
             ),
         });
     }
-    for node in services::at_their_share(state) {
+    for node in requests::plan::at_their_share(state) {
         let message = format!(
             "services of {} publish {} ports or more on the cluster's hosts, all that a worker's may",
             state.node_name(node),
-            services::OF_WORKER
+            requests::plan::OF_WORKER
         );
         problems.push(problem("ports_used", message, "overlayd service ls"));
     }

@@ -15,11 +15,11 @@ use api::types::{Traffic, TrafficOfBackend};
 use desired::addresses::addresses_of;
 use gossip::service::Selection;
 use gossip::{ClusterState, EndpointId, NodeId, ServiceId};
+use requests::names;
 
 use crate::calls::Call;
 use crate::clock::unix_ms;
 use crate::joined::Joined;
-use crate::names;
 
 pub(crate) use counts::{Counts, Row, here};
 

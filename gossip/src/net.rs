@@ -20,6 +20,7 @@ mod join;
 mod link;
 mod peers;
 mod places;
+pub mod rpc;
 mod serve;
 mod socket;
 mod start;

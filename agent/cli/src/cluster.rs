@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use agent::config::{Advertise, read_token_file};
 use agent::recovery::{self, RecoveryKey, Unnamed};
 use api::client::{Client, ClientError};
 use api::error::{Failure, Hint};
 use api::types::{InitAnswer, InitRequest, JoinProgress, JoinRequest, SettingsRequest};
+use config::{Advertise, read_token_file};
 use gossip::{ParseWorkersMayError, WorkersMay};
 use ipam::subnet::Pool;
 

@@ -6,11 +6,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use agent::config::{Config, DEFAULT_RUN_DIR, Layer};
 use api::client::API_SOCKET;
 use api::client::{Client, ClientError};
 use api::error::{Chain, Failure};
 use api::types::{Encryption, Status};
+use config::{Config, DEFAULT_RUN_DIR, Flags};
 use firewall::Blocked;
 use overlay::kernel::{Kernel, ProbeError, has_wireguard};
 
@@ -72,10 +72,9 @@ pub(super) async fn doctor(
         Some(run_dir) => &Client::new(run_dir.join(API_SOCKET)),
         None => client,
     };
-    let mut layer = Layer::default();
-    (layer.config, layer.run_dir) = (args.config, run_dir);
+    let flags = Flags { config: args.config, run_dir, ..Flags::default() };
     let mut checks = Vec::new();
-    let config = match Config::load(layer) {
+    let config = match Config::load(flags) {
         Ok(config) => {
             checks.push(Check::new(Outcome::Good, "settings", settings(&config)));
             config

@@ -32,12 +32,11 @@ mod top;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use config::{DEFAULT_RUN_DIR, Flags};
 
 pub use output::Io;
 
-use agent::config::{DEFAULT_RUN_DIR, Layer};
 use agent::pairs::probe;
-use agent::sandbox;
 use api::client::Client;
 
 /// The command line of `overlayd`.
@@ -72,7 +71,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run this host's daemon
-    Agent(Box<Layer>),
+    Agent(Box<Flags>),
     /// Serve names for the sandboxes of this host while agents come and go
     #[command(hide = true)]
     Keeper(KeeperArgs),

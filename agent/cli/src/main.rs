@@ -3,12 +3,12 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use agent::config::Config;
-use agent::{daemon, logging, pairs, sandbox};
+use agent::{daemon, pairs};
 use anyhow::Context;
 use api::error::report;
 use clap::Parser;
 use cli::{Cli, Command, Io};
+use config::{Config, logging};
 use plugins::Plugin;
 use tokio::runtime::{Builder, Runtime};
 
@@ -47,8 +47,8 @@ fn dispatch(cli: Cli) -> anyhow::Result<u8> {
         Command::SandboxExec(args) => Ok(sandbox::exec(&args)),
         Command::SandboxCheck(args) => Ok(sandbox::check(&args)),
         Command::SandboxTry(args) => Ok(pairs::probe::run(&args).map(|()| 0)?),
-        Command::Agent(layer) => {
-            let config = Config::load(*layer)?;
+        Command::Agent(flags) => {
+            let config = Config::load(*flags)?;
             logging::start(&config.log)?;
             runtime(Builder::new_multi_thread())?.block_on(daemon::run(config))?;
             Ok(0)
@@ -56,7 +56,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<u8> {
         Command::Keeper(args) => {
             let config = Config::of_keeper(&args.run_dir);
             logging::start(&config.log)?;
-            let plugin = args.docker_plugin.or(config.docker.plugin_socket);
+            let plugin = args.docker_plugin.or(config.docker_plugin());
             let keeper = keeper::server::run(&args.run_dir, plugin);
             // On one thread: name servers answer at once, and another thread would be woken by each question only to find it answered.
             runtime(Builder::new_current_thread())?.block_on(keeper)?;

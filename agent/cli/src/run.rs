@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use agent::sandbox;
 use api::client::Client;
 use api::error::{Failure, report};
 use api::types::AttachRequest;

@@ -7,16 +7,16 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent::config::{Config, Layer};
 use agent::dockerd;
-use agent::sandbox::{self, ENDPOINT_VARIABLE};
 use anyhow::Context;
 use api::client::API_SOCKET;
 use api::error::{Chain, Failure};
+use config::{Config, Flags};
 use keeper::FileId;
 use overlay::NetnsKey;
 use overlay::kernel::Kernel;
 use plugins::owed::Owed;
+use sandbox::ENDPOINT_VARIABLE;
 
 use crate::processes;
 
@@ -46,9 +46,8 @@ pub(super) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
             .hint("use sudo")
             .into());
     }
-    let mut layer = Layer::default();
-    (layer.config, layer.data_dir, layer.run_dir) = (args.config, args.data_dir, args.run_dir);
-    let config = Config::load(layer)?;
+    let (config, data_dir, run_dir) = (args.config, args.data_dir, args.run_dir);
+    let config = Config::load(Flags { config, data_dir, run_dir, ..Flags::default() })?;
     let (removed, kept) = host(&config).await?;
     io.explain(&format!("Removed {}.\n", count(removed, "kernel object")))?;
     for kept in kept {
@@ -77,7 +76,7 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
     let _lock = lock(run_dir)?;
     let kernel = Kernel::new(run_dir).context("cannot open this host's network namespace")?;
     end_commands(&kernel).context("cannot end the commands of `overlayd run`")?;
-    let kept = match &config.docker.plugin_socket {
+    let kept = match &config.docker_plugin() {
         Some(plugin) => {
             keeper::server::with_plugin(plugin, run_dir, async {
                 dockerd::withdraw(&config.docker.socket).await

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+pub mod flows;
 pub mod local;
 pub mod macs;
 mod own;

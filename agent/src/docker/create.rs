@@ -11,18 +11,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use allocator::proposed;
 use api::error::Failure;
 use api::types::NetworkRequest;
 use desired::addresses::families;
 use gossip::{ClusterState, Network};
 use ipnet::IpNet;
 use keeper::docker::{CreateNetwork, ENCRYPTED, MTU, RequestPool, SPACE};
+use requests::networks::{check as check_request, check_free_in};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::addresses::proposed;
 use crate::joined::Joined;
-use crate::networks::{check as check_request, check_free_in};
 use crate::node::Agent;
 use crate::site::Site;
 

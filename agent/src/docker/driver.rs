@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use allocator::{Addresses, Claim};
 use api::error::{Chain, Failure};
 use desired::addresses::{families, gateway};
 use desired::local::{EngineEndpoint, LocalEndpoint};
@@ -23,7 +24,6 @@ use tracing::{info, warn};
 
 use super::endpoints::{end, own_id};
 use super::{create, made, networks, sandbox};
-use crate::addresses::{Addresses, Claim};
 use crate::dockerd;
 use crate::endpoints;
 use crate::endpoints::neighbours;

@@ -24,7 +24,7 @@ pub(super) fn name(key: &str) -> Option<String> {
 
 /// Whether an endpoint's sandbox is there, or may come: an engine's comes after its endpoint, and of its end the engine tells.
 pub(crate) fn may_live(agent: &Agent, id: &EndpointId, sandbox: &str) -> bool {
-    let is_told = agent.config.docker.plugin_socket.is_some();
+    let is_told = agent.config.docker_plugin().is_some();
     (is_told && agent.local.kept().engines.contains_key(id))
         || netns::open(&agent.kernel, sandbox).is_ok()
 }

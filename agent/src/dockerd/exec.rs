@@ -16,11 +16,11 @@ use bollard::query_parameters::InspectContainerOptions;
 use futures_util::{Stream, StreamExt as _};
 use keeper::process::Process;
 use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
+use sandbox::{Done, keep};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::{connect, may_connect};
-use crate::sandbox::{Done, keep};
 
 /// A container that commands are run in, one at a time.
 #[derive(Clone, Debug)]

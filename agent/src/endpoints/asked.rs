@@ -11,9 +11,9 @@ use desired::macs;
 use gossip::{ClusterState, EndpointId, MacAddr, Network, NodeId};
 use keeper::process::Process;
 use loadbalancer::PLACEHOLDER_MAC;
+use requests::names::place;
 
 use crate::joined::Joined;
-use crate::names::place;
 use crate::node::Agent;
 
 /// Where the namespace comes from, and the process that the endpoint lives as long as.

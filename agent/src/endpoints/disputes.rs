@@ -8,11 +8,11 @@ use std::sync::Arc;
 use gossip::{
     Body as _, ClusterState, Endpoint, EndpointId, Hash, Hlc, NameHolders, NetworkId, NodeId,
 };
+use requests::names::{full_name, place};
 use tracing::{info, warn};
 
 use crate::clock::unix_ms;
 use crate::joined::Joined;
-use crate::names::{full_name, place};
 use crate::reach::{Host, host};
 
 /// Watches over names for the life of a membership.

@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use allocator::{Addresses, Claim};
 use api::error::Failure;
 use desired::macs;
 use gossip::Network;
@@ -10,7 +11,6 @@ use overlay::kernel::{HostLink, holder};
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
-use crate::addresses::{Addresses, Claim};
 use crate::joined::Joined;
 use crate::node::Agent;
 

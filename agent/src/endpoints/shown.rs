@@ -6,9 +6,9 @@ use api::error::Failure;
 use api::types::Endpoint;
 use desired::addresses::{ClaimState, claim_state, claim_states};
 use gossip::ClusterState;
+use requests::names::{find_endpoint, own_name};
 
 use crate::joined::Joined;
-use crate::names::{find_endpoint, own_name};
 use crate::node::Agent;
 use crate::reach::{self, Host};
 

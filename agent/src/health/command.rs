@@ -12,14 +12,13 @@ use std::time::Duration;
 
 use gossip::EndpointId;
 use keeper::process::Process;
+use sandbox::Done;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 use super::state::Outcome;
 use crate::dockerd::{Container, Containers};
-use crate::sandbox;
-use crate::sandbox::Done;
 
 /// What is known of a sandbox's inside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

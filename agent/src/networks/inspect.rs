@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use api::error::Failure;
 use api::types::NetworkDetail;
+use requests::names::find_network;
 
 use super::shown;
 use crate::endpoints;
-use crate::names::find_network;
 use crate::node::Agent;
 
 /// One network with what is on it.

@@ -14,12 +14,12 @@ use gossip::{ClusterState, Endpoint, EndpointId, NetworkId};
 use overlay::kernel::Kernel;
 use overlay::policies::{REFUSED, SEEN};
 use overlay::{Element, Family, NetnsKey, Value};
+use requests::names::own_name;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use crate::calls::Call;
 use crate::joined::Joined;
-use crate::names::own_name;
 
 /// Asks a node for the flows that it has counted.
 pub(crate) const FLOWS: Call<Which, Vec<Row>> = Call::new("flows");

@@ -18,12 +18,12 @@ use gossip::service::{Protocol, PublishMode, PublishedPort, Selection, check_por
 use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId};
 use keeper::in_use::{self, PortInUse};
 use keeper::ports::{HostPort, NotHeld};
+use requests::names::full_name;
 use tokio::time::timeout;
 
 use super::held;
 use crate::joined::Joined;
 use crate::local;
-use crate::names::full_name;
 use crate::node::Agent;
 
 /// The ports of this node that an endpoint on `network` gets. The caller holds `changing` until they are in its record.

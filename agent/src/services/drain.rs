@@ -6,16 +6,15 @@ use api::error::Failure;
 use api::routes;
 use api::types::{Backend, DrainRequest, Drained};
 use desired::Unreachable;
+use desired::flows::Draining;
 use gossip::service::{Drain, EndpointHealth, Health, HealthGate, Selection, ServiceSpec};
 use gossip::{Body as _, ClusterState, Endpoint, EndpointId, NodeId};
+use requests::names;
+use requests::names::find_service;
 
-use super::shown;
 use crate::calls::{self, Call, Caller};
 use crate::clock::unix_ms;
-use crate::flows::Draining;
 use crate::joined::Joined;
-use crate::names;
-use crate::names::find_service;
 
 /// Has a node drain an endpoint of its own, or put it back.
 pub(crate) const DRAIN: Call<(EndpointId, bool), ()> = Call::new("drain_own");
@@ -39,7 +38,7 @@ pub(crate) async fn drain_backend(
         let is_so = |state: &ClusterState| state.is_draining(endpoint) == draining;
         calls::until_seen(joined, is_so).await;
     }
-    let backends = shown::backends(&joined.state(), &Unreachable::default(), service)?;
+    let backends = requests::services::backends(&joined.state(), &Unreachable::default(), service)?;
     let id = endpoint.to_string();
     backends
         .into_iter()
@@ -84,7 +83,7 @@ pub(crate) async fn drain_backend_for(
 /// # Errors
 /// Unknown, ambiguous, of another node, or a disk that refuses.
 pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Drained, Failure> {
-    let endpoint = names::find_own_endpoint(joined, name)?;
+    let endpoint = names::find_own_endpoint(&joined.state(), joined.id, name)?;
     drain_backend_for(joined, endpoint, true, joined.id).await?;
     let state = joined.state();
     let selection = Selection::new(&state);

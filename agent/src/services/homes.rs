@@ -16,15 +16,15 @@ use api::types::MoveRequest;
 use desired::Unreachable;
 use gossip::service::{Home, Selection, Service};
 use gossip::{Body as _, ClusterState, Endpoint, MemberState, NodeId, ServiceId};
+use requests::names;
+use requests::names::find_one_service;
+use requests::plan;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::plan;
 use crate::calls::Caller;
 use crate::clock::until;
 use crate::joined::Joined;
-use crate::names;
-use crate::names::find_one_service;
 use crate::reach::{Host, host};
 
 /// Looks after homes for the life of a membership.

@@ -17,8 +17,8 @@ use gossip::service::{Protocol, PublishMode, PublishedPort, Selection};
 use gossip::{ClusterState, MemberState, NetworkId, NodeId};
 use keeper::in_use::PortInUse;
 use keeper::ports::HostPort;
+use requests::plan::{self, Asker, NetworkRef, Plan, Wanted};
 
-use super::plan::{self, Asker, NetworkRef, Plan, Wanted};
 use crate::calls;
 use crate::joined::Joined;
 use crate::ports::{IN_USE, in_use_here, own};

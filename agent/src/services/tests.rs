@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use allocator::{Allocator, Claim};
 use api::error::Failure;
 use api::types::{NetworkRequest, ServiceOnNetwork, ServiceRequest, SettingsRequest};
 use desired::Unreachable;
@@ -15,6 +16,8 @@ use gossip::{
     Body as _, EndpointBody, EndpointId, Hlc, MacAddr, NodeKey, Passport, Record, Role, SealKey,
     Via,
 };
+use requests::names::find_service;
+use requests::services::list;
 use tempfile::TempDir;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinHandle;
@@ -24,11 +27,9 @@ use tokio_util::task::TaskTracker;
 use overlay::kernel::Kernel;
 
 use super::*;
-use crate::addresses::{Allocator, Claim};
 use crate::clock::unix_ms;
 use crate::endpoints::disputes;
 use crate::joined::{Joined, Underlay};
-use crate::names::find_service;
 use crate::networks;
 use crate::serve;
 use crate::settings;

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use allocator::Addresses;
 use api::error::Failure;
 use api::types::ApplyAnswer;
 use gossip::service::{ServiceBody, ServiceNetwork, ServiceRemoval, Since};
 use gossip::{Body as _, ClusterState, Draft, Hash, NetworkId, NetworkRemoval, NodeId, ServiceId};
+use requests::names;
+use requests::plan::{NetworkRef, Plan, Wanted};
 use tracing::warn;
 
-use super::plan::{NetworkRef, Plan, Wanted};
-use crate::addresses::Addresses;
 use crate::calls::Caller;
 use crate::joined::Joined;
-use crate::names;
 use crate::networks;
 
 /// The caller holds `creating`, and made the plan since. Networks come before what is on them; all else is one write, and if
@@ -167,15 +167,4 @@ fn with_ids(plan: Plan, state: &ClusterState) -> ApplyAnswer {
         }
     }
     answer
-}
-
-impl Plan {
-    /// The plan as people see it.
-    pub(super) fn answer(self, applied: bool) -> ApplyAnswer {
-        let mut notices = self.notices;
-        if applied {
-            notices.extend(self.outcomes);
-        }
-        ApplyAnswer { applied, changes: self.changes, notices }
-    }
 }

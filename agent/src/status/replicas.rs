@@ -4,9 +4,9 @@ use api::types::Problem;
 use desired::Unreachable;
 use gossip::ClusterState;
 use gossip::service::{Ineligible, Selection};
+use requests::names::full_name;
 
 use super::problem;
-use crate::names::full_name;
 
 /// One for each such service.
 pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<Problem> {

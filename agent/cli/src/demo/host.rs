@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use agent::sandbox::{NOT_EXECUTABLE, NOT_FOUND};
 use anyhow::Context;
 use api::client::Client;
 use api::error::{Failure, report};
 use api::types::Status;
 use nix::sched::{CloneFlags, setns};
+use sandbox::{NOT_EXECUTABLE, NOT_FOUND};
 use tokio::time::{Instant, sleep};
 
 use super::{fabric, place};

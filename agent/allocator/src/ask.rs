@@ -1,0 +1,220 @@
+//! Asking owners for part of what they have.
+
+use std::time::Duration;
+
+use api::error::Chain;
+use desired::addresses::{Rings, Space, label, to_holder, to_node};
+use gossip::net::rpc::{self, Request, Response, SpaceRequest};
+use gossip::net::{CallError, WriteError};
+use gossip::{ClusterState, Hash, Member, MemberState, NodeId, RingId, SignedDeed};
+use ipam::{AllocateError, Span};
+use tokio::time::timeout;
+use tracing::info;
+
+use super::give::HEARING;
+use super::{AddressError, Allocator, deeds, reclaim};
+
+impl Allocator {
+    /// Gets space in a ring, or what of `want` others have, from the owner with most, or else the next. `here` says why this
+    /// node's own space did not do in the state that it was `seen` in. What others gave unasked comes first, also if it has come since: they
+    /// would not give it again.
+    pub(super) async fn ask(
+        &self,
+        seen: &ClusterState,
+        ring: RingId,
+        want: Option<Span>,
+        here: Option<&AllocateError>,
+    ) -> Result<(), AddressError> {
+        let copied = self.copy_deeds().await?;
+        let state = self.state();
+        let usable = |state: &ClusterState| {
+            let space = Rings::usable(state, self.id()).space(ring);
+            space.map_or(0, |space| self.owned(&space, None))
+        };
+        if copied || usable(&state) > usable(seen) {
+            return Ok(());
+        }
+        let space = Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
+        let before = self.owned(&space, want);
+        let mut silent = Vec::new();
+        for (owner, free) in self.candidates(&state, &space, want) {
+            match self.ask_one(&state, &space, want, owner).await? {
+                Answer::Deeds(sent) => {
+                    self.keep(&sent).await?;
+                    let state = self.state();
+                    let space =
+                        Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
+                    if self.owned(&space, want) > before {
+                        let (ring, owner) = (label(&state, ring), state.node_name(owner));
+                        info!(%ring, %owner, "got space");
+                        return Ok(());
+                    }
+                }
+                Answer::Nothing => {}
+                Answer::Silence(reason) => {
+                    let name = state.node_name(owner);
+                    silent.push(format!("{name}, which has {} free, {reason}", amount(free)));
+                }
+            }
+        }
+        if silent.is_empty() {
+            return Err(self.full(ring, here));
+        }
+        Err(AddressError::Unreachable { what: what(&state, &space), owners: silent.join("; ") })
+    }
+
+    /// Copies deeds that others sent into this node's own log, if their signatures hold.
+    async fn keep(&self, sent: &[SignedDeed]) -> Result<(), WriteError> {
+        {
+            // this node promises nothing about removed donors meanwhile
+            let _book = self.book.lock().await;
+            let fresh = deeds::provable(&self.state(), self.id(), sent);
+            if !fresh.is_empty() {
+                self.copy(&fresh).await?;
+            }
+        }
+        // what the donor had reclaimed may be on its way yet
+        let parents: Vec<_> = sent.iter().filter_map(|deed| deed.deed.parent).collect();
+        let mut states = self.gossip.state();
+        let heard = states.wait_for(|state| parents.iter().all(|id| deeds::is_known(state, id)));
+        drop(timeout(HEARING, heard).await);
+        Ok(())
+    }
+
+    /// Nobody has anything free.
+    pub(super) fn full(&self, ring: RingId, here: Option<&AllocateError>) -> AddressError {
+        let state = self.state();
+        let Some(space) = Rings::new(&state).space(ring) else {
+            return AddressError::UnknownNetwork;
+        };
+        let (resting, next_ms) = match here {
+            Some(AllocateError::Full { resting, next_ms, .. }) => (*resting, *next_ms),
+            _ => (0, None),
+        };
+        let wait_ms = next_ms.map(|next| next.saturating_sub(self.now_ms()));
+        AddressError::Full {
+            what: what(&state, &space),
+            size: space.capacity(),
+            holders: holders(&state, &space),
+            resting,
+            next_seconds: wait_ms.map(|ms| ms.div_ceil(1000)),
+        }
+    }
+
+    /// Who may have some, most first, each with how much is free as far as this view goes.
+    fn candidates(
+        &self,
+        state: &ClusterState,
+        space: &Space,
+        want: Option<Span>,
+    ) -> Vec<(NodeId, u128)> {
+        let mut owners = space.owners(state);
+        owners.retain(|(owner, free)| {
+            let has_wanted = |want| space.ring.within(want).any(|s| to_node(s.holder) == *owner);
+            *owner != self.id() && want.map_or(*free > 0, has_wanted)
+        });
+        owners
+    }
+
+    async fn ask_one(
+        &self,
+        state: &ClusterState,
+        space: &Space,
+        want: Option<Span>,
+        owner: NodeId,
+    ) -> Result<Answer, AddressError> {
+        let ring = space.id;
+        if !state.nodes.contains_key(&owner) {
+            let pending = reclaim::pending(state, &self.gossip.members().borrow());
+            return Ok(Answer::Silence(format!("was removed from the cluster: {pending}")));
+        }
+        if state.forked.contains_key(&owner) {
+            return Ok(Answer::Silence("is fenced: two machines run with its identity".into()));
+        }
+        let mut known = deeds::known(state, ring, owner, self.id());
+        let theirs = space.ring.within(want.unwrap_or(space.ring.space()));
+        let theirs = theirs.filter(|segment| to_node(segment.holder) == owner);
+        known.extend(theirs.filter_map(|s| Some(Hash::from_bytes(s.tip?.0))).take(MAX_TIPS));
+        let known = known.into_iter().collect();
+        let want = want.map(|span| (span.first(), span.last()));
+        let request = Request::Space(SpaceRequest { ring, want, known });
+        let members = self.gossip.members().borrow().clone();
+        let member = members.0.get(&owner);
+        let alive = member.is_some_and(|member| member.state == MemberState::Alive);
+        let patience = if alive { PATIENCE } else { LITTLE_PATIENCE };
+        Ok(match rpc::call(&self.gossip, owner, &request, patience).await {
+            Ok(Response::Space(Ok(sent))) => Answer::Deeds(sent),
+            Ok(Response::Space(Err(refusal))) => {
+                info!(owner = %state.node_name(owner), ring = %label(state, ring), %refusal, "no space");
+                Answer::Nothing
+            }
+            Ok(_other) => Answer::Silence("does not understand the request".into()),
+            Err(error) => Answer::Silence(silence(&error, member)),
+        })
+    }
+
+    /// How much of the ring, or of `want`, this node owns.
+    fn owned(&self, space: &Space, want: Option<Span>) -> u128 {
+        let mine = to_holder(self.id());
+        let within = space.ring.within(want.unwrap_or(space.ring.space()));
+        let own = within.filter(|segment| segment.holder == mine);
+        own.fold(0, |sum: u128, segment| sum.saturating_add(segment.span.count()))
+    }
+}
+
+/// What came of asking.
+enum Answer {
+    Deeds(Vec<SignedDeed>),
+    Nothing,
+    Silence(String),
+}
+
+fn silence(error: &rpc::RpcError, member: Option<&Member>) -> String {
+    let heard = member.and_then(|member| member.last_heard);
+    let contact = heard.map_or_else(
+        || "never heard of since this agent started".into(),
+        |heard| format!("last heard of {} s ago", heard.elapsed().as_secs()),
+    );
+    let why = match error {
+        // the rest of it is said already
+        rpc::RpcError::Call(CallError::Unreachable { source, .. }) => Chain(source).to_string(),
+        error => Chain(error).to_string(),
+    };
+    format!("cannot be reached ({contact}): {why}")
+}
+
+/// Half of an IPv6 subnet is no number to read.
+fn amount(free: u128) -> String {
+    if free > 1 << 24 { "plenty".into() } else { free.to_string() }
+}
+
+/// A ring as an error names it.
+fn what(state: &ClusterState, space: &Space) -> String {
+    match (space.id, space.subnet) {
+        (RingId::Addresses4(network) | RingId::Addresses6(network), Some(net)) => {
+            let name = state.networks.get(&network).map(|n| n.settings.name.as_str());
+            format!("network {} ({net})", name.unwrap_or("?"))
+        }
+        (RingId::Subnets4, _) => format!("the pool of subnets {}", state.genesis.pool4),
+        (RingId::Subnets6, _) => format!("the pool of subnets {}", state.genesis.ula),
+        _ => "the space of VNIs".into(),
+    }
+}
+
+fn holders(state: &ClusterState, space: &Space) -> String {
+    let mut holders: Vec<_> = space.owners(state).into_iter().map(|(node, _)| node).collect();
+    holders.sort_by_key(|node| state.node_name(*node));
+    let uses = |node: &NodeId| {
+        let used =
+            space.used(state, *node).keys().filter(|i| space.owner(**i) == Some(*node)).count();
+        format!("{} uses {used}", state.node_name(*node))
+    };
+    holders.iter().map(uses).collect::<Vec<_>>().join(", ")
+}
+
+/// How long an owner that answers probes may take to write a deed.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// How long one may take of which nothing is heard.
+const LITTLE_PATIENCE: Duration = Duration::from_secs(1);
+/// Deeds to an owner that it is told of, at most.
+const MAX_TIPS: usize = 64;

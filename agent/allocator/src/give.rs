@@ -1,0 +1,241 @@
+//! Giving away: to who asks, to a second manager when a network is made, and everything when this node leaves.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use desired::addresses::{MANAGER_RINGS, Rings, Space, label, to_holder};
+use gossip::net::rpc::{SpaceRefusal, SpaceRequest};
+use gossip::{ClusterState, MemberState, NetworkId, NodeId, RingId, Role, SignedDeed};
+use ipam::{Piece, Span};
+use tokio::time::timeout;
+use tracing::{debug, info};
+
+use super::deeds::is_known;
+use super::{AddressError, Allocator, deeds};
+
+impl Allocator {
+    /// Answers a node that asks for space. The deeds stand in this node's log, durably, before they are returned. A retry is
+    /// harmless: it gets what the lost answer held.
+    ///
+    /// # Errors
+    /// Nothing is given.
+    pub async fn answer(
+        &self,
+        from: NodeId,
+        request: &SpaceRequest,
+    ) -> Result<Vec<SignedDeed>, SpaceRefusal> {
+        self.hear(request).await;
+        let mut book = self.book.clone().lock_owned().await;
+        let mut state = self.state();
+        if self.require_own_log().is_err() || state.forked.contains_key(&from) {
+            return Err(SpaceRefusal::Fenced);
+        }
+        let member = state.nodes.get(&from);
+        let manager = member.is_some_and(|node| node.role == Role::Manager);
+        if member.is_none() || (MANAGER_RINGS.contains(&request.ring) && !manager) {
+            return Err(SpaceRefusal::NotAManager);
+        }
+        let space = Rings::new(&state).space(request.ring).ok_or(SpaceRefusal::UnknownRing)?;
+        let want = request.want.and_then(|(first, last)| Span::new(first, last));
+        let known: BTreeSet<_> = request.known.iter().copied().collect();
+        let mut given = deeds::unknown_to(&state, request.ring, self.id(), from, &known);
+        let settled = match want {
+            None => !given.is_empty(),
+            Some(want) => {
+                given.iter().any(|d| d.deed.first <= want.first() && want.last() <= d.deed.last)
+            }
+        };
+        if !settled {
+            if has_enough(&state, &space, self.id(), from, want) {
+                return Err(SpaceRefusal::NothingFree);
+            }
+            book.observe(&state, self.now_ms());
+            let pieces = book.give(&state, &space, want, self.now_ms());
+            let fresh = deeds::cut(&state, &self.key, &pieces, from);
+            if !fresh.is_empty() {
+                state = self.give(book, &fresh).await.map_err(|_disk| SpaceRefusal::NotWritten)?;
+                let to = state.node_name(from);
+                info!(ring = %label(&state, request.ring), %to, deeds = fresh.len(), "gave space");
+            }
+            given.extend(fresh);
+        }
+        if given.is_empty() {
+            return Err(SpaceRefusal::NothingFree);
+        }
+        Ok(with_ancestors(&state, given))
+    }
+
+    /// Waits a moment for what the asker knows: the network may be new, or the space have just been given to this node.
+    async fn hear(&self, request: &SpaceRequest) {
+        let mut states = self.gossip.state();
+        let heard = states.wait_for(|state| {
+            Rings::new(state).space(request.ring).is_some()
+                && request.known.iter().all(|deed| is_known(state, deed))
+        });
+        // either way what is known then decides
+        drop(timeout(HEARING, heard).await);
+    }
+
+    /// Gives another manager half of a network that this node has just created, so that two can hand out its addresses. Does
+    /// nothing where there is no other manager.
+    ///
+    /// # Errors
+    /// The deed cannot be written.
+    pub async fn share_new_network(&self, network: NetworkId) -> Result<(), AddressError> {
+        let book = self.book.clone().lock_owned().await;
+        let state = self.state();
+        let known = state.networks.get(&network).ok_or(AddressError::UnknownNetwork)?;
+        let Some(manager) = self.other_manager(&state) else { return Ok(()) };
+        let spaces = Rings::new(&state).of_network(known);
+        let pieces: Vec<_> =
+            spaces.iter().flat_map(|space| book.give(&state, space, None, self.now_ms())).collect();
+        self.give(book, &deeds::cut(&state, &self.key, &pieces, manager)).await?;
+        debug!(network = %known.settings.name, to = %state.node_name(manager), "shared a new network");
+        Ok(())
+    }
+
+    /// Deeds all that this node owns to another manager: it is about to leave, and has no endpoints any more. The virtual
+    /// addresses that it gave to services stay behind with them.
+    ///
+    /// # Errors
+    /// There is no other manager, or the deeds cannot be written.
+    pub async fn give_everything_back(&self) -> Result<(), AddressError> {
+        let book = self.book.clone().lock_owned().await;
+        let state = self.state();
+        self.require_own_log()?;
+        let manager = self.other_manager(&state).ok_or(AddressError::NoManager)?;
+        let mut pieces: Vec<(RingId, Piece)> = Vec::new();
+        for space in Rings::new(&state).all() {
+            // a virtual address stays its service's while the ring shows who gave it
+            let kept = match space.subnet {
+                Some(_) => space.used(&state, self.id()).into_keys().collect(),
+                None => BTreeSet::new(),
+            };
+            for segment in space.ring.spans_of(to_holder(self.id())) {
+                let spans = without(segment.span, &kept).into_iter();
+                pieces.extend(spans.map(|span| (space.id, Piece { span, parent: segment.tip })));
+            }
+        }
+        self.give(book, &deeds::cut(&state, &self.key, &pieces, manager)).await?;
+        info!(to = %state.node_name(manager), deeds = pieces.len(), "gave all addresses back");
+        Ok(())
+    }
+
+    /// A manager beside this node: one that answers, if any does.
+    fn other_manager(&self, state: &ClusterState) -> Option<NodeId> {
+        let members = self.gossip.members().borrow().clone();
+        let standing = |id: &NodeId| members.0.get(id).map_or(MemberState::Unknown, |m| m.state);
+        let trusted = |id: &NodeId| *id != self.id() && !state.forked.contains_key(id);
+        let others = state.managers().map(|node| node.id).filter(trusted);
+        others.min_by_key(|id| (standing(id), *id))
+    }
+}
+
+/// Whether `asker` has so much of a network's addresses that it does not use that `owner` keeps what it has for others. Who
+/// insists on an address gets it while it leaves few of those that it got so.
+fn has_enough(
+    state: &ClusterState,
+    space: &Space,
+    owner: NodeId,
+    asker: NodeId,
+    want: Option<Span>,
+) -> bool {
+    if space.subnet.is_none() {
+        // numbers are for managers, which may have them all
+        return false;
+    }
+    let used = space.used(state, asker);
+    let idle = |span: Span| span.count() - used.range(span.first()..=span.last()).count() as u128;
+    // what is outside the range serves only who wants it in particular
+    let within = if want.is_some() { space.ring.space() } else { space.range };
+    let of_asker = || {
+        let segments = space.ring.spans_of(to_holder(asker));
+        segments.filter_map(|segment| segment.span.intersection(&within))
+    };
+    match want {
+        Some(want) if want.count() > 1 => true,
+        Some(_) => of_asker().filter(|span| span.count() == 1).map(idle).sum::<u128>() >= SPARE,
+        None => {
+            let idle = of_asker().map(idle).fold(0, u128::saturating_add);
+            let owners = space.owners(state).into_iter();
+            let left = owners.filter(|(node, _)| *node == owner).map(|(_, free)| free).sum();
+            idle >= SPARE && idle > left
+        }
+    }
+}
+
+/// How long news may take that the asker has already.
+pub(super) const HEARING: Duration = Duration::from_secs(1);
+/// Addresses of a network that a node may leave idle whatever others have: some are being attached, or rest.
+const SPARE: u128 = 32;
+
+/// A span without some indices.
+pub(super) fn without(span: Span, kept: &BTreeSet<u128>) -> Vec<Span> {
+    let mut spans = Vec::new();
+    let mut first = Some(span.first());
+    for index in kept.range(span.first()..=span.last()) {
+        let before = first.zip(index.checked_sub(1));
+        spans.extend(before.and_then(|(first, last)| Span::new(first, last)));
+        first = index.checked_add(1);
+    }
+    spans.extend(first.and_then(|first| Span::new(first, span.last())));
+    spans
+}
+
+/// Deeds and all their ancestors, each once.
+fn with_ancestors(state: &ClusterState, given: Vec<SignedDeed>) -> Vec<SignedDeed> {
+    let mut seen: BTreeSet<_> = given.iter().map(SignedDeed::id).collect();
+    let mut all = given.clone();
+    for deed in &given {
+        let line = deeds::ancestors(state, deed).into_iter();
+        all.extend(line.filter(|ancestor| seen.insert(ancestor.id())));
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::Cluster;
+
+    #[test]
+    fn who_asks_in_a_loop_leaves_half_and_who_uses_what_it_has_gets_the_last() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let (owner, asker) = (cluster.node(0), cluster.node(2));
+        let enough = |cluster: &Cluster, want: Option<u128>| {
+            let space = Rings::new(&cluster.state).space(RingId::Addresses4(app)).expect("a ring");
+            has_enough(&cluster.state, &space, owner, asker, want.map(Span::one))
+        };
+        assert!(!enough(&cluster, None));
+        cluster.deed(0, 2, app, (128, 254));
+        assert!(enough(&cluster, None));
+        for n in 0..120 {
+            cluster.endpoint(2, app, &format!("e{n}"), &format!("10.0.0.{}", 128 + n));
+        }
+        assert!(!enough(&cluster, None), "it uses most of that");
+
+        // One address after the other.
+        for n in 2..34 {
+            assert!(!enough(&cluster, Some(n)), "{n}");
+            cluster.deed(0, 2, app, (n, n));
+        }
+        assert!(enough(&cluster, Some(34)));
+        let space = Rings::new(&cluster.state).space(RingId::Addresses4(app)).expect("a ring");
+        let all = Some(space.ring.space());
+        assert!(has_enough(&cluster.state, &space, owner, cluster.node(1), all), "all at once");
+    }
+
+    #[test]
+    fn a_span_falls_apart_at_what_is_kept() {
+        let span = |first, last| Span::new(first, last).expect("first <= last");
+        let rest = |kept: &[u128]| without(span(2, 9), &kept.iter().copied().collect());
+        assert_eq!(rest(&[]), [span(2, 9)]);
+        assert_eq!(rest(&[1, 5, 10]), [span(2, 4), span(6, 9)]);
+        assert_eq!(rest(&[2, 3, 9]), [span(4, 8)]);
+        assert_eq!(rest(&[2, 3, 4, 5, 6, 7, 8, 9]), []);
+        let all = span(0, u128::MAX);
+        let ends = without(all, &BTreeSet::from([0, u128::MAX]));
+        assert_eq!(ends, [span(1, u128::MAX - 1)]);
+    }
+}

@@ -1,0 +1,175 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod ask;
+mod book;
+mod deeds;
+mod error;
+mod give;
+mod propose;
+mod reclaim;
+mod reserved;
+mod status;
+mod take;
+mod vips;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use desired::addresses::{MANAGER_RINGS, Rings, to_holder};
+use gossip::net::{Handle, WriteError};
+use gossip::{Body as _, ClusterState, NodeId, NodeKey, OwnLog, Role, SignedDeed};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tracing::{debug, info, warn};
+
+pub use error::AddressError;
+pub use reserved::Reserved;
+pub use status::ring_status;
+pub use take::{Addresses, Avoid, Claim, Numbers, Wanted};
+
+pub use propose::proposed;
+
+use book::Book;
+use reclaim::Reclaiming;
+
+/// This node's part in every ring.
+#[derive(Debug)]
+pub struct Allocator {
+    gossip: Handle,
+    key: NodeKey,
+    started: Instant,
+    /// Locked from choosing to the promise or the durable deed; never while another node is asked.
+    book: Arc<Mutex<Book>>,
+}
+
+impl Allocator {
+    /// The allocator of the node with this key.
+    pub fn new(gossip: Handle, key: NodeKey) -> Self {
+        let book = Arc::new(Mutex::new(Book::new(key.id())));
+        Self { gossip, key, started: Instant::now(), book }
+    }
+
+    /// Keeps the book, copies deeds to this node into its own log, does its part in taking back what removed nodes held, and on a manager gets
+    /// a share of VNIs and subnets.
+    /// Runs for the life of a membership.
+    pub async fn run(self: Arc<Self>) {
+        let (mut states, mut own_log) = (self.gossip.state(), self.gossip.own_log());
+        let (mut failing, mut reclaiming) = (false, Reclaiming::default());
+        loop {
+            let state = {
+                let mut book = self.book.lock().await;
+                // not an older one than the last taker's
+                let state = states.borrow_and_update().clone();
+                book.observe(&state, self.now_ms());
+                state
+            };
+            let kept = self.keep_up(&state, &mut reclaiming).await;
+            match &kept {
+                Err(error) if !failing => {
+                    warn!(error = %api::error::Chain(error), "this node's addresses are not all as they should be");
+                }
+                Ok(()) if failing => info!("this node's addresses are as they should be"),
+                _ => {}
+            }
+            failing = kept.is_err();
+            tokio::select! {
+                // cancel-safe: a watch; what changed meanwhile is seen at the next turn
+                changed = states.changed() => if changed.is_err() { return },
+                // cancel-safe: a watch
+                changed = own_log.changed() => if changed.is_err() { return },
+                // cancel-safe: a timer made anew each turn
+                () = tokio::time::sleep(RETRY), if failing => {}
+            }
+        }
+    }
+
+    async fn keep_up(
+        &self,
+        state: &ClusterState,
+        reclaiming: &mut Reclaiming,
+    ) -> Result<(), AddressError> {
+        if self.require_own_log().is_err() {
+            // this is called again when that is over
+            return Ok(());
+        }
+        self.copy_deeds().await?;
+        self.reclaim(reclaiming).await?;
+        let manager = state.nodes.get(&self.id()).is_some_and(|node| node.role == Role::Manager);
+        if !manager {
+            return Ok(());
+        }
+        let rings = Rings::new(state);
+        for ring in MANAGER_RINGS {
+            let holder = to_holder(self.id());
+            let lacking =
+                rings.space(ring).is_some_and(|s| s.ring.spans_of(holder).next().is_none());
+            if lacking {
+                self.ask(state, ring, None, None).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the deeds by which this node has anything into its own log: only then may it use that. Says whether any was missing.
+    async fn copy_deeds(&self) -> Result<bool, WriteError> {
+        // this node promises nothing about removed donors meanwhile
+        let _book = self.book.lock().await;
+        let copies = deeds::to_copy(&self.state(), self.id());
+        if !copies.is_empty() {
+            debug!(deeds = copies.len(), "copying deeds to this node");
+            self.copy(&copies).await?;
+        }
+        Ok(!copies.is_empty())
+    }
+
+    /// Refuses to hand anything out while this node does not know all that it has, or another machine hands out the same.
+    fn require_own_log(&self) -> Result<(), AddressError> {
+        match *self.gossip.own_log().borrow() {
+            OwnLog::Current => Ok(()),
+            OwnLog::Asking => Err(AddressError::Asking),
+            OwnLog::Contested => Err(AddressError::Forked),
+        }
+    }
+
+    fn id(&self) -> NodeId {
+        self.key.id()
+    }
+
+    fn state(&self) -> Arc<ClusterState> {
+        self.gossip.state().borrow().clone()
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Copies deeds into this node's log.
+    async fn copy(&self, deeds: &[SignedDeed]) -> Result<(), WriteError> {
+        self.gossip.write(deeds.iter().map(SignedDeed::draft).collect()).await.map(drop)
+    }
+
+    /// Writes deeds of this node, and only then lets go of the book: also when whoever asked for them has gone. Two deeds cut
+    /// from one parent for one index would be a fork.
+    async fn give(
+        &self,
+        book: OwnedMutexGuard<Book>,
+        deeds: &[SignedDeed],
+    ) -> Result<Arc<ClusterState>, WriteError> {
+        let drafts = deeds.iter().map(SignedDeed::draft).collect();
+        let gossip = self.gossip.clone();
+        let write = tokio::spawn(async move {
+            let written = gossip.write(drafts).await;
+            drop(book);
+            written
+        });
+        match write.await {
+            Ok(written) => written,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // the runtime ends, and with it whoever waits here
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+/// How long until what failed is tried again, if nothing changes meanwhile.
+const RETRY: Duration = Duration::from_secs(5);

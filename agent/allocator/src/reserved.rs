@@ -1,0 +1,35 @@
+//! Addresses that wait for their endpoint.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use gossip::NetworkId;
+
+use super::Addresses;
+
+/// Addresses that Docker has asked for, until an endpoint has them or they are let go. After a while they are anybody's.
+#[derive(Debug, Default)]
+pub struct Reserved(Mutex<BTreeMap<(NetworkId, IpAddr), (Instant, Addresses)>>);
+
+impl Reserved {
+    /// Keeps what was taken until an endpoint asks for that address.
+    pub fn keep(&self, network: NetworkId, address: IpAddr, addresses: Addresses) {
+        let mut all = self.lock();
+        all.retain(|_, (since, _)| since.elapsed() < UNUSED);
+        all.insert((network, address), (Instant::now(), addresses));
+    }
+
+    /// Gives that up, if it was kept.
+    pub fn take(&self, network: NetworkId, address: IpAddr) -> Option<Addresses> {
+        self.lock().remove(&(network, address)).map(|(_, addresses)| addresses)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(NetworkId, IpAddr), (Instant, Addresses)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// How long an address may wait for its endpoint, which comes within the same request to Docker.
+const UNUSED: Duration = Duration::from_secs(120);

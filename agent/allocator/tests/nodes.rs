@@ -1,0 +1,522 @@
+//! Nodes on loopback, with real gossip between them, take, ask for and give addresses.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use allocator::{AddressError, Addresses, Allocator, Claim, Wanted};
+use desired::addresses::{Rings, claim_states, vips_on};
+use gossip::genesis::{self, GenesisParams};
+use gossip::net::rpc::{Request, Response, SpaceRefusal, SpaceRequest};
+use gossip::net::{self, Config, Handle, Identity, RpcCall, Socket};
+use gossip::service::{ServiceBody, ServiceNetwork, ServiceSpec, Since};
+use gossip::{
+    Body as _, ClusterState, Draft, EndpointBody, EndpointId, Fork, Hlc, LiveSet, MacAddr,
+    NetworkBody, NetworkId, NetworkSettings, NodeId, NodeKey, OwnLog, Passport, Record, RingId,
+    Role, SealKey, ServiceId, Stamp, Via,
+};
+use ipnet::Ipv4Net;
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+struct Node {
+    gossip: Handle,
+    addresses: Arc<Allocator>,
+    advertise: SocketAddr,
+    cancel: CancellationToken,
+    task: JoinHandle<Result<(), net::NetError>>,
+    keeps_up: JoinHandle<Option<()>>,
+    _dir: TempDir,
+}
+
+impl Node {
+    async fn first() -> Self {
+        let identity = identity();
+        let recovery = NodeKey::from_seed([9; 32]).public();
+        let params = GenesisParams::new("test", recovery, rand::random());
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+        let now = Hlc::from_unix_ms(since.as_millis() as u64);
+        let (record, _) = genesis::create(params, &identity.key, now).expect("a short name");
+        Self::start(0, identity, Passport(vec![record.clone()]), vec![record], vec![]).await
+    }
+
+    /// Another member, let in by this one.
+    async fn admit(&self, number: u8, role: Role) -> Self {
+        let identity = identity();
+        let admitted = self.gossip.admit(identity.key.public(), role, Via::Approval).await;
+        let admitted = admitted.expect("a manager admits");
+        let contacts = vec![self.advertise];
+        Self::start(number, identity, admitted.passport, admitted.records, contacts).await
+    }
+
+    async fn start(
+        number: u8,
+        identity: Identity,
+        passport: Passport,
+        records: Vec<Record>,
+        contacts: Vec<SocketAddr>,
+    ) -> Self {
+        let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
+        let listen = (Ipv4Addr::LOCALHOST, 0).into();
+        let socket = Socket::bind(listen, &identity).expect("a free port");
+        let advertise = socket.local_addr();
+        let (rpc, calls) = mpsc::channel(16);
+        let key = identity.key.clone();
+        let config = Config {
+            socket,
+            identity,
+            passport,
+            records,
+            disk: dir.path().join("cluster.redb"),
+            witness: dir.path().join("own-log"),
+            boot: Some([1; 16]),
+            name: format!("host{number}"),
+            advertise,
+            others: Vec::new(),
+            contacts,
+            version: "0.0.0".into(),
+            rpc,
+        };
+        let cancel = CancellationToken::new();
+        let (gossip, task) = net::start(config, cancel.clone()).await.expect("a good disk");
+        let addresses = Arc::new(Allocator::new(gossip.clone(), key));
+        tokio::spawn(serve(addresses.clone(), calls));
+        let keeps_up =
+            tokio::spawn(cancel.clone().run_until_cancelled_owned(addresses.clone().run()));
+        Self { gossip, addresses, advertise, cancel, task, keeps_up, _dir: dir }
+    }
+
+    async fn stop(self) {
+        self.cancel.cancel();
+        self.task.await.expect("no panic").expect("a good disk");
+    }
+
+    fn id(&self) -> NodeId {
+        self.gossip.id()
+    }
+
+    fn state(&self) -> Arc<ClusterState> {
+        self.gossip.state().borrow().clone()
+    }
+
+    async fn sees(&self, what: &str, condition: impl Fn(&ClusterState) -> bool) {
+        let mut states = self.gossip.state();
+        let seen = async {
+            loop {
+                // conditions look at the state themselves: not while it is borrowed
+                let state = states.borrow_and_update().clone();
+                if condition(&state) {
+                    return;
+                }
+                states.changed().await.expect("gossip runs");
+            }
+        };
+        assert!(timeout(PATIENCE, seen).await.is_ok(), "in vain: {what}");
+    }
+
+    /// Creates a network and shares it with another manager.
+    async fn network(&self, name: &str, subnet4: &str) -> NetworkId {
+        let numbers = self.addresses.take_numbers(&Wanted::default()).await.expect("free numbers");
+        let body = NetworkBody {
+            creator: self.id(),
+            driver: "overlay".into(),
+            subnet4: Some(subnet4.parse::<Ipv4Net>().expect("a subnet")),
+            subnet6: None,
+            vni: numbers.vni,
+            encrypted: false,
+            internal: false,
+            nonce: rand::random(),
+            plan: Default::default(),
+            mode: String::new(),
+        };
+        let network = body.id();
+        let settings = NetworkSettings::new(network, name, self.id());
+        self.gossip.write(vec![body.draft(), settings.draft()]).await.expect("a good disk");
+        self.addresses.share_new_network(network).await.expect("a good disk");
+        network
+    }
+
+    async fn take(&self, network: NetworkId, wanted: &[IpAddr]) -> Result<Addresses, AddressError> {
+        let name = None;
+        self.addresses.take_addresses(&Claim { network, name, wanted }).await
+    }
+
+    /// Takes an address and writes the endpoint's record.
+    async fn attach(
+        &self,
+        network: NetworkId,
+        wanted: &[IpAddr],
+    ) -> Result<Ipv4Addr, AddressError> {
+        let taken = self.take(network, wanted).await?;
+        let body = EndpointBody {
+            id: EndpointId::from_bytes(rand::random()),
+            network,
+            name: None,
+            aliases: Vec::new(),
+            mac: MacAddr(rand::random()),
+            ipv4: taken.ipv4,
+            ipv6: taken.ipv6,
+            labels: Default::default(),
+            service: None,
+            ports: Vec::new(),
+        };
+        self.gossip.write(vec![body.draft()]).await.expect("a good disk");
+        Ok(taken.ipv4.expect("an IPv4 network"))
+    }
+
+    /// Takes a virtual address and writes the service.
+    async fn serve(
+        &self,
+        network: NetworkId,
+        name: &str,
+        wanted: &[IpAddr],
+    ) -> Result<(ServiceId, Ipv4Addr), AddressError> {
+        let taken = self.addresses.take_vips(network, &[(name, wanted)]).await;
+        let taken = taken.map_err(|(_, error)| error)?.remove(0);
+        let vips = ServiceNetwork { vip4: taken.ipv4, ..ServiceNetwork::default() };
+        let body = ServiceBody {
+            id: ServiceId::from_bytes(rand::random()),
+            revision: 1,
+            requested_by: self.id(),
+            spec: ServiceSpec::new(name),
+            networks: [(network, vips)].into(),
+            nodes: BTreeSet::new(),
+            since: Since::default(),
+        };
+        self.gossip.write(vec![body.draft()]).await.expect("a good disk");
+        Ok((body.id, taken.ipv4.expect("an IPv4 network")))
+    }
+
+    /// How many virtual addresses of a network are held, and how many are not.
+    fn vips(&self, network: NetworkId) -> (usize, usize) {
+        let state = self.state();
+        let standings = vips_on(&state, &Rings::new(&state), &state.networks[&network]);
+        let held = standings.values().filter(|standing| standing.counts()).count();
+        (held, standings.len() - held)
+    }
+
+    /// How much of a ring it has; nothing of one that it does not know yet.
+    fn owned(&self, ring: RingId) -> u128 {
+        let state = self.state();
+        let Some(space) = Rings::new(&state).space(ring) else { return 0 };
+        let holder = ipam::Holder(*self.id().as_bytes());
+        space.ring.spans_of(holder).map(|segment| segment.span.count()).sum()
+    }
+}
+
+fn identity() -> Identity {
+    let key = NodeKey::from_seed(rand::random());
+    Identity { key, seal: SealKey::from_bytes(rand::random()) }
+}
+
+async fn serve(addresses: Arc<Allocator>, mut calls: mpsc::Receiver<RpcCall>) {
+    while let Some(call) = calls.recv().await {
+        let addresses = addresses.clone();
+        tokio::spawn(async move {
+            let answer = match Request::decode(&call.request) {
+                Ok(Request::Space(wish)) => {
+                    Response::Space(addresses.answer(call.from, &wish).await)
+                }
+                Ok(Request::Command(_)) | Err(_) => Response::Unknown,
+            };
+            let _ = call.reply.send(answer.encode());
+        });
+    }
+}
+
+/// Two managers and two workers.
+async fn cluster() -> [Node; 4] {
+    let first = Node::first().await;
+    let second = first.admit(1, Role::Manager).await;
+    let workers = [first.admit(2, Role::Worker).await, first.admit(3, Role::Worker).await];
+    let [third, fourth] = workers;
+    let nodes = [first, second, third, fourth];
+    for node in &nodes {
+        let facts = |s: &ClusterState| s.nodes.values().filter(|n| n.facts.is_some()).count();
+        node.sees("every member", |state| facts(state) == nodes.len()).await;
+    }
+    nodes
+}
+
+#[tokio::test]
+async fn what_was_given_unasked_is_used_at_once() {
+    let nodes = cluster().await;
+    // it is busy with something else
+    nodes[1].keeps_up.abort();
+    let app = nodes[0].network("app", "10.0.0.0/24").await;
+    nodes[1].sees("its share", |_| nodes[1].owned(RingId::Addresses4(app)) > 0).await;
+    nodes[1].attach(app, &[]).await.expect("it has half of all");
+    for node in nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_slash_29_is_filled_to_the_last_address_by_nodes_that_ask_each_other() {
+    let nodes = cluster().await;
+    let app = nodes[0].network("app", "10.0.0.0/29").await;
+    for node in &nodes {
+        node.sees("the network", |state| state.networks.contains_key(&app)).await;
+    }
+    nodes[1].sees("its share", |_| nodes[1].owned(RingId::Addresses4(app)) > 0).await;
+
+    let mut got = BTreeSet::new();
+    for taker in [2, 3, 2, 1, 3] {
+        let address = nodes[taker].attach(app, &[]).await.expect("one is left");
+        assert!(got.insert(address), "{address} twice");
+    }
+
+    assert_eq!(got, (2..=6).map(|n| Ipv4Addr::new(10, 0, 0, n)).collect());
+    nodes[0].sees("all endpoints", |state| state.endpoints.len() == 5).await;
+    let error = nodes[0].attach(app, &[]).await.expect_err("none is left");
+    assert_eq!(error.code(), "no_space");
+    let text = error.to_string();
+    assert!(text.starts_with("network app (10.0.0.0/29) is full: 5 in all, "), "{text}");
+    assert!(text.contains("host2 uses 2") && text.contains("host3 uses 2"), "{text}");
+    for node in &nodes {
+        node.sees("everybody holds what they use", |state| {
+            let standings = claim_states(state);
+            standings.len() == 5 && standings.values().all(|standing| standing.counts())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn takers_at_one_moment_get_different_addresses() {
+    let nodes = cluster().await;
+    let app = nodes[0].network("app", "10.0.0.0/24").await;
+    nodes[2].sees("the network", |state| state.networks.contains_key(&app)).await;
+
+    let takers: Vec<_> =
+        (0..20).map(|n| nodes[if n % 2 == 0 { 0 } else { 2 }].take(app, &[])).collect();
+    let taken: Vec<_> = futures_util::future::join_all(takers).await;
+
+    let addresses: BTreeSet<_> = taken.iter().map(|t| t.as_ref().expect("plenty").ipv4).collect();
+    assert_eq!(addresses.len(), 20);
+}
+
+#[tokio::test]
+async fn a_request_that_is_repeated_gets_what_the_lost_answer_held() {
+    let [owner, _, asker, _] = cluster().await;
+    let app = owner.network("app", "10.0.0.0/24").await;
+    let ring = RingId::Addresses4(app);
+    let ask = |known| SpaceRequest { ring, want: None, known };
+    let before = owner.owned(ring);
+
+    let first = owner.addresses.answer(asker.id(), &ask(vec![])).await.expect("free");
+    let left = owner.owned(ring);
+    let second = owner.addresses.answer(asker.id(), &ask(vec![])).await.expect("the same");
+
+    assert!(left < before);
+    assert_eq!((owner.owned(ring), &second), (left, &first));
+    let known: Vec<_> = first.iter().map(|deed| deed.id()).collect();
+    let third = owner.addresses.answer(asker.id(), &ask(known)).await;
+    assert_eq!(third, Err(SpaceRefusal::NothingFree), "it uses nothing of what it knows to have");
+    assert_eq!(owner.owned(ring), left);
+}
+
+#[tokio::test]
+async fn numbers_are_for_managers_and_nobody_gives_of_what_it_does_not_know() {
+    let [owner, _, worker, _] = cluster().await;
+    let ask = |ring| SpaceRequest { ring, want: None, known: vec![] };
+    let answer = owner.addresses.answer(worker.id(), &ask(RingId::Vnis)).await;
+    assert_eq!(answer, Err(SpaceRefusal::NotAManager));
+    let unknown = RingId::Addresses4(NetworkId::from_bytes([7; 16]));
+    let answer = owner.addresses.answer(worker.id(), &ask(unknown)).await;
+    assert_eq!(answer, Err(SpaceRefusal::UnknownRing));
+    let stranger = NodeId::from_bytes([7; 16]);
+    let answer = owner.addresses.answer(stranger, &ask(RingId::Subnets4)).await;
+    assert_eq!(answer, Err(SpaceRefusal::NotAManager));
+}
+
+#[tokio::test]
+async fn a_wanted_address_comes_from_its_owner_and_a_used_one_does_not() {
+    let nodes = cluster().await;
+    let app = nodes[0].network("app", "10.0.0.0/24").await;
+    nodes[2].sees("the network", |state| state.networks.contains_key(&app)).await;
+    let wanted = [IpAddr::from([10, 0, 0, 2])];
+
+    assert_eq!(nodes[2].attach(app, &wanted).await.expect("free"), Ipv4Addr::new(10, 0, 0, 2));
+
+    let error = nodes[2].attach(app, &wanted).await.expect_err("taken");
+    assert_eq!(error.code(), "address_in_use");
+    nodes[0].sees("the endpoint", |state| state.endpoints.len() == 1).await;
+    let error = nodes[0].attach(app, &wanted).await.expect_err("taken");
+    assert!(error.to_string().ends_with("on host2"), "{error}");
+    let copied = nodes[2]
+        .state()
+        .deeds
+        .values()
+        .all(|deed| deed.signed.deed.to != nodes[2].id() || deed.logs.contains(&nodes[2].id()));
+    assert!(copied, "deeds to a node stand in its own log");
+}
+
+#[tokio::test]
+async fn services_and_endpoints_never_get_the_same_address() {
+    let nodes = cluster().await;
+    let app = nodes[0].network("app", "10.0.0.0/29").await;
+    for node in &nodes {
+        node.sees("the network", |state| state.networks.contains_key(&app)).await;
+    }
+    nodes[1].sees("its share", |_| nodes[1].owned(RingId::Addresses4(app)) > 0).await;
+
+    let (web, first) = nodes[0].serve(app, "web", &[]).await.expect("free");
+    let wanted = IpAddr::from([10, 0, 0, 3]);
+    let (_, second) = nodes[1].serve(app, "db", &[wanted]).await.expect("asked from its owner");
+    assert_eq!(IpAddr::from(second), wanted);
+    let mut got = BTreeSet::from([first, second]);
+    for taker in [2, 3, 0] {
+        let address = nodes[taker].attach(app, &[]).await.expect("one is left");
+        assert!(got.insert(address), "{address} twice");
+    }
+    assert_eq!(got, (2..=6).map(|n| Ipv4Addr::new(10, 0, 0, n)).collect());
+    for node in &nodes {
+        node.sees("two services and three endpoints, all of them held", |state| {
+            let endpoints = claim_states(state);
+            let held = endpoints.values().filter(|standing| standing.counts()).count();
+            state.services.len() == 2 && held == 3 && node.vips(app) == (2, 0)
+        })
+        .await;
+    }
+    let error = nodes[1].serve(app, "more", &[]).await.expect_err("none is left");
+    assert_eq!(error.code(), "no_space");
+    let error = nodes[2].attach(app, &[first.into()]).await.expect_err("taken");
+    assert_eq!(error.to_string(), format!("{first} is in use on network app by service web"));
+
+    // what the other manager writes of it changes nothing about whose address it is
+    let state = nodes[1].state();
+    let service = &state.services[&web];
+    let spec = ServiceSpec { local_first: true, ..service.body.spec.clone() };
+    let update = service.next(spec, service.body.networks.clone());
+    nodes[1].gossip.write(vec![update.draft()]).await.expect("a good disk");
+    nodes[0].sees("the update", |state| state.services[&web].body.revision == 2).await;
+    assert_eq!(nodes[0].vips(app), (2, 0));
+}
+
+#[tokio::test]
+async fn a_manager_that_leaves_leaves_its_services_their_addresses() {
+    let [first, second, ..] = cluster().await;
+    let app = first.network("app", "10.0.0.0/24").await;
+    second.sees("the network", |state| state.networks.contains_key(&app)).await;
+    let (_, vip) = first.serve(app, "web", &[]).await.expect("free");
+
+    first.addresses.give_everything_back().await.expect("a manager is there");
+    first.gossip.remove(first.id()).await.expect("a good disk");
+
+    second.sees("that it has left", |state| !state.nodes.contains_key(&first.id())).await;
+    second.sees("all of it but one", |_| second.owned(RingId::Addresses4(app)) == 255).await;
+    assert_eq!(second.vips(app), (1, 0));
+    let error = second.attach(app, &[vip.into()]).await.expect_err("taken");
+    assert_eq!(error.code(), "address_in_use");
+}
+
+#[tokio::test]
+async fn a_new_manager_gets_numbers_and_uses_them_while_the_first_is_away() {
+    let [first, second, ..] = cluster().await;
+    for ring in [RingId::Vnis, RingId::Subnets4, RingId::Subnets6] {
+        second.sees("its share", |_| second.owned(ring) > 0).await;
+    }
+    let wanted = Wanted { subnet4: true, subnet6: true, ..Wanted::default() };
+    let here = first.addresses.take_numbers(&wanted).await.expect("free");
+    first.stop().await;
+
+    let there = second.addresses.take_numbers(&wanted).await.expect("free, without asking");
+
+    assert_ne!(here.vni, there.vni);
+    assert_ne!((here.subnet4, here.subnet6), (there.subnet4, there.subnet6));
+    assert!(there.subnet4.is_some() && there.subnet6.is_some());
+}
+
+#[tokio::test]
+async fn without_its_owners_a_node_with_a_share_goes_on_and_another_fails_at_once() {
+    let [first, second, with_share, without] = cluster().await;
+    let app = first.network("app", "10.0.0.0/24").await;
+    for node in [&with_share, &without] {
+        node.sees("the network", |state| state.networks.contains_key(&app)).await;
+    }
+    with_share.attach(app, &[]).await.expect("its first");
+    without
+        .sees("who owns what", |state| {
+            let space = Rings::new(state).space(RingId::Addresses4(app)).expect("a ring");
+            space.owners(state).len() == 3
+        })
+        .await;
+    first.stop().await;
+    second.stop().await;
+    with_share.attach(app, &[]).await.expect("one of its own share");
+    with_share.stop().await;
+
+    let begun = Instant::now();
+    let error = without.attach(app, &[]).await.expect_err("nobody answers");
+
+    assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
+    assert_eq!(error.code(), "owner_unreachable");
+    let text = error.to_string();
+    for owner in ["host0, which has", "host1, which has", "host2, which has", "(last heard of"] {
+        assert!(text.contains(owner), "{owner}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_leaves_gives_everything_to_a_manager() {
+    let [first, second, worker, _] = cluster().await;
+    let app = first.network("app", "10.0.0.0/24").await;
+    worker.sees("the network", |state| state.networks.contains_key(&app)).await;
+    drop(worker.take(app, &[]).await.expect("free"));
+    let ring = RingId::Addresses4(app);
+    assert!(worker.owned(ring) > 0);
+
+    worker.addresses.give_everything_back().await.expect("a manager is there");
+
+    assert_eq!(worker.owned(ring), 0);
+    first.sees("that two own all of it", |_| first.owned(ring) + second.owned(ring) == 256).await;
+    let taken = first.take(app, &[]).await.expect("free");
+    assert!(taken.ipv4.is_some());
+}
+
+/// How long to wait for what gossip brings.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+#[tokio::test]
+async fn a_node_that_two_machines_run_as_neither_takes_nor_gives() {
+    let first = Node::first().await;
+    let identity = identity();
+    let key = identity.key.clone();
+    let admitted = first.gossip.admit(key.public(), Role::Manager, Via::Approval).await;
+    let admitted = admitted.expect("a manager admits");
+    let contacts = vec![first.advertise];
+    let twin = Node::start(1, identity, admitted.passport, admitted.records, contacts).await;
+    twin.sees("its share of numbers", |_| twin.owned(RingId::Vnis) > 0).await;
+    let app = twin.network("app", "10.0.0.0/24").await;
+    let ring = RingId::Addresses4(app);
+    first.sees("its share", |_| first.owned(ring) > 0).await;
+    let own = twin.attach(app, &[]).await.expect("free");
+    let [one, other] = [1, 2].map(|value| {
+        let draft = Draft { kind: 900, key: vec![], value: Some(vec![value]) };
+        let stamp = Stamp { epoch: 1, version: 1_000, hlc: Hlc(1) };
+        LiveSet::default().sign(&key, stamp, &draft).expect("short")
+    });
+    let proof = Fork::of(&one, &other).expect("two records for one place");
+    first.gossip.write(vec![proof.draft()]).await.expect("a good disk");
+    let mut own_log = twin.gossip.own_log();
+    let fenced = own_log.wait_for(|own| *own == OwnLog::Contested);
+    assert!(timeout(PATIENCE, fenced).await.is_ok(), "it hears of it");
+
+    let taken = twin.take(app, &[]).await;
+    assert!(matches!(taken, Err(AddressError::Forked)), "{taken:?}");
+    let request = SpaceRequest { ring, want: None, known: Vec::new() };
+    for (giver, asker) in [(&twin, &first), (&first, &twin)] {
+        let refused = giver.addresses.answer(asker.id(), &request).await;
+        assert_eq!(refused, Err(SpaceRefusal::Fenced));
+    }
+    let wanted = IpAddr::from(Ipv4Addr::from(u32::from(own) + 1));
+    let refused = first.take(app, &[wanted]).await.expect_err("the twin has it").to_string();
+    assert!(refused.contains("two machines"), "{refused}");
+    // What it has stands.
+    first.sees("its endpoint", |state| state.endpoints.len() == 1).await;
+}

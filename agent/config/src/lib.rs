@@ -1,0 +1,326 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod environment;
+mod flags;
+pub mod logging;
+mod values;
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use dns::TransferKey;
+use dns::server::HOST_ADDRESS;
+use serde::Deserialize;
+
+use environment::Environment;
+pub use flags::Flags;
+pub use values::{
+    Advertise, AdvertiseHost, AdvertisedPlace, Firewall, Listen, LogFormat, ParseValueError,
+    Wireguard,
+};
+
+/// Everything the agent can be told at its start.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Config {
+    /// The configuration file that was read, if there was one.
+    #[serde(skip)]
+    pub config: Option<PathBuf>,
+    /// What must outlive a reboot: keys, records, the local store.
+    pub data_dir: PathBuf,
+    /// Sockets, mounted namespaces, the keeper's log.
+    pub run_dir: PathBuf,
+    /// Where gossip listens; the wildcard address of the cluster's family by default.
+    pub listen: Option<Listen>,
+    /// What other nodes reach this one by; worked out from the routes by default.
+    pub advertise: Option<Advertise>,
+    /// Where metrics are served besides the API's socket, if they are.
+    pub metrics_listen: Option<SocketAddr>,
+    /// This node's name, a label; the host's name by default.
+    pub name: Option<String>,
+    /// Members to join, `IP[:port]` or `name[:port]`; empty if the agent waits for `overlayd init` or `join`.
+    pub join: Vec<String>,
+    /// The token to join with (`OVERLAYD_TOKEN`).
+    #[serde(skip)]
+    pub token: Option<Token>,
+    /// A file that holds the token to join with.
+    pub token_file: Option<PathBuf>,
+    /// Whether a node without an identity makes a cluster of its own.
+    pub init_if_alone: bool,
+    /// UDP ports.
+    pub ports: Ports,
+    /// Names.
+    pub dns: Dns,
+    /// The log.
+    pub log: Log,
+    /// What to do about other firewalls.
+    pub firewall: Firewall,
+    /// What encrypts networks.
+    pub wireguard: Wireguard,
+    /// How to work with Docker.
+    pub docker: Docker,
+}
+
+/// UDP ports. Gossip's is this node's; the others are the cluster's, and set at `init` only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default = "ports")]
+pub struct Ports {
+    /// Gossip, sync and RPC.
+    pub gossip: u16,
+    /// Plain VXLAN.
+    pub vxlan: u16,
+    /// WireGuard.
+    pub wireguard: u16,
+    /// VXLAN inside WireGuard.
+    pub encrypted: u16,
+}
+
+/// Settings of names.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default = "dns")]
+pub struct Dns {
+    /// Name servers for what is not ours; empty means the host's.
+    #[serde(deserialize_with = "values::upstreams")]
+    pub upstreams: Vec<SocketAddr>,
+    /// Seconds that an answer lives.
+    pub ttl: u32,
+    /// Where this host's own programs are answered, if they are.
+    #[serde(deserialize_with = "values::dns_listen")]
+    pub listen: Option<SocketAddr>,
+    /// Keys of name servers that may copy the domain from there.
+    pub transfer_keys: Vec<TransferKey>,
+}
+
+/// Settings for Docker.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default = "docker")]
+pub struct Docker {
+    // both are read by `Config::docker_plugin`
+    enabled: Option<bool>,
+    plugin_socket: Option<PathBuf>,
+    /// Docker's own socket.
+    pub socket: PathBuf,
+}
+
+/// Settings of the log.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default = "log")]
+pub struct Log {
+    /// `error`, `warn`, `info`, `debug`, `trace`, or a filter such as `info,gossip=debug`.
+    pub level: String,
+    /// Text or JSON.
+    pub format: LogFormat,
+}
+
+/// A token, printed as `[redacted]`.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token(pub String);
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("[redacted]")
+    }
+}
+
+/// Why there is no configuration. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// The file that was asked for cannot be read.
+    #[error("cannot read {}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: std::io::Error,
+    },
+    /// The file is not what it should be.
+    #[error("{}:{line}:{column}: {reason}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// From 1; 0 if unknown.
+        line: u64,
+        /// From 1; 0 if unknown.
+        column: u64,
+        /// What is wrong there.
+        reason: String,
+    },
+    /// An environment variable is not what it should be.
+    #[error("{variable}={value:?}: {reason}")]
+    Environment {
+        /// The variable.
+        variable: String,
+        /// Its value.
+        value: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// The token file cannot be read.
+    #[error("cannot read the token in {}", path.display())]
+    TokenFile {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: std::io::Error,
+    },
+}
+
+impl Config {
+    /// Reads all sources: `flags`, the process's environment, and the file that they or the default name.
+    ///
+    /// The file at the default place may be missing; one that was asked for may not.
+    ///
+    /// # Errors
+    /// A file or variable cannot be read, is malformed, or has an unknown key.
+    pub fn load(flags: Flags) -> Result<Self, ConfigError> {
+        Self::load_with(flags, |name| std::env::var(name).ok())
+    }
+
+    /// As a keeper reads it, which works whatever becomes of the configuration file.
+    pub fn of_keeper(run_dir: &Path) -> Self {
+        let given = Flags { run_dir: Some(run_dir.to_owned()), ..Flags::default() };
+        Self::load(given)
+            .unwrap_or_else(|_| Self { run_dir: run_dir.to_owned(), ..Self::default() })
+    }
+
+    fn load_with(
+        flags: Flags,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Self, ConfigError> {
+        let environment = Environment(&variable);
+        let given = flags.config.clone().or(environment.get("CONFIG").map(PathBuf::from));
+        let path = given.clone().unwrap_or_else(|| DEFAULT_CONFIG.into());
+        let mut config = match std::fs::read_to_string(&path) {
+            Ok(text) => Self { config: Some(path.clone()), ..Self::from_yaml(&text, &path)? },
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && given.is_none() => {
+                Self::default()
+            }
+            Err(source) => return Err(ConfigError::Read { path, source }),
+        };
+        environment.set(&mut config)?;
+        flags.set(&mut config);
+        Ok(config)
+    }
+
+    /// `path` is for errors.
+    fn from_yaml(text: &str, path: &Path) -> Result<Self, ConfigError> {
+        if text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
+            return Ok(Self::default());
+        }
+        serde_saphyr::from_str(text).map_err(|error| {
+            let (line, column) = error.location().map_or((0, 0), |at| (at.line(), at.column()));
+            ConfigError::File { path: path.to_owned(), line, column, reason: reason(&error) }
+        })
+    }
+
+    /// Where Docker's network and IPAM plugin is served; `None` if Docker is left alone. An agent with a run dir of its own may be one of several
+    /// on this host: unless it is told otherwise, Docker is the first one's.
+    pub fn docker_plugin(&self) -> Option<PathBuf> {
+        let Docker { enabled, plugin_socket, .. } = self.docker.clone();
+        let is_meant = plugin_socket.is_some() || self.run_dir == Path::new(DEFAULT_RUN_DIR);
+        enabled.unwrap_or(is_meant).then(|| plugin_socket.unwrap_or(DOCKER_PLUGIN_SOCKET.into()))
+    }
+
+    /// The API's socket.
+    pub fn api_socket(&self) -> PathBuf {
+        self.run_dir.join(api::client::API_SOCKET)
+    }
+
+    /// Where gossip listens in a cluster whose underlay is of the family of `underlay`.
+    pub fn listen_address(&self, underlay: IpAddr) -> SocketAddr {
+        let wildcard = match underlay {
+            IpAddr::V4(_) => IpAddr::from([0; 4]),
+            IpAddr::V6(_) => IpAddr::from([0; 16]),
+        };
+        let Listen { ip, port } = self.listen.unwrap_or(Listen { ip: wildcard, port: None });
+        SocketAddr::new(ip, port.unwrap_or(self.ports.gossip))
+    }
+
+    /// The token to join with: `OVERLAYD_TOKEN`, else the content of the token file, read anew each time.
+    ///
+    /// # Errors
+    /// The token file cannot be read.
+    pub fn read_token(&self) -> Result<Option<String>, ConfigError> {
+        match (&self.token, &self.token_file) {
+            (Some(Token(token)), _) => Ok(Some(token.clone())),
+            (None, Some(path)) => read_token_file(path).map(Some),
+            (None, None) => Ok(None),
+        }
+    }
+}
+
+/// Reads a token from a file, without the white space around it.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn read_token_file(path: &Path) -> Result<String, ConfigError> {
+    match std::fs::read_to_string(path) {
+        Ok(text) => Ok(text.trim().to_owned()),
+        Err(source) => Err(ConfigError::TokenFile { path: path.to_owned(), source }),
+    }
+}
+
+/// The parser's message without the place and the snippet, which we show in our own way.
+fn reason(error: &serde_saphyr::Error) -> String {
+    let text = error.without_snippet().to_string();
+    let first = text.lines().next().unwrap_or_default();
+    let place = first.rfind(" at line ").map_or(first, |at| &first[..at]);
+    place.trim_start_matches("error: ").trim().to_owned()
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            config: None,
+            data_dir: DEFAULT_DATA_DIR.into(),
+            run_dir: DEFAULT_RUN_DIR.into(),
+            listen: None,
+            advertise: None,
+            metrics_listen: None,
+            name: None,
+            join: Vec::new(),
+            token: None,
+            token_file: None,
+            init_if_alone: false,
+            ports: ports(),
+            dns: dns(),
+            log: log(),
+            firewall: Firewall::default(),
+            wireguard: Wireguard::default(),
+            docker: docker(),
+        }
+    }
+}
+
+fn ports() -> Ports {
+    Ports { gossip: 7947, vxlan: 7948, wireguard: 7949, encrypted: 7950 }
+}
+
+fn dns() -> Dns {
+    let listen = Some(SocketAddr::new(HOST_ADDRESS, 53));
+    Dns { upstreams: Vec::new(), ttl: 5, listen, transfer_keys: Vec::new() }
+}
+
+fn log() -> Log {
+    Log { level: "info".into(), format: LogFormat::default() }
+}
+
+fn docker() -> Docker {
+    Docker { enabled: None, plugin_socket: None, socket: DEFAULT_DOCKER_SOCKET.into() }
+}
+
+/// The configuration file unless another is named.
+pub const DEFAULT_CONFIG: &str = "/etc/overlayd/config.yaml";
+/// The data directory unless another is named.
+pub const DEFAULT_DATA_DIR: &str = "/var/lib/overlayd";
+/// The run directory unless another is named.
+pub const DEFAULT_RUN_DIR: &str = "/run/overlayd";
+/// Where Docker looks for the plugin.
+pub const DOCKER_PLUGIN_SOCKET: &str = "/run/docker/plugins/overlayd.sock";
+/// Docker's socket unless another is named.
+pub const DEFAULT_DOCKER_SOCKET: &str = "/run/docker.sock";
+
+#[cfg(test)]
+mod tests;

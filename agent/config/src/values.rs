@@ -1,0 +1,272 @@
+//! Settings that have a form of their own.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use gossip::NodeFacts;
+use serde::{Deserialize, Deserializer, de};
+
+/// A setting that is not of its form.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text:?} is not {expected}")]
+pub struct ParseValueError {
+    text: String,
+    expected: &'static str,
+}
+
+/// Where to listen: `IP[:port]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listen {
+    /// The address.
+    pub ip: IpAddr,
+    /// The port, if not `ports.gossip`.
+    pub port: Option<u16>,
+}
+
+impl FromStr for Listen {
+    type Err = ParseValueError;
+
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        let (ip, port) = ip_and_port(text)
+            .ok_or(ParseValueError { text: text.to_owned(), expected: "IP[:port]" })?;
+        Ok(Self { ip, port })
+    }
+}
+
+impl fmt::Display for Listen {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        AdvertisedPlace { host: AdvertiseHost::Ip(self.ip), port: self.port }.fmt(f)
+    }
+}
+
+/// Where this host's own programs are answered names: `IP[:port]`, port 53 by default, or `none`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct DnsListen(pub(super) Option<SocketAddr>);
+
+impl FromStr for DnsListen {
+    type Err = ParseValueError;
+
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        if text == "none" {
+            return Ok(Self(None));
+        }
+        let expected = "an address of this host, IP[:port], or none";
+        let known = ip_and_port(text).filter(|(ip, _)| !ip.is_unspecified());
+        let (ip, port) = known.ok_or(ParseValueError { text: text.to_owned(), expected })?;
+        Ok(Self(Some(SocketAddr::new(ip, port.unwrap_or(53)))))
+    }
+}
+
+/// What other nodes reach this one by: `IP|IFACE[:port]`, or several of these with commas between them, the best first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advertise(pub Vec<AdvertisedPlace>);
+
+impl FromStr for Advertise {
+    type Err = ParseValueError;
+
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        let places = text.split(',').map(|place| place.trim().parse());
+        let places: Vec<AdvertisedPlace> = places.collect::<Result<_, _>>()?;
+        match places.len() > 1 + NodeFacts::MAX_OTHERS {
+            true => Err(ParseValueError { text: text.to_owned(), expected: "four places at most" }),
+            false => Ok(Self(places)),
+        }
+    }
+}
+
+impl fmt::Display for Advertise {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let places: Vec<_> = self.0.iter().map(ToString::to_string).collect();
+        f.write_str(&places.join(","))
+    }
+}
+
+/// One of the places in an [`Advertise`]. An interface is looked up at each start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdvertisedPlace {
+    /// The address, or where it is to be found.
+    pub host: AdvertiseHost,
+    /// The port, if not the one that gossip listens on.
+    pub port: Option<u16>,
+}
+
+/// The first part of an [`AdvertisedPlace`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AdvertiseHost {
+    /// This address.
+    Ip(IpAddr),
+    /// The address of this interface.
+    Interface(String),
+}
+
+impl FromStr for AdvertisedPlace {
+    type Err = ParseValueError;
+
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        if let Some((ip, port)) = ip_and_port(text) {
+            return Ok(Self { host: AdvertiseHost::Ip(ip), port });
+        }
+        let malformed =
+            || ParseValueError { text: text.to_owned(), expected: "IP[:port] or INTERFACE[:port]" };
+        let (name, port) = match text.split_once(':') {
+            Some((name, port)) => (name, Some(port.parse().map_err(|_| malformed())?)),
+            None => (text, None),
+        };
+        let fits = (1..=15).contains(&name.len());
+        // An address with a typing error is not an interface.
+        let address_like = name.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+        if !fits || address_like || name.contains(|c: char| c == '/' || c.is_whitespace()) {
+            return Err(malformed());
+        }
+        Ok(Self { host: AdvertiseHost::Interface(name.to_owned()), port })
+    }
+}
+
+impl fmt::Display for AdvertisedPlace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.host, self.port) {
+            (AdvertiseHost::Ip(ip), Some(port)) => SocketAddr::new(*ip, port).fmt(f),
+            (AdvertiseHost::Ip(ip), None) => ip.fmt(f),
+            (AdvertiseHost::Interface(name), Some(port)) => write!(f, "{name}:{port}"),
+            (AdvertiseHost::Interface(name), None) => f.write_str(name),
+        }
+    }
+}
+
+/// What the log looks like.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Lines for people.
+    #[default]
+    Text,
+    /// One JSON object a line.
+    Json,
+}
+
+/// What to do about other tables that drop what overlayd forwards.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Firewall {
+    /// Add marked, removable accepts in the places that their owners document.
+    #[default]
+    Integrate,
+    /// Change nothing, and take back what was added; `status` names the chain that drops.
+    Leave,
+}
+
+/// What encrypts networks. Both speak the same on the wire.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Wireguard {
+    /// The kernel if it can, else a process.
+    #[default]
+    Auto,
+    /// The kernel.
+    Kernel,
+    /// The keeper.
+    Userspace,
+}
+
+macro_rules! choices_from_str {
+    ($($name:ty: $expected:literal),* $(,)?) => {$(
+        impl FromStr for $name {
+            type Err = ParseValueError;
+
+            fn from_str(text: &str) -> Result<Self, ParseValueError> {
+                <Self as clap::ValueEnum>::from_str(text, false)
+                    .map_err(|_| ParseValueError { text: text.to_owned(), expected: $expected })
+            }
+        }
+    )*};
+}
+
+choices_from_str!(
+    LogFormat: "text or json",
+    Firewall: "integrate or leave",
+    Wireguard: "auto, kernel or userspace",
+);
+
+/// A name server: `IP[:port]`, port 53 by default.
+pub(super) struct Upstream(pub(super) SocketAddr);
+
+impl FromStr for Upstream {
+    type Err = ParseValueError;
+
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        let (ip, port) = ip_and_port(text)
+            .ok_or(ParseValueError { text: text.to_owned(), expected: "IP[:port]" })?;
+        Ok(Self(SocketAddr::new(ip, port.unwrap_or(53))))
+    }
+}
+
+macro_rules! deserialize_from_str {
+    ($($name:ty),*) => {$(
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+            }
+        }
+    )*};
+}
+
+deserialize_from_str!(Listen, DnsListen, Advertise, Upstream);
+
+/// Reads a list of upstreams.
+pub(super) fn upstreams<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<SocketAddr>, D::Error> {
+    let list = Option::<Vec<Upstream>>::deserialize(deserializer)?;
+    Ok(list.into_iter().flatten().map(|upstream| upstream.0).collect())
+}
+
+/// Reads where names are answered.
+pub(super) fn dns_listen<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<SocketAddr>, D::Error> {
+    Ok(DnsListen::deserialize(deserializer)?.0)
+}
+
+/// `IP`, `IPv4:port` or `[IPv6]:port`.
+fn ip_and_port(text: &str) -> Option<(IpAddr, Option<u16>)> {
+    if let Ok(ip) = text.parse() {
+        return Some((ip, None));
+    }
+    let address: SocketAddr = text.parse().ok()?;
+    Some((address.ip(), Some(address.port())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_advertised_address_prints_as_it_is_written() {
+        for text in [
+            "192.0.2.1",
+            "192.0.2.1:7947",
+            "2001:db8::1",
+            "[2001:db8::1]:1",
+            "eth0",
+            "eth0.5:65535",
+        ] {
+            assert_eq!(text.parse::<Advertise>().expect(text).to_string(), text);
+        }
+    }
+
+    #[test]
+    fn what_is_no_address_and_no_interface_is_refused() {
+        for text in
+            ["", "eth0:", "eth0:65536", "192.0.2", "192.0.2.300", "a b", "sixteen-bytes-nam"]
+        {
+            assert!(text.parse::<Advertise>().is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_listen_address_is_an_address() {
+        assert_eq!("[::]:5".parse::<Listen>().expect("an address").to_string(), "[::]:5");
+        assert!("eth0".parse::<Listen>().is_err());
+    }
+}

@@ -1,0 +1,258 @@
+//! From the view to rules: how each backend stands from here, and since when it leaves. Pure but for what it remembers.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::addresses::{addresses_of, families};
+use crate::local::LocalNode;
+use crate::ports::{Publisher, published_on};
+use crate::{Peers, Unreachable};
+use gossip::service::{Backend, EndpointMode, Ineligible, PublishedPort, Selection, Service};
+use gossip::{ClusterState, EndpointId, Network, NetworkId, ServiceId};
+use overlay::NetnsKey;
+
+use super::rules::{Ends, Family, NetworkRules, Published, Rules, ServiceRules};
+
+/// When the last connections to backends that leave end, as far as they come from this node.
+pub type Draining = BTreeMap<(ServiceId, EndpointId), Instant>;
+
+/// What was seen of services' backends so far.
+#[derive(Clone, Debug)]
+pub struct Clocks {
+    started: Instant,
+    /// Endpoints that a service selects, or did since the start; since when they leave, if they do.
+    leaving: BTreeMap<ServiceId, BTreeMap<EndpointId, Option<Instant>>>,
+    /// Endpoints that a service has selected, be it one that is no more.
+    selected: BTreeSet<EndpointId>,
+}
+
+/// What follows from a view.
+#[derive(Debug)]
+pub struct Ruled {
+    /// In each namespace of this node that translates.
+    pub rules: BTreeMap<NetnsKey, Rules>,
+    /// Backends that leave.
+    pub draining: Draining,
+    /// When the next grace period is over.
+    pub next: Option<Instant>,
+}
+
+/// One look at everything.
+struct Look<'a> {
+    state: &'a ClusterState,
+    unreachable: &'a Unreachable,
+    selection: Selection<'a>,
+    now: Instant,
+    started: Instant,
+    draining: Draining,
+    next: Option<Instant>,
+}
+
+impl Clocks {
+    /// Nothing was seen yet.
+    pub fn new(now: Instant) -> Self {
+        Self { started: now, leaving: BTreeMap::new(), selected: BTreeSet::new() }
+    }
+
+    /// What ends now.
+    pub fn rule(
+        &mut self,
+        state: &ClusterState,
+        unreachable: &Unreachable,
+        (local, peers): (&LocalNode, &Peers),
+        now: Instant,
+    ) -> Ruled {
+        let mut look = Look {
+            state,
+            unreachable,
+            selection: Selection::new(state),
+            now,
+            started: self.started,
+            draining: Draining::new(),
+            next: None,
+        };
+        self.leaving.retain(|service, _| state.services.contains_key(service));
+        let mut networks: BTreeMap<NetworkId, NetworkRules> = BTreeMap::new();
+        let here = state.networks.values().filter(|n| local.kept.uplinks.contains_key(&n.body.vni));
+        let own = local.interfaces.values().flatten().chain([&local.underlay]);
+        let nodes: BTreeSet<_> = peers.values().flatten().chain(own).copied().collect();
+        let nodes = Arc::new(nodes);
+        for network in here {
+            let rules = NetworkRules { nodes: nodes.clone(), ..look.network(network) };
+            networks.insert(network.id, rules);
+        }
+        for service in state.services.values() {
+            if !service.body.networks.keys().any(|network| networks.contains_key(network)) {
+                continue;
+            }
+            look.service(service, self.leaving.entry(service.id).or_default(), &mut networks);
+        }
+        self.selected.retain(|id| state.endpoints.contains_key(id));
+        self.selected.extend(self.leaving.values().flat_map(BTreeMap::keys));
+        for endpoint in self.selected.iter().filter_map(|id| state.endpoints.get(id)) {
+            if let Some(rules) = networks.get_mut(&endpoint.body.network) {
+                rules.selected.extend(addresses_of(endpoint));
+            }
+        }
+        let own = local.kept.endpoints.keys();
+        let ports = published_on(state, &look.selection, local.id, own);
+        for on in &ports {
+            let Publisher::Endpoint(id) = on.publisher else { continue };
+            let rules = networks.get_mut(&on.network.id).zip(state.endpoints.get(&id));
+            let Some((rules, endpoint)) = rules else { continue };
+            publish(on.port, on.publisher, rules);
+            rules.selected.extend(addresses_of(endpoint));
+            // what came by its own ports lives as long as it does
+            let backends = addresses_of(endpoint).map(|address| (address, Ends::Nothing)).collect();
+            let of = ServiceRules { backends, ..ServiceRules::default() };
+            rules.services.insert(on.publisher, of);
+        }
+        let networks: BTreeMap<_, _> =
+            networks.into_iter().map(|(id, rules)| (id, Arc::new(rules))).collect();
+        let mut rules: BTreeMap<NetnsKey, Rules> = BTreeMap::new();
+        for (id, place) in &local.kept.endpoints {
+            let Some(endpoint) = state.endpoints.get(id) else { continue };
+            let network = endpoint.body.network;
+            if let Some(of) = networks.get(&network) {
+                let ns = NetnsKey::Sandbox(place.sandbox.clone());
+                rules.entry(ns).or_default().networks.insert(network, of.clone());
+            }
+        }
+        for (id, of) in &networks {
+            let Some(network) = state.networks.get(id) else { continue };
+            let ns = NetnsKey::Network(network.body.vni);
+            let networks = [(*id, of.clone())].into();
+            rules.insert(ns, Rules { networks, ingress: true, ..Rules::default() });
+        }
+        let published = Published {
+            ports: crate::ways_in(state, &ports, local),
+            addresses: local.interfaces.values().flatten().copied().collect(),
+            uplinks: crate::uplinks(state),
+        };
+        rules.insert(NetnsKey::Host, Rules { published, ..Rules::default() });
+        Ruled { rules, draining: look.draining, next: look.next }
+    }
+}
+
+impl Look<'_> {
+    /// A network without its services.
+    fn network(&self, network: &Network) -> NetworkRules {
+        NetworkRules {
+            subnets: families(network).map(|(_, subnet)| subnet).collect(),
+            endpoints: self.state.endpoints.on(network.id).flat_map(addresses_of).collect(),
+            ..NetworkRules::default()
+        }
+    }
+
+    /// Adds a service to each of its networks that are here.
+    fn service(
+        &mut self,
+        service: &Service,
+        leaving: &mut BTreeMap<EndpointId, Option<Instant>>,
+        networks: &mut BTreeMap<NetworkId, NetworkRules>,
+    ) {
+        let selected = self.selection.of(service);
+        let grace = Duration::from_millis(service.body.spec.drain_grace_ms);
+        let publisher = Publisher::Service(service.id);
+        self.follow(&selected, leaving);
+        let others = match service.body.spec.external.is_empty() {
+            true => self.connections_end(self.started + grace),
+            // whose name has other addresses now is still there
+            false => Ends::Nothing,
+        };
+        for (network, on) in &service.body.networks {
+            let Some(rules) = networks.get_mut(network) else { continue };
+            let here: Vec<_> =
+                selected.iter().filter(|b| b.endpoint.body.network == *network).collect();
+            let mut of = ServiceRules { others, ..ServiceRules::default() };
+            let gets = |b: &&&Backend<'_>| b.ineligible.is_none();
+            let in_reach = |b: &&Backend<'_>| !self.unreachable.has(b.endpoint);
+            let another = here.iter().filter(gets).any(in_reach);
+            for backend in &here {
+                let fails = matches!(backend.ineligible, Some(Ineligible::Unhealthy { .. }));
+                // out of reach with all others: then it is more likely this node's fault
+                let lost = another && !in_reach(backend);
+                let ends = if fails || lost { Ends::Datagrams } else { Ends::Nothing };
+                of.backends.extend(addresses_of(backend.endpoint).map(|address| (address, ends)));
+            }
+            let serving = here.iter().filter(gets).flat_map(|b| addresses_of(b.endpoint));
+            let outside: Vec<_> = self.unreachable.outside(service).collect();
+            of.backends.extend(outside.iter().map(|(_, address, _)| (*address, Ends::Nothing)));
+            let serving = serving.chain(outside.iter().filter(|o| o.2.is_none()).map(|o| o.1));
+            of.serves = serving.map(Family::of).collect();
+            for (id, since) in leaving.iter() {
+                let (Some(since), Some(endpoint)) = (since, self.state.endpoints.get(id)) else {
+                    continue;
+                };
+                if endpoint.body.network == *network {
+                    let over = *since + grace;
+                    let ends = self.connections_end(over);
+                    of.backends.extend(addresses_of(endpoint).map(|address| (address, ends)));
+                    self.draining.insert((service.id, *id), over);
+                }
+            }
+            if service.body.spec.mode == EndpointMode::Vip {
+                for vip in on.vips() {
+                    rules.vips.entry(vip).or_insert(publisher);
+                }
+            }
+            for port in &service.body.spec.ports {
+                publish(port, publisher, rules);
+            }
+            rules.services.insert(publisher, of);
+        }
+    }
+
+    /// Brings what is known of a service's backends up to date.
+    fn follow(
+        &self,
+        selected: &[Backend<'_>],
+        leaving: &mut BTreeMap<EndpointId, Option<Instant>>,
+    ) {
+        leaving.retain(|id, _| self.state.endpoints.contains_key(id));
+        for since in leaving.values_mut() {
+            // until it turns out to be selected
+            since.get_or_insert(self.now);
+        }
+        for backend in selected {
+            let leaves = matches!(
+                backend.ineligible,
+                Some(
+                    Ineligible::Draining
+                        | Ineligible::NodeDraining
+                        | Ineligible::NodeNotAllowed
+                        | Ineligible::Second { .. }
+                        | Ineligible::Outside
+                )
+            );
+            let since = leaving.entry(backend.endpoint.body.id).or_default();
+            if leaves {
+                since.get_or_insert(self.now);
+            } else {
+                *since = None;
+            }
+        }
+    }
+
+    /// What ends while a grace period runs, and once it is over.
+    fn connections_end(&mut self, over: Instant) -> Ends {
+        if over <= self.now {
+            return Ends::All;
+        }
+        self.next = Some(self.next.map_or(over, |next| next.min(over)));
+        Ends::Datagrams
+    }
+}
+
+fn publish(port: &PublishedPort, publisher: Publisher, rules: &mut NetworkRules) {
+    let protocol = port.protocol.number();
+    for (number, target) in crate::pairs(port) {
+        let publishers = rules.ports.entry((protocol, number)).or_default();
+        rules.aliases |= !publishers.is_empty();
+        publishers.insert(publisher, target);
+    }
+}

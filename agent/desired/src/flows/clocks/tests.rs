@@ -1,0 +1,343 @@
+use std::net::IpAddr;
+
+use crate::local::{Kept, LocalEndpoint};
+use crate::testing::Cluster;
+use gossip::Hlc;
+use gossip::service::{Claimed, EndpointHealth, Health, Protocol, Selector};
+use overlay::kernel::Flow;
+
+use super::super::rules::Compared;
+use super::*;
+use keeper::ports::HostPort;
+
+const VIP: &str = "10.0.0.100";
+const GRACE: Duration = Duration::from_secs(10);
+
+struct Scene {
+    cluster: Cluster,
+    unreachable: Unreachable,
+    local: LocalNode,
+    clocks: Clocks,
+    start: Instant,
+    web: ServiceId,
+    /// `10.0.0.2` on this node, `10.0.0.3` on another.
+    backends: [EndpointId; 2],
+}
+
+/// A service with two backends, and a client on this node.
+fn scene() -> Scene {
+    let mut cluster = Cluster::new(2);
+    let app = cluster.network(0, "app", "10.0.0.0/24");
+    let backends = [(0, "10.0.0.2"), (1, "10.0.0.3")]
+        .map(|(node, address)| cluster.endpoint(node, app, &format!("web{node}"), address));
+    let client = cluster.endpoint(0, app, "client", "10.0.0.4");
+    for id in backends {
+        cluster.body(id).service = Some("web".into());
+    }
+    let web = cluster.service(0, app, "web", VIP);
+    let place = LocalEndpoint {
+        sandbox: "client".into(),
+        ifname: "eth0".into(),
+        default_route: true,
+        process: None,
+    };
+    let local = LocalNode {
+        kept: Arc::new(Kept {
+            endpoints: [(client, place)].into(),
+            uplinks: [(cluster.state.networks[&app].body.vni, 0)].into(),
+            ..Kept::default()
+        }),
+        ..cluster.local_node()
+    };
+    let start = Instant::now();
+    let clocks = Clocks::new(start);
+    let mut scene =
+        Scene { cluster, unreachable: Unreachable::default(), local, clocks, start, web, backends };
+    // what was selected before this agent ran is forgotten by then
+    scene.rules_after(Duration::ZERO);
+    scene
+}
+
+impl Scene {
+    fn ruled_after(&mut self, since: Duration) -> Ruled {
+        let (state, now) = (&self.cluster.state, self.start + since);
+        let peers = [(self.cluster.node(1), vec![ip("192.0.2.2")])].into();
+        self.clocks.rule(state, &self.unreachable, (&self.local, &peers), now)
+    }
+
+    fn rules_after(&mut self, since: Duration) -> Rules {
+        let mut ruled = self.ruled_after(since);
+        ruled.rules.remove(&NetnsKey::Sandbox("client".into())).expect("the client's")
+    }
+
+    /// Which flows to the backends end: `tu` are TCP and UDP to the first, `TU` to the second.
+    fn ended_after(&mut self, since: Duration) -> String {
+        let rules = self.rules_after(since);
+        let flows = [("10.0.0.2", ['t', 'u']), ("10.0.0.3", ['T', 'U'])];
+        let flows = flows.iter().flat_map(|(backend, letters)| {
+            letters.iter().zip([6, 17]).map(|(letter, protocol)| (*letter, to(backend, protocol)))
+        });
+        flows.filter(|(_, flow)| rules.end(flow)).map(|(letter, _)| letter).collect()
+    }
+
+    fn drain(&mut self, backend: usize, draining: bool, health: Health) {
+        let endpoint = self.backends[backend];
+        let record =
+            EndpointHealth { endpoint, health, draining, since_unix_ms: 1, output: String::new() };
+        self.cluster.state.health.insert(endpoint, record);
+    }
+}
+
+fn ends_more(now: &Rules, before: &Rules) -> bool {
+    Compared::default().ends_more(now, before)
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().expect("an address")
+}
+
+fn to(backend: &str, protocol: u8) -> Flow {
+    Flow {
+        destination: ip(VIP),
+        answers: ip(backend),
+        protocol,
+        port: Some(80),
+        answering: Some(80),
+        translated: true,
+        answered: true,
+    }
+}
+
+#[test]
+fn nothing_ends_while_all_is_well() {
+    let mut scene = scene();
+    assert_eq!(scene.ended_after(GRACE * 2), "");
+    let rules = scene.rules_after(GRACE * 2);
+    for flow in [
+        // somewhere else, or not ours
+        Flow { destination: ip("10.0.0.3"), translated: false, ..to("10.0.0.3", 17) },
+        Flow { destination: ip("192.0.2.9"), ..to("192.0.2.9", 17) },
+        Flow { destination: ip("127.0.0.11"), ..to("127.0.0.11", 17) },
+    ] {
+        assert!(!rules.end(&flow), "{flow:?}");
+    }
+}
+
+#[test]
+fn datagrams_of_a_drained_backend_end_at_once_and_connections_after_the_grace() {
+    let mut scene = scene();
+    scene.drain(1, true, Health::Healthy);
+    let seen = Duration::from_secs(60);
+    assert_eq!(scene.ended_after(seen), "U");
+    assert_eq!(scene.ended_after(seen + GRACE / 2), "U");
+    let ruled = scene.ruled_after(seen + GRACE / 2);
+    let over = scene.start + seen + GRACE;
+    assert_eq!(ruled.next, Some(over));
+    assert_eq!(ruled.draining, [((scene.web, scene.backends[1]), over)].into());
+    assert_eq!(scene.ended_after(seen + GRACE), "TU");
+    assert_eq!(scene.ruled_after(seen + GRACE).next, None);
+
+    // back, and drained once more: its time begins again
+    scene.drain(1, false, Health::Healthy);
+    assert_eq!(scene.ended_after(seen + GRACE), "");
+    scene.drain(1, true, Health::Healthy);
+    assert_eq!(scene.ended_after(seen + GRACE), "U");
+}
+
+#[test]
+fn a_drained_node_drains_all_of_its_backends_and_an_unselected_one_drains_too() {
+    let mut first = scene();
+    let node = first.cluster.node(1);
+    first.cluster.state.drained.insert(node);
+    assert_eq!(first.ended_after(GRACE), "U");
+    assert_eq!(first.ended_after(GRACE * 2), "TU");
+
+    let mut second = scene();
+    let web = second.cluster.state.services.get_mut(&second.web).expect("made");
+    web.body.spec.select = vec![Selector::name("web1")];
+    assert_eq!(second.ended_after(GRACE * 3), "u");
+    assert_eq!(second.ended_after(GRACE * 4), "tu");
+    // an agent that has started since knows nothing of it, and counts from its start
+    second.clocks = Clocks::new(second.start + GRACE * 5);
+    assert_eq!(second.ended_after(GRACE * 5), "u");
+    assert_eq!(second.ended_after(GRACE * 6), "tu");
+}
+
+#[test]
+fn a_backend_that_is_gone_keeps_nothing_and_one_that_fails_its_connections() {
+    let mut first = scene();
+    first.cluster.state.endpoints.remove(&first.backends[1]);
+    assert_eq!(first.ended_after(GRACE), "TU");
+
+    let mut second = scene();
+    second.drain(1, false, Health::Unhealthy);
+    assert_eq!(second.ended_after(GRACE * 9), "U");
+    second.drain(1, false, Health::Starting);
+    assert_eq!(second.ended_after(GRACE * 9), "");
+
+    let mut third = scene();
+    let node = third.cluster.node(1);
+    third.unreachable.nodes.insert(node);
+    assert_eq!(third.ended_after(GRACE * 9), "U");
+    // with nobody else in reach flows stay where they are
+    third.drain(0, true, Health::Healthy);
+    assert_eq!(third.ended_after(GRACE * 9), "u");
+}
+
+#[test]
+fn what_was_sent_before_anybody_served_ends_once_somebody_does() {
+    let mut scene = scene();
+    let early = Flow { translated: false, answered: false, ..to(VIP, 17) };
+    assert!(scene.rules_after(GRACE).end(&early));
+    assert!(!scene.rules_after(GRACE).end(&Flow { answered: true, ..early }));
+    // by way of a node it was answered, but as the node's
+    let udp = PublishedPort { protocol: Protocol::Udp, ..PublishedPort::new(80, 80) };
+    let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
+    web.body.spec.ports = vec![udp];
+    let to_node = Flow { translated: false, ..to("192.0.2.2", 17) };
+    let to_node = Flow { destination: ip("192.0.2.2"), ..to_node };
+    assert!(scene.rules_after(GRACE).end(&to_node));
+    for other in [
+        Flow { port: Some(81), ..to_node },
+        Flow { protocol: 6, ..to_node },
+        Flow { destination: ip("192.0.2.9"), ..to_node },
+    ] {
+        assert!(!scene.rules_after(GRACE).end(&other), "{other:?}");
+    }
+    for backend in [0, 1] {
+        scene.drain(backend, true, Health::Healthy);
+    }
+    let before = scene.rules_after(GRACE);
+    assert!(!before.end(&early) && !before.end(&to_node));
+    scene.drain(0, false, Health::Healthy);
+    assert!(ends_more(&scene.rules_after(GRACE), &before));
+}
+
+#[test]
+fn what_came_in_by_a_published_port_ends_inside_its_network() {
+    let mut scene = scene();
+    let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
+    let network = *web.body.networks.keys().next().expect("one");
+    let udp = PublishedPort { protocol: Protocol::Udp, ..PublishedPort::new(8080, 80) };
+    web.body.spec.ports = vec![PublishedPort::new(8080, 80), udp];
+    scene.drain(1, true, Health::Healthy);
+    let ns = NetnsKey::Network(scene.cluster.state.networks[&network].body.vni);
+    let ruled = |scene: &mut Scene, since| {
+        scene.ruled_after(since).rules.remove(&ns).expect("the network's")
+    };
+    let by = |port, backend, protocol| Flow {
+        destination: ip("169.254.240.1"),
+        port: Some(port),
+        ..to(backend, protocol)
+    };
+    let rules = ruled(&mut scene, GRACE);
+    assert!(rules.end(&by(8080, "10.0.0.3", 17)) && !rules.end(&by(8080, "10.0.0.3", 6)));
+    assert!(!rules.end(&by(8080, "10.0.0.2", 17)));
+    // the port has led to another one inside
+    let moved = |protocol| Flow { answering: Some(8000), ..by(8080, "10.0.0.2", protocol) };
+    assert!(rules.end(&moved(17)) && !rules.end(&moved(6)));
+    let rules = ruled(&mut scene, GRACE * 2);
+    assert!(rules.end(&by(8080, "10.0.0.3", 6)) && !rules.end(&by(8080, "10.0.0.2", 6)));
+
+    // a port that is published no more, unless another stands for it
+    assert!(rules.end(&by(9090, "10.0.0.2", 6)));
+    let publish = |scene: &mut Scene, ports: &[PublishedPort]| {
+        let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
+        web.body.spec.ports = ports.to_vec();
+        ruled(scene, GRACE * 2)
+    };
+    let port =
+        |address| PublishedPort { host_ip: Some(ip(address)), ..PublishedPort::new(8080, 80) };
+    let both = publish(&mut scene, &[port("192.0.2.1"), port("127.0.0.1")]);
+    assert!(!both.end(&by(65_535, "10.0.0.2", 6)) && both.end(&by(65_535, "10.0.0.3", 6)));
+    let none = publish(&mut scene, &[]);
+    assert!(none.end(&by(8080, "10.0.0.2", 6)) && ends_more(&none, &rules));
+}
+
+#[test]
+fn what_came_in_by_an_endpoints_own_port_lives_as_long_as_it_does() {
+    let mut scene = scene();
+    let [here, _] = scene.backends;
+    scene.cluster.body(here).ports = vec![PublishedPort::new(8080, 80)];
+    let network = scene.cluster.state.endpoints[&here].body.network;
+    let place = scene.local.kept.endpoints.values().next().expect("the client").clone();
+    Arc::make_mut(&mut scene.local.kept).endpoints.insert(here, place);
+    // the service that it serves as well is another matter
+    scene.drain(0, true, Health::Healthy);
+    let ns = NetnsKey::Network(scene.cluster.state.networks[&network].body.vni);
+    let flow =
+        |port| Flow { destination: ip("169.254.240.1"), port: Some(port), ..to("10.0.0.2", 6) };
+    scene.rules_after(GRACE);
+    let rules = scene.ruled_after(GRACE * 3).rules.remove(&ns).expect("the network's");
+    assert!(!rules.end(&flow(8080)) && rules.end(&flow(8081)));
+    scene.cluster.state.endpoints.remove(&here);
+    let rules = scene.ruled_after(GRACE * 3).rules.remove(&ns).expect("the network's");
+    assert!(rules.end(&flow(8080)));
+}
+
+#[test]
+fn datagrams_to_a_port_from_before_it_was_published_end() {
+    let mut scene = scene();
+    let held =
+        |protocol, address: Option<&str>| HostPort { protocol, port: 53, address: address.map(ip) };
+    let host = |scene: &mut Scene, held| {
+        Arc::make_mut(&mut scene.local.kept).held = [held].into();
+        scene.local.interfaces = [("eth0".into(), [ip("192.0.2.1"), ip("fd09::1")].into())].into();
+        scene.ruled_after(GRACE).rules.remove(&NetnsKey::Host).expect("the host's")
+    };
+    let early = |to: &str| Flow {
+        destination: ip(to),
+        answers: ip(to),
+        protocol: 17,
+        port: Some(53),
+        answering: Some(53),
+        translated: false,
+        answered: true,
+    };
+    let all = host(&mut scene, held(Protocol::Udp, None));
+    for own in ["192.0.2.1", "fd09::1", "127.0.0.1", "::1"] {
+        assert!(all.end(&early(own)), "{own}");
+    }
+    let own = early("192.0.2.1");
+    for other in [early("192.0.2.9"), Flow { port: Some(54), ..own }, Flow { protocol: 6, ..own }] {
+        assert!(!all.end(&other), "{other:?}");
+    }
+    // another network, or nobody, has had it
+    let inside = |answers| Flow { translated: true, answers: ip(answers), ..own };
+    assert!(all.end(&inside("169.254.240.9")) && !all.end(&inside("198.51.100.9")));
+    let app = *scene.cluster.state.networks.keys().next().expect("one");
+    let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
+    let udp = PublishedPort { protocol: Protocol::Udp, ..PublishedPort::new(53, 53) };
+    web.ports = vec![Claimed { at: (Hlc(1), scene.local.id), conflict: None }];
+    web.body.spec.ports = vec![udp];
+    let published = host(&mut scene, held(Protocol::Udp, Some("0.0.0.0")));
+    let network = &scene.cluster.state.networks[&app];
+    let way = crate::uplink(&scene.cluster.state, network, &scene.local, 0);
+    let way = way.inner[0].addr().to_string();
+    assert!(!published.end(&inside(&way)) && published.end(&inside("169.254.240.9")));
+    let one = host(&mut scene, held(Protocol::Udp, Some("192.0.2.1")));
+    assert!(one.end(&own) && !one.end(&early("127.0.0.1")));
+    let v6 = host(&mut scene, held(Protocol::Udp, Some("::")));
+    assert!(v6.end(&early("fd09::1")) && !v6.end(&own));
+    let tcp = host(&mut scene, held(Protocol::Tcp, None));
+    assert!(!tcp.end(&own) && ends_more(&all, &tcp) && !ends_more(&tcp, &tcp));
+}
+
+#[test]
+fn only_what_ends_more_is_worth_a_sweep() {
+    let mut scene = scene();
+    let before = scene.rules_after(GRACE);
+    let network = scene.cluster.state.endpoints[&scene.backends[0]].body.network;
+    let another = scene.cluster.endpoint(1, network, "another", "10.0.0.9");
+    let with_another = scene.rules_after(GRACE);
+    assert!(!ends_more(&with_another, &before));
+    scene.cluster.state.endpoints.remove(&another);
+    assert!(!ends_more(&scene.rules_after(GRACE), &with_another));
+    scene.drain(1, true, Health::Healthy);
+    let draining = scene.rules_after(GRACE);
+    assert!(ends_more(&draining, &before));
+    assert!(!ends_more(&scene.rules_after(GRACE + GRACE / 2), &draining));
+    assert!(ends_more(&scene.rules_after(GRACE * 2), &draining));
+    scene.cluster.state.endpoints.remove(&scene.backends[0]);
+    assert!(ends_more(&scene.rules_after(GRACE), &before));
+}

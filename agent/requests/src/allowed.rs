@@ -1,0 +1,247 @@
+//! What a worker may have a manager do, and call its endpoints, as the cluster's settings say: decided by who asks, which the
+//! connection proves, and by nothing in what is asked. What a node asked for itself it may always remove.
+
+use api::error::Failure;
+use api::types::ApplyRequest;
+use gossip::{ClusterState, NetworkBody, NodeId, WorkersMay};
+use ipnet::IpNet;
+
+use crate::names;
+
+/// Refuses one network more than a worker may have. The caller sees to it that no other is made meanwhile.
+///
+/// # Errors
+/// It has as many as it may.
+pub fn check_network(state: &ClusterState, from: NodeId, name: &str) -> Result<(), Failure> {
+    let limit = state.settings.workers_may.networks;
+    let own = state.networks.values().filter(|network| network.settings.requested_by == from);
+    if state.is_manager(from) || own.count() < limit as usize {
+        return Ok(());
+    }
+    let node = state.node_name(from);
+    let what = match limit {
+        0 => format!("{node} is a worker, and workers may not create networks"),
+        _ => format!("{node} has as many networks as a worker may have: {limit}"),
+    };
+    let more = WorkersMay { networks: (2 * limit).max(1), ..state.settings.workers_may };
+    Err(refusal(state, what, &format!("overlayd network create {name}"), more))
+}
+
+/// Refuses a network whose name has a dot, or that every host is to take part in.
+///
+/// # Errors
+/// A worker asks for it, and workers may not.
+pub fn check_reach(
+    state: &ClusterState,
+    from: NodeId,
+    name: &str,
+    hosts: bool,
+) -> Result<(), Failure> {
+    let may = state.settings.workers_may;
+    let (what, more) = if !state.may_name(from, name) {
+        (format!("give names with a dot, as {name}"), WorkersMay { names: true, ..may })
+    } else if hosts && !may.ports && !state.is_manager(from) {
+        ("make networks that all hosts take part in".into(), WorkersMay { ports: true, ..may })
+    } else {
+        return Ok(());
+    };
+    let what = format!("{} is a worker, and workers may not {what}", state.node_name(from));
+    let option = if hosts { " --hosts" } else { "" };
+    Err(refusal(state, what, &format!("overlayd network create {name}{option}"), more))
+}
+
+/// Refuses a network that is not the cluster's alone.
+///
+/// # Errors
+/// A worker asks for one that other hosts are on.
+pub fn check_driver(state: &ClusterState, from: NodeId, driver: &str) -> Result<(), Failure> {
+    if driver == NetworkBody::OVERLAY || state.is_manager(from) {
+        return Ok(());
+    }
+    let node = state.node_name(from);
+    let what = format!("{node} is a worker, and workers may not make {driver} networks");
+    Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
+}
+
+/// The nodes that a network is to leave by, the first that is there.
+///
+/// # Errors
+/// There is none of a name, or a worker asks for another than itself.
+pub fn egress(
+    state: &ClusterState,
+    from: NodeId,
+    names: &[String],
+) -> Result<Vec<NodeId>, Failure> {
+    let mut egress = Vec::new();
+    for name in names {
+        let node = names::find_node(state, name)?;
+        if egress.contains(&node) {
+            return Err(Failure::bad_request("bad_request", format!("{name} is named twice")));
+        }
+        egress.push(node);
+    }
+    if egress.iter().all(|node| *node == from) || state.is_manager(from) {
+        return Ok(egress);
+    }
+    let what = "a worker may have networks leave by its own address alone";
+    Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
+}
+
+/// Refuses subnets of which a few would leave nothing of the pools for others.
+///
+/// # Errors
+/// A worker asks for one of them.
+pub fn check_subnets(state: &ClusterState, from: NodeId, subnets: &[IpNet]) -> Result<(), Failure> {
+    let shortest = |subnet: &IpNet| if subnet.addr().is_ipv4() { 16 } else { 56 };
+    let large = subnets.iter().find(|subnet| subnet.prefix_len() < shortest(subnet));
+    let Some(large) = large.filter(|_| !state.is_manager(from)) else { return Ok(()) };
+    let (node, shortest) = (state.node_name(from), shortest(large));
+    let what = format!(
+        "{node} is a worker, and {large} is larger than the /{shortest} that workers may take"
+    );
+    Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
+}
+
+/// Refuses a name for an endpoint of `node` that somebody outside may have.
+///
+/// # Errors
+/// It has a dot, the node is a worker, and workers may not.
+pub fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Result<(), Failure> {
+    if state.may_name(node, name) {
+        return Ok(());
+    }
+    let what = format!(
+        "{} is a worker, and workers may not give names with a dot, as {name}",
+        state.node_name(node)
+    );
+    let more = WorkersMay { names: true, ..state.settings.workers_may };
+    Err(refusal(state, what, &format!("overlayd run with the name {name}"), more))
+}
+
+/// Refuses services that `from` may not ask for.
+///
+/// # Errors
+/// It is a worker, and workers may not: says what to type, and where.
+pub fn check_apply(
+    state: &ClusterState,
+    from: NodeId,
+    request: &ApplyRequest,
+) -> Result<(), Failure> {
+    let may = state.settings.workers_may;
+    if state.is_manager(from) || request.services.is_empty() {
+        return Ok(());
+    }
+    let mut services = request.services.iter();
+    let publishes = services.clone().any(|service| !service.ports.is_empty());
+    let outside = services.find_map(|service| {
+        let aliases = service.networks.values().flat_map(|on| &on.aliases);
+        aliases.chain([&service.name]).find(|name| name.contains('.'))
+    });
+    let what = match outside {
+        _ if !may.services => "apply services".to_owned(),
+        _ if publishes && !may.ports => "publish ports on all nodes".to_owned(),
+        Some(name) if !may.names => format!("give names with a dot, as {name}"),
+        _ => return Ok(()),
+    };
+    let what = format!("{} is a worker, and workers may not {what}", state.node_name(from));
+    let more = WorkersMay {
+        services: true,
+        ports: may.ports || publishes,
+        names: may.names || outside.is_some(),
+        ..may
+    };
+    Err(refusal(state, what, "overlayd apply with the same files", more))
+}
+
+/// Says what to type on a manager, and how one lets workers do the same.
+fn refusal(state: &ClusterState, what: String, command: &str, more: WorkersMay) -> Failure {
+    let managers = state.node_names(state.managers().map(|node| node.id)).join(" or ");
+    Failure::forbidden("workers_may_not", what).hint(format!(
+        "on {managers}: {command}; or, to let every worker: overlayd cluster set workers-may={more}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use api::types::{PortRequest, ServiceOnNetwork, ServiceRequest};
+
+    use super::*;
+    use desired::testing::Cluster;
+
+    fn apply(name: &str, ports: usize) -> ApplyRequest {
+        let service = ServiceRequest {
+            name: name.into(),
+            networks: BTreeMap::from([("app".to_owned(), ServiceOnNetwork::default())]),
+            ports: vec![PortRequest::to(80); ports],
+            ..ServiceRequest::default()
+        };
+        ApplyRequest { services: vec![service], ..ApplyRequest::default() }
+    }
+
+    #[test]
+    fn services_ports_and_names_of_others_are_a_managers_unless_the_cluster_says_otherwise() {
+        let mut cluster = Cluster::new(3);
+        let (manager, worker) = (cluster.node(1), cluster.node(2));
+        let refused = |cluster: &Cluster, command: &ApplyRequest| {
+            assert!(check_apply(&cluster.state, manager, command).is_ok());
+            let refusal = check_apply(&cluster.state, worker, command).err()?;
+            let hint = refusal.hint.expect("what to type");
+            assert!(hint.contains("host0") && hint.contains("overlayd apply"), "{hint}");
+            Some(hint.split('=').skip(1).collect::<Vec<_>>().join("="))
+        };
+        let (db, web, outside) = (apply("db", 0), apply("web", 1), apply("github.com", 0));
+        assert_eq!(refused(&cluster, &db).as_deref(), Some("networks=32,serve,services"));
+        assert_eq!(refused(&cluster, &web).as_deref(), Some("networks=32,serve,services,ports"));
+        let may = |may: &str| may.parse().expect("words");
+        cluster.state.settings.workers_may = may("services");
+        assert_eq!(refused(&cluster, &db), None);
+        assert_eq!(refused(&cluster, &web).as_deref(), Some("services,ports"));
+        assert_eq!(refused(&cluster, &outside).as_deref(), Some("services,names"));
+        cluster.state.settings.workers_may = may("services,ports,names");
+        assert!([db, web, outside].iter().all(|command| refused(&cluster, command).is_none()));
+        let only_networks = ApplyRequest::default();
+        cluster.state.settings.workers_may = may("nothing");
+        assert_eq!(refused(&cluster, &only_networks), None, "each is counted when it is made");
+    }
+
+    #[test]
+    fn a_worker_makes_networks_for_itself_alone() {
+        let mut cluster = Cluster::new(3);
+        let (manager, worker) = (cluster.node(1), cluster.node(2));
+        let allowed = |cluster: &Cluster, node, name: &str, hosts| {
+            check_reach(&cluster.state, node, name, hosts).is_ok()
+        };
+        assert!(allowed(&cluster, worker, "app", false) && allowed(&cluster, manager, "a.b", true));
+        assert!(
+            !allowed(&cluster, worker, "app", true) && !allowed(&cluster, worker, "a.b", false)
+        );
+        cluster.state.settings.workers_may = "networks=9,ports,names".parse().expect("words");
+        assert!(allowed(&cluster, worker, "a.b", true));
+    }
+
+    #[test]
+    fn a_worker_has_so_many_networks_and_a_manager_any_number() {
+        let mut cluster = Cluster::new(3);
+        cluster.state.settings.workers_may.networks = 1;
+        let (manager, worker) = (cluster.node(0), cluster.node(2));
+        assert!(check_network(&cluster.state, worker, "b").is_ok());
+        for (creator, subnet) in [(0, "10.0.0.0/24"), (0, "10.0.1.0/24"), (2, "10.0.2.0/24")] {
+            cluster.network(creator, subnet, subnet);
+        }
+        assert!(check_network(&cluster.state, manager, "b").is_ok());
+        let refused = |node, net: &str| {
+            check_subnets(&cluster.state, node, &[net.parse().expect("a subnet")]).is_err()
+        };
+        assert!(refused(worker, "10.128.0.0/10") && refused(worker, "fd00::/48"));
+        assert!(!refused(worker, "10.128.0.0/16") && !refused(manager, "10.128.0.0/10"));
+        let refusal = check_network(&cluster.state, worker, "b").expect_err("one");
+        assert_eq!(refusal.message, "host2 has as many networks as a worker may have: 1");
+        let hint = refusal.hint.expect("what to type");
+        assert!(
+            hint.contains("overlayd network create b") && hint.ends_with("networks=2,serve"),
+            "{hint}"
+        );
+    }
+}

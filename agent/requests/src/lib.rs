@@ -1,0 +1,9 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+pub mod allowed;
+pub mod names;
+pub mod networks;
+pub mod plan;
+pub mod policies;
+pub mod services;

@@ -1,0 +1,259 @@
+//! What nodes, networks, services and endpoints are called, and which one people mean.
+
+use api::error::Failure;
+use gossip::service::Service;
+use gossip::{ClusterState, EndpointId, NodeId};
+
+/// Its name, or the start of its id.
+pub fn own_name(endpoint: &gossip::Endpoint) -> String {
+    endpoint.body.name.clone().unwrap_or_else(|| endpoint.body.id.short())
+}
+
+/// `network/name`, with the start of the id where there is no name.
+pub fn full_name(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
+    let network = state.networks.get(&endpoint.body.network);
+    let network =
+        network.map_or_else(|| endpoint.body.network.short(), |n| n.settings.name.clone());
+    format!("{network}/{}", own_name(endpoint))
+}
+
+/// The endpoint's name and where it is: `web on host3`.
+pub fn place(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
+    format!("{} on {}", own_name(endpoint), state.node_name(endpoint.node))
+}
+
+/// Whether a text may mean an endpoint: its name, `network/name`, its id or the start of it, in any case.
+pub fn is_meant(endpoint: &gossip::Endpoint, state: &ClusterState, text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    own_name(endpoint) == text
+        || full_name(endpoint, state) == text
+        || (text.len() >= 4 && endpoint.body.id.to_string().starts_with(&text))
+}
+
+/// The endpoint of the node `own` that a text means.
+///
+/// # Errors
+/// None, several, or one of another node.
+pub fn find_own_endpoint(
+    state: &ClusterState,
+    own: NodeId,
+    name: &str,
+) -> Result<EndpointId, Failure> {
+    // as programs say it
+    let by_id = name.parse().ok().and_then(|id| state.endpoints.get(&id));
+    if let Some(endpoint) = by_id.filter(|endpoint| endpoint.node == own) {
+        return Ok(endpoint.body.id);
+    }
+    // another node's of that name cannot be meant
+    let own = state.endpoints.values().filter(|e| e.node == own);
+    let own: Vec<_> = own.filter(|e| is_meant(e, state, name)).collect();
+    if let [endpoint] = own.as_slice() {
+        return Ok(endpoint.body.id);
+    }
+    let endpoint = find_endpoint(state, name)?;
+    let node = state.node_name(endpoint.node);
+    let message = format!("endpoint {} is on {node}", full_name(endpoint, state));
+    Err(Failure::conflict("not_here", message).hint(format!("run it on {node}")))
+}
+
+/// The one endpoint that a text means: its name, `network/name`, its id or the start of it.
+///
+/// # Errors
+/// None, or several.
+pub fn find_endpoint<'a>(
+    state: &'a ClusterState,
+    name: &str,
+) -> Result<&'a gossip::Endpoint, Failure> {
+    if let Some(endpoint) = name.parse().ok().and_then(|id| state.endpoints.get(&id)) {
+        return Ok(endpoint);
+    }
+    let found: Vec<_> = state.endpoints.values().filter(|e| is_meant(e, state, name)).collect();
+    match found.as_slice() {
+        [endpoint] => Ok(endpoint),
+        [] => Err(Failure::not_found("unknown_endpoint", format!("no endpoint {name}"))
+            .hint("overlayd endpoint ls")),
+        several => {
+            let shown = |e: &&gossip::Endpoint| {
+                let (name, id) = (full_name(e, state), e.body.id.short());
+                format!("{name} on {} ({id})", state.node_name(e.node))
+            };
+            let mut names: Vec<_> = several.iter().map(shown).collect();
+            names.sort();
+            Err(Failure::bad_request(
+                "ambiguous",
+                format!("{name} may be any of {}", names.join(", ")),
+            )
+            .hint("write network/name, or an id"))
+        }
+    }
+}
+
+/// The one member meant by a name, an id, or the start of one.
+///
+/// # Errors
+/// None, or several.
+pub fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Failure> {
+    match state.find_nodes(name).as_slice() {
+        [id] => Ok(*id),
+        [] => {
+            Err(Failure::not_found("unknown_node", format!("no node {name}"))
+                .hint("overlayd node ls"))
+        }
+        several => {
+            let shown = |id: &NodeId| {
+                let facts = state.nodes.get(id).and_then(|node| node.facts.as_ref());
+                let at = facts.map(|facts| format!(" at {}", facts.advertise.ip()));
+                format!("{} ({id}{})", state.node_name(*id), at.unwrap_or_default())
+            };
+            let names: Vec<_> = several.iter().map(shown).collect();
+            let message = format!("{name} may be any of {}", names.join(", "));
+            Err(Failure::bad_request("ambiguous", message).hint("write the start of its id"))
+        }
+    }
+}
+
+/// The network of this name or id.
+///
+/// # Errors
+/// There is none.
+pub fn find_network<'a>(
+    state: &'a ClusterState,
+    name: &str,
+) -> Result<&'a gossip::Network, Failure> {
+    state.find_network(name).ok_or_else(|| {
+        Failure::not_found("unknown_network", format!("no network {name}"))
+            .hint(format!("overlayd network ls, or overlayd network create {name}"))
+    })
+}
+
+/// As [`find_network`], for what cannot be taken back: a name that another network claims too may mean either.
+pub fn find_one_network<'a>(
+    state: &'a ClusterState,
+    name: &str,
+) -> Result<&'a gossip::Network, Failure> {
+    let found = find_network(state, name)?;
+    let named = state.networks.values().filter(|n| n.settings.name.eq_ignore_ascii_case(name));
+    let named: Vec<_> = named.map(|network| network.id.to_string()).collect();
+    if named.len() < 2 || name.parse() == Ok(found.id) {
+        return Ok(found);
+    }
+    let message = format!("{name} may be any of the networks {}", named.join(", "));
+    Err(Failure::bad_request("ambiguous", message)
+        .hint("overlayd network inspect ID tells them apart; write the start of an id"))
+}
+
+/// The service that a text means: a full name, a name, or the start of an id.
+///
+/// # Errors
+/// None, or several.
+pub fn find_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Service, Failure> {
+    match state.find_services(text).as_slice() {
+        [service] => Ok(service),
+        [] => Err(Failure::not_found("unknown_service", format!("no service {text}"))
+            .hint("overlayd service ls")),
+        several => {
+            let shown = |service: &&Service| format!("{} ({})", service.name(), service.id);
+            let names: Vec<_> = several.iter().map(shown).collect();
+            Err(Failure::bad_request(
+                "ambiguous",
+                format!("{text} may be any of {}", names.join(", ")),
+            )
+            .hint("write its full name, or an id"))
+        }
+    }
+}
+
+/// As [`find_service`], for what cannot be taken back: a name that another service claims too may mean either.
+pub fn find_one_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Service, Failure> {
+    let found = find_service(state, text)?;
+    let name = found.body.spec.full_name();
+    let is_id = found.id.to_string().starts_with(&text.to_ascii_lowercase());
+    let same = state.services.values().filter(|other| other.body.spec.full_name() == name);
+    let same: Vec<_> = same.map(|service| service.id.to_string()).collect();
+    if is_id || same.len() < 2 {
+        return Ok(found);
+    }
+    let message = format!("{text} may be any of the services {}", same.join(", "));
+    Err(Failure::bad_request("ambiguous", message)
+        .hint("overlayd service inspect ID tells them apart; write the start of an id"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::Cluster;
+
+    #[test]
+    fn an_endpoint_is_found_by_what_people_see_of_it() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.128.0.0/24");
+        let db = cluster.network(0, "db", "10.128.1.0/24");
+        let web = cluster.endpoint(0, app, "web", "10.128.0.2");
+        let other = cluster.endpoint(1, db, "web", "10.128.1.2");
+        let state = &cluster.state;
+        let found = |name: &str| find_endpoint(state, name).map(|e| e.body.id);
+
+        assert_eq!(found("app/web").expect("one"), web);
+        assert_eq!(found("db/web").expect("one"), other);
+        assert_eq!(found(&web.to_string()).expect("one"), web);
+        assert_eq!(found(&other.to_string()[..4]).expect("one"), other);
+        let ambiguous = found("web").expect_err("two").to_string();
+        let ids = [web, other].map(|id| id.short());
+        let [web_id, other_id] = ids;
+        let expected =
+            format!("web may be any of app/web on host0 ({web_id}), db/web on host1 ({other_id})");
+        assert_eq!(ambiguous, expected);
+        assert_eq!(found("App/WEB").expect("as DNS has it"), web);
+        assert_eq!(found("app/db").expect_err("none").to_string(), "no endpoint app/db");
+        assert_eq!(place(&state.endpoints[&other], state), "web on host1");
+    }
+
+    #[test]
+    fn a_name_that_two_nodes_have_means_neither() {
+        let mut cluster = Cluster::new(3);
+        let [first, second, other] = [0, 1, 2].map(|n| cluster.node(n));
+        let facts = cluster.state.nodes.get_mut(&second).and_then(|node| node.facts.as_mut());
+        facts.expect("it has them").name = "host0".into();
+        let refusal = find_node(&cluster.state, "host0").expect_err("two have it").to_string();
+        for expected in [first.to_string(), second.to_string(), "192.0.2.2".into()] {
+            assert!(refusal.contains(&expected), "{refusal}");
+        }
+        let marked = [first, second].map(|id| cluster.state.node_name(id));
+        let marked = marked.iter().find(|name| name.contains('~')).expect("one of them is marked");
+        assert_ne!(find_node(&cluster.state, marked).expect("one"), other);
+        assert_eq!(find_node(&cluster.state, &first.to_string()).expect("one"), first);
+        assert_eq!(find_node(&cluster.state, "HOST2").expect("one"), other);
+    }
+
+    #[test]
+    fn a_name_that_two_networks_claim_removes_neither() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        assert_eq!(find_one_network(&cluster.state, "App").expect("one").id, app);
+        let other = cluster.network(0, "app", "10.0.1.0/24");
+        cluster.state.networks.get_mut(&other).expect("made").conflict = Some(app);
+        assert_eq!(find_network(&cluster.state, "app").expect("who holds it").id, app);
+        let refusal = find_one_network(&cluster.state, "app").expect_err("two").to_string();
+        assert!([app, other].iter().all(|id| refusal.contains(&id.to_string())), "{refusal}");
+        assert_eq!(find_one_network(&cluster.state, &other.to_string()).expect("by id").id, other);
+    }
+
+    #[test]
+    fn nobody_takes_an_id_by_a_name() {
+        let mut cluster = Cluster::new(3);
+        let (node, worker) = (cluster.node(1), cluster.node(2));
+        let facts = cluster.state.nodes.get_mut(&worker).and_then(|worker| worker.facts.as_mut());
+        facts.expect("a member").name = node.to_string();
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        cluster.network(0, &app.to_string(), "10.0.1.0/24");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        cluster.service(0, app, &web.to_string(), "10.0.0.101");
+        let db = cluster.endpoint(0, app, "db", "10.0.0.2");
+        cluster.endpoint(2, app, &db.to_string(), "10.0.0.3");
+        let state = &cluster.state;
+        assert_eq!(find_node(state, &node.to_string()), Ok(node));
+        assert_eq!(find_one_network(state, &app.to_string()).map(|found| found.id), Ok(app));
+        assert_eq!(find_one_service(state, &web.to_string()).map(|found| found.id), Ok(web));
+        assert_eq!(find_endpoint(state, &db.to_string()).map(|found| found.body.id), Ok(db));
+    }
+}

@@ -1,0 +1,73 @@
+//! Networks as they are asked for, and as people see them.
+
+pub mod check;
+pub mod routes;
+
+use api::error::Failure;
+use api::types::Network;
+use desired::addresses::gateway;
+use gossip::ClusterState;
+use ipam::subnet::overlap;
+use ipnet::IpNet;
+
+pub use check::check;
+
+/// Every network, by name.
+pub fn list(state: &ClusterState) -> Vec<Network> {
+    let mut networks: Vec<_> = state.networks.values().map(|n| shown(n, state)).collect();
+    networks.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    networks
+}
+
+/// A network as people see it.
+pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
+    let body = &network.body;
+    let parents = &network.settings.parents;
+    let subnets: Vec<IpNet> =
+        body.subnet4.map(IpNet::from).into_iter().chain(body.subnet6.map(IpNet::from)).collect();
+    Network {
+        id: network.id.to_string(),
+        name: network.settings.name.clone(),
+        driver: body.driver.clone(),
+        mode: Some(body.mode.clone()).filter(|mode| !mode.is_empty()),
+        parent: Some(parents.everywhere.clone()).filter(|parent| !parent.is_empty()),
+        parents: parents.by_node.clone(),
+        vni: body.vni,
+        gateways: subnets.iter().map(|net| gateway(body, *net)).collect(),
+        ip_ranges: body.plan.ranges.iter().copied().collect(),
+        aux_addresses: body.plan.aux.clone(),
+        routes: network.settings.routes.clone(),
+        egress: network.settings.egress.iter().map(|node| state.node_name(*node)).collect(),
+        subnets,
+        encrypted: body.encrypted,
+        internal: body.internal,
+        isolated: network.settings.isolated,
+        multicast: network.settings.multicast,
+        hosts: network.settings.hosts,
+        labels: network.settings.labels.clone(),
+        endpoints: state.endpoints.on(network.id).count(),
+        state: match (network.removing, network.conflict) {
+            (true, _) => "removing",
+            (false, Some(_)) => "conflicted",
+            (false, None) => "active",
+        }
+        .into(),
+    }
+}
+
+/// Whether no network has addresses of `subnet`.
+///
+/// # Errors
+/// One has.
+pub fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure> {
+    for network in state.networks.values() {
+        let others = [network.body.subnet4.map(IpNet::from), network.body.subnet6.map(IpNet::from)];
+        if let Some(other) = others.into_iter().flatten().find(|other| overlap(*other, subnet)) {
+            return Err(Failure::conflict(
+                "subnet_taken",
+                format!("{subnet} overlaps {other} of network {}", network.settings.name),
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,348 @@
+//! What can be known of a request for a network without the cluster.
+
+use std::net::IpAddr;
+
+use api::error::Failure;
+use api::names::check_name;
+use api::types::NetworkRequest;
+use gossip::{AddressPlan, NetworkBody, Parents};
+use ipam::subnet::{gateway, overlap};
+use ipnet::IpNet;
+use overlay::{BRIDGE, Sharing};
+
+/// Checks a request.
+///
+/// # Errors
+/// What is wrong.
+pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
+    check_name("a network", &request.name)?;
+    if RESERVED.contains(&request.name.as_str()) {
+        return Err(bad(format!("no network can be called {}", request.name))
+            .hint("for Docker, and for overlayd run, that is no network of the cluster's"));
+    }
+    // what a manager has written of a network stays when that is gone
+    let labels = request.labels.iter();
+    let labels: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
+    if labels > MOST {
+        return Err(bad(format!("labels of {labels} bytes, {MOST} allowed")));
+    }
+    if request.internal && request.hosts {
+        return Err(
+            bad("hosts do not reach an internal network".into()).hint("leave out one of both")
+        );
+    }
+    if request.egress.len() > MOST_EGRESS {
+        return Err(bad(format!("a network leaves by {MOST_EGRESS} hosts at most")));
+    }
+    if request.internal && !request.egress.is_empty() {
+        return Err(bad("nothing leaves an internal network".into()).hint("leave out one of both"));
+    }
+    check_subnets(request)?;
+    check_plan(request)?;
+    check_routes(request)?;
+    match &request.driver {
+        Some(driver) if driver != NetworkBody::OVERLAY => check_physical(request, driver)?,
+        _ if request.parent.is_some() || !request.parents.is_empty() => {
+            return Err(bad("an overlay network has no parent".into()).hint(DRIVERS));
+        }
+        _ if request.mode.is_some() => {
+            return Err(bad("an overlay network has no mode".into()).hint(DRIVERS));
+        }
+        _ => {}
+    }
+    match request.mtu {
+        Some(mtu) if !(1280..=65_000).contains(&mtu) => {
+            Err(bad(format!("an MTU of {mtu} bytes is not between 1280 and 65000")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// What the addresses are for, as records have it: without what is so anyway.
+pub fn plan(request: &NetworkRequest) -> AddressPlan {
+    let usual = |ip: &&IpAddr| request.subnets.iter().any(|net| gateway(*net) == **ip);
+    let whole = |range: &IpNet| request.subnets.contains(range);
+    AddressPlan {
+        gateways: request.gateways.iter().filter(|ip| !usual(ip)).copied().collect(),
+        ranges: request.ip_ranges.iter().map(IpNet::trunc).filter(|net| !whole(net)).collect(),
+        aux: request.aux_addresses.clone(),
+    }
+}
+
+/// Where a physical network is, as records have it.
+pub fn parents(request: &NetworkRequest) -> Parents {
+    Parents {
+        everywhere: request.parent.clone().unwrap_or_default(),
+        by_node: request.parents.clone(),
+    }
+}
+
+/// The driver that is asked for.
+pub fn driver(request: &NetworkRequest) -> &str {
+    request.driver.as_deref().unwrap_or(NetworkBody::OVERLAY)
+}
+
+/// Whether the hosts are on it themselves.
+pub fn is_physical(request: &NetworkRequest) -> bool {
+    driver(request) != NetworkBody::OVERLAY
+}
+
+/// The mode that is asked for, or the driver's usual one.
+pub fn mode(request: &NetworkRequest) -> String {
+    let asked = request.mode.as_deref().unwrap_or_default();
+    let usual = Sharing::ALL.iter().find(|(_, kind, _)| *kind == driver(request));
+    match usual {
+        Some((.., mode)) if asked.is_empty() => (*mode).to_owned(),
+        _ => asked.to_owned(),
+    }
+}
+
+fn check_subnets(request: &NetworkRequest) -> Result<(), Failure> {
+    let mut families = [false; 2];
+    for subnet in &request.subnets {
+        let (seen, enabled, longest) = match subnet {
+            IpNet::V4(_) => (&mut families[0], request.ipv4, 30),
+            IpNet::V6(_) => (&mut families[1], request.ipv6, 126),
+        };
+        if std::mem::replace(seen, true) {
+            return Err(bad(format!("{subnet} is a second subnet of its family")));
+        }
+        if enabled == Some(false) {
+            return Err(bad(format!("{subnet} is of a family that is switched off")));
+        }
+        if subnet.prefix_len() > longest {
+            return Err(bad(format!("{subnet} has no room for endpoints"))
+                .hint(format!("a prefix of {longest} or shorter")));
+        }
+        if subnet.network() != subnet.addr() {
+            return Err(bad(format!("{subnet} is an address in a subnet"))
+                .hint(format!("the subnet is {}", subnet.trunc())));
+        }
+        ipam::subnet::check(*subnet).map_err(|error| bad(error.to_string()))?;
+    }
+    if request.ipv4 == Some(false) && request.ipv6 == Some(false) {
+        return Err(bad("a network has IPv4, IPv6 or both".into()));
+    }
+    Ok(())
+}
+
+/// Gateways, ranges and reserved addresses are of the subnets that are given with them.
+fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
+    let subnet = |address: IpAddr| {
+        let is_alike = |net: &&IpNet| net.addr().is_ipv4() == address.is_ipv4();
+        request.subnets.iter().find(is_alike).ok_or_else(|| {
+            bad(format!("{address} is of no subnet that is given")).hint("--subnet says which")
+        })
+    };
+    let outside = |what: String, net: &IpNet| bad(format!("{what} is not in {net}"));
+    let mut families = [false; 2];
+    for gateway in &request.gateways {
+        if std::mem::replace(&mut families[usize::from(gateway.is_ipv6())], true) {
+            return Err(bad(format!("{gateway} is a second gateway of its family")));
+        }
+        let net = subnet(*gateway)?;
+        let reserved = [net.network(), net.broadcast()];
+        let is_reserved = gateway.is_ipv4() && reserved.contains(gateway);
+        if !net.contains(gateway) || is_reserved {
+            return Err(outside(format!("the gateway {gateway}"), net));
+        }
+    }
+    let mut families = [false; 2];
+    for range in &request.ip_ranges {
+        let net = subnet(range.addr())?;
+        if std::mem::replace(&mut families[usize::from(range.addr().is_ipv6())], true) {
+            return Err(bad(format!("{range} is a second range of its family")));
+        }
+        if !net.contains(&range.trunc()) {
+            return Err(outside(format!("the range {range}"), net));
+        }
+    }
+    let names: usize = request.aux_addresses.keys().map(|name| name.len() + 16).sum();
+    if names > MOST {
+        return Err(bad(format!("{} aux addresses are too many", request.aux_addresses.len())));
+    }
+    for (name, address) in &request.aux_addresses {
+        if name.is_empty() {
+            return Err(bad(format!("{address} is kept for nobody")).hint("NAME=IP"));
+        }
+        let net = subnet(*address)?;
+        if !net.contains(address) {
+            return Err(outside(format!("the address {address} of {name}"), net));
+        }
+    }
+    Ok(())
+}
+
+/// What an endpoint leads to is beyond the network, and some of the world at most: answers to others leave by the host.
+fn check_routes(request: &NetworkRequest) -> Result<(), Failure> {
+    let names: usize = request.routes.values().map(|name| name.len() + 17).sum();
+    if names > MOST {
+        return Err(bad(format!("{} routes are too many", request.routes.len())));
+    }
+    if request.isolated && !request.routes.is_empty() {
+        return Err(bad("a network cannot have both policies and routes by endpoints".into())
+            .hint("leave out one of both"));
+    }
+    for (range, name) in &request.routes {
+        check_name("an endpoint", name)?;
+        if *range != range.trunc() {
+            return Err(bad(format!("{range} is an address in a range"))
+                .hint(format!("the range is {}", range.trunc())));
+        }
+        if let Err(error) = ipam::subnet::check_range(*range) {
+            return Err(bad(format!("no endpoint can lead to {range}: {error}")));
+        }
+        if let Some(own) = request.subnets.iter().find(|own| overlap(**own, *range)) {
+            return Err(bad(format!("{range} is not beyond the network, which is {own}")));
+        }
+    }
+    Ok(())
+}
+
+fn check_physical(request: &NetworkRequest, driver: &str) -> Result<(), Failure> {
+    let modes: Vec<_> = Sharing::ALL.iter().filter(|(_, kind, _)| *kind == driver).collect();
+    if modes.is_empty() {
+        return Err(bad(format!("there is no driver {driver:?}")).hint(DRIVERS));
+    }
+    if let Some(mode) = &request.mode
+        && Sharing::named(driver, mode).is_none()
+    {
+        let modes: Vec<_> = modes.iter().map(|(.., mode)| *mode).collect();
+        let refusal = bad(format!("{driver} has no mode {mode:?}"));
+        return Err(if driver == BRIDGE { refusal } else { refusal.hint(modes.join(", ")) });
+    }
+    let parents = request.parent.iter().chain(request.parents.values());
+    let bytes: usize = request.parents.iter().map(|(node, of)| node.len() + of.len()).sum();
+    if bytes > MOST {
+        return Err(bad(format!("parents of {bytes} bytes, {MOST} allowed")));
+    }
+    for parent in parents.clone() {
+        let is_name = |byte: u8| byte.is_ascii_graphic() && byte != b'/';
+        if !(1..=15).contains(&parent.len()) || !parent.bytes().all(is_name) {
+            return Err(bad(format!("{parent:?} is no interface's name")));
+        }
+    }
+    if parents.clone().count() == 0 && driver == BRIDGE {
+        return Err(bad("a bridge network needs the bridge that hosts have on it".into())
+            .hint("-o parent=br0; a network of its own, on all hosts, is made without -d"));
+    }
+    if parents.count() == 0 {
+        return Err(bad(format!("a {driver} network needs the interface that hosts have on it"))
+            .hint("-o parent=eth0; where a host has another: --parent NODE=INTERFACE"));
+    }
+    if request.subnets.is_empty() {
+        let refusal = bad(format!("a {driver} network has a subnet already: say which"));
+        return Err(refusal.hint(WHICH_SUBNET));
+    }
+    let unfit = [
+        (request.encrypted == Some(true), "encrypted", "its frames go as they are"),
+        (request.isolated, "isolated", "no host sees what its endpoints say to each other"),
+        (request.multicast, "for multicast across hosts", "it carries that as it is"),
+        (request.hosts, "for all hosts", "those on it are there already"),
+        (!request.routes.is_empty(), "given routes", "its own routers know them"),
+        (!request.egress.is_empty(), "given an egress", "its endpoints have addresses there"),
+    ];
+    match unfit.iter().find(|(is_asked, ..)| *is_asked) {
+        Some((_, what, why)) => Err(bad(format!("a {driver} network cannot be {what}: {why}"))),
+        None => Ok(()),
+    }
+}
+
+fn bad(message: String) -> Failure {
+    Failure::bad_request("bad_request", message)
+}
+
+/// The hint where a physical network lacks its subnet. The host may know which that is.
+pub const WHICH_SUBNET: &str = "--subnet CIDR";
+/// Hosts that a network may leave by.
+const MOST_EGRESS: usize = 8;
+/// What Docker calls the networks that it always has.
+const RESERVED: [&str; 3] = ["bridge", "host", "none"];
+/// Bytes of a network's labels, of its parents, and of what it keeps free, at most.
+const MOST: usize = 4 * 1024;
+const DRIVERS: &str = "-d overlay is for networks in tunnels; -d bridge, -d macvlan and -d ipvlan are for one that the hosts are on themselves";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(subnets: &[&str]) -> NetworkRequest {
+        let subnets = subnets.iter().map(|s| s.parse().expect("a subnet")).collect();
+        NetworkRequest { name: "app".into(), subnets, ..NetworkRequest::default() }
+    }
+
+    fn reason(request: &NetworkRequest) -> String {
+        check(request).expect_err("bad").to_string()
+    }
+
+    #[test]
+    fn bad_requests_are_refused_with_their_reason() {
+        assert!(check(&request(&["10.1.0.0/24", "fd00::/64"])).is_ok());
+        assert!(reason(&request(&["10.1.0.1/24"])).contains("is an address"));
+        assert!(reason(&request(&["10.1.0.0/31"])).contains("no room"));
+        assert!(reason(&request(&["10.1.0.0/24", "10.2.0.0/24"])).contains("second subnet"));
+        assert!(reason(&request(&["224.0.0.0/24"])).contains("cannot be given"));
+        assert!(reason(&request(&["fe80::/64"])).contains("cannot be given"));
+        let off = NetworkRequest { ipv4: Some(false), ipv6: Some(false), ..request(&[]) };
+        assert!(reason(&off).contains("IPv4, IPv6 or both"));
+    }
+
+    #[test]
+    fn gateways_ranges_and_reserved_addresses_are_of_the_subnets() {
+        let with = |gateways: &[&str], ranges: &[&str], aux: &[&str]| NetworkRequest {
+            gateways: gateways.iter().map(|ip| ip.parse().expect("an address")).collect(),
+            ip_ranges: ranges.iter().map(|net| net.parse().expect("a range")).collect(),
+            aux_addresses: aux
+                .iter()
+                .map(|ip| ((*ip).into(), ip.parse().expect("an address")))
+                .collect(),
+            ..request(&["10.1.0.0/24", "fd00::/64"])
+        };
+        assert!(
+            check(&with(&["10.1.0.254", "fd00::9"], &["10.1.0.64/26"], &["10.1.0.70"])).is_ok()
+        );
+        for (wrong, why) in [
+            (with(&["10.1.1.1"], &[], &[]), "is not in 10.1.0.0/24"),
+            (with(&["10.1.0.255"], &[], &[]), "is not in 10.1.0.0/24"),
+            (with(&["fe80::1"], &[], &[]), "is not in fd00::/64"),
+            (with(&["10.1.0.1", "10.1.0.2"], &[], &[]), "second gateway"),
+            (with(&[], &["10.1.0.0/23"], &[]), "is not in 10.1.0.0/24"),
+            (with(&[], &["10.1.0.0/25", "10.1.0.128/25"], &[]), "second range"),
+            (with(&[], &[], &["10.2.0.1"]), "is not in 10.1.0.0/24"),
+        ] {
+            assert!(reason(&wrong).contains(why), "{}", reason(&wrong));
+        }
+        let unknown = NetworkRequest { gateways: vec![[10, 1, 0, 1].into()], ..request(&[]) };
+        assert!(reason(&unknown).contains("no subnet that is given"));
+    }
+
+    #[test]
+    fn physical_networks_need_a_parent_and_a_subnet_and_have_no_tunnels() {
+        let lan = NetworkRequest {
+            driver: Some("macvlan".into()),
+            parent: Some("eth0".into()),
+            ..request(&["10.1.0.0/24"])
+        };
+        assert!(check(&lan).is_ok());
+        assert_eq!(mode(&lan), "bridge");
+        let with = |change: fn(&mut NetworkRequest)| {
+            let mut changed = lan.clone();
+            change(&mut changed);
+            reason(&changed)
+        };
+        assert!(with(|lan| lan.parent = None).contains("needs the interface"));
+        assert!(
+            with(|lan| lan.parent = Some("a name that is long".into())).contains("no interface")
+        );
+        assert!(with(|lan| lan.subnets.clear()).contains("say which"));
+        assert!(with(|lan| lan.mode = Some("l2".into())).contains("no mode"));
+        assert!(with(|lan| lan.driver = Some("weave".into())).contains("no driver"));
+        let mut on_a_bridge = NetworkRequest { driver: Some("bridge".into()), ..lan.clone() };
+        assert!(check(&on_a_bridge).is_ok() && mode(&on_a_bridge).is_empty());
+        on_a_bridge.parent = None;
+        assert!(reason(&on_a_bridge).contains("needs the bridge"));
+        assert!(with(|lan| lan.driver = None).contains("has no parent"));
+        assert!(with(|lan| lan.encrypted = Some(true)).contains("cannot be encrypted"));
+        assert!(with(|lan| lan.isolated = true).contains("cannot be isolated"));
+    }
+}

@@ -1,0 +1,323 @@
+//! What a request would change: a pure function of the view and the request. Nothing to change is an empty plan.
+
+mod facts;
+mod network;
+mod ports;
+mod service;
+mod share;
+mod wanted;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use api::error::Failure;
+use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, NetworkRequest, RemoveRequest};
+use desired::addresses::{ClaimState, Rings, vips_on};
+use gossip::service::{Protocol, Service};
+use gossip::{ClusterState, NetworkId, NetworkSettings, NodeId, ServiceId};
+
+use crate::policies;
+
+pub use facts::overruled;
+pub use share::{OF_WORKER, at_their_share};
+pub use wanted::{NetworkRef, OnNetwork, Wanted};
+
+/// Who asks.
+#[derive(Clone, Copy, Debug)]
+pub struct Asker {
+    /// The node.
+    pub node: NodeId,
+    /// Whether it may change what others asked for.
+    pub may_all: bool,
+}
+
+/// What is to be done.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// Services that end.
+    pub end_services: BTreeSet<ServiceId>,
+    /// Networks that end.
+    pub end_networks: BTreeSet<NetworkId>,
+    /// Networks to create.
+    pub create_networks: Vec<NetworkRequest>,
+    /// Settings that change.
+    pub settings: Vec<NetworkSettings>,
+    /// Services to create or to update.
+    pub services: Vec<Wanted>,
+    /// The same for people.
+    pub changes: Vec<Change>,
+    /// What a person should know beside it.
+    pub notices: Vec<String>,
+    /// What a person should know once it is done.
+    pub outcomes: Vec<String>,
+}
+
+impl Plan {
+    /// The plan as people see it.
+    pub fn answer(self, applied: bool) -> ApplyAnswer {
+        let mut notices = self.notices;
+        if applied {
+            notices.extend(self.outcomes);
+        }
+        ApplyAnswer { applied, changes: self.changes, notices }
+    }
+}
+
+/// What it takes to make a project what `request` says.
+///
+/// # Errors
+/// Everything that stands in the way.
+pub fn of_apply(
+    state: &ClusterState,
+    request: &ApplyRequest,
+    asker: Asker,
+) -> Result<Plan, Failure> {
+    of_apply_avoiding(state, request, asker, &BTreeSet::new())
+}
+
+/// As [`of_apply`], choosing none of the ports `avoid`.
+///
+/// # Errors
+/// As [`of_apply`].
+pub fn of_apply_avoiding(
+    state: &ClusterState,
+    request: &ApplyRequest,
+    asker: Asker,
+    avoid: &BTreeSet<(Protocol, u16)>,
+) -> Result<Plan, Failure> {
+    let mut planner = Planner::new(state, &request.project, asker);
+    let mut names = BTreeSet::new();
+    for network in &request.networks {
+        if names.insert(&network.name) {
+            planner.network(network);
+        } else {
+            planner.problem(twice("network", &network.name));
+        }
+    }
+    let mut ports = planner.ports(request, avoid);
+    let mut names = BTreeSet::new();
+    for service in &request.services {
+        if names.insert(&service.name) {
+            let ports = ports.remove(&service.name).unwrap_or_default();
+            planner.service(service, ports, &request.networks);
+        } else {
+            planner.problem(twice("service", &service.name));
+        }
+    }
+    planner.leftovers(request);
+    planner.check_share();
+    planner.done()
+}
+
+/// What it takes to remove what `request` names of a project.
+///
+/// # Errors
+/// Everything that stands in the way.
+pub fn of_removal(
+    state: &ClusterState,
+    request: &RemoveRequest,
+    asker: Asker,
+) -> Result<Plan, Failure> {
+    let mut planner = Planner::new(state, &request.project, asker);
+    for service in planner.services_of_project() {
+        if request.services.contains(&service.body.spec.name) {
+            planner.end_service(service);
+        }
+    }
+    for network in planner.networks_of_project() {
+        if request.networks.contains(&network.settings.name) {
+            planner.end_network(network);
+        }
+    }
+    planner.done()
+}
+
+/// What it takes to remove one service.
+///
+/// # Errors
+/// The asker may not.
+pub fn of_end(service: &Service, state: &ClusterState, asker: Asker) -> Result<Plan, Failure> {
+    let mut planner = Planner::new(state, "", asker);
+    planner.end_service(service);
+    planner.done()
+}
+
+struct Planner<'a> {
+    state: &'a ClusterState,
+    project: &'a str,
+    asker: Asker,
+    plan: Plan,
+    problems: Vec<Failure>,
+    /// Made when first asked for; it takes all deeds.
+    rings: Option<Rings<'a>>,
+    vips: BTreeMap<NetworkId, BTreeMap<(ServiceId, IpAddr), ClaimState>>,
+    /// Who holds each full name.
+    named: BTreeMap<String, &'a Service>,
+    /// Who holds each name on a network.
+    on_networks: BTreeMap<(NetworkId, &'a str), Vec<&'a Service>>,
+}
+
+impl<'a> Planner<'a> {
+    fn new(state: &'a ClusterState, project: &'a str, asker: Asker) -> Self {
+        let (mut named, mut on_networks) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        for service in state.services.values() {
+            let spec = &service.body.spec;
+            if service.conflict.is_none() {
+                let holder = named.entry(spec.full_name()).or_insert(service);
+                if service.claimed < holder.claimed {
+                    *holder = service;
+                }
+            }
+            for (network, _) in service.names.iter().filter(|(_, at)| at.conflict.is_none()) {
+                on_networks.entry((*network, spec.name.as_str())).or_default().push(service);
+            }
+        }
+        Self {
+            state,
+            project,
+            asker,
+            plan: Plan::default(),
+            problems: Vec::new(),
+            rings: None,
+            vips: BTreeMap::new(),
+            named,
+            on_networks,
+        }
+    }
+
+    /// Whether a service holds a virtual address that it states.
+    fn holds_vip(&mut self, service: ServiceId, network: &gossip::Network, vip: IpAddr) -> bool {
+        let rings = self.rings.get_or_insert_with(|| Rings::new(self.state));
+        let standings = self.vips.entry(network.id);
+        let standings = standings.or_insert_with(|| vips_on(self.state, rings, network));
+        standings.get(&(service, vip)).is_some_and(ClaimState::counts)
+    }
+
+    fn done(self) -> Result<Plan, Failure> {
+        match Failure::several(self.problems) {
+            Some(refusal) => Err(refusal),
+            None => Ok(self.plan),
+        }
+    }
+
+    fn problem(&mut self, refusal: Failure) {
+        self.problems.push(refusal);
+    }
+
+    fn change(
+        &mut self,
+        action: &str,
+        subject: &str,
+        what: (String, Option<String>),
+        fields: Vec<FieldChange>,
+    ) {
+        let (name, id) = what;
+        let (action, subject) = (action.into(), subject.into());
+        self.plan.changes.push(Change { action, subject, name, id, fields });
+    }
+
+    /// Whether the asker may change what `by` asked for; it is a problem if not.
+    fn may_change(&mut self, subject: &str, name: &str, by: NodeId) -> bool {
+        let may = self.asker.may_all || by == self.asker.node;
+        if !may {
+            self.problem(not_yours(subject, name, by, self.state));
+        }
+        may
+    }
+
+    /// The service that holds a full name.
+    fn named(&self, name: &str) -> Option<&'a Service> {
+        self.named.get(name).copied()
+    }
+
+    /// The service of this project that holds a full name: `a_b` has a `c`, and `a` has a `b_c`.
+    fn existing(&self, name: &str) -> Option<&'a Service> {
+        self.named(name).filter(|s| s.body.spec.project.as_deref() == Some(self.project))
+    }
+
+    fn services_of_project(&self) -> Vec<&'a Service> {
+        let of_project = |s: &&Service| s.body.spec.project.as_deref() == Some(self.project);
+        self.state.services.values().filter(of_project).collect()
+    }
+
+    fn networks_of_project(&self) -> Vec<&'a gossip::Network> {
+        let label =
+            |n: &&gossip::Network| network::project_of(n) == Some(self.project) && !n.removing;
+        self.state.networks.values().filter(label).collect()
+    }
+
+    /// What else the project has: removed if asked for, otherwise named.
+    fn leftovers(&mut self, request: &ApplyRequest) {
+        let kept: BTreeSet<_> = request.services.iter().map(|service| &service.name).collect();
+        for service in self.services_of_project() {
+            if kept.contains(&service.body.spec.name) {
+                continue;
+            }
+            if request.prune {
+                self.end_service(service);
+            } else {
+                self.left_alone("service", &service.name());
+            }
+        }
+        let kept: BTreeSet<_> = request.networks.iter().map(|network| &network.name).collect();
+        let used: BTreeSet<_> =
+            self.plan.services.iter().flat_map(|s| s.networks.keys()).cloned().collect();
+        for network in self.networks_of_project() {
+            let name = &network.settings.name;
+            if kept.contains(name) || used.contains(&NetworkRef::Known(network.id)) {
+                continue;
+            }
+            if request.prune {
+                self.end_network(network);
+            } else {
+                self.left_alone("network", name);
+            }
+        }
+    }
+
+    fn left_alone(&mut self, subject: &str, name: &str) {
+        let project = self.project;
+        self.plan.notices.push(format!(
+            "{subject} {name} is of project {project} and is not asked for any more; --prune removes it"
+        ));
+    }
+
+    fn end_service(&mut self, service: &Service) {
+        let name = service.name();
+        if let Some(policy) = policies::closing_by(service, self.state) {
+            let message = format!(
+                "service {name}: by its name a policy closes what serves it ({policy}), which would be open to all"
+            );
+            let hint = "end what serves it first; or overlayd policy ls, and rm";
+            return self.problem(Failure::conflict("policy_needs_it", message).hint(hint));
+        }
+        if self.may_change("service", &name, service.body.requested_by) {
+            self.plan.end_services.insert(service.id);
+            self.change("remove", "service", (name, Some(service.id.to_string())), Vec::new());
+        }
+    }
+}
+
+/// What a node may ask for.
+pub fn asker(state: &ClusterState, node: NodeId) -> Asker {
+    Asker { node, may_all: state.is_manager(node) }
+}
+
+/// Refuses a worker what another has asked for.
+pub fn not_yours(subject: &str, name: &str, by: NodeId, state: &ClusterState) -> Failure {
+    let by = state.node_name(by);
+    Failure::forbidden(
+        "not_yours",
+        format!(
+            "{subject} {name} was asked for by {by}, and a worker may change only what it asked for"
+        ),
+    )
+    .hint("run it on a manager")
+}
+
+fn twice(subject: &str, name: &str) -> Failure {
+    Failure::bad_request("bad_request", format!("{subject} {name} is given twice"))
+}
+
+#[cfg(test)]
+mod tests;

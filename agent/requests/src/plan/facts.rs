@@ -1,0 +1,277 @@
+//! What there is to say of a network or service, setting by setting, so that two of them can be compared by people.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use api::compose;
+use api::text::{health_text, millis};
+use api::types::{FieldChange, NetworkRequest, Selector, Weight, run};
+use gossip::service::{
+    Affinity, EndpointMode, HealthGate, PublishMode, PublishedPort, Service, ServiceSpec, SourceIp,
+};
+use gossip::{ClusterState, NetworkSettings, NodeId, Parents};
+use ipnet::IpNet;
+use keeper::docker::BORN;
+
+use super::wanted::{NetworkRef, Wanted, selects_by_default};
+use crate::networks::check;
+
+/// Settings that are not left at their default, by name.
+pub(super) type Facts = BTreeMap<String, String>;
+
+/// All of something new.
+pub(super) fn created(facts: &Facts) -> Vec<FieldChange> {
+    changed(&Facts::new(), facts)
+}
+
+/// What differs.
+pub(super) fn changed(before: &Facts, after: &Facts) -> Vec<FieldChange> {
+    let mut fields: Vec<_> = before.keys().chain(after.keys()).collect();
+    fields.sort();
+    fields.dedup();
+    let differ = fields.into_iter().filter(|field| before.get(*field) != after.get(*field));
+    differ
+        .map(|field| FieldChange {
+            field: field.clone(),
+            before: before.get(field).cloned(),
+            after: after.get(field).cloned(),
+        })
+        .collect()
+}
+
+/// That it was changed on two sides of a partition, and this update settles what holds.
+pub(super) fn decided(service: &Service, state: &ClusterState) -> Option<FieldChange> {
+    let overruled = overruled(service, state)?;
+    let after = Some(format!("this holds, not what was asked for on {overruled}"));
+    Some(FieldChange { field: "decided".into(), before: None, after })
+}
+
+/// Where a service was changed without knowledge of the change that holds.
+pub fn overruled(service: &Service, state: &ClusterState) -> Option<String> {
+    let names: Vec<_> = service.overruled.iter().map(|node| state.node_name(*node)).collect();
+    (!names.is_empty()).then(|| names.join(" and "))
+}
+
+/// Of a network to be created.
+pub(super) fn of_network(wanted: &NetworkRequest) -> Facts {
+    let mut facts = Facts::new();
+    for subnet in &wanted.subnets {
+        let family = if matches!(subnet, IpNet::V4(_)) { "subnet4" } else { "subnet6" };
+        facts.insert(family.into(), subnet.to_string());
+    }
+    for (field, enabled) in [("ipv4", wanted.ipv4), ("ipv6", wanted.ipv6)] {
+        if enabled == Some(false) {
+            facts.insert(field.into(), "false".into());
+        }
+    }
+    if let Some(encrypted) = wanted.encrypted {
+        facts.insert("encrypted".into(), encrypted.to_string());
+    }
+    if wanted.internal {
+        facts.insert("internal".into(), "true".into());
+    }
+    if let Some(driver) = &wanted.driver {
+        facts.insert("driver".into(), format!("{driver} {}", check::mode(wanted)));
+    }
+    let plan = check::plan(wanted);
+    let mut some = |field: &str, text: String| {
+        if !text.is_empty() {
+            facts.insert(field.into(), text);
+        }
+    };
+    some("gateway", joined(&plan.gateways));
+    some("ip range", joined(&plan.ranges));
+    some("kept free", joined(plan.aux.iter().map(|(name, ip)| format!("{ip} of {name}"))));
+    parents(&mut facts, &check::parents(wanted));
+    routes(&mut facts, &wanted.routes);
+    egress(&mut facts, &wanted.egress);
+    let flags = [wanted.isolated, wanted.multicast, wanted.hosts];
+    changeable(&mut facts, &wanted.labels, wanted.mtu, flags);
+    facts
+}
+
+fn egress(facts: &mut Facts, nodes: &[String]) {
+    if !nodes.is_empty() {
+        facts.insert("egress".into(), nodes.join(", "));
+    }
+}
+
+/// Of what of a network may change.
+pub(super) fn of_settings(settings: &NetworkSettings, state: &ClusterState) -> Facts {
+    let mut facts = Facts::new();
+    parents(&mut facts, &settings.parents);
+    routes(&mut facts, &settings.routes);
+    let nodes: Vec<_> = settings.egress.iter().map(|node| state.node_name(*node)).collect();
+    egress(&mut facts, &nodes);
+    let flags = [settings.isolated, settings.multicast, settings.hosts];
+    changeable(&mut facts, &settings.labels, settings.mtu, flags);
+    facts
+}
+
+/// Of a service as it is.
+pub(super) fn of_service(service: &Service, state: &ClusterState) -> Facts {
+    let body = &service.body;
+    let mut facts = of_spec(&body.spec);
+    ports(&mut facts, &body.spec.ports, &BTreeMap::new(), state);
+    for (network, on) in &body.networks {
+        let text = on_network(on.vips(), false, &on.aliases);
+        let name = state.networks.get(network).map(|n| n.settings.name.clone());
+        facts.insert(format!("network {}", name.unwrap_or_else(|| network.short())), text);
+    }
+    nodes(&mut facts, &body.nodes, state);
+    facts
+}
+
+/// Of a service as it is to be.
+pub(super) fn of_wanted(wanted: &Wanted, state: &ClusterState) -> Facts {
+    let mut facts = of_spec(&wanted.spec);
+    ports(&mut facts, &wanted.spec.ports, &wanted.chosen, state);
+    for (network, on) in &wanted.networks {
+        let kept = on.vip4.map(IpAddr::from).into_iter().chain(on.vip6.map(IpAddr::from));
+        let vips = kept.chain(on.take.iter().copied());
+        let text = on_network(vips, on.lacks_vip, &on.aliases);
+        let name = match network {
+            NetworkRef::New(name) => name.clone(),
+            NetworkRef::Known(id) => state.networks[id].settings.name.clone(),
+        };
+        facts.insert(format!("network {name}"), text);
+    }
+    nodes(&mut facts, &wanted.nodes, state);
+    facts
+}
+
+fn of_spec(spec: &ServiceSpec) -> Facts {
+    let mut facts = Facts::new();
+    let mut fact = |field: &str, text: String| facts.insert(field.into(), text);
+    if !selects_by_default(spec) {
+        let alternatives = spec.select.iter().map(|selector| Selector::from(selector).to_string());
+        fact("select", alternatives.collect::<Vec<_>>().join(", or "));
+    }
+    if spec.mode == EndpointMode::Dnsrr {
+        fact("endpoint mode", "dnsrr".into());
+    }
+    if !spec.expose.is_empty() {
+        fact("expose", joined(&spec.expose));
+    }
+    if !spec.weights.is_empty() {
+        fact("weights", joined(spec.weights.iter().map(Weight::from)));
+    }
+    if spec.affinity == Affinity::ClientIp {
+        fact("affinity", "client-ip".into());
+    }
+    if spec.local_first {
+        fact("local first", "true".into());
+    }
+    if spec.drain_grace_ms != ServiceSpec::DRAIN_GRACE_MS {
+        fact("drain", millis(spec.drain_grace_ms));
+    }
+    if spec.health != HealthGate::default() {
+        fact("health", health_text(&spec.health));
+    }
+    if let Some(from) = &spec.allow_from {
+        fact("allow from", if from.is_empty() { "nobody".into() } else { joined(from) });
+    }
+    if !spec.external.is_empty() {
+        fact("external", joined(&spec.external));
+    }
+    if spec.one_replica {
+        fact("replicas", "1".into());
+    }
+    labels(&mut facts, &spec.labels);
+    facts
+}
+
+/// Where each port of the backends is published; `chosen` says of one, by index, out of what it was chosen now.
+fn ports(
+    facts: &mut Facts,
+    ports: &[PublishedPort],
+    chosen: &BTreeMap<usize, String>,
+    state: &ClusterState,
+) {
+    for (index, port) in ports.iter().enumerate() {
+        let host = match (port.host_ip, &port.interface) {
+            (Some(IpAddr::V6(ip)), _) => format!("[{ip}]"),
+            (Some(ip), _) => ip.to_string(),
+            (None, Some(interface)) => interface.clone(),
+            (None, None) => "*".into(),
+        };
+        let mut text = match chosen.get(&index) {
+            Some(choice) if host == "*" => choice.clone(),
+            Some(choice) => format!("{host}, {choice}"),
+            None => format!("{host}:{}", run(port.published, port.count)),
+        };
+        if port.mode == PublishMode::Host {
+            text += ", mode host";
+        }
+        if port.source_ip == SourceIp::Snat {
+            text += ", source ip snat";
+        }
+        if !port.nodes.is_empty() {
+            text += &format!(", on {}", joined(port.nodes.iter().map(|n| state.node_name(*n))));
+        }
+        if let Some(name) = &port.name {
+            text += &format!(", named {name}");
+        }
+        let field = format!("port {}/{}", run(port.target, port.count), port.protocol);
+        let all = facts.entry(field).or_default();
+        *all += if all.is_empty() { "" } else { "; " };
+        *all += &text;
+    }
+}
+
+fn on_network<A: AsRef<str>>(
+    vips: impl Iterator<Item = IpAddr>,
+    takes: bool,
+    aliases: impl IntoIterator<Item = A>,
+) -> String {
+    let mut parts: Vec<_> = vips.map(|vip| format!("vip {vip}")).collect();
+    if takes && parts.is_empty() {
+        parts.push("a new vip".into());
+    }
+    parts.extend(aliases.into_iter().map(|alias| format!("alias {}", alias.as_ref())));
+    if parts.is_empty() { "no vip".into() } else { parts.join(", ") }
+}
+
+fn nodes(facts: &mut Facts, nodes: &std::collections::BTreeSet<NodeId>, state: &ClusterState) {
+    if !nodes.is_empty() {
+        facts.insert("nodes".into(), joined(nodes.iter().map(|node| state.node_name(*node))));
+    }
+}
+
+fn changeable(
+    facts: &mut Facts,
+    of: &BTreeMap<String, String>,
+    mtu: Option<u16>,
+    flags: [bool; 3],
+) {
+    labels(facts, of);
+    let flags = ["isolated", "multicast", "hosts"].into_iter().zip(flags);
+    let set = flags.filter(|(_, is_set)| *is_set);
+    facts.extend(set.map(|(flag, _)| (flag.into(), "true".into())));
+    facts.extend(mtu.map(|mtu| ("mtu".into(), mtu.to_string())));
+}
+
+fn parents(facts: &mut Facts, parents: &Parents) {
+    let everywhere = Some(&parents.everywhere).filter(|parent| !parent.is_empty());
+    facts.extend(everywhere.map(|parent| ("parent".into(), parent.clone())));
+    let own = parents.by_node.iter();
+    facts.extend(own.map(|(node, parent)| (format!("parent on {node}"), parent.clone())));
+}
+
+fn routes(facts: &mut Facts, routes: &BTreeMap<IpNet, String>) {
+    facts.extend(routes.iter().map(|(range, via)| (format!("route {range}"), via.clone())));
+}
+
+fn labels(facts: &mut Facts, labels: &BTreeMap<String, String>) {
+    let shown = labels.iter().filter(|(key, _)| !is_engines(key));
+    facts.extend(shown.map(|(key, value)| (format!("label {key}"), value.clone())));
+}
+
+fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// Whether a label of a network is none that a file gives it.
+pub(super) fn is_engines(label: &str) -> bool {
+    label.starts_with(compose::PREFIX) || label == BORN
+}

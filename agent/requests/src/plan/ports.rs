@@ -1,0 +1,306 @@
+//! Published ports of a request against those of the cluster.
+//!
+//! Ports that are given come first, then those that a service has already and may keep, then free ones. All services of a
+//! request are settled together, so that one may take what another gives up.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::Failure;
+use api::types::{ApplyRequest, PortRequest, Published, run};
+use gossip::service::PortsByNumber;
+use gossip::service::{Protocol, PublishedPort, Service, SpecError};
+use gossip::{Hash, NodeId};
+
+use super::Planner;
+
+/// What a service is to publish.
+#[derive(Debug, Default)]
+pub(super) struct Ports {
+    /// In the order of ports, so that another order of the request is no change.
+    pub(super) ports: Vec<PublishedPort>,
+    /// Those that were chosen now, by index, and out of what.
+    pub(super) chosen: BTreeMap<usize, String>,
+    /// Where each is written.
+    places: Vec<Option<String>>,
+}
+
+impl<'a> Planner<'a> {
+    /// What the services of the request are to publish, by their name.
+    pub(super) fn ports(
+        &mut self,
+        request: &ApplyRequest,
+        avoid: &Avoid,
+    ) -> BTreeMap<String, Ports> {
+        let mut asked = self.asked(request);
+        let others = self.others(request);
+        for port in &mut asked {
+            if let Published::Fixed(first) = port.request.published {
+                port.settle(first);
+            }
+        }
+        // one that is as it was comes before one of which something else changed
+        keep(&mut asked, |before, now| before == now);
+        keep(&mut asked, |_, _| true);
+        self.choose(&mut asked, &others, avoid);
+        let (mut before, mut near) = (PortsByNumber::default(), PortsByNumber::default());
+        for (index, (port, _)) in others.iter().enumerate() {
+            near.add(port, index);
+        }
+        for (index, port) in asked.iter().enumerate() {
+            let Some(wanted) = &port.port else { continue };
+            let before_it = before.near(wanted).into_iter().map(|index| &asked[index]);
+            let others = near.near(wanted).into_iter().map(|index| others[index]);
+            self.check_port(port, wanted, before_it, others);
+            before.add(wanted, index);
+        }
+        let mut by_service: BTreeMap<String, Vec<Asked<'_>>> = BTreeMap::new();
+        for port in asked {
+            by_service.entry(port.service.to_owned()).or_default().push(port);
+        }
+        by_service.into_iter().map(|(service, ports)| (service, settled(ports))).collect()
+    }
+
+    /// Says what is wrong with a specification, at its place if it is a port.
+    pub(super) fn wrong(&mut self, name: &str, ports: &Ports, error: &SpecError) {
+        let place = error.port().and_then(|index| ports.places.get(index)?.as_ref());
+        let field = error.field();
+        let message = match place {
+            Some(place) => format!("{place}: service {name}: {error}"),
+            None if field.is_empty() => format!("service {name}: {error}"),
+            None => format!("service {name}: {field}: {error}"),
+        };
+        self.problem(Failure::bad_request("bad_service", message));
+    }
+
+    /// Every port of the request that can be meant.
+    fn asked<'b>(&mut self, request: &'b ApplyRequest) -> Vec<Asked<'b>>
+    where
+        'a: 'b,
+    {
+        let mut asked = Vec::new();
+        for service in &request.services {
+            let name = format!("{}_{}", self.project, service.name);
+            let existing = self.existing(&name);
+            for request in &service.ports {
+                let place = request.place.as_ref();
+                let what = place.map_or_else(String::new, |place| format!("{place}: "));
+                let what = format!("{what}service {name}");
+                let nodes = self.nodes(&request.nodes, &what);
+                let (first, last) = request.published.choices().unwrap_or((1, u16::MAX));
+                let count = request.count;
+                let enough = u32::from(first) + u32::from(count) <= u32::from(last) + 1;
+                if first == 0 || count == 0 || !enough {
+                    let message = format!("{what}: {count} ports are not in {first}-{last}");
+                    self.problem(Failure::bad_request("bad_request", message));
+                    continue;
+                }
+                let (name, service) = (name.clone(), service.name.as_str());
+                let (port, chosen) = (None, false);
+                asked.push(Asked { service, name, what, existing, request, nodes, port, chosen });
+            }
+        }
+        asked
+    }
+
+    /// What services publish that neither end nor are asked for.
+    fn others(&self, request: &ApplyRequest) -> Vec<Other<'a>> {
+        let asked: BTreeSet<_> = request.services.iter().map(|service| &service.name).collect();
+        let of_project = |s: &Service| s.body.spec.project.as_deref() == Some(self.project);
+        let stays = |s: &&Service| {
+            let is_asked = s.conflict.is_none() && asked.contains(&s.body.spec.name);
+            !of_project(s) || !is_asked && !request.prune
+        };
+        let services = self.state.services.values().filter(stays);
+        services.flat_map(|s| s.body.spec.ports.iter().map(move |port| (port, s))).collect()
+    }
+
+    /// Gives a free port to each that has none yet. Where the search begins depends on the name of the service, so that
+    /// managers that do not hear of each other seldom choose the same for two.
+    fn choose(&mut self, asked: &mut [Asked<'_>], others: &[Other<'_>], avoid: &Avoid) {
+        for index in 0..asked.len() {
+            let (port, request) = (&asked[index], asked[index].request);
+            let Some((first, last)) = request.published.choices() else { continue };
+            if port.port.is_some() {
+                continue;
+            }
+            let whole = PublishedPort { count: last - first + 1, ..request.at(first) };
+            let settled = asked.iter().filter_map(|other| other.port.as_ref());
+            let near = others.iter().map(|(other, _)| *other).chain(settled);
+            let near: Vec<_> = near.filter(|other| other.overlaps(&whole)).collect();
+            let own = self.own_ports(request.protocol, &port.nodes);
+            let seed =
+                Hash::of(&[b"ovl-port", port.name.as_bytes(), &request.target.to_be_bytes()]);
+            let [high, low, ..] = seed.truncated();
+            let is_free = |wanted: &PublishedPort| {
+                let is_taken =
+                    |port| own.contains_key(&port) || avoid.contains(&(request.protocol, port));
+                !near.iter().any(|other| other.overlaps(wanted)) && !wanted.ports().any(is_taken)
+            };
+            match request.choose(u16::from_be_bytes([high, low]), is_free) {
+                Some(start) => {
+                    asked[index].settle(start);
+                    asked[index].chosen = true;
+                }
+                None => {
+                    let (free, protocol) = (free_ports(request.count), request.protocol);
+                    let message =
+                        format!("{}: there is no {free} of {first}-{last}/{protocol}", port.what);
+                    self.problem(Failure::conflict("port_taken", message));
+                }
+            }
+        }
+    }
+
+    /// A port is the cluster's own, that of another service of the request, or of another of the cluster.
+    fn check_port<'b>(
+        &mut self,
+        port: &Asked<'_>,
+        wanted: &PublishedPort,
+        mut before: impl Iterator<Item = &'b Asked<'b>>,
+        mut others: impl Iterator<Item = Other<'b>>,
+    ) {
+        let what = &port.what;
+        let own = self.own_ports(wanted.protocol, &wanted.nodes);
+        if let Some((own, does)) = wanted.ports().find_map(|number| own.get_key_value(&number)) {
+            self.problem(
+                Failure::conflict(
+                    "port_taken",
+                    format!("{what}: port {own}/udp of nodes is the cluster's own, for {does}"),
+                )
+                .hint("publish another port"),
+            );
+        }
+        let taken = before.find(|other| {
+            let meets = |taken: &PublishedPort| taken.collides(wanted);
+            other.name != port.name && other.port.as_ref().is_some_and(meets)
+        });
+        if let Some(other) = taken {
+            let message =
+                format!("{what}: port {wanted} is asked for by service {} too", other.name);
+            self.problem(Failure::conflict("port_taken", message));
+        }
+        if port.holds(wanted) {
+            return;
+        }
+        if let Some((_, holder)) = others.find(|(other, _)| other.collides(wanted)) {
+            let by = self.state.node_name(holder.body.requested_by);
+            let holder = holder.name();
+            self.problem(
+                Failure::conflict(
+                    "port_taken",
+                    format!(
+                        "{what}: port {wanted} is published by service {holder}, which {by} asked for"
+                    ),
+                )
+                .hint(format!("publish another port, or overlayd service rm {holder}")),
+            );
+        }
+    }
+
+    /// Ports that nodes hold for the cluster, and what for; of all nodes if `nodes` is empty.
+    fn own_ports(
+        &self,
+        protocol: Protocol,
+        nodes: &BTreeSet<NodeId>,
+    ) -> BTreeMap<u16, &'static str> {
+        if protocol != Protocol::Udp {
+            return BTreeMap::new();
+        }
+        let genesis = &self.state.genesis;
+        let on = self.state.nodes.values().filter(|n| nodes.is_empty() || nodes.contains(&n.id));
+        let facts = on.filter_map(|node| node.facts.as_ref());
+        let gossip = facts.map(|facts| (facts.advertise.port(), "gossip"));
+        gossip
+            .chain([
+                (genesis.vxlan_port, "VXLAN"),
+                (genesis.wireguard_port, "WireGuard"),
+                (genesis.encrypted_port, "encrypted networks"),
+            ])
+            .collect()
+    }
+}
+
+/// A port of one service of the request.
+struct Asked<'a> {
+    service: &'a str,
+    /// The service's full name.
+    name: String,
+    /// How messages begin.
+    what: String,
+    existing: Option<&'a Service>,
+    request: &'a PortRequest,
+    nodes: BTreeSet<NodeId>,
+    /// Once it is settled.
+    port: Option<PublishedPort>,
+    /// Whether it was chosen now.
+    chosen: bool,
+}
+
+/// Ports that are not chosen.
+type Avoid = BTreeSet<(Protocol, u16)>;
+
+/// A port that stays, and whose it is.
+type Other<'a> = (&'a PublishedPort, &'a Service);
+
+impl Asked<'_> {
+    fn at(&self, first: u16) -> PublishedPort {
+        PublishedPort { nodes: self.nodes.clone(), ..self.request.at(first) }
+    }
+
+    fn settle(&mut self, first: u16) {
+        self.port = Some(self.at(first));
+    }
+
+    /// Whether its service holds the port already.
+    fn holds(&self, port: &PublishedPort) -> bool {
+        let ports = self.existing.iter().flat_map(|s| s.body.spec.ports.iter().zip(&s.ports));
+        ports.filter(|(_, claimed)| claimed.conflict.is_none()).any(|(held, _)| held.is_at(port))
+    }
+}
+
+/// Lets those that ask for any port keep one that their service has and holds, if `alike` takes it for the same.
+fn keep(asked: &mut [Asked<'_>], alike: impl Fn(&PublishedPort, &PublishedPort) -> bool) {
+    for index in 0..asked.len() {
+        let port = &asked[index];
+        let Some((first, last)) = port.request.published.choices() else { continue };
+        let (None, Some(existing)) = (&port.port, port.existing) else { continue };
+        let held = existing.body.spec.ports.iter().zip(&existing.ports);
+        let held = held.filter(|(_, claimed)| claimed.conflict.is_none()).map(|(held, _)| held);
+        let last = last - (port.request.count - 1);
+        let kept = held.map(|held| (held, port.at(held.published))).find(|(held, now)| {
+            let target = |p: &PublishedPort| (p.target, p.count, p.protocol);
+            let mut taken = asked.iter().filter_map(|other| other.port.as_ref());
+            (first..=last).contains(&held.published)
+                && target(held) == target(now)
+                && alike(held, now)
+                && !taken.any(|taken| taken.overlaps(now))
+        });
+        let kept = kept.map(|(_, now)| now);
+        asked[index].port = kept;
+    }
+}
+
+fn settled(mut asked: Vec<Asked<'_>>) -> Ports {
+    asked.retain(|port| port.port.is_some());
+    asked.sort_by_key(|asked| {
+        let place = |p: &PublishedPort| (p.published, p.protocol, p.host_ip, p.target);
+        (asked.port.as_ref().map(place), asked.request.interface.clone())
+    });
+    let mut ports = Ports::default();
+    for (index, port) in asked.into_iter().enumerate() {
+        if let (true, Some((first, last))) = (port.chosen, port.request.published.choices()) {
+            let (free, range) = (free_ports(port.request.count), run(first, last - first + 1));
+            ports.chosen.insert(index, format!("a {free} of {range}"));
+        }
+        ports.places.push(port.request.place.clone());
+        ports.ports.extend(port.port);
+    }
+    ports
+}
+
+fn free_ports(count: u16) -> String {
+    match count {
+        1 => "free port".into(),
+        count => format!("free run of {count} ports"),
+    }
+}

@@ -1,0 +1,69 @@
+//! How many ports of the cluster's hosts workers may take. What a service publishes is held on every host, out of the range
+//! from which each of them takes the ports of its own connections, too; so more than a small share of it needs a manager's
+//! word.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::Failure;
+use gossip::service::ServiceSpec;
+use gossip::{ClusterState, NodeId, Role, ServiceId};
+
+use super::Planner;
+
+impl Planner<'_> {
+    /// Refuses ports of a worker's request that are more than its share, or make those of all workers too many.
+    pub(super) fn check_share(&mut self) {
+        let wanted: usize = self.plan.services.iter().map(|wanted| count(&wanted.spec)).sum();
+        if self.asker.may_all || wanted == 0 {
+            return;
+        }
+        let updated = self.plan.services.iter().filter_map(|wanted| wanted.existing);
+        let ended = self.plan.end_services.iter().copied().chain(updated).collect();
+        let others = of_workers(self.state, &ended);
+        let own = wanted + others.get(&self.asker.node).copied().unwrap_or_default();
+        let all = wanted + others.values().sum::<usize>();
+        let (who, ports, limit) = match own > OF_WORKER {
+            true => (self.state.node_name(self.asker.node), own, OF_WORKER),
+            false if all > OF_WORKERS => ("all workers".into(), all, OF_WORKERS),
+            false => return,
+        };
+        let managers = self.state.managers().map(|node| node.id);
+        let managers = self.state.node_names(managers).join(", ");
+        self.problem(
+            Failure::forbidden(
+                "too_many_ports",
+                format!(
+                    "services of {who} would publish {ports} ports on the cluster's hosts, and may publish {limit}"
+                ),
+            )
+            .hint(format!("publish fewer, or run it on a manager: {managers}")),
+        );
+    }
+}
+
+/// The workers whose services publish as many ports as they may.
+pub fn at_their_share(state: &ClusterState) -> Vec<NodeId> {
+    let published = of_workers(state, &BTreeSet::new()).into_iter();
+    published.filter(|(_, ports)| *ports >= OF_WORKER).map(|(node, _)| node).collect()
+}
+
+/// How many ports the services publish that each worker asked for, but for some of them.
+fn of_workers(state: &ClusterState, except: &BTreeSet<ServiceId>) -> BTreeMap<NodeId, usize> {
+    let mut published = BTreeMap::new();
+    for service in state.services.values().filter(|service| !except.contains(&service.id)) {
+        let by = service.body.requested_by;
+        if state.nodes.get(&by).is_some_and(|node| node.role == Role::Worker) {
+            *published.entry(by).or_default() += count(&service.body.spec);
+        }
+    }
+    published
+}
+
+fn count(spec: &ServiceSpec) -> usize {
+    spec.ports.iter().map(|port| usize::from(port.count)).sum()
+}
+
+/// Ports that the services of one worker may publish.
+pub const OF_WORKER: usize = 256;
+/// Ports that the services of all workers may publish: one in fourteen of those that Linux takes for connections.
+const OF_WORKERS: usize = 2_048;

@@ -1,0 +1,347 @@
+//! Services as people see them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use api::error::Failure;
+use api::types::{Backend, Port, PortConflict, Service, ServiceDetail, ServiceNetwork};
+use desired::Unreachable;
+use desired::addresses::{ClaimState, Rings, addresses_of, claim_states, vips_on};
+use gossip::service::{
+    Backend as Selected, External, Health, HealthGate, Ineligible, PublishMode, PublishedPort,
+    Selection, Service as Known,
+};
+use gossip::{ClusterState, EndpointId, NetworkId, NodeId, ServiceId};
+
+use crate::names;
+use crate::names::find_service;
+
+/// Every service, by name.
+pub fn list(state: &ClusterState, unreachable: &Unreachable) -> Vec<Service> {
+    let view = View::new(state, unreachable);
+    let shown = |service| view.service(service, &view.backends(service));
+    let mut services: Vec<_> = state.services.values().map(shown).collect();
+    services.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    services
+}
+
+/// One service with what serves it.
+///
+/// # Errors
+/// None, or several.
+pub fn inspect(
+    state: &ClusterState,
+    unreachable: &Unreachable,
+    name: &str,
+) -> Result<ServiceDetail, Failure> {
+    let service = find_service(state, name)?;
+    let view = View::new(state, unreachable);
+    let serving = view.backends(service);
+    Ok(ServiceDetail { service: view.service(service, &serving), serving, not_held: Vec::new() })
+}
+
+/// What serves a service, by network, name and node.
+///
+/// # Errors
+/// None, or several.
+pub fn backends(
+    state: &ClusterState,
+    unreachable: &Unreachable,
+    name: &str,
+) -> Result<Vec<Backend>, Failure> {
+    Ok(View::new(state, unreachable).backends(find_service(state, name)?))
+}
+
+/// Something outside the cluster that serves a service, as this node finds it.
+fn outside(external: &External, address: Option<IpAddr>, wrong: Option<&str>) -> Backend {
+    Backend {
+        id: address.map_or_else(|| external.host.clone(), |address| address.to_string()),
+        name: external.to_string(),
+        network: "outside".into(),
+        node: "-".into(),
+        ips: address.into_iter().collect(),
+        health: if wrong.is_none() { "healthy" } else { "unhealthy" }.into(),
+        weight: 1,
+        ready: wrong.is_none(),
+        reason: wrong.map(str::to_owned),
+        connections_end_ms: None,
+    }
+}
+
+struct View<'a> {
+    state: &'a ClusterState,
+    unreachable: &'a Unreachable,
+    selection: Selection<'a>,
+    standings: BTreeMap<EndpointId, ClaimState>,
+    vips: BTreeMap<(NetworkId, ServiceId, IpAddr), ClaimState>,
+    /// Ports that are published where backends run, and that other services hold on some of those nodes, by service and index.
+    held_on: BTreeMap<(ServiceId, usize), BTreeMap<ServiceId, Vec<NodeId>>>,
+}
+
+impl<'a> View<'a> {
+    fn new(state: &'a ClusterState, unreachable: &'a Unreachable) -> Self {
+        let rings = Rings::new(state);
+        let vips = state.networks.values().flat_map(|network| {
+            let on = vips_on(state, &rings, network).into_iter();
+            on.map(|((service, vip), standing)| ((network.id, service, vip), standing))
+        });
+        let vips = vips.collect();
+        let selection = Selection::new(state);
+        let standings = claim_states(state);
+        let held_on = held_on(state, &selection);
+        Self { state, unreachable, selection, standings, vips, held_on }
+    }
+
+    fn backends(&self, service: &Known) -> Vec<Backend> {
+        let selected = self.selection.of(service);
+        let mut backends: Vec<_> =
+            selected.iter().map(|selected| self.backend(service, selected)).collect();
+        backends.extend(
+            self.unreachable.outside(service).map(|(e, at, wrong)| outside(e, Some(at), wrong)),
+        );
+        let is_found = |e: &&External| backends.iter().any(|found| found.name == e.to_string());
+        let lost: Vec<_> = service.body.spec.external.iter().filter(|e| !is_found(e)).collect();
+        backends.extend(
+            lost.into_iter().map(|e| outside(e, None, Some("this node knows nothing of it: it has no endpoint on its networks, or its name leads nowhere"))),
+        );
+        backends.sort_by(|a, b| {
+            (&a.network, &a.name, &a.node, &a.id).cmp(&(&b.network, &b.name, &b.node, &b.id))
+        });
+        backends
+    }
+
+    fn backend(&self, service: &Known, selected: &Selected<'_>) -> Backend {
+        let endpoint = selected.endpoint;
+        let id = endpoint.body.id;
+        let standing = self.standings.get(&id).unwrap_or(&ClaimState::Unaddressed);
+        let unaddressed = (!standing.counts()).then(|| standing.reason(self.state)).flatten();
+        let out_of_reach = || {
+            let why = match self.unreachable.ended.contains(&id) {
+                true => "it has ended, and its node's agent is dead",
+                false => "this node cannot reach its node",
+            };
+            self.unreachable.has(endpoint).then(|| why.to_owned())
+        };
+        let reason = selected.ineligible.map(|why| why.to_string());
+        let reason = reason.or(unaddressed).or_else(out_of_reach);
+        let network = self.state.networks.get(&endpoint.body.network);
+        Backend {
+            id: id.to_string(),
+            name: names::own_name(endpoint),
+            network: network
+                .map_or_else(|| endpoint.body.network.short(), |n| n.settings.name.clone()),
+            node: self.state.node_name(endpoint.node),
+            ips: addresses_of(endpoint).collect(),
+            health: match (
+                &service.body.spec.health,
+                self.state.health.get(&id).map(|known| known.health),
+            ) {
+                _ if selected.ineligible == Some(Ineligible::NotChecked) => "unchecked",
+                (HealthGate::Disabled, _) | (HealthGate::Engine, None) => "unchecked",
+                (HealthGate::Check(_), None) if selected.ineligible.is_none() => "unchecked",
+                (_, Some(Health::Healthy)) => "healthy",
+                (_, Some(Health::Unhealthy)) => "unhealthy",
+                (_, Some(Health::Starting)) | (HealthGate::Check(_), None) => "starting",
+            }
+            .into(),
+            weight: selected.weight,
+            ready: reason.is_none(),
+            reason,
+            connections_end_ms: None,
+        }
+    }
+
+    fn service(&self, service: &Known, backends: &[Backend]) -> Service {
+        let (body, state) = (&service.body, self.state);
+        let spec = body.spec.clone();
+        let named =
+            |id| state.services.get(&id).map_or_else(|| format!("{id}"), |service| service.name());
+        let networks = body.networks.iter().map(|(id, on)| {
+            let held = service.names.get(id).and_then(|claimed| claimed.conflict);
+            let network = state.networks.get(id);
+            ServiceNetwork {
+                network: network.map_or_else(|| id.short(), |n| n.settings.name.clone()),
+                vips: on.vips().collect(),
+                aliases: on.aliases.iter().cloned().collect(),
+                name_held_by: held.map(named),
+            }
+        });
+        let mut networks: Vec<_> = networks.collect();
+        networks.sort_by(|a, b| a.network.cmp(&b.network));
+        let vip = || {
+            body.vips().find_map(|(network, vip)| {
+                let standing = self.vips.get(&(network, service.id, vip))?;
+                if standing.counts() { None } else { standing.reason(state) }
+            })
+        };
+        let ports = spec.ports.iter().enumerate();
+        let ports: Vec<_> = ports.map(|(index, port)| self.port(service, index, port)).collect();
+        let contested = service.conflicts().next();
+        let contested = contested
+            .map(|(what, holder)| format!("{} is held by {}", what.shown(state), named(holder)));
+        let on_nodes = || {
+            ports.iter().find_map(|port| {
+                let conflict = port.conflicts.first()?;
+                Some(format!("its port {port} is held by {conflict}"))
+            })
+        };
+        let (word, detail) = match (contested.or_else(on_nodes), vip()) {
+            (Some(detail), _) => ("conflicted", Some(detail)),
+            (None, Some(detail)) => ("pending", Some(detail)),
+            (None, None) => ("active", None),
+        };
+        Service {
+            id: service.id.to_string(),
+            name: spec.full_name(),
+            networks,
+            nodes: body.nodes.iter().map(|node| state.node_name(*node)).collect(),
+            backends: count(backends.iter()),
+            ready: count(backends.iter().filter(|backend| backend.ready)),
+            state: word.into(),
+            detail,
+            revision: body.revision,
+            requested_by: state.node_name(body.requested_by),
+            project: spec.project,
+            mode: spec.mode,
+            select: spec.select.iter().map(Into::into).collect(),
+            ports,
+            expose: spec.expose,
+            allow_from: spec.allow_from.map(|from| from.iter().map(ToString::to_string).collect()),
+            one_replica: spec.one_replica,
+            home: service
+                .home
+                .as_ref()
+                .and_then(|home| home.node)
+                .filter(|_| spec.one_replica)
+                .map(|node| state.node_name(node)),
+            external: spec.external.iter().map(ToString::to_string).collect(),
+            weights: spec.weights.iter().map(Into::into).collect(),
+            affinity: spec.affinity,
+            local_first: spec.local_first,
+            drain_grace_ms: spec.drain_grace_ms,
+            health: spec.health,
+            labels: spec.labels,
+        }
+    }
+
+    fn port(&self, service: &Known, index: usize, port: &PublishedPort) -> Port {
+        let state = self.state;
+        let named = |id: &ServiceId| {
+            state.services.get(id).map_or_else(|| id.to_string(), |service| service.name())
+        };
+        let everywhere = service.ports.get(index).and_then(|claimed| claimed.conflict);
+        let everywhere =
+            everywhere.map(|id| PortConflict { service: named(&id), nodes: Vec::new() });
+        let on_nodes = self.held_on.get(&(service.id, index)).into_iter().flatten();
+        let on_nodes = on_nodes.map(|(id, nodes)| PortConflict {
+            service: named(id),
+            nodes: nodes.iter().map(|node| state.node_name(*node)).collect(),
+        });
+        Port {
+            nodes: port.nodes.iter().map(|node| state.node_name(*node)).collect(),
+            conflicts: everywhere.into_iter().chain(on_nodes).collect(),
+            ..port.into()
+        }
+    }
+}
+
+/// Who holds, on which nodes, what services want to publish where their backends run.
+fn held_on(
+    state: &ClusterState,
+    selection: &Selection<'_>,
+) -> BTreeMap<(ServiceId, usize), BTreeMap<ServiceId, Vec<NodeId>>> {
+    let on_hosts = |s: &&Known| s.body.spec.ports.iter().any(|p| p.mode == PublishMode::Host);
+    let mut services_on: BTreeMap<NodeId, BTreeSet<ServiceId>> = BTreeMap::new();
+    for service in state.services.values().filter(on_hosts) {
+        for backend in selection.of(service) {
+            services_on.entry(backend.endpoint.node).or_default().insert(service.id);
+        }
+    }
+    let nodes = services_on.into_iter().filter(|(_, services)| services.len() > 1);
+    let mut held: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+    for (node, _) in nodes {
+        for on in state.published_on(selection, node) {
+            let mut ports = on.service.body.spec.ports.iter();
+            let index = ports.position(|port| std::ptr::eq(port, on.port));
+            let Some((index, holder)) = index.zip(on.conflict) else { continue };
+            if on.service.ports[index].conflict.is_none() {
+                held.entry((on.service.id, index))
+                    .or_default()
+                    .entry(holder)
+                    .or_default()
+                    .push(node);
+            }
+        }
+    }
+    held
+}
+
+/// How many containers and processes these are: one has an endpoint on each of its networks.
+fn count<'a>(backends: impl Iterator<Item = &'a Backend>) -> usize {
+    backends.map(|backend| (&backend.node, &backend.name)).collect::<BTreeSet<_>>().len()
+}
+
+#[cfg(test)]
+mod tests {
+    use gossip::Hlc;
+    use gossip::service::{Claimed, PublishedPort};
+
+    use super::*;
+    use desired::testing::Cluster;
+
+    /// Services `a` and `b` that publish port 80 in this mode; both select their own endpoints.
+    fn two(mode: PublishMode) -> (Cluster, NetworkId, [ServiceId; 2]) {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let services = [("a", "10.0.0.201"), ("b", "10.0.0.202")].map(|(name, vip)| {
+            let id = cluster.service(0, app, name, vip);
+            let service = cluster.state.services.get_mut(&id).expect("made");
+            service.body.spec.ports = vec![PublishedPort { mode, ..PublishedPort::new(80, 8080) }];
+            service.ports = vec![Claimed { at: service.claimed, conflict: None }];
+            id
+        });
+        (cluster, app, services)
+    }
+
+    fn serve(cluster: &mut Cluster, node: usize, app: NetworkId, service: &str, address: &str) {
+        let id = cluster.endpoint(node, app, &format!("{service}{node}"), address);
+        cluster.body(id).service = Some(service.into());
+    }
+
+    fn shown(cluster: &Cluster) -> Vec<(String, Option<String>, Vec<String>)> {
+        let services = list(&cluster.state, &Unreachable::default()).into_iter();
+        let text = |port: &Port| {
+            let conflicts = port.conflicts.iter().map(|conflict| format!(" not {conflict}"));
+            format!("{port}{}", conflicts.collect::<String>())
+        };
+        services.map(|s| (s.state, s.detail, s.ports.iter().map(text).collect())).collect()
+    }
+
+    #[test]
+    fn a_port_that_another_service_holds_is_shown_as_a_conflict() {
+        let (mut cluster, _, [a, b]) = two(PublishMode::Ingress);
+        let loser = cluster.state.services.get_mut(&b).expect("made");
+        loser.ports = vec![Claimed { at: (Hlc(90), loser.claimed.1), conflict: Some(a) }];
+        let detail = Some("its port 80/tcp is held by a".to_owned());
+        assert_eq!(
+            shown(&cluster),
+            [
+                ("active".into(), None, vec!["*:80->8080/tcp".into()]),
+                ("conflicted".into(), detail, vec!["*:80->8080/tcp not a".into()]),
+            ]
+        );
+    }
+
+    #[test]
+    fn ports_of_hosts_are_in_conflict_where_both_have_backends_only() {
+        let (mut cluster, app, _) = two(PublishMode::Host);
+        serve(&mut cluster, 0, app, "a", "10.0.0.2");
+        serve(&mut cluster, 1, app, "b", "10.0.0.3");
+        assert!(shown(&cluster).iter().all(|(state, ..)| state == "active"));
+        serve(&mut cluster, 0, app, "b", "10.0.0.4");
+        let (state, detail, ports) = shown(&cluster).remove(1);
+        assert_eq!(state, "conflicted");
+        assert_eq!(detail.as_deref(), Some("its port *:80->8080/tcp is held by a on host0"));
+        assert_eq!(ports, ["*:80->8080/tcp not a on host0"]);
+    }
+}

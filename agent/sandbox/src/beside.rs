@@ -1,0 +1,310 @@
+//! Health checks of what `overlayd run` has started: commands beside its command, with no more than that has.
+//!
+//! ```text
+//!      agent                    overlayd run                      overlayd sandbox-check
+//!        |-- the check's command --->|                                       |
+//!        |                           | the command has what it was           |
+//!        |                           | started with, but for privileges      |
+//!        |                           |-- starts, as it did the command ----->| enters the command's namespaces,
+//!        |                           |                                       | has its user and capabilities,
+//!        |                           |<------------- output, exit -----------| becomes the check
+//!        |<-- how it ended ----------|
+//! ```
+//! So control group, seccomp filter, limits and environment are the command's own: they come from the same process. A command
+//! that went on to confine itself in a way that cannot be taken on from outside has no checks.
+
+use gossip::service::EndpointHealth;
+use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use keeper::process::Process;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::unix::pipe;
+use tokio::net::{UnixListener, UnixStream};
+
+use super::ENDPOINT_VARIABLE;
+
+/// How a command ended.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Done {
+    /// Its exit status; `None` if a signal ended it.
+    pub status: Option<i64>,
+    /// The start of what it wrote; see [`keep`].
+    pub output: Vec<u8>,
+}
+
+/// Adds to what is kept of an output what there is room for.
+pub fn keep(kept: &mut Vec<u8>, more: &[u8]) {
+    let room = KEPT.saturating_sub(kept.len());
+    kept.extend(more.iter().take(room));
+}
+
+/// Listens for checks of one command. Its socket is removed when it is dropped.
+pub(super) struct Checks {
+    listener: UnixListener,
+    socket: PathBuf,
+    /// The command.
+    pid: u32,
+    /// What it was started with.
+    confined: Confinement,
+}
+
+/// What confines a process beside its user and capabilities, by name.
+type Confinement = Vec<(&'static str, String)>;
+
+/// Where the `overlayd run` of a command listens for the agent.
+pub fn check_socket(run_dir: &Path, pid: u32) -> PathBuf {
+    run_dir.join(DIRECTORY).join(pid.to_string())
+}
+
+/// Removes what those leave behind that are killed.
+///
+/// # Errors
+/// It cannot be removed.
+pub fn forget_checks(run_dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(run_dir.join(DIRECTORY)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+impl Checks {
+    /// Listens beside the agent's socket `api`. The sandbox is there, and its command has not started.
+    pub(super) fn listen(api: &Path, pid: u32) -> io::Result<Self> {
+        let socket = check_socket(api.parent().unwrap_or(Path::new("/")), pid);
+        let directory = socket.parent().expect("it is in a directory");
+        // without a run directory there is no agent
+        match fs::DirBuilder::new().mode(0o700).create(directory) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        match fs::remove_file(&socket) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let confined = confinement(pid)?;
+        Ok(Self { listener: UnixListener::bind(&socket)?, socket, pid, confined })
+    }
+
+    /// Runs what the agent asks for, for as long as it is polled.
+    pub(super) async fn serve(&self, endpoint: &str) -> Infallible {
+        let mut running = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                // an error is that of a connection, or of too many files; either passes
+                accepted = self.listener.accept() => match accepted {
+                    Ok((stream, _)) => running.push(self.answer(stream, endpoint)),
+                    Err(_) => tokio::time::sleep(PAUSE).await,
+                },
+                // one that cannot be answered is the agent's to notice
+                Some(_) = running.next() => {}
+            }
+        }
+    }
+
+    async fn answer(&self, stream: UnixStream, endpoint: &str) -> io::Result<()> {
+        let mut stream = BufReader::new(stream);
+        let mut line = String::new();
+        (&mut stream).take(LONGEST_COMMAND).read_line(&mut line).await?;
+        let command: Vec<String> = serde_json::from_str(&line)?;
+        let done = tokio::select! {
+            done = self.run(&command, endpoint) => done,
+            // nobody waits for it any more
+            _ = stream.read_u8() => return Ok(()),
+        };
+        stream.write_all(&serde_json::to_vec(&done)?).await
+    }
+
+    /// Runs a check until it ends, with all that it has started in its process group. Dropped, it kills them.
+    async fn run(&self, command: &[String], endpoint: &str) -> Result<Done, String> {
+        let failed = |error: io::Error| error.to_string();
+        let now = confinement(self.pid).map_err(failed)?;
+        let differs = self.confined.iter().zip(&now).find(|(before, now)| before != now);
+        if let Some(((what, _), _)) = differs {
+            return Err(format!(
+                "what runs there has a {what} of its own by now, which a check would not have; \
+                 use `tcp` or `http`"
+            ));
+        }
+        let (mut group, output) = self.start(command, endpoint).map_err(failed)?;
+        group.wait(output).await.map_err(failed)
+    }
+
+    fn start(&self, command: &[String], endpoint: &str) -> io::Result<(Group, pipe::Receiver)> {
+        let (output, input) = io::pipe()?;
+        let child = Command::new("/proc/self/exe")
+            .arg("sandbox-check")
+            .arg(format!("--beside={}", self.pid))
+            .arg("--")
+            .args(command)
+            .env(ENDPOINT_VARIABLE, endpoint)
+            .stdin(Stdio::null())
+            .stdout(input.try_clone()?)
+            .stderr(input)
+            .process_group(0)
+            .spawn()?;
+        let group = Group(child);
+        Ok((group, pipe::Receiver::from_owned_fd(output.into())?))
+    }
+}
+
+impl Drop for Checks {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.socket);
+    }
+}
+
+/// A check and its children; killed and reaped when dropped.
+struct Group(Child);
+
+impl Group {
+    /// Waits for the end of the check, ends its children, and returns the start of what they wrote.
+    async fn wait(&mut self, output: pipe::Receiver) -> io::Result<Done> {
+        // as long as nobody waits for it, its pid stays its own, so the group can be killed after its end
+        let leader = Process::of(self.0.id())?;
+        let ended = leader.ended();
+        let mut output = Output { pipe: output, kept: Vec::new() };
+        tokio::pin!(ended);
+        tokio::select! {
+            ended = &mut ended => ended?,
+            // to the end of the output, which may come long before that of the command
+            read = output.read() => {
+                read?;
+                ended.await?;
+            }
+        }
+        self.kill();
+        let status = self.0.wait()?.code().map(i64::from);
+        Ok(Done { status, output: output.rest() })
+    }
+
+    fn kill(&self) {
+        let leader = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw);
+        if let Some(leader) = leader {
+            // it may have ended with all its children
+            let _ = kill_process_group(leader, Signal::KILL);
+        }
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        if let Ok(None) = self.0.try_wait() {
+            self.kill();
+            let _ = self.0.wait();
+        }
+    }
+}
+
+/// What a command writes; only its start is kept.
+struct Output {
+    pipe: pipe::Receiver,
+    kept: Vec<u8>,
+}
+
+impl Output {
+    async fn read(&mut self) -> io::Result<()> {
+        let mut buffer = [0; 1024];
+        loop {
+            match self.pipe.read(&mut buffer).await? {
+                0 => return Ok(()),
+                read => keep(&mut self.kept, &buffer[..read]),
+            }
+        }
+    }
+
+    /// With what is in the pipe still; something that left the group may go on writing.
+    fn rest(mut self) -> Vec<u8> {
+        let mut buffer = [0; 1024];
+        for _ in 0..PIPE / buffer.len() {
+            match rustix::io::read(&self.pipe, &mut buffer) {
+                Ok(read) if read > 0 => keep(&mut self.kept, &buffer[..read]),
+                _ => break,
+            }
+        }
+        self.kept
+    }
+}
+
+/// Reads what confines a process from `/proc` (`proc(5)`, `namespaces(7)`).
+///
+/// # Errors
+/// It has ended.
+fn confinement(pid: u32) -> io::Result<Confinement> {
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    let mut found = Vec::new();
+    for (what, file) in NAMESPACES {
+        let namespace = fs::read_link(process.join("ns").join(file))?;
+        found.push((what, namespace.to_string_lossy().into_owned()));
+    }
+    let root = fs::metadata(process.join("root"))?;
+    found.push(("root directory", format!("{}:{}", root.dev(), root.ino())));
+    found.push(("control group", fs::read_to_string(process.join("cgroup"))?));
+    // there is none without a security module
+    let label = fs::read_to_string(process.join("attr/current")).unwrap_or_default();
+    found.push(("security label", label));
+    let status = fs::read_to_string(process.join("status"))?;
+    let filters = status.lines().filter(|line| line.starts_with("Seccomp"));
+    found.push(("seccomp filter", filters.collect()));
+    Ok(found)
+}
+
+/// Arguments of the hidden `overlayd sandbox-check`.
+#[derive(Debug, clap::Args)]
+pub struct CheckArgs {
+    /// The process whose sandbox it runs in
+    #[arg(long)]
+    beside: u32,
+    /// The check's command
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+/// Becomes a check, or returns the exit code that says why not. Call it before any thread is started.
+pub fn check(args: &CheckArgs) -> u8 {
+    let error = match become_check(args) {
+        Ok(never) => match never {},
+        Err(error) => error,
+    };
+    // its output is that of the check
+    eprintln!("{}: {error}", args.command[0].display());
+    if error.kind() == io::ErrorKind::NotFound { super::NOT_FOUND } else { super::NOT_EXECUTABLE }
+}
+
+fn become_check(args: &CheckArgs) -> io::Result<Infallible> {
+    super::privileges::join(args.beside)?;
+    super::signals::release()?;
+    // after the last change of users, which would take it back
+    nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
+    let (program, arguments) = args.command.split_first().expect("clap requires one");
+    Err(Command::new(program).args(arguments).exec())
+}
+
+const DIRECTORY: &str = "checks";
+const PAUSE: Duration = Duration::from_millis(100);
+const NAMESPACES: [(&str, &str); 7] = [
+    ("control group namespace", "cgroup"),
+    ("IPC namespace", "ipc"),
+    ("mount namespace", "mnt"),
+    ("network namespace", "net"),
+    ("process namespace", "pid"),
+    ("user namespace", "user"),
+    ("host name", "uts"),
+];
+/// Bytes that a pipe holds.
+const PIPE: usize = 64 * 1024;
+/// Longest command that is read, in bytes: more than a service may have.
+const LONGEST_COMMAND: u64 = 1024 * 1024;
+/// Bytes of output that are kept: enough for what a record takes, whatever is trimmed off.
+const KEPT: usize = 4 * EndpointHealth::MAX_OUTPUT;

@@ -1,0 +1,127 @@
+//! What nodes ask each other, beside what gossip exchanges by itself.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use words::{Hash, NodeId};
+
+use super::command::CallError;
+use super::handle::Handle;
+use crate::body::{RingId, SignedDeed};
+use crate::wire::{self, DecodeError};
+
+/// A request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// Give me part of a ring.
+    Space(SpaceRequest),
+    /// Answer a call of the agent, in JSON.
+    Command(Vec<u8>),
+}
+
+/// An answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Response {
+    /// To [`Request::Space`]: deeds to the asker, with their ancestors.
+    Space(Result<Vec<SignedDeed>, SpaceRefusal>),
+    /// To [`Request::Command`]: its result, in JSON.
+    Command(Vec<u8>),
+    /// The request was not understood: the asker is of another version.
+    Unknown,
+}
+
+/// Asks an owner for part of a ring.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpaceRequest {
+    /// The ring.
+    pub ring: RingId,
+    /// First and last index of what is wanted; half of the owner's largest free range otherwise.
+    pub want: Option<(u128, u128)>,
+    /// The asker's deeds of this ring from this owner: one that is not here got lost on its way, and is the answer. And deeds
+    /// by which the owner has what it is asked for: it may not have heard of them yet.
+    pub known: Vec<Hash>,
+}
+
+/// Why an owner gives nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum SpaceRefusal {
+    /// Nothing of what is wanted is free.
+    #[error("has nothing free")]
+    NothingFree,
+    /// The owner has not heard of the network yet, or no more.
+    #[error("does not know the network")]
+    UnknownRing,
+    /// VNIs and subnets are for managers.
+    #[error("gives numbers to managers only")]
+    NotAManager,
+    /// The owner could not keep the deed on its disk.
+    #[error("could not write the deed")]
+    NotWritten,
+    /// Two machines run with the identity of the owner or of the asker, or the owner does not know yet all that it has.
+    #[error("gives nothing while the identity of one of the two is in doubt")]
+    Fenced,
+}
+
+/// No answer, or none that is understood.
+#[derive(Debug, thiserror::Error)]
+pub enum RpcError {
+    /// The node cannot be reached, or does not answer in time.
+    #[error("no answer")]
+    Call(#[from] CallError),
+    /// The answer does not decode.
+    #[error("an answer that is not understood")]
+    Decode(#[from] DecodeError),
+}
+
+/// Asks one node.
+///
+/// # Errors
+/// It does not answer within `deadline`, or not in a way that is understood.
+pub async fn call(
+    gossip: &Handle,
+    to: NodeId,
+    request: &Request,
+    deadline: Duration,
+) -> Result<Response, RpcError> {
+    let answer = gossip.call(to, wire::encode(request).into(), deadline).await?;
+    Ok(wire::decode::<_, MAX_LEN>(&answer)?)
+}
+
+impl Request {
+    /// Reads a request.
+    ///
+    /// # Errors
+    /// Not a request of this version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        wire::decode::<_, MAX_LEN>(bytes)
+    }
+}
+
+impl Response {
+    /// As it travels.
+    pub fn encode(&self) -> Bytes {
+        wire::encode(self).into()
+    }
+}
+
+/// Longest request or answer, in bytes.
+const MAX_LEN: usize = 1024 * 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_and_answers_round_trip() {
+        let ring = RingId::Vnis;
+        let known = vec![Hash::from_bytes([7; 32])];
+        let request = Request::Space(SpaceRequest { ring, want: Some((0, u128::MAX)), known });
+        let bytes = wire::encode(&request);
+        assert_eq!(Request::decode(&bytes).expect("our own"), request);
+        assert!(Request::decode(&bytes[..bytes.len() - 1]).is_err());
+        let answer = Response::Space(Err(SpaceRefusal::NothingFree));
+        let again: Response = wire::decode::<_, MAX_LEN>(&answer.encode()).expect("our own");
+        assert_eq!(again, answer);
+    }
+}
