@@ -239,10 +239,10 @@ fn describe(status: &mut Status, agent: &Agent, joined: &Arc<Joined>) {
             ));
         }
     }
-    let standings = claim_states(&state);
+    let claims = claim_states(&state);
     let left_out = agent.reconcile.status().left_out.clone();
     for endpoint in state.endpoints.values() {
-        let Some(standing) = standings.get(&endpoint.body.id) else { continue };
+        let Some(standing) = claims.get(&endpoint.body.id) else { continue };
         let own = left_out.get(&endpoint.body.id).filter(|_| endpoint.node == joined.id);
         let (word, detail) = match (standing.shown(&state, endpoint), own) {
             (("up", None), Some(reason)) => ("failed", Some(reason.clone())),

@@ -15,7 +15,7 @@ pub use approval::{
     ApprovalRefusal, Challenge, Commitment, JoinCode, ParseCodeError, Reveal, RevealAccepted,
 };
 pub use joiner::{Awaiting, Committed, ExchangeError};
-pub use passport::{Passport, PassportError, Standing, VerifiedPassport};
+pub use passport::{Bearer, Passport, PassportError, VerifiedPassport};
 #[cfg(feature = "net")]
 pub(crate) use pending::site;
 pub use pending::{DecideError, PendingJoin, PendingJoins, PendingSummary, Source};

@@ -47,7 +47,7 @@ pub use network::{
 };
 pub use nft::{Elements, Rules};
 pub use publish::Node;
-pub use sandbox::{Inside, Leg, inside, sandbox};
+pub use sandbox::{Inside, Interface, inside, sandbox};
 pub use service::{
     Affinity, Backend, EndpointMode, Protocol, PublishMode, Published, Service, SourceIp,
 };

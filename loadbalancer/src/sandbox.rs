@@ -24,19 +24,19 @@ pub struct Inside<'a> {
 
 /// An interface of a sandbox on several networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Leg {
+pub struct Interface {
     /// Its name in the sandbox.
     pub ifname: String,
-    /// 1 to 255, fixed while the interface exists. Answers are routed by `fwmark` [`Leg::mark`] under [`Leg::MASK`].
+    /// 1 to 255, fixed while the interface exists. Answers are routed by `fwmark` [`Interface::mark`] under [`Interface::MASK`].
     pub index: u8,
-    /// The sandbox's default routes go here, so answers need no help. Where no leg is the default, what nothing else leads outside goes by
+    /// The sandbox's default routes go here, so answers need no help. Where no interface is the default, what nothing else leads outside goes by
     /// the first.
     pub default: bool,
     /// Its addresses with their subnets.
     pub addresses: Vec<IpNet>,
 }
 
-impl Leg {
+impl Interface {
     /// The bits of a mark that say by which interface an answer leaves.
     pub const MASK: u32 = 0x2ff;
     const MARKED: u32 = 0x200;
@@ -49,8 +49,8 @@ impl Leg {
     }
 }
 
-/// The table of a sandbox (`inet`), with the elements of its own `legs`. Those of its networks go beside them.
-pub fn sandbox(legs: &[Leg]) -> Rules {
+/// The table of a sandbox (`inet`), with the elements of its own `interfaces`. Those of its networks go beside them.
+pub fn sandbox(interfaces: &[Interface]) -> Rules {
     let mut table = Rules::default();
     vip::declare(&mut table);
     vip::refuse(&mut table, "output", "");
@@ -70,7 +70,7 @@ pub fn sandbox(legs: &[Leg]) -> Rules {
     ];
     table.chain("vip_output", Some("type nat hook output priority -110"), rules);
     count::in_sandbox(&mut table);
-    answers(&mut table, legs);
+    answers(&mut table, interfaces);
     table
 }
 
@@ -94,11 +94,11 @@ pub fn inside(inside: &Inside<'_>) -> Elements {
     elements
 }
 
-/// Connections from outside a leg's subnet are marked by leg, and their answers routed by that mark. A UDP server bound to the wildcard
-/// would answer from the default leg's address, or the first's where none is the default: its datagrams (those only) are translated to that address, so that the answer is
+/// Connections from outside an interface's subnet are marked by interface, and their answers routed by that mark. A UDP server bound to the wildcard
+/// would answer from the default interface's address, or the first's where none is the default: its datagrams (those only) are translated to that address, so that the answer is
 /// translated back.
-fn answers(table: &mut Rules, legs: &[Leg]) {
-    if legs.iter().all(|leg| leg.default) {
+fn answers(table: &mut Rules, interfaces: &[Interface]) {
+    if interfaces.iter().all(|interface| interface.default) {
         return;
     }
     table.map("leg_mark", "type ifname : mark");
@@ -106,7 +106,7 @@ fn answers(table: &mut Rules, legs: &[Leg]) {
         table.set(format!("leg_inside{d}"), format!("type ifname . ipv{d}_addr; flags interval"));
         table.map(format!("leg_primary{d}"), format!("type mark : ipv{d}_addr"));
     }
-    let (marked, wildcard) = (Leg::MARKED, Leg::WILDCARD);
+    let (marked, wildcard) = (Interface::MARKED, Interface::WILDCARD);
     table.chain(
         "leg_in",
         Some("type filter hook prerouting priority mangle"),
@@ -124,26 +124,28 @@ fn answers(table: &mut Rules, legs: &[Leg]) {
     table.chain(
         "leg_out",
         Some("type route hook output priority mangle"),
-        [format!("ct mark & {marked:#x} != 0 meta mark set ct mark & {:#x}", Leg::MASK)],
+        [format!("ct mark & {marked:#x} != 0 meta mark set ct mark & {:#x}", Interface::MASK)],
     );
     let primary = |ip| {
-        let of = |leg: &Leg| leg.addresses.iter().map(IpNet::addr).find(|a| Ip::of(*a) == ip);
-        let mut defaults = legs.iter().filter(|leg| leg.default);
-        let addressed = |leg| Some((leg, of(leg)?));
-        defaults.find_map(addressed).or_else(|| legs.iter().find_map(addressed))
+        let of = |interface: &Interface| {
+            interface.addresses.iter().map(IpNet::addr).find(|a| Ip::of(*a) == ip)
+        };
+        let mut defaults = interfaces.iter().filter(|interface| interface.default);
+        let addressed = |interface| Some((interface, of(interface)?));
+        defaults.find_map(addressed).or_else(|| interfaces.iter().find_map(addressed))
     };
-    for leg in legs {
-        for net in &leg.addresses {
+    for interface in interfaces {
+        for net in &interface.addresses {
             let d = Ip::of(net.addr()).digit();
-            table.element(format!("leg_inside{d}"), element![&*leg.ifname, *net]);
+            table.element(format!("leg_inside{d}"), element![&*interface.ifname, *net]);
         }
-        if leg.default {
+        if interface.default {
             continue;
         }
-        table.element("leg_mark", element![&*leg.ifname => leg.mark()]);
+        table.element("leg_mark", element![&*interface.ifname => interface.mark()]);
         for ip in Ip::BOTH {
-            if let Some((_, address)) = primary(ip).filter(|(primary, _)| *primary != leg) {
-                let mark = leg.mark() | wildcard;
+            if let Some((_, address)) = primary(ip).filter(|(primary, _)| *primary != interface) {
+                let mark = interface.mark() | wildcard;
                 table.element(format!("leg_primary{}", ip.digit()), element![mark => address]);
             }
         }
@@ -154,21 +156,24 @@ fn answers(table: &mut Rules, legs: &[Leg]) {
 mod tests {
     use super::*;
 
-    fn leg(ifname: &str, index: u8, default: bool, address: &str) -> Leg {
+    fn interface(ifname: &str, index: u8, default: bool, address: &str) -> Interface {
         let addresses = vec![address.parse().expect("an address")];
-        Leg { ifname: ifname.into(), index, default, addresses }
+        Interface { ifname: ifname.into(), index, default, addresses }
     }
 
-    fn elements(legs: &[Leg], set: &str) -> Vec<String> {
-        nft::texts(sandbox(legs).elements.get(set).into_iter().flatten())
+    fn elements(interfaces: &[Interface], set: &str) -> Vec<String> {
+        nft::texts(sandbox(interfaces).elements.get(set).into_iter().flatten())
     }
 
     #[test]
     fn datagrams_to_any_address_are_answered_from_that_of_the_default_leg_or_else_the_first() {
         let two = |default| {
-            [leg("eth0", 1, default, "10.0.1.8/24"), leg("eth1", 2, false, "10.0.2.8/24")]
+            [
+                interface("eth0", 1, default, "10.0.1.8/24"),
+                interface("eth1", 2, false, "10.0.2.8/24"),
+            ]
         };
-        let wildcard = two(true)[1].mark() | Leg::WILDCARD;
+        let wildcard = two(true)[1].mark() | Interface::WILDCARD;
         let expected = [format!("{wildcard} : 10.0.1.8")];
         assert_eq!(elements(&two(true), "leg_primary4"), expected);
         assert_eq!(elements(&two(false), "leg_primary4"), expected, "it answers from its own");
@@ -183,10 +188,16 @@ mod tests {
     #[test]
     fn a_leg_alone_with_the_default_routes_needs_no_help() {
         assert!(
-            !sandbox(&[leg("eth0", 1, true, "10.0.1.8/24")]).ruleset.chains.contains_key("leg_in")
+            !sandbox(&[interface("eth0", 1, true, "10.0.1.8/24")])
+                .ruleset
+                .chains
+                .contains_key("leg_in")
         );
         assert!(
-            sandbox(&[leg("eth0", 1, false, "10.0.1.8/24")]).ruleset.chains.contains_key("leg_in")
+            sandbox(&[interface("eth0", 1, false, "10.0.1.8/24")])
+                .ruleset
+                .chains
+                .contains_key("leg_in")
         );
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use common::{backend, ports, service};
 use loadbalancer::{
-    Affinity, Backend, Host, HostNetwork, Inside, Leg, MacAddr, Network, Node, Protocol,
+    Affinity, Backend, Host, HostNetwork, Inside, Interface, MacAddr, Network, Node, Protocol,
     PublishMode, Published, Service, SourceIp, bridge, host, inside, network, sandbox,
 };
 
@@ -45,7 +45,7 @@ fn table_of_a_sandbox() {
         address: address.parse().expect("an address"),
         backends: keys.iter().map(ToString::to_string).collect::<BTreeSet<_>>(),
     };
-    let leg = |ifname: &str, index, default, addresses: [&str; 2]| Leg {
+    let leg = |ifname: &str, index, default, addresses: [&str; 2]| Interface {
         ifname: ifname.into(),
         index,
         default,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use common::mesh::{Mesh, inner, mesh};
 use common::{backend, ports, service, table_of};
 use loadbalancer::{
-    Backend, Counted, EndpointMode, Inside, Leg, Protocol, PublishMode, Published, Service,
+    Backend, Counted, EndpointMode, Inside, Interface, Protocol, PublishMode, Published, Service,
     SourceIp, sandbox,
 };
 
@@ -262,7 +262,7 @@ fn a_backend_on_two_networks_answers_by_the_right_one() {
     mesh.services = vec![one("web", ("M", backend(8)), 8090)];
     mesh.load();
     mesh.lab.serve("M", 80);
-    let leg = |ifname: &str, index, default, net: u8| Leg {
+    let leg = |ifname: &str, index, default, net: u8| Interface {
         ifname: ifname.into(),
         index,
         default,
@@ -271,7 +271,7 @@ fn a_backend_on_two_networks_answers_by_the_right_one() {
             .into(),
     };
     let legs = [leg("eth0", 1, true, 2), leg("eth1", 2, false, 1)];
-    let (mark, mask) = (legs[1].mark(), Leg::MASK);
+    let (mark, mask) = (legs[1].mark(), Interface::MASK);
     let lost = mesh.lab.client("cl", &["all", "8090", "192.0.2.1"]);
     assert!(lost.iter().all(|line| !line.contains(" M ")), "not without: {lost:?}");
     mesh.lab.load("M", &sandbox(&legs));

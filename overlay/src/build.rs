@@ -397,10 +397,10 @@ pub(crate) fn default_by_device(ns: &mut Namespace, device: &str, like: IpAddr) 
 }
 
 fn leg(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEndpoint) {
-    let Some(leg) = endpoint.leg else { return };
+    let Some(fwmark) = endpoint.fwmark else { return };
     for address in &endpoint.addresses {
         if let Some(via) = same_family(gateways, address.addr()) {
-            mesh::leg(ns, vni, &endpoint.ifname, leg, default_destination(via), via);
+            mesh::leg(ns, vni, &endpoint.ifname, fwmark, default_destination(via), via);
         }
     }
 }

@@ -153,8 +153,8 @@ pub struct LocalEndpoint {
     pub addresses: Vec<IpNet>,
     /// Whether the sandbox's default routes go by this network's gateways.
     pub default_route: bool,
-    /// On a leg without the default routes: which packets go by this network's gateways all the same.
-    pub leg: Option<LegMark>,
+    /// On an interface without the default routes: which packets go by this network's gateways all the same.
+    pub fwmark: Option<Fwmark>,
     /// The container engine that has the end in the sandbox, if one has.
     pub engine: Option<Engine>,
 }
@@ -167,9 +167,9 @@ pub struct Engine {
     pub sandbox_mounted: bool,
 }
 
-/// Packets with this mark under this mask are answers of connections that came in by a leg.
+/// Packets with this mark under this mask are answers of connections that came in by an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LegMark {
+pub struct Fwmark {
     /// The mark.
     pub mark: u32,
     /// Its bits that count.

@@ -51,7 +51,7 @@ mod sharing;
 mod state;
 
 pub use intent::{
-    Engine, Intent, LegMark, LocalEndpoint, Mesh, NetworkIntent, PhysicalIntent, Ports,
+    Engine, Fwmark, Intent, LocalEndpoint, Mesh, NetworkIntent, PhysicalIntent, Ports,
     RemoteEndpoint, RemoteRouter, Tunnels, Underlay, Uplink,
 };
 pub use names::{

@@ -6,7 +6,7 @@ use std::net::Ipv6Addr;
 use overlay::plan::diff;
 use overlay::policies::{Allowed, Policies};
 use overlay::{
-    Chain, Family, Intent, LegMark, LocalEndpoint, MacAddr, Mesh, NetnsKey, NetworkIntent,
+    Chain, Family, Fwmark, Intent, LocalEndpoint, MacAddr, Mesh, NetnsKey, NetworkIntent,
     NodeState, Ports, RemoteEndpoint, RemoteRouter, Rules, Secret, Set, Tunnels, Underlay, Uplink,
     Wireguard, WireguardPeer, element, table_script,
 };
@@ -40,7 +40,7 @@ fn intent() -> Intent {
                 mac: MacAddr([2, 0x42, 0, 0, 1, 5]),
                 addresses: vec![net("10.128.1.5/24"), net("fd00:0:0:1::5/64")],
                 default_route: true,
-                leg: None,
+                fwmark: None,
                 engine: None,
             },
         )]),
@@ -253,8 +253,8 @@ fn plan_of_a_leg_that_answers_by_itself() {
     network.endpoints.get_mut("e1").expect("the endpoint").default_route = false;
     let mut after = before.clone();
     let network = after.networks.get_mut(&VNI).expect("the network");
-    network.endpoints.get_mut("e1").expect("the endpoint").leg =
-        Some(LegMark { mark: 0x2_0000, mask: 0xff_0000 });
+    network.endpoints.get_mut("e1").expect("the endpoint").fwmark =
+        Some(Fwmark { mark: 0x2_0000, mask: 0xff_0000 });
     let plan = diff(&NodeState::from_intent(&after), &NodeState::from_intent(&before));
     insta::assert_snapshot!(plan);
 }

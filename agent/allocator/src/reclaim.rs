@@ -223,8 +223,8 @@ mod tests {
         assert_eq!([owner(2), owner(9), owner(127)], [Some(heir); 3]);
         assert_eq!(owner(128), Some(cluster.node(2)), "given away before");
         assert_eq!(owner(7), Some(cluster.node(3)), "a service has it");
-        let standings = claim_states(&cluster.state);
-        assert!(standings[&own].counts() && !standings[&greedy].counts());
+        let claims = claim_states(&cluster.state);
+        assert!(claims[&own].counts() && !claims[&greedy].counts());
         let again = left(&cluster.state, heir);
         assert!(again.is_empty(), "{again:?}");
         cluster.state.services.clear();

@@ -194,9 +194,9 @@ impl Node {
     /// How many virtual addresses of a network are held, and how many are not.
     fn vips(&self, network: NetworkId) -> (usize, usize) {
         let state = self.state();
-        let standings = vips_on(&state, &Rings::new(&state), &state.networks[&network]);
-        let held = standings.values().filter(|standing| standing.counts()).count();
-        (held, standings.len() - held)
+        let claims = vips_on(&state, &Rings::new(&state), &state.networks[&network]);
+        let held = claims.values().filter(|standing| standing.counts()).count();
+        (held, claims.len() - held)
     }
 
     /// How much of a ring it has; nothing of one that it does not know yet.
@@ -279,8 +279,8 @@ async fn a_slash_29_is_filled_to_the_last_address_by_nodes_that_ask_each_other()
     assert!(text.contains("host2 uses 2") && text.contains("host3 uses 2"), "{text}");
     for node in &nodes {
         node.sees("everybody holds what they use", |state| {
-            let standings = claim_states(state);
-            standings.len() == 5 && standings.values().all(|standing| standing.counts())
+            let claims = claim_states(state);
+            claims.len() == 5 && claims.values().all(|standing| standing.counts())
         })
         .await;
     }

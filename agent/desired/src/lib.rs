@@ -42,7 +42,7 @@ use crate::local::{LocalEndpoint, LocalNode};
 use crate::participation::Need;
 
 pub use physical::{first_there, parent, without_endpoints as physical};
-use policy_routing::Legs;
+use policy_routing::PolicyRouting;
 use ports::{Publisher, published_on};
 use published::Published;
 pub use published::{host_ports, pairs, ways_in};
@@ -85,25 +85,25 @@ pub fn compute(
     let mut left_out = BTreeMap::new();
     let sites = local_networks(state, &rings, &selection, local);
     for site in &sites {
-        for (id, standing) in site.standings.iter().filter(|(_, standing)| !standing.counts()) {
+        for (id, standing) in site.claims.iter().filter(|(_, standing)| !standing.counts()) {
             left_out.extend(standing.reason(state).map(|reason| (*id, reason)));
         }
     }
     let mut here: Vec<_> = local.endpoints(state).collect();
     // the network with the default route first, then by interface
     here.sort_by_key(|(_, place)| (&place.sandbox, !place.default_route, &place.ifname));
-    let legs = Legs::new(local, &sites);
+    let routing = PolicyRouting::new(local, &sites);
     let (mut networks, mut stations) = (BTreeMap::new(), Stations::new());
     let mut physical = BTreeMap::new();
     for site in &sites {
         let vni = site.network.body.vni;
         if site.network.body.is_physical() {
-            let placed = physical::network(state, local, site, &legs, &mut left_out);
+            let placed = physical::network(state, local, site, &routing, &mut left_out);
             physical.extend(placed.map(|intent| (vni, intent)));
             continue;
         }
         let placed =
-            placement::network(state, peers, unreachable, local, site, &legs, &mut left_out);
+            placement::network(state, peers, unreachable, local, site, &routing, &mut left_out);
         if let Some((mut intent, elsewhere)) = placed.filter(|_| !networks.contains_key(&vni)) {
             intent.policies = policies::of(state, &selection, site.network, &intent);
             if intent.encrypted {
@@ -118,7 +118,7 @@ pub fn compute(
         services::balanced(state, local, unreachable, &rings, &selection, &sites, &published);
     let own = own::balanced(state, &sites, &published);
     let others = state.nodes.keys().filter(|node| **node != local.id);
-    let mut rules = tables::sandboxes(state, peers, &selection, local, &here, &balanced, &legs);
+    let mut rules = tables::sandboxes(state, peers, &selection, local, &here, &balanced, &routing);
     rules.extend(tables::mesh(state, local, &sites, &networks, &balanced, &own));
     let tunnels = tunnels::tunnels(state, peers, local, &stations);
     let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
@@ -227,7 +227,7 @@ struct Site<'a> {
     need: Need,
     /// Some node publishes a port of a service through it, or this one any.
     meshed: bool,
-    standings: BTreeMap<EndpointId, ClaimState>,
+    claims: BTreeMap<EndpointId, ClaimState>,
     /// Those that count, in order of their claims: of two that collide the first holds.
     endpoints: Vec<&'a gossip::Endpoint>,
 }
@@ -240,12 +240,12 @@ impl<'a> Site<'a> {
         need: Need,
         meshed: bool,
     ) -> Self {
-        let standings = claim_states_on(state, rings, network);
-        let counts = |id| standings.get(id).is_some_and(ClaimState::counts);
+        let claims = claim_states_on(state, rings, network);
+        let counts = |id| claims.get(id).is_some_and(ClaimState::counts);
         let on_it = state.endpoints.on(network.id);
         let mut endpoints: Vec<_> = on_it.filter(|e| counts(&e.body.id)).collect();
         endpoints.sort_by_cached_key(|endpoint| (endpoint.claimed, endpoint.body.id));
-        Self { network, need, meshed, standings, endpoints }
+        Self { network, need, meshed, claims, endpoints }
     }
 }
 

@@ -21,7 +21,7 @@ pub(super) fn balanced(
     for (id, network, ports) in published.endpoints() {
         let Some(endpoint) = state.endpoints.get(&id) else { continue };
         let site = sites.iter().find(|site| site.network.id == network);
-        if site.and_then(|site| site.standings.get(&id)).is_some_and(ClaimState::counts) {
+        if site.and_then(|site| site.claims.get(&id)).is_some_and(ClaimState::counts) {
             balanced.entry(network).or_default().push(service(state, endpoint, ports.to_vec()));
         }
     }

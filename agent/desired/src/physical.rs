@@ -8,7 +8,7 @@ use ipam::subnet::overlap;
 use overlay::kernel::HostLink;
 use overlay::{BRIDGE, Parent, PhysicalIntent, Sharing, Tagged};
 
-use super::policy_routing::Legs;
+use super::policy_routing::PolicyRouting;
 use super::{Site, placement};
 use crate::addresses::families;
 use crate::local::LocalNode;
@@ -19,7 +19,7 @@ pub(super) fn network(
     state: &ClusterState,
     local: &LocalNode,
     site: &Site<'_>,
-    legs: &Legs,
+    routing: &PolicyRouting,
     left_out: &mut BTreeMap<EndpointId, String>,
 ) -> Option<PhysicalIntent> {
     let here = site.endpoints.iter().copied().filter(|endpoint| endpoint.node == local.id);
@@ -37,7 +37,7 @@ pub(super) fn network(
             left_out.insert(endpoint.body.id, placement::mac_taken(endpoint));
             continue;
         }
-        let own = placement::here(endpoint, site.network, local, legs);
+        let own = placement::here(endpoint, site.network, local, routing);
         intent.endpoints.extend(own.map(|own| (endpoint.body.id.to_string(), own)));
     }
     Some(intent)

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use loadbalancer::{MESH_MARK, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR};
 use overlay::{Engine, LocalEndpoint, Mesh, NetworkIntent, RemoteEndpoint, RemoteRouter};
 
-use super::policy_routing::Legs;
+use super::policy_routing::PolicyRouting;
 use super::tunnels::address;
 use super::{Peers, Site, Unreachable, mtu, uplink};
 use crate::addresses::{addresses_of, families, gateway, with_prefix};
@@ -39,7 +39,7 @@ pub(super) fn network(
     unreachable: &Unreachable,
     local: &LocalNode,
     site: &Site<'_>,
-    legs: &Legs,
+    routing: &PolicyRouting,
     left_out: &mut BTreeMap<EndpointId, String>,
 ) -> Option<(NetworkIntent, BTreeMap<MacAddr, NodeId>)> {
     let network = site.network;
@@ -63,7 +63,7 @@ pub(super) fn network(
     // then by when a manager let their nodes in: a node dates its own records as it likes
     elsewhere.sort_by_key(|endpoint| state.nodes.get(&endpoint.node).map(|node| node.admitted));
     for endpoint in here {
-        let Some(intent) = self::here(endpoint, network, local, legs) else { continue };
+        let Some(intent) = self::here(endpoint, network, local, routing) else { continue };
         if network.body.encrypted && mtu(network, local) < LEAST_MTU {
             let reason = format!(
                 "the link to other hosts has an MTU of {} bytes, which leaves less than {LEAST_MTU} inside an encrypted network",
@@ -138,7 +138,7 @@ pub(super) fn here(
     endpoint: &Endpoint,
     network: &Network,
     local: &LocalNode,
-    legs: &Legs,
+    routing: &PolicyRouting,
 ) -> Option<LocalEndpoint> {
     let id = endpoint.body.id;
     let place = local.kept.endpoints.get(&id)?;
@@ -149,7 +149,7 @@ pub(super) fn here(
         mac: endpoint.body.mac,
         addresses: with_prefix(endpoint, network),
         default_route: place.default_route,
-        leg: legs.mark(id),
+        fwmark: routing.mark(id),
         engine: engine.map(|engine| Engine { sandbox_mounted: engine.mounted }),
     })
 }

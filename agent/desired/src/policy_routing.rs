@@ -1,27 +1,27 @@
 //! Sandboxes on several networks, or on internal ones only: by which interface their answers leave.
 //!
-//! A connection that a published port brings in has a source beyond the network. Its answers leave by the leg it came in by, whatever the
+//! A connection that a published port brings in has a source beyond the network. Its answers leave by the interface it came in by, whatever the
 //! sandbox's default routes say, and also where it has none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::EndpointId;
 use ipnet::IpNet;
-use loadbalancer::Leg;
-use overlay::LegMark;
+use loadbalancer::Interface;
+use overlay::Fwmark;
 
 use super::Site;
 use crate::addresses::with_prefix;
 use crate::local::{Elsewhere, LocalEndpoint, LocalNode};
 
-/// How the endpoints of this host are legs of their sandboxes.
+/// How the endpoints of this host take answers out of their sandboxes.
 #[derive(Debug, Default)]
-pub(super) struct Legs {
-    marks: BTreeMap<EndpointId, LegMark>,
-    sandboxes: BTreeMap<String, Vec<Leg>>,
+pub(super) struct PolicyRouting {
+    marks: BTreeMap<EndpointId, Fwmark>,
+    sandboxes: BTreeMap<String, Vec<Interface>>,
 }
 
-impl Legs {
+impl PolicyRouting {
     /// Looks at every sandbox of this host that has an endpoint on a network with published ports.
     pub(super) fn new(local: &LocalNode, sites: &[Site<'_>]) -> Self {
         let mut sandboxes: BTreeMap<&str, Vec<At<'_>>> = BTreeMap::new();
@@ -44,22 +44,22 @@ impl Legs {
                 on.push(at);
             }
         }
-        let mut legs = Self::default();
+        let mut routing = Self::default();
         for (sandbox, mut on) in sandboxes {
             // in the order in which their networks' routes are taken where nothing else leads outside
             on.sort_by_key(|at| at.vni);
-            legs.add(sandbox, &on);
+            routing.add(sandbox, &on);
         }
-        legs
+        routing
     }
 
     /// What marks the answers that leave by an endpoint's interface, where the default routes do not take them there.
-    pub(super) fn mark(&self, id: EndpointId) -> Option<LegMark> {
+    pub(super) fn mark(&self, id: EndpointId) -> Option<Fwmark> {
         self.marks.get(&id).copied()
     }
 
-    /// The legs of a sandbox, if answers need help there.
-    pub(super) fn of(&self, sandbox: &str) -> &[Leg] {
+    /// The interfaces of a sandbox, if answers need help there.
+    pub(super) fn of(&self, sandbox: &str) -> &[Interface] {
         self.sandboxes.get(sandbox).map_or(&[], Vec::as_slice)
     }
 
@@ -70,25 +70,27 @@ impl Legs {
         let elsewhere = on.iter().find_map(|at| at.elsewhere);
         let ours = on.iter().map(|at| at.place.ifname.as_str());
         let indices = indices(ours.chain(elsewhere.map(|link| link.ifname.as_str())).collect());
-        let leg = |at: &At<'_>| Leg {
+        let interface = |at: &At<'_>| Interface {
             ifname: at.place.ifname.clone(),
             index: indices[at.place.ifname.as_str()],
             default: at.place.default_route,
             addresses: at.addresses.clone(),
         };
-        let elsewhere = elsewhere.map(|link| Leg {
+        let elsewhere = elsewhere.map(|link| Interface {
             ifname: link.ifname.clone(),
             index: indices[link.ifname.as_str()],
             default: true,
             addresses: link.addresses.clone(),
         });
-        let legs: Vec<_> = on.iter().map(leg).chain(elsewhere).collect();
-        let marked = on.iter().zip(&legs).filter(|(_, leg)| !leg.default);
+        let interfaces: Vec<_> = on.iter().map(interface).chain(elsewhere).collect();
+        let marked = on.iter().zip(&interfaces).filter(|(_, interface)| !interface.default);
         let marks: Vec<_> = marked
-            .map(|(at, leg)| (at.id, LegMark { mark: leg.mark(), mask: Leg::MASK }))
+            .map(|(at, interface)| {
+                (at.id, Fwmark { mark: interface.mark(), mask: Interface::MASK })
+            })
             .collect();
         self.marks.extend(marks);
-        self.sandboxes.insert(sandbox.to_owned(), legs);
+        self.sandboxes.insert(sandbox.to_owned(), interfaces);
     }
 }
 

@@ -118,7 +118,7 @@ fn backends(
     for backend in selection.of(service) {
         let endpoint = backend.endpoint;
         let here = endpoint.body.network == site.network.id;
-        let counts = site.standings.get(&endpoint.body.id).is_some_and(|s| s.counts());
+        let counts = site.claims.get(&endpoint.body.id).is_some_and(|s| s.counts());
         if !here || !counts || backend.ineligible == Some(Ineligible::NodeNotAllowed) {
             continue;
         }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use gossip::service::Selection;
 use gossip::{ClusterState, NetworkId};
 use ipnet::IpNet;
-use loadbalancer::{Host, HostNetwork, Inside, Leg, Network, Service};
+use loadbalancer::{Host, HostNetwork, Inside, Interface, Network, Service};
 use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, uplink_name};
 
-use super::policy_routing::Legs;
+use super::policy_routing::PolicyRouting;
 use super::published::Within;
 use super::services::Balanced;
 use super::{Peers, Placed, Site, by_sandbox};
@@ -27,7 +27,7 @@ pub(super) fn sandboxes(
     local: &LocalNode,
     here: &[Placed<'_>],
     balanced: &Balanced,
-    legs: &Legs,
+    routing: &PolicyRouting,
 ) -> Tables {
     let networks = |of: &[Placed<'_>]| of.iter().map(|(e, _)| e.body.network).collect();
     let on: BTreeSet<_> = networks(here);
@@ -44,10 +44,10 @@ pub(super) fn sandboxes(
         Some((network, Arc::new(loadbalancer::inside(&inside))))
     };
     let brought: BTreeMap<NetworkId, Arc<Elements>> = on.into_iter().filter_map(brings).collect();
-    let tables = |on: &BTreeSet<NetworkId>, legs: &[Leg]| {
+    let tables = |on: &BTreeSet<NetworkId>, interfaces: &[Interface]| {
         let shared: Vec<_> = on.iter().filter_map(|id| brought.get(id).cloned()).collect();
-        let is_balanced = !shared.is_empty() || !legs.is_empty();
-        let balance = || loadbalancer::sandbox(legs);
+        let is_balanced = !shared.is_empty() || !interfaces.is_empty();
+        let balance = || loadbalancer::sandbox(interfaces);
         let own = is_balanced.then(balance).unwrap_or_default();
         let mut rules = Rules { shared, ..own };
         rules.ruleset.chains.insert("names".into(), names());
@@ -56,9 +56,9 @@ pub(super) fn sandboxes(
     let mut alike = BTreeMap::new();
     let table = |(sandbox, its): (&String, _)| {
         let on = networks(its);
-        let tables = match legs.of(sandbox) {
+        let tables = match routing.of(sandbox) {
             [] => alike.entry(on).or_insert_with_key(|on| tables(on, &[])).clone(),
-            legs => tables(&on, legs),
+            interfaces => tables(&on, interfaces),
         };
         (NetnsKey::Sandbox(sandbox.to_owned()), tables)
     };

@@ -188,9 +188,9 @@ impl<'a> Planner<'a> {
     /// Whether a service holds a virtual address that it states.
     fn holds_vip(&mut self, service: ServiceId, network: &gossip::Network, vip: IpAddr) -> bool {
         let rings = self.rings.get_or_insert_with(|| Rings::new(self.state));
-        let standings = self.vips.entry(network.id);
-        let standings = standings.or_insert_with(|| vips_on(self.state, rings, network));
-        standings.get(&(service, vip)).is_some_and(ClaimState::counts)
+        let claims = self.vips.entry(network.id);
+        let claims = claims.or_insert_with(|| vips_on(self.state, rings, network));
+        claims.get(&(service, vip)).is_some_and(ClaimState::counts)
     }
 
     fn done(self) -> Result<Plan, Failure> {

@@ -72,7 +72,7 @@ struct View<'a> {
     state: &'a ClusterState,
     unreachable: &'a Unreachable,
     selection: Selection<'a>,
-    standings: BTreeMap<EndpointId, ClaimState>,
+    claims: BTreeMap<EndpointId, ClaimState>,
     vips: BTreeMap<(NetworkId, ServiceId, IpAddr), ClaimState>,
     /// Ports that are published where backends run, and that other services hold on some of those nodes, by service and index.
     held_on: BTreeMap<(ServiceId, usize), BTreeMap<ServiceId, Vec<NodeId>>>,
@@ -87,9 +87,9 @@ impl<'a> View<'a> {
         });
         let vips = vips.collect();
         let selection = Selection::new(state);
-        let standings = claim_states(state);
+        let claims = claim_states(state);
         let held_on = held_on(state, &selection);
-        Self { state, unreachable, selection, standings, vips, held_on }
+        Self { state, unreachable, selection, claims, vips, held_on }
     }
 
     fn backends(&self, service: &Known) -> Vec<Backend> {
@@ -113,7 +113,7 @@ impl<'a> View<'a> {
     fn backend(&self, service: &Known, selected: &Selected<'_>) -> Backend {
         let endpoint = selected.endpoint;
         let id = endpoint.body.id;
-        let standing = self.standings.get(&id).unwrap_or(&ClaimState::Unaddressed);
+        let standing = self.claims.get(&id).unwrap_or(&ClaimState::Unaddressed);
         let unaddressed = (!standing.counts()).then(|| standing.reason(self.state)).flatten();
         let out_of_reach = || {
             let why = match self.unreachable.ended.contains(&id) {

@@ -19,9 +19,9 @@ use crate::reach::{self, Host};
 pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
-    let standings = claim_states(&state);
+    let claims = claim_states(&state);
     let shown = |endpoint: &gossip::Endpoint| {
-        let standing = standings.get(&endpoint.body.id).unwrap_or(&ClaimState::Unaddressed);
+        let standing = claims.get(&endpoint.body.id).unwrap_or(&ClaimState::Unaddressed);
         shown(endpoint, &state, standing, agent, &joined)
     };
     let meant = state.endpoints.values().filter(|e| !own || e.node == joined.id);

@@ -27,7 +27,7 @@ use crate::members::{MemberState, Members};
 use crate::record::Record;
 use crate::state::ClusterState;
 use crate::sync::{SyncReply, SyncRequest};
-use crate::trust::Standing;
+use crate::trust::Bearer;
 
 /// What the connections tell the actor.
 pub(super) enum Event {
@@ -232,7 +232,7 @@ impl Peers {
             Some(DialError::OtherCluster { address, found: peer.verified.cluster })
         } else if found == self.0.node {
             Some(DialError::OtherNode { address, expected: expected.unwrap_or(found), found })
-        } else if matches!(peer.verified.standing(&state), Standing::Removed | Standing::TooLate) {
+        } else if matches!(peer.verified.standing(&state), Bearer::Removed | Bearer::TooLate) {
             Some(DialError::PeerRemoved { address, node: found })
         } else {
             None

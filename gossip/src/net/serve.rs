@@ -20,7 +20,7 @@ use super::peers::{Event, Peers};
 use super::places::Met;
 use crate::sealed::budget::Budget;
 use crate::sync::SyncRequest;
-use crate::trust::{Standing, site};
+use crate::trust::{Bearer, site};
 
 /// Takes connections until `incoming` is closed. Handshakes under way, and guests, are limited.
 pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>) {
@@ -82,7 +82,7 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
     let node = peer.node();
     let refusal = match peer.verified.standing(&state) {
         _ if node == peers.node() => HelloReply::Refused(HelloRefusal::Invalid),
-        Standing::Member | Standing::Newcomer => {
+        Bearer::Member | Bearer::Newcomer => {
             let Hello::Member(own) = peers.hello() else {
                 unreachable!("a member says hello as one")
             };
@@ -90,8 +90,8 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
             peers.welcome(connection, peer, Met::InPassing).await;
             return Ok(None);
         }
-        Standing::Doubtful => HelloReply::Refused(HelloRefusal::Doubtful),
-        Standing::Removed | Standing::TooLate => {
+        Bearer::Doubtful => HelloReply::Refused(HelloRefusal::Doubtful),
+        Bearer::Removed | Bearer::TooLate => {
             let (sender, records) = oneshot::channel();
             let chain = [node].into_iter().chain(peer.verified.issuers);
             let of = chain.filter(|node| state.is_silenced(*node)).collect();

@@ -34,7 +34,7 @@ pub struct VerifiedPassport {
 
 /// What a node knows of the bearer of a good passport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum Bearer {
     /// A member.
     Member,
     /// It was removed: its key is refused for ever.
@@ -126,12 +126,12 @@ impl VerifiedPassport {
     }
 
     /// What `state` says of the bearer.
-    pub fn standing(&self, state: &ClusterState) -> Standing {
+    pub fn standing(&self, state: &ClusterState) -> Bearer {
         let node = self.node();
         if state.removed.contains_key(&node) {
-            Standing::Removed
+            Bearer::Removed
         } else if state.nodes.contains_key(&node) {
-            Standing::Member
+            Bearer::Member
         } else {
             // Whom a manager lets in that is one now, however it became one, is as good as that.
             let manager = |node: &NodeId| {
@@ -141,9 +141,9 @@ impl VerifiedPassport {
             let mut silenced =
                 self.issuers[since..].iter().filter(|node| state.is_silenced(**node));
             match silenced.next().map(|node| state.removed.get(node)) {
-                None => Standing::Newcomer,
-                Some(Some(removed)) if !removed.is_settled => Standing::Doubtful,
-                Some(_) => Standing::TooLate,
+                None => Bearer::Newcomer,
+                Some(Some(removed)) if !removed.is_settled => Bearer::Doubtful,
+                Some(_) => Bearer::TooLate,
             }
         }
     }

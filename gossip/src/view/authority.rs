@@ -36,7 +36,7 @@ use crate::store::{Store, admission_in};
 /// Members, the removed and the demoted, and the authority records that do not count.
 pub(super) struct Authority {
     /// Admitted and not removed.
-    pub(super) members: BTreeMap<NodeId, Standing>,
+    pub(super) members: BTreeMap<NodeId, Membership>,
     /// Every removed node, also one never admitted.
     pub(super) removed: BTreeMap<NodeId, Removed>,
     /// Members that were managers.
@@ -44,14 +44,14 @@ pub(super) struct Authority {
     /// Authority records that do not count.
     pub(super) refused: BTreeSet<Refused>,
     /// Admitted by what counts, removed or not; and the recovery key.
-    standing: BTreeMap<NodeId, Standing>,
+    standing: BTreeMap<NodeId, Membership>,
     /// What still counts of each removed or demoted node.
     words: BTreeMap<NodeId, Word>,
 }
 
 /// What an admitted node is.
 #[derive(Clone)]
-pub(super) struct Standing {
+pub(super) struct Membership {
     pub(super) key: PublicKey,
     pub(super) role: Role,
     pub(super) admitted_by: Option<(NodeId, Via)>,
@@ -122,7 +122,7 @@ impl Authority {
             .filter(|(id, _)| !removed.contains_key(id) && is_node(id))
             .map(|(id, standing)| {
                 let role = if demoted.contains_key(id) { Role::Worker } else { standing.role };
-                (*id, Standing { role, ..standing.clone() })
+                (*id, Membership { role, ..standing.clone() })
             })
             .collect();
         let refused = BTreeSet::new();
@@ -400,10 +400,14 @@ fn is_held(store: &Store, chain: &Chain, record: &Record, removal: &Removal) -> 
 }
 
 /// Everyone reached from the first manager, or the recovery key, by admissions that count, removed or not.
-fn admissions(store: &Store, words: &BTreeMap<NodeId, Word>) -> BTreeMap<NodeId, Standing> {
+fn admissions(store: &Store, words: &BTreeMap<NodeId, Word>) -> BTreeMap<NodeId, Membership> {
     let roots = [store.genesis().manager, store.genesis().recovery];
-    let root =
-        |key: PublicKey| Standing { key, role: Role::Manager, admitted_by: None, admitted: Hlc(0) };
+    let root = |key: PublicKey| Membership {
+        key,
+        role: Role::Manager,
+        admitted_by: None,
+        admitted: Hlc(0),
+    };
     let mut standing: BTreeMap<_, _> = roots.into_iter().map(|key| (key.id(), root(key))).collect();
     let mut admitting = roots.map(|key| key.id()).to_vec();
     let mut found: BTreeMap<NodeId, Vec<(&Record, &Admission)>> = BTreeMap::new();
@@ -430,7 +434,7 @@ fn admissions(store: &Store, words: &BTreeMap<NodeId, Word>) -> BTreeMap<NodeId,
         let (record, admission) = &admissions[0];
         standing.insert(
             node,
-            Standing {
+            Membership {
                 key: admission.key,
                 role: role.unwrap_or(admission.role),
                 admitted_by: Some((record.origin, admission.via)),

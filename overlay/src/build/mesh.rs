@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use ipnet::{IpNet, Ipv6Net};
 
 use super::default_destination;
-use crate::intent::{LegMark, Mesh, NetworkIntent, Uplink};
+use crate::intent::{Fwmark, Mesh, NetworkIntent, Uplink};
 use crate::names::{BRIDGE, TUNNEL, uplink_name};
 use crate::state::{FdbEntry, Hop, Namespace, PolicyRule, RouteKey};
 
@@ -43,17 +43,17 @@ pub(super) fn network(ns: &mut Namespace, vni: u32, network: &NetworkIntent, mes
     }
 }
 
-/// In a sandbox: marked answers go by the leg that their connection came in by.
+/// In a sandbox: marked answers go by the interface that their connection came in by.
 pub(super) fn leg(
     ns: &mut Namespace,
     vni: u32,
     device: &str,
-    leg: LegMark,
+    fwmark: Fwmark,
     destination: IpNet,
     gateway: IpAddr,
 ) {
     ns.routes.insert(RouteKey::new(table(vni), destination), Hop::via(device, gateway));
-    ns.rules.insert(rule(gateway, leg.mark, leg.mask, vni));
+    ns.rules.insert(rule(gateway, fwmark.mark, fwmark.mask, vni));
     // The kernel looks for a way before it looks at marks: where nothing else leads outside, this does.
     let last = RouteKey { table: RouteKey::MAIN, destination, metric: table(vni) };
     ns.routes.insert(last, Hop::via(device, gateway));

@@ -79,7 +79,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
             }),
             endpoints: endpoints
                 .into_iter()
-                .map(|(n, (sandbox, interface, default_route, leg))| {
+                .map(|(n, (sandbox, interface, default_route, fwmark))| {
                     let endpoint = LocalEndpoint {
                         sandbox: format!("s{sandbox}"),
                         // One interface of a sandbox belongs to one endpoint.
@@ -87,8 +87,8 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                         mac: mac(n + 32 * which),
                         addresses: inside(which, n),
                         default_route,
-                        leg: (leg && !default_route)
-                            .then_some(LegMark { mark: 0x1000, mask: 0xf000 }),
+                        fwmark: (fwmark && !default_route)
+                            .then_some(Fwmark { mark: 0x1000, mask: 0xf000 }),
                         engine: None,
                     };
                     (n.to_string(), endpoint)
@@ -170,7 +170,7 @@ fn physical() -> impl Strategy<Value = PhysicalIntent> {
                     mac: mac(n + 100),
                     addresses: inside(9, n),
                     default_route,
-                    leg: None,
+                    fwmark: None,
                     engine: None,
                 };
                 (n.to_string(), endpoint)
@@ -285,7 +285,7 @@ fn an_interface_of_an_engine_is_waited_for_and_then_a_port_that_is_ours() {
         mac,
         addresses: inside(1, 5),
         default_route: true,
-        leg: None,
+        fwmark: None,
         engine: Some(Engine { sandbox_mounted }),
     };
     let intent = |sandbox_mounted| Intent {
@@ -343,10 +343,10 @@ fn an_interface_of_an_engine_is_waited_for_and_then_a_port_that_is_ours() {
     assert_eq!(sandbox.links.keys().collect::<Vec<_>>(), ["lo"]);
     assert!(sandbox.addresses.is_empty() && sandbox.routes.is_empty());
 
-    let mut leg = intent(true);
-    let endpoint = leg.networks.get_mut(&0x10_0000).and_then(|n| n.endpoints.get_mut("5"));
-    endpoint.expect("made above").leg = Some(LegMark { mark: 0x201, mask: 0x2ff });
-    let sandbox = &NodeState::from_intent(&leg).namespaces[&NetnsKey::Sandbox("c".into())];
+    let mut fwmark = intent(true);
+    let endpoint = fwmark.networks.get_mut(&0x10_0000).and_then(|n| n.endpoints.get_mut("5"));
+    endpoint.expect("made above").fwmark = Some(Fwmark { mark: 0x201, mask: 0x2ff });
+    let sandbox = &NodeState::from_intent(&fwmark).namespaces[&NetnsKey::Sandbox("c".into())];
     assert!(sandbox.addresses.is_empty() && !sandbox.rules.is_empty());
     assert!(sandbox.routes.values().all(|hop| hop.device == "eth0"), "{:?}", sandbox.routes);
 }

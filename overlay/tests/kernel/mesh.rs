@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::common::mesh::{Server, ask, assert_answers, serve, service};
 use crate::common::{APP, Lab, OTHER, eventually, lab, pings, sh};
-use loadbalancer::Leg;
+use loadbalancer::Interface;
 use overlay::kernel::netns::Netns;
-use overlay::{LegMark, NetnsKey};
+use overlay::{Fwmark, NetnsKey};
 
 /// Backend `c` on the first host at port 8081, `e` on the second at 8080, `o` beside `c` on another network, and a client outside.
 async fn published() -> Option<(Lab, Netns, [Server; 2])> {
@@ -120,7 +120,7 @@ async fn a_backend_on_two_networks_answers_by_the_leg_it_was_asked_on() {
     let b = &mut lab.hosts[1];
     let e = b.sandbox("e");
     sh(&e, "sysctl -qw net.ipv4.conf.all.rp_filter=1");
-    let leg = |ifname: &str, index, default, net: u8| Leg {
+    let leg = |ifname: &str, index, default, net: u8| Interface {
         ifname: ifname.into(),
         index,
         default,
@@ -129,7 +129,7 @@ async fn a_backend_on_two_networks_answers_by_the_leg_it_was_asked_on() {
             .into(),
     };
     let legs = vec![leg("eth0", 1, false, 1), leg("eth1", 2, true, 2)];
-    let mark = LegMark { mark: legs[0].mark(), mask: Leg::MASK };
+    let mark = Fwmark { mark: legs[0].mark(), mask: Interface::MASK };
     let mut second = b.endpoint(OTHER, "e", 9);
     second.ifname = "eth1".into();
     b.network(OTHER).endpoints.insert("e".into(), second);
@@ -138,7 +138,7 @@ async fn a_backend_on_two_networks_answers_by_the_leg_it_was_asked_on() {
     let lost = ask(&client, 8080, &["192.0.2.1"]);
     assert!(lost.values().all(|answer| !answer.contains("e ")), "not without: {lost:?}");
 
-    b.network(APP).endpoints.get_mut("e").expect("the endpoint").leg = Some(mark);
+    b.network(APP).endpoints.get_mut("e").expect("the endpoint").fwmark = Some(mark);
     b.bring(NetnsKey::Sandbox("e".into()), [loadbalancer::sandbox(&legs)]);
     b.settle().await;
     assert_eq!(b.plan().await.to_string(), "");
@@ -149,7 +149,7 @@ async fn a_backend_on_two_networks_answers_by_the_leg_it_was_asked_on() {
     assert_eq!(b.settle().await.steps.len(), 2);
     assert_answers(&client, 8080, &answers);
 
-    b.network(APP).endpoints.get_mut("e").expect("the endpoint").leg = None;
+    b.network(APP).endpoints.get_mut("e").expect("the endpoint").fwmark = None;
     b.settle().await;
     assert!(!sh(&e, "ip rule; ip -6 rule").contains("fwmark"));
     assert!(!sh(&e, "ip route show table all; ip -6 route show table all").contains("0x6f10"));
@@ -216,8 +216,8 @@ async fn the_last_published_port_and_a_teardown_leave_nothing() {
 
     let b = &mut lab.hosts[1];
     let e = b.sandbox("e");
-    b.network(APP).endpoints.get_mut("e").expect("the endpoint").leg =
-        Some(LegMark { mark: 0x201, mask: Leg::MASK });
+    b.network(APP).endpoints.get_mut("e").expect("the endpoint").fwmark =
+        Some(Fwmark { mark: 0x201, mask: Interface::MASK });
     b.settle().await;
     assert!(sh(&e, list).contains("fwmark 0x201/0x2ff"));
     let report = b.kernel.teardown().await.expect("observed");

@@ -292,11 +292,11 @@ mod tests {
         let loses = cluster.endpoint(2, app, "b", "10.0.0.200");
         let address = "10.0.0.200".parse().expect("an address");
 
-        let standings = claim_states(&cluster.state);
+        let claims = claim_states(&cluster.state);
 
-        assert_eq!(standings[&holds], ClaimState::HeldContested { address });
-        assert_eq!(standings[&loses], ClaimState::Lost { address, owner: cluster.node(1) });
-        let word = |id| standings[&id].shown(&cluster.state, &cluster.state.endpoints[&id]).0;
+        assert_eq!(claims[&holds], ClaimState::HeldContested { address });
+        assert_eq!(claims[&loses], ClaimState::Lost { address, owner: cluster.node(1) });
+        let word = |id| claims[&id].shown(&cluster.state, &cluster.state.endpoints[&id]).0;
         assert_eq!((word(holds), word(loses)), ("contested", "contested"));
     }
 
@@ -307,9 +307,9 @@ mod tests {
         let old = cluster.endpoint(0, app, "old", "10.0.0.2");
         let new = cluster.endpoint(0, app, "new", "10.0.0.2");
         let address = "10.0.0.2".parse().expect("an address");
-        let standings = claim_states(&cluster.state);
-        assert_eq!(standings[&new], ClaimState::Held);
-        assert_eq!(standings[&old], ClaimState::Superseded { address, by: User::Endpoint(new) });
+        let claims = claim_states(&cluster.state);
+        assert_eq!(claims[&new], ClaimState::Held);
+        assert_eq!(claims[&old], ClaimState::Superseded { address, by: User::Endpoint(new) });
     }
 
     #[test]

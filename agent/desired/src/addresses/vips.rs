@@ -72,8 +72,8 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24,fd00::/64");
         let web = cluster.service(0, app, "web", "10.0.0.9,fd00::9");
         let nine = address("10.0.0.9");
-        let standings = vips(&cluster, app);
-        assert!(standings.len() == 2 && standings.values().all(|s| *s == ClaimState::Held));
+        let claims = vips(&cluster, app);
+        assert!(claims.len() == 2 && claims.values().all(|s| *s == ClaimState::Held));
 
         // another manager's update keeps the first one's word
         cluster.state_vip(1, web, app, "10.0.0.9");

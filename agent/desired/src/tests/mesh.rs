@@ -226,7 +226,7 @@ fn an_internal_network_has_an_uplink_while_a_port_is_published_through_it_here()
         let network = &desired.intent.networks[&scene.vni(app)];
         let endpoint = network.endpoints.values().next().expect("one");
         assert!(!endpoint.default_route);
-        (network.uplink.is_some(), network.mesh.is_some(), endpoint.leg.is_some())
+        (network.uplink.is_some(), network.mesh.is_some(), endpoint.fwmark.is_some())
     };
     assert_eq!(of(&scene.compute(), &scene), (false, false, false));
     let elsewhere = [scene.cluster.node(1)].into();
@@ -320,7 +320,7 @@ fn a_sandbox_on_two_networks_answers_by_the_one_that_was_asked() {
     let place = scene.kept().endpoints.get_mut(&on_back).expect("made before");
     (place.ifname, place.default_route) = ("eth1".into(), false);
     let leg = |desired: &Desired, scene: &Scene, network, id: EndpointId| {
-        desired.intent.networks[&scene.vni(network)].endpoints[&id.to_string()].leg
+        desired.intent.networks[&scene.vni(network)].endpoints[&id.to_string()].fwmark
     };
     scene.publishes(front, "front", "10.0.0.3", vec![PublishedPort::new(80, 80)]);
     let desired = scene.compute();

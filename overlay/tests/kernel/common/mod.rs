@@ -136,7 +136,7 @@ impl Host {
             mac: mac(vni, n),
             addresses: inside(vni, n),
             default_route: true,
-            leg: None,
+            fwmark: None,
             engine: None,
         }
     }
