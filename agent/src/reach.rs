@@ -1,4 +1,4 @@
-//! Whom this node reaches through the tunnels now: pairwise, local, and for services only.
+//! Whom this node reaches through the tunnels now: pairwise, local, for services and names.
 //!
 //! ```text
 //!   members of networks here --> who is worth probing, how often --+
@@ -16,13 +16,14 @@ mod verdict;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::mem;
 use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use desired::{Unreachable, macs};
-use gossip::{ClusterState, EndpointId, MemberState, Members, NetworkId, NodeId};
+use gossip::{ClusterState, Endpoint, EndpointId, MemberState, Members, NetworkId, NodeId};
 use keeper::FileId;
 use overlay::kernel::Kernel;
 use overlay::{NetnsKey, link_local};
@@ -82,13 +83,19 @@ impl Reach {
         let mut echoes = Echoes::default();
         // what hosts without an agent have said to have ended, until its records are gone or they say otherwise
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
+        // many peers answer each second: who they are is found once for each change
+        let (mut state, mut here, mut paths) = (joined.state(), BTreeMap::new(), Paths::new());
         loop {
             let now = Instant::now();
-            let state = states.borrow_and_update().clone();
-            let here = here(&state, &kept.borrow_and_update().uplinks);
+            let before = mem::replace(&mut state, states.borrow_and_update().clone());
+            let stood =
+                mem::replace(&mut here, self::here(&state, &kept.borrow_and_update().uplinks));
             echoes.keep(&joined.kernel, &here);
-            let (paths, interests) = worth_probing(&state, joined.id, &here);
-            verdicts.watch(now, interests);
+            if !Arc::ptr_eq(&before, &state) || stood != here {
+                let interests;
+                (paths, interests) = worth_probing(&state, joined.id, &here);
+                verdicts.watch(now, interests);
+            }
             let (doubted, down) = doubted(&members.borrow_and_update());
             verdicts.doubt(now, doubted.clone());
             ended.retain(|id, _| state.endpoints.contains_key(id));
@@ -110,32 +117,30 @@ impl Reach {
             look_elsewhere(&joined, &state, nodes.difference(&self.unreachable.borrow().nodes));
             self.publish(&state, nodes, over);
             publish(&joined.tunnels, Arc::new(verdicts.answering()));
-            let next = verdicts.next_due(now);
-            tokio::select! {
-                // cancel-safe: watches
-                changed = states.changed() => changed?,
-                changed = members.changed() => changed?,
-                changed = kept.changed() => changed?,
-                // cancel-safe: an answer that is not read stays in its socket
-                (answer, network) = echoes.answer() => {
-                    let peer = match &answer {
-                        Answer::Alive(peer) => *peer,
-                        Answer::Ended(said) => said.node,
-                    };
-                    // only from where it was asked
-                    if !paths.get(&peer).is_some_and(|paths| paths.contains_key(&network)) {
-                        continue;
+            let mut next = verdicts.next_due(now).max(now + TURN);
+            loop {
+                let (answer, network) = tokio::select! {
+                    // cancel-safe: watches
+                    changed = states.changed() => break changed?,
+                    changed = members.changed() => break changed?,
+                    changed = kept.changed() => break changed?,
+                    // cancel-safe: a point in time
+                    () = tokio::time::sleep_until(next.into()) => break,
+                    // cancel-safe: an answer that is not read stays in its socket
+                    answered = echoes.answer() => answered,
+                };
+                let was_asked = |peer| paths.get(&peer).is_some_and(|on| on.contains_key(&network));
+                match answer {
+                    Answer::Alive(peer) if was_asked(peer) => {
+                        verdicts.answered(Instant::now(), peer)
                     }
-                    match answer {
-                        Answer::Alive(peer) => verdicts.answered(Instant::now(), peer),
-                        Answer::Ended(said) => {
-                            ended.retain(|id, _| !said.live.contains(id));
-                            ended.extend(said.ended.into_iter().map(|id| (id, peer)));
-                        }
+                    Answer::Ended(said) if was_asked(said.node) => {
+                        ended.retain(|id, _| !said.live.contains(id));
+                        ended.extend(said.ended.into_iter().map(|id| (id, said.node)));
                     }
+                    _ => continue,
                 }
-                // cancel-safe: a point in time
-                () = tokio::time::sleep_until(next.into()) => {}
+                next = next.min(now + TURN);
             }
         }
     }
@@ -176,7 +181,7 @@ fn here(state: &ClusterState, uplinks: &BTreeMap<u32, u16>) -> BTreeMap<NetworkI
 /// The router address of each peer in each network it shares with this node.
 type Paths = BTreeMap<NodeId, BTreeMap<NetworkId, Ipv6Addr>>;
 
-/// Peers whose endpoints serve something here are probed in earnest, others that share a network now and then.
+/// Peers whose endpoints have a name here, or may serve something, are probed in earnest, others that share a network now and then.
 fn worth_probing(
     state: &ClusterState,
     this: NodeId,
@@ -188,12 +193,12 @@ fn worth_probing(
         .flat_map(|service| service.body.networks.keys().copied())
         .filter(|network| here.contains_key(network))
         .collect();
-    let in_use: BTreeSet<NodeId> = state
-        .endpoints
-        .values()
-        .filter(|endpoint| served.contains(&endpoint.body.network))
-        .map(|endpoint| endpoint.node)
-        .collect();
+    let is_used = |endpoint: &&Endpoint| {
+        let body = &endpoint.body;
+        body.name.is_some() || !body.aliases.is_empty() || served.contains(&body.network)
+    };
+    let endpoints = here.keys().flat_map(|network| state.endpoints.on(*network));
+    let in_use: BTreeSet<_> = endpoints.filter(is_used).map(|endpoint| endpoint.node).collect();
     let mut paths = Paths::new();
     for (id, node) in state.nodes.iter().filter(|(id, _)| **id != this) {
         for network in &node.participations {
@@ -238,6 +243,8 @@ pub(crate) fn recall(run_dir: &Path) -> Unreachable {
     Unreachable { nodes, ..Unreachable::default() }
 }
 
+/// All peers are gone through this often at most, for answers and for probes that are due.
+const TURN: Duration = Duration::from_millis(25);
 /// In the run dir: nodes that are out of reach, one a line.
 const LOST: &str = "unreachable";
 
@@ -338,5 +345,24 @@ impl Echoes {
             return std::future::pending().await;
         }
         futures_util::future::select_all(waits).await.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn a_host_that_a_name_leads_to_is_probed_in_earnest() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        cluster.endpoint(1, app, "db", "10.0.0.2");
+        let nameless = cluster.endpoint(2, app, "job", "10.0.0.3");
+        cluster.body(nameless).name = None;
+        cluster.state.nodes.values_mut().for_each(|node| _ = node.participations.insert(app));
+        let (_, interests) = worth_probing(&cluster.state, cluster.node(0), &[(app, 1)].into());
+        assert_eq!([1, 2].map(|n| interests[&cluster.node(n)]), [Interest::InUse, Interest::Idle]);
     }
 }

@@ -8,7 +8,7 @@ use gossip::NodeId;
 /// How much depends on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interest {
-    /// Its endpoints serve something here.
+    /// Names or services lead to its endpoints from here.
     InUse,
     /// It shares a network with this node.
     Idle,

@@ -8,8 +8,9 @@ use integration::{Lab, Sandbox};
 use crate::Effort;
 use crate::stats::median;
 
-const WHAT: [&str; 5] = [
+const WHAT: [&str; 6] = [
     "a host dies, until its names lead nowhere on the others",
+    "the same in its first second on the network, before it has ever answered there",
     "its endpoint's name is taken over, from `overlayd run` until it leads to the new one",
     "a host that was cut off is back, until its names lead there again",
     "a host gets another address, until its names lead there again",
@@ -50,7 +51,7 @@ fn round() -> Result<[f64; WHAT.len()]> {
     leads_to("db", &old)?;
 
     lab.cut(&[2], &[1, 3])?;
-    let lost = until(|| Ok(client.resolve("db", 4).is_err()))?;
+    let lost_early = until(|| Ok(client.resolve("db", 4).is_err()))?;
     lab.heal()?;
     let back = leads_to("db", &old)?;
     lab.all_alive()?;
@@ -61,11 +62,14 @@ fn round() -> Result<[f64; WHAT.len()]> {
     let moved = until(|| Ok(client.ping(old.v4()).is_ok()))?;
     lab.all_alive()?;
 
+    leads_to("db", &old)?;
     lab.cut(&[2], &[1, 3])?;
+    let begun = Instant::now();
     // each finds it by itself, and host 3 is asked next
     for asked in [&client, &other] {
         until(|| Ok(asked.resolve("db", 4).is_err()))?;
     }
+    let lost = begun.elapsed().as_secs_f64();
     let begun = Instant::now();
     let new = h3.run("app", "db", &["sleep", "600"])?;
     leads_to("db", &new)?;
@@ -74,7 +78,7 @@ fn round() -> Result<[f64; WHAT.len()]> {
     let begun = Instant::now();
     h1.overlayd(&["node", "rm", "h2", "--force"])?.ok()?;
     until(|| Ok(!h1.overlayd(&["ipam", "status"])?.ok()?.contains("h2")))?;
-    Ok([lost, taken_over, back, moved, begun.elapsed().as_secs_f64()])
+    Ok([lost, lost_early, taken_over, back, moved, begun.elapsed().as_secs_f64()])
 }
 
 /// Seconds until something holds.
