@@ -365,7 +365,7 @@ pub(crate) fn endpoint(
         // All in it is the engine's; being there it may have tables of ours, and ways for answers.
         Some(_) => {
             ns.links.insert("lo".into(), Link::loopback());
-            leg(ns, vni, gateways, endpoint);
+            answers(ns, vni, gateways, endpoint);
         }
     }
 }
@@ -387,7 +387,7 @@ fn sandbox(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEnd
             ns.routes.entry(RouteKey::main(destination)).or_insert(Hop::via(name, via));
         }
     }
-    leg(ns, vni, gateways, endpoint);
+    answers(ns, vni, gateways, endpoint);
 }
 
 /// Leads what is `like` an address of a device, and bound for nobody else, out by that.
@@ -396,11 +396,11 @@ pub(crate) fn default_by_device(ns: &mut Namespace, device: &str, like: IpAddr) 
     ns.routes.entry(RouteKey::main(default_destination(like))).or_insert(hop);
 }
 
-fn leg(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEndpoint) {
+fn answers(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEndpoint) {
     let Some(fwmark) = endpoint.fwmark else { return };
     for address in &endpoint.addresses {
         if let Some(via) = same_family(gateways, address.addr()) {
-            mesh::leg(ns, vni, &endpoint.ifname, fwmark, default_destination(via), via);
+            mesh::answers(ns, vni, &endpoint.ifname, fwmark, default_destination(via), via);
         }
     }
 }

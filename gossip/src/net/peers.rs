@@ -232,7 +232,7 @@ impl Peers {
             Some(DialError::OtherCluster { address, found: peer.verified.cluster })
         } else if found == self.0.node {
             Some(DialError::OtherNode { address, expected: expected.unwrap_or(found), found })
-        } else if matches!(peer.verified.standing(&state), Bearer::Removed | Bearer::TooLate) {
+        } else if matches!(peer.verified.bearer(&state), Bearer::Removed | Bearer::TooLate) {
             Some(DialError::PeerRemoved { address, node: found })
         } else {
             None

@@ -80,7 +80,7 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
         (Heard::Member(peer), reply) => (peer, reply),
     };
     let node = peer.node();
-    let refusal = match peer.verified.standing(&state) {
+    let refusal = match peer.verified.bearer(&state) {
         _ if node == peers.node() => HelloReply::Refused(HelloRefusal::Invalid),
         Bearer::Member | Bearer::Newcomer => {
             let Hello::Member(own) = peers.hello() else {

@@ -13,7 +13,7 @@ use crate::state::ClusterState;
 use crate::store::{Store, admission_in};
 
 /// Genesis, then admissions, each by the node that the one before lets in. Verified with no other state; whether any of
-/// these nodes was removed since is another question, see [`VerifiedPassport::standing`].
+/// these nodes was removed since is another question, see [`VerifiedPassport::bearer`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Passport(pub Vec<Record>);
 
@@ -126,7 +126,7 @@ impl VerifiedPassport {
     }
 
     /// What `state` says of the bearer.
-    pub fn standing(&self, state: &ClusterState) -> Bearer {
+    pub fn bearer(&self, state: &ClusterState) -> Bearer {
         let node = self.node();
         if state.removed.contains_key(&node) {
             Bearer::Removed

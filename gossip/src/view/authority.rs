@@ -44,7 +44,7 @@ pub(super) struct Authority {
     /// Authority records that do not count.
     pub(super) refused: BTreeSet<Refused>,
     /// Admitted by what counts, removed or not; and the recovery key.
-    standing: BTreeMap<NodeId, Membership>,
+    admitted: BTreeMap<NodeId, Membership>,
     /// What still counts of each removed or demoted node.
     words: BTreeMap<NodeId, Word>,
 }
@@ -114,19 +114,19 @@ impl Authority {
         let words = words.collect();
         let (demoted, removed): (BTreeMap<_, _>, BTreeMap<_, _>) =
             all.into_iter().partition(|(_, removed)| removed.stays());
-        let standing = admissions(store, &words);
+        let admitted = admissions(store, &words);
         let (recovery, first) = (store.genesis().recovery, store.genesis().manager);
         let is_node = |id: &NodeId| *id != recovery.id() || recovery == first;
-        let members = standing
+        let members = admitted
             .iter()
             .filter(|(id, _)| !removed.contains_key(id) && is_node(id))
-            .map(|(id, standing)| {
-                let role = if demoted.contains_key(id) { Role::Worker } else { standing.role };
-                (*id, Membership { role, ..standing.clone() })
+            .map(|(id, member)| {
+                let role = if demoted.contains_key(id) { Role::Worker } else { member.role };
+                (*id, Membership { role, ..member.clone() })
             })
             .collect();
         let refused = BTreeSet::new();
-        let mut authority = Self { members, removed, demoted, refused, standing, words };
+        let mut authority = Self { members, removed, demoted, refused, admitted, words };
         authority.refused = authority.refuse(store);
         authority
     }
@@ -154,7 +154,7 @@ impl Authority {
 
     /// Whether `node` is a manager by what counts, removed or demoted since or not.
     pub(super) fn check_manager(&self, node: NodeId) -> Result<(), &'static str> {
-        match self.standing.get(&node).map(|standing| standing.role) {
+        match self.admitted.get(&node).map(|member| member.role) {
             None => Err("the admission of its origin does not count"),
             Some(Role::Worker) => Err("cluster scope, written by a worker"),
             Some(Role::Manager) => Ok(()),
@@ -163,12 +163,12 @@ impl Authority {
 
     /// Whether a node is a manager, or was one when it was removed or demoted.
     pub(super) fn has_been_manager(&self, node: NodeId) -> bool {
-        self.standing.get(&node).is_some_and(|standing| standing.role == Role::Manager)
+        self.admitted.get(&node).is_some_and(|member| member.role == Role::Manager)
     }
 
     /// Why an own record of a node that is no member is worth naming: it was written past the head its remover knew.
     pub(super) fn refuses_own(&self, record: &Record) -> Option<&'static str> {
-        if !self.standing.contains_key(&record.origin) {
+        if !self.admitted.contains_key(&record.origin) {
             return Some("the admission of its origin does not count");
         }
         let removed = self.removed.get(&record.origin);
@@ -193,12 +193,12 @@ impl Authority {
 
     /// When a node was let in, by the clock of who did; zero for the first manager. Never, if it was not.
     pub(super) fn admitted(&self, node: NodeId) -> Hlc {
-        self.standing.get(&node).map_or(Hlc(u64::MAX), |standing| standing.admitted)
+        self.admitted.get(&node).map_or(Hlc(u64::MAX), |member| member.admitted)
     }
 
     /// By what way each admitted node was let in, removed ones too.
     pub(super) fn admitted_via(&self) -> impl Iterator<Item = Via> {
-        self.standing.values().filter_map(|standing| standing.admitted_by).map(|(_, via)| via)
+        self.admitted.values().filter_map(|member| member.admitted_by).map(|(_, via)| via)
     }
 
     /// What a further removal of a node that is removed or demoted says that it knew: what those knew whose word decides, and nothing
@@ -408,7 +408,7 @@ fn admissions(store: &Store, words: &BTreeMap<NodeId, Word>) -> BTreeMap<NodeId,
         admitted_by: None,
         admitted: Hlc(0),
     };
-    let mut standing: BTreeMap<_, _> = roots.into_iter().map(|key| (key.id(), root(key))).collect();
+    let mut admitted: BTreeMap<_, _> = roots.into_iter().map(|key| (key.id(), root(key))).collect();
     let mut admitting = roots.map(|key| key.id()).to_vec();
     let mut found: BTreeMap<NodeId, Vec<(&Record, &Admission)>> = BTreeMap::new();
     while let Some(issuer) = admitting.pop() {
@@ -432,7 +432,7 @@ fn admissions(store: &Store, words: &BTreeMap<NodeId, Word>) -> BTreeMap<NodeId,
         admissions.sort_by_key(|(record, _)| (record.hlc, record.origin, record.at()));
         let role = admissions.iter().map(|(_, admission)| admission.role).min();
         let (record, admission) = &admissions[0];
-        standing.insert(
+        admitted.insert(
             node,
             Membership {
                 key: admission.key,
@@ -442,7 +442,7 @@ fn admissions(store: &Store, words: &BTreeMap<NodeId, Word>) -> BTreeMap<NodeId,
             },
         );
     }
-    standing
+    admitted
 }
 
 fn chain_of(store: &Store, node: NodeId) -> Chain {

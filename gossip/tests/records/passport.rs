@@ -86,20 +86,20 @@ fn a_passport_is_then_held_against_removals() {
     let store = store_of(&[&founder, &manager, &worker]);
     let passport = store.passport_of(worker.id()).expect("admitted").verify().expect("good");
     let by_manager = store.passport_of(manager.id()).expect("admitted").verify().expect("good");
-    let standing = |writers: &[&Writer]| passport.standing(&derive(&store_of(writers)));
+    let standing = |writers: &[&Writer]| passport.bearer(&derive(&store_of(writers)));
     assert_eq!(standing(&[&founder, &manager]), Bearer::Member);
     assert_eq!(standing(&[&founder]), Bearer::Newcomer);
     let tip = founder.version + 1;
     founder.remove(20, &manager, 1);
     let state = derive(&store_of(&[&founder]));
-    assert_eq!(passport.standing(&state), Bearer::Doubtful, "its admission may be known");
+    assert_eq!(passport.bearer(&state), Bearer::Doubtful, "its admission may be known");
     founder.records.truncate(tip as usize - 1);
     founder.remove(20, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager]));
-    assert_eq!(passport.standing(&state), Bearer::TooLate);
-    assert_eq!(by_manager.standing(&state), Bearer::Removed);
+    assert_eq!(passport.bearer(&state), Bearer::TooLate);
+    assert_eq!(by_manager.bearer(&state), Bearer::Removed);
     founder.remove(21, &worker, 0);
-    assert_eq!(passport.standing(&derive(&store_of(&[&founder]))), Bearer::Removed);
+    assert_eq!(passport.bearer(&derive(&store_of(&[&founder]))), Bearer::Removed);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn who_was_let_in_by_a_demoted_manager_came_too_late() {
     let passport = store.passport_of(worker.id()).expect("admitted").verify().expect("good");
     founder.end(Kind::Demotion, 20, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager]));
-    assert_eq!(passport.standing(&state), Bearer::TooLate);
+    assert_eq!(passport.bearer(&state), Bearer::TooLate);
 }
 
 struct Token {

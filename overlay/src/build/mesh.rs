@@ -44,7 +44,7 @@ pub(super) fn network(ns: &mut Namespace, vni: u32, network: &NetworkIntent, mes
 }
 
 /// In a sandbox: marked answers go by the interface that their connection came in by.
-pub(super) fn leg(
+pub(super) fn answers(
     ns: &mut Namespace,
     vni: u32,
     device: &str,
