@@ -31,8 +31,8 @@ use tracing::{debug, info, warn};
 use backoff::Backoff;
 pub use handle::Handle;
 use looks::Looks;
-use status::Failed;
 pub use status::ReconcileStatus;
+use status::{At, Failed};
 pub use wanted::{Causes, Wanted};
 
 /// What the loop reads and writes.
@@ -189,19 +189,18 @@ impl Reconciler {
         memory.left = Some(desired.clone());
         let (mut common, mut repaired) = (Plan::default(), BTreeMap::new());
         for step in plan.steps {
-            let undone = Failed::undone(&step);
-            match undone.sandbox(desired) {
-                Some(name) => _ = repaired.entry(name).or_insert(undone),
+            match At::of(&step).sandbox(desired) {
+                Some(name) => _ = repaired.entry(name).or_insert(step),
                 None => common.steps.push(step),
             }
         }
         // what is new was done for the first time, and a bridge that is gone takes its ports along
         if !is_new && common.is_empty() {
             memory.repaired.retain(|_, at| now.duration_since(*at) < ONCE);
-            for (name, undone) in repaired {
+            for (name, step) in repaired {
                 // once may be an engine that had not finished its interface when that was looked at first
                 if memory.repaired.insert(name.clone(), now).is_some() {
-                    sandboxes.entry(name).or_insert_with(|| vec![undone]);
+                    sandboxes.entry(name).or_insert_with(|| vec![Failed::undone(&step)]);
                 }
             }
         }

@@ -60,7 +60,7 @@ pub(super) struct Failed {
 
 /// Where a failure is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum At {
+pub(super) enum At {
     Everywhere,
     Step(NetnsKey, Vec<Object>),
 }
@@ -101,6 +101,17 @@ impl Failed {
 
     /// The sandbox whose own affair it is.
     pub(super) fn sandbox(&self, desired: &Desired) -> Option<String> {
+        self.at.sandbox(desired)
+    }
+}
+
+impl At {
+    pub(super) fn of(step: &Step) -> Self {
+        Self::Step(step.ns().clone(), [step.makes(), step.needs()].concat())
+    }
+
+    /// The sandbox whose own affair that is.
+    pub(super) fn sandbox(&self, desired: &Desired) -> Option<String> {
         match self.reach(desired) {
             Reach::Sandbox(sandbox) => Some(sandbox),
             Reach::Port(vni, mac) => {
@@ -113,9 +124,9 @@ impl Failed {
     }
 
     fn reach(&self, desired: &Desired) -> Reach {
-        let (ns, objects) = match &self.at {
-            At::Everywhere => return Reach::Everything,
-            At::Step(ns, objects) => (ns, objects),
+        let (ns, objects) = match self {
+            Self::Everywhere => return Reach::Everything,
+            Self::Step(ns, objects) => (ns, objects),
         };
         let networks = &desired.intent.networks;
         let narrow = objects.iter().find_map(|object| match object {
@@ -140,12 +151,6 @@ impl Failed {
             NetnsKey::Network(vni) => Reach::Networks([*vni].into()),
             NetnsKey::Sandbox(sandbox) => Reach::Sandbox(sandbox.clone()),
         })
-    }
-}
-
-impl At {
-    fn of(step: &Step) -> Self {
-        Self::Step(step.ns().clone(), [step.makes(), step.needs()].concat())
     }
 }
 
@@ -203,7 +208,7 @@ fn standing<'a>(
     failed: impl Iterator<Item = &'a Failed>,
 ) -> BTreeSet<EndpointId> {
     let reached: Vec<_> =
-        failed.filter(|failed| !failed.undone).map(|failed| failed.reach(desired)).collect();
+        failed.filter(|failed| !failed.undone).map(|failed| failed.at.reach(desired)).collect();
     let mut standing = BTreeSet::new();
     let networks = desired.intent.networks.iter().map(|(vni, of)| (*vni, &of.endpoints));
     let physical = desired.intent.physical.iter().map(|(number, of)| (*number, &of.endpoints));

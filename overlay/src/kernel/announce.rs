@@ -73,7 +73,7 @@ fn checksum(data: &[u8]) -> u16 {
     !u16::try_from(sum).expect("it was folded to 16 bits")
 }
 
-/// A packet socket of a namespace, kept for a whole pass: closing one waits for every CPU to let go of it, which takes milliseconds.
+/// A packet socket of a namespace, kept for a whole pass: closing one waits for every CPU to let go of it, which takes some 20 ms.
 #[derive(Debug)]
 pub(crate) struct Announcer(OwnedFd);
 

@@ -68,6 +68,7 @@ impl Kernel {
         for (key, writer) in mem::take(&mut pass.writers) {
             self.inner.writers.give_back(key, writer);
         }
+        close(mem::take(&mut pass.announcers));
         drop(pass);
         self.listen_in(plan.steps.iter().flat_map(Step::namespaces).collect()).await;
         report

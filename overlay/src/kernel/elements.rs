@@ -86,6 +86,14 @@ impl Writers {
         close(spare);
     }
 
+    /// Asks something short by the socket that is open in a namespace, if one is.
+    pub(crate) fn ask<T>(&self, key: &NetnsKey, ask: fn(&mut Netfilter) -> T) -> Option<T> {
+        let mut all = self.all();
+        let socket = &mut all.get_mut(key)?.socket;
+        socket.allow(Allowance::ALL);
+        Some(ask(socket))
+    }
+
     /// Closes the socket in a namespace, which would keep it alive.
     pub(crate) fn close(&self, key: &NetnsKey) {
         close(self.all().remove(key));

@@ -107,6 +107,9 @@ impl Kernel {
         ns: &NetnsKey,
         ends: impl FnMut(&Flow) -> bool + Send + 'static,
     ) -> Result<usize, FlowsError> {
+        if self.inner.writers.ask(ns, has_none) == Some(true) {
+            return Ok(0);
+        }
         let open = self.open(ns).map_err(|source| FlowsError::Open { ns: ns.clone(), source })?;
         // A long table takes its time: not on the runtime.
         open.spawn(move || forget(ends)).await?
