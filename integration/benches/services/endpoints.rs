@@ -16,11 +16,11 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         "`overlayd run --network app -- true` on one host; the same as a backend of one of {SERVICES} services, which every sandbox there balances.\n"
     );
     println!(
-        "| endpoints on the host | start and end, ms | of the first | agent's processor time, ms | of the first | as a backend: start and end, ms | processor time, ms |\n|---|---|---|---|---|---|---|"
+        "| endpoints on the host | start and end, ms | of the first | agent's processor time, ms | of the first | in the kernel, ms | as a backend: start and end, ms | processor time, ms |\n|---|---|---|---|---|---|---|---|"
     );
     let lab = Lab::quiet(1)?;
     let host = lab.host(1);
-    let agent = [host.spawn_agent(&[])?];
+    let agent = host.spawn_agent(&[])?;
     eventually("the agent answers", LONG, || host.json(&["status"]))?;
     host.overlayd(&["init"])?.ok()?;
     host.overlayd(&["network", "create", "app", "--subnet", "10.9.0.0/20"])?.ok()?;
@@ -43,11 +43,11 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
                 &["sleep", "3600"],
             )?);
         }
-        let [took, work] = starts(effort, host, &agent, &[])?;
-        let [as_backend, its_work] = starts(effort, host, &agent, &["--service", "v0"])?;
+        let [took, work, in_kernel] = starts(effort, host, &agent, &[])?;
+        let [as_backend, its_work, _] = starts(effort, host, &agent, &["--service", "v0"])?;
         let [least_took, least_work] = *first.get_or_insert([took, work]);
         println!(
-            "| {count} | {took:.0} | {:.1} | {work:.0} | {:.1} | {as_backend:.0} | {its_work:.0} |",
+            "| {count} | {took:.0} | {:.1} | {work:.0} | {:.1} | {in_kernel:.0} | {as_backend:.0} | {its_work:.0} |",
             took / least_took,
             work / least_work
         );
@@ -55,23 +55,26 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     Ok(())
 }
 
-/// Milliseconds that one takes, and those of the agent's processor time. Medians of rounds: once a minute the agent looks at everything.
-fn starts(effort: &Effort, host: &Host, agent: &[Job], flags: &[&str]) -> Result<[f64; 2]> {
+/// Milliseconds that one takes, those of the agent's processor time, and of these in the kernel. Medians of rounds: once a minute the agent looks at everything.
+fn starts(effort: &Effort, host: &Host, agent: &Job, flags: &[&str]) -> Result<[f64; 3]> {
     let command = [&["run", "--network", "app"], flags, &["--", "true"]].concat();
-    let (mut took, mut worked) = (Vec::new(), Vec::new());
+    let (mut took, mut worked, mut in_kernel) = (Vec::new(), Vec::new(), Vec::new());
     let (count, aftermath) = (effort.containers.div_ceil(2), effort.calm / 15);
     sleep(aftermath);
     for _ in 0..effort.rounds.div_ceil(5) {
-        let before = work::of_jobs(agent)?;
+        let before = work::of_job(agent)?;
         for _ in 0..count {
             let begun = Instant::now();
             host.overlayd(&command)?.ok()?;
             took.push(begun.elapsed().as_secs_f64() * 1000.0);
         }
         sleep(aftermath);
-        worked.push((work::of_jobs(agent)? - before) * 1000.0 / count as f64);
+        let after = work::of_job(agent)?;
+        for (n, times) in [&mut worked, &mut in_kernel].into_iter().enumerate() {
+            times.push((after[n] - before[n]) * 1000.0 / count as f64);
+        }
     }
-    Ok([took, worked].map(median))
+    Ok([took, worked, in_kernel].map(median))
 }
 
 const SERVICES: usize = 20;

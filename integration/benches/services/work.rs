@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -23,8 +24,13 @@ pub(crate) fn of_programs(namespaces: &[Namespace]) -> Result<f64> {
 
 /// Seconds that some programs have worked so far.
 pub(crate) fn of_jobs(jobs: &[Job]) -> Result<f64> {
-    let ticks = jobs.iter().map(|job| ticks(Path::new(&format!("/proc/{}", job.pid())), OWN));
-    Ok(ticks.sum::<Result<f64>>()? / TICKS)
+    jobs.iter().map(|job| Ok(of_job(job)?[0])).sum()
+}
+
+/// Seconds that a program has worked so far, and those of them in the kernel.
+pub(crate) fn of_job(job: &Job) -> Result<[f64; 2]> {
+    let process = PathBuf::from(format!("/proc/{}", job.pid()));
+    Ok([ticks(&process, OWN)? / TICKS, ticks(&process, IN_KERNEL)? / TICKS])
 }
 
 /// Gives the programs of a host one core, as if the host had no other.
@@ -62,17 +68,18 @@ pub(crate) fn of_all() -> Result<f64> {
     Ok(working.sum::<f64>() / TICKS)
 }
 
-/// The sum of two neighbouring fields of a process's `stat`, the first of which comes so many after its name (proc_pid_stat(5)).
-fn ticks(process: &Path, first: usize) -> Result<f64> {
+/// The sum of some fields of a process's `stat`, counted from after its name (proc_pid_stat(5)).
+fn ticks(process: &Path, which: Range<usize>) -> Result<f64> {
     let text = fs::read_to_string(process.join("stat"))?;
     let (_, fields) = text.rsplit_once(')').context("a name in brackets")?;
-    let times = fields.split_whitespace().skip(first).take(2);
+    let times = fields.split_whitespace().skip(which.start).take(which.len());
     Ok(times.filter_map(|ticks| ticks.parse::<f64>().ok()).sum())
 }
 
 /// Where a process's own time is, that for itself and that in the kernel.
-const OWN: usize = 11;
+const OWN: Range<usize> = 11..13;
+const IN_KERNEL: Range<usize> = 12..13;
 /// Where that of its children is that have ended.
-const ENDED: usize = 13;
+const ENDED: Range<usize> = 13..15;
 /// Of the kernel's clock for programs, a second (USER_HZ).
 const TICKS: f64 = 100.0;
