@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod environment;
+mod file;
 mod flags;
 pub mod logging;
 mod values;
@@ -29,8 +30,10 @@ pub struct Config {
     #[serde(skip)]
     pub config: Option<PathBuf>,
     /// What must outlive a reboot: keys, records, the local store.
+    #[serde(deserialize_with = "file::data_dir")]
     pub data_dir: PathBuf,
     /// Sockets, mounted namespaces, the keeper's log.
+    #[serde(deserialize_with = "file::run_dir")]
     pub run_dir: PathBuf,
     /// Where gossip listens; the wildcard address of the cluster's family by default.
     pub listen: Option<Listen>,
@@ -41,6 +44,7 @@ pub struct Config {
     /// This node's name, a label; the host's name by default.
     pub name: Option<String>,
     /// Members to join, `IP[:port]` or `name[:port]`; empty if the agent waits for `overlayd init` or `join`.
+    #[serde(deserialize_with = "file::join")]
     pub join: Vec<String>,
     /// The token to join with (`OVERLAYD_TOKEN`).
     #[serde(skip)]
@@ -48,6 +52,7 @@ pub struct Config {
     /// A file that holds the token to join with.
     pub token_file: Option<PathBuf>,
     /// Whether a node without an identity makes a cluster of its own.
+    #[serde(deserialize_with = "file::init_if_alone")]
     pub init_if_alone: bool,
     /// UDP ports.
     pub ports: Ports,
@@ -56,8 +61,10 @@ pub struct Config {
     /// The log.
     pub log: Log,
     /// What to do about other firewalls.
+    #[serde(deserialize_with = "file::firewall")]
     pub firewall: Firewall,
     /// What encrypts networks.
+    #[serde(deserialize_with = "file::wireguard")]
     pub wireguard: Wireguard,
     /// How to work with Docker.
     pub docker: Docker,
@@ -68,12 +75,16 @@ pub struct Config {
 #[serde(deny_unknown_fields, default = "ports")]
 pub struct Ports {
     /// Gossip, sync and RPC.
+    #[serde(deserialize_with = "file::ports_gossip")]
     pub gossip: u16,
     /// Plain VXLAN.
+    #[serde(deserialize_with = "file::ports_vxlan")]
     pub vxlan: u16,
     /// WireGuard.
+    #[serde(deserialize_with = "file::ports_wireguard")]
     pub wireguard: u16,
     /// VXLAN inside WireGuard.
+    #[serde(deserialize_with = "file::ports_encrypted")]
     pub encrypted: u16,
 }
 
@@ -82,14 +93,16 @@ pub struct Ports {
 #[serde(deny_unknown_fields, default = "dns")]
 pub struct Dns {
     /// Name servers for what is not ours; empty means the host's.
-    #[serde(deserialize_with = "values::upstreams")]
+    #[serde(deserialize_with = "file::dns_upstreams")]
     pub upstreams: Vec<SocketAddr>,
     /// Seconds that an answer lives.
+    #[serde(deserialize_with = "file::dns_ttl")]
     pub ttl: u32,
     /// Where this host's own programs are answered, if they are.
-    #[serde(deserialize_with = "values::dns_listen")]
+    #[serde(deserialize_with = "file::dns_listen")]
     pub listen: Option<SocketAddr>,
     /// Keys of name servers that may copy the domain from there.
+    #[serde(deserialize_with = "file::dns_transfer_keys")]
     pub transfer_keys: Vec<TransferKey>,
 }
 
@@ -101,6 +114,7 @@ pub struct Docker {
     enabled: Option<bool>,
     plugin_socket: Option<PathBuf>,
     /// Docker's own socket.
+    #[serde(deserialize_with = "file::docker_socket")]
     pub socket: PathBuf,
 }
 
@@ -109,8 +123,10 @@ pub struct Docker {
 #[serde(deny_unknown_fields, default = "log")]
 pub struct Log {
     /// `error`, `warn`, `info`, `debug`, `trace`, or a filter such as `info,gossip=debug`.
+    #[serde(deserialize_with = "file::log_level")]
     pub level: String,
     /// Text or JSON.
+    #[serde(deserialize_with = "file::log_format")]
     pub format: LogFormat,
 }
 
@@ -204,17 +220,6 @@ impl Config {
         Ok(config)
     }
 
-    /// `path` is for errors.
-    fn from_yaml(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        if text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
-            return Ok(Self::default());
-        }
-        serde_saphyr::from_str(text).map_err(|error| {
-            let (line, column) = error.location().map_or((0, 0), |at| (at.line(), at.column()));
-            ConfigError::File { path: path.to_owned(), line, column, reason: reason(&error) }
-        })
-    }
-
     /// Where Docker's network and IPAM plugin is served; `None` if Docker is left alone. An agent with a run dir of its own may be one of several
     /// on this host: unless it is told otherwise, Docker is the first one's.
     pub fn docker_plugin(&self) -> Option<PathBuf> {
@@ -260,14 +265,6 @@ pub fn read_token_file(path: &Path) -> Result<String, ConfigError> {
         Ok(text) => Ok(text.trim().to_owned()),
         Err(source) => Err(ConfigError::TokenFile { path: path.to_owned(), source }),
     }
-}
-
-/// The parser's message without the place and the snippet, which we show in our own way.
-fn reason(error: &serde_saphyr::Error) -> String {
-    let text = error.without_snippet().to_string();
-    let first = text.lines().next().unwrap_or_default();
-    let place = first.rfind(" at line ").map_or(first, |at| &first[..at]);
-    place.trim_start_matches("error: ").trim().to_owned()
 }
 
 impl Default for Config {

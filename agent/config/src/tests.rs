@@ -179,6 +179,11 @@ fn an_empty_variable_is_a_missing_one() {
 }
 
 #[test]
-fn a_list_without_items_is_empty() {
-    assert_eq!(read("name:\njoin:\ndns:\n  upstreams:\n  transfer_keys:\n"), Ok(Config::default()));
+fn a_key_without_a_value_has_its_default() {
+    let all = format!("{:#?}", Config::default());
+    let keys = all.lines().filter_map(|line| Some(line.split_once(": ")?.0));
+    let keys = keys.filter(|key| !["config", "token"].contains(&key.trim()));
+    let text: String = keys.map(|key| format!("{key}:\n")).collect();
+    assert!(text.contains("ttl:"), "{text}");
+    assert_eq!(read(&text), Ok(Config::default()));
 }

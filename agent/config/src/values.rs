@@ -213,21 +213,6 @@ macro_rules! deserialize_from_str {
 
 deserialize_from_str!(Listen, DnsListen, Advertise, Upstream);
 
-/// Reads a list of upstreams.
-pub(super) fn upstreams<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Vec<SocketAddr>, D::Error> {
-    let list = Option::<Vec<Upstream>>::deserialize(deserializer)?;
-    Ok(list.into_iter().flatten().map(|upstream| upstream.0).collect())
-}
-
-/// Reads where names are answered.
-pub(super) fn dns_listen<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<SocketAddr>, D::Error> {
-    Ok(DnsListen::deserialize(deserializer)?.0)
-}
-
 /// `IP`, `IPv4:port` or `[IPv6]:port`.
 fn ip_and_port(text: &str) -> Option<(IpAddr, Option<u16>)> {
     if let Ok(ip) = text.parse() {
