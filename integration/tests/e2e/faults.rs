@@ -233,6 +233,11 @@ fn damage_is_repaired(lab: &Lab) -> Result<()> {
         ensure!(verify.code == 0, "{verify}");
         Ok(())
     })?;
+    // Of a switch the kernel tells nobody.
+    let forwarding = "/proc/sys/net/ipv4/ip_forward";
+    network.exec(&["sh", "-c", &format!("echo 0 >{forwarding}")])?;
+    h1.overlayd(&["verify", "--repair"])?.ok()?;
+    ensure!(network.exec(&["cat", forwarding])?.trim() == "1", "not repaired when it says so");
     // Its probes go through the new bridge: a host that is there without its agent counts as there.
     lab.host(2).kill_agent()?;
     eventually("host 1 reaches the host, and not its agent", Duration::from_secs(30), || {
