@@ -52,7 +52,7 @@ pub use replica::{
     OwnLog, PrepareError, RecoverError, Replica, ReplicaConfig, ReplicaError, ReplicaEvent,
     Transmit, What,
 };
-pub use sealed::{Opened, SealSession, SealToken, Sealer, is_sealed};
+pub use sealed::{Opened, SealSession, SealToken, Sealer};
 pub use settings::{ParseWorkersMayError, Settings, WorkersMay};
 pub use state::{
     ClusterState, Deed, Endpoint, Endpoints, Forked, Network, Node, Refused, RemovedNode, Token,

@@ -302,11 +302,7 @@ impl Peer {
     }
 }
 
-/// Whether a datagram is a sealed one rather than QUIC: QUIC's fixed bit is not set (RFC 9443).
-pub fn is_sealed(datagram: &[u8]) -> bool {
-    datagram.first() == Some(&FIRST_BYTE)
-}
-
+/// Tells a sealed datagram from one of QUIC, whose fixed bit is not set in it (RFC 9443).
 const FIRST_BYTE: u8 = 0x20;
 const VERSION: u8 = 2;
 const HEADER_LEN: usize = 2 + NodeId::LEN + 16 + 8;

@@ -159,11 +159,6 @@ impl Set {
     fn is_interval(&self) -> bool {
         self.spec.contains("interval")
     }
-
-    /// Whether packets add elements.
-    pub fn is_dynamic(&self) -> bool {
-        self.spec.contains("dynamic")
-    }
 }
 
 impl Chain {
