@@ -1,6 +1,6 @@
 //! Asks other nodes: a worker relays a request of the API to a manager, and any node asks another what only that can say or do.
 //!
-//! Both travel as JSON inside an RPC. What is answered, and to whom, is said in `serve`.
+//! Both travel as JSON inside an RPC. What is answered, and to whom, is said in `answers`.
 
 use std::collections::BTreeSet;
 use std::marker::PhantomData;

@@ -25,7 +25,7 @@ use crate::local::{LocalStore, Surroundings};
 use crate::node::{Agent, Phase};
 use crate::server;
 use crate::supervisor::Supervisor;
-use crate::{firewalls, lifecycle, metrics, moved, port, reach, reconcile};
+use crate::{firewalls, lifecycle, metrics, moved, reach, reconcile, underlay};
 
 /// Runs the agent until SIGTERM, SIGINT or a fault. The data plane and the keeper stay.
 ///
@@ -90,7 +90,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         closing: supervisor.cancel().child_token(),
         supervisor: supervisor.clone(),
     });
-    port::hold(&agent).await?;
+    underlay::hold(&agent).await?;
     let closing = agent.closing.clone();
     let serving = server::run(agent.clone(), listener, closing.clone());
     let api = supervisor.spawn("api", closing, serving);

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod advertise;
+mod answers;
 mod calls;
 mod clock;
 pub mod daemon;
@@ -30,7 +31,6 @@ mod outside;
 pub mod pairs;
 pub mod participation;
 mod policies;
-mod port;
 pub mod ports;
 mod reach;
 pub mod reconcile;
@@ -38,7 +38,6 @@ mod reconnect;
 pub mod recovery;
 mod resolve;
 mod sandboxes;
-mod serve;
 mod server;
 mod services;
 mod settings;
@@ -49,3 +48,4 @@ mod tasks;
 mod tokens;
 mod traffic;
 mod tunnel_key;
+mod underlay;

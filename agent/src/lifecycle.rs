@@ -24,8 +24,8 @@ use crate::data_dir::Advertised;
 use crate::ending;
 use crate::joined::{Joined, Underlay, not_written};
 use crate::node::{Agent, Phase};
-use crate::port::{self, Reached, identity, reached_at, wanted_advertise};
 use crate::resolve::resolve;
+use crate::underlay::{self, Reached, identity, reached_at, wanted_advertise};
 use crate::{advertise, lease, membership, nodes, reconnect, settings, status, tokens};
 
 /// Makes a cluster of this one host.
@@ -47,8 +47,8 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let wanted = wanted_advertise(agent, request.advertise.as_deref())?;
     let reached = reached_at(agent, wanted, advertise::alone)?;
     let advertise = reached.address;
-    port::check_vxlan(agent).await?;
-    let socket = port::bind(agent, advertise.ip(), &identity).await?;
+    underlay::check_vxlan(agent).await?;
+    let socket = underlay::bind(agent, advertise.ip(), &identity).await?;
     let name = request.name.unwrap_or_else(|| "overlayd".into());
     let ports = agent.config.ports;
     let defaults = GenesisParams::new(name, recovery, rand::random());
@@ -165,7 +165,7 @@ pub(crate) async fn resume(agent: &Arc<Agent>, passport: Passport) -> Result<Arc
     let identity = identity(agent)?;
     let contacts = resolve_all(agent).await;
     let reached = reached_today(agent, contacts.first().copied())?;
-    let socket = port::bind(agent, reached.address.ip(), &identity).await?;
+    let socket = underlay::bind(agent, reached.address.ip(), &identity).await?;
     let records = Vec::new();
     enter(agent, Entry { socket, passport, records, reached, contacts, fresh: false }).await
 }
@@ -188,7 +188,7 @@ pub(crate) async fn pause(agent: &Agent, address: IpAddr) -> Result<Passport, Fa
     agent.phase.send_replace(Phase::Starting);
     ending::pause(&joined).await;
     drop(joined);
-    port::renew(agent).await?;
+    underlay::renew(agent).await?;
     Ok(passport)
 }
 
@@ -283,7 +283,7 @@ async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
     // lets go of the membership, which holds the socket too
     agent.phase.send_replace(Phase::Unjoined);
     // the next cluster meets another key, which the socket proves
-    if let Err(error) = port::renew(agent).await {
+    if let Err(error) = underlay::renew(agent).await {
         warn!(%error, "the next init or join binds the port");
     }
     Ok(())
@@ -349,9 +349,9 @@ async fn ask_through(
         .map_err(Attempt::Again)?;
     // before anyone is asked: what this host lacks would be noticed as a member only
     membership::underlay(agent, &reached.addresses()).await.map_err(Attempt::Final)?;
-    port::check_vxlan(agent).await.map_err(Attempt::Final)?;
+    underlay::check_vxlan(agent).await.map_err(Attempt::Final)?;
     let socket =
-        port::bind(agent, reached.address.ip(), &identity).await.map_err(Attempt::Final)?;
+        underlay::bind(agent, reached.address.ip(), &identity).await.map_err(Attempt::Final)?;
     let (steps, mut seen) = mpsc::channel(8);
     let hello = JoinHello { name: node_name(agent) };
     let reporting = async {

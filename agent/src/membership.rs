@@ -26,8 +26,8 @@ use crate::outside::Outside;
 use crate::reach::Reach;
 use crate::reconcile::{Causes, Reconciler};
 use crate::{
-    advertise, docker, health, lease, participation, ports, reconnect, sandboxes, serve, services,
-    site, tunnel_key,
+    advertise, answers, docker, health, lease, participation, ports, reconnect, sandboxes,
+    services, site, tunnel_key,
 };
 
 /// Starts gossip and all that follows it; the phase is `joined` when this returns.
@@ -176,7 +176,7 @@ impl Tasks<'_> {
     async fn start(&self, incoming: mpsc::Receiver<RpcCall>) {
         let (agent, config, cancel) = (self.agent, &self.agent.config, &self.joined.cancel);
         let (joined, reconcile) = (|| self.joined.clone(), || agent.reconcile.clone());
-        self.follow("rpc", serve::serve(joined(), incoming));
+        self.follow("rpc", answers::run(joined(), incoming));
         self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
         ports::held::forget_what_fell(agent);
         let outside = Outside::recall(&config.run_dir, agent.unreachable.clone());

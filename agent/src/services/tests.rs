@@ -27,11 +27,11 @@ use tokio_util::task::TaskTracker;
 use overlay::kernel::Kernel;
 
 use super::*;
+use crate::answers;
 use crate::clock::unix_ms;
 use crate::endpoints::disputes;
 use crate::joined::{Joined, Underlay};
 use crate::networks;
-use crate::serve;
 use crate::settings;
 
 struct Member {
@@ -121,7 +121,7 @@ impl Member {
             tasks: TaskTracker::new(),
             gossip: handle,
         });
-        tokio::spawn(serve::serve(joined.clone(), calls));
+        tokio::spawn(answers::run(joined.clone(), calls));
         tokio::spawn(joined.allocator.clone().run());
         Self { joined, gossip, _dir: dir }
     }

@@ -16,7 +16,7 @@ use crate::joined::Joined;
 use crate::{dockerd, networks, pairs, policies, ports, services, traffic};
 
 /// Answers what other nodes ask, each call on its own task.
-pub(crate) async fn serve(
+pub(crate) async fn run(
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,
 ) -> anyhow::Result<()> {
