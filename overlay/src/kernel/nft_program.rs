@@ -68,6 +68,10 @@ mod tests {
             eprintln!("skipped: needs root and nft");
             return;
         }
+        if matches!(&ran, Err(NftError::Refused(why)) if why.contains("Not a regular file")) {
+            eprintln!("skipped: a newer nft cannot be made to hang so");
+            return;
+        }
         assert!(matches!(ran, Err(NftError::Late(_))), "{ran:?}");
         let is_read = || {
             let flags = nix::libc::O_NONBLOCK;
