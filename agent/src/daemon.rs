@@ -147,7 +147,7 @@ async fn tell_alive<Never>() -> Never {
 async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result<()> {
     if let Some(passport) = passport {
         check_token_matches(agent, &passport)?;
-        let resumed = lifecycle::resume(agent, passport).await;
+        let resumed = lifecycle::resume(agent, passport, None).await;
         resumed.context("cannot go on in the cluster")?;
     } else if !agent.config.join.is_empty() {
         agent.supervisor.follow("join", keep_joining(agent.clone()));

@@ -1,6 +1,6 @@
 //! How this host comes to belong to a cluster, and ceases to: `init`, `join`, restart, `leave`, removal by others.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -156,35 +156,35 @@ pub(crate) async fn join(
     enter(agent, entry).await
 }
 
-/// Goes on as the member that this host was before a restart.
+/// Goes on as the member that this host was before a restart or a [`pause`]; `peer` is where the others were then.
 ///
 /// # Errors
 /// The passport's node is not this one, no address, a taken port, or a disk that refuses.
-pub(crate) async fn resume(agent: &Arc<Agent>, passport: Passport) -> Result<Arc<Joined>, Failure> {
+pub(crate) async fn resume(
+    agent: &Arc<Agent>,
+    passport: Passport,
+    peer: Option<SocketAddr>,
+) -> Result<Arc<Joined>, Failure> {
     let _changing = agent.changing.lock().await;
     let identity = identity(agent)?;
     let contacts = resolve_all(agent).await;
-    let reached = reached_today(agent, contacts.first().copied())?;
+    let reached = reached_today(agent, peer.or(contacts.first().copied()))?;
     let socket = underlay::bind(agent, reached.address.ip(), &identity).await?;
     let records = Vec::new();
     enter(agent, Entry { socket, passport, records, reached, contacts, fresh: false }).await
 }
 
-/// Stops this host's part in its cluster, until it is [resumed](resume) at this address. Its endpoints, and what they have open, stay.
+/// Stops this host's part in its cluster, until it is [resumed](resume). Its endpoints, and what they have open, stay.
 ///
 /// # Errors
 /// There is none, or the passport cannot be read.
-pub(crate) async fn pause(agent: &Agent, address: IpAddr) -> Result<Passport, Failure> {
+pub(crate) async fn pause(agent: &Agent) -> Result<Passport, Failure> {
     let _changing = agent.changing.lock().await;
     let joined = agent.joined()?;
     let disk = |error| Failure::internal("disk", &error);
     let passport = agent.data_dir.passport().map_err(disk)?;
     let passport =
         passport.ok_or_else(|| Failure::conflict("not_joined", "no passport is left"))?;
-    if let Some(Advertised::Found(_)) = agent.data_dir.advertised() {
-        // the way on which it was found may not be known then
-        agent.data_dir.keep_advertised(&Advertised::Found(address)).map_err(disk)?;
-    }
     agent.phase.send_replace(Phase::Starting);
     ending::pause(&joined).await;
     drop(joined);
@@ -399,10 +399,15 @@ async fn keep_and_start(
     entry: Entry,
     underlay: Underlay,
 ) -> Result<Arc<Joined>, Failure> {
-    let Entry { socket, passport, records, reached, contacts, .. } = entry;
+    let Entry { socket, passport, records, reached, contacts, fresh } = entry;
     let disk = |error: &crate::data_dir::DataDirError| Failure::internal("disk", error);
-    agent.data_dir.keep_passport(&passport).map_err(|error| disk(&error))?;
-    agent.data_dir.keep_advertised(&reached.advertised()).map_err(|error| disk(&error))?;
+    let advertised = agent.data_dir.keep_advertised(&reached.advertised());
+    if fresh {
+        advertised.and_then(|()| agent.data_dir.keep_passport(&passport)).map_err(|e| disk(&e))?;
+    } else if let Err(error) = advertised {
+        // a member goes on with a full disk
+        warn!(error = %Chain(&error), "this host's address is not kept for the next start");
+    }
     let records_db = agent.data_dir.cluster_db().map_err(|error| disk(&error))?;
     let identity = identity(agent)?;
     let config = |rpc| net::Config {

@@ -1,7 +1,7 @@
 //! A host whose address changes while the agent runs: a new lease, a new uplink. Its part in the cluster goes on from the new address as
 //! after a restart of the agent; the data plane stays meanwhile.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use api::error::Chain;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use crate::joined::Joined;
 use crate::node::Agent;
 use crate::{lifecycle, membership};
 
@@ -29,9 +30,10 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
             continue;
         }
         info!(now = ?addresses, "this host's address has changed");
+        let peer = agent.joined().ok().and_then(|joined| a_peer(&joined));
         // it may have left the cluster meanwhile
-        let Ok(passport) = lifecycle::pause(&agent, addresses[0]).await else { continue };
-        while let Err(error) = lifecycle::resume(&agent, passport.clone()).await {
+        let Ok(passport) = lifecycle::pause(&agent).await else { continue };
+        while let Err(error) = lifecycle::resume(&agent, passport.clone(), peer).await {
             warn!(error = %Chain(&error), "cannot go on from the new address yet");
             sleep(AGAIN).await;
         }
@@ -41,10 +43,7 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
 /// The addresses by which others reach this host today, if they are others than they know, or by other links.
 async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     let joined = agent.joined().ok()?;
-    let state = joined.state();
-    let mut others = state.nodes.values().filter(|node| node.id != joined.id);
-    let peer = others.find_map(|node| Some(node.facts.as_ref()?.advertise));
-    let today = lifecycle::reached_today(agent, peer).ok()?.addresses();
+    let today = lifecycle::reached_today(agent, a_peer(&joined)).ok()?.addresses();
     let known = [joined.advertise].into_iter().chain(joined.others.iter().copied());
     if !known.map(|known| known.ip()).eq(today.iter().copied()) {
         return Some(today);
@@ -53,6 +52,13 @@ async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     let may_change = today != [joined.underlay.address];
     let now = membership::underlay(agent, &today).await.ok();
     (may_change && now.is_some_and(|now| now != joined.underlay)).then_some(today)
+}
+
+/// Where some other member is.
+fn a_peer(joined: &Joined) -> Option<SocketAddr> {
+    let state = joined.state();
+    let mut others = state.nodes.values().filter(|node| node.id != joined.id);
+    others.find_map(|node| Some(node.facts.as_ref()?.advertise))
 }
 
 /// The kernel tells of changes; this is for those that it does not tell.

@@ -46,17 +46,21 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
                 let Some(id) = ended? else { continue };
                 let _changing = agent.changing.lock().await;
                 // with all whose process is gone as well: one after the other they would go on getting flows
-                let kept = agent.local.kept();
-                let is_gone = |place: &LocalEndpoint| place.process.is_some_and(|p| !p.has_pid());
-                let gone = kept.endpoints.iter().filter(|(other, place)| **other != id && is_gone(place));
-                let over: Vec<_> = gone.map(|(id, _)| *id).chain([id]).collect();
-                withdraw(&agent, &joined, &over, "its process ended").await;
+                let mut over = without_process(&agent.local.kept());
+                over.extend((!over.contains(&id)).then_some(id));
+                withdraw(&agent, &joined, &over, ENDED).await;
             }
         }
     }
 }
 
-/// Ends what no event tells of.
+/// The endpoints whose process is gone.
+fn without_process(kept: &Kept) -> Vec<EndpointId> {
+    let is_gone = |place: &LocalEndpoint| place.process.is_some_and(|p| !p.has_pid());
+    kept.endpoints.iter().filter(|(_, place)| is_gone(place)).map(|(id, _)| *id).collect()
+}
+
+/// Ends what no event tells of, and what could not be ended when one did, as with a full disk.
 async fn look(agent: &Agent, joined: &Joined) {
     let _changing = agent.changing.lock().await;
     if joined.require_own_log().is_err() {
@@ -65,6 +69,7 @@ async fn look(agent: &Agent, joined: &Joined) {
     let kept = agent.local.kept();
     let taken: Vec<_> = kept.given.keys().filter(|id| is_taken_away(agent, id)).copied().collect();
     withdraw(agent, joined, &taken, TAKEN_AWAY).await;
+    withdraw(agent, joined, &without_process(&kept), ENDED).await;
     settle_all(agent, joined).await;
 }
 
@@ -182,6 +187,7 @@ async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId], reason: &s
     }
 }
 
+const ENDED: &str = "its process ended";
 const TAKEN_AWAY: &str = "its namespace is gone from where it was given";
 /// How often what no event tells of is looked for.
 const LOOK: Duration = Duration::from_secs(10);

@@ -11,6 +11,8 @@
 //!  addresses  node 16 | address as IPv6, 16     -> u64, Unix milliseconds of the last proof
 //! ```
 
+mod headroom;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use words::{ClusterId, NodeId};
 
 use crate::record::{Record, RecordKey};
+use headroom::Headroom;
 
 /// A disk that cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -97,7 +100,7 @@ impl Disk {
     pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(Self, Saved), DiskError> {
         let open = |source| DiskError::Open { path: path.to_owned(), source: Box::new(source) };
         let database = Database::create(path).map_err(open)?;
-        let file = File { database, path: path.to_owned() };
+        let file = File { database, path: path.to_owned(), headroom: Headroom::new(path) };
         file.claim(cluster)?;
         let saved = file.read()?;
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -174,11 +177,13 @@ impl Drop for Disk {
 struct File {
     database: Database,
     path: PathBuf,
+    /// Dropped after the database, which shortens its file when it is closed.
+    headroom: Headroom,
 }
 
 impl File {
     /// Ends when the sender is gone and all is written, or at the first failure.
-    fn serve(self, mut changes: mpsc::UnboundedReceiver<Change>) -> Result<(), DiskError> {
+    fn serve(mut self, mut changes: mpsc::UnboundedReceiver<Change>) -> Result<(), DiskError> {
         while let Some(first) = changes.blocking_recv() {
             let mut batch = vec![first];
             while batch.len() < MAX_BATCH
@@ -190,6 +195,7 @@ impl File {
                 // Whoever waited may have gone.
                 let _ = durable.send(());
             }
+            self.headroom.keep();
         }
         Ok(())
     }

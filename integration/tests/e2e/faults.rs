@@ -33,6 +33,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             managers_stopped,
         ),
         Scenario::new("faults::a_deleted_bridge_is_found_and_repaired", 2, damage_is_repaired),
+        Scenario::new("faults::a_host_with_a_full_disk_follows_its_cluster", 2, full_disk),
         Scenario::new("faults::an_agent_that_hangs_is_silent_to_its_service_manager", 1, hangs),
         Scenario::new("faults::a_keeper_that_dies_is_replaced", 2, |lab| {
             keeper_is_replaced(lab, "KILL", Duration::from_secs(10))
@@ -69,6 +70,44 @@ fn a_restart_loses_no_traffic(lab: &Lab) -> Result<()> {
         .ok()?;
     ensure!(page == "hello from h2\n", "{page}");
     Ok(())
+}
+
+fn full_disk(lab: &Lab) -> Result<()> {
+    let (h1, h2, soon) = (lab.host(1), lab.host(2), Duration::from_secs(30));
+    h2.give_disk()?;
+    lab.form_cluster()?;
+    let boxes = one_on_each_host(lab, "app")?;
+    let namespaces = h2.hidden_namespaces().len();
+    let passing = h2.run("app", "passing", &["sleep", "600"])?;
+    for end in [Host::stop_agent, Host::kill_agent] {
+        end(h2)?;
+        h2.fill_disk()?;
+        h2.start_agent(&[])?;
+    }
+    // more than its database has ever held
+    let label = format!("filler={}", "x".repeat(4000));
+    for n in 0..40 {
+        h1.overlayd(&["network", "create", &format!("n{n}"), "--label", &label])?.ok()?;
+    }
+    h2.namespace().ip(&["-4", "addr", "flush", "dev", "eth0"])?;
+    h2.namespace().ip(&["addr", "add", "192.0.2.77/24", "dev", "eth0"])?;
+    let _late = h1.run("app", "late", &["sleep", "600"])?;
+    eventually("it follows, from its new address", soon, || boxes[1].ping("late"))?;
+
+    h2.fill_disk()?;
+    drop(passing);
+    eventually("its status says what is wrong", soon, || {
+        let status = h2.overlayd(&["status"])?.to_string();
+        ensure!(status.contains("No space left"), "{status}");
+        Ok(())
+    })?;
+    ensure!(h2.overlayd(&["run", "--network", "app", "--", "true"])?.code != 0, "it has no room");
+    h2.free_disk()?;
+    h2.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
+    eventually("nothing is left of what ended meanwhile", soon, || {
+        ensure!(h2.hidden_namespaces().len() == namespaces, "a sandbox is still mounted");
+        Ok(())
+    })
 }
 
 fn killed_agents_come_back(lab: &Lab) -> Result<()> {

@@ -1,0 +1,49 @@
+//! Room on the disk that is the database's before it needs it, so that a node goes on following its cluster when images or logs have filled the
+//! rest. It is allocated to the file itself, beyond its end (`fallocate(2)`): a reserve that is set free would be anybody's.
+//!
+//! A file system that copies on write gives no such promise. Where the room runs out, gossip ends as at any failure of the disk.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FallocateFlags, fallocate};
+use tracing::debug;
+
+/// Keeps it for one file.
+pub(super) struct Headroom {
+    path: PathBuf,
+    /// How long the file was when it was last given.
+    at: Option<u64>,
+}
+
+impl Headroom {
+    pub(super) fn new(path: &Path) -> Self {
+        Self { path: path.to_owned(), at: None }
+    }
+
+    /// After the file was written: one that has grown has used some, and one that was shortened has lost it.
+    pub(super) fn keep(&mut self) {
+        let Ok(length) = fs::metadata(&self.path).map(|file| file.len()) else { return };
+        if self.at != Some(length) {
+            let given = self.allocate(length + BYTES);
+            self.at =
+                given.inspect_err(|error| debug!(%error, "no room ahead")).ok().map(|()| length);
+        }
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        let file = File::options().write(true).open(&self.path)?;
+        Ok(fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes)?)
+    }
+}
+
+impl Drop for Headroom {
+    fn drop(&mut self) {
+        self.at = None;
+        self.keep();
+    }
+}
+
+/// Thousands of endpoints.
+const BYTES: u64 = 8 << 20;
