@@ -105,7 +105,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         }
     });
     let (kernel, config, kept) = (agent.kernel.clone(), agent.config.clone(), agent.local.watch());
-    supervisor.follow("firewall", firewalls::run(kernel, config, kept, agent.firewall.clone()));
+    let (told, scope) = (agent.firewall.clone(), supervisor.cancel().child_token());
+    supervisor.spawn("firewall", scope.clone(), firewalls::run(kernel, config, kept, told, scope));
     supervisor.follow("address", moved::run(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {
         supervisor.follow("metrics", metrics::run(agent.clone(), at));

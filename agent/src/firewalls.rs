@@ -9,16 +9,18 @@ use firewall::{Blocked, FirewallStatus, Interfaces, settle};
 use overlay::kernel::Kernel;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::tasks::publish;
 
-/// Keeps other firewalls as they should be, for the life of the agent.
+/// Keeps other firewalls as they should be, until cancelled. A look that has begun is finished: their programs must not be ended half-way.
 pub(crate) async fn run(
     kernel: Kernel,
     config: Config,
     mut kept: watch::Receiver<Arc<Kept>>,
     told: watch::Sender<Arc<FirewallStatus>>,
+    cancel: CancellationToken,
 ) -> anyhow::Result<()> {
     let (mut links, mut rules) = (kernel.notices().await, kernel.ruleset_notices().await);
     let may_add = config.firewall == Firewall::Integrate;
@@ -36,6 +38,7 @@ pub(crate) async fn run(
         }
         let next = begun + rest_after(begun.elapsed());
         tokio::select! {
+            () = cancel.cancelled() => return Ok(()),
             // a change that is forgotten is seen by the look that follows
             others = kept.wait_for(|kept| kept.held != held) => drop(others?),
             () = rules.changed() => {}
@@ -43,7 +46,9 @@ pub(crate) async fn run(
             () = sleep(LOOK_AGAIN) => {}
         }
         // one look for many changes
-        sleep_until(next).await;
+        if cancel.run_until_cancelled(sleep_until(next)).await.is_none() {
+            return Ok(());
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the agent's tasks have in common. Each follows watches until it is dropped, which may be at any `await`: what it was about to do is
+//! What the agent's tasks have in common. Each that takes no token follows watches until it is dropped, which may be at any `await`: what it was about to do is
 //! found missing at the next start. It ends by itself only with what it watches.
 
 use tokio::sync::watch;
