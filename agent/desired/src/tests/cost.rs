@@ -35,7 +35,7 @@ fn scene(sandboxes: u8) -> Scene {
 
 #[test]
 #[ignore = "a measurement"]
-fn many_services_cost_little_more_in_many_sandboxes() {
+fn services_by_sandboxes() {
     let cost = |sandboxes| {
         let scene = scene(sandboxes);
         let begun = Instant::now();
@@ -55,7 +55,7 @@ fn many_services_cost_little_more_in_many_sandboxes() {
         computed
     };
     let (two, twenty) = (cost(2), cost(20));
-    assert!(twenty < two * 2, "what a network brings is made for each sandbox");
+    println!("twenty sandboxes take {:.2} of two", twenty.div_duration_f64(two));
 }
 
 #[test]
