@@ -223,9 +223,8 @@ fn standing(
     sandbox: &str,
 ) -> Option<Endpoint> {
     let (state, kept) = (joined.state(), agent.local.kept());
-    let is_in_it = |id| kept.endpoints.get(id).is_some_and(|place| place.sandbox == sandbox);
-    let mut on_it = state.endpoints.on(network.id).filter(|endpoint| endpoint.node == joined.id);
-    let endpoint = on_it.find(|endpoint| is_in_it(&endpoint.body.id))?;
+    let mut in_it = kept.endpoints.inside(sandbox).filter_map(|(id, _)| state.endpoints.get(id));
+    let endpoint = in_it.find(|e| e.node == joined.id && e.body.network == network.id)?;
     let is_same = request.ifname.is_none() && again::is_all(&endpoint.body, request);
     is_same.then(|| shown(endpoint, &state, &claim_state(&state, endpoint), agent, joined))
 }
@@ -269,7 +268,7 @@ fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), F
 /// Unmounts a sandbox's namespace once no endpoint of this node is in it.
 pub(crate) fn let_go(agent: &Agent, sandbox: &str) {
     let kept = agent.local.kept();
-    if kept.endpoints.values().any(|e| e.sandbox == sandbox) {
+    if kept.endpoints.inside(sandbox).next().is_some() {
         return;
     }
     if let Err(error) = agent.kernel.unmount_sandbox(sandbox) {
@@ -289,7 +288,7 @@ async fn place_in_sandbox(
     let kept = agent.local.kept();
     let mut taken = BTreeSet::new();
     let mut has_default = false;
-    for (id, other) in kept.endpoints.iter().filter(|(_, e)| e.sandbox == sandbox) {
+    for (id, other) in kept.endpoints.inside(sandbox) {
         taken.insert(other.ifname.clone());
         has_default |= other.default_route;
         if state.endpoints.get(id).is_some_and(|e| e.body.network == network.id) {
@@ -333,9 +332,7 @@ pub(crate) async fn write(
 ) -> Result<(), Failure> {
     let _participating = joined.participating.lock().await;
     let state = joined.state();
-    let kept = agent.local.kept();
-    let own = kept.endpoints.keys().filter_map(|id| state.endpoints.get(id));
-    if own.map(|endpoint| endpoint.body.parts()).sum::<usize>() + body.parts() > MAX_PARTS {
+    if state.endpoints.parts_of(joined.id) + body.parts() > MAX_PARTS {
         let message =
             format!("this host's endpoints would have over {MAX_PARTS} names, labels and ports");
         return Err(Failure::conflict("share_used", message).hint("fewer aliases or labels"));
@@ -375,8 +372,11 @@ async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
             kept.given.remove(id);
             left.extend(gone.filter(|gone| gone.default_route && !is_engines));
         }
-        let endpoints = &kept.endpoints;
-        kept.name_servers.retain(|sandbox, _| endpoints.values().any(|e| e.sandbox == *sandbox));
+        for sandbox in kept.name_servers.clone().keys() {
+            if kept.endpoints.inside(sandbox).next().is_none() {
+                kept.name_servers.remove(sandbox);
+            }
+        }
         for gone in left {
             pass_on_default_route(kept, &gone.sandbox, leads_out);
         }
@@ -388,11 +388,10 @@ async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
 /// A sandbox that leaves the network by which it reached the outside does so by its next one. Engines choose for theirs.
 fn pass_on_default_route(kept: &mut Kept, sandbox: &str, leads_out: impl Fn(&EndpointId) -> bool) {
     let Kept { endpoints, engines, .. } = kept;
-    let others = endpoints.iter_mut().filter(|(id, place)| {
-        place.sandbox == sandbox && !engines.contains_key(id) && leads_out(id)
-    });
-    if let Some((_, next)) = others.min_by(|(_, a), (_, b)| a.ifname.cmp(&b.ifname)) {
-        next.default_route = true;
+    let others =
+        endpoints.inside(sandbox).filter(|(id, _)| !engines.contains_key(*id) && leads_out(id));
+    if let Some((&next, _)) = others.min_by_key(|(_, place)| &place.ifname) {
+        endpoints.change(next, |place| place.default_route = true);
     }
 }
 
@@ -449,7 +448,8 @@ mod tests {
         let places = [("a", "eth3"), ("a", "eth2"), ("a", "eth1"), ("b", "eth0")];
         let places =
             (1..).zip(places).map(|(n, (sandbox, ifname))| (id(n), place(sandbox, ifname)));
-        let mut kept = Kept { endpoints: places.collect(), ..Kept::default() };
+        let mut kept =
+            Kept { endpoints: imbl::OrdMap::from_iter(places).into(), ..Kept::default() };
         pass_on_default_route(&mut kept, "a", |of| *of != id(3));
         let has = kept.endpoints.iter().filter(|(_, place)| place.default_route);
         assert_eq!(has.map(|(id, _)| *id).collect::<Vec<_>>(), [id(2)]);

@@ -14,12 +14,12 @@
 //! A TCP connection whose entry is gone is reset by whoever gets its next segment. Idle ones live: each namespace has its own time for
 //! established connections, 5 days unless someone changes it, and the entry of a longer silence is made anew to the same slot.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::error::Chain;
-use desired::flows::{Clocks, Compared, Draining, Ruled, Rules};
+use desired::flows::{Clocks, Draining, Namespaces, Ruled};
 use overlay::NetnsKey;
 use overlay::kernel::netns::NetnsError;
 use overlay::kernel::{FlowsError, Kernel};
@@ -46,14 +46,14 @@ impl Flows {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let mut views = self.reconcile.wanted();
         let mut clocks = Clocks::new(Instant::now());
-        let mut swept: Option<BTreeMap<NetnsKey, Rules>> = None;
+        let mut swept: Option<Namespaces> = None;
         let mut again: Option<Again> = None;
         // without a view nothing ends
         while let Ok(Some(view)) = views.wait_for(Option::is_some).await.map(|view| view.clone()) {
             let now = Instant::now();
             let Ruled { rules, draining, next } = rule(&mut clocks, &view, now);
             publish(&self.draining, Arc::new(draining));
-            let mut due = due(swept.as_ref(), &rules);
+            let mut due = rules.due(swept.as_ref());
             let changed = !due.is_empty();
             if changed {
                 self.reconcile.settled(PATIENCE).await;
@@ -93,7 +93,7 @@ impl Flows {
             let rules = rules.get_or_init(|| {
                 let view = views.borrow().clone();
                 let all = view.map(|view| made.rules(&view, &mut clocks, Instant::now()));
-                all.and_then(|all| all.get(&key).cloned()).unwrap_or_default()
+                all.and_then(|all| all.get(&key)).unwrap_or_default()
             });
             rules.end(flow)
         });
@@ -112,25 +112,14 @@ impl Flows {
 
 /// The rules as everything stands in a view.
 fn rule(clocks: &mut Clocks, view: &Wanted, now: Instant) -> Ruled {
-    clocks.rule(&view.state, &view.unreachable, (&view.local, &view.peers), now)
+    let desired::Inputs { state, unreachable, local, peers } = &view.inputs;
+    clocks.rule(state, unreachable, (local, peers), now)
 }
 
 /// Namespaces to look at once more.
 struct Again {
     of: BTreeSet<NetnsKey>,
     at: Instant,
-}
-
-/// Namespaces where something is to end that was not before. At the start that is any; a namespace that is new later has no old flows.
-fn due(
-    swept: Option<&BTreeMap<NetnsKey, Rules>>,
-    rules: &BTreeMap<NetnsKey, Rules>,
-) -> BTreeSet<NetnsKey> {
-    let Some(swept) = swept else { return rules.keys().cloned().collect() };
-    let mut compared = Compared::default();
-    let both = words::side_by_side(swept, rules).filter_map(|(ns, [a, b])| Some((ns, a?, b?)));
-    let due = both.filter(|(_, before, now)| compared.ends_more(now, before));
-    due.map(|(ns, ..)| ns.clone()).collect()
 }
 
 /// The rules of many namespaces, which are made together: anew only when something has changed since.
@@ -142,16 +131,11 @@ struct Ready {
     view: Arc<Wanted>,
     /// When a grace period is over, and others hold.
     until: Option<Instant>,
-    rules: Arc<BTreeMap<NetnsKey, Rules>>,
+    rules: Arc<Namespaces>,
 }
 
 impl Made {
-    fn rules(
-        &self,
-        view: &Arc<Wanted>,
-        clocks: &mut Clocks,
-        now: Instant,
-    ) -> Arc<BTreeMap<NetnsKey, Rules>> {
+    fn rules(&self, view: &Arc<Wanted>, clocks: &mut Clocks, now: Instant) -> Arc<Namespaces> {
         let mut made = self.0.lock().expect("making rules does not panic");
         let holds = |made: &&Ready| {
             Arc::ptr_eq(&made.view, view) && made.until.is_none_or(|until| now < until)
@@ -175,7 +159,6 @@ const OUT_OF_SYNC: Duration = Duration::from_secs(5);
 #[cfg(test)]
 mod tests {
     use desired::testing::Cluster;
-    use desired::{Peers, Unreachable};
 
     use super::*;
 
@@ -185,11 +168,11 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let web = cluster.service(0, app, "web", "10.0.0.100");
         let view = |cluster: &Cluster| {
-            let (peers, unreachable) = (Peers::new(), Arc::<Unreachable>::default());
-            let (state, mut local) = (Arc::new(cluster.state.clone()), cluster.local_node());
-            let vni = state.networks[&app].body.vni;
+            let mut local = cluster.local_node();
+            let vni = cluster.state.networks[&app].body.vni;
             Arc::make_mut(&mut local.kept).uplinks.insert(vni, 0);
-            Arc::new(Wanted::new(state, peers, unreachable, local, None))
+            let inputs = cluster.inputs(local);
+            Arc::new(Wanted { desired: desired::Memory::default().compute(&inputs).into(), inputs })
         };
         let (made, start) = (Made::default(), Instant::now());
         let mut clocks = Clocks::new(start);

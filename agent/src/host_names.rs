@@ -47,13 +47,14 @@ impl Names {
     /// Tells the keeper what to answer.
     async fn answer(&self) -> Option<()> {
         let mut views = self.reconcile.wanted();
+        let mut names = desired::AllNames::default();
         // before the first pass nothing is known that could be added to
         self.keeper.subscribe().wait_for(Option::is_some).await.ok()?;
         loop {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
             let begun = Instant::now();
-            let zones = desired::names(&view.state, &view.unreachable, &view.local);
-            let subnets = view.state.networks.values().flat_map(families);
+            let zones = names.compute(&view.inputs);
+            let subnets = view.inputs.state.networks.values().flat_map(families);
             let subnets = subnets.map(|(_, subnet)| subnet).collect();
             let settings = DomainSettings { subnets, keys: self.transfer_keys.clone() };
             self.tell(HostNames { listen: self.listen, zones, settings });
@@ -69,7 +70,7 @@ impl Names {
         let mut resolved = Resolved::new(self.listen);
         loop {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
-            resolved.follow(&view.state, &view.local.kept).await;
+            resolved.follow(&view.inputs.state, &view.inputs.local.kept).await;
             sleep(PAUSE).await;
             tokio::select! {
                 changed = views.changed() => changed.ok()?, // a watch: nothing is lost when the other arm wins

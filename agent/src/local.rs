@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(store.kept(), before);
         store
             .update(|kept| {
-                kept.endpoints.clear();
+                kept.endpoints = Default::default();
                 kept.engines.clear();
                 kept.given.clear();
                 kept.docker_networks.clear();

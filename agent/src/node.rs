@@ -143,8 +143,9 @@ impl Agent {
         let standing = async {
             // each wait ends only with what it waits for, or with the agent
             let placed = passes.wait_for(|status| status.standing.contains(&id)).await.is_ok();
-            let served = keeper
-                .wait_for(|status| sandbox.is_none_or(|sandbox| status.serving.contains(sandbox)));
+            let served = keeper.wait_for(|status| {
+                sandbox.is_none_or(|sandbox| status.serving.contains_key(sandbox))
+            });
             placed && served.await.is_ok() && self.carried(id).await
         };
         if matches!(tokio::time::timeout(patience, standing).await, Ok(true)) {

@@ -12,7 +12,6 @@ use std::time::Duration;
 use api::error::Failure;
 use desired::local::Kept;
 use desired::participation::wanted_networks;
-use gossip::service::Selection;
 use gossip::{Body as _, ClusterState, Draft, NetworkId, NodeId, Participation};
 use tracing::warn;
 
@@ -90,7 +89,7 @@ struct Change {
 /// `None` if all is as it should be, or this node is out of the cluster.
 fn change(state: &ClusterState, kept: &Kept, node: NodeId) -> Option<Change> {
     let part = &state.nodes.get(&node)?.participations;
-    let wanted = wanted_networks(state, &Selection::new(state), node, kept.endpoints.keys());
+    let wanted = wanted_networks(state, node, |id| kept.endpoints.contains_key(id));
     let missing = wanted.keys().filter(|network| !part.contains(network));
     let over = part.iter().filter(|network| !wanted.contains_key(network));
     let record = |network: &NetworkId| Participation { network: *network };

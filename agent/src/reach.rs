@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use desired::{Unreachable, macs};
-use gossip::{ClusterState, Endpoint, EndpointId, MemberState, Members, NetworkId, NodeId};
+use gossip::{ClusterState, Endpoint, EndpointId, MemberState, Members, NetworkId, NodeId, Tag};
 use keeper::FileId;
 use overlay::kernel::Kernel;
 use overlay::{NetnsKey, link_local};
@@ -104,7 +104,7 @@ impl Reach {
                 for (network, router) in paths.get(&peer).into_iter().flatten() {
                     echoes.ask(*network, *router, peer);
                     if in_doubt {
-                        let its = state.endpoints.on(*network).filter(|e| e.node == peer);
+                        let its = state.endpoints.with(Tag::Node(*network, peer));
                         let its: Vec<_> = its.map(|endpoint| endpoint.body.id).collect();
                         echoes.ask_ended(*network, *router, peer, &its);
                     }
@@ -193,12 +193,10 @@ fn worth_probing(
         .flat_map(|service| service.body.networks.keys().copied())
         .filter(|network| here.contains_key(network))
         .collect();
-    let is_used = |endpoint: &&Endpoint| {
+    let is_used = |endpoint: &Endpoint| {
         let body = &endpoint.body;
         body.name.is_some() || !body.aliases.is_empty() || served.contains(&body.network)
     };
-    let endpoints = here.keys().flat_map(|network| state.endpoints.on(*network));
-    let in_use: BTreeSet<_> = endpoints.filter(is_used).map(|endpoint| endpoint.node).collect();
     let mut paths = Paths::new();
     for (id, node) in state.nodes.iter().filter(|(id, _)| **id != this) {
         for network in &node.participations {
@@ -208,7 +206,9 @@ fn worth_probing(
             }
         }
     }
-    let interest = |id| if in_use.contains(id) { Interest::InUse } else { Interest::Idle };
+    let its = |id| paths[&id].keys().flat_map(move |on| state.endpoints.with(Tag::Node(*on, id)));
+    let interest =
+        |id: &NodeId| if its(*id).any(is_used) { Interest::InUse } else { Interest::Idle };
     let interests = paths.keys().map(|id| (*id, interest(id))).collect();
     (paths, interests)
 }

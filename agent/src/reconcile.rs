@@ -14,11 +14,15 @@ mod status;
 mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::Chain;
 use desired::Desired;
+use imbl::ordset::DiffItem;
+use imbl::{OrdMap, OrdSet};
 use keeper::client::KeeperIntent;
 use overlay::kernel::{ApplyError, Kernel, Known, Look, ObserveError};
 use overlay::plan::{self, Plan};
@@ -71,6 +75,8 @@ impl Reconciler {
             repeats: Repeats::default(),
             backoff: Backoff::default(),
             looks: Looks::new(Instant::now()),
+            desired: desired::Memory::default(),
+            served: Default::default(),
             left: None,
             repaired: BTreeMap::new(),
         };
@@ -84,7 +90,7 @@ impl Reconciler {
             });
             // only now: whoever has read a lower number must find what came before in this pass
             let last = self.handle.wanted.borrow().clone();
-            let wanted = self.causes.wanted(last.as_ref());
+            let wanted = self.causes.wanted(&mut memory.desired, last.as_ref());
             if last.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &wanted)) {
                 self.handle.wanted.send_replace(Some(wanted.clone()));
             }
@@ -126,7 +132,7 @@ impl Reconciler {
         let desired = &*wanted.desired;
         let failed = self.make_so(wanted, is_new, memory).await;
         if is_new {
-            self.tell_keeper(desired);
+            self.tell_keeper(desired, memory);
         }
         let before = self.handle.status();
         let now = before.after(desired, &failed, &memory.backoff.troubles(Instant::now()));
@@ -232,12 +238,17 @@ impl Reconciler {
     }
 
     /// Names follow the data plane: a new one is answered once it can be reached.
-    fn tell_keeper(&self, desired: &Desired) {
-        let path = |sandbox: &String| {
-            let path = self.kernel.mounts().path(&NetnsKey::Sandbox(sandbox.clone())).ok()?;
-            Some((sandbox.clone(), path))
-        };
-        let sandboxes = Arc::new(desired.intent.sandboxes.iter().filter_map(path).collect());
+    fn tell_keeper(&self, desired: &Desired, memory: &mut Memory) {
+        let ((before, sandboxes), now) = (&mut memory.served, &desired.intent.sandboxes);
+        for change in mem::replace(before, now.clone()).diff(now) {
+            match change {
+                DiffItem::Add(name) => {
+                    let path = self.kernel.mounts().path(&NetnsKey::Sandbox(name.clone()));
+                    sandboxes.extend(path.map(|path| (name.clone(), path)));
+                }
+                DiffItem::Remove(name) => _ = sandboxes.remove(name),
+            }
+        }
         let ports = desired.ports.keys().copied();
         let (reserved, ports) = ports.partition(|port| desired.reserved.contains(port));
         let networks = desired.intent.networks.keys();
@@ -247,7 +258,7 @@ impl Reconciler {
         let mut intent = KeeperIntent {
             zones: desired.zones.clone(),
             host: None,
-            sandboxes,
+            sandboxes: sandboxes.clone(),
             networks: networks.collect(),
             tunnels: desired.tunnels.clone(),
             lives: desired.lives.clone(),
@@ -269,6 +280,9 @@ impl Reconciler {
 /// What the loop remembers of the passes before.
 #[derive(Debug)]
 struct Memory {
+    desired: desired::Memory,
+    /// The sandboxes that the keeper was told of, and where each is mounted.
+    served: (OrdSet<String>, OrdMap<String, PathBuf>),
     repeats: Repeats,
     backoff: Backoff,
     looks: Looks,

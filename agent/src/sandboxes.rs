@@ -1,6 +1,8 @@
 //! Ends endpoints whose sandbox is over: at once when their process ends, soon when their namespace is gone from where it was
 //! given, at start when either came meanwhile.
 
+mod exits;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -10,29 +12,33 @@ use std::time::Duration;
 use desired::local::{Kept, LocalEndpoint};
 use gossip::{EndpointId, OwnLog};
 use keeper::FileId;
-use keeper::process::Process;
 use overlay::NetnsKey;
 use plugins::owed::Owed;
-use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
+use words::Diff;
 
 use crate::joined::Joined;
 use crate::node::Agent;
 use crate::{docker, endpoints};
 
+use exits::Exits;
+
 /// Watches over this node's sandboxes for the life of a membership.
 pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut kept = agent.local.watch();
     let mut watched = Arc::<Kept>::default();
-    let mut ends = JoinSet::new();
+    let mut exits = Exits::new()?;
     let mut looks = tokio::time::interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let now = kept.borrow_and_update().clone();
-        for (id, both) in words::changed(&watched.endpoints, &now.endpoints) {
-            if let [None, Some(process)] = both.map(|place| place?.process) {
-                ends.spawn(end_of(*id, process));
+        for (id, both) in watched.endpoints.changed(&now.endpoints) {
+            if let [None, Some(process)] = both.map(|place| place?.process)
+                && let Err(error) = exits.watch(*id, process)
+            {
+                // attach has made sure that it can be; its end is found by the next look
+                warn!(endpoint = %id.short(), %error, "a sandbox's process cannot be watched");
             }
         }
         watched = now;
@@ -41,14 +47,12 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             changed = kept.changed() => changed?,
             // cancel-safe: a clock
             _ = looks.tick() => look(&agent, &joined).await,
-            // cancel-safe: join_next takes nothing unless it returns
-            Some(ended) = ends.join_next() => {
-                let Some(id) = ended? else { continue };
+            // cancel-safe: see there
+            ended = exits.any() => {
+                ended?;
                 let _changing = agent.changing.lock().await;
                 // with all whose process is gone as well: one after the other they would go on getting flows
-                let mut over = without_process(&agent.local.kept());
-                over.extend((!over.contains(&id)).then_some(id));
-                withdraw(&agent, &joined, &over, ENDED).await;
+                withdraw(&agent, &joined, &exits.take()?, ENDED).await;
             }
         }
     }
@@ -85,13 +89,6 @@ fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
         (Ok(there), Ok(Ok(ours))) => there.is_another(ours),
         (Ok(_), _) => false,
     }
-}
-
-/// The endpoint, when its process has ended.
-async fn end_of(id: EndpointId, process: Process) -> Option<EndpointId> {
-    // attach has made sure that it can be; its endpoint stays until someone detaches it
-    let unwatched = |error: &io::Error| warn!(endpoint = %id.short(), %error, "a sandbox's process cannot be watched");
-    process.ended().await.inspect_err(unwatched).ok().map(|()| id)
 }
 
 /// Ends what a crash or a reboot left, before the first attach. The caller holds `changing`: records without a sandbox, sandboxes without a record or without a process,
@@ -173,7 +170,7 @@ async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId], reason: &s
     let (kept, state) = (agent.local.kept(), joined.state());
     // one may be gone already: a detach and the end of its process are often one
     let is_left =
-        |id: &&EndpointId| kept.endpoints.contains_key(id) || state.endpoints.contains_key(id);
+        |id: &&EndpointId| kept.endpoints.contains_key(*id) || state.endpoints.contains_key(id);
     let ids: Vec<_> = ids.iter().filter(is_left).copied().collect();
     if ids.is_empty() {
         return;

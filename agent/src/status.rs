@@ -429,7 +429,7 @@ fn hanging(status: &reconcile::ReconcileStatus) -> Option<Duration> {
 fn tenants(agent: &Agent, sandbox: &str) -> String {
     let Ok(joined) = agent.joined() else { return sandbox.to_owned() };
     let (state, kept) = (joined.state(), agent.local.kept());
-    let inside = kept.endpoints.iter().filter(|(_, place)| place.sandbox == sandbox);
+    let inside = kept.endpoints.inside(sandbox);
     let endpoints = inside.filter_map(|(id, _)| state.endpoints.get(id));
     let names: Vec<_> = endpoints.map(|e| full_name(e, &state)).collect();
     names.join(" and ")
@@ -541,8 +541,7 @@ mod tests {
         let mut serves = |service: [Option<&str>; 2]| {
             for (id, service) in [holder, other].into_iter().zip(service) {
                 cluster.body(id).service = service.map(str::to_owned);
-                let endpoint = cluster.state.endpoints.get_mut(&id).expect("made");
-                endpoint.conflict = (id == other).then_some(holder);
+                cluster.edit(id).conflict = (id == other).then_some(holder);
             }
             serves_with_its_namesake(&cluster.state, &cluster.state.endpoints[&other])
         };

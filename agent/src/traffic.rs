@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::error::Failure;
 use api::types::{Traffic, TrafficOfBackend};
 use desired::addresses::addresses_of;
-use gossip::service::Selection;
 use gossip::{ClusterState, EndpointId, NodeId, ServiceId};
 use requests::names;
 
@@ -39,11 +38,10 @@ pub(crate) async fn of_all(joined: &Joined) -> Result<Traffic, Failure> {
 
 /// Sums, by service and backend, also of backends that have nothing.
 fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traffic {
-    let selection = Selection::new(state);
     let mut sums: BTreeMap<(ServiceId, Place), Counts> = BTreeMap::new();
     let mut places: BTreeMap<(ServiceId, std::net::IpAddr), EndpointId> = BTreeMap::new();
     for service in state.services.values() {
-        for backend in selection.of(service) {
+        for backend in state.backends_of(service) {
             let id = backend.endpoint.body.id;
             let addresses = addresses_of(backend.endpoint);
             places.extend(addresses.map(|address| ((service.id, address), id)));

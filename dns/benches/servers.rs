@@ -128,7 +128,7 @@ fn names() -> Zones {
     let view = SandboxView { networks: vec!["n".into()], ..SandboxView::default() };
     Zones {
         networks: [("n".into(), app)].into(),
-        sandboxes: [("s".into(), view.into())].into(),
+        sandboxes: vec![("s", view)].into(),
         ttl: 5,
         ..Zones::default()
     }

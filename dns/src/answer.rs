@@ -265,9 +265,9 @@ mod tests {
     }
 
     fn zone(name: &str, names: &[(&str, &[&str])]) -> Zone {
-        let names = names
-            .iter()
-            .map(|(name, addresses)| (name.to_string(), addresses.iter().map(|a| ip(a)).collect()));
+        let names = names.iter().map(|(name, addresses)| {
+            (name.to_string(), addresses.iter().map(|a| ip(a)).collect::<Vec<_>>())
+        });
         Zone { name: name.into(), names: names.collect(), ..Zone::default() }
     }
 
@@ -311,12 +311,11 @@ mod tests {
         };
         Zones {
             networks: [("n1".into(), app), ("n2".into(), db)].into(),
-            sandboxes: [
-                ("s1".into(), view(&["n1", "n2"], true)),
-                ("s2".into(), view(&["n2", "gone", "n1"], true)),
-                ("inside".into(), view(&["n1"], false)),
+            sandboxes: vec![
+                ("s1", view(&["n1", "n2"], true)),
+                ("s2", view(&["n2", "gone", "n1"], true)),
+                ("inside", view(&["n1"], false)),
             ]
-            .map(|(name, view)| (name, view.into()))
             .into(),
             ttl: 5,
             ..Zones::default()

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+use words::Diff;
 
 use crate::zone::{SandboxView, Served, Upstreams, Zone, Zones};
 
@@ -105,16 +107,19 @@ fn between(old: &Zone, new: &Zone) -> ZoneChange {
 }
 
 /// Entries of `new` that are not the same in `old`, and `None` for those that are gone.
-fn changed<K: Ord + Clone, V: PartialEq, C>(
-    old: &BTreeMap<K, V>,
-    new: &BTreeMap<K, V>,
+fn changed<K: Ord + Clone, V, M: Diff<K, V>, C>(
+    old: &M,
+    new: &M,
     change: impl Fn(Option<&V>, &V) -> C,
 ) -> BTreeMap<K, Option<C>> {
-    let changed = words::changed(old, new);
+    let changed = old.changed(new);
     changed.map(|(key, [old, new])| (key.clone(), new.map(|new| change(old, new)))).collect()
 }
 
-fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<impl Into<V>>>) {
+fn put<K: Ord + Clone, V: Clone>(
+    map: &mut OrdMap<K, V>,
+    changes: BTreeMap<K, Option<impl Into<V>>>,
+) {
     for (key, value) in changes {
         match value {
             Some(value) => map.insert(key, value.into()),
@@ -157,7 +162,7 @@ mod tests {
             pointers in prop::collection::btree_map((0u8..4).prop_map(|n| IpAddr::from([10, 0, 0, n])), "[a-d]", 0..4),
             services in prop::collection::btree_map("[a-d]", served(), 0..3),
         ) -> Zone {
-            Zone { name, names, pointers, services }
+            Zone { name, names: names.into(), pointers: pointers.into(), services: services.into() }
         }
     }
 
@@ -180,7 +185,7 @@ mod tests {
             port in prop::option::of(1u16..3),
         ) -> Zones {
             let servers = port.map(|port| ([192, 0, 2, 1], port).into()).into_iter().collect();
-            Zones { networks, sandboxes, ttl, upstreams: Upstreams { servers } }
+            Zones { networks, sandboxes: sandboxes.into(), ttl, upstreams: Upstreams { servers } }
         }
     }
 

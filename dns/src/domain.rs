@@ -233,7 +233,7 @@ mod tests {
     fn a_dotted_name_is_its_networks_and_not_another_networks() {
         let zone = |network: &str, name: &str, address: &str| Zone {
             name: network.into(),
-            names: [(name.into(), vec![address.parse().unwrap()])].into(),
+            names: vec![(name, vec![address.parse().unwrap()])].into(),
             ..Zone::default()
         };
         let zones = Zones {

@@ -278,7 +278,7 @@ mod tests {
         let view = SandboxView { networks: vec!["n".into()], forward: true, ..Default::default() };
         Zones {
             networks: [("n".into(), zone)].into(),
-            sandboxes: [("s".into(), view.into())].into(),
+            sandboxes: vec![("s", view)].into(),
             ttl: 5,
             ..Zones::default()
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 /// Everything that this host's resolvers answer from. It travels as [`ZonesChange`](crate::ZonesChange)s.
@@ -12,7 +13,7 @@ pub struct Zones {
     /// The zone of each network with a local endpoint, by a key that [`SandboxView::networks`] uses.
     pub networks: BTreeMap<String, Zone>,
     /// What each sandbox sees, by the sandbox's id. Most see the same.
-    pub sandboxes: BTreeMap<String, Arc<SandboxView>>,
+    pub sandboxes: OrdMap<String, Arc<SandboxView>>,
     /// Lifetime of an answer, in seconds.
     pub ttl: u32,
     /// Where everything else is asked.
@@ -25,11 +26,11 @@ pub struct Zone {
     /// The network's name: `web.app` is `web` on network `app`.
     pub name: String,
     /// Addresses of both families by name, lower case, one label or more. Endpoint names and aliases.
-    pub names: BTreeMap<String, Vec<IpAddr>>,
+    pub names: OrdMap<String, Vec<IpAddr>>,
     /// What an address is called in PTR answers; names an endpoint, not an alias.
-    pub pointers: BTreeMap<IpAddr, String>,
+    pub pointers: OrdMap<IpAddr, String>,
     /// What SRV answers below those of [`names`](Self::names) that are a service's.
-    pub services: BTreeMap<String, Served>,
+    pub services: OrdMap<String, Served>,
 }
 
 /// The ports of a service, and where they are reached: each port at each target (RFC 2782).

@@ -70,7 +70,7 @@ fn zones(upstream: Option<SocketAddr>) -> Zones {
     let view = SandboxView { networks: vec!["n".into()], forward: true, ..Default::default() };
     Zones {
         networks: [("n".into(), zone)].into(),
-        sandboxes: [("s".into(), view.into())].into(),
+        sandboxes: vec![("s", view)].into(),
         ttl: 5,
         upstreams: Upstreams { servers: upstream.into_iter().collect() },
     }

@@ -55,7 +55,8 @@ pub use replica::{
 pub use sealed::{Opened, SealSession, SealToken, Sealer};
 pub use settings::{ParseWorkersMayError, Settings, WorkersMay};
 pub use state::{
-    ClusterState, Deed, Endpoint, Endpoints, Forked, Network, Node, Refused, RemovedNode, Token,
+    ClusterState, Deed, Endpoint, Endpoints, Forked, Network, Node, Refused, RemovedNode, Tag,
+    Token,
 };
 pub use store::{Inserted, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};

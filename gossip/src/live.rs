@@ -9,7 +9,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use words::Hash;
+use imbl::OrdMap;
+use words::{Diff, Hash};
 
 use crate::keys::NodeKey;
 use crate::record::{self, Draft, Record, RecordError, RecordKey, Stamp};
@@ -18,7 +19,7 @@ use crate::record::{self, Draft, Record, RecordError, RecordKey, Stamp};
 #[derive(Clone, Debug, Default)]
 pub struct LiveSet {
     /// Shared: each write is signed on a copy of the set.
-    buckets: BTreeMap<u8, Arc<Bucket>>,
+    buckets: OrdMap<u8, Arc<Bucket>>,
     /// Computed when it is asked for, which is often: whenever nodes compare what they hold.
     root: OnceLock<Hash>,
 }
@@ -110,6 +111,15 @@ impl LiveSet {
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.buckets.is_empty()
+    }
+
+    /// The keys at which something else stands `now`.
+    pub(crate) fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = &'a RecordKey> {
+        static NONE: BTreeMap<RecordKey, Hash> = BTreeMap::new();
+        self.buckets.changed(&now.buckets).flat_map(|(_, both)| {
+            let [before, now] = both.map(|bucket| bucket.map_or(&NONE, |bucket| &bucket.entries));
+            before.changed(now).map(|(key, _)| key)
+        })
     }
 
     pub(crate) fn put(&mut self, key: RecordKey, content: Option<Hash>) {

@@ -1,7 +1,7 @@
 //! One node's log as held here: what is live in it, and up to where that is known to be all.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use words::{Hash, Size};
 
@@ -25,6 +25,8 @@ use crate::record::{Record, RecordKey};
 pub struct Log {
     /// Per key, ascending by [`order`]; the last one stands, those before it are kept until complete past it.
     chains: BTreeMap<RecordKey, Vec<Record>>,
+    /// Keys of the chains that may hold something dead.
+    dying: BTreeSet<RecordKey>,
     live: LiveSet,
     head: Option<Record>,
     complete_head: Option<Record>,
@@ -283,6 +285,9 @@ impl Log {
             return Placed::Known;
         }
         chain.insert(at, record.clone());
+        if has_dead(chain) {
+            self.dying.insert(record.record_key());
+        }
         if let Some(before) = before.as_ref().filter(|before| stands && before.is_lasting()) {
             self.size -= before;
             self.dead += before;
@@ -355,12 +360,17 @@ impl Log {
     /// Drops what is superseded at or below `at`, and the tombstones there that become holes.
     fn drop_dead(&mut self, at: At) -> Vec<Record> {
         let mut dropped = Vec::new();
-        self.chains.retain(|_, chain| {
+        self.dying.retain(|key| {
+            let Some(chain) = self.chains.get_mut(key) else { return false };
             let settled = chain.partition_point(|record| record.at() <= at);
             let hole = settled > 0 && !chain[settled - 1].is_lasting();
             let dead = if hole { settled } else { settled.saturating_sub(1) };
             dropped.extend(chain.drain(..dead));
-            !chain.is_empty()
+            let is_dying = has_dead(chain);
+            if chain.is_empty() {
+                self.chains.remove(key);
+            }
+            is_dying
         });
         for record in &dropped {
             self.dead -= record;
@@ -389,6 +399,7 @@ impl Log {
             }
             None => {
                 self.chains.remove(&key);
+                self.dying.remove(&key);
                 self.live.put(key, None);
             }
         }
@@ -413,6 +424,11 @@ impl Log {
     fn live_as_of(&self, at: At) -> impl Iterator<Item = &Record> {
         self.standing_as_of(at).filter(|record| record.is_lasting())
     }
+}
+
+/// Whether a chain holds what is superseded, or a tombstone that becomes a hole.
+fn has_dead(chain: &[Record]) -> bool {
+    chain.len() > 1 || chain.iter().any(|record| !record.is_lasting())
 }
 
 /// The order of a log. The hash only decides between two records that a forked disk signed for one version.

@@ -55,7 +55,7 @@ pub struct Replica {
     /// The next write opens a higher epoch.
     raise: bool,
     state: Arc<ClusterState>,
-    checked: view::Checked,
+    derived: view::Memory,
     state_is_stale: bool,
     state_event: bool,
     swim: Swim,
@@ -157,7 +157,7 @@ impl Replica {
             asking: None,
             raise: false,
             state: Arc::new(view::derive(&store)),
-            checked: view::Checked::default(),
+            derived: view::Memory::default(),
             state_is_stale: false,
             state_event: false,
             swim: Swim::new(node, unix_ms, now, StdRng::from_rng(&mut rng)),
@@ -187,7 +187,7 @@ impl Replica {
     /// What the records say.
     pub fn state(&mut self) -> Arc<ClusterState> {
         if self.state_is_stale {
-            self.state = Arc::new(view::derive_again(&self.store, &mut self.checked));
+            self.state = Arc::new(view::derive_again(&self.store, &mut self.derived));
             self.state_is_stale = false;
         }
         self.state.clone()
@@ -247,7 +247,7 @@ impl Replica {
     ) -> bool {
         let mut store = self.store.clone();
         let _ = store.insert_unasked(records.clone());
-        let state = view::derive_again(&store, &mut self.checked);
+        let state = view::derive_again(&store, &mut self.derived);
         let proved = state.nodes.contains_key(&by) && !state.nodes.contains_key(&self.node);
         if proved {
             self.learn(now, unix_ms, Passport(records));

@@ -3,6 +3,7 @@
 mod backends;
 mod endpoints;
 mod services;
+mod tags;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,9 +22,10 @@ use crate::log::At;
 use crate::record::Record;
 use crate::settings::Settings;
 
-pub use backends::{Backend, Ineligible, Selection};
+pub use backends::{Backend, Ineligible};
 pub use endpoints::Endpoints;
 pub use services::{Claimed, Contested, PortOnNode, Service, VipClaim};
+pub use tags::Tag;
 
 /// What this node's records, all together, say. Equal stores give equal states, whatever the order of arrival.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,6 +211,42 @@ impl Refused {
 }
 
 impl ClusterState {
+    /// Whether the two differ in nothing but endpoints, their health, how much nodes have written, and what is refused.
+    pub fn is_same_but_for_endpoints(&self, other: &Self) -> bool {
+        let is_same =
+            |(a, b): (&Node, &Node)| a == b || *a == Node { written: a.written, ..b.clone() };
+        // by name, so that no new field is forgotten
+        let Self {
+            id,
+            genesis,
+            nodes,
+            removed,
+            forked,
+            networks,
+            services,
+            policies,
+            settings,
+            drained,
+            drain_revisions,
+            deeds,
+            reclaimed,
+            vnis,
+            tokens,
+            revoked,
+            endpoints: _,
+            health: _,
+            refused: _,
+        } = other;
+        self.nodes.len() == nodes.len()
+            && self.nodes.values().zip(nodes.values()).all(is_same)
+            && (id, genesis, settings) == (&self.id, &self.genesis, &self.settings)
+            && (networks, services, policies) == (&self.networks, &self.services, &self.policies)
+            && (deeds, reclaimed, vnis) == (&self.deeds, &self.reclaimed, &self.vnis)
+            && (removed, forked) == (&self.removed, &self.forked)
+            && (drained, drain_revisions) == (&self.drained, &self.drain_revisions)
+            && (tokens, revoked) == (&self.tokens, &self.revoked)
+    }
+
     /// The policies of a network that hold, in order of id.
     pub fn policies_on(&self, network: NetworkId) -> impl Iterator<Item = (PolicyId, &PolicyBody)> {
         let here = move |(_, policy): &(_, &PolicyBody)| policy.holds && policy.network == network;

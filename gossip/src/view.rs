@@ -46,12 +46,19 @@ use authority::Authority;
 
 /// What the records of `store` say, all together, from scratch.
 pub fn derive(store: &Store) -> ClusterState {
-    derive_again(store, &mut Checked::default())
+    derive_again(store, &mut Memory::default())
+}
+
+/// What one derivation leaves for the next, which need not be of the same store.
+#[derive(Debug, Default)]
+pub struct Memory {
+    checked: Checked,
+    endpoints: endpoints::Judged,
 }
 
 /// What signatures were verified, and whether they hold: that costs more than all the rest, and never changes.
 #[derive(Debug, Default)]
-pub(crate) struct Checked(BTreeMap<Hash, bool>);
+struct Checked(BTreeMap<Hash, bool>);
 
 impl Checked {
     /// Whether what is named by `id` holds, as found before or now.
@@ -63,14 +70,15 @@ impl Checked {
     }
 }
 
-/// [`derive`], with the help of what was `checked` at the last time. The result is the same.
-pub(crate) fn derive_again(store: &Store, checked: &mut Checked) -> ClusterState {
+/// [`derive()`], with the help of what was found the last time. The result is the same.
+pub fn derive_again(store: &Store, memory: &mut Memory) -> ClusterState {
+    let checked = &mut memory.checked;
     let before = std::mem::take(checked);
     let authority = Authority::judge(store);
     let kept = kept::records(store, &authority, &before, checked);
     let mut view = View { store, authority, kept: &kept, refused: BTreeSet::new() };
     let (mut networks, removals, vnis) = networks::derive(&mut view);
-    let endpoints = endpoints::derive(&mut view, &networks);
+    let endpoints = memory.endpoints.derive(&mut view, &networks);
     let services = services::derive(&mut view, &networks);
     networks::apply_removals(&mut networks, &removals, &endpoints, &services);
     let policies = view.policies(&networks);
@@ -404,15 +412,18 @@ mod tests {
             let record = live.sign(&key, stamp, &signed.draft()).expect("short");
             let _ = store.insert(record);
         }
-        let mut checked = Checked::default();
-        let first = derive_again(&store, &mut checked);
-        assert_eq!(checked.0.values().copied().collect::<BTreeSet<_>>(), [false, true].into());
+        let mut memory = Memory::default();
+        let first = derive_again(&store, &mut memory);
+        assert_eq!(
+            memory.checked.0.values().copied().collect::<BTreeSet<_>>(),
+            [false, true].into()
+        );
         assert_eq!(first.deeds.keys().collect::<Vec<_>>(), [&good.id()]);
         assert_eq!(first.refused.len(), 1);
-        assert_eq!(derive_again(&store, &mut checked), first);
+        assert_eq!(derive_again(&store, &mut memory), first);
         assert_eq!(derive(&store), first);
         // What was found is not looked at again.
-        checked.0.values_mut().for_each(|holds| *holds = false);
-        assert!(derive_again(&store, &mut checked).deeds.is_empty());
+        memory.checked.0.values_mut().for_each(|holds| *holds = false);
+        assert!(derive_again(&store, &mut memory).deeds.is_empty());
     }
 }

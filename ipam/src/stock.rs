@@ -229,8 +229,10 @@ impl Stock<'_> {
                 runs.insert(span, segment.tip);
             }
         }
-        for index in self.used.iter().chain(self.reserved).copied().chain(except) {
-            runs.cut(Span::one(index));
+        // most are next to each other
+        let taken: Vec<_> = self.used.iter().chain(self.reserved).copied().chain(except).collect();
+        for run in taken.chunk_by(|a, b| a.checked_add(1) == Some(*b)) {
+            runs.cut(Span::new(run[0], run[run.len() - 1]).expect("it ascends"));
         }
         runs
     }

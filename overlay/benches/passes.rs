@@ -113,7 +113,7 @@ fn network(pattern: &NetworkIntent, n: u16, sandbox: &str, host: &Host) -> Netwo
         gateways: inside(1),
         router_mac: mac(0xaa),
         uplink: Some(Uplink { host: ends(0), inner: ends(1) }),
-        endpoints: [(sandbox.to_string(), endpoint)].into(),
+        endpoints: vec![(sandbox.to_string(), endpoint)].into(),
         routers: [].into(),
         ..pattern.clone()
     }

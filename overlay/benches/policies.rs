@@ -75,7 +75,7 @@ fn policies(count: u32) -> Policies {
     let others = (1..count).map(from).chain([client]);
     let allowed =
         others.map(|from| Allowed::Port(7, from, (Protocol::Tcp, SERVER.port()))).collect();
-    Policies { closed: [(mac(APP, 9), 7)].into(), allowed, watched: false }
+    Policies { closed: vec![(mac(APP, 9), 7_u32)].into(), allowed, watched: false }
 }
 
 /// Answers a byte with a byte, and takes what is more. Hangs up after `LAST`, so that the client's ports are free again at once.

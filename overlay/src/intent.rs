@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::Arc;
 
+use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv6Net};
 use nft::Tables;
 use words::MacAddr;
@@ -29,26 +29,9 @@ pub struct Intent {
     /// VLANs that physical networks are on here, by name of the interface. One that is there already stays as it is, and stays.
     pub tagged: BTreeMap<String, Tagged>,
     /// Sandboxes that are served names, also if nothing else of ours is there: then their loopback device alone is up.
-    pub sandboxes: BTreeSet<String>,
+    pub sandboxes: OrdSet<String>,
     /// Rules beside our own, for the tables of this host, its networks and its sandboxes. Those for another namespace are left out.
-    pub rules: BTreeMap<NetnsKey, Tables>,
-}
-
-impl Intent {
-    /// Shares with `other` the rules that are equal there: to compare the two costs little then.
-    pub fn share_rules(&mut self, other: &Self) {
-        let mut compared = BTreeMap::new();
-        let mut others = other.rules.iter().peekable();
-        for (ns, tables) in &mut self.rules {
-            while others.next_if(|(before, _)| *before < ns).is_some() {}
-            // A new sandbox has most likely those of the next one.
-            let Some((_, theirs)) = others.peek() else { return };
-            let which = [&*tables, *theirs].map(Arc::as_ptr);
-            if *compared.entry(which).or_insert_with(|| tables == *theirs) {
-                tables.clone_from(theirs);
-            }
-        }
-    }
+    pub rules: OrdMap<NetnsKey, Tables>,
 }
 
 /// This host's place in the underlay.
@@ -112,9 +95,9 @@ pub struct NetworkIntent {
     /// Who may reach whom, unless everybody may reach everybody.
     pub policies: Option<Policies>,
     /// Endpoints on this host, by a key that is stable for the endpoint's life.
-    pub endpoints: BTreeMap<String, LocalEndpoint>,
+    pub endpoints: OrdMap<String, LocalEndpoint>,
     /// Endpoints on other hosts, by MAC.
-    pub remotes: BTreeMap<MacAddr, RemoteEndpoint>,
+    pub remotes: OrdMap<MacAddr, RemoteEndpoint>,
     /// The other members that take part, by their router's MAC.
     pub routers: BTreeMap<MacAddr, RemoteRouter>,
 }
@@ -211,14 +194,14 @@ pub struct PhysicalIntent {
     /// The routers there, one of each family at most, with the subnet's prefix length.
     pub gateways: Vec<IpNet>,
     /// Endpoints on this host, by a key that is stable for the endpoint's life.
-    pub endpoints: BTreeMap<String, LocalEndpoint>,
+    pub endpoints: OrdMap<String, LocalEndpoint>,
 }
 
 /// Who may reach the closed endpoints of a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policies {
     /// Endpoints that are reached only as allowed, on whatever host, by their MAC. Those that the same may reach share a number, from 1 to 2³¹ - 1.
-    pub closed: BTreeMap<MacAddr, u32>,
+    pub closed: OrdMap<MacAddr, u32>,
     /// What reaches them; answers pass.
     pub allowed: BTreeSet<Allowed>,
     /// Whether it is written down who connects to whom: see [`SEEN`](crate::policies::SEEN).

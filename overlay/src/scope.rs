@@ -11,8 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use imbl::OrdMap;
+use imbl::ordset::DiffItem;
 use nft::{Rules, Tables};
-use words::{MacAddr, changed, side_by_side};
+use words::{Diff, MacAddr, side_by_side};
 
 use crate::intent::{Allowed, Intent, LocalEndpoint, NetworkIntent, PhysicalIntent, Policies};
 use crate::state::NetnsKey;
@@ -55,7 +57,7 @@ impl Scope {
         if *tunnels != before.tunnels {
             scope.add(NetnsKey::Tunnels);
         }
-        for (vni, both) in changed(&before.networks, networks) {
+        for (vni, both) in before.networks.changed(networks) {
             scope.add_endpoints(both.map(|of| Some(&of?.endpoints)));
             match both {
                 [Some(before), Some(now)] if frame(before) == frame(now) => {
@@ -64,17 +66,21 @@ impl Scope {
                 _ => scope.whole.extend([NetnsKey::Host, NetnsKey::Network(*vni)]),
             }
         }
-        for (_, both) in changed(&before.physical, physical) {
+        for (_, both) in before.physical.changed(physical) {
             scope.add_endpoints(both.map(|of| Some(&of?.endpoints)));
             if both[0].map(physical_frame) != both[1].map(physical_frame) {
                 scope.add(NetnsKey::Host);
             }
         }
-        for name in sandboxes.symmetric_difference(&before.sandboxes) {
+        for DiffItem::Add(name) | DiffItem::Remove(name) in before.sandboxes.diff(sandboxes) {
             scope.add(NetnsKey::Sandbox(name.clone()));
         }
         let mut compared = BTreeMap::new();
-        for (ns, both) in side_by_side(&before.rules, rules) {
+        let mut tables: Vec<_> = before.rules.changed(rules).take(FEW).collect();
+        if tables.len() == FEW {
+            tables = side_by_side(&before.rules, rules).collect();
+        }
+        for (ns, both) in tables {
             let compare = || (both[0] == both[1], is_same_shape(both));
             let (is_same, stays) = *compared.entry(which(both)).or_insert_with(compare);
             match ns {
@@ -131,9 +137,9 @@ impl Scope {
     }
 
     fn add_changes(&mut self, vni: u32, before: &NetworkIntent, now: &NetworkIntent) {
-        self.add_stations(vni, changed(&before.remotes, &now.remotes).map(|(mac, _)| *mac));
+        self.add_stations(vni, before.remotes.changed(&now.remotes).map(|(mac, _)| *mac));
         if let Some((before, now)) = before.policies.as_ref().zip(now.policies.as_ref()) {
-            self.stations.extend(changed(&before.closed, &now.closed).map(|(mac, _)| *mac));
+            self.stations.extend(before.closed.changed(&now.closed).map(|(mac, _)| *mac));
             let allowed = before.allowed.symmetric_difference(&now.allowed);
             self.sources.extend(allowed.filter_map(source));
         }
@@ -142,7 +148,7 @@ impl Scope {
     fn add_endpoints(&mut self, both: [Option<&Endpoints>; 2]) {
         let none = Endpoints::new();
         let [before, now] = both.map(|of| of.unwrap_or(&none));
-        for endpoint in changed(before, now).flat_map(|(_, both)| both).flatten() {
+        for endpoint in before.changed(now).flat_map(|(_, both)| both).flatten() {
             self.add(NetnsKey::Sandbox(endpoint.sandbox.clone()));
             self.stations.insert(endpoint.mac);
         }
@@ -193,7 +199,7 @@ impl Scope {
             networks: self.networks.iter().filter_map(network).collect(),
             physical: intent.physical.iter().map(physical).collect(),
             tagged: intent.tagged.clone(),
-            sandboxes: &intent.sandboxes & &self.sandboxes,
+            sandboxes: self.sandboxes.iter().filter(|s| intent.sandboxes.contains(*s)).collect(),
             rules: only(&intent.rules, namespaces),
         }
     }
@@ -226,7 +232,10 @@ impl Scope {
     }
 }
 
-type Endpoints = BTreeMap<String, LocalEndpoint>;
+/// Where so many namespaces have other tables, most likely all have, and the same: those are not to be compared for each.
+const FEW: usize = 4;
+
+type Endpoints = OrdMap<String, LocalEndpoint>;
 
 /// A network without anybody on it: a change of this may concern everybody.
 fn frame(network: &NetworkIntent) -> NetworkIntent {
@@ -237,8 +246,8 @@ fn frame(network: &NetworkIntent) -> NetworkIntent {
         uplink: network.uplink.clone(),
         routes: network.routes.clone(),
         policies: network.policies.as_ref().map(watched),
-        endpoints: BTreeMap::new(),
-        remotes: BTreeMap::new(),
+        endpoints: OrdMap::new(),
+        remotes: OrdMap::new(),
         routers: BTreeMap::new(),
         ..*network
     }
@@ -249,7 +258,7 @@ fn physical_frame(network: &PhysicalIntent) -> PhysicalIntent {
         name: network.name.clone(),
         parent: network.parent.clone(),
         gateways: network.gateways.clone(),
-        endpoints: BTreeMap::new(),
+        endpoints: OrdMap::new(),
         ..*network
     }
 }
@@ -281,6 +290,9 @@ fn source(allowed: &Allowed) -> Option<IpAddr> {
     }
 }
 
-fn only<K: Ord, V: Clone>(all: &BTreeMap<K, V>, keys: impl Iterator<Item = K>) -> BTreeMap<K, V> {
+fn only<K: Ord + Clone, V: Clone>(
+    all: &OrdMap<K, V>,
+    keys: impl Iterator<Item = K>,
+) -> OrdMap<K, V> {
     keys.filter_map(|key| all.get(&key).map(|value| (key, value.clone()))).collect()
 }

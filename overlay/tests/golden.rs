@@ -32,7 +32,7 @@ fn intent() -> Intent {
             host: vec![net("169.254.240.0/31"), net("fdff::/127")],
             inner: vec![net("169.254.240.1/31"), net("fdff::1/127")],
         }),
-        endpoints: BTreeMap::from([(
+        endpoints: imbl::OrdMap::from_iter([(
             "e1".to_string(),
             LocalEndpoint {
                 sandbox: "web".into(),
@@ -44,7 +44,7 @@ fn intent() -> Intent {
                 engine: None,
             },
         )]),
-        remotes: BTreeMap::from([(
+        remotes: imbl::OrdMap::from_iter([(
             MacAddr([2, 0x42, 0, 0, 1, 9]),
             RemoteEndpoint {
                 vtep: "192.0.2.2".parse().expect("an address"),
@@ -70,8 +70,8 @@ fn intent() -> Intent {
         networks: BTreeMap::from([(VNI, network)]),
         physical: BTreeMap::new(),
         tagged: BTreeMap::new(),
-        sandboxes: BTreeSet::new(),
-        rules: BTreeMap::new(),
+        sandboxes: Default::default(),
+        rules: Default::default(),
     }
 }
 
@@ -95,7 +95,7 @@ fn scripts_of_a_network_with_policies() {
         mac: MacAddr([2, 0, 0, 0, 0, 0xfe]),
     });
     network.policies = Some(Policies {
-        closed: [(MacAddr([2, 0x42, 0, 0, 1, 5]), 7)].into(),
+        closed: vec![(MacAddr([2, 0x42, 0, 0, 1, 5]), 7_u32)].into(),
         allowed: [
             Allowed::Port(7, from, (Protocol::Tcp, 5432)),
             Allowed::Host(7, from),
@@ -182,7 +182,7 @@ fn plan_of_an_endpoint_that_comes() {
 fn plan_of_an_address_that_changes_its_mac() {
     let mut after = intent();
     let remotes = &mut after.networks.get_mut(&VNI).expect("the network").remotes;
-    let remote = remotes.pop_first().expect("a remote").1;
+    let remote = std::mem::take(remotes).into_iter().next().expect("a remote").1;
     remotes.insert(MacAddr([2, 0x42, 0, 0, 1, 0xf]), remote);
     let plan = diff(&NodeState::from_intent(&after), &NodeState::from_intent(&intent()));
     insta::assert_snapshot!(plan);
@@ -202,7 +202,9 @@ fn encrypting(key: u8) -> Intent {
     let inside = |text: &str| text.parse::<Ipv6Addr>().expect("an address");
     let network = intent.networks.get_mut(&VNI).expect("the network");
     network.encrypted = true;
-    network.remotes.values_mut().for_each(|remote| remote.vtep = inside("fdff::8:2").into());
+    for mac in network.remotes.clone().keys() {
+        network.remotes[mac].vtep = inside("fdff::8:2").into();
+    }
     network.routers.values_mut().for_each(|router| router.vtep = inside("fdff::8:2").into());
     let peer = WireguardPeer {
         endpoint: Some("192.0.2.2:7949".parse().expect("an address")),

@@ -3,13 +3,14 @@
 //! The view shows what is used. The book adds what was just promised and stands in no record yet, and what was freed: that
 //! rests for a while, and goes back to the same name if it asks again.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use desired::addresses::{Space, address_of, families, to_holder, vip_label};
-use gossip::{ClusterState, NodeId, RingId};
+use desired::addresses::{Space, addresses_of, families, to_holder, vip_label};
+use gossip::{ClusterState, Endpoint, Endpoints, NetworkId, NodeId, RingId, Tag};
 use ipam::{AllocateError, History, Piece, Span};
+use words::Diff;
 
 /// One node's book. Times are milliseconds on any clock that only goes forward.
 #[derive(Debug)]
@@ -17,10 +18,11 @@ pub(super) struct Book {
     node: NodeId,
     rings: BTreeMap<RingId, Memory>,
     held: Held,
+    /// As they were observed last.
+    endpoints: Endpoints,
+    /// Likewise the virtual addresses that this node gave, with their users.
+    vips: BTreeMap<(NetworkId, IpAddr), String>,
 }
-
-/// Indices, each with the name of who uses it.
-type Used<'a> = BTreeMap<u128, Option<Cow<'a, str>>>;
 
 type Held = Arc<Mutex<BTreeMap<(RingId, u128), Promise>>>;
 
@@ -38,7 +40,8 @@ enum Promise {
 #[derive(Debug)]
 struct Memory {
     history: History,
-    seen: Used<'static>,
+    /// Indices in use, each with the name of its user.
+    seen: BTreeMap<u128, Option<String>>,
 }
 
 /// An index promised to someone. Keep it until a record of this node uses the index: dropping it ends the promise, some time
@@ -66,7 +69,13 @@ pub(super) struct Wish<'a> {
 impl Book {
     /// An empty book.
     pub(super) fn new(node: NodeId) -> Self {
-        Self { node, rings: BTreeMap::new(), held: Held::default() }
+        Self {
+            node,
+            rings: BTreeMap::new(),
+            held: Held::default(),
+            endpoints: Endpoints::default(),
+            vips: BTreeMap::new(),
+        }
     }
 
     /// The node whose book this is.
@@ -76,34 +85,37 @@ impl Book {
 
     /// Notes what this node's endpoints use now, and the services to which it gave virtual addresses, and so what they have freed since the last time.
     pub(super) fn observe(&mut self, state: &ClusterState, now_ms: u64) {
-        let mut used: BTreeMap<RingId, Vec<_>> = BTreeMap::new();
-        for endpoint in state.endpoints.values().filter(|e| e.node == self.node) {
-            let Some(network) = state.networks.get(&endpoint.body.network) else { continue };
-            for (ring, net) in families(network) {
-                let index = address_of(endpoint, ring).and_then(|a| ipam::subnet::index(net, a));
-                let Some(index) = index else { continue };
-                used.entry(ring)
-                    .or_default()
-                    .push((index, endpoint.body.name.as_deref().map(Cow::from)));
-            }
-        }
+        let mut vips = BTreeMap::new();
         for service in state.services.values() {
-            let own = service.vips.iter().filter(|claim| claim.at.1 == self.node);
-            for vip in own {
-                let Some(network) = state.networks.get(&vip.network) else { continue };
-                let index = |(ring, net)| Some((ring, ipam::subnet::index(net, vip.address)?));
-                for (ring, index) in families(network).filter_map(index) {
-                    let name = vip_label(&service.body.spec.full_name());
-                    used.entry(ring).or_default().push((index, Some(name.into())));
-                }
+            for vip in service.vips.iter().filter(|claim| claim.at.1 == self.node) {
+                vips.insert((vip.network, vip.address), vip_label(&service.body.spec.full_name()));
             }
         }
-        for ring in used.keys() {
-            self.rings.entry(*ring).or_default();
+        let is_own = |endpoint: &&Endpoint| endpoint.node == self.node;
+        let changed = self.endpoints.changed(&state.endpoints).filter(is_own);
+        let changed =
+            changed.flat_map(|e| addresses_of(e).map(|address| (e.body.network, address)));
+        for (network, address) in changed.chain(self.vips.changed(&vips).map(|(at, _)| *at)) {
+            let index = |(ring, net)| Some((ring, ipam::subnet::index(net, address)?));
+            let Some((ring, index)) =
+                state.networks.get(&network).and_then(|n| families(n).find_map(index))
+            else {
+                continue;
+            };
+            let endpoint =
+                state.endpoints.with(Tag::Address(network, address)).filter(is_own).last();
+            let service = vips.get(&(network, address)).cloned().map(Some);
+            let memory = self.rings.entry(ring).or_default();
+            match service.or(endpoint.map(|endpoint| endpoint.body.name.clone())) {
+                Some(name) => memory.taken(index, name),
+                None => memory.freed(index, now_ms),
+            }
         }
-        for (ring, memory) in &mut self.rings {
-            memory.observe(&used.remove(ring).into_iter().flatten().collect(), now_ms);
-        }
+        (self.endpoints, self.vips) = (state.endpoints.clone(), vips);
+        self.rings.retain(|ring, _| match ring {
+            RingId::Addresses4(of) | RingId::Addresses6(of) => state.networks.contains_key(of),
+            RingId::Vnis | RingId::Subnets4 | RingId::Subnets6 => true,
+        });
         let recorded = |(ring, index): &(RingId, u128)| {
             self.rings.get(ring).is_some_and(|memory| memory.seen.contains_key(index))
         };
@@ -209,16 +221,14 @@ impl Drop for Hold {
 }
 
 impl Memory {
-    fn observe(&mut self, used: &Used<'_>, now_ms: u64) {
-        let changed = words::changed(&self.seen, used);
-        for index in changed.map(|(index, _)| *index).collect::<Vec<_>>() {
-            let before = self.seen.remove(&index).flatten();
-            let Some(name) = used.get(&index) else {
-                self.history.freed(index, before.as_deref(), now_ms);
-                continue;
-            };
-            self.history.taken(index);
-            self.seen.insert(index, name.as_ref().map(|name| name.to_string().into()));
+    fn taken(&mut self, index: u128, name: Option<String>) {
+        self.history.taken(index);
+        self.seen.insert(index, name);
+    }
+
+    fn freed(&mut self, index: u128, now_ms: u64) {
+        if let Some(name) = self.seen.remove(&index) {
+            self.history.freed(index, name.as_deref(), now_ms);
         }
     }
 }

@@ -7,7 +7,7 @@ mod stated;
 mod vips;
 
 pub use claims::{
-    ClaimState, User, addresses_of, claim_state, claim_states, claim_states_on, with_prefix,
+    ClaimState, User, addresses_of, claim_state, claim_states, claim_states_of, with_prefix,
 };
 pub use plan::{gateway, purpose};
 pub use rings::{

@@ -1,7 +1,9 @@
 //! Which flows end that connection tracking still sends where nothing new goes.
 
 mod clocks;
+mod namespaces;
 mod rules;
 
 pub use clocks::{Clocks, Draining, Ruled};
-pub use rules::{Compared, Rules};
+pub use namespaces::Namespaces;
+pub use rules::Rules;

@@ -1,16 +1,21 @@
 //! What only this host knows and what follows from it: its sandboxes, and the host-local numbers it has given out.
 
+mod places;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, NodeId};
+use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
+use imbl::OrdMap;
 use ipnet::IpNet;
 use keeper::ports::HostPort;
 use keeper::process::Process;
 use overlay::Secret;
 use overlay::kernel::HostLink;
 use serde::{Deserialize, Serialize};
+
+pub use places::{LocalEndpoint, Places};
 
 /// This host's own part of the desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,28 +58,10 @@ impl LocalNode {
         }
     }
 
-    /// The endpoints of this host, and where they are. One that comes or goes is among them while it has both its record and its place.
-    pub fn endpoints<'a>(
-        &'a self,
-        state: &'a ClusterState,
-    ) -> impl Iterator<Item = (&'a Endpoint, &'a LocalEndpoint)> {
-        let recorded = |(id, place)| Some((state.endpoints.get(id)?, place));
-        let placed = self.kept.endpoints.iter().filter_map(recorded);
-        placed.filter(|(endpoint, _)| endpoint.node == self.id)
+    /// Where an endpoint is, if it is of this host. One that comes or goes is here while it has both its record and its place.
+    pub(crate) fn place(&self, endpoint: &Endpoint) -> Option<&LocalEndpoint> {
+        (endpoint.node == self.id).then(|| self.kept.endpoints.get(&endpoint.body.id))?
     }
-}
-
-/// Where an endpoint of this node is.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LocalEndpoint {
-    /// The sandbox: its namespace is mounted at `<run-dir>/netns/sb-<sandbox>`.
-    pub sandbox: String,
-    /// Name of the interface inside.
-    pub ifname: String,
-    /// Whether the sandbox's default routes go by this endpoint.
-    pub default_route: bool,
-    /// The process it lives as long as; `None` if it lives until detached.
-    pub process: Option<Process>,
 }
 
 /// An endpoint whose interface a container engine has.
@@ -103,20 +90,20 @@ pub struct Elsewhere {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     /// Sandboxes of this node's endpoints.
-    pub endpoints: BTreeMap<EndpointId, LocalEndpoint>,
+    pub endpoints: Places,
     /// Those of them that are a container engine's.
-    pub engines: BTreeMap<EndpointId, EngineEndpoint>,
+    pub engines: OrdMap<EndpointId, EngineEndpoint>,
     /// The networks that Docker's networks stand for, by Docker's ids.
     pub docker_networks: BTreeMap<String, NetworkId>,
     /// Paths at which sandboxes were given: their endpoints live as long as those are there.
-    pub given: BTreeMap<EndpointId, String>,
+    pub given: OrdMap<EndpointId, String>,
     /// Slot of each network's uplink, by VNI: slot `n` is the `n`th /31 of 169.254.240.0/20.
     pub uplinks: BTreeMap<u32, u16>,
     /// Published ports that this host holds, so that nobody else's traffic is taken; as last heard from who holds them.
     pub held: BTreeSet<HostPort>,
     /// Name servers that sandboxes were given instead of the host's. Travels in the file's tail.
     #[serde(skip)]
-    pub name_servers: BTreeMap<String, Vec<IpAddr>>,
+    pub name_servers: OrdMap<String, Vec<IpAddr>>,
 }
 
 impl Kept {

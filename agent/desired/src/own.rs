@@ -4,24 +4,21 @@
 
 use std::collections::BTreeMap;
 
-use gossip::{ClusterState, Endpoint, NetworkId};
+use gossip::{ClusterState, Endpoint, EndpointId, NetworkId};
 use loadbalancer::{Affinity, Backend, EndpointMode, Service};
 
-use super::Site;
 use super::published::Published;
-use crate::addresses::ClaimState;
 
 /// The endpoints that publish ports themselves, by network.
 pub(super) fn balanced(
     state: &ClusterState,
-    sites: &[Site<'_>],
     published: &Published,
+    counts: impl Fn(&EndpointId) -> bool,
 ) -> BTreeMap<NetworkId, Vec<Service>> {
     let mut balanced: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (id, network, ports) in published.endpoints() {
         let Some(endpoint) = state.endpoints.get(&id) else { continue };
-        let site = sites.iter().find(|site| site.network.id == network);
-        if site.and_then(|site| site.claims.get(&id)).is_some_and(ClaimState::counts) {
+        if counts(&id) {
             balanced.entry(network).or_default().push(service(state, endpoint, ports.to_vec()));
         }
     }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gossip::service::{Selection, Service};
-use gossip::{ClusterState, EndpointId, Network, NetworkId, NodeId};
+use gossip::service::Service;
+use gossip::{ClusterState, EndpointId, Network, NetworkId, NodeId, Tag};
 
 use crate::ports::{held, mesh_network, published_on};
 
@@ -17,24 +17,23 @@ pub struct Need {
 }
 
 /// The networks that `node` takes part in, of whose endpoints these are its own. None once it is out of the cluster.
-pub fn wanted_networks<'a>(
-    state: &'a ClusterState,
-    selection: &Selection<'a>,
+pub fn wanted_networks(
+    state: &ClusterState,
     node: NodeId,
-    own: impl IntoIterator<Item = &'a EndpointId>,
+    is_own: impl Fn(&EndpointId) -> bool,
 ) -> BTreeMap<NetworkId, Need> {
     let mut wanted: BTreeMap<NetworkId, Need> = BTreeMap::new();
     if !state.nodes.contains_key(&node) {
         return wanted;
     }
-    let own = own.into_iter().filter_map(|id| state.endpoints.get(id));
-    let known = |id: &NetworkId| state.networks.contains_key(id);
-    for endpoint in own.filter(|e| e.node == node && known(&e.body.network)) {
-        let need = wanted.entry(endpoint.body.network).or_default();
-        need.endpoint = true;
-        need.port |= !endpoint.body.ports.is_empty();
+    let own = |tag| state.endpoints.with(tag).filter(|endpoint| is_own(&endpoint.body.id));
+    for network in state.networks.keys().filter(|id| own(Tag::Node(**id, node)).next().is_some()) {
+        wanted.entry(*network).or_default().endpoint = true;
     }
-    let published = published_on(state, selection, node, []).into_iter().map(|port| port.network);
+    for endpoint in own(Tag::Publishing(node)) {
+        wanted.entry(endpoint.body.network).and_modify(|need| need.port = true);
+    }
+    let published = published_on(state, node, |_| false).into_iter().map(|port| port.network);
     let leads = |network: &&Network| {
         is_for_hosts(network) || network.settings.egress.contains(&node) && !network.removing
     };
@@ -67,8 +66,9 @@ mod tests {
 
     fn wanted(cluster: &Cluster, n: usize) -> Vec<(NetworkId, Need)> {
         let own: BTreeSet<_> = cluster.state.endpoints.keys().copied().collect();
-        let selection = Selection::new(&cluster.state);
-        wanted_networks(&cluster.state, &selection, cluster.node(n), &own).into_iter().collect()
+        wanted_networks(&cluster.state, cluster.node(n), |id| own.contains(id))
+            .into_iter()
+            .collect()
     }
 
     const ENDPOINT: Need = Need { endpoint: true, port: false };

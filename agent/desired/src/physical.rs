@@ -3,44 +3,51 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use gossip::{ClusterState, EndpointId, Network};
+use gossip::{ClusterState, Endpoint, EndpointId, Network};
+use imbl::OrdMap;
 use ipam::subnet::overlap;
 use overlay::kernel::HostLink;
 use overlay::{BRIDGE, Parent, PhysicalIntent, Sharing, Tagged};
 
+use super::placement::{self, Stations};
 use super::policy_routing::PolicyRouting;
-use super::{Site, placement};
+use super::{Inputs, Site};
 use crate::addresses::families;
 use crate::local::LocalNode;
 use crate::macs;
 
-/// What this host carries of a physical network: nothing without an endpoint of its own.
+/// Where those of these endpoints are that are this host's.
+pub(super) fn stations(
+    Inputs { state, local, .. }: &Inputs,
+    network: &Network,
+    endpoints: &[&Endpoint],
+    routing: &PolicyRouting,
+    left_out: &mut OrdMap<EndpointId, String>,
+) -> Stations {
+    let unfit = without_endpoints(state, network, local).err();
+    let (mut stations, mut taken) = (Stations::default(), BTreeSet::new());
+    for endpoint in endpoints {
+        let Some(own) = placement::here(endpoint, network, local, routing) else { continue };
+        let id = endpoint.body.id;
+        if macs::is_fit(&network.body, &endpoint.body) && taken.insert(endpoint.body.mac) {
+            stations.here.insert(id.to_string(), own);
+        } else {
+            left_out.insert(id, placement::mac_taken(endpoint));
+        }
+        left_out.extend(unfit.clone().map(|reason| (id, reason)));
+    }
+    stations
+}
+
+/// What this host carries of a physical network.
 pub(super) fn network(
     state: &ClusterState,
     local: &LocalNode,
-    site: &Site<'_>,
-    routing: &PolicyRouting,
-    left_out: &mut BTreeMap<EndpointId, String>,
+    network: &Network,
+    stations: &Stations,
 ) -> Option<PhysicalIntent> {
-    let here = site.endpoints.iter().copied().filter(|endpoint| endpoint.node == local.id);
-    let here: Vec<_> = here.filter(|e| local.kept.endpoints.contains_key(&e.body.id)).collect();
-    let mut intent = match without_endpoints(state, site.network, local) {
-        Ok(intent) => intent,
-        Err(reason) => {
-            left_out.extend(here.iter().map(|endpoint| (endpoint.body.id, reason.clone())));
-            detached(site.network)?
-        }
-    };
-    let mut taken = BTreeSet::new();
-    for endpoint in here {
-        if !macs::is_fit(&site.network.body, &endpoint.body) || !taken.insert(endpoint.body.mac) {
-            left_out.insert(endpoint.body.id, placement::mac_taken(endpoint));
-            continue;
-        }
-        let own = placement::here(endpoint, site.network, local, routing);
-        intent.endpoints.extend(own.map(|own| (endpoint.body.id.to_string(), own)));
-    }
-    Some(intent)
+    let intent = without_endpoints(state, network, local).ok().or_else(|| detached(network))?;
+    Some(PhysicalIntent { endpoints: stations.here.clone(), ..intent })
 }
 
 /// What is kept of a network whose parent is missing or unfit: ports for the bridge, which may be back in a moment.
@@ -54,7 +61,7 @@ fn detached(network: &Network) -> Option<PhysicalIntent> {
         ports: None,
         sharing,
         gateways: placement::gateways(network),
-        endpoints: BTreeMap::new(),
+        endpoints: OrdMap::new(),
     })
 }
 
@@ -111,7 +118,7 @@ pub fn without_endpoints(
         ports: (sharing == Sharing::Bridged).then_some(link.mtu.max(USUAL)),
         sharing,
         gateways: placement::gateways(network),
-        endpoints: BTreeMap::new(),
+        endpoints: OrdMap::new(),
     })
 }
 

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use gossip::{ClusterState, Endpoint, EndpointId, MacAddr, Network, NodeId};
+use gossip::{ClusterState, Endpoint, EndpointId, MacAddr, Network, NodeId, Tag};
+use imbl::OrdMap;
 use ipam::subnet::overlap;
 use ipnet::IpNet;
 use loadbalancer::{MESH_MARK, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR};
@@ -11,7 +12,7 @@ use overlay::{Engine, LocalEndpoint, Mesh, NetworkIntent, RemoteEndpoint, Remote
 
 use super::policy_routing::PolicyRouting;
 use super::tunnels::address;
-use super::{Peers, Site, Unreachable, mtu, uplink};
+use super::{Inputs, Site, Unreachable, mtu, uplink};
 use crate::addresses::{addresses_of, families, gateway, with_prefix};
 use crate::local::LocalNode;
 use crate::macs;
@@ -31,35 +32,37 @@ pub(crate) fn leaves_by(
     all.iter().find(is_there).or(all.first()).copied()
 }
 
-/// What this host carries of a network, and on which node each station is that is elsewhere; `None` before this node's own record of taking
-/// part has come.
-pub(super) fn network(
-    state: &ClusterState,
-    peers: &Peers,
-    unreachable: &Unreachable,
-    local: &LocalNode,
-    site: &Site<'_>,
+/// Where the endpoints of a network are.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Stations {
+    /// By id.
+    pub(super) here: OrdMap<String, LocalEndpoint>,
+    pub(super) remotes: OrdMap<MacAddr, RemoteEndpoint>,
+    /// The node of each remote one, if the network is encrypted.
+    pub(super) nodes: OrdMap<MacAddr, NodeId>,
+}
+
+/// Where these endpoints are, whose claims count and are in order; nowhere before this node takes part.
+pub(super) fn stations(
+    inputs: &Inputs,
+    network: &Network,
+    endpoints: &[&Endpoint],
     routing: &PolicyRouting,
-    left_out: &mut BTreeMap<EndpointId, String>,
-) -> Option<(NetworkIntent, BTreeMap<MacAddr, NodeId>)> {
-    let network = site.network;
-    state.nodes.get(&local.id)?.participations.get(&network.id)?;
-    let router_mac = macs::router(local.id, network.id);
-    let mut taken = BTreeSet::from([router_mac, PLACEHOLDER_MAC]);
-    let mut endpoints = BTreeMap::new();
-    let mut remotes = BTreeMap::new();
-    let mut stations = BTreeMap::new();
-    // whoever has the key of a tunnel proves by it that he is there
-    let vtep = |node: NodeId| match network.body.encrypted {
-        true => Some(address(state, node).into()),
-        false => peers.get(&node)?.first().copied(),
-    };
+    left_out: &mut OrdMap<EndpointId, String>,
+) -> Stations {
+    let Inputs { state, local, .. } = inputs;
+    let mut stations = Stations::default();
+    if !takes_part(inputs, network) {
+        return stations;
+    }
+    // that of a router fits no endpoint
+    let mut taken = BTreeSet::from([PLACEHOLDER_MAC]);
     let mut holds = |endpoint: &Endpoint| {
         macs::is_fit(&network.body, &endpoint.body) && taken.insert(endpoint.body.mac)
     };
     // this host's own endpoints first: nobody's record takes a MAC from them
     let (here, mut elsewhere): (Vec<_>, Vec<_>) =
-        site.endpoints.iter().copied().partition(|endpoint| endpoint.node == local.id);
+        endpoints.iter().copied().partition(|endpoint| endpoint.node == local.id);
     // then by when a manager let their nodes in: a node dates its own records as it likes
     elsewhere.sort_by_key(|endpoint| state.nodes.get(&endpoint.node).map(|node| node.admitted));
     for endpoint in here {
@@ -76,10 +79,10 @@ pub(super) fn network(
             left_out.insert(endpoint.body.id, mac_taken(endpoint));
             continue;
         }
-        endpoints.insert(endpoint.body.id.to_string(), intent);
+        stations.here.insert(endpoint.body.id.to_string(), intent);
     }
     for endpoint in elsewhere {
-        let Some(vtep) = vtep(endpoint.node) else {
+        let Some(vtep) = vtep(inputs, network, endpoint.node) else {
             let node = state.node_name(endpoint.node);
             let reason = format!("no exchange with {node} has proved its underlay address yet");
             left_out.insert(endpoint.body.id, reason);
@@ -91,18 +94,49 @@ pub(super) fn network(
         }
         let remote = RemoteEndpoint { vtep, addresses: addresses_of(endpoint).collect() };
         let mac = endpoint.body.mac;
-        remotes.insert(mac, remote);
-        stations.insert(mac, endpoint.node);
+        stations.remotes.insert(mac, remote);
+        stations.nodes.extend(network.body.encrypted.then_some((mac, endpoint.node)));
     }
+    stations
+}
+
+/// Whether this node's own record of taking part has come.
+fn takes_part(Inputs { state, local, .. }: &Inputs, network: &Network) -> bool {
+    state.nodes.get(&local.id).is_some_and(|node| node.participations.contains(&network.id))
+}
+
+/// Where a node takes the VXLAN of a network, if that is known.
+fn vtep(inputs: &Inputs, network: &Network, node: NodeId) -> Option<IpAddr> {
+    match network.body.encrypted {
+        // whoever has the key of a tunnel proves by it that he is there
+        true => Some(address(&inputs.state, node).into()),
+        false => inputs.peers.get(&node)?.first().copied(),
+    }
+}
+
+/// What this host carries of a network, and [`Stations::nodes`] with the routers; `None` before this node takes part.
+pub(super) fn network(
+    inputs: &Inputs,
+    site: &Site<'_>,
+    stations: &Stations,
+    counts: impl Fn(&EndpointId) -> bool,
+) -> Option<(NetworkIntent, OrdMap<MacAddr, NodeId>)> {
+    let (Inputs { state, unreachable, local, .. }, network) = (inputs, site.network);
+    if !takes_part(inputs, network) {
+        return None;
+    }
+    let router_mac = macs::router(local.id, network.id);
+    let mut taken = BTreeSet::from([router_mac, PLACEHOLDER_MAC]);
+    let mut nodes = stations.nodes.clone();
     let mut routers = BTreeMap::new();
     let others = state.nodes.values().filter(|node| node.id != local.id);
     for node in macs::by_seniority(others.filter(|node| node.participations.contains(&network.id)))
     {
-        let Some(vtep) = vtep(node.id) else { continue };
+        let Some(vtep) = vtep(inputs, network, node.id) else { continue };
         let mac = macs::router(node.id, network.id);
         if taken.insert(mac) {
             routers.insert(mac, RemoteRouter { vtep });
-            stations.insert(mac, node.id);
+            nodes.extend(network.body.encrypted.then_some((mac, node.id)));
         }
     }
     let slot = local.kept.uplinks.get(&network.body.vni);
@@ -119,15 +153,15 @@ pub(super) fn network(
         internal: network.body.internal,
         multicast: network.settings.multicast,
         uplink: slot.map(|slot| uplink(state, network, local, *slot)),
-        routes: routes(site),
+        routes: routes(state, network, counts),
         egress: egress.map(|node| macs::router(node, network.id)),
         mesh: site.meshed.then_some(mesh),
         policies: None,
-        endpoints,
-        remotes,
+        endpoints: stations.here.clone(),
+        remotes: stations.remotes.clone(),
         routers,
     };
-    Some((intent, stations))
+    Some((intent, nodes))
 }
 
 /// IPv6 takes so much (RFC 8200, section 5), and hosts speak it with each other in every network.
@@ -141,7 +175,7 @@ pub(super) fn here(
     routing: &PolicyRouting,
 ) -> Option<LocalEndpoint> {
     let id = endpoint.body.id;
-    let place = local.kept.endpoints.get(&id)?;
+    let place = local.place(endpoint)?;
     let engine = local.kept.engines.get(&id);
     Some(LocalEndpoint {
         sandbox: place.sandbox.clone(),
@@ -155,8 +189,12 @@ pub(super) fn here(
 }
 
 /// Where what is beyond the network is reached, by the addresses of the endpoints that lead there.
-fn routes(site: &Site<'_>) -> BTreeMap<IpNet, Option<IpAddr>> {
-    let routes = site.network.settings.routes.iter();
+fn routes(
+    state: &ClusterState,
+    network: &Network,
+    counts: impl Fn(&EndpointId) -> bool,
+) -> BTreeMap<IpNet, Option<IpAddr>> {
+    let routes = network.settings.routes.iter();
     let via = |range: &IpNet, name: &str| {
         let is_called = |endpoint: &&&Endpoint| {
             endpoint.conflict.is_none() && endpoint.body.name.as_deref() == Some(name)
@@ -164,12 +202,15 @@ fn routes(site: &Site<'_>) -> BTreeMap<IpNet, Option<IpAddr>> {
         // Compose gives the service's name as an alias
         let is_known_as =
             |endpoint: &&&Endpoint| endpoint.body.aliases.iter().any(|alias| alias == name);
-        let called = site.endpoints.iter().find(is_called);
-        let mut addresses = addresses_of(called.or(site.endpoints.iter().find(is_known_as))?);
+        let named = state.endpoints.with(Tag::Name(network.id, name));
+        let mut named: Vec<_> = named.filter(|endpoint| counts(&endpoint.body.id)).collect();
+        named.sort_by_key(|endpoint| endpoint.claimed);
+        let called = named.iter().find(is_called);
+        let mut addresses = addresses_of(called.or(named.iter().find(is_known_as))?);
         addresses.find(|address| address.is_ipv4() == range.addr().is_ipv4())
     };
     // who leads to a range may speak for it, and never for others on the network
-    let is_beyond = |range: &IpNet| !families(site.network).any(|(_, net)| overlap(net, *range));
+    let is_beyond = |range: &IpNet| !families(network).any(|(_, net)| overlap(net, *range));
     let routes = routes.filter(|(range, _)| is_beyond(range));
     routes.map(|(range, name)| (*range, via(range, name))).collect()
 }

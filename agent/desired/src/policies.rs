@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use gossip::service::{Exposed, Selection};
+use gossip::service::Exposed;
 use gossip::{ClusterState, Endpoint, EndpointId, Network};
 use overlay::NetworkIntent;
 use overlay::policies::{Allowed, Policies, ProtocolPort};
@@ -14,12 +14,11 @@ use crate::rules::{Rule, Rules};
 /// What this host checks; `None` where everybody may reach everybody and nobody watches.
 pub(super) fn of(
     state: &ClusterState,
-    selection: &Selection<'_>,
     network: &Network,
     intent: &NetworkIntent,
 ) -> Option<Policies> {
     let watched = network.settings.watched;
-    let Some(rules) = Rules::of(state, selection, network) else {
+    let Some(rules) = Rules::of(state, network) else {
         return watched.then(|| Policies { watched, ..Policies::default() });
     };
     let groups = rules.groups();
@@ -48,7 +47,7 @@ pub(super) fn of(
             allow(group, rule, clients.flat_map(addresses_of), &mut allowed);
         }
     }
-    Some(Policies { closed, allowed, watched })
+    Some(Policies { closed: closed.into(), allowed, watched })
 }
 
 fn allow(

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gossip::EndpointId;
+use gossip::{Endpoint, EndpointId};
 use ipnet::IpNet;
 use loadbalancer::Interface;
 use overlay::Fwmark;
@@ -22,26 +22,22 @@ pub(super) struct PolicyRouting {
 }
 
 impl PolicyRouting {
-    /// Looks at every sandbox of this host that has an endpoint on a network with published ports.
-    pub(super) fn new(local: &LocalNode, sites: &[Site<'_>]) -> Self {
+    /// Looks at the sandboxes of these endpoints.
+    pub(super) fn new(local: &LocalNode, sites: &[(&Site<'_>, Vec<&Endpoint>)]) -> Self {
         let mut sandboxes: BTreeMap<&str, Vec<At<'_>>> = BTreeMap::new();
-        // elsewhere all answers leave by the default routes
-        let places = local.kept.endpoints.values().filter(|place| !place.default_route);
-        sandboxes.extend(places.map(|place| (place.sandbox.as_str(), Vec::new())));
-        for site in sites {
-            for endpoint in site.endpoints.iter().filter(|e| e.node == local.id) {
-                let Some(place) = local.kept.endpoints.get(&endpoint.body.id) else { continue };
+        for (site, endpoints) in sites {
+            for endpoint in endpoints {
+                let Some(place) = local.place(endpoint) else { continue };
                 // An engine names the interface, and that is not seen yet.
                 if place.ifname.is_empty() {
                     continue;
                 }
-                let Some(on) = sandboxes.get_mut(place.sandbox.as_str()) else { continue };
                 let addresses = with_prefix(endpoint, site.network);
                 let (id, vni) = (endpoint.body.id, site.network.body.vni);
                 let engine = local.kept.engines.get(&id);
                 let elsewhere = engine.and_then(|engine| engine.elsewhere.as_ref());
                 let at = At { id, vni, place, addresses, meshed: site.meshed, elsewhere };
-                on.push(at);
+                sandboxes.entry(&place.sandbox).or_default().push(at);
             }
         }
         let mut routing = Self::default();

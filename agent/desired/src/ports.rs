@@ -1,7 +1,7 @@
 //! The published ports of a node: who publishes which, and into which network its connections go. All that has to do with one asks here.
 
-use gossip::service::{Claimed, PortOnNode, Protocol, PublishedPort, Selection, Service};
-use gossip::{ClusterState, Endpoint, EndpointId, Network, NodeId, ServiceId};
+use gossip::service::{Claimed, PortOnNode, Protocol, PublishedPort, Service};
+use gossip::{ClusterState, Endpoint, EndpointId, Network, NodeId, ServiceId, Tag};
 
 /// The one of its networks through which a service publishes its ports: the first claimed of those that stay. Into a physical one the mesh has no way.
 pub fn mesh_network<'a>(state: &'a ClusterState, service: &Service) -> Option<&'a Network> {
@@ -30,21 +30,20 @@ pub struct NodePort<'a> {
     pub network: &'a Network,
 }
 
-/// The ports that `node` publishes for services, and for those of its endpoints that are its `own`; none once it is out of the cluster. Those of
+/// The ports that `node` publishes for services, and for those of its endpoints that are its own; none once it is out of the cluster. Those of
 /// endpoints come first: each was free when its endpoint got it, while a service may have come by a cut that healed.
 ///
 /// A port that a service of the endpoint's network publishes here, to the same port inside, is the service's: one Compose file may tell both
 /// a container's engine and the cluster to publish it.
 pub fn published_on<'a>(
     state: &'a ClusterState,
-    selection: &Selection<'a>,
     node: NodeId,
-    own: impl IntoIterator<Item = &'a EndpointId>,
+    is_own: impl Fn(&EndpointId) -> bool,
 ) -> Vec<NodePort<'a>> {
     if !state.nodes.contains_key(&node) {
         return Vec::new();
     }
-    let mut services = state.published_on(selection, node);
+    let mut services = state.published_on(node);
     services.retain(|on| on.conflict.is_none() && is_carried(on.port.protocol));
     let is_services = |endpoint: &Endpoint, port: &PublishedPort| {
         let reaches = |on: &PortOnNode<'_>| {
@@ -53,7 +52,7 @@ pub fn published_on<'a>(
         services.iter().any(reaches)
     };
     let mut ports = Vec::new();
-    let own = own.into_iter().filter_map(|id| state.endpoints.get(id)).filter(|e| e.node == node);
+    let own = state.endpoints.with(Tag::Publishing(node)).filter(|e| is_own(&e.body.id));
     for endpoint in own {
         let Some(network) = state.networks.get(&endpoint.body.network) else { continue };
         let publisher = Publisher::Endpoint(endpoint.body.id);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api::types::RESERVED_BY;
-use gossip::service::{PublishMode, PublishedPort, Selection, Service};
+use gossip::service::{PublishMode, PublishedPort, Service};
 use gossip::{ClusterState, EndpointId, Network, NetworkId, NodeId, ServiceId};
 use ipnet::IpNet;
 use keeper::ports::HostPort;
@@ -160,24 +160,18 @@ fn addresses(
 /// here. The rest goes to the node that is asked, by way of this host.
 pub(super) struct Within<'a> {
     state: &'a ClusterState,
-    selection: &'a Selection<'a>,
     nodes: BTreeMap<NodeId, BTreeSet<IpAddr>>,
 }
 
 impl<'a> Within<'a> {
     /// Known are the addresses that an exchange has proved, and this host's own.
-    pub(super) fn new(
-        state: &'a ClusterState,
-        selection: &'a Selection<'a>,
-        peers: &Peers,
-        local: &LocalNode,
-    ) -> Self {
+    pub(super) fn new(state: &'a ClusterState, peers: &Peers, local: &LocalNode) -> Self {
         let proved = peers.iter().map(|(node, at)| (*node, at.iter().copied().collect()));
         let mut nodes: BTreeMap<_, _> =
             proved.filter(|(node, _)| state.nodes.contains_key(node)).collect();
         let own = local.interfaces.values().flatten().copied().chain([local.underlay]);
         nodes.insert(local.id, own.filter(|address| !address.is_loopback()).collect());
-        Self { state, selection, nodes }
+        Self { state, nodes }
     }
 
     /// The addresses of nodes, each with the backends there.
@@ -186,7 +180,7 @@ impl<'a> Within<'a> {
         let by_backend =
             |service: &&Service| held(service).any(|(port, _)| port.mode == PublishMode::Host);
         for service in self.state.services.values().filter(by_backend) {
-            for backend in self.selection.of(service) {
+            for backend in self.state.backends_of(service) {
                 let id = backend.endpoint.body.id.to_string();
                 backends.entry(backend.endpoint.node).or_default().insert(id);
             }
@@ -239,9 +233,12 @@ impl<'a> Within<'a> {
         }
         let with_backends: BTreeSet<NodeId> = match port.mode {
             PublishMode::Ingress => BTreeSet::new(),
-            PublishMode::Host => {
-                self.selection.of(service).iter().map(|backend| backend.endpoint.node).collect()
-            }
+            PublishMode::Host => self
+                .state
+                .backends_of(service)
+                .iter()
+                .map(|backend| backend.endpoint.node)
+                .collect(),
         };
         let publishes = |node: &NodeId| {
             let allowed = port.nodes.is_empty() || port.nodes.contains(node);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::compose;
-use gossip::service::{Backend, Exposed, Ineligible, PublishedPort, Selection, Service};
+use gossip::service::{Backend, Exposed, Ineligible, PublishedPort, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Hash, Network, Party, PolicyId, ServiceId, wire};
 
 use crate::names_of;
@@ -64,11 +64,7 @@ struct Names<'n, 'a> {
 
 impl<'a> Rules<'a> {
     /// `None` where everybody may reach everybody.
-    pub fn of(
-        state: &'a ClusterState,
-        selection: &Selection<'a>,
-        network: &Network,
-    ) -> Option<Self> {
+    pub fn of(state: &'a ClusterState, network: &Network) -> Option<Self> {
         let guarded = |s: &Service| s.body.spec.allow_from.is_some();
         let is_any = network.settings.isolated
             || state.policies_on(network.id).next().is_some()
@@ -78,7 +74,7 @@ impl<'a> Rules<'a> {
         }
         let endpoints: BTreeMap<_, _> =
             state.endpoints.on(network.id).map(|endpoint| (endpoint.body.id, endpoint)).collect();
-        let (mut rules, names) = (Vec::new(), Names::new(state, selection, network, &endpoints));
+        let (mut rules, names) = (Vec::new(), Names::new(state, network, &endpoints));
         for (id, policy) in state.policies_on(network.id) {
             let from = match policy.from {
                 Party::Everyone => None,
@@ -88,7 +84,7 @@ impl<'a> Rules<'a> {
             rules.push(Rule { by: By::Policy(id), from, to, ports });
         }
         for service in state.services_on(network.id) {
-            let to = backends(selection, service, network);
+            let to = backends(state, service, network);
             if let Some(allowed) = &service.body.spec.allow_from {
                 let from = (!allowed.contains(&Party::Everyone))
                     .then(|| allowed.iter().flat_map(|party| names.members(party)).collect());
@@ -187,7 +183,6 @@ impl Rule {
 impl<'n, 'a> Names<'n, 'a> {
     fn new(
         state: &ClusterState,
-        selection: &Selection<'_>,
         network: &Network,
         endpoints: &'n BTreeMap<EndpointId, &'a Endpoint>,
     ) -> Self {
@@ -205,7 +200,7 @@ impl<'n, 'a> Names<'n, 'a> {
             }
         }
         for service in state.services_on(network.id) {
-            let serving = backends(selection, service, network);
+            let serving = backends(state, service, network);
             let aliases = service.body.networks.get(&network.id).into_iter();
             let aliases = aliases.flat_map(|on| &on.aliases).map(|alias| alias.to_lowercase());
             for name in names_of(service, network.id).into_iter().chain(aliases) {
@@ -237,15 +232,10 @@ impl<'n, 'a> Names<'n, 'a> {
 }
 
 /// The endpoints of a network that a party means now.
-pub fn members(
-    state: &ClusterState,
-    selection: &Selection<'_>,
-    network: &Network,
-    party: &Party,
-) -> BTreeSet<EndpointId> {
+pub fn members(state: &ClusterState, network: &Network, party: &Party) -> BTreeSet<EndpointId> {
     let endpoints: BTreeMap<_, _> =
         state.endpoints.on(network.id).map(|endpoint| (endpoint.body.id, endpoint)).collect();
-    Names::new(state, selection, network, &endpoints).members(party)
+    Names::new(state, network, &endpoints).members(party)
 }
 
 /// What an endpoint says that it is called, or that it serves.
@@ -259,16 +249,12 @@ pub fn claims(endpoint: &Endpoint) -> impl Iterator<Item = String> {
 }
 
 /// Who serves a service there, whether it gets new connections now or not.
-fn backends(
-    selection: &Selection<'_>,
-    service: &Service,
-    network: &Network,
-) -> BTreeSet<EndpointId> {
+fn backends(state: &ClusterState, service: &Service, network: &Network) -> BTreeSet<EndpointId> {
     let serves = |backend: &Backend<'_>| {
         backend.endpoint.body.network == network.id
             && backend.ineligible != Some(Ineligible::NodeNotAllowed)
     };
-    let backends = selection.of(service).into_iter().filter(serves);
+    let backends = state.backends_of(service).into_iter().filter(serves);
     backends.map(|backend| backend.endpoint.body.id).collect()
 }
 
@@ -319,7 +305,7 @@ mod tests {
         pairs: &[(EndpointId, EndpointId)],
     ) -> String {
         let state = &cluster.state;
-        let rules = Rules::of(state, &Selection::new(state), &state.networks[&network]);
+        let rules = Rules::of(state, &state.networks[&network]);
         let Some(rules) = rules else { return "none".into() };
         let verdict = |(from, to): &(_, _)| match rules.verdict(*from, *to, Some(port(80))) {
             Verdict::Open => 'o',
@@ -352,11 +338,9 @@ mod tests {
     fn a_party_is_whoever_the_name_leads_to_and_has_the_label() {
         let (mut cluster, app, [web, db, cron]) = three();
         let service = cluster.service(0, app, "pool", "10.0.0.100");
-        let body = cluster.body(db);
-        body.service = Some("pool".into());
-        let body = cluster.body(cron);
-        body.aliases = vec!["Jobs".into()];
-        body.labels.insert("tier".into(), "back".into());
+        cluster.body(db).service = Some("pool".into());
+        cluster.body(cron).aliases = vec!["Jobs".into()];
+        cluster.body(cron).labels.insert("tier".into(), "back".into());
         let spec = &mut cluster.state.services.get_mut(&service).expect("made").body.spec;
         spec.allow_from = Some(["jobs", "tier=front"].map(|p| p.parse().expect("a party")).into());
         let names = &mut cluster.state.services.get_mut(&service).expect("made").names;
@@ -376,8 +360,7 @@ mod tests {
         allow(&mut cluster, app, "cron", "pool", &[80]);
         let pairs = [(web, db), (cron, db), (db, web)];
         assert_eq!(verdicts(&cluster, app, &pairs), "-ao");
-        let endpoint = cluster.state.endpoints.get_mut(&db).expect("made");
-        endpoint.conflict = Some(cron);
+        cluster.edit(db).conflict = Some(cron);
         assert_eq!(verdicts(&cluster, app, &pairs), "-ao");
         // and when the service that it says it serves is gone
         cluster.body(web).service = Some("shop_pool".into());
@@ -401,7 +384,7 @@ mod tests {
         allow(&mut cluster, app, "web", "*", &[80]);
         let groups = |cluster: &Cluster| {
             let state = &cluster.state;
-            let rules = Rules::of(state, &Selection::new(state), &state.networks[&app]);
+            let rules = Rules::of(state, &state.networks[&app]);
             rules.expect("closed").groups()
         };
         let before = groups(&cluster);

@@ -4,15 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use dns::Zone;
-use gossip::service::{self, EndpointMode, Ineligible, Selection};
-use gossip::{ClusterState, NetworkId, ServiceId};
+use gossip::service::{self, EndpointMode, Ineligible};
+use gossip::{ClusterState, EndpointId, NetworkId, ServiceId};
 use loadbalancer::{Backend, Service};
 
-use super::Site;
 use super::published::Published;
-use super::unreachable::Unreachable;
+use super::{Inputs, Site};
 use crate::addresses::{ClaimState, Rings, vips_on};
-use crate::local::LocalNode;
 use crate::ports::Publisher;
 
 /// The services of each network of this host.
@@ -20,14 +18,13 @@ pub(super) type Balanced = BTreeMap<NetworkId, BTreeMap<ServiceId, Service>>;
 
 /// Every service of this host's networks, with its backends as seen from here.
 pub(super) fn balanced(
-    state: &ClusterState,
-    local: &LocalNode,
-    unreachable: &Unreachable,
+    inputs: &Inputs,
     rings: &Rings<'_>,
-    selection: &Selection<'_>,
     sites: &[Site<'_>],
     published: &Published,
+    counts: impl Fn(&EndpointId) -> bool,
 ) -> Balanced {
+    let state = &inputs.state;
     let held: Vec<_> = sites.iter().map(|site| vips_on(state, rings, site.network)).collect();
     let mut balanced = Balanced::new();
     for service in state.services.values() {
@@ -47,7 +44,7 @@ pub(super) fn balanced(
                 mode,
                 affinity: service.body.spec.affinity,
                 local_first: service.body.spec.local_first,
-                backends: backends(selection, service, local, unreachable, site),
+                backends: backends(inputs, service, site.network.id, &counts),
                 ports: published.of(Publisher::Service(service.id), site.network.id).to_vec(),
             };
             balanced.entry(site.network.id).or_default().insert(service.id, seen);
@@ -108,18 +105,19 @@ pub fn names_of(service: &service::Service, network: NetworkId) -> Vec<String> {
 }
 
 fn backends(
-    selection: &Selection<'_>,
+    Inputs { state, unreachable, local, .. }: &Inputs,
     service: &service::Service,
-    local: &LocalNode,
-    unreachable: &Unreachable,
-    site: &Site<'_>,
+    network: NetworkId,
+    counts: impl Fn(&EndpointId) -> bool,
 ) -> BTreeMap<String, Backend> {
     let mut backends = BTreeMap::new();
-    for backend in selection.of(service) {
+    for backend in state.backends_of(service) {
         let endpoint = backend.endpoint;
-        let here = endpoint.body.network == site.network.id;
-        let counts = site.claims.get(&endpoint.body.id).is_some_and(|s| s.counts());
-        if !here || !counts || backend.ineligible == Some(Ineligible::NodeNotAllowed) {
+        let here = endpoint.body.network == network;
+        if !here
+            || !counts(&endpoint.body.id)
+            || backend.ineligible == Some(Ineligible::NodeNotAllowed)
+        {
             continue;
         }
         let draining =

@@ -188,6 +188,6 @@ mod tests {
         record.body.spec.ports.clear();
         record.body.spec.expose.clear();
         scene.serve(silent);
-        assert_eq!(scene.zone.services, BTreeMap::new());
+        assert_eq!(scene.zone.services, imbl::OrdMap::new());
     }
 }

@@ -1,37 +1,86 @@
 //! Rules of services in the tables of this host, its networks and its sandboxes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use gossip::service::Selection;
 use gossip::{ClusterState, NetworkId};
+use imbl::OrdMap;
 use ipnet::IpNet;
 use loadbalancer::{Host, HostNetwork, Inside, Interface, Network, Service};
 use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, uplink_name};
+use words::Diff;
 
-use super::policy_routing::PolicyRouting;
 use super::published::Within;
 use super::services::Balanced;
-use super::{Peers, Placed, Site, by_sandbox};
+use super::{Inputs, Site};
 use crate::local::LocalNode;
 
 /// Tables by namespace.
-pub(super) type Tables = BTreeMap<NetnsKey, overlay::Tables>;
+pub(super) type Tables = OrdMap<NetnsKey, overlay::Tables>;
 
-/// The tables of this host's sandboxes. What a network brings is made once for all of them.
-pub(super) fn sandboxes(
-    state: &ClusterState,
-    peers: &Peers,
-    selection: &Selection<'_>,
-    local: &LocalNode,
-    here: &[Placed<'_>],
-    balanced: &Balanced,
-    routing: &PolicyRouting,
-) -> Tables {
-    let networks = |of: &[Placed<'_>]| of.iter().map(|(e, _)| e.body.network).collect();
-    let on: BTreeSet<_> = networks(here);
-    let within = Within::new(state, selection, peers, local);
+/// What the table of a sandbox follows from, beside services.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Attached {
+    pub(super) networks: BTreeSet<NetworkId>,
+    /// If answers need help there.
+    pub(super) interfaces: Vec<Interface>,
+}
+
+/// The tables of this host's sandboxes, and what they were made of.
+#[derive(Debug, Default)]
+pub(super) struct Sandboxes {
+    brought: Brought,
+    attached: OrdMap<String, Attached>,
+    tables: Tables,
+    /// Sandboxes on the same networks have the very same.
+    alike: BTreeMap<BTreeSet<NetworkId>, overlay::Tables>,
+}
+
+/// What each network brings, which is made once for all its sandboxes.
+type Brought = BTreeMap<NetworkId, Arc<Elements>>;
+
+impl Sandboxes {
+    /// The tables as they are now.
+    pub(super) fn tables(
+        &mut self,
+        inputs: &Inputs,
+        sites: &[Site<'_>],
+        attached: &OrdMap<String, Attached>,
+        balanced: &Balanced,
+    ) -> Tables {
+        let brought = brought(inputs, sites, balanced);
+        let changed: BTreeSet<_> = self.brought.changed(&brought).map(|(id, _)| *id).collect();
+        let before = mem::replace(&mut self.attached, attached.clone());
+        let mut due: Vec<_> =
+            before.changed(attached).map(|(name, [_, now])| (name, now)).collect();
+        if !changed.is_empty() {
+            self.brought.retain(|id, _| !changed.contains(id));
+            self.brought.extend(brought.into_iter().filter(|(id, _)| changed.contains(id)));
+            let on_those = attached.iter().filter(|(_, to)| !to.networks.is_disjoint(&changed));
+            due.extend(on_those.map(|(name, to)| (name, Some(to))));
+        }
+        self.alike.retain(|on, tables| on.is_disjoint(&changed) && Arc::strong_count(tables) > 1);
+        for (sandbox, to) in due {
+            let ns = NetnsKey::Sandbox(sandbox.clone());
+            let Some(to) = to else {
+                self.tables.remove(&ns);
+                continue;
+            };
+            let make = || of_sandbox(to, &self.brought);
+            let tables = match to.interfaces.is_empty() {
+                true => self.alike.entry(to.networks.clone()).or_insert_with(make).clone(),
+                false => make(),
+            };
+            self.tables.insert(ns, tables);
+        }
+        self.tables.clone()
+    }
+}
+
+fn brought(inputs: &Inputs, sites: &[Site<'_>], balanced: &Balanced) -> Brought {
+    let within = Within::new(&inputs.state, &inputs.peers, &inputs.local);
     let (nodes, ports) = (within.nodes(), within.ports());
     let brings = |network: NetworkId| {
         let services = balanced.get(&network)?;
@@ -43,26 +92,20 @@ pub(super) fn sandboxes(
         };
         Some((network, Arc::new(loadbalancer::inside(&inside))))
     };
-    let brought: BTreeMap<NetworkId, Arc<Elements>> = on.into_iter().filter_map(brings).collect();
-    let tables = |on: &BTreeSet<NetworkId>, interfaces: &[Interface]| {
-        let shared: Vec<_> = on.iter().filter_map(|id| brought.get(id).cloned()).collect();
-        let is_balanced = !shared.is_empty() || !interfaces.is_empty();
-        let balance = || loadbalancer::sandbox(interfaces);
-        let own = is_balanced.then(balance).unwrap_or_default();
-        let mut rules = Rules { shared, ..own };
-        rules.ruleset.chains.insert("names".into(), names());
-        Arc::new(BTreeMap::from([(Family::Inet, rules)]))
-    };
-    let mut alike = BTreeMap::new();
-    let table = |(sandbox, its): (&String, _)| {
-        let on = networks(its);
-        let tables = match routing.of(sandbox) {
-            [] => alike.entry(on).or_insert_with_key(|on| tables(on, &[])).clone(),
-            interfaces => tables(&on, interfaces),
-        };
-        (NetnsKey::Sandbox(sandbox.to_owned()), tables)
-    };
-    by_sandbox(here).map(table).collect()
+    sites
+        .iter()
+        .filter(|site| site.need.endpoint)
+        .filter_map(|site| brings(site.network.id))
+        .collect()
+}
+
+fn of_sandbox(to: &Attached, brought: &Brought) -> overlay::Tables {
+    let shared: Vec<_> = to.networks.iter().filter_map(|id| brought.get(id).cloned()).collect();
+    let is_balanced = !shared.is_empty() || !to.interfaces.is_empty();
+    let balance = || loadbalancer::sandbox(&to.interfaces);
+    let mut rules = Rules { shared, ..is_balanced.then(balance).unwrap_or_default() };
+    rules.ruleset.chains.insert("names".into(), names());
+    Arc::new(BTreeMap::from([(Family::Inet, rules)]))
 }
 
 /// What carries published ports: the tables of networks through which some node publishes one, and this host's, if it publishes any itself.

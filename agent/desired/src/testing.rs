@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use gossip::service::{
@@ -15,6 +16,7 @@ use gossip::{
 };
 use ipnet::IpNet;
 
+use crate::inputs::Inputs;
 use crate::local::LocalNode;
 
 /// A member of which only its state is known.
@@ -161,9 +163,22 @@ impl Cluster {
         id
     }
 
+    /// An endpoint, to be changed.
+    pub fn edit(&mut self, id: EndpointId) -> Edit<'_, Endpoint> {
+        let part = self.state.endpoints[&id].clone();
+        Edit { all: &mut self.state.endpoints, id, part, put: |endpoint, new| *endpoint = new }
+    }
+
     /// The record of an endpoint, to be changed.
-    pub fn body(&mut self, endpoint: EndpointId) -> &mut EndpointBody {
-        Arc::make_mut(&mut self.state.endpoints.get_mut(&endpoint).expect("made before").body)
+    pub fn body(&mut self, id: EndpointId) -> Edit<'_, EndpointBody> {
+        let part = (*self.state.endpoints[&id].body).clone();
+        Edit { all: &mut self.state.endpoints, id, part, put: |e, body| e.body = body.into() }
+    }
+
+    /// What a host goes by that has proved nobody's address, and reaches everybody.
+    pub fn inputs(&self, local: LocalNode) -> Inputs {
+        let state = Arc::new(self.state.clone());
+        Inputs { state, peers: BTreeMap::new(), unreachable: Arc::default(), local }
     }
 
     /// An endpoint with these addresses, separated by commas, on node `n`, which takes part in the network from then on.
@@ -327,5 +342,35 @@ impl Cluster {
     fn next(&mut self) -> u64 {
         self.made += 1;
         self.made
+    }
+}
+
+/// Some part of an endpoint, which is written back when this is dropped.
+pub struct Edit<'a, T: Clone> {
+    all: &'a mut Endpoints,
+    id: EndpointId,
+    part: T,
+    put: fn(&mut Endpoint, T),
+}
+
+impl<T: Clone> Deref for Edit<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.part
+    }
+}
+
+impl<T: Clone> DerefMut for Edit<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.part
+    }
+}
+
+impl<T: Clone> Drop for Edit<'_, T> {
+    fn drop(&mut self) {
+        let mut endpoint = self.all.remove(&self.id).expect("made before");
+        (self.put)(&mut endpoint, self.part.clone());
+        self.all.insert(endpoint);
     }
 }

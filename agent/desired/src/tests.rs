@@ -1,16 +1,17 @@
 //! A small cluster, seen from its first host.
 
-mod cost;
+mod changes;
 mod mesh;
 mod outside;
 mod policies;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::*;
 use crate::local::{Kept, LocalEndpoint};
 use crate::macs;
-use crate::testing::Cluster;
+use crate::testing::{Cluster, Edit};
 use gossip::{MacAddr, NetworkId};
 
 /// Host 0 and its cluster; every other host's address is proved.
@@ -57,11 +58,11 @@ impl Scene {
         self.cluster.state.networks[&network].body.vni
     }
 
-    fn endpoint(&mut self, id: EndpointId) -> &mut gossip::Endpoint {
-        self.cluster.state.endpoints.get_mut(&id).expect("made before")
+    fn endpoint(&mut self, id: EndpointId) -> Edit<'_, gossip::Endpoint> {
+        self.cluster.edit(id)
     }
 
-    fn body(&mut self, id: EndpointId) -> &mut gossip::EndpointBody {
+    fn body(&mut self, id: EndpointId) -> Edit<'_, gossip::EndpointBody> {
         self.cluster.body(id)
     }
 
@@ -69,8 +70,17 @@ impl Scene {
         Arc::make_mut(&mut self.local.kept)
     }
 
+    fn inputs(&self) -> Inputs {
+        Inputs { peers: self.peers.clone(), ..self.cluster.inputs(self.local.clone()) }
+    }
+
     fn compute(&self) -> Desired {
-        compute(&self.cluster.state, &self.peers, &Unreachable::default(), &self.local)
+        self.without(&Unreachable::default())
+    }
+
+    fn without(&self, unreachable: &Unreachable) -> Desired {
+        Memory::default()
+            .compute(&Inputs { unreachable: Arc::new(unreachable.clone()), ..self.inputs() })
     }
 }
 
@@ -87,7 +97,7 @@ fn hosts_know_the_names_of_networks_that_they_have_no_part_in() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     scene.cluster.endpoint(1, app, "web", "10.0.0.200");
-    let names = names(&scene.cluster.state, &Unreachable::default(), &scene.local);
+    let names = AllNames::default().compute(&scene.inputs());
     let zone = &names.networks[&app.to_string()];
     assert_eq!(zone.names["web"], ["10.0.0.200".parse::<IpAddr>().expect("an address")]);
     assert_eq!(scene.compute().zones.networks, BTreeMap::new(), "no sandbox here asks");
@@ -129,7 +139,7 @@ fn a_local_endpoint_brings_its_network_with_everyone_on_it() {
     assert_eq!(remote.addresses, ips(&["10.0.0.200", "fd00::8000:0:0:1"]));
     let vteps: Vec<_> = network.routers.values().map(|router| router.vtep).collect();
     assert_eq!(vteps, ips(&["192.0.2.2"]), "host 2 takes no part");
-    assert_eq!(desired.left_out, BTreeMap::new());
+    assert_eq!(desired.left_out, OrdMap::new());
 }
 
 #[test]
@@ -335,8 +345,9 @@ fn a_sandbox_sees_its_networks_by_default_route_then_interface() {
     let on_back = scene.here(back, "web", "10.0.1.2");
     let on_front = scene.here(front, "web", "10.0.0.2");
     let place = |scene: &mut Scene, id, ifname: &str, default_route| {
-        let place = scene.kept().endpoints.get_mut(&id).expect("made before");
-        (place.ifname, place.default_route) = (ifname.into(), default_route);
+        scene.kept().endpoints.change(id, |place| {
+            (place.ifname, place.default_route) = (ifname.into(), default_route);
+        });
     };
     place(&mut scene, on_back, "eth0", false);
     place(&mut scene, on_front, "eth1", true);

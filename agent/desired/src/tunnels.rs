@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
 
 use gossip::{ClusterState, Hash, NodeId, SealKey};
+use imbl::OrdMap;
 use ipnet::Ipv6Net;
 use keeper::tunnels::{Own, Peer, Tunnels};
 use overlay::{MacAddr, Wireguard, WireguardPeer};
@@ -12,14 +13,14 @@ use super::{Peers, UPLINK_SUBNET};
 use crate::local::LocalNode;
 
 /// The node that each station is on that is elsewhere, by VNI and MAC.
-pub(super) type Stations = BTreeMap<u32, BTreeMap<MacAddr, NodeId>>;
+pub(super) type Elsewhere = BTreeMap<u32, OrdMap<MacAddr, NodeId>>;
 
 /// What carries these networks; `None` if there are none.
 pub(super) fn tunnels(
     state: &ClusterState,
     peers: &Peers,
     local: &LocalNode,
-    stations: &Stations,
+    stations: &Elsewhere,
 ) -> Option<Tunnels> {
     if stations.is_empty() {
         return None;
@@ -34,7 +35,7 @@ pub(super) fn tunnels(
         let endpoints = endpoints.into_iter().collect();
         Some(Peer { id: *id, key, address: address(state, *id), endpoints })
     };
-    let nodes: BTreeSet<_> = stations.values().flat_map(BTreeMap::values).collect();
+    let nodes: BTreeSet<_> = stations.values().flat_map(OrdMap::values).collect();
     let mut known: Vec<_> = nodes.into_iter().filter_map(peer).collect();
     // whoever says later that a key is his is looked for later
     known.sort_by_key(|peer| state.nodes.get(&peer.id).map(|node| node.admitted));

@@ -6,61 +6,38 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use dns::{SandboxView, Upstreams, Zone, Zones};
-use gossip::{ClusterState, Endpoint, NodeId};
+use gossip::{ClusterState, Endpoint, Network, NetworkId};
+use imbl::OrdMap;
 
 use super::services::{self, Balanced};
-use super::unreachable::Unreachable;
-use super::{Placed, Site, by_sandbox, srv, uplink};
+use super::site::{Placed, Site, by_sandbox};
+use super::{Inputs, srv, uplink};
 use crate::addresses::addresses_of;
 use crate::local::LocalNode;
 
-/// Zones by network id, and what each sandbox on this host sees of them.
-pub(super) fn zones(
-    state: &ClusterState,
-    local: &LocalNode,
-    unreachable: &Unreachable,
-    placed: &[Placed<'_>],
-    sites: &[Site<'_>],
+/// The zones of some networks, of the names of their endpoints.
+pub(super) fn with_services<'a>(
+    Inputs { state, local, .. }: &Inputs,
+    of_endpoints: impl Iterator<Item = (NetworkId, &'a Zone)>,
     balanced: &Balanced,
 ) -> Zones {
-    let here: Vec<_> = sites.iter().filter(|site| site.need.endpoint).collect();
-    Zones {
-        sandboxes: sandboxes(state, local, placed, sites),
-        upstreams: Upstreams { servers: local.dns_upstreams.clone() },
-        ..named(state, local, unreachable, here, balanced)
-    }
-}
-
-/// The names of these networks alone.
-pub(super) fn named<'a, 's: 'a>(
-    state: &ClusterState,
-    local: &LocalNode,
-    unreachable: &Unreachable,
-    sites: impl IntoIterator<Item = &'a Site<'s>>,
-    balanced: &Balanced,
-) -> Zones {
-    let zone = |site: &Site<'_>| {
-        let mut zone = zone(state, local.id, unreachable, site);
-        if let Some(services) = balanced.get(&site.network.id) {
-            services::name(state, site.network.id, services, &mut zone);
-            srv::serve(state, site.network.id, services, &mut zone);
+    let zone = |(network, zone): (NetworkId, &Zone)| {
+        let mut zone = zone.clone();
+        if let Some(services) = balanced.get(&network) {
+            services::name(state, network, services, &mut zone);
+            srv::serve(state, network, services, &mut zone);
         }
-        (site.network.id.to_string(), zone)
+        (network.to_string(), zone)
     };
-    Zones {
-        networks: sites.into_iter().map(zone).collect(),
-        ttl: local.dns_ttl,
-        ..Zones::default()
-    }
+    Zones { networks: of_endpoints.map(zone).collect(), ttl: local.dns_ttl, ..Zones::default() }
 }
 
 /// Endpoint names belong to whoever holds them; aliases are shared, and give way to names. What another host may not name is not
 /// heard here. A name whose host is out of reach leads nowhere, and stays known: nobody else is asked for it.
-fn zone(state: &ClusterState, own: NodeId, unreachable: &Unreachable, site: &Site<'_>) -> Zone {
-    let network = site.network;
-    let endpoints = &site.endpoints;
+pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) -> Zone {
+    let Inputs { state, unreachable, local, .. } = inputs;
     let may_name = |endpoint: &Endpoint, name: &str| {
-        endpoint.node == own || state.may_name(endpoint.node, name)
+        endpoint.node == local.id || state.may_name(endpoint.node, name)
     };
     let in_reach = |endpoint: &Endpoint| -> Vec<IpAddr> {
         let is_out = unreachable.has(endpoint);
@@ -100,15 +77,16 @@ fn zone(state: &ClusterState, own: NodeId, unreachable: &Unreachable, site: &Sit
         None => network.settings.name.to_lowercase(),
         Some(_) => network.id.to_string(),
     };
-    Zone { name, names, pointers: pointers.into_iter().collect(), services: BTreeMap::new() }
+    Zone { name, names: names.into(), pointers: pointers.into(), services: OrdMap::new() }
 }
 
-fn sandboxes(
+/// What the sandboxes of these endpoints see.
+pub(super) fn sandboxes(
     state: &ClusterState,
     local: &LocalNode,
     placed: &[Placed<'_>],
     sites: &[Site<'_>],
-) -> BTreeMap<String, Arc<SandboxView>> {
+) -> OrdMap<String, Arc<SandboxView>> {
     let view = |(on, servers): &(Vec<usize>, &[IpAddr])| {
         let networks = || on.iter().map(|at| sites[*at].network);
         let mut ways_out = networks().filter_map(|network| {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use dns::Zones;
 use dns::server::DomainSettings;
+use imbl::OrdMap;
 use overlay::kernel::netns::NetnsError;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::socket_peercred;
@@ -47,13 +48,13 @@ pub struct KeeperIntent {
     /// What this host is answered, if it is.
     pub host: Option<Arc<HostNames>>,
     /// Where the namespace of each sandbox is mounted that has a name server.
-    pub sandboxes: Arc<BTreeMap<String, PathBuf>>,
+    pub sandboxes: OrdMap<String, PathBuf>,
     /// Where the namespace of each network is mounted, by VNI.
     pub networks: BTreeMap<u32, PathBuf>,
     /// The encrypted networks, if there are any.
     pub tunnels: Option<Tunnels>,
     /// What each endpoint of this host lives as long as.
-    pub lives: Arc<BTreeMap<EndpointId, Life>>,
+    pub lives: OrdMap<EndpointId, Life>,
     /// The ports of the host that nobody else may listen on.
     pub ports: BTreeSet<HostPort>,
     /// Further ones, which container engines hold themselves: they are none of the keeper's business.
@@ -76,8 +77,8 @@ pub struct HostNames {
 pub struct KeeperStatus {
     /// Whether it answers, in our version of the protocol.
     pub connected: bool,
-    /// The sandboxes that it serves.
-    pub serving: BTreeSet<String>,
+    /// The sandboxes that it serves, each with its namespace.
+    pub serving: OrdMap<String, FileId>,
     /// Why this host is not answered, if it should be.
     pub host_refused: Option<String>,
     /// The ports that it holds.
@@ -332,7 +333,7 @@ impl Client {
             told: None,
             look_at: Instant::now(),
             carried: None,
-            serving,
+            serving: serving.into(),
             ports: Ports::held(hello.holding),
             host: None,
         };
@@ -351,7 +352,7 @@ impl Client {
             };
             self.publish(KeeperStatus {
                 connected: true,
-                serving: held.serving.keys().cloned().collect(),
+                serving: held.serving.clone(),
                 host_refused: held.host.clone(),
                 held: held.ports.held.clone(),
                 refused: held.ports.refused.clone(),

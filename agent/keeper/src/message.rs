@@ -6,7 +6,9 @@ use std::path::PathBuf;
 
 use dns::ZonesChange;
 use dns::server::DomainSettings;
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+use words::Diff;
 use words::EndpointId;
 
 use super::ended::Life;
@@ -82,11 +84,11 @@ pub(crate) struct LivesChange {
 impl LivesChange {
     /// What leads from one state to the next; from none if nothing is known of it.
     pub(crate) fn between(
-        old: Option<&BTreeMap<EndpointId, Life>>,
-        new: &BTreeMap<EndpointId, Life>,
+        old: Option<&OrdMap<EndpointId, Life>>,
+        new: &OrdMap<EndpointId, Life>,
     ) -> Self {
         let mut change = Self { whole: old.is_none(), ..Self::default() };
-        for (id, [_, life]) in words::changed(old.unwrap_or(&BTreeMap::new()), new) {
+        for (id, [_, life]) in old.unwrap_or(&OrdMap::new()).changed(new) {
             match life {
                 Some(life) => change.new.extend([(*id, life.clone())]),
                 None => change.gone.extend([*id]),

@@ -73,8 +73,11 @@ impl Process {
         Ok(())
     }
 
-    /// A descriptor of this very process, not of a later one with its pid.
-    fn open(&self) -> io::Result<Option<OwnedFd>> {
+    /// A descriptor of this very process, not of a later one with its pid; `None` if it has ended.
+    ///
+    /// # Errors
+    /// The kernel refuses a pidfd.
+    pub fn open(&self) -> io::Result<Option<OwnedFd>> {
         Ok(open(self.pid)?.filter(|_| self.is_alive()))
     }
 }

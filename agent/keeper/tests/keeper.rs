@@ -199,7 +199,7 @@ impl Agent {
     }
 
     async fn serves(&mut self, sandboxes: &[&str]) {
-        self.until(|status| status.connected && status.serving.iter().eq(sandboxes)).await;
+        self.until(|status| status.connected && status.serving.keys().eq(sandboxes)).await;
     }
 
     async fn die(self) {
@@ -215,20 +215,13 @@ fn intent(host: u8, sandboxes: &[(&str, &Namespace)]) -> KeeperIntent {
     let view = SandboxView { networks: vec!["n".into()], ..SandboxView::default() };
     let zones = Zones {
         networks: [("n".into(), zone)].into(),
-        sandboxes: sandboxes
-            .iter()
-            .map(|(name, _)| (name.to_string(), view.clone().into()))
-            .collect(),
+        sandboxes: sandboxes.iter().map(|(name, _)| (name.to_string(), view.clone())).collect(),
         ttl: 5,
         ..Zones::default()
     };
     let at = |(name, namespace): &(&str, &Namespace)| (name.to_string(), namespace.path());
     let sandboxes = sandboxes.iter().map(at).collect();
-    KeeperIntent {
-        zones: Arc::new(zones),
-        sandboxes: Arc::new(sandboxes),
-        ..KeeperIntent::default()
-    }
+    KeeperIntent { zones: Arc::new(zones), sandboxes, ..KeeperIntent::default() }
 }
 
 fn web(host: u8) -> IpAddr {

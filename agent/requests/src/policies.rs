@@ -6,7 +6,7 @@ use api::error::Failure;
 use api::types::{Policy, PolicyRequest, PolicyTest, PolicyVerdict};
 use desired::names_of;
 use desired::rules::{self, By, Rule, Rules, Verdict, members};
-use gossip::service::{Backend, Selection, Service};
+use gossip::service::{Backend, Service};
 use gossip::{ClusterState, Network, NetworkId, Party, PolicyBody, PolicyId};
 
 use crate::names;
@@ -149,9 +149,8 @@ pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
 pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict, Failure> {
     let (from, to) = (party(&request.from)?, party(&request.to)?);
     let network = network_of(state, request.network.as_deref(), &from, &to)?;
-    let selection = Selection::new(state);
     let mut ends = [&from, &to].into_iter().map(|party| {
-        let members = members(state, &selection, network, party);
+        let members = members(state, network, party);
         if members.is_empty() { Err(nobody(party, Some(network))) } else { Ok(members) }
     });
     let (Some(clients), Some(servers)) = (ends.next(), ends.next()) else { unreachable!("two") };
@@ -159,7 +158,7 @@ pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict,
     let verdict = |allowed, reason| {
         Ok(PolicyVerdict { network: network.settings.name.clone(), allowed, reason })
     };
-    let rules = Rules::of(state, &selection, network);
+    let rules = Rules::of(state, network);
     let at = request.port.map_or_else(String::new, |port| format!(" at {port}"));
     let pairs = clients.iter().flat_map(|c| servers.iter().map(move |s| (*c, *s)));
     let mut by = None;
@@ -218,8 +217,7 @@ fn network_of<'a>(
     if let Some(name) = named {
         return names::find_network(state, name);
     }
-    let selection = Selection::new(state);
-    let has = |network: &Network, party| !members(state, &selection, network, party).is_empty();
+    let has = |network: &Network, party| !members(state, network, party).is_empty();
     let overlays = || state.networks.values().filter(|network| !network.body.is_physical());
     let mut networks: Vec<_> = overlays().filter(|n| has(n, from)).collect();
     if networks.is_empty() {

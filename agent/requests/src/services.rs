@@ -9,7 +9,7 @@ use desired::Unreachable;
 use desired::addresses::{ClaimState, Rings, addresses_of, claim_states, vips_on};
 use gossip::service::{
     Backend as Selected, External, Health, HealthGate, Ineligible, PublishMode, PublishedPort,
-    Selection, Service as Known,
+    Service as Known,
 };
 use gossip::{ClusterState, EndpointId, NetworkId, NodeId, ServiceId};
 
@@ -71,7 +71,6 @@ fn outside(external: &External, address: Option<IpAddr>, wrong: Option<&str>) ->
 struct View<'a> {
     state: &'a ClusterState,
     unreachable: &'a Unreachable,
-    selection: Selection<'a>,
     claims: BTreeMap<EndpointId, ClaimState>,
     vips: BTreeMap<(NetworkId, ServiceId, IpAddr), ClaimState>,
     /// Ports that are published where backends run, and that other services hold on some of those nodes, by service and index.
@@ -86,14 +85,13 @@ impl<'a> View<'a> {
             on.map(|((service, vip), standing)| ((network.id, service, vip), standing))
         });
         let vips = vips.collect();
-        let selection = Selection::new(state);
         let claims = claim_states(state);
-        let held_on = held_on(state, &selection);
-        Self { state, unreachable, selection, claims, vips, held_on }
+        let held_on = held_on(state);
+        Self { state, unreachable, claims, vips, held_on }
     }
 
     fn backends(&self, service: &Known) -> Vec<Backend> {
-        let selected = self.selection.of(service);
+        let selected = self.state.backends_of(service);
         let mut backends: Vec<_> =
             selected.iter().map(|selected| self.backend(service, selected)).collect();
         backends.extend(
@@ -246,21 +244,18 @@ impl<'a> View<'a> {
 }
 
 /// Who holds, on which nodes, what services want to publish where their backends run.
-fn held_on(
-    state: &ClusterState,
-    selection: &Selection<'_>,
-) -> BTreeMap<(ServiceId, usize), BTreeMap<ServiceId, Vec<NodeId>>> {
+fn held_on(state: &ClusterState) -> BTreeMap<(ServiceId, usize), BTreeMap<ServiceId, Vec<NodeId>>> {
     let on_hosts = |s: &&Known| s.body.spec.ports.iter().any(|p| p.mode == PublishMode::Host);
     let mut services_on: BTreeMap<NodeId, BTreeSet<ServiceId>> = BTreeMap::new();
     for service in state.services.values().filter(on_hosts) {
-        for backend in selection.of(service) {
+        for backend in state.backends_of(service) {
             services_on.entry(backend.endpoint.node).or_default().insert(service.id);
         }
     }
     let nodes = services_on.into_iter().filter(|(_, services)| services.len() > 1);
     let mut held: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
     for (node, _) in nodes {
-        for on in state.published_on(selection, node) {
+        for on in state.published_on(node) {
             let mut ports = on.service.body.spec.ports.iter();
             let index = ports.position(|port| std::ptr::eq(port, on.port));
             let Some((index, holder)) = index.zip(on.conflict) else { continue };

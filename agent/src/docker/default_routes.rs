@@ -52,9 +52,8 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
     let noted = agent.local.update(|kept| {
         for (id, (ifname, is_default, elsewhere)) in changed {
             // what ended meanwhile stays ended
-            if let Some(place) = kept.endpoints.get_mut(&id) {
-                (place.ifname, place.default_route) = (ifname, is_default);
-            }
+            kept.endpoints
+                .change(id, |place| (place.ifname, place.default_route) = (ifname, is_default));
             if let Some(engine) = kept.engines.get_mut(&id) {
                 engine.elsewhere = elsewhere;
             }

@@ -240,9 +240,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         Failure::bad_request("bad_request", message)
     })?;
     let placed = agent.local.update(|kept| {
-        if let Some(place) = kept.endpoints.get_mut(&id) {
-            place.sandbox = name.clone();
-        }
+        kept.endpoints.change(id, |place| place.sandbox = name.clone());
         let daemon = kept.engines.get(&id).and_then(|engine| engine.daemon);
         let key = request.sandbox_key.clone();
         kept.engines.insert(id, EngineEndpoint { key, daemon, ..EngineEndpoint::default() });

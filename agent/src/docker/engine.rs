@@ -46,7 +46,9 @@ pub(crate) async fn run(
         let is_mounted = engine.mounted && place.is_some_and(|place| open(&place.sandbox));
         if !is_mounted && !engine.key.is_empty() {
             let update = agent.local.update(|kept| {
-                kept.engines.entry(*id).and_modify(|engine| engine.mounted = false);
+                if let Some(engine) = kept.engines.get_mut(id) {
+                    engine.mounted = false;
+                }
             });
             update?;
             tokio::spawn(sandbox::mount_when_there(agent.clone(), *id));

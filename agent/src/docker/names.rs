@@ -134,7 +134,7 @@ mod tests {
 
         let all = [web, container(foreign, "other", &[])];
         assert_eq!(drafts(&cluster.state, node, &all).len(), 1);
-        cluster.state.endpoints.get_mut(&id).expect("made before").body = body.into();
+        cluster.edit(id).body = body.into();
         assert!(drafts(&cluster.state, node, &all).is_empty());
     }
 

@@ -8,7 +8,7 @@ use api::error::Failure;
 use api::names::check_name;
 use api::types::AttachRequest;
 use desired::macs;
-use gossip::{ClusterState, EndpointId, MacAddr, Network, NodeId};
+use gossip::{ClusterState, EndpointId, MacAddr, Network, NodeId, Tag};
 use keeper::process::Process;
 use loadbalancer::PLACEHOLDER_MAC;
 use requests::names::place;
@@ -133,7 +133,7 @@ pub(crate) fn wanted_mac(
         return Err(Failure::conflict("mac_reserved", message)
             .hint("begin with another byte, as in 02:00:5e:10:00:01"));
     }
-    match state.endpoints.on(network.id).find(|endpoint| endpoint.body.mac.0 == mac) {
+    match state.endpoints.with(Tag::Mac(network.id, MacAddr(mac))).next() {
         None => Ok(MacAddr(mac)),
         Some(owner) => {
             let message = format!("{text} is the MAC of {}", place(owner, state));
@@ -155,7 +155,7 @@ pub(super) fn check_network(
     }
     let Some(name) = name else { return Ok(None) };
     let has_name = |e: &&gossip::Endpoint| e.body.name.as_deref() == Some(name);
-    let named = || state.endpoints.on(network.id).filter(has_name);
+    let named = || state.endpoints.with(Tag::Name(network.id, name)).filter(has_name);
     match named().find(|endpoint| !is_lost(endpoint.node)) {
         None => Ok(named().find(|endpoint| endpoint.conflict.is_none()).map(|e| e.body.id)),
         Some(other) => Err(Failure::conflict(

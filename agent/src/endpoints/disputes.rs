@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gossip::{
-    Body as _, ClusterState, Endpoint, EndpointId, Hash, Hlc, NameHolders, NetworkId, NodeId,
+    Body as _, ClusterState, Endpoint, EndpointId, Hash, Hlc, NameHolders, NetworkId, NodeId, Tag,
 };
 use requests::names::{full_name, place};
 use tracing::{info, warn};
@@ -64,7 +64,7 @@ fn outlived(
     state: &ClusterState,
     lost_since: impl Fn(NodeId) -> Option<Hlc>,
 ) -> BTreeSet<EndpointId> {
-    let disputed = state.endpoints.values().filter_map(|endpoint| {
+    let disputed = state.endpoints.with(Tag::Disputed).filter_map(|endpoint| {
         let holder = state.endpoints.get(&endpoint.conflict?)?;
         Some((endpoint, holder))
     });
@@ -93,7 +93,7 @@ impl Disputes {
     /// Looks at the next view. Returns the endpoints that were first to hold their names, and do not now.
     fn look(&mut self, state: &Arc<ClusterState>) -> BTreeSet<EndpointId> {
         let mut disputed: BTreeMap<Name, (EndpointId, BTreeSet<EndpointId>)> = BTreeMap::new();
-        for loser in state.endpoints.values().filter(|e| e.replaced_for.is_empty()) {
+        for loser in state.endpoints.with(Tag::Disputed).filter(|e| e.replaced_for.is_empty()) {
             let (Some(holder), Some(name)) = (loser.conflict, name_of(loser)) else { continue };
             let (_, claimants) = disputed.entry(name).or_insert((holder, [holder].into()));
             claimants.insert(loser.body.id);
@@ -137,13 +137,13 @@ fn verdict(
     };
     let robbed: Vec<_> = of(robbed).into_iter().filter(|e| !is_said(e)).collect();
     let outlived: Vec<_> = of(outlived).into_iter().filter(|e| !is_replaced(e)).collect();
-    let replaced = || state.endpoints.values().filter(is_replaced);
+    let replaced = || state.endpoints.with(Tag::Disputed).filter(is_replaced);
     let is_back = |e: &&Endpoint| e.conflict.is_none() && lost_since(e.node).is_none();
     if robbed.is_empty() && outlived.is_empty() && !replaced().any(|e| is_back(&e)) {
         return None;
     }
     let robbers: BTreeSet<_> = robbed.iter().filter_map(|endpoint| endpoint.conflict).collect();
-    let said = || state.endpoints.values().filter(is_said);
+    let said = || state.endpoints.with(Tag::Disputed).filter(is_said);
     let stays = said().filter(|e| e.conflict.is_none() && !robbers.contains(&e.body.id));
     let holders = NameHolders {
         claims: shared_out(stays.chain(robbed)),
@@ -195,7 +195,7 @@ mod tests {
         let mut disputes = Disputes::new(Arc::new(cluster.state.clone()));
         let later = cluster.endpoint(2, app, "db", "10.0.0.3");
         let conflict = |cluster: &mut Cluster, loser, holder| {
-            cluster.state.endpoints.get_mut(&loser).expect("made before").conflict = holder;
+            cluster.edit(loser).conflict = holder;
         };
         conflict(&mut cluster, later, Some(victim));
         assert!(disputes.look(&Arc::new(cluster.state.clone())).is_empty(), "it waits");
@@ -212,7 +212,7 @@ mod tests {
 
         // it has its name back, and the other one never had it first
         let said = [cluster.node(0)].into();
-        cluster.state.endpoints.get_mut(&victim).expect("made before").first_for = said;
+        cluster.edit(victim).first_for = said;
         assert_eq!(verdict_of(&cluster.state, cluster.node(0), &robbed), None);
         conflict(&mut cluster, later, Some(victim));
         conflict(&mut cluster, victim, None);
@@ -226,8 +226,8 @@ mod tests {
         let thief = cluster.endpoint(2, app, "db", "10.0.0.3");
         let manager = cluster.node(0);
         // it had made the manager vouch for it while nobody else had the name
-        cluster.state.endpoints.get_mut(&thief).expect("made").first_for = [manager].into();
-        cluster.state.endpoints.get_mut(&victim).expect("made").conflict = Some(thief);
+        cluster.edit(thief).first_for = [manager].into();
+        cluster.edit(victim).conflict = Some(thief);
         let holders = verdict_of(&cluster.state, manager, &[victim].into()).expect("a manager");
         let claim = cluster.state.endpoints[&victim].body.name_claim().expect("it has a name");
         assert_eq!(holders.claims, [claim].into());
@@ -252,7 +252,8 @@ mod tests {
         assert_eq!(holders.claims.len(), NameHolders::MAX);
 
         // what does not fit is not said again and again
-        for endpoint in cluster.state.endpoints.values_mut() {
+        for id in cluster.state.endpoints.clone().keys() {
+            let mut endpoint = cluster.edit(*id);
             let is_said = holders.claims.contains(&endpoint.body.name_claim().expect("a name"));
             endpoint.first_for = is_said.then_some(manager).into_iter().collect();
         }
@@ -269,7 +270,7 @@ mod tests {
         let old = cluster.endpoint(1, app, "db", "10.0.0.2");
         let new = cluster.endpoint(2, app, "db", "10.0.0.3");
         let (manager, dead) = (cluster.node(0), cluster.node(1));
-        cluster.state.endpoints.get_mut(&new).expect("made").conflict = Some(old);
+        cluster.edit(new).conflict = Some(old);
         let claimed = cluster.state.endpoints[&new].claimed.0;
         let lost_at = |at| move |node| (node == dead).then_some(at);
         let nobody = BTreeSet::new();
@@ -284,14 +285,15 @@ mod tests {
 
         // the view has it so; then the host is back, and has not been robbed
         let mut disputes = Disputes::new(Arc::new(cluster.state.clone()));
-        cluster.state.endpoints.get_mut(&new).expect("made").conflict = None;
-        let replaced = cluster.state.endpoints.get_mut(&old).expect("made");
+        cluster.edit(new).conflict = None;
+        let mut replaced = cluster.edit(old);
         (replaced.conflict, replaced.replaced_for) = (Some(new), [manager].into());
+        drop(replaced);
         assert_eq!(disputes.look(&Arc::new(cluster.state.clone())), nobody);
         assert_eq!(verdict_of(&cluster.state, manager, &nobody), None);
 
         // the new one ends: who has the name again is not to lose it to the next
-        cluster.state.endpoints.get_mut(&old).expect("made").conflict = None;
+        cluster.edit(old).conflict = None;
         assert_eq!(verdict(&cluster.state, manager, &nobody, &nobody, lost), None, "still dead");
         let said = verdict_of(&cluster.state, manager, &nobody).expect("news");
         assert_eq!(said, NameHolders::default());

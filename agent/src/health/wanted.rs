@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use desired::local::Kept;
-use gossip::service::{Backend, HealthCheck, HealthGate, Ineligible, Selection};
+use gossip::service::{Backend, HealthCheck, HealthGate, Ineligible};
 use gossip::{ClusterState, EndpointId, NodeId};
 
 use super::command::Inside;
@@ -59,14 +59,12 @@ pub(super) fn wanted(
 /// Each endpoint with each check of a service that selects it, allows its node and may check it there, and whether that service
 /// sends flows to it; in order of service.
 fn checked(state: &ClusterState) -> impl Iterator<Item = (EndpointId, &HealthCheck, bool)> {
-    let mut selection = None;
     let checked = state.services.values().filter_map(|service| match &service.body.spec.health {
         HealthGate::Check(check) => Some((service, check)),
         HealthGate::Engine | HealthGate::Disabled => None,
     });
     checked.flat_map(move |(service, check)| {
-        let selection = selection.get_or_insert_with(|| Selection::new(state));
-        let backends = selection.of(service).into_iter();
+        let backends = state.backends_of(service).into_iter();
         let allowed = backends.filter(|b| b.ineligible != Some(Ineligible::NodeNotAllowed));
         let allowed = allowed.filter(|b| service.may_check(b.endpoint.node));
         let checked = |b: Backend<'_>| (b.endpoint.body.id, check, b.ineligible.is_none());
@@ -131,7 +129,8 @@ mod tests {
         serve(&mut cluster, 3, network, &["web"], Some(80));
         serve(&mut cluster, 4, network, &["web", "plain"], None);
         let places = [(web, local("a")), (six, local("b")), (far, local("c")), (plain, local("d"))];
-        let mut kept = Kept { endpoints: places.into(), ..Kept::default() };
+        let mut kept =
+            Kept { endpoints: imbl::OrdMap::from_iter(places).into(), ..Kept::default() };
         kept.engines.insert(six, EngineEndpoint::default());
 
         let found = wanted(&cluster.state, cluster.node(0), &kept, at);
@@ -152,7 +151,8 @@ mod tests {
         let network = cluster.network(0, "front", "10.1.0.0/24");
         let web = cluster.endpoint(0, network, "web", "10.1.0.5");
         serve(&mut cluster, 1, network, &["web"], Some(80));
-        let kept = Kept { endpoints: [(web, local("a"))].into(), ..Kept::default() };
+        let kept =
+            Kept { endpoints: imbl::OrdMap::unit(web, local("a")).into(), ..Kept::default() };
         let node = cluster.node(0);
         cluster.state.drained.insert(node);
         assert_eq!(wanted(&cluster.state, node, &kept, at).len(), 1);
@@ -169,7 +169,8 @@ mod tests {
         let network = cluster.network(0, "front", "10.1.0.0/24");
         let web = cluster.endpoint(0, network, "web", "10.1.0.5");
         serve(&mut cluster, 1, network, &["web"], Some(80));
-        let kept = Kept { endpoints: [(web, local("a"))].into(), ..Kept::default() };
+        let kept =
+            Kept { endpoints: imbl::OrdMap::unit(web, local("a")).into(), ..Kept::default() };
         let (node, worker) = (cluster.node(0), cluster.node(2));
         let wants = |cluster: &Cluster| wanted(&cluster.state, node, &kept, at).len();
         for (by, by_manager, expected) in

@@ -9,7 +9,6 @@ use api::error::{Chain, Failure};
 use api::types::{Flow, Flows};
 use desired::addresses::addresses_of;
 use desired::names_of;
-use gossip::service::Selection;
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId};
 use overlay::kernel::Kernel;
 use overlay::policies::{REFUSED, SEEN};
@@ -132,10 +131,9 @@ struct Names(BTreeMap<(NetworkId, IpAddr), String>);
 
 impl Names {
     fn new(state: &ClusterState) -> Self {
-        let selection = Selection::new(state);
         let mut serve: BTreeMap<EndpointId, String> = BTreeMap::new();
         for service in state.services.values() {
-            for backend in selection.of(service) {
+            for backend in state.backends_of(service) {
                 let network = backend.endpoint.body.network;
                 let name = names_of(service, network).into_iter().next();
                 serve.extend(name.map(|name| (backend.endpoint.body.id, name)));

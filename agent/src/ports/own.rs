@@ -14,7 +14,7 @@ use api::error::Failure;
 use api::types::{PortRequest, Published};
 use desired::host_ports;
 use desired::ports::{NodePort, Publisher, published_on};
-use gossip::service::{Protocol, PublishMode, PublishedPort, Selection, check_ports};
+use gossip::service::{Protocol, PublishMode, PublishedPort, check_ports};
 use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId};
 use keeper::in_use::{self, PortInUse};
 use keeper::ports::{HostPort, NotHeld};
@@ -172,8 +172,7 @@ impl Other<'_> {
 
 /// All that a node publishes, as a new endpoint on `network` finds it. What another endpoint leaves to a service is the service's.
 fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<Other<'a>> {
-    let selection = Selection::new(state);
-    let ports = published_on(state, &selection, node, state.endpoints.keys()).into_iter();
+    let ports = published_on(state, node, |_| true).into_iter();
     let other = |on: NodePort<'a>| {
         let (by, is_shared) = match on.publisher {
             Publisher::Service(id) => {

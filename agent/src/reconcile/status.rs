@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use api::error::{Chain, told};
 use desired::Desired;
 use gossip::EndpointId;
+use imbl::OrdMap;
 use overlay::kernel::StepError;
 use overlay::plan::{Object, Step};
 use overlay::{LocalEndpoint, MacAddr, NetnsKey, port_mac, uplink_name};
@@ -28,9 +29,9 @@ pub struct ReconcileStatus {
     /// Sandboxes that are left alone for a while, and what went wrong there.
     pub troubled: BTreeMap<String, Vec<String>>,
     /// This node's endpoints that stand in the kernel.
-    pub standing: BTreeSet<EndpointId>,
+    pub standing: Standing,
     /// Endpoints on this node's networks that are left out, and why.
-    pub left_out: BTreeMap<EndpointId, String>,
+    pub left_out: OrdMap<EndpointId, String>,
 }
 
 impl Default for ReconcileStatus {
@@ -43,8 +44,8 @@ impl Default for ReconcileStatus {
             since: Instant::now(),
             failed: Vec::new(),
             troubled: BTreeMap::new(),
-            standing: BTreeSet::new(),
-            left_out: BTreeMap::new(),
+            standing: Standing::default(),
+            left_out: OrdMap::new(),
         }
     }
 }
@@ -194,7 +195,7 @@ impl ReconcileStatus {
             since: if same { self.since } else { Instant::now() },
             failed: said(failed),
             troubled: troubled.iter().map(|(name, what)| (name.clone(), said(what))).collect(),
-            standing: standing(desired, failed.iter().chain(troubled.values().flatten())),
+            standing: Standing::new(desired, failed.iter().chain(troubled.values().flatten())),
             left_out: desired.left_out.clone(),
         }
     }
@@ -203,23 +204,34 @@ impl ReconcileStatus {
 /// So many failures are told one by one.
 const SAID: usize = 20;
 
-fn standing<'a>(
-    desired: &Desired,
-    failed: impl Iterator<Item = &'a Failed>,
-) -> BTreeSet<EndpointId> {
-    let reached: Vec<_> =
-        failed.filter(|failed| !failed.undone).map(|failed| failed.at.reach(desired)).collect();
-    let mut standing = BTreeSet::new();
-    let networks = desired.intent.networks.iter().map(|(vni, of)| (*vni, &of.endpoints));
-    let physical = desired.intent.physical.iter().map(|(number, of)| (*number, &of.endpoints));
-    for (vni, endpoints) in networks.chain(physical) {
-        for (id, endpoint) in endpoints {
-            if !reached.iter().any(|reach| reach.covers(vni, endpoint)) {
-                standing.extend(id.parse::<EndpointId>());
-            }
-        }
+/// The endpoints that a pass wanted, but for those that a failure reaches.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Standing {
+    /// With the VNI of their network.
+    wanted: Vec<(u32, OrdMap<String, LocalEndpoint>)>,
+    reached: Vec<Reach>,
+}
+
+impl Standing {
+    fn new<'a>(desired: &Desired, failed: impl Iterator<Item = &'a Failed>) -> Self {
+        let reached = failed.filter(|failed| !failed.undone).map(|failed| failed.at.reach(desired));
+        let networks = desired.intent.networks.iter().map(|(vni, of)| (*vni, of.endpoints.clone()));
+        let physical = desired.intent.physical.iter().map(|(vni, of)| (*vni, of.endpoints.clone()));
+        Self { wanted: networks.chain(physical).collect(), reached: reached.collect() }
     }
-    standing
+
+    /// Whether one of them stands.
+    pub fn contains(&self, id: &EndpointId) -> bool {
+        let key = id.to_string();
+        let mut wanted = self.wanted.iter().filter_map(|(vni, all)| Some((*vni, all.get(&key)?)));
+        wanted.any(|(vni, endpoint)| !self.reached.iter().any(|reach| reach.covers(vni, endpoint)))
+    }
+
+    #[cfg(test)]
+    pub(super) fn all(&self) -> BTreeSet<EndpointId> {
+        let ids = self.wanted.iter().flat_map(|(_, all)| all.keys()).flat_map(|key| key.parse());
+        ids.filter(|id| self.contains(id)).collect()
+    }
 }
 
 #[cfg(test)]
@@ -229,7 +241,7 @@ mod tests {
     use super::*;
     use desired::local::{self, Kept, LocalNode};
     use desired::testing::Cluster;
-    use desired::{self, Unreachable};
+    use desired::{self};
 
     /// Two networks with one endpoint each on this host.
     fn scene() -> (Desired, [EndpointId; 2], [u32; 2]) {
@@ -247,17 +259,13 @@ mod tests {
         };
         let local = LocalNode {
             kept: Arc::new(Kept {
-                endpoints: ends.iter().map(|id| (*id, place(id))).collect(),
+                endpoints: ends.iter().map(|id| (*id, place(id))).collect::<OrdMap<_, _>>().into(),
                 ..Kept::default()
             }),
             ..cluster.local_node()
         };
         let vnis = networks.map(|id| cluster.state.networks[&id].body.vni);
-        (
-            desired::compute(&cluster.state, &BTreeMap::new(), &Unreachable::default(), &local),
-            ends,
-            vnis,
-        )
+        (desired::Memory::default().compute(&cluster.inputs(local)), ends, vnis)
     }
 
     fn failed(ns: NetnsKey, link: Option<&str>) -> Failed {
@@ -269,10 +277,10 @@ mod tests {
     fn an_endpoint_stands_unless_something_it_rests_on_failed() {
         let (desired, [a, b], [vni_a, vni_b]) = scene();
         let standing = |failed: Failed| {
-            ReconcileStatus::default().after(&desired, &[failed], &BTreeMap::new()).standing
+            ReconcileStatus::default().after(&desired, &[failed], &BTreeMap::new()).standing.all()
         };
         assert_eq!(
-            ReconcileStatus::default().after(&desired, &[], &BTreeMap::new()).standing,
+            ReconcileStatus::default().after(&desired, &[], &BTreeMap::new()).standing.all(),
             BTreeSet::from([a, b])
         );
         assert_eq!(standing(failed(NetnsKey::Network(vni_a), None)), BTreeSet::from([b]));
@@ -296,7 +304,7 @@ mod tests {
         network.endpoints.insert(id.to_string(), other);
         let failed = failed(NetnsKey::Network(vni), Some(&port));
         let troubled = BTreeMap::from([("other".to_owned(), vec![failed.clone()])]);
-        let standing = ReconcileStatus::default().after(&desired, &[], &troubled).standing;
+        let standing = ReconcileStatus::default().after(&desired, &[], &troubled).standing.all();
         assert!(standing.contains(&a) && !standing.contains(&id));
         assert_eq!(failed.sandbox(&desired).as_deref(), Some("other"));
     }

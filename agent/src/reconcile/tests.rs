@@ -229,8 +229,10 @@ async fn an_endpoint_comes_is_repaired_and_goes() {
     drop(inside);
 
     host.detach(id);
-    host.reports("the endpoint is gone", |status| status.in_sync && status.standing.is_empty())
-        .await;
+    host.reports("the endpoint is gone", |status| {
+        status.in_sync && status.standing.all().is_empty()
+    })
+    .await;
     eventually("its interface is gone", || try_sh(&web, "ip link show eth0").is_err()).await;
     let left = host.kernel.mounts().list().expect("a list");
     assert!(!left.iter().any(|key| matches!(key, NetnsKey::Network(_))), "{left:?}");
@@ -264,7 +266,7 @@ async fn who_undoes_everything_in_a_sandbox_is_left_alone_and_holds_up_nobody() 
     let (web, evil) = (host.sandbox("web"), host.sandbox("evil"));
     let stands = host.attach("web", "10.128.0.2");
     host.attach("evil", "10.128.0.3");
-    host.reports("both stand", |status| status.standing.len() == 2).await;
+    host.reports("both stand", |status| status.standing.all().len() == 2).await;
     let over = CancellationToken::new();
     let undoing = tokio::task::spawn_blocking({
         let over = over.clone();

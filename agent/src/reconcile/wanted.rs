@@ -4,56 +4,17 @@ use std::fmt;
 use std::sync::Arc;
 
 use desired::local::LocalNode;
-use desired::{Desired, Peers, Unreachable};
+use desired::{Desired, Inputs, Memory, Peers, Unreachable};
 use gossip::{ClusterState, Member, Members, NodeId};
 use tokio::sync::watch;
 
 /// What this host should carry, as it follows from all that was known at one moment.
 #[derive(Debug)]
 pub struct Wanted {
-    /// The view.
-    pub state: Arc<ClusterState>,
-    /// Members' addresses.
-    pub peers: Peers,
-    /// What is out of reach.
-    pub unreachable: Arc<Unreachable>,
-    /// What only this host knows.
-    pub local: LocalNode,
+    /// That.
+    pub inputs: Inputs,
     /// What follows from that.
     pub desired: Arc<Desired>,
-}
-
-impl Wanted {
-    /// Computes it; shares with `last` what is the same.
-    pub fn new(
-        state: Arc<ClusterState>,
-        peers: Peers,
-        unreachable: Arc<Unreachable>,
-        local: LocalNode,
-        last: Option<&Self>,
-    ) -> Self {
-        let mut desired = desired::compute(&state, &peers, &unreachable, &local);
-        if let Some(last) = last {
-            desired.intent.share_rules(&last.desired.intent);
-        }
-        let same = last.map(|last| last.desired.clone()).filter(|last| **last == desired);
-        let desired = same.unwrap_or_else(|| Arc::new(desired));
-        Self { state, peers, unreachable, local, desired }
-    }
-
-    /// Whether it follows from just this.
-    fn is_from(
-        &self,
-        state: &Arc<ClusterState>,
-        peers: &Peers,
-        unreachable: &Unreachable,
-        local: &LocalNode,
-    ) -> bool {
-        Arc::ptr_eq(&self.state, state)
-            && self.peers == *peers
-            && *self.unreachable == *unreachable
-            && self.local == *local
-    }
 }
 
 /// Where that is read.
@@ -70,17 +31,22 @@ pub struct Causes {
 
 impl Causes {
     /// What follows from them now. It is `last` itself if none has changed since.
-    pub(super) fn wanted(&mut self, last: Option<&Arc<Wanted>>) -> Arc<Wanted> {
+    pub(super) fn wanted(
+        &mut self,
+        memory: &mut Memory,
+        last: Option<&Arc<Wanted>>,
+    ) -> Arc<Wanted> {
         let state = self.states.borrow_and_update().clone();
         let peers = peers(&self.members.borrow_and_update());
         let unreachable = self.unreachable.borrow_and_update().clone();
         let local = (self.local)(&state);
-        match last {
-            Some(last) if last.is_from(&state, &peers, &unreachable, &local) => last.clone(),
-            last => {
-                Arc::new(Wanted::new(state, peers, unreachable, local, last.map(|last| &**last)))
-            }
+        let inputs = Inputs { state, peers, unreachable, local };
+        if let Some(last) = last.filter(|last| last.inputs.is_same(&inputs)) {
+            return last.clone();
         }
+        let desired = memory.compute(&inputs);
+        let same = last.map(|last| last.desired.clone()).filter(|last| **last == desired);
+        Arc::new(Wanted { inputs, desired: same.unwrap_or_else(|| Arc::new(desired)) })
     }
 
     /// Returns when one may have changed, but for what only this host knows. Cancel-safe.

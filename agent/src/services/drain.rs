@@ -7,7 +7,7 @@ use api::routes;
 use api::types::{Backend, DrainRequest, Drained};
 use desired::Unreachable;
 use desired::flows::Draining;
-use gossip::service::{Drain, EndpointHealth, Health, HealthGate, Selection, ServiceSpec};
+use gossip::service::{Drain, EndpointHealth, Health, HealthGate, ServiceSpec};
 use gossip::{Body as _, ClusterState, Endpoint, EndpointId, NodeId};
 use requests::names;
 use requests::names::find_service;
@@ -86,9 +86,8 @@ pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Draine
     let endpoint = names::find_own_endpoint(&joined.state(), joined.id, name)?;
     drain_backend_for(joined, endpoint, true, joined.id).await?;
     let state = joined.state();
-    let selection = Selection::new(&state);
     let served = state.services.values().filter(|service| {
-        selection.of(service).iter().any(|backend| backend.endpoint.body.id == endpoint)
+        state.backends_of(service).iter().any(|backend| backend.endpoint.body.id == endpoint)
     });
     // what came by ports of its own has as long as a service gives by default
     let publishes = state.endpoints.get(&endpoint).is_some_and(|e| !e.body.ports.is_empty());
@@ -162,9 +161,8 @@ fn drained(
         return EndpointHealth { draining, ..known.clone() };
     }
     // no record means: healthy, unless a service that it serves asks for a check
-    let selection = Selection::new(state);
     let checked = state.services.values().any(|service| {
-        let selects = || selection.of(service).iter().any(|b| b.endpoint.body.id == id);
+        let selects = || state.backends_of(service).iter().any(|b| b.endpoint.body.id == id);
         matches!(service.body.spec.health, HealthGate::Check(_)) && selects()
     });
     let health = if checked { Health::Starting } else { Health::Healthy };

@@ -14,7 +14,7 @@ use api::error::Failure;
 use api::routes;
 use api::types::MoveRequest;
 use desired::Unreachable;
-use gossip::service::{Home, Selection, Service};
+use gossip::service::{Home, Service};
 use gossip::{Body as _, ClusterState, Endpoint, MemberState, NodeId, ServiceId};
 use requests::names;
 use requests::names::find_one_service;
@@ -103,7 +103,6 @@ impl Homes {
     ) -> (Vec<Home>, Option<Instant>) {
         let (ended, beside) = (take(&mut self.ended), take(&mut self.beside));
         let (mut words, mut next) = (Vec::new(), None::<Instant>);
-        let mut selection = None;
         // of two with one name, the home is the one's that has it
         for service in state.services.values().filter(|service| service.conflict.is_none()) {
             if !service.body.spec.one_replica || service.external().next().is_some() {
@@ -113,9 +112,8 @@ impl Homes {
                 }
                 continue;
             }
-            let selection = selection.get_or_insert_with(|| Selection::new(state));
-            let backends = selection.of(service);
-            let Some(home) = selection.home(service, &backends).map(|node| node.id) else {
+            let backends = state.backends_of(service);
+            let Some(home) = state.home(service, &backends).map(|node| node.id) else {
                 continue;
             };
             let Some(said) = service.home.as_ref().filter(|said| said.node == Some(home)) else {
@@ -194,8 +192,7 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
         return Err(Failure::conflict("many_replicas", message)
             .hint(format!("overlayd service drain {name} BACKEND keeps new flows from one")));
     }
-    let selection = Selection::new(&state);
-    let backends = selection.of(service);
+    let backends = state.backends_of(service);
     let serves = backends.iter().any(|b| b.is_fit() && b.endpoint.node == node);
     if !serves || host(joined, node) == Host::Lost {
         let message = format!("nothing on {on} can serve {name}");
@@ -343,8 +340,10 @@ mod tests {
         scene.start(2, "10.0.0.3");
         // it has restarted: the other one's date is the first
         let node = scene.cluster.node(1);
-        let ends = scene.cluster.state.endpoints.values_mut();
-        ends.filter(|e| e.node == node).for_each(|e| e.claimed.0 = gossip::Hlc(u64::MAX));
+        let ends = scene.cluster.state.endpoints.clone();
+        ends.values()
+            .filter(|e| e.node == node)
+            .for_each(|e| scene.cluster.edit(e.body.id).claimed.0 = gossip::Hlc(u64::MAX));
         assert_eq!(scene.home_after(0, &[]), Some(1));
         let mut home_as = |one| {
             let service = scene.cluster.state.services.get_mut(&scene.db).expect("made");

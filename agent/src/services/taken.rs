@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api::error::Failure;
 use api::types::ApplyRequest;
-use gossip::service::{Protocol, PublishMode, PublishedPort, Selection};
+use gossip::service::{Protocol, PublishMode, PublishedPort};
 use gossip::{ClusterState, MemberState, NetworkId, NodeId};
 use keeper::in_use::PortInUse;
 use keeper::ports::HostPort;
@@ -73,7 +73,7 @@ pub(super) async fn plan_of_apply(
 /// What each node is asked: the ports that it would publish, but for those that it publishes for the same service already. And which of them
 /// endpoints there publish themselves: that is known without asking.
 fn questions(state: &ClusterState, plan: &Plan) -> (Questions, Vec<(NodeId, PortInUse)>) {
-    let (selection, published_by) = (Selection::new(state), own::published(state));
+    let published_by = own::published(state);
     let (mut questions, mut taken) = (Questions::new(), Vec::new());
     for wanted in &plan.services {
         let networks = known_networks(wanted).collect();
@@ -96,7 +96,7 @@ fn questions(state: &ClusterState, plan: &Plan) -> (Questions, Vec<(NodeId, Port
             // a port of all addresses is one of the families that its network carries
             let host_ip = port.host_ip.or_else(|| only_family(state, plan, wanted));
             let asked = PublishedPort { host_ip, ..port.clone() };
-            let nodes = would_publish(state, &selection, wanted, port);
+            let nodes = would_publish(state, wanted, port);
             for node in nodes.into_iter().filter(|node| !is_published(node)) {
                 let own = published_by.get(&node).map_or(&[][..], Vec::as_slice);
                 let own = own::in_the_way(state, own, port, host_ip, &networks);
@@ -116,16 +116,11 @@ fn known_networks(wanted: &Wanted) -> impl Iterator<Item = NetworkId> {
 }
 
 /// The nodes on which a port would be published now.
-fn would_publish(
-    state: &ClusterState,
-    selection: &Selection<'_>,
-    wanted: &Wanted,
-    port: &PublishedPort,
-) -> BTreeSet<NodeId> {
+fn would_publish(state: &ClusterState, wanted: &Wanted, port: &PublishedPort) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<_> = match port.mode {
         PublishMode::Ingress => state.nodes.keys().copied().collect(),
         PublishMode::Host => {
-            let backends = selection.selected(&wanted.spec, known_networks(wanted));
+            let backends = state.selected(&wanted.spec, known_networks(wanted));
             let nodes = backends.into_iter().map(|endpoint| endpoint.node);
             nodes.filter(|node| allows(&wanted.nodes, *node)).collect()
         }

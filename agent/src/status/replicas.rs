@@ -3,17 +3,16 @@
 use api::types::Problem;
 use desired::Unreachable;
 use gossip::ClusterState;
-use gossip::service::{Ineligible, Selection};
+use gossip::service::Ineligible;
 use requests::names::full_name;
 
 use super::problem;
 
 /// One for each such service.
 pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<Problem> {
-    let selection = Selection::new(state);
     let mut problems = Vec::new();
     for service in state.services.values().filter(|service| service.body.spec.one_replica) {
-        let backends = selection.of(service);
+        let backends = state.backends_of(service);
         let second = backends.iter().find_map(|backend| match backend.ineligible {
             Some(Ineligible::Second { home, first }) => Some((home, first, backend.endpoint)),
             _ => None,

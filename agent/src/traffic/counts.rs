@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use api::error::{Chain, Failure};
 use desired::addresses::addresses_of;
-use gossip::service::{PublishedPort, Selection, Service};
+use gossip::service::{PublishedPort, Service};
 use gossip::{ClusterState, ServiceId};
 use loadbalancer::Counted;
 use overlay::kernel::Kernel;
@@ -106,7 +106,6 @@ struct Services<'a> {
 
 impl<'a> Services<'a> {
     fn new(state: &'a ClusterState) -> Self {
-        let selection = Selection::new(state);
         let mut services = Self { vips: BTreeMap::new(), published: BTreeMap::new() };
         for service in state.services.values() {
             for (_, vip) in service.body.vips() {
@@ -115,7 +114,8 @@ impl<'a> Services<'a> {
             if service.body.spec.ports.is_empty() {
                 continue;
             }
-            for address in selection.of(service).iter().flat_map(|b| addresses_of(b.endpoint)) {
+            for address in state.backends_of(service).iter().flat_map(|b| addresses_of(b.endpoint))
+            {
                 services.published.entry(address).or_default().push(service);
             }
         }

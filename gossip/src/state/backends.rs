@@ -1,6 +1,6 @@
 //! Which endpoints serve a service, as far as records say; whether this node can reach them is another matter.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use words::spec::{HealthGate, Selector, ServiceSpec};
@@ -8,7 +8,7 @@ use words::{EndpointId, NetworkId, NodeId, ServiceId};
 
 use crate::body::Health;
 
-use super::{ClusterState, Endpoint, Node, Service};
+use super::{ClusterState, Endpoint, Node, Service, Tag};
 
 /// An endpoint that a service selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,52 +52,15 @@ pub enum Ineligible<'a> {
     },
 }
 
-/// The endpoints of a state, sorted for selection: one for many services.
-#[derive(Debug)]
-pub struct Selection<'a> {
-    state: &'a ClusterState,
-    /// Of the words that its services select by.
-    by_word: BTreeMap<(NetworkId, Word<'a>), Vec<&'a Endpoint>>,
-}
-
-/// What an endpoint can be selected by.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Word<'a> {
-    Name(&'a str),
-    Service(&'a str),
-    Label(&'a str, &'a str),
-}
-
 impl ClusterState {
-    /// The endpoints that a service selects, in order of id; none if it is unknown. For many services use one [`Selection`].
+    /// The endpoints that a service selects, in order of id; none if it is unknown.
     pub fn backends(&self, service: ServiceId) -> Vec<Backend<'_>> {
         let service = self.services.get(&service);
-        service.map_or_else(Vec::new, |service| Selection::new(self).of(service))
-    }
-}
-
-impl<'a> Selection<'a> {
-    /// Sorts the endpoints of `state`.
-    pub fn new(state: &'a ClusterState) -> Self {
-        let mut by_word: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for body in state.services.values().map(|service| &service.body) {
-            for word in body.spec.select.iter().filter_map(candidates) {
-                by_word.extend(body.networks.keys().map(|network| ((*network, word), Vec::new())));
-            }
-        }
-        let networks: BTreeSet<_> = by_word.keys().map(|(network, _)| *network).collect();
-        for endpoint in networks.into_iter().flat_map(|network| state.endpoints.on(network)) {
-            for word in words(endpoint) {
-                if let Some(found) = by_word.get_mut(&(endpoint.body.network, word)) {
-                    found.push(endpoint);
-                }
-            }
-        }
-        Self { state, by_word }
+        service.map_or_else(Vec::new, |service| self.backends_of(service))
     }
 
     /// The endpoints that `service` selects on its networks, in order of id.
-    pub fn of(&self, service: &Service) -> Vec<Backend<'a>> {
+    pub fn backends_of<'a>(&'a self, service: &Service) -> Vec<Backend<'a>> {
         let spec = &service.body.spec;
         let found = self.selected(spec, service.body.networks.keys().copied());
         let backend = |endpoint: &'a Endpoint| {
@@ -114,7 +77,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Leaves all traffic to one node, since the others have other data; also while nothing serves there. On each network its first backend gets it.
-    fn keep_one(&self, service: &Service, backends: &mut [Backend<'a>]) {
+    fn keep_one<'a>(&'a self, service: &Service, backends: &mut [Backend<'a>]) {
         if service.external().next().is_some() {
             for backend in backends {
                 backend.ineligible.get_or_insert(Ineligible::Outside);
@@ -138,29 +101,25 @@ impl<'a> Selection<'a> {
     }
 
     /// Where a service of one replica is: where a manager says, while that is a member that may serve it; else where its first backend is.
-    pub fn home(&self, service: &Service, backends: &[Backend<'a>]) -> Option<&'a Node> {
+    pub fn home<'a>(&'a self, service: &Service, backends: &[Backend<'a>]) -> Option<&'a Node> {
         let said = service.home.as_ref().and_then(|home| home.node);
         let said = said.filter(|node| self.is_allowed(service, *node));
         let fit = backends.iter().filter(|backend| backend.is_fit());
         let first = || fit.map(|b| b.endpoint).min_by_key(|endpoint| endpoint.claimed);
-        let home = said.filter(|node| self.state.nodes.contains_key(node));
-        self.state.nodes.get(&home.or_else(|| first().map(|endpoint| endpoint.node))?)
+        let home = said.filter(|node| self.nodes.contains_key(node));
+        self.nodes.get(&home.or_else(|| first().map(|endpoint| endpoint.node))?)
     }
 
     /// The endpoints that a service of this specification would select on these networks, in order of id.
-    pub fn selected(
-        &self,
+    pub fn selected<'a>(
+        &'a self,
         spec: &ServiceSpec,
         networks: impl IntoIterator<Item = NetworkId>,
     ) -> Vec<&'a Endpoint> {
         let mut found: BTreeMap<EndpointId, &'a Endpoint> = BTreeMap::new();
         for network in networks {
-            for word in spec.select.iter().filter_map(candidates) {
-                let sorted = self.by_word.get(&(network, word));
-                // of a service that is not there yet
-                let all = sorted.is_none().then(|| self.state.endpoints.on(network));
-                let endpoints =
-                    sorted.into_iter().flatten().copied().chain(all.into_iter().flatten());
+            for tag in spec.select.iter().filter_map(|selector| candidates(selector, network)) {
+                let endpoints = self.endpoints.with(tag);
                 let selected = endpoints.filter(|endpoint| selects(spec, endpoint));
                 found.extend(selected.map(|endpoint| (endpoint.body.id, endpoint)));
             }
@@ -171,19 +130,23 @@ impl<'a> Selection<'a> {
     fn is_allowed(&self, service: &Service, node: NodeId) -> bool {
         let nodes = &service.body.nodes;
         match nodes.is_empty() {
-            true => self.state.may_serve(node, service.body.requested_by),
+            true => self.may_serve(node, service.body.requested_by),
             false => nodes.contains(&node),
         }
     }
 
-    fn ineligible(&self, service: &Service, endpoint: &'a Endpoint) -> Option<Ineligible<'a>> {
+    fn ineligible<'a>(
+        &'a self,
+        service: &Service,
+        endpoint: &'a Endpoint,
+    ) -> Option<Ineligible<'a>> {
         if !self.is_allowed(service, endpoint.node) {
             return Some(Ineligible::NodeNotAllowed);
         }
-        if self.state.drained.contains(&endpoint.node) {
+        if self.drained.contains(&endpoint.node) {
             return Some(Ineligible::NodeDraining);
         }
-        let known = self.state.health.get(&endpoint.body.id);
+        let known = self.health.get(&endpoint.body.id);
         if known.is_some_and(|known| known.draining) {
             return Some(Ineligible::Draining);
         }
@@ -249,26 +212,18 @@ impl fmt::Display for Ineligible<'_> {
     }
 }
 
-/// The words by which an endpoint is found.
-fn words(endpoint: &Endpoint) -> impl Iterator<Item = Word<'_>> {
-    let body = &endpoint.body;
-    // a name held by another is not this endpoint's
-    let name = body.name.as_deref().filter(|_| endpoint.conflict.is_none()).map(Word::Name);
-    let service = body.service.as_deref().map(Word::Service);
-    let labels = body.labels.iter().map(|(key, value)| Word::Label(key, value));
-    name.into_iter().chain(service).chain(labels)
-}
-
-/// A word that every endpoint has that `selector` matches; `None` for one that selects by nothing, and so nothing.
-fn candidates(selector: &Selector) -> Option<Word<'_>> {
-    let name = || selector.name.as_deref().map(Word::Name);
-    let label = || selector.labels.iter().next().map(|(key, value)| Word::Label(key, value));
-    selector.service.as_deref().map(Word::Service).or_else(name).or_else(label)
+/// What every endpoint has that `selector` matches; `None` for one that selects by nothing, and so nothing.
+fn candidates(selector: &Selector, network: NetworkId) -> Option<Tag<'_>> {
+    let service = selector.service.as_deref().map(|service| Tag::Service(network, service));
+    let name = selector.name.as_deref().map(|name| Tag::Name(network, name));
+    let label = selector.labels.first_key_value();
+    service.or(name).or(label.map(|(key, value)| Tag::Label(network, key, value)))
 }
 
 /// Whether a candidate is selected.
 fn selects(spec: &ServiceSpec, endpoint: &Endpoint) -> bool {
-    let mut given = spec.select.iter().filter(|selector| candidates(selector).is_some());
+    let mut given =
+        spec.select.iter().filter(|selector| candidates(selector, endpoint.body.network).is_some());
     given.any(|selector| matches(selector, endpoint))
 }
 

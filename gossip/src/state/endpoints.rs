@@ -1,91 +1,108 @@
-//! Endpoints in order of their networks: those of one are found without a look at all others, of which a cluster may have many thousands.
+//! The endpoints of a cluster, which may be many thousands: those of a network, those with a [`Tag`] and those that have changed are found without
+//! a look at the others.
 
-use std::collections::BTreeMap;
-use std::ops::Index;
+use std::ops::{Index, RangeInclusive};
+use std::sync::Arc;
 
-use words::{EndpointId, NetworkId};
+use imbl::{OrdMap, OrdSet};
+use words::{Diff, EndpointId, NetworkId, NodeId};
 
 use super::Endpoint;
+use super::tags::{Digest, Tag};
+use crate::body::Body;
 
-/// Endpoints by id. One never changes its network.
+/// Endpoints by id. A clone costs nothing, and shares with its original all that does not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Endpoints {
-    by_network: BTreeMap<(NetworkId, EndpointId), Endpoint>,
-    networks: BTreeMap<EndpointId, NetworkId>,
+    by_id: OrdMap<EndpointId, Arc<Endpoint>>,
+    by_network: OrdMap<(NetworkId, EndpointId), Arc<Endpoint>>,
+    by_tag: OrdSet<(Digest, EndpointId)>,
+    parts: OrdMap<NodeId, usize>,
 }
 
 impl Endpoints {
     /// How many there are.
     pub fn len(&self) -> usize {
-        self.networks.len()
+        self.by_id.len()
     }
 
     /// Whether there is none.
     pub fn is_empty(&self) -> bool {
-        self.networks.is_empty()
+        self.by_id.is_empty()
     }
 
     /// One of them.
     pub fn get(&self, id: &EndpointId) -> Option<&Endpoint> {
-        self.by_network.get(&(*self.networks.get(id)?, *id))
-    }
-
-    /// One of them, to be changed.
-    pub fn get_mut(&mut self, id: &EndpointId) -> Option<&mut Endpoint> {
-        self.by_network.get_mut(&(*self.networks.get(id)?, *id))
+        self.by_id.get(id).map(Arc::as_ref)
     }
 
     /// Whether it is there.
     pub fn contains_key(&self, id: &EndpointId) -> bool {
-        self.networks.contains_key(id)
+        self.by_id.contains_key(id)
     }
 
     /// Those on one network, in order of id.
     pub fn on(&self, network: NetworkId) -> impl Iterator<Item = &Endpoint> {
-        let [first, last] = [0, u8::MAX].map(|byte| (network, EndpointId::from_bytes([byte; 16])));
-        self.by_network.range(first..=last).map(|(_, endpoint)| endpoint)
+        self.by_network.range(all_of(network)).map(|(_, endpoint)| &**endpoint)
+    }
+
+    /// Those that have something, in order of id.
+    pub fn with<'a>(&'a self, tag: Tag<'_>) -> impl Iterator<Item = &'a Endpoint> + use<'a> {
+        self.by_tag.range(all_of(tag.digest())).map(|(_, id)| &self[id])
     }
 
     /// All ids, in order.
     pub fn keys(&self) -> impl Iterator<Item = &EndpointId> {
-        self.networks.keys()
+        self.by_id.keys()
     }
 
     /// All, in order of network and id.
     pub fn values(&self) -> impl Iterator<Item = &Endpoint> {
-        self.by_network.values()
+        self.by_network.values().map(Arc::as_ref)
     }
 
-    /// All, to be changed.
-    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut Endpoint> {
-        self.by_network.values_mut()
+    /// The [parts](Body::parts) of all endpoints of a node.
+    pub fn parts_of(&self, node: NodeId) -> usize {
+        self.parts.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Those that are not the same `now`, each as it was and as it is, as far as it was and is.
+    pub fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = &'a Endpoint> {
+        self.by_id.changed(&now.by_id).flat_map(|(_, both)| both).flatten().map(Arc::as_ref)
     }
 
     /// Adds one, in place of any with its id.
     pub fn insert(&mut self, endpoint: Endpoint) {
-        let (id, network) = (endpoint.body.id, endpoint.body.network);
-        if let Some(before) = self.networks.insert(id, network) {
-            self.by_network.remove(&(before, id));
+        let id = endpoint.body.id;
+        if self.get(&id) == Some(&endpoint) {
+            return;
         }
-        self.by_network.insert((network, id), endpoint);
+        self.remove(&id);
+        let endpoint = Arc::new(endpoint);
+        self.by_tag.extend(Tag::all(&endpoint).map(|tag| (tag.digest(), id)));
+        *self.parts.entry(endpoint.node).or_default() += endpoint.body.parts();
+        self.by_network.insert((endpoint.body.network, id), endpoint.clone());
+        self.by_id.insert(id, endpoint);
     }
 
     /// Takes one out.
     pub fn remove(&mut self, id: &EndpointId) -> Option<Endpoint> {
-        let network = self.networks.remove(id)?;
-        self.by_network.remove(&(network, *id))
+        let endpoint = self.by_id.remove(id)?;
+        self.by_network.remove(&(endpoint.body.network, *id));
+        for tag in Tag::all(&endpoint) {
+            self.by_tag.remove(&(tag.digest(), *id));
+        }
+        match self.parts_of(endpoint.node) - endpoint.body.parts() {
+            0 => self.parts.remove(&endpoint.node),
+            left => self.parts.insert(endpoint.node, left),
+        };
+        Some(Arc::unwrap_or_clone(endpoint))
     }
 }
 
-impl FromIterator<Endpoint> for Endpoints {
-    /// Of endpoints with different ids.
-    fn from_iter<I: IntoIterator<Item = Endpoint>>(endpoints: I) -> Self {
-        let mut all: Vec<_> = endpoints.into_iter().collect();
-        let key = |endpoint: &Endpoint| (endpoint.body.network, endpoint.body.id);
-        all.sort_by_cached_key(key);
-        let networks = all.iter().map(key).map(|(network, id)| (id, network)).collect();
-        Self { by_network: all.into_iter().map(|one| (key(&one), one)).collect(), networks }
-    }
+/// All entries of an index that begin with this.
+fn all_of<K: Copy>(key: K) -> RangeInclusive<(K, EndpointId)> {
+    (key, EndpointId::from_bytes([0; 16]))..=(key, EndpointId::from_bytes([u8::MAX; 16]))
 }
 
 impl Index<&EndpointId> for Endpoints {
@@ -99,12 +116,12 @@ impl Index<&EndpointId> for Endpoints {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
     use crate::body::EndpointBody;
     use crate::hlc::Hlc;
-    use words::{MacAddr, NodeId};
+    use words::MacAddr;
 
     fn endpoint(id: u8, network: u8) -> Endpoint {
         let node = NodeId::from_bytes([1; 16]);

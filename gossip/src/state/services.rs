@@ -8,7 +8,7 @@ use words::{EndpointId, NetworkId, NodeId, ServiceId};
 
 use crate::body::{Claim, Home, ServiceBody, ServiceNetwork, Since};
 
-use super::{ClusterState, Endpoint, Selection};
+use super::{ClusterState, Endpoint};
 
 /// A service that is not removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -195,11 +195,7 @@ impl ClusterState {
     }
 
     /// The ports that `node` is to publish, and those that it would if another service did not hold them, in order of claim.
-    pub fn published_on<'a>(
-        &'a self,
-        selection: &Selection<'a>,
-        node: NodeId,
-    ) -> Vec<PortOnNode<'a>> {
+    pub fn published_on<'a>(&'a self, node: NodeId) -> Vec<PortOnNode<'a>> {
         let mut wanted: Vec<(Claim, PortOnNode<'a>)> = Vec::new();
         for service in self.services.values() {
             let ports = service.body.spec.ports.iter().zip(&service.ports);
@@ -208,7 +204,7 @@ impl ClusterState {
                 PublishMode::Ingress => true,
                 PublishMode::Host => *has_backend.get_or_init(|| {
                     allows(&service.body.nodes, node)
-                        && selection.of(service).iter().any(|b| b.endpoint.node == node)
+                        && self.backends_of(service).iter().any(|b| b.endpoint.node == node)
                 }),
             };
             let on_node = |(port, claimed): (&'a PublishedPort, &Claimed)| {

@@ -16,67 +16,192 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use words::{Hash, NetworkId, NodeId};
+use words::{EndpointId, Hash, NetworkId, NodeId};
 
-use crate::body::{Claim, EndpointBody, NameHolders};
+use crate::body::{Body, Claim, EndpointBody, Kind, MAX_PARTS, NameHolders};
 use crate::hlc::Hlc;
+use crate::live::LiveSet;
 use crate::record::Record;
-use crate::state::{Endpoint, Endpoints, Network};
+use crate::state::{Endpoint, Endpoints, Network, Tag};
 
 use super::View;
 
-/// Endpoints of members on known networks, removed ones included. One on a network not known (yet) is left out.
-pub(super) fn derive(view: &mut View<'_>, networks: &BTreeMap<NetworkId, Network>) -> Endpoints {
-    let mut first: BTreeMap<Hash, (Option<Hlc>, BTreeSet<NodeId>)> = BTreeMap::new();
-    let mut replaced: BTreeMap<Hash, BTreeSet<NodeId>> = BTreeMap::new();
-    for (record, holders) in view.cluster_scope::<NameHolders>() {
-        for claim in &holders.replaced {
-            replaced.entry(*claim).or_default().insert(record.origin);
+/// The endpoints as they were judged last. The next time only those are whose records have changed, with their namesakes.
+#[derive(Debug, Default)]
+pub(super) struct Judged {
+    endpoints: Endpoints,
+    /// `None` if any record did not count: it might once others change, so all are judged again.
+    grounds: Option<Grounds>,
+    logs: BTreeMap<NodeId, LiveSet>,
+}
+
+/// All that endpoints are judged by, beside their records.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Grounds {
+    /// The nodes whose endpoints count, and when each was admitted.
+    members: BTreeMap<NodeId, Hlc>,
+    networks: BTreeSet<NetworkId>,
+    /// Claims of which managers say that they came first: when one said so last, and who does.
+    first: BTreeMap<Hash, (Option<Hlc>, BTreeSet<NodeId>)>,
+    /// Claims of which managers say that they gave way.
+    replaced: BTreeMap<Hash, BTreeSet<NodeId>>,
+}
+
+type Stated<'a> = (&'a Record, &'a Arc<EndpointBody>);
+
+impl Judged {
+    /// Endpoints of members on known networks, removed ones included. One on a network not known (yet) is left out.
+    pub(super) fn derive(
+        &mut self,
+        view: &mut View<'_>,
+        networks: &BTreeMap<NetworkId, Network>,
+    ) -> Endpoints {
+        let grounds = Grounds::of(view, networks);
+        if self.grounds.as_ref() != Some(&grounds) || self.follow(view, &grounds).is_none() {
+            let stated = view.own();
+            let judged = grounds.judge(view, stated);
+            self.replace(self.endpoints.keys().copied().collect(), judged);
+            let records = view.store.logs().flat_map(|(_, log)| log.of_kind(Kind::Endpoint));
+            self.grounds = (records.count() == self.endpoints.len()).then_some(grounds);
         }
-        for claim in &holders.claims {
-            let (said, by) = first.entry(*claim).or_default();
-            *said = (*said).max(Some(record.hlc));
-            by.insert(record.origin);
+        self.logs = view.store.logs().map(|(node, log)| (node, log.live_set().clone())).collect();
+        self.endpoints.clone()
+    }
+
+    /// Judges what has changed. `None` if any of it does not count; nothing is refused here.
+    fn follow(&mut self, view: &mut View<'_>, grounds: &Grounds) -> Option<()> {
+        let (store, none) = (view.store, LiveSet::default());
+        // each with the node whose record it is
+        let mut ids = BTreeMap::new();
+        for (node, log) in store.logs() {
+            let changed = self.logs.get(&node).unwrap_or(&none).changed(log.live_set());
+            for (_, key) in changed.filter(|(kind, _)| *kind == Kind::Endpoint as u16) {
+                let id = EndpointId::from_bytes(key.as_slice().try_into().ok()?);
+                let is_anothers = ids.insert(id, node).is_some()
+                    || self.endpoints.get(&id).is_some_and(|known| known.node != node);
+                if is_anothers || !grounds.members.contains_key(&node) {
+                    return None;
+                }
+            }
+        }
+        let stated = |ids: &BTreeMap<EndpointId, NodeId>| -> Option<Vec<Stated<'_>>> {
+            let record = |(id, node): (&EndpointId, &NodeId)| {
+                store.log(*node)?.get(&(Kind::Endpoint as u16, id.as_bytes().to_vec()))
+            };
+            let read = |record| {
+                let body = EndpointBody::read(record)?;
+                let counts = body.key() == record.key() && grounds.networks.contains(&body.network);
+                counts.then_some((record, body))
+            };
+            ids.iter().filter_map(record).filter(|record| record.is_lasting()).map(read).collect()
+        };
+        let before = ids.keys().filter_map(|id| Some(&self.endpoints.get(id)?.body));
+        let bodies = stated(&ids)?.into_iter().map(|(_, body)| body).chain(before);
+        for name in bodies.filter_map(|body| name_of(body)).collect::<BTreeSet<_>>() {
+            let known_as = self.endpoints.with(Tag::Name(name.0, &name.1));
+            let namesakes = known_as.filter(|other| name_of(&other.body).as_ref() == Some(&name));
+            ids.extend(namesakes.map(|other| (other.body.id, other.node)));
+        }
+        let stated = stated(&ids)?;
+        let mut parts = BTreeMap::new();
+        for (record, body) in &stated {
+            let node = record.origin;
+            *parts.entry(node).or_insert(self.endpoints.parts_of(node)) += body.parts();
+        }
+        // some are counted twice: near the limit all are judged
+        if parts.values().any(|parts| *parts > MAX_PARTS) {
+            return None;
+        }
+        self.replace(ids.into_keys().collect(), grounds.judge(view, stated));
+        Some(())
+    }
+
+    /// Puts some in the place of others; those that are the same stay as they are.
+    fn replace(&mut self, mut old: BTreeSet<EndpointId>, new: Vec<Endpoint>) {
+        for endpoint in new {
+            old.remove(&endpoint.body.id);
+            self.endpoints.insert(endpoint);
+        }
+        for id in &old {
+            self.endpoints.remove(id);
         }
     }
-    let mut stated = view.own::<EndpointBody>();
-    stated.sort_by_cached_key(|(record, body)| {
-        (!body.id.is_of(record.origin), is_false(view, record), view.claim(record), record.version)
-    });
-    let (mut endpoints, mut ids) = (Vec::with_capacity(stated.len()), BTreeSet::new());
-    let mut named = Vec::with_capacity(stated.len());
-    for (record, body) in stated {
-        if !networks.contains_key(&body.network) {
-            continue;
+}
+
+impl Grounds {
+    fn of(view: &mut View<'_>, networks: &BTreeMap<NetworkId, Network>) -> Self {
+        let counts = |node: &NodeId| {
+            view.authority.members.contains_key(node) && !view.store.is_overfull(*node)
+        };
+        let members = view.store.logs().map(|(node, _)| node).filter(counts);
+        let mut grounds = Self {
+            members: members.map(|node| (node, view.authority.admitted(node))).collect(),
+            networks: networks.keys().copied().collect(),
+            ..Self::default()
+        };
+        for (record, holders) in view.cluster_scope::<NameHolders>() {
+            for claim in &holders.replaced {
+                grounds.replaced.entry(*claim).or_default().insert(record.origin);
+            }
+            for claim in &holders.claims {
+                let (said, by) = grounds.first.entry(*claim).or_default();
+                *said = (*said).max(Some(record.hlc));
+                by.insert(record.origin);
+            }
         }
-        if !ids.insert(body.id) {
-            view.refuse(record, "its id is another node's endpoint");
-            continue;
-        }
-        let is_said = !first.is_empty() || !replaced.is_empty();
-        let claim = is_said.then(|| body.name_claim()).flatten();
-        let (said, first_for) = claim.and_then(|claim| first.remove(&claim)).unwrap_or_default();
-        let replaced_for = claim.and_then(|claim| replaced.remove(&claim)).unwrap_or_default();
-        let claimed = view.claim(record);
-        if let Some(name) = &body.name {
-            let name = (body.network, name.to_lowercase());
-            let weight: (bool, Reverse<Option<Hlc>>, bool, Claim) =
-                (!replaced_for.is_empty(), Reverse(said), is_false(view, record), claimed);
-            named.push((name, weight, body.id, endpoints.len()));
-        }
-        let (node, body, conflict) = (record.origin, body.clone(), None);
-        let endpoint = Endpoint { node, body, claimed, first_for, replaced_for, conflict };
-        endpoints.push(endpoint);
+        grounds
     }
-    // the lowest claim holds
-    named.sort_unstable();
-    for rivals in named.chunk_by(|a, b| a.0 == b.0) {
-        for (.., at) in &rivals[1..] {
-            endpoints[*at].conflict = Some(rivals[0].2);
+
+    /// Judges records, among which are all others that have the id or the name of one.
+    fn judge(&self, view: &mut View<'_>, mut stated: Vec<Stated<'_>>) -> Vec<Endpoint> {
+        stated.sort_by_cached_key(|(record, body)| {
+            (
+                !body.id.is_of(record.origin),
+                is_false(view, record),
+                view.claim(record),
+                record.version,
+            )
+        });
+        let (mut endpoints, mut ids) = (Vec::with_capacity(stated.len()), BTreeSet::new());
+        let mut named = Vec::with_capacity(stated.len());
+        for (record, body) in stated {
+            if !self.networks.contains(&body.network) {
+                continue;
+            }
+            if !ids.insert(body.id) {
+                view.refuse(record, "its id is another node's endpoint");
+                continue;
+            }
+            let is_said = !self.first.is_empty() || !self.replaced.is_empty();
+            let claim = is_said.then(|| body.name_claim()).flatten();
+            let (said, first_for) =
+                claim.and_then(|claim| self.first.get(&claim)).cloned().unwrap_or_default();
+            let replaced_for =
+                claim.and_then(|claim| self.replaced.get(&claim)).cloned().unwrap_or_default();
+            let claimed = view.claim(record);
+            if let Some(name) = name_of(body) {
+                let weight: (bool, Reverse<Option<Hlc>>, bool, Claim) =
+                    (!replaced_for.is_empty(), Reverse(said), is_false(view, record), claimed);
+                named.push((name, weight, body.id, endpoints.len()));
+            }
+            let (node, body, conflict) = (record.origin, body.clone(), None);
+            endpoints.push(Endpoint { node, body, claimed, first_for, replaced_for, conflict });
         }
+        // the lowest claim holds
+        named.sort_unstable();
+        for rivals in named.chunk_by(|a, b| a.0 == b.0) {
+            for (.., at) in &rivals[1..] {
+                endpoints[*at].conflict = Some(rivals[0].2);
+            }
+        }
+        endpoints
     }
-    endpoints.into_iter().collect()
+}
+
+fn name_of(body: &EndpointBody) -> Option<(NetworkId, String)> {
+    Some((body.network, body.name.as_ref()?.to_lowercase()))
 }
 
 /// Whether the date of a record is known to be false.

@@ -1,6 +1,7 @@
 //! What follows from given records.
 
 mod backends;
+mod changes;
 mod demoted_managers;
 mod laws;
 mod passport;

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use crate::support::{Writer, endpoint, fill, network};
 use gossip::service::{
-    Drain, EndpointHealth, Health, PublishMode, PublishedPort, Selection, ServiceBody,
-    ServiceNetwork, ServiceRemoval, ServiceSpec, Since,
+    Drain, EndpointHealth, Health, PublishMode, PublishedPort, ServiceBody, ServiceNetwork,
+    ServiceRemoval, ServiceSpec, Since,
 };
 use gossip::view::derive;
 use gossip::{Body, ClusterState, EndpointId, NodeId, Record, Role, ServiceId, Store, wire};
@@ -230,9 +230,8 @@ proptest! {
                 prop_assert!(state.services[&holder].names[network].at <= claimed.at);
             }
         }
-        let selection = Selection::new(&state);
         for node in state.nodes.keys() {
-            let on = state.published_on(&selection, *node);
+            let on = state.published_on(*node);
             let held: Vec<_> = on.iter().filter(|on| on.conflict.is_none()).collect();
             for (index, one) in held.iter().enumerate() {
                 for other in &held[..index] {
@@ -287,7 +286,6 @@ proptest! {
     #[test]
     fn the_index_selects_what_a_scan_selects(history in history()) {
         let state = state_of(&history);
-        let selection = Selection::new(&state);
         for service in state.services.values() {
             let scanned: Vec<_> = state
                 .endpoints
@@ -296,7 +294,7 @@ proptest! {
                 .filter(|e| e.body.service.as_deref() == Some(service.body.spec.name.as_str()))
                 .map(|e| e.body.id)
                 .collect();
-            let of = selection.of(service);
+            let of = state.backends_of(service);
             prop_assert_eq!(of.iter().map(|b| b.endpoint.body.id).collect::<Vec<_>>(), scanned);
             prop_assert_eq!(&state.backends(service.id), &of);
             for backend in of {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use crate::support::network;
 use crate::support::three::{Three, id, service};
 use gossip::service::{
-    PublishMode, PublishedPort, Selection, ServiceBody, ServiceNetwork, ServiceRemoval, ServiceSpec,
+    PublishMode, PublishedPort, ServiceBody, ServiceNetwork, ServiceRemoval, ServiceSpec,
 };
 use gossip::{Body, ClusterState, Hlc, Kind, NetworkId, NodeId};
 
@@ -186,8 +186,7 @@ fn addresses_and_nodes_that_never_meet_do_not_collide() {
     assert_eq!(conflicts[..2], [None, None]);
     assert!(matches!(conflicts[2], Some(holder) if holder == id(1) || holder == id(2)));
     assert_eq!(conflicts[3..], [None, None, Some(id(4))]);
-    let selection = Selection::new(&state);
-    let published = state.published_on(&selection, two);
+    let published = state.published_on(two);
     let held: Vec<_> =
         published.iter().filter(|on| on.conflict.is_none()).map(|on| on.service.id).collect();
     assert_eq!(held, [id(1), id(2), id(5)]);
@@ -204,7 +203,7 @@ fn ports_of_hosts_collide_on_a_node_only() {
     three.worker.endpoint(22, &three.endpoint(1, "a1", Some("a")));
     three.founder.endpoint(23, &three.endpoint(2, "b1", Some("b")));
     let on = |state: &ClusterState, node| {
-        let published = state.published_on(&Selection::new(state), node);
+        let published = state.published_on(node);
         published.iter().map(|on| (on.service.id, on.conflict)).collect::<Vec<_>>()
     };
     let state = three.state();

@@ -8,7 +8,7 @@ mod mac;
 mod size;
 pub mod spec;
 
-pub use changed::{changed, side_by_side};
+pub use changed::{Diff, side_by_side};
 pub use id::{
     ClusterId, EndpointId, Hash, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,
     ServiceId,

@@ -64,7 +64,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                 mac: mac(254),
             }),
             policies: uplink.then(|| Policies {
-                closed: (2..5).chain(8..12).map(|n| (mac(n + 32 * which), n.into())).collect(),
+                closed: (2..5).chain(8..12).map(|n| (mac(n + 32 * which), u32::from(n))).collect(),
                 allowed: inside(which, 7)
                     .iter()
                     .map(|from| Allowed::Port(2, from.addr(), (Protocol::Tcp, mtu as u16)))
@@ -199,9 +199,9 @@ fn intent() -> impl Strategy<Value = Intent> {
             .enumerate()
             .filter_map(|(n, network)| Some((0x10_0000 + n as u32, network?)))
             .collect(),
-        rules: rest.0,
+        rules: rest.0.into(),
         tunnels: rest.1,
-        sandboxes: BTreeSet::new(),
+        sandboxes: Default::default(),
         tagged: rest.2.iter().map(|lan| tagged(lan.parent.clone())).collect(),
         physical: rest.2.into_iter().map(|lan| (9, lan)).collect(),
     })
@@ -311,15 +311,15 @@ fn an_interface_of_an_engine_is_waited_for_and_then_a_port_that_is_ours() {
                 mesh: None,
                 policies: None,
                 uplink: None,
-                endpoints: BTreeMap::from([("5".into(), endpoint(sandbox_mounted))]),
-                remotes: BTreeMap::new(),
+                endpoints: imbl::OrdMap::unit("5".into(), endpoint(sandbox_mounted)),
+                remotes: Default::default(),
                 routers: BTreeMap::new(),
             },
         )]),
         physical: BTreeMap::new(),
         tagged: BTreeMap::new(),
-        sandboxes: BTreeSet::new(),
-        rules: BTreeMap::new(),
+        sandboxes: Default::default(),
+        rules: Default::default(),
     };
     let key = NetnsKey::Network(0x10_0000);
     let port = port_name(mac);

@@ -99,7 +99,7 @@ async fn only_members_are_heard_and_only_with_their_own_macs() {
     let Some(mut lab) = three().await else { return };
     let [a, b] = &mut lab.hosts;
     let e = b.sandbox("e");
-    let remote = a.network(APP).remotes.pop_first().expect("a remote");
+    let remote = std::mem::take(&mut a.network(APP).remotes).into_iter().next().expect("a remote");
     a.settle().await;
     assert!(!pings(&e, "10.128.1.5"));
     assert!(a.drops(NetnsKey::Host, "foreign_mac").await > 0);

@@ -40,7 +40,7 @@ impl Lab {
     /// `e` is closed but for this.
     async fn close(&mut self, allowed: &[Allowed]) {
         for host in &mut self.hosts {
-            let closed = [(mac(APP, 9), 7)].into();
+            let closed = vec![(mac(APP, 9), 7_u32)].into();
             let allowed = allowed.iter().copied().collect();
             host.network(APP).policies = Some(Policies { closed, allowed, watched: true });
             host.settle().await;
@@ -179,7 +179,7 @@ async fn a_client_at_a_port_that_all_may_reach_is_taken_for_no_server() {
     let _server = Child::run(&b.sandbox("e"), PUSH, &["5432"]);
     let mut held = Child::run(&a.sandbox("c"), PULL, &["80", "5432"]);
     for host in &mut lab.hosts {
-        let closed = [(mac(APP, 9), 7), (mac(APP, 5), 8)].into();
+        let closed = vec![(mac(APP, 9), 7_u32), (mac(APP, 5), 8)].into();
         let allowed = [Allowed::Anybody(8, (Protocol::Tcp, 80))].into();
         host.network(APP).policies = Some(Policies { closed, allowed, watched: false });
         host.settle().await;

@@ -207,7 +207,7 @@ async fn an_address_with_a_new_mac_is_told_to_the_sandboxes() {
     let c = a.sandbox("c");
     eventually("ping", || pings(&c, "10.128.1.9") && pings(&c, "fd00:0:0:1::9")).await;
     let remotes = &mut a.network(APP).remotes;
-    let remote = remotes.pop_first().expect("a remote").1;
+    let remote = std::mem::take(remotes).into_iter().next().expect("a remote").1;
     remotes.insert(overlay::MacAddr([2, 0x42, 0, 0, 1, 0xf]), remote);
     a.settle().await;
     eventually("both addresses with the new MAC", || {
@@ -227,7 +227,9 @@ async fn the_underlay_address_moves_in_place() {
     let moved = "192.0.2.11".parse().expect("an address");
     b.intent.members.insert(vec![moved]);
     for network in b.intent.networks.values_mut() {
-        network.remotes.values_mut().for_each(|remote| remote.vtep = moved);
+        for mac in network.remotes.clone().keys() {
+            network.remotes[mac].vtep = moved;
+        }
         network.routers.values_mut().for_each(|router| router.vtep = moved);
     }
     b.settle().await;
@@ -295,7 +297,9 @@ async fn the_underlay_may_be_ipv6() {
         host.intent.underlay.address = address(n);
         host.intent.members = [vec![address(1 - n)]].into();
         for network in host.intent.networks.values_mut() {
-            network.remotes.values_mut().for_each(|remote| remote.vtep = address(1 - n));
+            for mac in network.remotes.clone().keys() {
+                network.remotes[mac].vtep = address(1 - n);
+            }
             network.routers.values_mut().for_each(|router| router.vtep = address(1 - n));
         }
         host.settle().await;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 
 use gossip::service::Claim;
-use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, ServiceId};
+use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, ServiceId, Tag};
 use ipnet::IpNet;
 
 use super::rings::{Rings, Space, address_of, families, to_node};
@@ -118,27 +118,30 @@ impl ClaimState {
 /// How each endpoint of the cluster stands.
 pub fn claim_states(state: &ClusterState) -> BTreeMap<EndpointId, ClaimState> {
     let rings = Rings::new(state);
-    state.networks.values().flat_map(|network| claim_states_on(state, &rings, network)).collect()
+    let on = |network: &Network| {
+        let all: Vec<_> = state.endpoints.on(network.id).collect();
+        claim_states_of(state, &rings, network, &all)
+    };
+    state.networks.values().flat_map(on).collect()
 }
 
 /// How one endpoint stands.
 pub fn claim_state(state: &ClusterState, endpoint: &Endpoint) -> ClaimState {
     let network = state.networks.get(&endpoint.body.network);
     let spaces = network.map_or_else(Vec::new, |network| Rings::new(state).of_network(network));
-    let is_its = |address: &IpAddr| addresses_of(endpoint).any(|own| own == *address);
-    judge_all(endpoint, &spaces, &Latest::of(state, endpoint.body.network, is_its))
+    judge_all(endpoint, &spaces, &Latest::at(state, endpoint.body.network, addresses_of(endpoint)))
 }
 
-/// How each endpoint of a network stands.
-pub fn claim_states_on(
+/// How some endpoints of a network stand, among whom are all that claim an address of one.
+pub fn claim_states_of(
     state: &ClusterState,
     rings: &Rings<'_>,
     network: &Network,
-) -> BTreeMap<EndpointId, ClaimState> {
+    endpoints: &[&Endpoint],
+) -> Vec<(EndpointId, ClaimState)> {
     let spaces = rings.of_network(network);
-    let latest = Latest::of(state, network.id, |_| true);
-    let judge = |endpoint: &Endpoint| (endpoint.body.id, judge_all(endpoint, &spaces, &latest));
-    state.endpoints.on(network.id).map(judge).collect()
+    let latest = Latest::among(state, network.id, endpoints.iter().copied());
+    endpoints.iter().map(|e| (e.body.id, judge_all(e, &spaces, &latest))).collect()
 }
 
 /// Of those to whom one node gave one address, the last: the others end, and that has not arrived yet.
@@ -147,20 +150,30 @@ pub fn claim_states_on(
 pub(super) struct Latest(BTreeMap<(NodeId, IpAddr), User>);
 
 impl Latest {
-    /// Of those addresses of one network that `matter`.
-    pub(super) fn of(
+    /// Of these addresses of one network.
+    pub(super) fn at(
         state: &ClusterState,
         network: NetworkId,
-        matter: impl Fn(&IpAddr) -> bool,
+        addresses: impl IntoIterator<Item = IpAddr>,
+    ) -> Self {
+        let claiming = |address| state.endpoints.with(Tag::Address(network, address));
+        Self::among(state, network, addresses.into_iter().flat_map(claiming))
+    }
+
+    /// Of the addresses that no other endpoints claim than these.
+    fn among<'a>(
+        state: &ClusterState,
+        network: NetworkId,
+        endpoints: impl Iterator<Item = &'a Endpoint>,
     ) -> Self {
         let mut given: Vec<((NodeId, IpAddr), Claim, User)> = Vec::new();
-        for endpoint in state.endpoints.on(network) {
-            for address in addresses_of(endpoint).filter(&matter) {
+        for endpoint in endpoints {
+            for address in addresses_of(endpoint) {
                 let user = User::Endpoint(endpoint.body.id);
                 given.push(((endpoint.node, address), endpoint.claimed, user));
             }
         }
-        for (service, address) in stated_vips(state, network).filter(|(_, vip)| matter(vip)) {
+        for (service, address) in stated_vips(state, network) {
             for claim in claims(service, network, address) {
                 given.push(((claim.1, address), claim, User::Service(service.id)));
             }
@@ -329,7 +342,7 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let first = cluster.endpoint(0, app, "web", "10.0.0.2");
         let second = cluster.endpoint(0, app, "web", "10.0.0.3");
-        cluster.state.endpoints.get_mut(&second).expect("made").conflict = Some(first);
+        cluster.edit(second).conflict = Some(first);
         let endpoint = &cluster.state.endpoints[&second];
         let (word, reason) = claim_states(&cluster.state)[&second].shown(&cluster.state, endpoint);
         assert_eq!(word, "conflicted");

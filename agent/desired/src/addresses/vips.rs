@@ -22,7 +22,7 @@ pub fn vips_on(
 ) -> BTreeMap<(ServiceId, IpAddr), ClaimState> {
     let spaces = rings.of_network(network);
     let vips: BTreeSet<_> = stated_vips(state, network.id).map(|(_, vip)| vip).collect();
-    let latest = Latest::of(state, network.id, |address| vips.contains(address));
+    let latest = Latest::at(state, network.id, vips);
     let stated = stated_vips(state, network.id);
     let judge = |(service, address): (&Service, IpAddr)| {
         let user = User::Service(service.id);

@@ -11,10 +11,11 @@ use crate::addresses::{addresses_of, families};
 use crate::local::LocalNode;
 use crate::ports::{Publisher, published_on};
 use crate::{Peers, Unreachable};
-use gossip::service::{Backend, EndpointMode, Ineligible, PublishedPort, Selection, Service};
+use gossip::service::{Backend, EndpointMode, Ineligible, PublishedPort, Service};
 use gossip::{ClusterState, EndpointId, Network, NetworkId, ServiceId};
 use overlay::NetnsKey;
 
+use super::namespaces::Namespaces;
 use super::rules::{Ends, Family, NetworkRules, Published, Rules, ServiceRules};
 
 /// When the last connections to backends that leave end, as far as they come from this node.
@@ -34,7 +35,7 @@ pub struct Clocks {
 #[derive(Debug)]
 pub struct Ruled {
     /// In each namespace of this node that translates.
-    pub rules: BTreeMap<NetnsKey, Rules>,
+    pub rules: Namespaces,
     /// Backends that leave.
     pub draining: Draining,
     /// When the next grace period is over.
@@ -45,7 +46,6 @@ pub struct Ruled {
 struct Look<'a> {
     state: &'a ClusterState,
     unreachable: &'a Unreachable,
-    selection: Selection<'a>,
     now: Instant,
     started: Instant,
     draining: Draining,
@@ -69,7 +69,6 @@ impl Clocks {
         let mut look = Look {
             state,
             unreachable,
-            selection: Selection::new(state),
             now,
             started: self.started,
             draining: Draining::new(),
@@ -98,8 +97,8 @@ impl Clocks {
                 rules.selected.extend(addresses_of(endpoint));
             }
         }
-        let own = local.kept.endpoints.keys();
-        let ports = published_on(state, &look.selection, local.id, own);
+        let own = |id: &EndpointId| local.kept.endpoints.contains_key(id);
+        let ports = published_on(state, local.id, own);
         for on in &ports {
             let Publisher::Endpoint(id) = on.publisher else { continue };
             let rules = networks.get_mut(&on.network.id).zip(state.endpoints.get(&id));
@@ -114,14 +113,6 @@ impl Clocks {
         let networks: BTreeMap<_, _> =
             networks.into_iter().map(|(id, rules)| (id, Arc::new(rules))).collect();
         let mut rules: BTreeMap<NetnsKey, Rules> = BTreeMap::new();
-        for (id, place) in &local.kept.endpoints {
-            let Some(endpoint) = state.endpoints.get(id) else { continue };
-            let network = endpoint.body.network;
-            if let Some(of) = networks.get(&network) {
-                let ns = NetnsKey::Sandbox(place.sandbox.clone());
-                rules.entry(ns).or_default().networks.insert(network, of.clone());
-            }
-        }
         for (id, of) in &networks {
             let Some(network) = state.networks.get(id) else { continue };
             let ns = NetnsKey::Network(network.body.vni);
@@ -134,6 +125,12 @@ impl Clocks {
             uplinks: crate::uplinks(state),
         };
         rules.insert(NetnsKey::Host, Rules { published, ..Rules::default() });
+        let rules = Namespaces {
+            own: rules,
+            inside: Rules { networks, ..Rules::default() },
+            endpoints: state.endpoints.clone(),
+            places: local.kept.endpoints.clone(),
+        };
         Ruled { rules, draining: look.draining, next: look.next }
     }
 }
@@ -143,7 +140,7 @@ impl Look<'_> {
     fn network(&self, network: &Network) -> NetworkRules {
         NetworkRules {
             subnets: families(network).map(|(_, subnet)| subnet).collect(),
-            endpoints: self.state.endpoints.on(network.id).flat_map(addresses_of).collect(),
+            endpoints: Some((network.id, self.state.endpoints.clone())),
             ..NetworkRules::default()
         }
     }
@@ -155,7 +152,7 @@ impl Look<'_> {
         leaving: &mut BTreeMap<EndpointId, Option<Instant>>,
         networks: &mut BTreeMap<NetworkId, NetworkRules>,
     ) {
-        let selected = self.selection.of(service);
+        let selected = self.state.backends_of(service);
         let grace = Duration::from_millis(service.body.spec.drain_grace_ms);
         let publisher = Publisher::Service(service.id);
         self.follow(&selected, leaving);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::ports::Publisher;
-use gossip::NetworkId;
+use gossip::{Endpoints, NetworkId, Tag};
 use ipnet::IpNet;
 use keeper::ports::HostPort;
 use overlay::kernel::Flow;
@@ -36,9 +36,9 @@ pub(super) struct Published {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NetworkRules {
     pub(super) subnets: Vec<IpNet>,
-    /// Addresses of all endpoints that there are.
-    pub(super) endpoints: BTreeSet<IpAddr>,
-    /// Those of them that flows may have been translated to since the start.
+    /// The network, and all endpoints that there are.
+    pub(super) endpoints: Option<(NetworkId, Endpoints)>,
+    /// Addresses of those that flows may have been translated to since the start.
     pub(super) selected: BTreeSet<IpAddr>,
     pub(super) services: BTreeMap<Publisher, ServiceRules>,
     pub(super) vips: BTreeMap<IpAddr, Publisher>,
@@ -87,14 +87,14 @@ impl Rules {
 
 /// Rules of networks that were held against those before: many namespaces have the same.
 #[derive(Debug, Default)]
-pub struct Compared {
+pub(super) struct Compared {
     none: Arc<NetworkRules>,
     ends_more: BTreeMap<[*const NetworkRules; 2], bool>,
 }
 
 impl Compared {
     /// Whether a flow may end by the rules of `now` that did not by those of `before`.
-    pub fn ends_more(&mut self, now: &Rules, before: &Rules) -> bool {
+    pub(super) fn ends_more(&mut self, now: &Rules, before: &Rules) -> bool {
         let networks = now.networks.iter().any(|(id, network)| {
             let before = before.networks.get(id).unwrap_or(&self.none);
             let which = [network, before].map(Arc::as_ptr);
@@ -148,12 +148,12 @@ impl NetworkRules {
                 && self.nodes.contains(&flow.destination)
                 && self.publishers(flow).is_some_and(|ids| ids.keys().any(serves));
         }
-        let gone = || !self.endpoints.contains(&flow.answers);
+        let gone = || !self.has_endpoint(flow.answers);
         // to the address of a service that is no more
         let is_orphan = !ingress
             && self.contains(flow.destination)
             && !self.vips.contains_key(&flow.destination)
-            && !self.endpoints.contains(&flow.destination);
+            && !self.has_endpoint(flow.destination);
         let ends = if !self.contains(flow.answers) {
             Ends::Nothing
         } else if gone() || (ingress && self.is_published_no_more(flow)) {
@@ -206,6 +206,11 @@ impl NetworkRules {
             })
     }
 
+    fn has_endpoint(&self, address: IpAddr) -> bool {
+        let mut on = self.endpoints.iter();
+        on.any(|(network, all)| all.with(Tag::Address(*network, address)).next().is_some())
+    }
+
     fn contains(&self, address: IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(&address))
     }
@@ -214,7 +219,7 @@ impl NetworkRules {
         let none = ServiceRules::default();
         let service =
             |id, now: &ServiceRules| now.ends_more_than(before.services.get(id).unwrap_or(&none));
-        !before.selected.is_subset(&self.endpoints)
+        before.selected.iter().any(|address| !self.has_endpoint(*address))
             || before.vips.keys().any(|vip| !self.vips.contains_key(vip))
             || self.vips.iter().any(|(vip, id)| before.vips.get(vip) != Some(id))
             || (&self.ports, self.aliases) != (&before.ports, before.aliases)

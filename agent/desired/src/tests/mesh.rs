@@ -189,8 +189,7 @@ fn a_port_of_an_endpoint_leads_from_its_own_host_to_it_alone() {
 
     // whoever holds a port, it leads there
     assert!(desired.reserved.is_empty());
-    let labels = &mut scene.body(web).labels;
-    labels.insert(RESERVED_BY.into(), "podman".into());
+    scene.body(web).labels.insert(RESERVED_BY.into(), "podman".into());
     let reserved = scene.hold();
     assert!(reserved.reserved.iter().eq(desired.ports.keys()), "{:?}", reserved.reserved);
     assert_eq!(reserved.intent, desired.intent);
@@ -219,8 +218,8 @@ fn an_internal_network_has_an_uplink_while_a_port_is_published_through_it_here()
     scene.here(app, "web", "10.0.0.2");
     let state = &mut scene.cluster.state;
     state.networks.get_mut(&app).expect("just made").body.internal = true;
-    for place in scene.kept().endpoints.values_mut() {
-        place.default_route = false;
+    for id in scene.local.kept.endpoints.clone().keys() {
+        scene.kept().endpoints.change(*id, |place| place.default_route = false);
     }
     let of = |desired: &Desired, scene: &Scene| {
         let network = &desired.intent.networks[&scene.vni(app)];
@@ -317,8 +316,9 @@ fn a_sandbox_on_two_networks_answers_by_the_one_that_was_asked() {
     let back = scene.network("back", "10.0.1.0/24");
     let on_front = scene.here(front, "web", "10.0.0.2");
     let on_back = scene.here(back, "web", "10.0.1.2");
-    let place = scene.kept().endpoints.get_mut(&on_back).expect("made before");
-    (place.ifname, place.default_route) = ("eth1".into(), false);
+    scene.kept().endpoints.change(on_back, |place| {
+        (place.ifname, place.default_route) = ("eth1".into(), false);
+    });
     let leg = |desired: &Desired, scene: &Scene, network, id: EndpointId| {
         desired.intent.networks[&scene.vni(network)].endpoints[&id.to_string()].fwmark
     };
@@ -343,15 +343,16 @@ fn a_container_whose_default_route_is_an_engines_answers_by_the_network_that_was
     let app = scene.network("app", "10.0.0.0/24");
     let web = scene.here(app, "web", "10.0.0.2");
     scene.publishes(app, "front", "10.0.0.3", vec![PublishedPort::new(80, 80)]);
-    let place = scene.kept().endpoints.get_mut(&web).expect("made before");
-    (place.ifname, place.default_route) = (String::new(), false);
+    scene.kept().endpoints.change(web, |place| {
+        (place.ifname, place.default_route) = (String::new(), false);
+    });
     let engine = EngineEndpoint { key: "/x".into(), mounted: true, ..EngineEndpoint::default() };
     scene.kept().engines.insert(web, engine.clone());
     let sandbox = NetnsKey::Sandbox("box-web".into());
     let marks = |desired: &Desired| elements(desired, sandbox.clone(), "leg_mark");
     assert!(marks(&scene.compute()).is_empty(), "its interface is not known yet");
 
-    scene.kept().endpoints.get_mut(&web).expect("made before").ifname = "eth0".into();
+    scene.kept().endpoints.change(web, |place| place.ifname = "eth0".into());
     let elsewhere = Elsewhere { ifname: "eth1".into(), addresses: nets(&["172.18.0.2/16"]) };
     scene.kept().engines.insert(web, EngineEndpoint { elsewhere: Some(elsewhere), ..engine });
     let desired = scene.compute();

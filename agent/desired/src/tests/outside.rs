@@ -21,7 +21,7 @@ fn one_address_serves_if_any_of_its_ports_answers_and_gives_a_name_to_its_family
         let at = |nth| [(IpAddr::from([192, 0, 2, 9]), wrong(nth))].into();
         let outside = ports.iter().enumerate().map(|(nth, port)| (port.clone(), at(nth)));
         let unreachable = Unreachable { outside: outside.collect(), ..Unreachable::default() };
-        let desired = compute(&scene.cluster.state, &scene.peers, &unreachable, &scene.local);
+        let desired = scene.without(&unreachable);
         let names = &desired.zones.networks[&app.to_string()].names;
         (names["db"].clone(), names["tasks.db"].clone())
     };

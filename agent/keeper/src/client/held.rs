@@ -9,9 +9,10 @@ use std::sync::Arc;
 use api::error::Chain;
 use dns::ZonesChange;
 use dns::server::Sockets;
+use imbl::OrdMap;
 use overlay::kernel::netns::Netns;
 use tokio::time::Instant;
-use words::changed;
+use words::Diff;
 
 use super::ports::Ports;
 use super::{ClientError, ENCRYPTED, HostNames, KeeperIntent, LOOK_AGAIN, request};
@@ -26,7 +27,7 @@ pub(super) struct Held {
     pub(super) told: Option<Arc<KeeperIntent>>,
     /// The intent whose encrypted networks it carries; `None` if it does not carry all.
     pub(super) carried: Option<Arc<KeeperIntent>>,
-    pub(super) serving: BTreeMap<String, FileId>,
+    pub(super) serving: OrdMap<String, FileId>,
     /// When to see again whether the sandboxes that it serves are still in the same namespaces.
     pub(super) look_at: Instant,
     /// Why it does not answer this host.
@@ -50,7 +51,7 @@ impl Held {
         // Also if nothing changed: an answer shows that it does not hang.
         request(frames, &Request::Zones(change), &[]).await?;
         self.bring_domain(frames, intent.host.as_deref()).await?;
-        let lives = self.told.as_deref().map(|old| &*old.lives);
+        let lives = self.told.as_deref().map(|old| &old.lives);
         let lives = LivesChange::between(lives, &intent.lives);
         if !lives.is_empty() {
             request(frames, &Request::Lives(lives), &[]).await?;
@@ -76,10 +77,10 @@ impl Held {
         }
 
         let mut places: BTreeMap<String, (&Path, Answers)> = BTreeMap::new();
-        let none = BTreeMap::new();
+        let none = OrdMap::new();
         let changed =
-            changed(before.as_ref().map_or(&none, |old| &old.sandboxes), &intent.sandboxes);
-        let sandboxes = changed.filter_map(|(name, [_, at])| Some((name, at?)));
+            || before.as_ref().map_or(&none, |old| &old.sandboxes).changed(&intent.sandboxes);
+        let sandboxes = changed().filter_map(|(name, [_, at])| Some((name, at?)));
         places.extend(sandboxes.map(|(name, at)| (name.clone(), (at.as_path(), Answers::Names))));
         let networks = intent.networks.iter();
         places.extend(
@@ -89,9 +90,18 @@ impl Held {
         let own = Path::new("/proc/self/ns/net");
         places.extend(host.iter().map(|(name, at)| (name.clone(), (own, Answers::Host(*at)))));
         let is_wanted = |name| intent.sandboxes.contains_key(name) || places.contains_key(name);
-        let gone = self.serving.keys().filter(|name| !is_wanted(*name));
-        for name in gone.cloned().collect::<Vec<_>>() {
-            self.drop(frames, &name).await?;
+        let mut gone: Vec<_> = changed().map(|(name, _)| name.clone()).collect();
+        let listens = |intent: &KeeperIntent| intent.host.as_ref().map(|host| host.listen);
+        if before
+            .as_ref()
+            .is_none_or(|old| old.networks != intent.networks || listens(old) != listens(&intent))
+        {
+            gone = self.serving.keys().cloned().collect();
+        }
+        for name in &gone {
+            if !is_wanted(name) {
+                self.drop(frames, name).await?;
+            }
         }
         for (name, (netns, answers)) in &places {
             // A look costs much less than to open it.

@@ -2,7 +2,6 @@
 
 use api::error::Failure;
 use desired::rules::Rules;
-use gossip::service::Selection;
 use gossip::{ClusterState, Network, NodeFacts};
 use ipnet::IpNet;
 
@@ -43,7 +42,7 @@ pub fn check_apart(
     has_routes: bool,
     has_policies: bool,
 ) -> Result<(), Failure> {
-    let is_guarded = || Rules::of(state, &Selection::new(state), network).is_some();
+    let is_guarded = || Rules::of(state, network).is_some();
     if !has_routes || !(has_policies || is_guarded()) {
         return Ok(());
     }

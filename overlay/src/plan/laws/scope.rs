@@ -5,13 +5,13 @@ use crate::scope::Scope;
 
 /// `intent`, with those of the other's parts that `takes` says.
 fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -> Intent {
-    fn mix<K: Ord + Clone, V: Clone>(
-        ours: &mut BTreeMap<K, V>,
-        theirs: &BTreeMap<K, V>,
+    fn mix<M: Clone + IntoIterator + FromIterator<M::Item>>(
+        ours: &mut M,
+        theirs: &M,
         takes: &mut impl FnMut() -> bool,
     ) {
-        ours.retain(|_, _| !takes());
-        ours.extend(theirs.clone().into_iter().filter(|_| takes()));
+        let kept: Vec<_> = ours.clone().into_iter().filter(|_| !takes()).collect();
+        *ours = kept.into_iter().chain(theirs.clone().into_iter().filter(|_| takes())).collect();
     }
     for (vni, network) in &mut intent.networks {
         let Some(theirs) = other.networks.get(vni) else { continue };
@@ -29,10 +29,12 @@ fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -
     }
     mix(&mut intent.rules, &other.rules, takes);
     // backends come and go
-    for rules in intent.rules.values_mut().flat_map(|tables| Arc::make_mut(tables).values_mut()) {
-        rules.elements.values_mut().for_each(|slots| slots.retain(|_| !takes()));
-        for slot in (0..6_u32).filter(|_| takes()) {
-            rules.element("slots", nft::element![slot => IpAddr::from([10, 0, 0, 9])]);
+    for ns in intent.rules.clone().keys() {
+        for rules in Arc::make_mut(&mut intent.rules[ns]).values_mut() {
+            rules.elements.values_mut().for_each(|slots| slots.retain(|_| !takes()));
+            for slot in (0..6_u32).filter(|_| takes()) {
+                rules.element("slots", nft::element![slot => IpAddr::from([10, 0, 0, 9])]);
+            }
         }
     }
     let mut seldom = || takes() && takes();
@@ -53,7 +55,9 @@ fn sound(mut intent: Intent) -> Intent {
     intent.sandboxes.insert("s0".into());
     for network in intent.networks.values_mut() {
         let mut given = BTreeSet::new();
-        network.remotes.retain(|_, remote| given.insert(remote.addresses.clone()));
+        let remotes = network.remotes.clone().into_iter();
+        network.remotes =
+            remotes.filter(|(_, remote)| given.insert(remote.addresses.clone())).collect();
     }
     intent
 }

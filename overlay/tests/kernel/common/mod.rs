@@ -246,8 +246,8 @@ fn intent(host: u8) -> Intent {
                     net(&format!("fdff::{}/127", n + 1)),
                 ],
             }),
-            endpoints: BTreeMap::new(),
-            remotes: BTreeMap::new(),
+            endpoints: Default::default(),
+            remotes: Default::default(),
             routers: BTreeMap::from([(router(vni, 3 - host), RemoteRouter { vtep: other })]),
         };
         (vni, network)
@@ -263,7 +263,7 @@ fn intent(host: u8) -> Intent {
         networks: networks.into(),
         physical: BTreeMap::new(),
         tagged: BTreeMap::new(),
-        sandboxes: BTreeSet::new(),
-        rules: BTreeMap::new(),
+        sandboxes: Default::default(),
+        rules: Default::default(),
     }
 }

@@ -43,7 +43,7 @@ fn scene() -> Scene {
     };
     let local = LocalNode {
         kept: Arc::new(Kept {
-            endpoints: [(client, place)].into(),
+            endpoints: imbl::OrdMap::unit(client, place).into(),
             uplinks: [(cluster.state.networks[&app].body.vni, 0)].into(),
             ..Kept::default()
         }),
@@ -66,8 +66,8 @@ impl Scene {
     }
 
     fn rules_after(&mut self, since: Duration) -> Rules {
-        let mut ruled = self.ruled_after(since);
-        ruled.rules.remove(&NetnsKey::Sandbox("client".into())).expect("the client's")
+        let ruled = self.ruled_after(since);
+        ruled.rules.get(&NetnsKey::Sandbox("client".into())).expect("the client's")
     }
 
     /// Which flows to the backends end: `tu` are TCP and UDP to the first, `TU` to the second.
@@ -222,9 +222,8 @@ fn what_came_in_by_a_published_port_ends_inside_its_network() {
     web.body.spec.ports = vec![PublishedPort::new(8080, 80), udp];
     scene.drain(1, true, Health::Healthy);
     let ns = NetnsKey::Network(scene.cluster.state.networks[&network].body.vni);
-    let ruled = |scene: &mut Scene, since| {
-        scene.ruled_after(since).rules.remove(&ns).expect("the network's")
-    };
+    let ruled =
+        |scene: &mut Scene, since| scene.ruled_after(since).rules.get(&ns).expect("the network's");
     let by = |port, backend, protocol| Flow {
         destination: ip("169.254.240.1"),
         port: Some(port),
@@ -268,10 +267,10 @@ fn what_came_in_by_an_endpoints_own_port_lives_as_long_as_it_does() {
     let flow =
         |port| Flow { destination: ip("169.254.240.1"), port: Some(port), ..to("10.0.0.2", 6) };
     scene.rules_after(GRACE);
-    let rules = scene.ruled_after(GRACE * 3).rules.remove(&ns).expect("the network's");
+    let rules = scene.ruled_after(GRACE * 3).rules.get(&ns).expect("the network's");
     assert!(!rules.end(&flow(8080)) && rules.end(&flow(8081)));
     scene.cluster.state.endpoints.remove(&here);
-    let rules = scene.ruled_after(GRACE * 3).rules.remove(&ns).expect("the network's");
+    let rules = scene.ruled_after(GRACE * 3).rules.get(&ns).expect("the network's");
     assert!(rules.end(&flow(8080)));
 }
 
@@ -283,7 +282,7 @@ fn datagrams_to_a_port_from_before_it_was_published_end() {
     let host = |scene: &mut Scene, held| {
         Arc::make_mut(&mut scene.local.kept).held = [held].into();
         scene.local.interfaces = [("eth0".into(), [ip("192.0.2.1"), ip("fd09::1")].into())].into();
-        scene.ruled_after(GRACE).rules.remove(&NetnsKey::Host).expect("the host's")
+        scene.ruled_after(GRACE).rules.get(&NetnsKey::Host).expect("the host's")
     };
     let early = |to: &str| Flow {
         destination: ip(to),

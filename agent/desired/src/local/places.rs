@@ -1,0 +1,86 @@
+//! Where the endpoints of this host are, found from either side.
+
+use std::ops::Deref;
+
+use gossip::EndpointId;
+use imbl::{OrdMap, OrdSet};
+use keeper::process::Process;
+use serde::{Deserialize, Serialize};
+
+/// Where an endpoint of this node is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalEndpoint {
+    /// The sandbox: its namespace is mounted at `<run-dir>/netns/sb-<sandbox>`.
+    pub sandbox: String,
+    /// Name of the interface inside.
+    pub ifname: String,
+    /// Whether the sandbox's default routes go by this endpoint.
+    pub default_route: bool,
+    /// The process it lives as long as; `None` if it lives until detached.
+    pub process: Option<Process>,
+}
+
+/// A map of them by id, which also knows those of each sandbox. It is encoded as the map alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "ById", into = "ById")]
+pub struct Places {
+    by_id: ById,
+    by_sandbox: OrdSet<(String, EndpointId)>,
+}
+
+type ById = OrdMap<EndpointId, LocalEndpoint>;
+
+impl Places {
+    /// Those in one sandbox, in order of id.
+    pub fn inside<'a>(
+        &'a self,
+        sandbox: &str,
+    ) -> impl Iterator<Item = (&'a EndpointId, &'a LocalEndpoint)> + use<'a> {
+        let [first, last] =
+            [0, u8::MAX].map(|byte| (sandbox.to_owned(), EndpointId::from_bytes([byte; 16])));
+        self.by_sandbox.range(first..=last).map(|(_, id)| (id, &self.by_id[id]))
+    }
+
+    /// Adds one, in place of any with its id.
+    pub fn insert(&mut self, id: EndpointId, place: LocalEndpoint) {
+        self.remove(&id);
+        self.by_sandbox.insert((place.sandbox.clone(), id));
+        self.by_id.insert(id, place);
+    }
+
+    /// Takes one out.
+    pub fn remove(&mut self, id: &EndpointId) -> Option<LocalEndpoint> {
+        let place = self.by_id.remove(id)?;
+        self.by_sandbox.remove(&(place.sandbox.clone(), *id));
+        Some(place)
+    }
+
+    /// Changes one, if it is there.
+    pub fn change(&mut self, id: EndpointId, change: impl FnOnce(&mut LocalEndpoint)) {
+        if let Some(mut place) = self.remove(&id) {
+            change(&mut place);
+            self.insert(id, place);
+        }
+    }
+}
+
+impl Deref for Places {
+    type Target = ById;
+
+    fn deref(&self) -> &ById {
+        &self.by_id
+    }
+}
+
+impl From<ById> for Places {
+    fn from(by_id: ById) -> Self {
+        let by_sandbox = by_id.iter().map(|(id, place)| (place.sandbox.clone(), *id)).collect();
+        Self { by_id, by_sandbox }
+    }
+}
+
+impl From<Places> for ById {
+    fn from(places: Places) -> Self {
+        places.by_id
+    }
+}

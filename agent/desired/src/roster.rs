@@ -1,0 +1,169 @@
+//! What follows from endpoints one by one: whose claims count, their places, their names, and what their sandboxes see.
+//!
+//! Endpoints have to do with each other only by a name, an address, a MAC or a sandbox. The roster of some who have none of that in common with
+//! the rest is therefore just their part of the whole one. So when endpoints change, the part of those concerned is made as it was and as it is, by
+//! the function that makes the whole, and the one is put in the place of the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use dns::{SandboxView, Zone};
+use gossip::{Endpoint, EndpointId, NetworkId};
+use imbl::OrdMap;
+use keeper::ended::Life;
+
+use crate::addresses::{ClaimState, Rings, claim_states_of};
+use crate::inputs::Inputs;
+use crate::local::LocalNode;
+use crate::participation::Need;
+use crate::placement::{self, Stations};
+use crate::policy_routing::PolicyRouting;
+use crate::site::{Placed, Site, by_sandbox};
+use crate::tables::Attached;
+use crate::{physical, zones};
+
+/// The roster of the last inputs.
+#[derive(Debug, Default)]
+pub(super) struct Following {
+    inputs: Option<Inputs>,
+    sites: Vec<(NetworkId, Need, bool)>,
+    roster: Roster,
+}
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Roster {
+    /// Endpoints whose claims to addresses do not count.
+    pub(super) void: OrdMap<EndpointId, ClaimState>,
+    pub(super) left_out: OrdMap<EndpointId, String>,
+    pub(super) lives: OrdMap<EndpointId, Life>,
+    /// Of each site: who is where, and the names of endpoints.
+    pub(super) networks: BTreeMap<NetworkId, (Stations, Zone)>,
+    /// By sandbox.
+    pub(super) views: OrdMap<String, Arc<SandboxView>>,
+    pub(super) attached: OrdMap<String, Attached>,
+}
+
+impl Following {
+    /// The roster of these sites.
+    pub(super) fn follow(
+        &mut self,
+        now: &Inputs,
+        rings: &Rings<'_>,
+        sites: &[Site<'_>],
+    ) -> &Roster {
+        let whole = || {
+            let on = |site: &Site<'_>| now.state.endpoints.on(site.network.id).collect();
+            Roster::of(now, rings, sites, sites.iter().map(|site| (site, on(site))).collect())
+        };
+        let part = |inputs: &Inputs, ids: &BTreeSet<EndpointId>| {
+            let mut on: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for endpoint in ids.iter().filter_map(|id| inputs.state.endpoints.get(id)) {
+                on.entry(endpoint.body.network).or_default().push(endpoint);
+            }
+            let some = sites.iter().filter_map(|site| Some((site, on.remove(&site.network.id)?)));
+            Roster::of(inputs, rings, sites, some.collect())
+        };
+        let taken: Vec<_> = sites.iter().map(|s| (s.network.id, s.need, s.meshed)).collect();
+        let before = self.inputs.replace(now.clone()).filter(|_| taken == self.sites);
+        match before.and_then(|before| Some((before.concerned(now)?, before))) {
+            Some((ids, before)) => {
+                self.roster.replace(&part(&before, &ids), part(now, &ids));
+                debug_assert_eq!(self.roster, whole());
+            }
+            None => (self.roster, self.sites) = (whole(), taken),
+        }
+        &self.roster
+    }
+}
+
+impl Roster {
+    /// That of some endpoints, by their sites.
+    fn of(
+        inputs: &Inputs,
+        rings: &Rings<'_>,
+        sites: &[Site<'_>],
+        mut some: Vec<(&Site<'_>, Vec<&Endpoint>)>,
+    ) -> Self {
+        let Inputs { state, local, .. } = inputs;
+        let (mut roster, mut here) = (Self::default(), Vec::new());
+        for (site, endpoints) in &mut some {
+            here.extend(endpoints.iter().filter_map(|e| Some((*e, local.place(e)?))));
+            let claims = claim_states_of(state, rings, site.network, endpoints);
+            for (id, claim) in claims.into_iter().filter(|(_, claim)| !claim.counts()) {
+                roster.left_out.extend(claim.reason(state).map(|reason| (id, reason)));
+                roster.void.insert(id, claim);
+            }
+            endpoints.retain(|endpoint| !roster.void.contains_key(&endpoint.body.id));
+            // of two that collide the first holds
+            endpoints.sort_by_cached_key(|endpoint| (endpoint.claimed, endpoint.body.id));
+        }
+        // the network with the default route first, then by interface
+        here.sort_by_key(|(e, place)| {
+            (&place.sandbox, !place.default_route, &place.ifname, e.body.id)
+        });
+        let routing = PolicyRouting::new(local, &some);
+        for (Site { network, need, .. }, endpoints) in &some {
+            let left_out = &mut roster.left_out;
+            let stations = match network.body.is_physical() {
+                _ if *need == Need::default() => Stations::default(),
+                true => physical::stations(inputs, network, endpoints, &routing, left_out),
+                false => placement::stations(inputs, network, endpoints, &routing, left_out),
+            };
+            roster.networks.insert(network.id, (stations, zones::zone(inputs, network, endpoints)));
+        }
+        for (sandbox, its) in by_sandbox(&here) {
+            let networks = its.iter().map(|(endpoint, _)| endpoint.body.network).collect();
+            let interfaces = routing.of(sandbox).to_vec();
+            roster.attached.insert(sandbox.clone(), Attached { networks, interfaces });
+        }
+        Self {
+            views: zones::sandboxes(state, local, &here, sites),
+            lives: lives(&here, local),
+            ..roster
+        }
+    }
+
+    /// Puts a part in the place of another.
+    fn replace(&mut self, old: &Self, new: Self) {
+        let Self { void, left_out, lives, mut networks, views, attached } = new;
+        replace(&mut self.void, &old.void, void);
+        replace(&mut self.left_out, &old.left_out, left_out);
+        replace(&mut self.lives, &old.lives, lives);
+        replace(&mut self.views, &old.views, views);
+        replace(&mut self.attached, &old.attached, attached);
+        let none = Default::default();
+        for (id, (stations, zone)) in &mut self.networks {
+            let old = old.networks.get(id).unwrap_or(&none);
+            let (Stations { here, remotes, nodes }, new) = networks.remove(id).unwrap_or_default();
+            replace(&mut stations.here, &old.0.here, here);
+            replace(&mut stations.remotes, &old.0.remotes, remotes);
+            replace(&mut stations.nodes, &old.0.nodes, nodes);
+            replace(&mut zone.names, &old.1.names, new.names);
+            replace(&mut zone.pointers, &old.1.pointers, new.pointers);
+        }
+    }
+}
+
+fn replace<K: Ord + Clone, V: Clone>(
+    all: &mut OrdMap<K, V>,
+    old: &OrdMap<K, V>,
+    new: OrdMap<K, V>,
+) {
+    for key in old.keys() {
+        all.remove(key);
+    }
+    all.extend(new);
+}
+
+/// An endpoint ends with its process, or when the namespace is gone from where an engine or a person has it.
+fn lives(here: &[Placed<'_>], local: &LocalNode) -> OrdMap<EndpointId, Life> {
+    let life = |(endpoint, place): &Placed<'_>| {
+        let id = endpoint.body.id;
+        let engine =
+            local.kept.engines.get(&id).map(|engine| &engine.key).filter(|key| !key.is_empty());
+        let namespace = local.kept.given.get(&id).or(engine).map(PathBuf::from);
+        (id, Life { process: place.process, namespace })
+    };
+    here.iter().map(life).collect()
+}

@@ -1,0 +1,104 @@
+//! What is computed with the memory of the last time is what is computed from scratch, and what a change does not concern is not made again.
+
+use gossip::service::PublishedPort;
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+use crate::local::EngineEndpoint;
+
+const NAMES: [&str; 8] = ["a", "A", "b", "c", "d", "e", "f.g", "web"];
+
+/// Three networks, plain, encrypted and physical, in which both hosts take part; a service on the first.
+fn scene() -> (Scene, [NetworkId; 3]) {
+    let mut scene = Scene::new(2);
+    let networks = [0, 1, 2].map(|n| {
+        let id = scene.network(&format!("n{n}"), &format!("10.0.{n}.0/24"));
+        scene.here(id, &format!("near{n}"), &format!("10.0.{n}.100"));
+        scene.cluster.endpoint(1, id, "far", &format!("10.0.{n}.200"));
+        let network = scene.cluster.state.networks.get_mut(&id).expect("just made");
+        network.settings.routes.insert(nets(&["10.9.0.0/24"])[0], "a".into());
+        network.body.encrypted = n == 1;
+        network.body.driver = if n == 2 { overlay::BRIDGE } else { "overlay" }.into();
+        id
+    });
+    let web = scene.cluster.service(0, networks[0], "web", "10.0.0.2");
+    scene.cluster.publish(web, vec![PublishedPort::new(8080, 80)]);
+    (scene, networks)
+}
+
+/// One of the things that happen. There is little to choose from, so that much collides.
+fn act(
+    scene: &mut Scene,
+    networks: &[NetworkId],
+    unreachable: &mut Unreachable,
+    [what, a, b, c]: [u8; 4],
+) {
+    let on = usize::from(c % 4 % 3);
+    let (name, sandbox) =
+        (NAMES[usize::from(b % 8)], format!("box-{}", NAMES[usize::from(c / 32)]));
+    let address = |first: u8| format!("10.0.{on}.{}", first + a % 6);
+    let mut ids = scene.cluster.state.endpoints.keys().copied();
+    let Some(id) = ids.nth(usize::from(a) % scene.cluster.state.endpoints.len().max(1)) else {
+        return;
+    };
+    drop(ids);
+    let (far, yes) = (scene.cluster.node(1), b % 2 == 0);
+    match what % 32 {
+        0..6 => _ = scene.here(networks[on], name, &address(2)),
+        6..10 => _ = scene.cluster.endpoint(1, networks[on], name, &address(127)),
+        10..13 => _ = scene.cluster.state.endpoints.remove(&id),
+        13 => _ = scene.kept().endpoints.remove(&id),
+        14..16 => scene.body(id).aliases = vec![name.into()],
+        16..18 => scene.body(id).mac = MacAddr([2, 0, 0, 0, 1, b % 2]),
+        18 => scene.body(id).service = yes.then(|| "web".into()),
+        19 => scene.body(id).ports = vec![PublishedPort::new(8080 + u16::from(b % 2), 80)],
+        20 => scene.endpoint(id).conflict = yes.then_some(id),
+        21..24 => scene.kept().endpoints.change(id, |place| {
+            (place.sandbox, place.ifname, place.default_route) = (sandbox, format!("eth{b}"), yes);
+        }),
+        24 => {
+            _ = scene
+                .kept()
+                .engines
+                .insert(id, EngineEndpoint { mounted: yes, ..Default::default() })
+        }
+        25 => _ = scene.kept().given.insert(id, name.into()),
+        26 => _ = scene.kept().name_servers.insert(sandbox, vec![[192, 0, 2, b].into()]),
+        27 => unreachable.nodes = yes.then_some(far).into_iter().collect(),
+        28 => _ = scene.peers.insert(far, vec![[192, 0, 2, b].into()]),
+        29 => _ = scene.cluster.service(0, networks[on], name, &address(2)),
+        30 if yes => _ = scene.cluster.deed(0, 1, networks[on], (127, 127)),
+        30 => scene.local.underlay_mtu = 1300 + u32::from(c),
+        _ => scene.kept().uplinks.values_mut().for_each(|slot| *slot += 1),
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn memory_has_no_say_in_the_result(rounds in vec(vec(any::<[u8; 4]>(), 1..4), 1..25)) {
+        let ((mut scene, networks), mut unreachable) = (scene(), Unreachable::default());
+        let (mut memory, mut names) = (Memory::default(), AllNames::default());
+        for acts in rounds {
+            acts.into_iter().for_each(|one| act(&mut scene, &networks, &mut unreachable, one));
+            let inputs = Inputs { unreachable: Arc::new(unreachable.clone()), ..scene.inputs() };
+            prop_assert_eq!(memory.compute(&inputs), Memory::default().compute(&inputs));
+            prop_assert_eq!(names.compute(&inputs), AllNames::default().compute(&inputs));
+        }
+    }
+}
+
+#[test]
+fn what_a_new_endpoint_does_not_concern_is_not_made_again() {
+    let ((mut scene, [app, ..]), mut memory) = (scene(), Memory::default());
+    let (inputs, before) = (scene.inputs(), memory.compute(&scene.inputs()));
+    let new = scene.here(app, "new", "10.0.0.9");
+    scene.cluster.state.nodes.values_mut().for_each(|node| node.written = node.share);
+    assert_eq!(inputs.concerned(&scene.inputs()), Some([new].into()));
+    let now = memory.compute(&scene.inputs());
+    let [old, new] = ["box-near0", "box-new"].map(|name| overlay::NetnsKey::Sandbox(name.into()));
+    assert!(Arc::ptr_eq(&before.zones.sandboxes["box-near0"], &now.zones.sandboxes["box-near0"]));
+    assert!(Arc::ptr_eq(&before.intent.rules[&old], &now.intent.rules[&new]));
+}
