@@ -137,7 +137,7 @@ impl Peer {
     /// Until the next probe: soon while an answer is missing, so that silence is known after a second or so.
     fn pace(&self) -> Duration {
         match (self.reach, self.silent, self.interest) {
-            (Reach::In { .. }, 1.., _) if self.known => HURRY,
+            (Reach::In { .. }, 1.., _) => HURRY,
             (Reach::In { .. }, 0, Interest::Idle) if self.known => IDLE,
             _ => IN_USE,
         }
@@ -174,8 +174,8 @@ impl Peer {
 
 /// Probes without an answer before a peer is out of reach: of a link that loses every tenth packet each way, one silence in 20,000 is so long.
 const SILENT_AT_MOST: u32 = 6;
-/// The same of a peer that has never answered, which is not asked in a hurry.
-const SILENT_AT_FIRST: u32 = 3;
+/// The same of a peer that has never answered, which has two and a half seconds in all to make its end.
+const SILENT_AT_FIRST: u32 = 11;
 const HURRY: Duration = Duration::from_millis(150);
 const IN_USE: Duration = Duration::from_secs(1);
 const IDLE: Duration = Duration::from_secs(10);
@@ -322,8 +322,8 @@ mod tests {
         assert_eq!(scene.run(Duration::from_millis(900), false), 0, "it may not know us yet");
         scene.run(Duration::from_millis(1_600), false);
         assert!(!scene.is_out());
-        scene.run(Duration::from_secs(5), false);
-        assert!(scene.is_out());
+        scene.run(Duration::from_millis(200), false);
+        assert!(scene.is_out(), "its names are gone within three seconds");
         scene.run(Duration::from_secs(1), true);
         assert!(!scene.is_out());
     }
