@@ -58,13 +58,38 @@ impl Contacts {
         peers: &Peers,
         sought: impl Iterator<Item = (NodeId, Sought)>,
     ) -> Vec<NodeId> {
+        let (dialled, greeted) = self.due(now, sought);
+        for node in dialled {
+            let (peers, addresses) = (peers.clone(), self.sought[&node].0.addresses.clone());
+            spawn(async move { peers.dial_each(&addresses, node).await });
+        }
+        if peers.any_open() {
+            self.again = Pause::over(now);
+        } else if self.again.take(now, MAX_PAUSE) {
+            for address in self.given.iter().copied() {
+                let peers = peers.clone();
+                spawn(async move { peers.dial(address, None).await });
+            }
+        }
+        greeted
+    }
+
+    /// Whom to dial now, and whom to greet.
+    fn due(
+        &mut self,
+        now: Instant,
+        sought: impl Iterator<Item = (NodeId, Sought)>,
+    ) -> (Vec<NodeId>, Vec<NodeId>) {
         let mut known = std::mem::take(&mut self.sought);
-        let (mut begun, mut greeted) = (0, Vec::new());
+        let (mut dialled, mut greeted) = (Vec::new(), Vec::new());
+        // Who has waited longest comes first, or many dead ones would have all the turns.
+        let mut sought: Vec<_> = sought.collect();
+        sought.sort_by_cached_key(|(node, _)| known.get(node).map(|(_, pause)| pause.until));
         for (node, sought) in sought {
             let pause = known.remove(&node).filter(|(before, _)| *before == sought);
             let is_new = pause.is_none();
             let mut pause = pause.map_or(Pause::over(now), |(_, pause)| pause);
-            let may_dial = begun < MAX_BEGUN;
+            let may_dial = dialled.len() < MAX_BEGUN;
             let is_due = if sought.is_new && sought.addresses.len() == 1 && pause.next <= GREETED {
                 if greeted.len() < MAX_GREETED && pause.take(now, MAX_PAUSE) {
                     greeted.push(node);
@@ -80,23 +105,11 @@ impl Contacts {
             } else {
                 may_dial && pause.take(now, MAX_PAUSE)
             };
-            if is_due {
-                begun += 1;
-                let (peers, addresses) = (peers.clone(), sought.addresses.clone());
-                spawn(async move { peers.dial_each(&addresses, node).await });
-            }
+            dialled.extend(is_due.then_some(node));
             self.sought.insert(node, (sought, pause));
         }
         self.better.retain(|_, pause| now.saturating_duration_since(pause.until) < MAX_LOOK);
-        if peers.any_open() {
-            self.again = Pause::over(now);
-        } else if self.again.take(now, MAX_PAUSE) {
-            for address in self.given.iter().copied() {
-                let peers = peers.clone();
-                spawn(async move { peers.dial(address, None).await });
-            }
-        }
-        greeted
+        (dialled, greeted)
     }
 }
 
@@ -140,3 +153,25 @@ const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// each time.
 const FIRST_LOOK: Duration = Duration::from_secs(10);
 const MAX_LOOK: Duration = Duration::from_secs(3600);
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn each_has_its_turn_however_many_never_answer() {
+        let (mut contacts, start) = (Contacts::new(Vec::new()), Instant::now());
+        let addresses = vec![([192, 0, 2, 1], 7947).into()];
+        let sought = Sought { addresses, is_known: false, is_new: false };
+        let all = || (0..200).map(|n| (NodeId::from_bytes([n; 16]), sought.clone()));
+        let mut tried = BTreeSet::new();
+        for second in 0..200 / MAX_BEGUN as u64 {
+            let (dialled, _) = contacts.due(start + Duration::from_secs(second), all());
+            assert_eq!(dialled.len(), MAX_BEGUN);
+            tried.extend(dialled);
+        }
+        assert_eq!(tried.len(), 200);
+    }
+}
