@@ -211,10 +211,18 @@ impl Refused {
 }
 
 impl ClusterState {
-    /// Whether the two differ in nothing but endpoints, their health, how much nodes have written, and what is refused.
+    /// Whether the two differ in nothing but endpoints and what comes with them: their health, who takes part in which network, how much nodes have
+    /// written, and what is refused.
     pub fn is_same_but_for_endpoints(&self, other: &Self) -> bool {
-        let is_same =
-            |(a, b): (&Node, &Node)| a == b || *a == Node { written: a.written, ..b.clone() };
+        let is_same = |(a, b): (&Node, &Node)| {
+            a == b
+                || *a
+                    == Node {
+                        written: a.written,
+                        participations: a.participations.clone(),
+                        ..b.clone()
+                    }
+        };
         // by name, so that no new field is forgotten
         let Self {
             id,

@@ -70,7 +70,10 @@ impl Inputs {
         let Kept { endpoints, engines, given, name_servers, uplinks, docker_networks: _, held: _ } =
             &*self.local.kept;
         let kept = &now.local.kept;
-        let is_same = self.state.is_same_but_for_endpoints(&now.state)
+        let [part, part_now] =
+            [self, now].map(|of| Some(&of.state.nodes.get(&of.local.id)?.participations));
+        let is_same = part == part_now
+            && self.state.is_same_but_for_endpoints(&now.state)
             && (&self.peers, &self.unreachable, uplinks)
                 == (&now.peers, &now.unreachable, &kept.uplinks)
             && now.local == LocalNode { kept: kept.clone(), ..self.local.clone() };

@@ -70,6 +70,10 @@ fn act(
         29 => _ = scene.cluster.service(0, networks[on], name, &address(2)),
         30 if yes => _ = scene.cluster.deed(0, 1, networks[on], (127, 127)),
         30 => scene.local.underlay_mtu = 1300 + u32::from(c),
+        _ if yes => {
+            let node = scene.cluster.node(usize::from(a % 2));
+            scene.cluster.state.nodes.entry(node).and_modify(|node| node.participations.clear());
+        }
         _ => scene.kept().uplinks.values_mut().for_each(|slot| *slot += 1),
     }
 }

@@ -340,3 +340,33 @@ fn only_what_ends_more_is_worth_a_sweep() {
     scene.cluster.state.endpoints.remove(&scene.backends[0]);
     assert!(ends_more(&scene.rules_after(GRACE), &before));
 }
+
+#[test]
+fn a_sandbox_is_swept_when_more_ends_on_its_networks_or_it_joins_another() {
+    let mut scene = scene();
+    let other = scene.cluster.network(0, "other", "10.0.1.0/24");
+    scene.cluster.service(0, other, "db", "10.0.1.100");
+    let vni = scene.cluster.state.networks[&other].body.vni;
+    Arc::make_mut(&mut scene.local.kept).uplinks.insert(vni, 1);
+    let mut last = None;
+    let mut due = |scene: &mut Scene| {
+        let now = scene.ruled_after(GRACE).rules;
+        let due = now.due(last.as_ref()).into_iter();
+        last = Some(now);
+        due.filter(|ns| matches!(ns, NetnsKey::Sandbox(_))).collect::<Vec<_>>()
+    };
+    let attach = |scene: &mut Scene, sandbox: &str, address| {
+        let id = scene.cluster.endpoint(0, other, sandbox, address);
+        let places = &mut Arc::make_mut(&mut scene.local.kept).endpoints;
+        let like = places.values().next().expect("the client's").clone();
+        places.insert(id, LocalEndpoint { sandbox: sandbox.into(), ..like });
+    };
+    let client = [NetnsKey::Sandbox("client".into())];
+    assert_eq!(due(&mut scene), client, "at the start");
+    attach(&mut scene, "new", "10.0.1.2");
+    assert_eq!(due(&mut scene), []);
+    attach(&mut scene, "client", "10.0.1.3");
+    assert_eq!(due(&mut scene), client);
+    scene.cluster.state.endpoints.remove(&scene.backends[1]);
+    assert_eq!(due(&mut scene), client);
+}
