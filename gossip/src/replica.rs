@@ -149,6 +149,7 @@ impl Replica {
         let hlc = newest.fold(Hlc::default(), |hlc, seen| hlc.observe(seen, unix_ms));
         let mut rng = StdRng::seed_from_u64(seed);
         let node = key.id();
+        let mut derived = view::Memory::default();
         let mut replica = Self {
             key,
             node,
@@ -156,8 +157,8 @@ impl Replica {
             prepared: None,
             asking: None,
             raise: false,
-            state: Arc::new(view::derive(&store)),
-            derived: view::Memory::default(),
+            state: Arc::new(view::derive_again(&store, &mut derived)),
+            derived,
             state_is_stale: false,
             state_event: false,
             swim: Swim::new(node, unix_ms, now, StdRng::from_rng(&mut rng)),
