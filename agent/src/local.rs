@@ -1,5 +1,6 @@
 //! What only this host knows: its sandboxes, and the host-local numbers it has given out. Kept in `<data-dir>/local`.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::net::IpAddr;
@@ -86,7 +87,7 @@ impl LocalStore {
     /// The whole state, since it is small: a host has hundreds of endpoints.
     fn save(&self, kept: &Kept) -> Result<(), LocalStoreError> {
         let mut bytes = vec![FORMAT];
-        bytes.extend(wire::encode_and_tail(kept, &kept.name_servers));
+        bytes.extend(wire::encode_and_tail(kept, &BTreeMap::from_iter(&kept.name_servers)));
         let written = write_whole(&self.path, &bytes);
         self.refused.store(written.is_err(), Ordering::Relaxed);
         Ok(written?)
@@ -99,9 +100,9 @@ fn decode(bytes: &[u8]) -> Result<Kept, LocalStoreError> {
         Some((&FORMAT, kept)) => {
             let read = || {
                 let (mut kept, tail) = wire::decode_and_tail::<Kept, LIMIT_BYTES>(kept)?;
-                let name_servers =
+                let name_servers: Option<BTreeMap<String, Vec<IpAddr>>> =
                     tail.map(wire::decode_with_tail::<_, LIMIT_BYTES>).transpose()?;
-                kept.name_servers = name_servers.unwrap_or_default();
+                kept.name_servers = name_servers.unwrap_or_default().into();
                 Ok::<_, wire::DecodeError>(kept)
             };
             read().map_err(|_| LocalStoreError::Damaged)
@@ -290,6 +291,17 @@ mod tests {
             kept.engines.is_empty() && kept.given.is_empty() && kept.docker_networks.is_empty()
         );
         assert_eq!(kept.held, BTreeSet::from([held[1]]));
+    }
+
+    #[test]
+    fn a_damaged_length_takes_no_memory() {
+        let kept = Kept::default();
+        let whole = [&[FORMAT][..], &wire::encode_and_tail(&kept, &0_u64)].concat();
+        assert_eq!(decode(&whole).expect("all is empty"), kept);
+        for at in 1..whole.len() {
+            let damaged = [&whole[..at], &wire::encode(&(1_u64 << 50))].concat();
+            assert!(matches!(decode(&damaged), Err(LocalStoreError::Damaged)), "at {at}");
+        }
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub struct Zones {
 }
 
 /// The names of one network.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
     /// The network's name: `web.app` is `web` on network `app`.
     pub name: String,

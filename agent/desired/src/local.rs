@@ -1,5 +1,6 @@
 //! What only this host knows and what follows from it: its sandboxes, and the host-local numbers it has given out.
 
+mod as_map;
 mod places;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,10 +93,12 @@ pub struct Kept {
     /// Sandboxes of this node's endpoints.
     pub endpoints: Places,
     /// Those of them that are a container engine's.
+    #[serde(with = "as_map")]
     pub engines: OrdMap<EndpointId, EngineEndpoint>,
     /// The networks that Docker's networks stand for, by Docker's ids.
     pub docker_networks: BTreeMap<String, NetworkId>,
     /// Paths at which sandboxes were given: their endpoints live as long as those are there.
+    #[serde(with = "as_map")]
     pub given: OrdMap<EndpointId, String>,
     /// Slot of each network's uplink, by VNI: slot `n` is the `n`th /31 of 169.254.240.0/20.
     pub uplinks: BTreeMap<u32, u16>,

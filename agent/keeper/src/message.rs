@@ -8,8 +8,7 @@ use dns::ZonesChange;
 use dns::server::DomainSettings;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use words::Diff;
-use words::EndpointId;
+use words::{Diff, EndpointId};
 
 use super::ended::Life;
 use crate::file_id::FileId;

@@ -5,7 +5,9 @@ use std::ops::Deref;
 use gossip::EndpointId;
 use imbl::{OrdMap, OrdSet};
 use keeper::process::Process;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::as_map;
 
 /// Where an endpoint of this node is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,8 +23,7 @@ pub struct LocalEndpoint {
 }
 
 /// A map of them by id, which also knows those of each sandbox. It is encoded as the map alone.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "ById", into = "ById")]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Places {
     by_id: ById,
     by_sandbox: OrdSet<(String, EndpointId)>,
@@ -79,8 +80,14 @@ impl From<ById> for Places {
     }
 }
 
-impl From<Places> for ById {
-    fn from(places: Places) -> Self {
-        places.by_id
+impl Serialize for Places {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        as_map::serialize(&self.by_id, to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Places {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        as_map::deserialize(from).map(Self::from)
     }
 }
