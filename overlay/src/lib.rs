@@ -29,8 +29,8 @@
 //!     networks: BTreeMap::new(),
 //!     physical: BTreeMap::new(),
 //!     tagged: BTreeMap::new(),
-//!     sandboxes: BTreeSet::new(),
-//!     rules: BTreeMap::new(),
+//!     sandboxes: Default::default(),
+//!     rules: Default::default(),
 //! };
 //! let desired = NodeState::from_intent(&intent);
 //! let plan = plan::diff(&desired, &NodeState::default());
