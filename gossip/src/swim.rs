@@ -2,15 +2,16 @@
 //!
 //! foca knows only nodes that records admit, and hears only packets whose sender the seal proved. Around it stand
 //! *re-announcing* (foca forgets a member it lost, and goes silent when it lost the last one; we keep calling every admitted
-//! node that is missing), and what keeps a [`suspicion`] of an innocent member from ending in a verdict.
+//! node that is missing), [`meeting`] those that have not spoken yet, and what keeps a [`suspicion`] of an innocent member from ending in a verdict.
 //!
 //! Verdicts are for people and for choosing whom to talk to. Nothing is placed or withdrawn by them.
 
 mod identity;
+mod meeting;
 mod packet;
 mod suspicion;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::{Duration, Instant};
 
@@ -20,10 +21,10 @@ use foca::{
     Timer,
 };
 use rand::rngs::StdRng;
-use rand::seq::IteratorRandom;
 use words::NodeId;
 
 use self::identity::SwimId;
+use self::meeting::Unmet;
 use self::packet::{PacketError, WireCodec};
 use crate::members::MemberState;
 
@@ -31,7 +32,11 @@ use crate::members::MemberState;
 pub(crate) struct Swim {
     foca: Foca<SwimId, WireCodec, StdRng, NoCustomBroadcast>,
     outbox: Outbox,
-    peers: BTreeMap<NodeId, Peer>,
+    /// The admitted nodes other than this one, as they were last shown.
+    peers: BTreeMap<NodeId, MemberState>,
+    /// Those of them that are waited for.
+    unmet: BTreeMap<NodeId, Unmet>,
+    waits_until: Instant,
     /// Since when members are suspected, by identity and incarnation.
     suspects: BTreeMap<(SwimId, Incarnation), Instant>,
     rng: StdRng,
@@ -39,16 +44,6 @@ pub(crate) struct Swim {
     tell_at: Instant,
     cluster_size: usize,
     started_as: u64,
-}
-
-/// An admitted node other than ourselves.
-struct Peer {
-    known_since: Instant,
-    /// From when on it can be expected to know this node, and to have answered it.
-    judged_from: Instant,
-    /// Whether a packet has come from itself.
-    has_spoken: bool,
-    shown: MemberState,
 }
 
 impl Swim {
@@ -65,6 +60,8 @@ impl Swim {
             foca,
             outbox,
             peers,
+            unmet: BTreeMap::new(),
+            waits_until: now,
             suspects,
             rng,
             announce_at: now,
@@ -80,25 +77,13 @@ impl Swim {
         let own = self.foca.identity().node;
         let mut peers = BTreeMap::new();
         for node in admitted.into_iter().filter(|node| *node != own) {
-            let peer = self.peers.remove(&node);
-            peers.insert(
-                node,
-                peer.unwrap_or(Peer {
-                    known_since: now,
-                    judged_from: now + UNHEARD,
-                    has_spoken: false,
-                    shown: MemberState::Unknown,
-                }),
-            );
-        }
-        // While others join, records are late.
-        if peers.values().any(|peer| peer.known_since == now) {
-            let then = now + self.outbox.stretched(UNHEARD);
-            for peer in peers.values_mut().filter(|peer| !peer.has_spoken) {
-                peer.judged_from =
-                    then.min(peer.known_since + UNHEARD_AT_MOST).max(peer.judged_from);
+            let shown = self.peers.get(&node).copied();
+            if shown.is_none() {
+                self.expect(node);
             }
+            peers.insert(node, shown.unwrap_or(MemberState::Unknown));
         }
+        self.unmet.retain(|node, _| peers.contains_key(node));
         self.peers = peers;
         let peers = &self.peers;
         let removed = self.foca.iter_members().filter(|m| !peers.contains_key(&m.id().node));
@@ -138,10 +123,7 @@ impl Swim {
                 return;
             }
         };
-        if let Some(peer) = self.peers.get_mut(&from) {
-            peer.judged_from = peer.judged_from.min(now + SUSPICION_MAX);
-            peer.has_spoken = true;
-        }
+        self.meet(from);
         if let Some(generation) = checked.own_generation.filter(|g| *g > own.generation) {
             // An earlier process of ours with a faster clock, or a forger: pass it, or peers ignore us as outdated.
             let above = SwimId { generation: generation + 1, ..own };
@@ -162,11 +144,11 @@ impl Swim {
             if self.is_refuted(&timer) {
                 continue;
             }
-            if self.is_early(&timer) {
-                foca::Runtime::submit_after(&mut self.outbox, timer, TELL_EVERY);
-                continue;
-            }
+            let is_probe = matches!(timer, Timer::ProbeRandomMember(_));
             note("fire a timer", self.foca.handle_timer(timer, &mut self.outbox));
+            if is_probe {
+                self.excuse();
+            }
         }
         if self.tell_at <= now {
             self.tell_at = now + TELL_EVERY;
@@ -174,7 +156,8 @@ impl Swim {
         }
         if self.announce_at <= now {
             self.announce_at = now + ANNOUNCE_EVERY;
-            self.announce();
+            self.call_unmet();
+            self.call_missing();
             self.suspect_again();
         }
     }
@@ -197,18 +180,18 @@ impl Swim {
         let active: BTreeMap<_, _> =
             self.foca.iter_members().map(|m| (m.id().node, m.state())).collect();
         let mut changed = Vec::new();
-        for (node, peer) in &mut self.peers {
+        for (node, shown) in &mut self.peers {
             let state = match active.get(node) {
                 Some(State::Alive) => MemberState::Alive,
                 Some(State::Suspect) => MemberState::Suspect,
                 // foca forgets whom it declared down; we do not.
-                _ if peer.shown == MemberState::Unknown && self.outbox.now < peer.judged_from => {
+                _ if *shown == MemberState::Unknown && self.unmet.contains_key(node) => {
                     MemberState::Unknown
                 }
                 _ => MemberState::Down,
             };
-            if state != peer.shown {
-                peer.shown = state;
+            if state != *shown {
+                *shown = state;
                 changed.push(*node);
             }
         }
@@ -217,35 +200,12 @@ impl Swim {
 
     /// The peers and their states as of the last [`take_changed`](Self::take_changed).
     pub(crate) fn states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
-        self.peers.iter().map(|(node, peer)| (*node, peer.shown))
+        self.peers.iter().map(|(node, shown)| (*node, *shown))
     }
 
     /// By how much this process's generation has risen: once for each time it was wrongly declared down.
     pub(crate) fn rejoins(&self) -> u64 {
         self.foca.identity().generation - self.started_as
-    }
-
-    /// Calls some of the admitted nodes that foca does not count as members.
-    fn announce(&mut self) {
-        let now = self.outbox.now;
-        let alone = self.foca.num_members() == 0;
-        let active: BTreeSet<_> = self.foca.iter_members().map(|m| m.id().node).collect();
-        let missing = self.peers.iter().filter(|(node, peer)| {
-            let fresh = now < peer.known_since + MISSING_AFTER;
-            !active.contains(node) && (alone || !fresh)
-        });
-        let count = if alone { ANNOUNCE_ALONE } else { ANNOUNCE_MISSING };
-        let chosen = missing.map(|(node, _)| *node).sample(&mut self.rng, count);
-        for node in chosen {
-            self.greet(node);
-        }
-    }
-
-    /// Calls a node, which answers if it knows this one.
-    pub(crate) fn greet(&mut self, node: NodeId) {
-        // An announcement reaches whatever identity the node has now.
-        let to = SwimId { node, generation: 0 };
-        note("announce", self.foca.announce(to, &mut self.outbox));
     }
 }
 
@@ -339,17 +299,9 @@ const MAX_HEARSAY: u64 = 1 << 48;
 /// How far ahead of this process an earlier one may have been: 35 years of milliseconds. What is said to be further
 /// ahead is forged, and passing it would leave no generation to go on with.
 const MAX_PASSED: u64 = 1 << 40;
-/// After so long without a word of it, a member that this process never heard of is down.
-const UNHEARD: Duration = Duration::from_secs(15);
-/// That time begins anew with each newcomer, up to this in all.
-const UNHEARD_AT_MOST: Duration = Duration::from_secs(90);
 /// How often a suspect is told by its accuser.
 const TELL_EVERY: Duration = Duration::from_millis(400);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
-const ANNOUNCE_ALONE: usize = 3;
-const ANNOUNCE_MISSING: usize = 2;
-/// A new node calls others itself; they call it only if it is still missing after this long.
-const MISSING_AFTER: Duration = Duration::from_secs(2);
 const SUSPICION_MIN: Duration = Duration::from_millis(1000);
 const SUSPICION_PER_NODE: Duration = Duration::from_millis(125);
 const SUSPICION_MAX: Duration = Duration::from_millis(2000);

@@ -27,20 +27,14 @@ impl Swim {
         let suspects = members.map(|m| (*m.id(), m.incarnation()));
         let since = |suspect| (suspect, *self.suspects.get(&suspect).unwrap_or(&now));
         self.suspects = suspects.map(since).collect();
-        let stale = self.suspects.iter().filter(|(_, since)| **since + STALE_SUSPICION <= now);
+        let lasts = self.outbox.stretched(STALE_SUSPICION);
+        let stale = self.suspects.iter().filter(|(_, since)| **since + lasts <= now);
         let again: Vec<_> = stale
             .map(|((id, incarnation), _)| {
                 Member::new(*id, incarnation.saturating_add(1), State::Suspect)
             })
             .collect();
         note("suspect again", self.foca.apply_many(again.into_iter(), true, &mut self.outbox));
-    }
-
-    /// Whether a verdict has to wait, since its suspect may not know this node yet. Until our records reach it, it drops our probes, and those
-    /// that others make in our name: its silence says nothing.
-    pub(super) fn is_early(&self, timer: &Timer<SwimId>) -> bool {
-        let Timer::ChangeSuspectToDown { member_id, .. } = timer else { return false };
-        self.peers.get(&member_id.node).is_some_and(|peer| self.outbox.now < peer.judged_from)
     }
 
     /// Tells those whom this node accuses, in a ping: the acknowledgement refutes it (Lifeguard's buddy system). A rumour may never reach

@@ -1,7 +1,11 @@
 //! A few members in virtual time.
 
-use rand::SeedableRng;
+use std::collections::BTreeSet;
 
+use foca::{Codec, Header, Message};
+use rand::{RngExt, SeedableRng};
+
+use super::meeting::{UNHEARD, UNHEARD_AT_MOST};
 use super::*;
 
 fn node(n: u8) -> NodeId {
@@ -52,6 +56,11 @@ impl Net {
                 }
             }
         }
+    }
+
+    fn knows(&mut self, who: u8, all: impl IntoIterator<Item = u8>) {
+        let swim = self.members.get_mut(&node(who)).expect("a member");
+        swim.set_peers(self.now, all.into_iter().map(node));
     }
 
     fn states(&mut self, of: u8) -> BTreeMap<NodeId, MemberState> {
@@ -109,8 +118,7 @@ fn it_is_waited_for_while_others_join_but_not_for_ever() {
     let mut net = Net::new(1);
     let begun = net.now;
     for last in 2..20 {
-        let swim = net.members.get_mut(&node(1)).expect("a member");
-        swim.set_peers(net.now, (1..=last).map(node));
+        net.knows(1, 1..=last);
         net.run(Duration::from_secs(7));
         let is_down = net.states(1)[&node(2)] == MemberState::Down;
         assert_eq!(is_down, net.now >= begun + UNHEARD_AT_MOST, "{last}");
@@ -136,26 +144,59 @@ fn a_refuted_suspicion_does_not_become_a_verdict() {
     assert_eq!(rejoins.collect::<Vec<_>>(), [0; 5], "nobody had to renew its identity");
 }
 
-/// As when many join at once: its records come late.
+/// As when many join at once: of whom a record is late, a key or an address is missing, and nothing gets through.
 #[test]
-fn who_does_not_know_us_yet_is_not_taken_for_dead() {
+fn who_does_not_know_us_yet_is_not_even_suspected() {
     let mut net = Net::new(3);
-    let knows = |net: &mut Net, of: u8, all: &[u8]| {
-        let swim = net.members.get_mut(&node(of)).expect("a member");
-        swim.set_peers(net.now, all.iter().copied().map(node));
-    };
-    knows(&mut net, 2, &[1, 2]);
-    net.run(Duration::from_millis(20));
-    assert_eq!(net.states(3)[&node(2)], MemberState::Alive, "by hearsay");
-    // nobody passes a suspicion on
-    knows(&mut net, 1, &[1, 3]);
-    knows(&mut net, 2, &[2]);
-    net.run(UNHEARD / 2);
-    assert_eq!(net.states(3)[&node(2)], MemberState::Suspect);
-    knows(&mut net, 2, &[2, 3]);
-    net.run(UNHEARD);
+    net.knows(2, [1, 2]);
+    let end = net.now + UNHEARD / 2;
+    while net.now < end {
+        net.run(2 * net.every);
+        assert_eq!(net.states(3)[&node(2)], MemberState::Alive, "by hearsay");
+    }
+    let refuted = net.members[&node(1)].foca.iter_members().map(Member::incarnation);
+    assert_eq!(refuted.max(), Some(0));
+}
+
+#[test]
+fn who_is_known_by_hearsay_only_does_not_stay_alive_for_ever() {
+    let mut net = Net::new(3);
+    net.knows(2, [1, 2]);
+    net.run(Duration::from_secs(1));
     assert_eq!(net.states(3)[&node(2)], MemberState::Alive);
-    assert_eq!(net.members[&node(2)].rejoins(), 0);
+    net.cut = vec![node(3)];
+    net.run(UNHEARD + 3 * SUSPICION_MAX);
+    assert_eq!(net.states(3)[&node(2)], MemberState::Down);
+}
+
+/// A calm cluster has no rumours, and an answer names only some.
+#[test]
+fn who_starts_again_among_a_thousand_takes_only_the_dead_for_dead() {
+    let id = |n: u128| SwimId { node: NodeId::from_bytes(n.to_be_bytes()), generation: 1 };
+    let (mut now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
+    let mut swim = Swim::new(id(0).node, 1, now, StdRng::from_rng(&mut rng));
+    swim.set_peers(now, (0..=1_000).map(|n| id(n).node));
+    let (end, dead) = (now + Duration::from_secs(50), id(1_000).node);
+    let mut down = BTreeSet::new();
+    while now < end {
+        now = swim.next_timeout();
+        swim.handle_timeout(now);
+        while let Some((to, packet)) = swim.poll_transmit() {
+            let asked = WireCodec.decode_header(packet).expect("a packet");
+            let (message, names) = match asked.message {
+                Message::Announce if to != dead => (Message::Feed, 40),
+                Message::Ping(number) => (Message::Ack(number), 0),
+                _ => continue,
+            };
+            let some = (0..names).map(|_| Member::alive(id(rng.random_range(1..1_000))));
+            let src = SwimId { node: to, generation: 1 };
+            let header = Header { src, src_incarnation: 0, dst: asked.src, message };
+            swim.handle_data(now, to, &packet::encode(&header, &some.collect::<Vec<_>>()));
+        }
+        let _changed = swim.take_changed();
+        down.extend(swim.states().filter(|(_, it)| *it == MemberState::Down).map(|(id, _)| id));
+    }
+    assert!(down == [dead].into(), "{} were down", down.len());
 }
 
 /// The rumour of a suspicion is spent within a moment, heard or not.
@@ -180,8 +221,8 @@ fn a_forged_generation_of_ourselves_is_not_passed() {
         let mut net = Net::new(2);
         let (now, victim) = (net.now, node(1));
         let id = |n, generation| SwimId { node: node(n), generation };
-        let message = foca::Message::<SwimId>::Gossip;
-        let header = foca::Header { src: id(2, 1), src_incarnation: 0, dst: id(1, 1), message };
+        let message = Message::<SwimId>::Gossip;
+        let header = Header { src: id(2, 1), src_incarnation: 0, dst: id(1, 1), message };
         let packet = packet::encode(&header, &[Member::new(id(1, generation), 0, State::Alive)]);
         let swim = net.members.get_mut(&victim).expect("a member");
         swim.handle_data(now, node(2), &packet);

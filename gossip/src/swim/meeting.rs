@@ -1,0 +1,103 @@
+//! Members that have not spoken to this process yet: they are called, and waited for.
+//!
+//! A packet between two nodes needs the other's records at both ends: its admission, its key and its address. Where many join at once
+//! those come late, so silence says nothing of a member until it has spoken once, or this node has met nobody new for a while.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use foca::{Codec, Header, Message};
+use rand::seq::{IteratorRandom, SliceRandom};
+use words::NodeId;
+
+use super::identity::SwimId;
+use super::packet::{self, WireCodec};
+use super::{Swim, note};
+
+/// A member that has not spoken yet.
+pub(super) struct Unmet {
+    known_since: Instant,
+    call_at: Instant,
+}
+
+impl Swim {
+    /// Begins to wait for `node`.
+    pub(super) fn expect(&mut self, node: NodeId) {
+        let now = self.outbox.now;
+        self.unmet.insert(node, Unmet { known_since: now, call_at: now + CALL_AFTER });
+        self.wait_on();
+    }
+
+    /// A packet has come from `node` itself.
+    pub(super) fn meet(&mut self, node: NodeId) {
+        if self.unmet.remove(&node).is_some() {
+            self.wait_on();
+        }
+    }
+
+    fn wait_on(&mut self) {
+        self.waits_until = self.waits_until.max(self.outbox.now + self.outbox.stretched(UNHEARD));
+    }
+
+    /// Calls those that are waited for, each now and then, and gives up on those whose time is over.
+    pub(super) fn call_unmet(&mut self) {
+        let now = self.outbox.now;
+        self.unmet.retain(|_, it| now < self.waits_until.min(it.known_since + UNHEARD_AT_MOST));
+        let mut due: Vec<_> = self.unmet.iter_mut().filter(|(_, it)| it.call_at <= now).collect();
+        // or all who start at once would call the same ones first
+        due.shuffle(&mut self.rng);
+        due.sort_by_key(|(_, it)| it.call_at);
+        let again = now + self.outbox.stretched(CALL_AGAIN);
+        let mut called = Vec::new();
+        for (node, unmet) in due.into_iter().take(CALLS) {
+            unmet.call_at = again;
+            called.push(*node);
+        }
+        called.into_iter().for_each(|node| self.greet(node));
+    }
+
+    /// Calls some of the admitted nodes that foca does not count as members.
+    pub(super) fn call_missing(&mut self) {
+        let alone = self.foca.num_members() == 0;
+        let active: BTreeSet<_> = self.foca.iter_members().map(|m| m.id().node).collect();
+        let is_missing =
+            |node: &NodeId| !active.contains(node) && (alone || !self.unmet.contains_key(node));
+        let count = if alone { CALLS_ALONE } else { CALLS_MISSING };
+        for node in self.peers.keys().copied().filter(is_missing).sample(&mut self.rng, count) {
+            self.greet(node);
+        }
+    }
+
+    /// Calls a node, which answers if it knows this one.
+    pub(crate) fn greet(&mut self, node: NodeId) {
+        // An announcement reaches whatever identity the node has now.
+        let to = SwimId { node, generation: 0 };
+        note("announce", self.foca.announce(to, &mut self.outbox));
+    }
+
+    /// Keeps a probe from failing that has just gone to a member that is waited for. foca probes whomever it has heard of, and only an
+    /// acknowledgement calls that off. One of the first incarnation refutes nothing that others suspect.
+    pub(super) fn excuse(&mut self) {
+        let Some((to, probe)) = self.outbox.transmits.back() else { return };
+        if self.unmet.contains_key(to)
+            && let Ok(Header { src: dst, dst: src, message: Message::Ping(number), .. }) =
+                WireCodec.decode_header(&probe[..])
+        {
+            let message = Message::Ack(number);
+            let packet = packet::encode(&Header { src, src_incarnation: 0, dst, message }, &[]);
+            note("call a probe off", self.foca.handle_data(&packet, &mut self.outbox));
+        }
+    }
+}
+
+/// Members are waited for until none has been admitted or met for so long.
+pub(super) const UNHEARD: Duration = Duration::from_secs(15);
+/// And none for longer than this.
+pub(super) const UNHEARD_AT_MOST: Duration = Duration::from_secs(90);
+/// A new node calls others itself; they call it only if it has not after this long.
+const CALL_AFTER: Duration = Duration::from_secs(2);
+const CALL_AGAIN: Duration = Duration::from_secs(2);
+/// Calls a second to those that are waited for: a thousand are met in half a minute.
+const CALLS: usize = 32;
+const CALLS_ALONE: usize = 3;
+const CALLS_MISSING: usize = 2;
