@@ -163,7 +163,7 @@ impl Replica {
             state_event: false,
             swim: Swim::new(node, unix_ms, now, StdRng::from_rng(&mut rng)),
             rounds: Rounds::new(now),
-            neighbours: Neighbours::new(now),
+            neighbours: Neighbours::new(now, &mut rng),
             peers: BTreeMap::new(),
             rng,
             transmits: VecDeque::new(),
@@ -321,6 +321,9 @@ impl Replica {
         self.swim.handle_timeout(now);
         self.after_swim();
         self.try_begin_writing(now);
+        if now < self.rounds.next_timeout() {
+            return;
+        }
         let Candidates { alive, all } = self.candidates();
         let candidates =
             Candidates { alive: self.worth_asking(alive), all: self.worth_asking(all) };
@@ -543,7 +546,12 @@ impl Replica {
 
     fn candidates(&self) -> Candidates {
         let alive = self.swim.states().filter(|(_, state)| *state == MemberState::Alive);
-        let alive = alive.map(|(node, _)| node).collect();
+        // A rumour of a newcomer is quicker than its address.
+        let can_be_dialled = |node: &NodeId| {
+            self.peers.get(node).is_some_and(|peer| peer.last_heard.is_some())
+                || self.state.nodes.get(node).is_some_and(|node| node.facts.is_some())
+        };
+        let alive = alive.map(|(node, _)| node).filter(can_be_dialled).collect();
         Candidates { alive, all: self.peers.keys().copied().collect() }
     }
 

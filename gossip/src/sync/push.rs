@@ -1,20 +1,27 @@
 //! Whom a new record is pushed to.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};
 
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 use words::NodeId;
 
 /// A few peers that change slowly, so that connections are used again.
+///
+/// They are the next ones on a ring, on which each node puts the others in an order of its own. So a member is as likely to be among them
+/// whenever it came: nothing would be pushed to a newcomer if it had to wait for a free place.
 pub(crate) struct Neighbours {
-    chosen: Vec<NodeId>,
+    order: u64,
+    /// Where on the ring they begin.
+    start: u64,
     change_at: Instant,
 }
 
 impl Neighbours {
-    pub(crate) fn new(now: Instant) -> Self {
-        Self { chosen: Vec::new(), change_at: now + CHANGE_EVERY }
+    pub(crate) fn new(now: Instant, rng: &mut StdRng) -> Self {
+        Self { order: rng.random(), start: 0, change_at: now + CHANGE_EVERY }
     }
 
     /// Draws the peers that a record is pushed to: not back to `from`. `candidates` are worth talking to.
@@ -25,25 +32,15 @@ impl Neighbours {
         from: Option<NodeId>,
         rng: &mut StdRng,
     ) -> Vec<NodeId> {
-        self.refresh(now, candidates, rng);
-        let others = self.chosen.iter().copied().filter(|node| Some(*node) != from);
-        others.sample(rng, EAGER)
-    }
-
-    fn refresh(&mut self, now: Instant, candidates: &[NodeId], rng: &mut StdRng) {
-        self.chosen.retain(|node| candidates.contains(node));
-        if self.change_at <= now {
-            self.change_at = now + CHANGE_EVERY;
-            if self.chosen.len() == COUNT {
-                self.chosen.remove(0);
-            }
+        let place = |node| BuildHasherDefault::<DefaultHasher>::new().hash_one((self.order, node));
+        let mut ring: Vec<_> =
+            candidates.iter().map(|node| (place(node).wrapping_sub(self.start), *node)).collect();
+        ring.sort_unstable();
+        if let Some((second, _)) = ring.get(1).filter(|_| self.change_at <= now) {
+            (self.start, self.change_at) = (self.start.wrapping_add(*second), now + CHANGE_EVERY);
         }
-        let missing = COUNT.saturating_sub(self.chosen.len());
-        if missing > 0 {
-            let others = candidates.iter().copied().filter(|node| !self.chosen.contains(node));
-            let new = others.sample(rng, missing);
-            self.chosen.extend(new);
-        }
+        let chosen = ring.into_iter().take(COUNT).map(|(_, node)| node);
+        chosen.filter(|node| Some(*node) != from).sample(rng, EAGER)
     }
 }
 
@@ -64,7 +61,7 @@ mod tests {
     #[test]
     fn pushes_go_to_four_of_twelve_that_stay_for_a_while() {
         let (now, mut rng, all) = (Instant::now(), StdRng::seed_from_u64(1), nodes(100));
-        let mut neighbours = Neighbours::new(now);
+        let mut neighbours = Neighbours::new(now, &mut rng);
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..200 {
             let drawn = neighbours.draw(now, &all, None, &mut rng);
@@ -79,9 +76,22 @@ mod tests {
     }
 
     #[test]
+    fn who_has_joined_late_is_pushed_to_like_the_others() {
+        let (now, mut rng, all) = (Instant::now(), StdRng::seed_from_u64(1), nodes(100));
+        let mut drawn = Vec::new();
+        for _ in 0..100 {
+            let mut neighbours = Neighbours::new(now, &mut rng);
+            neighbours.draw(now, &all[..50], None, &mut rng);
+            drawn.extend(neighbours.draw(now, &all, None, &mut rng));
+        }
+        let late = drawn.iter().filter(|node| all[50..].contains(node)).count();
+        assert!((160..240).contains(&late), "{late} of {}", drawn.len());
+    }
+
+    #[test]
     fn nothing_goes_back_to_where_it_came_from_nor_to_who_left() {
         let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
-        let mut neighbours = Neighbours::new(now);
+        let mut neighbours = Neighbours::new(now, &mut rng);
         let all = nodes(3);
         for _ in 0..20 {
             assert!(!neighbours.draw(now, &all, Some(all[0]), &mut rng).contains(&all[0]));

@@ -21,6 +21,8 @@ pub(crate) struct Rounds {
     wanted: Option<NodeId>,
     resume: Resume,
     next_at: Instant,
+    /// How long the first answer of a comparison has taken lately.
+    takes: Duration,
     round: u64,
     /// Per peer, what we held when last compared, and whether it was equal.
     compared: BTreeMap<NodeId, ([u8; 16], bool)>,
@@ -34,7 +36,7 @@ pub(crate) struct Rounds {
 
 /// Whom to compare with.
 pub(crate) struct Candidates {
-    /// Members that SWIM holds for alive.
+    /// Members that SWIM holds for alive, and of which an address is known.
     pub(crate) alive: Vec<NodeId>,
     /// All members but ourselves.
     pub(crate) all: Vec<NodeId>,
@@ -49,6 +51,7 @@ impl Rounds {
             wanted: None,
             resume: Resume::new(),
             next_at: now,
+            takes: Duration::ZERO,
             round: 0,
             compared: BTreeMap::new(),
             faults: BTreeMap::new(),
@@ -90,7 +93,9 @@ impl Rounds {
             return None;
         }
         self.next_at = now + EVERY;
-        if self.is_busy(now) {
+        // An answer is of no use once the next one is asked. Where hosts are busy or far apart, none would ever come in time.
+        let may_answer = |session: &Session| now < session.began + (2 * self.takes).min(PATIENCE);
+        if self.is_busy(now) || self.session.as_ref().is_some_and(may_answer) {
             return None;
         }
         self.round += 1;
@@ -146,11 +151,14 @@ impl Rounds {
         from: NodeId,
         reply: SyncReply,
     ) -> Step {
-        self.open.remove(&from);
+        if let Some(asked) = self.open.remove(&from).filter(|_| compares(&reply)) {
+            self.takes = (now - asked).max(self.takes / 2);
+        }
         let Some(session) = self.session.as_mut().filter(|session| session.peer == from) else {
             return Step::default();
         };
-        let (digest, is_answer) = (step_digest(&reply, store), reply != SyncReply::Unavailable);
+        let digest = compares(&reply).then(|| message::digest(store));
+        let is_answer = reply != SyncReply::Unavailable;
         let step = session.handle(now, store, &mut self.resume, reply);
         if let (Some(equal), Some(digest)) = (step.equal, digest) {
             self.compared.insert(from, (digest, equal));
@@ -249,10 +257,9 @@ impl Rounds {
     }
 }
 
-/// What we held when `reply` compared it with the peer's.
-fn step_digest(reply: &SyncReply, store: &Store) -> Option<[u8; 16]> {
-    let compares = matches!(reply, SyncReply::Equal | SyncReply::Summaries(_));
-    compares.then(|| message::digest(store))
+/// Whether it answers the first question.
+fn compares(reply: &SyncReply) -> bool {
+    matches!(reply, SyncReply::Equal | SyncReply::Summaries(_))
 }
 
 const EVERY: Duration = Duration::from_secs(1);
@@ -325,6 +332,24 @@ mod tests {
         assert_eq!(world.rounds.start_with(now, &world.store, peer), None);
         let step = world.reply(peer, SyncReply::Unavailable);
         assert_eq!((step.faulty, world.rounds.faults().len()), (None, 0));
+    }
+
+    #[test]
+    fn where_all_take_longer_than_a_round_to_answer_records_are_fetched_all_the_same() {
+        let mut world = World::new(20);
+        let mut asked = std::collections::VecDeque::from([None, None]);
+        let fetches = (0..10).any(|_| {
+            asked.push_back(world.tick());
+            let answers = asked.pop_front().flatten();
+            answers.is_some_and(|(peer, _)| world.reply(peer, world.ahead()).next.is_some())
+        });
+        assert!(fetches);
+    }
+
+    #[test]
+    fn who_does_not_answer_at_all_holds_up_no_round() {
+        let mut world = World::new(20);
+        assert!((0..10).all(|_| world.tick().is_some()));
     }
 
     #[test]
