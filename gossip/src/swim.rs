@@ -225,10 +225,11 @@ impl Outbox {
     }
 
     /// How long to wait for others. A process on an overloaded host misses answers by its own fault, so the later it is itself, the more time it
-    /// gives them (Lifeguard: Dadgar, Phillips and Currey, 2017).
+    /// gives them (Lifeguard: Dadgar, Phillips and Currey, 2017). And the fewer packets it sends, with more rumours in each.
     fn patience(&self, event: &Timer<SwimId>, after: Duration) -> Duration {
         match event {
             Timer::ProbeRandomMember(_)
+            | Timer::PeriodicGossip(_)
             | Timer::SendIndirectProbe { .. }
             | Timer::ChangeSuspectToDown { .. } => self.stretched(after),
             _ => after,

@@ -96,6 +96,8 @@ impl Actor {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.follow_state();
         let result = loop {
+            // A probe waits for one piece of other work, not for one behind each datagram that came before it.
+            self.open_all(&mut inputs.datagrams);
             self.drain();
             self.start_write();
             let timeouts = [self.replica.poll_timeout(), self.pace.timeout()];
@@ -116,10 +118,7 @@ impl Actor {
                 // Cancel-safe: it is computed anew each turn.
                 () = sleep_until(timeout.into()) => {
                     // A host that was busy finds timeouts and answers at once: whoever has answered was not silent.
-                    for _ in 0..inputs.datagrams.len() {
-                        let Ok((from, datagram)) = inputs.datagrams.try_recv() else { break };
-                        self.open(from, &datagram);
-                    }
+                    self.open_all(&mut inputs.datagrams);
                     self.replica.handle_timeout(Instant::now());
                 }
                 // Cancel-safe: a tick that is not taken comes again.
@@ -216,6 +215,14 @@ impl Actor {
                 // The asker may have gone.
                 let _ = reply.send(self.removals(&of));
             }
+        }
+    }
+
+    /// Those that wait now: a stream of them keeps nothing else from being done.
+    fn open_all(&mut self, datagrams: &mut mpsc::Receiver<(SocketAddr, Bytes)>) {
+        for _ in 0..datagrams.len() {
+            let Ok((from, datagram)) = datagrams.try_recv() else { break };
+            self.open(from, &datagram);
         }
     }
 
