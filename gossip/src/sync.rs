@@ -14,9 +14,12 @@
 //!  A ── Fetch {origin, keys} ────────────────────────▶ B    what it lacks
 //!  A ◀── Records ───────────────────────────────────── B
 //! ```
+//! Where several logs differ, their ranges are asked for and sent together, as `Ranges`.
+//!
 //! A log has holes where records were superseded or deleted, so no count of records and no highest version says whether
 //! it is complete; only the live root in a signed head does.
 
+mod ahead;
 pub(crate) mod answer;
 #[cfg(test)]
 mod forks;
@@ -25,4 +28,6 @@ pub(crate) mod push;
 pub(crate) mod rounds;
 pub(crate) mod session;
 
-pub use message::{ListingEntry, Summary, SyncReply, SyncRequest, decode_push, encode_push};
+pub use message::{
+    ListingEntry, LogPart, Summary, SyncReply, SyncRequest, decode_push, encode_push,
+};

@@ -1,7 +1,7 @@
 //! Messages on a stream: a `u32` length in little endian, then that many bytes. Every read is bounded.
 
 use bytes::Bytes;
-use quinn::{ReadExactError, RecvStream, SendStream};
+use quinn::{ReadError, ReadExactError, RecvStream, SendStream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -29,6 +29,12 @@ pub enum FrameError {
 impl FrameError {
     pub(super) fn lost(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Lost(Box::new(error))
+    }
+
+    /// Whether the peer has reset the stream in place of a message.
+    pub(super) fn is_reset(&self) -> bool {
+        let Self::Lost(error) = self else { return false };
+        matches!(error.downcast_ref(), Some(ReadExactError::ReadError(ReadError::Reset(_))))
     }
 }
 

@@ -178,6 +178,16 @@ impl Link {
 
     /// Asks one question of anti-entropy. Returns the peer's wall clock too, in Unix milliseconds.
     pub(super) async fn sync(&self, request: &SyncRequest) -> Result<(SyncReply, u64), FrameError> {
+        match (self.ask(request).await, request) {
+            // An earlier version, which gives one log at a time.
+            (Err(error), &SyncRequest::Ranges { origin, above, .. }) if error.is_reset() => {
+                self.ask(&SyncRequest::Range { origin, above }).await
+            }
+            (answer, _) => answer,
+        }
+    }
+
+    async fn ask(&self, request: &SyncRequest) -> Result<(SyncReply, u64), FrameError> {
         let ask = async {
             let (mut send, mut receive) = self.open(Purpose::Sync).await?;
             frame::write_bytes(&mut send, request.encode().into()).await?;

@@ -1,10 +1,12 @@
 //! The answering side of anti-entropy: a pure function of the store.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use words::NodeId;
 
-use super::message::{self, CHUNK, ListingEntry, MAX_SUMMARIES, Summary, SyncReply, SyncRequest};
+use super::message::{
+    self, CHUNK, ListingEntry, LogPart, MAX_SUMMARIES, Summary, SyncReply, SyncRequest,
+};
 use crate::log::At;
 use crate::record::RecordKey;
 use crate::store::Store;
@@ -13,7 +15,10 @@ use crate::store::Store;
 pub(crate) fn answer(store: &Store, request: &SyncRequest) -> SyncReply {
     let answer = match request {
         SyncRequest::Compare { digest } => Some(compare(store, *digest)),
-        SyncRequest::Range { origin, above } => range(store, *origin, *above),
+        SyncRequest::Range { origin, above } => range(store, *origin, *above).map(SyncReply::Range),
+        SyncRequest::Ranges { origin, above, further } => {
+            range(store, *origin, *above).map(|first| ranges(store, first, further))
+        }
         SyncRequest::Listing { origin, after } => listing(store, *origin, after.as_ref()),
         SyncRequest::Fetch { origin, keys } => fetch(store, *origin, keys),
     };
@@ -29,7 +34,7 @@ fn compare(store: &Store, digest: [u8; 16]) -> SyncReply {
 
 /// What was live as of the complete head above `above`, then the extras, tombstones too, since no head proves what they
 /// deleted; then the strays.
-fn range(store: &Store, origin: NodeId, above: At) -> Option<SyncReply> {
+fn range(store: &Store, origin: NodeId, above: At) -> Option<LogPart> {
     let log = store.log(origin)?;
     let complete = log.complete();
     let proved = log.range(above, complete);
@@ -38,7 +43,18 @@ fn range(store: &Store, origin: NodeId, above: At) -> Option<SyncReply> {
     if !more {
         records.extend(log.strays().cloned());
     }
-    Some(SyncReply::Range { origin, head: log.complete_head().cloned(), records, more })
+    Some(LogPart { origin, head: log.complete_head().cloned(), records, more })
+}
+
+fn ranges(store: &Store, first: LogPart, asked: &BTreeMap<NodeId, At>) -> SyncReply {
+    let mut size = first.size();
+    let fits = |part: &LogPart| {
+        size += part.size();
+        size <= CHUNK
+    };
+    let asked = asked.iter().take(SyncRequest::MAX_LOGS);
+    let parts = asked.filter_map(|(origin, above)| range(store, *origin, *above));
+    SyncReply::Ranges { first, further: parts.take_while(fits).collect() }
 }
 
 fn listing(store: &Store, origin: NodeId, after: Option<&RecordKey>) -> Option<SyncReply> {

@@ -1,5 +1,7 @@
 //! The messages of anti-entropy and push, all bounded.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use words::{Hash, NodeId};
 
@@ -37,6 +39,15 @@ pub enum SyncRequest {
         /// Their keys, at most [`SyncRequest::MAX_KEYS`].
         keys: Vec<RecordKey>,
     },
+    /// A [`Range`](Self::Range), and those of further logs as far as they fit. Earlier versions refuse it.
+    Ranges {
+        /// Whose log.
+        origin: NodeId,
+        /// The place above which the asker wants its records.
+        above: At,
+        /// The same of others, at most [`SyncRequest::MAX_LOGS`].
+        further: BTreeMap<NodeId, At>,
+    },
 }
 
 /// The answer to a [`SyncRequest`].
@@ -47,16 +58,7 @@ pub enum SyncReply {
     /// They differ: every log of the answerer.
     Summaries(Vec<Summary>),
     /// A part of a log.
-    Range {
-        /// Whose log.
-        origin: NodeId,
-        /// The signed record at the answerer's complete version.
-        head: Option<Record>,
-        /// In order; behind the last ones the strays, which stand below the head and are not covered by it.
-        records: Vec<Record>,
-        /// Whether there is more above the last one.
-        more: bool,
-    },
+    Range(LogPart),
     /// A part of what is live as of `head`, in order of key.
     Listing {
         /// Whose log.
@@ -79,6 +81,33 @@ pub enum SyncReply {
     },
     /// It does not serve the asker, or not this.
     Unavailable,
+    /// Parts of several logs.
+    Ranges {
+        /// Of the one that was named first.
+        first: LogPart,
+        /// Of as many of the others as fit.
+        further: Vec<LogPart>,
+    },
+}
+
+/// The records of a log above some place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogPart {
+    /// Whose log.
+    pub origin: NodeId,
+    /// The signed record at the answerer's complete version.
+    pub head: Option<Record>,
+    /// In order; behind the last ones the strays, which stand below the head and are not covered by it.
+    pub records: Vec<Record>,
+    /// Whether there is more above the last one.
+    pub more: bool,
+}
+
+impl LogPart {
+    /// Bytes that its records take in a message, at most.
+    pub(crate) fn size(&self) -> usize {
+        self.head.iter().chain(&self.records).map(|it| it.bytes().len() + RECORD_PREFIX).sum()
+    }
 }
 
 /// A live record, by name.
@@ -175,6 +204,8 @@ message!(SyncReply);
 impl SyncRequest {
     /// Most keys of a [`Fetch`](Self::Fetch).
     pub const MAX_KEYS: usize = 512;
+    /// Most further logs of a [`Ranges`](Self::Ranges).
+    pub const MAX_LOGS: usize = 64;
 }
 
 /// The bytes of a push.
@@ -239,6 +270,7 @@ mod tests {
         for request in [
             SyncRequest::Compare { digest: [1; 16] },
             SyncRequest::Range { origin, above: (u64::MAX, 1) },
+            SyncRequest::Ranges { origin, above: (1, 2), further: [(origin, (3, 4))].into() },
             SyncRequest::Listing { origin, after: Some((18, vec![1, 2])) },
             SyncRequest::Fetch { origin, keys: vec![(1, vec![]), (2, vec![3; 256])] },
         ] {

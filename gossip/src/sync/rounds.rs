@@ -279,7 +279,7 @@ mod tests {
     use crate::genesis::{self, GenesisParams};
     use crate::hlc::Hlc;
     use crate::keys::NodeKey;
-    use crate::sync::message::Summary;
+    use crate::sync::message::{LogPart, Summary};
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -327,7 +327,7 @@ mod tests {
         let (peer, _) = world.tick().expect("the first question");
         assert_eq!(world.tick(), None, "the first one is open");
         let ahead = world.ahead();
-        assert!(matches!(world.reply(peer, ahead).next, Some(SyncRequest::Range { .. })));
+        assert!(matches!(world.reply(peer, ahead).next, Some(SyncRequest::Ranges { .. })));
         let now = world.now;
         assert_eq!(world.rounds.start_with(now, &world.store, peer), None);
         let step = world.reply(peer, SyncReply::Unavailable);
@@ -378,7 +378,8 @@ mod tests {
                 break next;
             }
             let origin = world.store.logs().next().expect("a genesis").0;
-            let nothing = SyncReply::Range { origin, head: None, records: vec![], more: false };
+            let nothing =
+                SyncReply::Range(LogPart { origin, head: None, records: vec![], more: false });
             assert!(world.reply(peer, nothing).next.is_some(), "on and on");
             assert!(world.now < begun + 2 * MAX_SESSION, "never ends");
         };

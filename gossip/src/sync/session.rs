@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use words::{Hash, NodeId};
 
-use super::message::{ListingEntry, Summary, SyncReply, SyncRequest};
+use super::ahead::Ahead;
+use super::message::{ListingEntry, LogPart, Summary, SyncReply, SyncRequest};
 use crate::live::LiveSet;
 use crate::log::At;
 use crate::record::{Record, RecordKey};
@@ -21,6 +22,7 @@ pub(crate) struct Session {
     pub(crate) asked: Instant,
     stage: Stage,
     queue: VecDeque<Summary>,
+    ahead: Ahead,
     /// This node, while it asks what others have of its own log: that comes first.
     own: Option<NodeId>,
 }
@@ -70,7 +72,15 @@ impl Session {
         own: Option<NodeId>,
     ) -> (Self, SyncRequest) {
         let (began, asked, queue) = (now, now, VecDeque::new());
-        let session = Self { peer, began, asked, stage: Stage::Comparing, queue, own };
+        let session = Self {
+            peer,
+            began,
+            asked,
+            stage: Stage::Comparing,
+            queue,
+            ahead: Ahead::default(),
+            own,
+        };
         (session, SyncRequest::Compare { digest })
     }
 
@@ -89,6 +99,28 @@ impl Session {
     ) -> Step {
         self.asked = now;
         let mut step = Step::default();
+        let mut next = Some(self.ahead.narrow(reply));
+        while let Some(reply) = next {
+            self.advance(store, resume, &mut step, reply);
+            let request = step.next.as_ref().filter(|_| step.faulty.is_none());
+            next = request.and_then(|request| self.ahead.answer(request));
+        }
+        let wanted = self.queue.iter().filter_map(|theirs| wanted(store, resume, self.own, theirs));
+        let ranges = wanted.filter_map(|request| match request {
+            SyncRequest::Range { origin, above } => Some((origin, above)),
+            _ => None,
+        });
+        step.next = step.next.map(|request| self.ahead.widen(request, ranges));
+        step
+    }
+
+    fn advance(
+        &mut self,
+        store: &mut Store,
+        resume: &mut Resume,
+        step: &mut Step,
+        reply: SyncReply,
+    ) {
         let asks_for_own = self.own.is_some() && (self.is_comparing() || self.is_at_own());
         let available = reply != SyncReply::Unavailable;
         let result = match (&mut self.stage, reply) {
@@ -106,8 +138,8 @@ impl Session {
                 }
                 Ok(None)
             }
-            (Stage::Ranging { .. }, SyncReply::Range { origin, head, records, more }) => {
-                self.ranged(store, resume, &mut step, origin, head, records, more)
+            (Stage::Ranging { .. }, SyncReply::Range(part)) => {
+                self.ranged(store, resume, step, part)
             }
             (Stage::Listing(listing), SyncReply::Listing { origin, head, entries, more })
                 if origin == listing.origin =>
@@ -115,12 +147,12 @@ impl Session {
                 let listed = listing.extend(store, head, entries, more);
                 match listed {
                     Ok(Some(request)) => Ok(Some(request)),
-                    Ok(None) => self.listed(store, &mut step),
+                    Ok(None) => self.listed(store, step),
                     Err(fault) => Err(fault),
                 }
             }
             (Stage::Fetching { .. }, SyncReply::Records { origin, complete, records }) => {
-                self.fetched(store, &mut step, origin, complete, records)
+                self.fetched(store, step, origin, complete, records)
             }
             _ => Err("answered something else than asked"),
         };
@@ -130,14 +162,13 @@ impl Session {
                 let was_at_own = self.is_at_own();
                 step.next = self.next_log(store, resume);
                 let goes_on = !was_at_own && step.next.is_some() && self.is_at_own();
-                step.own_answered = asks_for_own && available && !goes_on;
+                step.own_answered |= asks_for_own && available && !goes_on;
             }
             Err(fault) => {
                 step.faulty = Some(fault);
                 step.next = self.next_log(store, resume);
             }
         }
-        step
     }
 
     /// Whether this node's own log is being fetched, which it asked for.
@@ -156,50 +187,22 @@ impl Session {
         loop {
             let ready = self.queue.iter().position(|s| store.key_of(s.origin).is_some())?;
             let theirs = self.queue.remove(ready)?;
-            let origin = theirs.origin;
-            let ours = Summary::of(store, origin);
-            let is_own = self.own == Some(origin);
-            let has_news = |ours: Summary| match is_own {
-                true => !ours.same_records(&theirs),
-                false => ours.lacks(&theirs),
+            let request = wanted(store, resume, self.own, &theirs);
+            self.stage = match request {
+                Some(SyncRequest::Range { origin, above }) => Stage::Ranging { origin, above },
+                Some(_) => Stage::Listing(Listing::new(theirs.origin)),
+                None => continue,
             };
-            if ours.is_some_and(|ours| !has_news(ours)) {
-                continue;
-            }
-            let proved = theirs.complete != (0, 0);
-            if store.is_closed(origin) && proved {
-                // It has yet to learn of the removal.
-                continue;
-            }
-            if store.is_overfull(origin) {
-                if theirs.complete != theirs.head {
-                    continue;
-                }
-                // Only a listing can show that there is less by now.
-                self.stage = Stage::Listing(Listing::new(origin));
-                return Some(SyncRequest::Listing { origin, after: None });
-            }
-            let complete = match ours {
-                // A fork may lie anywhere.
-                Some(ours) if is_own && theirs.head <= ours.head => (0, 0),
-                ours => ours.map_or((0, 0), |ours| ours.complete),
-            };
-            let above = resume.get(&origin).map_or(complete, |at| complete.max(*at));
-            self.stage = Stage::Ranging { origin, above };
-            return Some(SyncRequest::Range { origin, above });
+            return request;
         }
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the fields of one reply")]
     fn ranged(
         &mut self,
         store: &mut Store,
         resume: &mut Resume,
         step: &mut Step,
-        origin: NodeId,
-        head: Option<Record>,
-        records: Vec<Record>,
-        more: bool,
+        LogPart { origin, head, records, more }: LogPart,
     ) -> Result<Option<SyncRequest>, &'static str> {
         let Stage::Ranging { origin: asked, above } = self.stage else {
             return Err("answered something else than asked");
@@ -369,6 +372,43 @@ impl Listing {
         self.proved = true;
         Ok(None)
     }
+}
+
+/// What to ask first of a log of which the peer holds `theirs`, if it may add to it: a range, or a listing.
+fn wanted(
+    store: &Store,
+    resume: &Resume,
+    own: Option<NodeId>,
+    theirs: &Summary,
+) -> Option<SyncRequest> {
+    let origin = theirs.origin;
+    store.key_of(origin)?;
+    let ours = Summary::of(store, origin);
+    let is_own = own == Some(origin);
+    let has_news = |ours: Summary| match is_own {
+        true => !ours.same_records(theirs),
+        false => ours.lacks(theirs),
+    };
+    if ours.is_some_and(|ours| !has_news(ours)) {
+        return None;
+    }
+    let proved = theirs.complete != (0, 0);
+    if store.is_closed(origin) && proved {
+        // It has yet to learn of the removal.
+        return None;
+    }
+    if store.is_overfull(origin) {
+        // Only a listing can show that there is less by now.
+        let listing = SyncRequest::Listing { origin, after: None };
+        return (theirs.complete == theirs.head).then_some(listing);
+    }
+    let complete = match ours {
+        // A fork may lie anywhere.
+        Some(ours) if is_own && theirs.head <= ours.head => (0, 0),
+        ours => ours.map_or((0, 0), |ours| ours.complete),
+    };
+    let above = resume.get(&origin).map_or(complete, |at| complete.max(*at));
+    Some(SyncRequest::Range { origin, above })
 }
 
 /// Takes one record that the peer gave as part of `origin`'s log.

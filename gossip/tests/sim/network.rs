@@ -177,7 +177,7 @@ impl Network {
 fn name(request: &SyncRequest) -> &'static str {
     match request {
         SyncRequest::Compare { .. } => "compare",
-        SyncRequest::Range { .. } => "range",
+        SyncRequest::Range { .. } | SyncRequest::Ranges { .. } => "range",
         SyncRequest::Listing { .. } => "listing",
         SyncRequest::Fetch { .. } => "fetch",
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gossip::sync::SyncReply;
+use gossip::sync::{LogPart, SyncReply};
 use gossip::{Body, NodeId};
 
 use crate::case;
@@ -81,21 +81,33 @@ fn the_head_alone_arrived_by_push_and_proves_nothing() {
     });
 }
 
+fn parts(reply: &mut SyncReply) -> Vec<&mut LogPart> {
+    match reply {
+        SyncReply::Range(part) => vec![part],
+        SyncReply::Ranges { first, further } => further.iter_mut().chain([first]).collect(),
+        _ => Vec::new(),
+    }
+}
+
 /// Leaves out a record of every range and its entry of every listing.
 fn leave_out(reply: &mut SyncReply) {
-    match reply {
-        SyncReply::Range { records, .. } if records.len() > 1 => drop(records.remove(0)),
-        SyncReply::Listing { entries, .. } if entries.len() > 1 => drop(entries.remove(0)),
-        _ => {}
+    for part in parts(reply).into_iter().filter(|part| part.records.len() > 1) {
+        part.records.remove(0);
+    }
+    if let SyncReply::Listing { entries, .. } = reply
+        && entries.len() > 1
+    {
+        entries.remove(0);
     }
 }
 
 /// Lists everything, and delivers nothing of it.
 fn withhold(reply: &mut SyncReply) {
-    match reply {
-        SyncReply::Range { records, .. } => records.truncate(records.len() / 2),
-        SyncReply::Records { records, .. } => records.clear(),
-        _ => {}
+    for part in parts(reply) {
+        part.records.truncate(part.records.len() / 2);
+    }
+    if let SyncReply::Records { records, .. } = reply {
+        records.clear();
     }
 }
 
@@ -137,4 +149,27 @@ fn a_large_log_comes_in_bounded_chunks() {
         assert!(world.network.requests["range"] >= 5, "{:?}", world.network.requests);
         assert_eq!(world.replica(victim).state().endpoints.len(), 60);
     });
+}
+
+#[test]
+fn many_logs_come_in_as_few_messages_as_hold_them() {
+    for (padding, messages) in [(0, 1), (20_000, 3)] {
+        case::seeds(1, |seed| {
+            let mut world = World::new(seed, 16, 1);
+            let network = world.create_network(world.ids[0], "app");
+            let victim = world.ids[15];
+            world.kill(victim);
+            for origin in world.running() {
+                let mut endpoint = world.endpoint(network, format!("e{}", origin.short()));
+                endpoint.labels.insert("padding".to_owned(), "x".repeat(padding));
+                world.write(origin, vec![endpoint.draft()]);
+            }
+            world.eventually(Duration::from_secs(15), "the others agree", World::is_converged);
+            world.run(Duration::from_secs(1));
+            world.network.requests.clear();
+            world.start(victim);
+            world.eventually(Duration::from_secs(15), "caught up", World::is_converged);
+            assert_eq!(world.network.requests["range"], messages);
+        });
+    }
 }

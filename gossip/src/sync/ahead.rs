@@ -1,0 +1,47 @@
+//! Reading ahead: with the log whose turn it is, those are asked for that come next. Else a newcomer needs a round trip for each member.
+
+use std::collections::BTreeMap;
+
+use words::NodeId;
+
+use super::message::{LogPart, SyncReply, SyncRequest};
+use crate::log::At;
+
+/// Parts of logs that wait for their turn: those of one reply at most.
+#[derive(Default)]
+pub(super) struct Ahead {
+    asked: BTreeMap<NodeId, At>,
+    parts: BTreeMap<NodeId, LogPart>,
+}
+
+impl Ahead {
+    /// `request`, and with it the first ones of `next`, unless some of those are here already.
+    pub(super) fn widen(
+        &mut self,
+        request: SyncRequest,
+        next: impl Iterator<Item = (NodeId, At)>,
+    ) -> SyncRequest {
+        let SyncRequest::Range { origin, above } = request else { return request };
+        let further: BTreeMap<_, _> = next.take(SyncRequest::MAX_LOGS).collect();
+        self.parts.retain(|origin, _| further.contains_key(origin));
+        if further.is_empty() || !self.parts.is_empty() {
+            return request;
+        }
+        self.asked = further.clone();
+        SyncRequest::Ranges { origin, above, further }
+    }
+
+    /// Keeps what is for later, and returns what answers the request as it was.
+    pub(super) fn narrow(&mut self, reply: SyncReply) -> SyncReply {
+        let SyncReply::Ranges { first, further } = reply else { return reply };
+        self.parts = further.into_iter().map(|part| (part.origin, part)).collect();
+        SyncReply::Range(first)
+    }
+
+    /// The answer to `request`, if just that was asked before.
+    pub(super) fn answer(&mut self, request: &SyncRequest) -> Option<SyncReply> {
+        let SyncRequest::Range { origin, above } = request else { return None };
+        let part = self.parts.remove(origin)?;
+        (self.asked.get(origin) == Some(above)).then_some(SyncReply::Range(part))
+    }
+}
