@@ -16,7 +16,7 @@ mod writing;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rand::SeedableRng;
@@ -216,6 +216,11 @@ impl Replica {
         self.swim.rejoins()
     }
 
+    /// How late [`handle_timeout`](Self::handle_timeout) was called lately: the host is that busy.
+    pub(crate) fn lateness(&self) -> Duration {
+        self.swim.lateness()
+    }
+
     /// How often each member answered in synchronisation with something forged, incomplete or contradictory.
     pub fn faults(&self) -> &BTreeMap<NodeId, u32> {
         self.rounds.faults()
@@ -292,6 +297,9 @@ impl Replica {
         let before = self.rounds.compared(from);
         let step = self.rounds.handle_reply(now, &mut self.store, from, reply);
         self.note_compared(from, before);
+        if !self.caught_up().is_empty() {
+            self.swim.caught_up();
+        }
         let Step { inserted, dropped, next, own_answered, .. } = step;
         self.took(now, unix_ms, inserted, dropped);
         if own_answered {

@@ -37,6 +37,8 @@ pub(crate) struct Swim {
     /// Those of them that are waited for.
     unmet: BTreeMap<NodeId, Unmet>,
     waits_until: Instant,
+    /// Whether this process has yet to learn from anybody who else there is.
+    is_new: bool,
     /// Since when members are suspected, by identity and incarnation.
     suspects: BTreeMap<(SwimId, Incarnation), Instant>,
     rng: StdRng,
@@ -62,6 +64,7 @@ impl Swim {
             peers,
             unmet: BTreeMap::new(),
             waits_until: now,
+            is_new: true,
             suspects,
             rng,
             announce_at: now,
@@ -123,7 +126,10 @@ impl Swim {
                 return;
             }
         };
-        self.meet(from);
+        self.meet(from, checked.is_answer);
+        if checked.is_answer {
+            self.adjourn(from);
+        }
         if let Some(generation) = checked.own_generation.filter(|g| *g > own.generation) {
             // An earlier process of ours with a faster clock, or a forger: pass it, or peers ignore us as outdated.
             let above = SwimId { generation: generation + 1, ..own };
@@ -201,6 +207,11 @@ impl Swim {
     /// The peers and their states as of the last [`take_changed`](Self::take_changed).
     pub(crate) fn states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
         self.peers.iter().map(|(node, shown)| (*node, *shown))
+    }
+
+    /// How late this process was lately at what was due: its host is that busy.
+    pub(crate) fn lateness(&self) -> Duration {
+        self.outbox.late
     }
 
     /// By how much this process's generation has risen: once for each time it was wrongly declared down.

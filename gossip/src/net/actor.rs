@@ -264,7 +264,7 @@ impl Actor {
             self.pace.stale |= state;
             if self.pace.is_due(Instant::now()) {
                 self.follow_state();
-            } else if members {
+            } else if members && !self.pace.stale {
                 self.published.members.send_replace(self.replica.members());
             } else {
                 self.follow_own_log();
@@ -349,7 +349,7 @@ impl Actor {
     fn follow_state(&mut self) {
         let begun = Instant::now();
         let state = self.replica.state();
-        self.pace.done(begun, Instant::now());
+        self.pace.done(begun, Instant::now(), self.replica.lateness());
         let me = self.replica.node();
         for node in state.nodes.values().filter(|node| node.id != me) {
             if let Some(facts) = &node.facts {

@@ -28,11 +28,16 @@ impl Swim {
         self.wait_on();
     }
 
-    /// A packet has come from `node` itself.
-    pub(super) fn meet(&mut self, node: NodeId) {
-        if self.unmet.remove(&node).is_some() {
+    /// A packet has come from `node` itself. As long as a newcomer is answered, the records that it lacks are on their way.
+    pub(super) fn meet(&mut self, node: NodeId, is_answer: bool) {
+        if self.unmet.remove(&node).is_some() || (self.is_new && is_answer) {
             self.wait_on();
         }
+    }
+
+    /// This node has what some other member knows.
+    pub(crate) fn caught_up(&mut self) {
+        self.is_new = false;
     }
 
     fn wait_on(&mut self) {
@@ -79,7 +84,9 @@ impl Swim {
     /// acknowledgement calls that off. One of the first incarnation refutes nothing that others suspect.
     pub(super) fn excuse(&mut self) {
         let Some((to, probe)) = self.outbox.transmits.back() else { return };
-        if self.unmet.contains_key(to)
+        // A newcomer has nobody to probe in its name, and knows only the one that all newcomers keep busy.
+        let is_lone = self.is_new && self.outbox.now < self.waits_until;
+        if (is_lone || self.unmet.contains_key(to))
             && let Ok(Header { src: dst, dst: src, message: Message::Ping(number), .. }) =
                 WireCodec.decode_header(&probe[..])
         {

@@ -103,6 +103,8 @@ pub(crate) struct Checked<'a> {
     pub(crate) data: Cow<'a, [u8]>,
     /// The highest generation of this very node that the packet speaks of.
     pub(crate) own_generation: Option<u64>,
+    /// Whether it shows that its sender hears this node.
+    pub(crate) is_answer: bool,
 }
 
 /// Reads `data`, received from the authenticated node `from`, and leaves out the members that `accept` refuses.
@@ -130,8 +132,9 @@ pub(crate) fn check<'a>(
     if header.dst.node != own {
         return Err(PacketError::Stranger { node: header.dst.node });
     }
+    let is_answer = matches!(header.message, Message::Ack(_) | Message::Feed);
     if rest.len() < 2 {
-        return Ok(Checked { data: Cow::Borrowed(data), own_generation: None });
+        return Ok(Checked { data: Cow::Borrowed(data), own_generation: None, is_answer });
     }
     let count = rest.get_u16();
     let mut members = Vec::new();
@@ -146,9 +149,9 @@ pub(crate) fn check<'a>(
     let own_generation =
         members.iter().filter(|m| m.id().node == own).map(|m| m.id().generation).max();
     if members.len() == before {
-        return Ok(Checked { data: Cow::Borrowed(data), own_generation });
+        return Ok(Checked { data: Cow::Borrowed(data), own_generation, is_answer });
     }
-    Ok(Checked { data: Cow::Owned(encode(&header, &members)), own_generation })
+    Ok(Checked { data: Cow::Owned(encode(&header, &members)), own_generation, is_answer })
 }
 
 /// A packet, as foca would write it.

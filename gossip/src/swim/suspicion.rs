@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use foca::{Header, Member, Message, State, Timer};
+use foca::{Header, Member, Message, Runtime, State, Timer};
+use words::NodeId;
 
 use super::identity::SwimId;
-use super::{Swim, note, packet};
+use super::{Swim, config, note, packet};
 
 impl Swim {
     /// The gate: foca 2.0.0 takes a suspicion that was refuted meanwhile for a verdict and tells an innocent member
@@ -35,6 +36,17 @@ impl Swim {
             })
             .collect();
         note("suspect again", self.foca.apply_many(again.into_iter(), true, &mut self.outbox));
+    }
+
+    /// `node` has answered something, however late: a verdict on it is waited for anew. Its refutation may stand in the same queue.
+    pub(super) fn adjourn(&mut self, node: NodeId) {
+        let on_it = self.outbox.timers.extract_if(.., |_, timer| {
+            matches!(timer, Timer::ChangeSuspectToDown { member_id, .. } if member_id.node == node)
+        });
+        // one is enough, and the last one is of its newest incarnation
+        if let Some((_, verdict)) = on_it.max_by_key(|((_, number), _)| *number) {
+            self.outbox.submit_after(verdict, config(self.cluster_size).suspect_to_down_after);
+        }
     }
 
     /// Tells those whom this node accuses, in a ping: the acknowledgement refutes it (Lifeguard's buddy system). A rumour may never reach

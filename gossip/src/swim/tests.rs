@@ -12,13 +12,16 @@ fn node(n: u8) -> NodeId {
     NodeId::from_bytes([n; 16])
 }
 
-/// A few members on a lossless network without delay.
+/// A few members on a lossless network.
 struct Net {
     now: Instant,
     members: BTreeMap<NodeId, Swim>,
     cut: Vec<NodeId>,
     /// How often each gets to run.
     every: Duration,
+    /// How long the packets of the first one are on their way, and those that are.
+    delay: Duration,
+    delayed: VecDeque<(Instant, NodeId, Bytes)>,
 }
 
 impl Net {
@@ -29,15 +32,26 @@ impl Net {
         for (i, id) in ids.iter().enumerate() {
             let mut swim = Swim::new(*id, 1, now, StdRng::seed_from_u64(i as u64));
             swim.set_peers(now, ids.clone());
+            swim.caught_up();
             members.insert(*id, swim);
         }
-        Self { now, members, cut: Vec::new(), every: Duration::from_millis(10) }
+        Self {
+            now,
+            members,
+            cut: Vec::new(),
+            every: Duration::from_millis(10),
+            delay: Duration::ZERO,
+            delayed: VecDeque::new(),
+        }
     }
 
     fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
             self.now += self.every;
+            while let Some((_, to, data)) = self.delayed.pop_front_if(|(at, ..)| *at <= self.now) {
+                self.members.get_mut(&to).expect("a member").handle_data(self.now, node(1), &data);
+            }
             let mut packets = VecDeque::new();
             for (id, swim) in &mut self.members {
                 swim.handle_timeout(self.now);
@@ -47,6 +61,10 @@ impl Net {
             }
             while let Some((from, to, data)) = packets.pop_front() {
                 if self.cut.contains(&from) || self.cut.contains(&to) {
+                    continue;
+                }
+                if from == node(1) && !self.delay.is_zero() {
+                    self.delayed.push_back((self.now + self.delay, to, data));
                     continue;
                 }
                 let Some(swim) = self.members.get_mut(&to) else { continue };
@@ -176,6 +194,7 @@ fn who_starts_again_among_a_thousand_takes_only_the_dead_for_dead() {
     let (mut now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
     let mut swim = Swim::new(id(0).node, 1, now, StdRng::from_rng(&mut rng));
     swim.set_peers(now, (0..=1_000).map(|n| id(n).node));
+    swim.caught_up();
     let (end, dead) = (now + Duration::from_secs(50), id(1_000).node);
     let mut down = BTreeSet::new();
     while now < end {
@@ -197,6 +216,35 @@ fn who_starts_again_among_a_thousand_takes_only_the_dead_for_dead() {
         down.extend(swim.states().filter(|(_, it)| *it == MemberState::Down).map(|(id, _)| id));
     }
     assert!(down == [dead].into(), "{} were down", down.len());
+}
+
+#[test]
+fn a_newcomer_that_has_no_records_yet_waits_longer_but_not_for_ever() {
+    let mut net = Net::new(2);
+    net.members.get_mut(&node(2)).expect("a member").is_new = true;
+    net.knows(2, 1..=3);
+    net.run(2 * UNHEARD);
+    assert_eq!(net.states(2)[&node(3)], MemberState::Unknown);
+    net.cut = vec![node(1)];
+    net.run(UNHEARD / 2);
+    assert_eq!(net.states(2)[&node(1)], MemberState::Alive);
+    net.run(UNHEARD);
+    assert_eq!(net.states(2)[&node(1)], MemberState::Down);
+}
+
+/// As the manager by which all join.
+#[test]
+fn who_answers_later_and_later_is_not_taken_for_dead() {
+    let mut net = Net::new(2);
+    net.run(Duration::from_secs(2));
+    while net.delay < 2 * SUSPICION_MAX {
+        net.delay += net.every / 2;
+        net.run(net.every);
+        assert_ne!(net.states(2)[&node(1)], MemberState::Down, "{:?} late", net.delay);
+    }
+    net.cut = vec![node(1)];
+    net.run(net.delay + 2 * SUSPICION_MAX);
+    assert_eq!(net.states(2)[&node(1)], MemberState::Down);
 }
 
 /// The rumour of a suspicion is spent within a moment, heard or not.

@@ -25,9 +25,9 @@ impl Pace {
         self.not_before = None;
     }
 
-    /// It took from `begun` to `ended`.
-    pub(super) fn done(&mut self, begun: Instant, ended: Instant) {
-        let rest = ((ended - begun) * REST).min(MAX_REST);
+    /// It took from `begun` to `ended`, on a host that is `late` at what is due. There the work of all who follow the state counts too.
+    pub(super) fn done(&mut self, begun: Instant, ended: Instant, late: Duration) {
+        let rest = ((ended - begun) * REST).max(late).min(MAX_REST);
         *self = Self { stale: false, not_before: Some(ended + rest) };
     }
 }
@@ -47,15 +47,18 @@ mod tests {
         assert!(!pace.is_due(start) && pace.timeout().is_none(), "nothing has changed");
         pace.stale = true;
         assert!(pace.is_due(start));
-        pace.done(start, start + ms(50));
+        pace.done(start, start + ms(50), ms(1));
         pace.stale = true;
         assert!(!pace.is_due(start + ms(249)));
         assert_eq!(pace.timeout(), Some(start + ms(250)));
         assert!(pace.is_due(start + ms(250)));
         pace.hurry();
         assert!(pace.is_due(start + ms(51)), "this node's own writes do not wait");
-        pace.done(start, start + ms(5_000));
+        pace.done(start, start + ms(5_000), ms(1));
         pace.stale = true;
         assert!(pace.is_due(start + ms(6_000)), "a second is enough");
+        pace.done(start, start, ms(100));
+        pace.stale = true;
+        assert_eq!(pace.timeout(), Some(start + ms(100)), "the host is busy");
     }
 }
