@@ -51,7 +51,7 @@ impl Flows {
         // without a view nothing ends
         while let Ok(Some(view)) = views.wait_for(Option::is_some).await.map(|view| view.clone()) {
             let now = Instant::now();
-            let Ruled { rules, draining, next } = rule(&mut clocks, &view, now);
+            let Ruled { rules, draining, next } = clocks.rule(&view.inputs, now);
             publish(&self.draining, Arc::new(draining));
             let mut due = rules.due(swept.as_ref());
             let changed = !due.is_empty();
@@ -111,11 +111,6 @@ impl Flows {
 }
 
 /// The rules as everything stands in a view.
-fn rule(clocks: &mut Clocks, view: &Wanted, now: Instant) -> Ruled {
-    let desired::Inputs { state, unreachable, local, peers } = &view.inputs;
-    clocks.rule(state, unreachable, (local, peers), now)
-}
-
 /// Namespaces to look at once more.
 struct Again {
     of: BTreeSet<NetnsKey>,
@@ -143,7 +138,7 @@ impl Made {
         if let Some(made) = made.as_ref().filter(holds) {
             return made.rules.clone();
         }
-        let Ruled { rules, next, .. } = rule(clocks, view, now);
+        let Ruled { rules, next, .. } = clocks.rule(&view.inputs, now);
         let made = made.insert(Ready { view: view.clone(), until: next, rules: Arc::new(rules) });
         made.rules.clone()
     }

@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
 use api::types::{Traffic, TrafficOfBackend};
-use desired::addresses::addresses_of;
 use gossip::{ClusterState, EndpointId, NodeId, ServiceId};
 use requests::names;
 
@@ -43,7 +42,7 @@ fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traff
     for service in state.services.values() {
         for backend in state.backends_of(service) {
             let id = backend.endpoint.body.id;
-            let addresses = addresses_of(backend.endpoint);
+            let addresses = backend.endpoint.body.addresses();
             places.extend(addresses.map(|address| ((service.id, address), id)));
             sums.entry((service.id, Place::Endpoint(id))).or_default();
         }

@@ -9,7 +9,7 @@ mod policies;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
@@ -416,6 +416,16 @@ pub struct EndpointBody {
 }
 
 impl EndpointBody {
+    /// The addresses that it claims, that of IPv4 first.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        self.ipv4.map(IpAddr::V4).into_iter().chain(self.ipv6.map(IpAddr::V6))
+    }
+
+    /// Its name as claims to it are compared: where, and in lower case.
+    pub fn name_key(&self) -> Option<(NetworkId, String)> {
+        Some((self.network, self.name.as_ref()?.to_lowercase()))
+    }
+
     /// What tells its claim to its name from all others: who claims which name where. `None` without a name.
     pub fn name_claim(&self) -> Option<Hash> {
         let name = self.name.as_ref()?.to_lowercase();

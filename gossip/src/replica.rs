@@ -217,7 +217,7 @@ impl Replica {
     }
 
     /// How late [`handle_timeout`](Self::handle_timeout) was called lately: the host is that busy.
-    pub(crate) fn lateness(&self) -> Duration {
+    pub fn lateness(&self) -> Duration {
         self.swim.lateness()
     }
 

@@ -206,7 +206,7 @@ fn holders(state: &ClusterState, space: &Space) -> String {
     holders.sort_by_key(|node| state.node_name(*node));
     let uses = |node: &NodeId| {
         let used =
-            space.used(state, *node).keys().filter(|i| space.owner(**i) == Some(*node)).count();
+            space.used(state, *node).iter().filter(|i| space.owner(**i) == Some(*node)).count();
         format!("{} uses {used}", state.node_name(*node))
     };
     holders.iter().map(uses).collect::<Vec<_>>().join(", ")

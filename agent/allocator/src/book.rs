@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use desired::addresses::{Space, addresses_of, families, to_holder, vip_label};
+use desired::addresses::{Space, families, to_holder, vip_label};
 use gossip::{ClusterState, Endpoint, Endpoints, NetworkId, NodeId, RingId, Tag};
 use ipam::{AllocateError, History, Piece, Span};
 use words::Diff;
@@ -94,7 +94,7 @@ impl Book {
         let is_own = |endpoint: &&Endpoint| endpoint.node == self.node;
         let changed = self.endpoints.changed(&state.endpoints).filter(is_own);
         let changed =
-            changed.flat_map(|e| addresses_of(e).map(|address| (e.body.network, address)));
+            changed.flat_map(|e| e.body.addresses().map(|address| (e.body.network, address)));
         for (network, address) in changed.chain(self.vips.changed(&vips).map(|(at, _)| *at)) {
             let index = |(ring, net)| Some((ring, ipam::subnet::index(net, address)?));
             let Some((ring, index)) =
@@ -195,7 +195,9 @@ impl Book {
         let promises = self.promises();
         let promised = promises.keys().filter(|(ring, _)| *ring == space.id);
         let promised = promised.map(|(_, index)| *index);
-        space.used(state, self.node).into_keys().chain(promised).collect()
+        let mut used = space.used(state, self.node);
+        used.extend(promised);
+        used
     }
 
     fn promises(&self) -> MutexGuard<'_, BTreeMap<(RingId, u128), Promise>> {

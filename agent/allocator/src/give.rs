@@ -108,7 +108,7 @@ impl Allocator {
         for space in Rings::new(&state).all() {
             // a virtual address stays its service's while the ring shows who gave it
             let kept = match space.subnet {
-                Some(_) => space.used(&state, self.id()).into_keys().collect(),
+                Some(_) => space.used(&state, self.id()),
                 None => BTreeSet::new(),
             };
             for segment in space.ring.spans_of(to_holder(self.id())) {

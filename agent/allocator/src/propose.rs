@@ -27,7 +27,7 @@ pub fn proposed(
     let own: Vec<Span> = space.ring.spans_of(to_holder(node)).map(|part| part.span).collect();
     let avoided = avoid.indices(pool, prefix);
     let is_free = |index: &u128| {
-        !used.contains_key(index) && !space.reserved.contains(index) && !avoided.contains(index)
+        !used.contains(index) && !space.reserved.contains(index) && !avoided.contains(index)
     };
     let free_in = |spans: &[Span]| -> Vec<IpNet> {
         let indices = spans.iter().flat_map(|span| span.first()..=span.last()).filter(is_free);

@@ -35,7 +35,7 @@ fn share(state: &ClusterState, space: &Space, node: NodeId, pending: &str) -> Sh
     Share {
         node: state.node_name(node),
         owned: owned.to_string(),
-        used: used.keys().filter(|index| space.owner(**index) == Some(node)).count() as u64,
+        used: used.iter().filter(|index| space.owner(**index) == Some(node)).count() as u64,
         ranges: ranges
             .iter()
             .map(|(a, b)| format!("{}-{}", space.show(*a), space.show(*b)))

@@ -356,7 +356,7 @@ fn short(
     }
     let used = space.used(state, book.node());
     let is_clear = |index: &u128| {
-        !used.contains_key(index) && !space.reserved.contains(index) && !avoid.contains(index)
+        !used.contains(index) && !space.reserved.contains(index) && !avoid.contains(index)
     };
     let foreign = space.ring.segments().filter(|segment| !is_own(segment));
     let mut clear = foreign.filter_map(|segment| {

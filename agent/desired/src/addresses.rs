@@ -6,9 +6,7 @@ mod rings;
 mod stated;
 mod vips;
 
-pub use claims::{
-    ClaimState, User, addresses_of, claim_state, claim_states, claim_states_of, with_prefix,
-};
+pub use claims::{ClaimState, User, claim_state, claim_states, claim_states_of, with_prefix};
 pub use plan::{gateway, purpose};
 pub use rings::{
     MANAGER_RINGS, RECLAIMED, Rings, Space, ULA_PREFIX, address_of, families, is_relied_on, label,

@@ -53,7 +53,7 @@ use ports::{Publisher, published_on};
 use published::Published;
 pub use published::{host_ports, pairs, ways_in};
 pub use services::names_of;
-use tunnels::Elsewhere;
+use tunnels::Sealed;
 pub use unreachable::Unreachable;
 
 /// Everything that this host should carry.
@@ -92,7 +92,7 @@ impl Memory {
         let (rings, sites) = (Rings::new(state), Site::all(state, local));
         let roster = self.roster.follow(inputs, &rings, &sites);
         let counts = |id: &EndpointId| !roster.void.contains_key(id);
-        let (mut networks, mut stations) = (BTreeMap::new(), Elsewhere::new());
+        let (mut networks, mut stations) = (BTreeMap::new(), Sealed::new());
         let mut physical = BTreeMap::new();
         for site in &sites {
             let (vni, (on_it, _)) = (site.network.body.vni, &roster.networks[&site.network.id]);

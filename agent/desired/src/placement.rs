@@ -13,7 +13,7 @@ use overlay::{Engine, LocalEndpoint, Mesh, NetworkIntent, RemoteEndpoint, Remote
 use super::policy_routing::PolicyRouting;
 use super::tunnels::address;
 use super::{Inputs, Site, Unreachable, mtu, uplink};
-use crate::addresses::{addresses_of, families, gateway, with_prefix};
+use crate::addresses::{families, gateway, with_prefix};
 use crate::local::LocalNode;
 use crate::macs;
 
@@ -92,7 +92,7 @@ pub(super) fn stations(
             left_out.insert(endpoint.body.id, mac_taken(endpoint));
             continue;
         }
-        let remote = RemoteEndpoint { vtep, addresses: addresses_of(endpoint).collect() };
+        let remote = RemoteEndpoint { vtep, addresses: endpoint.body.addresses().collect() };
         let mac = endpoint.body.mac;
         stations.remotes.insert(mac, remote);
         stations.nodes.extend(network.body.encrypted.then_some((mac, endpoint.node)));
@@ -206,7 +206,7 @@ fn routes(
         let mut named: Vec<_> = named.filter(|endpoint| counts(&endpoint.body.id)).collect();
         named.sort_by_key(|endpoint| endpoint.claimed);
         let called = named.iter().find(is_called);
-        let mut addresses = addresses_of(called.or(named.iter().find(is_known_as))?);
+        let mut addresses = called.or(named.iter().find(is_known_as))?.body.addresses();
         addresses.find(|address| address.is_ipv4() == range.addr().is_ipv4())
     };
     // who leads to a range may speak for it, and never for others on the network

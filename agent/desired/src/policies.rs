@@ -8,7 +8,6 @@ use gossip::{ClusterState, Endpoint, EndpointId, Network};
 use overlay::NetworkIntent;
 use overlay::policies::{Allowed, Policies, ProtocolPort};
 
-use crate::addresses::addresses_of;
 use crate::rules::{Rule, Rules};
 
 /// What this host checks; `None` where everybody may reach everybody and nobody watches.
@@ -27,7 +26,7 @@ pub(super) fn of(
     // A MAC may be another's: then this one is not on the network.
     let is_there = |endpoint: &Endpoint| {
         let remote = intent.remotes.get(&endpoint.body.mac);
-        remote.is_some_and(|remote| addresses_of(endpoint).eq(remote.addresses.iter().copied()))
+        remote.is_some_and(|remote| endpoint.body.addresses().eq(remote.addresses.iter().copied()))
     };
     let (mut closed, mut members) = (BTreeMap::new(), BTreeMap::<u32, Vec<EndpointId>>::new());
     for (id, group) in &groups {
@@ -44,7 +43,7 @@ pub(super) fn of(
         for rule in rules.about(members[0]) {
             let clients =
                 rules.clients(rule).into_iter().filter(|client| serves || is_here(client));
-            allow(group, rule, clients.flat_map(addresses_of), &mut allowed);
+            allow(group, rule, clients.flat_map(|client| client.body.addresses()), &mut allowed);
         }
     }
     Some(Policies { closed: closed.into(), allowed, watched })

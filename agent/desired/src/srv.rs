@@ -10,7 +10,6 @@ use gossip::{ClusterState, EndpointId, NetworkId, ServiceId};
 use loadbalancer::{EndpointMode, Service};
 
 use super::services::names_of;
-use crate::addresses::addresses_of;
 
 /// Adds to a zone, whose names are complete, what SRV answers.
 pub(super) fn serve(
@@ -58,7 +57,7 @@ fn backends(state: &ClusterState, service: &Service, zone: &mut Zone) -> Vec<Tar
     for key in service.eligible() {
         let endpoint = key.parse().ok().and_then(|id: EndpointId| state.endpoints.get(&id));
         let Some((endpoint, backend)) = endpoint.zip(service.backends.get(key)) else { continue };
-        let addresses: Vec<IpAddr> = addresses_of(endpoint).collect();
+        let addresses: Vec<IpAddr> = endpoint.body.addresses().collect();
         let own = endpoint.body.name.as_deref().filter(|_| endpoint.conflict.is_none());
         let own = own.map(str::to_lowercase).filter(|own| zone.names.get(own) == Some(&addresses));
         let name = own.unwrap_or_else(|| {

@@ -12,7 +12,6 @@ use imbl::OrdMap;
 use super::services::{self, Balanced};
 use super::site::{Placed, Site, by_sandbox};
 use super::{Inputs, srv, uplink};
-use crate::addresses::addresses_of;
 use crate::local::LocalNode;
 
 /// The zones of some networks, of the names of their endpoints.
@@ -41,7 +40,7 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
     };
     let in_reach = |endpoint: &Endpoint| -> Vec<IpAddr> {
         let is_out = unreachable.has(endpoint);
-        addresses_of(endpoint).filter(|_| !is_out).collect()
+        endpoint.body.addresses().filter(|_| !is_out).collect()
     };
     let mut names: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     let mut pointers = Vec::new();
@@ -50,7 +49,7 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
         if may_name(endpoint, &name)
             && let Entry::Vacant(free) = names.entry(name)
         {
-            pointers.extend(addresses_of(endpoint).map(|address| (address, free.key().clone())));
+            pointers.extend(endpoint.body.addresses().map(|address| (address, free.key().clone())));
             free.insert(in_reach(endpoint));
         }
     }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use api::error::Failure;
 use api::types::{Backend, Port, PortConflict, Service, ServiceDetail, ServiceNetwork};
 use desired::Unreachable;
-use desired::addresses::{ClaimState, Rings, addresses_of, claim_states, vips_on};
+use desired::addresses::{ClaimState, Rings, claim_states, vips_on};
 use gossip::service::{
     Backend as Selected, External, Health, HealthGate, Ineligible, PublishMode, PublishedPort,
     Service as Known,
@@ -129,7 +129,7 @@ impl<'a> View<'a> {
             network: network
                 .map_or_else(|| endpoint.body.network.short(), |n| n.settings.name.clone()),
             node: self.state.node_name(endpoint.node),
-            ips: addresses_of(endpoint).collect(),
+            ips: endpoint.body.addresses().collect(),
             health: match (
                 &service.body.spec.health,
                 self.state.health.get(&id).map(|known| known.health),

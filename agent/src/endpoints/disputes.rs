@@ -94,7 +94,9 @@ impl Disputes {
     fn look(&mut self, state: &Arc<ClusterState>) -> BTreeSet<EndpointId> {
         let mut disputed: BTreeMap<Name, (EndpointId, BTreeSet<EndpointId>)> = BTreeMap::new();
         for loser in state.endpoints.with(Tag::Disputed).filter(|e| e.replaced_for.is_empty()) {
-            let (Some(holder), Some(name)) = (loser.conflict, name_of(loser)) else { continue };
+            let (Some(holder), Some(name)) = (loser.conflict, loser.body.name_key()) else {
+                continue;
+            };
             let (_, claimants) = disputed.entry(name).or_insert((holder, [holder].into()));
             claimants.insert(loser.body.id);
         }
@@ -102,7 +104,7 @@ impl Disputes {
         for (name, (holder, claimants)) in disputed {
             let held = |id: &&EndpointId| {
                 let before = self.before.endpoints.get(id).filter(|e| e.conflict.is_none());
-                before.and_then(name_of).as_ref() == Some(&name)
+                before.and_then(|before| before.body.name_key()).as_ref() == Some(&name)
             };
             let known = self.first.get(&name).filter(|id| claimants.contains(id));
             let was_first = known.or_else(|| claimants.iter().find(held)).copied();
@@ -167,10 +169,6 @@ fn shared_out<'a>(endpoints: impl Iterator<Item = &'a Endpoint>) -> BTreeSet<Has
     }
     claims.sort_unstable();
     claims.into_iter().take(NameHolders::MAX).map(|(_, claim)| claim).collect()
-}
-
-fn name_of(endpoint: &Endpoint) -> Option<Name> {
-    Some((endpoint.body.network, endpoint.body.name.as_ref()?.to_lowercase()))
 }
 
 #[cfg(test)]

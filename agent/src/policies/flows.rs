@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use api::compose;
 use api::error::{Chain, Failure};
 use api::types::{Flow, Flows};
-use desired::addresses::addresses_of;
 use desired::names_of;
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId};
 use overlay::kernel::Kernel;
@@ -151,7 +150,7 @@ impl Names {
         for endpoint in state.endpoints.values() {
             let network = endpoint.body.network;
             let name = called(endpoint);
-            names.extend(addresses_of(endpoint).map(|at| ((network, at), name.clone())));
+            names.extend(endpoint.body.addresses().map(|at| ((network, at), name.clone())));
         }
         Self(names)
     }

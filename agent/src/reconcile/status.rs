@@ -241,7 +241,6 @@ mod tests {
     use super::*;
     use desired::local::{self, Kept, LocalNode};
     use desired::testing::Cluster;
-    use desired::{self};
 
     /// Two networks with one endpoint each on this host.
     fn scene() -> (Desired, [EndpointId; 2], [u32; 2]) {

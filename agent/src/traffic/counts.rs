@@ -5,7 +5,6 @@ use std::io;
 use std::net::IpAddr;
 
 use api::error::{Chain, Failure};
-use desired::addresses::addresses_of;
 use gossip::service::{PublishedPort, Service};
 use gossip::{ClusterState, ServiceId};
 use loadbalancer::Counted;
@@ -114,7 +113,8 @@ impl<'a> Services<'a> {
             if service.body.spec.ports.is_empty() {
                 continue;
             }
-            for address in state.backends_of(service).iter().flat_map(|b| addresses_of(b.endpoint))
+            for address in
+                state.backends_of(service).iter().flat_map(|b| b.endpoint.body.addresses())
             {
                 services.published.entry(address).or_default().push(service);
             }

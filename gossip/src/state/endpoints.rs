@@ -1,7 +1,7 @@
 //! The endpoints of a cluster, which may be many thousands: those of a network, those with a [`Tag`] and those that have changed are found without
 //! a look at the others.
 
-use std::ops::{Index, RangeInclusive};
+use std::ops::Index;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
@@ -43,12 +43,12 @@ impl Endpoints {
 
     /// Those on one network, in order of id.
     pub fn on(&self, network: NetworkId) -> impl Iterator<Item = &Endpoint> {
-        self.by_network.range(all_of(network)).map(|(_, endpoint)| &**endpoint)
+        self.by_network.range(EndpointId::all_with(network)).map(|(_, endpoint)| &**endpoint)
     }
 
     /// Those that have something, in order of id.
     pub fn with<'a>(&'a self, tag: Tag<'_>) -> impl Iterator<Item = &'a Endpoint> + use<'a> {
-        self.by_tag.range(all_of(tag.digest())).map(|(_, id)| &self[id])
+        self.by_tag.range(EndpointId::all_with(tag.digest())).map(|(_, id)| &self[id])
     }
 
     /// All ids, in order.
@@ -98,11 +98,6 @@ impl Endpoints {
         };
         Some(Arc::unwrap_or_clone(endpoint))
     }
-}
-
-/// All entries of an index that begin with this.
-fn all_of<K: Copy>(key: K) -> RangeInclusive<(K, EndpointId)> {
-    (key, EndpointId::from_bytes([0; 16]))..=(key, EndpointId::from_bytes([u8::MAX; 16]))
 }
 
 impl Index<&EndpointId> for Endpoints {

@@ -51,10 +51,9 @@ impl<'a> Tag<'a> {
     pub fn claimed(endpoint: &'a Endpoint) -> impl Iterator<Item = Self> {
         let body = &endpoint.body;
         let names = body.name.iter().chain(&body.aliases);
-        let addresses = body.ipv4.map(IpAddr::V4).into_iter().chain(body.ipv6.map(IpAddr::V6));
         names
             .map(|name| Self::Name(body.network, name))
-            .chain(addresses.map(|address| Self::Address(body.network, address)))
+            .chain(body.addresses().map(|address| Self::Address(body.network, address)))
             .chain([Self::Mac(body.network, body.mac)])
     }
 

@@ -99,9 +99,9 @@ impl Judged {
         };
         let before = ids.keys().filter_map(|id| Some(&self.endpoints.get(id)?.body));
         let bodies = stated(&ids)?.into_iter().map(|(_, body)| body).chain(before);
-        for name in bodies.filter_map(|body| name_of(body)).collect::<BTreeSet<_>>() {
+        for name in bodies.filter_map(|body| body.name_key()).collect::<BTreeSet<_>>() {
             let known_as = self.endpoints.with(Tag::Name(name.0, &name.1));
-            let namesakes = known_as.filter(|other| name_of(&other.body).as_ref() == Some(&name));
+            let namesakes = known_as.filter(|other| other.body.name_key().as_ref() == Some(&name));
             ids.extend(namesakes.map(|other| (other.body.id, other.node)));
         }
         let stated = stated(&ids)?;
@@ -181,7 +181,7 @@ impl Grounds {
             let replaced_for =
                 claim.and_then(|claim| self.replaced.get(&claim)).cloned().unwrap_or_default();
             let claimed = view.claim(record);
-            if let Some(name) = name_of(body) {
+            if let Some(name) = body.name_key() {
                 let weight: (bool, Reverse<Option<Hlc>>, bool, Claim) =
                     (!replaced_for.is_empty(), Reverse(said), is_false(view, record), claimed);
                 named.push((name, weight, body.id, endpoints.len()));
@@ -198,10 +198,6 @@ impl Grounds {
         }
         endpoints
     }
-}
-
-fn name_of(body: &EndpointBody) -> Option<(NetworkId, String)> {
-    Some((body.network, body.name.as_ref()?.to_lowercase()))
 }
 
 /// Whether the date of a record is known to be false.

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use data_encoding::{BASE32_NOPAD, Encoding, Specification};
@@ -126,6 +127,11 @@ id!(
 );
 
 impl EndpointId {
+    /// All entries that begin with `key`, in an index by something and id.
+    pub fn all_with<K: Clone>(key: K) -> RangeInclusive<(K, Self)> {
+        (key.clone(), Self([0; 16]))..=(key, Self([u8::MAX; 16]))
+    }
+
     /// The id that `seed`, which is random, makes on `node`. No other node can state it for an endpoint of its own.
     pub fn of(node: NodeId, seed: [u8; 8]) -> Self {
         let [binding, _] = halves(Hash::of(&[ENDPOINT_DOMAIN, &node.0, &seed]).truncated());

@@ -129,7 +129,11 @@ pub fn claim_states(state: &ClusterState) -> BTreeMap<EndpointId, ClaimState> {
 pub fn claim_state(state: &ClusterState, endpoint: &Endpoint) -> ClaimState {
     let network = state.networks.get(&endpoint.body.network);
     let spaces = network.map_or_else(Vec::new, |network| Rings::new(state).of_network(network));
-    judge_all(endpoint, &spaces, &Latest::at(state, endpoint.body.network, addresses_of(endpoint)))
+    judge_all(
+        endpoint,
+        &spaces,
+        &Latest::at(state, endpoint.body.network, endpoint.body.addresses()),
+    )
 }
 
 /// How some endpoints of a network stand, among whom are all that claim an address of one.
@@ -168,7 +172,7 @@ impl Latest {
     ) -> Self {
         let mut given: Vec<((NodeId, IpAddr), Claim, User)> = Vec::new();
         for endpoint in endpoints {
-            for address in addresses_of(endpoint) {
+            for address in endpoint.body.addresses() {
                 let user = User::Endpoint(endpoint.body.id);
                 given.push(((endpoint.node, address), endpoint.claimed, user));
             }
@@ -228,23 +232,17 @@ pub(super) fn judge(
     }
 }
 
-/// The addresses an endpoint claims.
-pub fn addresses_of(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
-    let v4 = endpoint.body.ipv4.map(IpAddr::from);
-    v4.into_iter().chain(endpoint.body.ipv6.map(IpAddr::from))
-}
-
 /// Addresses of an endpoint with the prefix of their subnet, as an interface has them.
 pub fn with_prefix(endpoint: &Endpoint, network: &Network) -> Vec<IpNet> {
     let placed = |address| {
         let (_, subnet) = families(network).find(|(_, subnet)| subnet.contains(&address))?;
         IpNet::new(address, subnet.prefix_len()).ok()
     };
-    addresses_of(endpoint).filter_map(placed).collect()
+    endpoint.body.addresses().filter_map(placed).collect()
 }
 
 fn judge_all(endpoint: &Endpoint, spaces: &[Space], latest: &Latest) -> ClaimState {
-    let claimed = addresses_of(endpoint).count();
+    let claimed = endpoint.body.addresses().count();
     let mut standing = if claimed == 0 { ClaimState::Unaddressed } else { ClaimState::Held };
     let mut judged = 0;
     for space in spaces {
@@ -259,7 +257,8 @@ fn judge_all(endpoint: &Endpoint, spaces: &[Space], latest: &Latest) -> ClaimSta
     }
     if judged < claimed {
         // an address of a family that the network does not have
-        let foreign = addresses_of(endpoint).find(|a| spaces.iter().all(|s| s.index(*a).is_none()));
+        let foreign =
+            endpoint.body.addresses().find(|a| spaces.iter().all(|s| s.index(*a).is_none()));
         return foreign.map_or(standing, |address| ClaimState::Impossible { address });
     }
     standing

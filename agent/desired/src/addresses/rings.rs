@@ -8,7 +8,7 @@ use ipam::{Deed, DeedId, History, Holder, Ring, Span, Stock, subnet};
 use ipnet::IpNet;
 
 use super::plan;
-use super::stated::{stated_vips, vip_label};
+use super::stated::stated_vips;
 
 /// The rings of one view.
 #[derive(Debug)]
@@ -112,28 +112,25 @@ impl<'a> Rings<'a> {
 }
 
 impl Space {
-    /// What `node` uses, with the name of the user, where it has one: its endpoints, and services whose virtual addresses are
+    /// What `node` uses: its endpoints, and services whose virtual addresses are
     /// its own. Of numbers, what anyone uses: a VNI is used up for
     /// ever, and a subnet that overlaps a network cannot serve another one.
-    pub fn used(&self, state: &ClusterState, node: NodeId) -> BTreeMap<u128, Option<String>> {
+    pub fn used(&self, state: &ClusterState, node: NodeId) -> BTreeSet<u128> {
         let pool = match self.id {
-            RingId::Vnis => return state.vnis.iter().map(|vni| (u128::from(*vni), None)).collect(),
+            RingId::Vnis => return state.vnis.iter().map(|vni| u128::from(*vni)).collect(),
             RingId::Subnets4 => (IpNet::from(state.genesis.pool4), state.genesis.pool4_prefix),
             RingId::Subnets6 => (IpNet::from(state.genesis.ula), ULA_PREFIX),
             RingId::Addresses4(network) | RingId::Addresses6(network) => {
                 let own = state.endpoints.on(network).filter(|endpoint| endpoint.node == node);
-                let index = |e: &gossip::Endpoint| self.index(address_of(e, self.id)?);
-                let own = own.filter_map(|e| Some((index(e)?, e.body.name.clone())));
-                let vips = stated_vips(state, network).filter_map(|(service, vip)| {
-                    let index = self.index(vip).filter(|i| self.owner(*i) == Some(node))?;
-                    Some((index, Some(vip_label(&service.body.spec.full_name()))))
-                });
+                let own = own.filter_map(|e| self.index(address_of(e, self.id)?));
+                let vips = stated_vips(state, network).filter_map(|(_, vip)| self.index(vip));
+                let vips = vips.filter(|index| self.owner(*index) == Some(node));
                 return vips.chain(own).collect();
             }
         };
         let nets = state.networks.values().flat_map(families);
         let covered = nets.filter_map(|(_, net)| subnet::covered(pool.0, pool.1, net));
-        covered.flat_map(|span| span.first()..=span.last()).map(|index| (index, None)).collect()
+        covered.flat_map(|span| span.first()..=span.last()).collect()
     }
 
     /// The index of an address; `None` outside the ring, and in rings of numbers.
@@ -162,7 +159,7 @@ impl Space {
     pub fn owners(&self, state: &ClusterState) -> Vec<(NodeId, u128)> {
         let holders: BTreeSet<_> = self.ring.segments().map(|segment| segment.holder).collect();
         let free = |holder| {
-            let used = self.used(state, to_node(holder)).into_keys().collect();
+            let used = self.used(state, to_node(holder));
             let history = History::new(0);
             self.stock(holder, &used, &history, 0).free()
         };
@@ -276,8 +273,8 @@ mod tests {
         assert_eq!((v4.owner(3), v4.owner(5)), (Some(cluster.node(0)), Some(cluster.node(1))));
         assert_eq!(v4.owners(&cluster.state).iter().map(|o| o.1).collect::<Vec<_>>(), [2, 2]);
         let used = v4.used(&cluster.state, cluster.node(1));
-        assert_eq!(used, BTreeMap::from([(5, Some("web".into()))]));
-        assert_eq!(v4.used(&cluster.state, cluster.node(0)), BTreeMap::new());
+        assert_eq!(used, [5].into());
+        assert_eq!(v4.used(&cluster.state, cluster.node(0)), BTreeSet::new());
         assert_eq!(v6.owner(1 << 63), Some(cluster.node(0)));
         assert_eq!(v6.show(0x10), "fd00::10");
     }
@@ -292,7 +289,7 @@ mod tests {
         let used = |id| {
             let space = rings.space(id).expect("a ring of numbers");
             assert_eq!(space.owner(space.ring.space().first()), Some(node));
-            space.used(&cluster.state, node).into_keys().collect::<Vec<_>>()
+            space.used(&cluster.state, node).into_iter().collect::<Vec<_>>()
         };
         assert_eq!(used(RingId::Subnets4), [2, 3]);
         assert_eq!(used(RingId::Subnets6), [7]);

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::addresses::{addresses_of, families};
-use crate::local::LocalNode;
+use crate::Inputs;
+use crate::Unreachable;
+use crate::addresses::families;
 use crate::ports::{Publisher, published_on};
-use crate::{Peers, Unreachable};
 use gossip::service::{Backend, EndpointMode, Ineligible, PublishedPort, Service};
 use gossip::{ClusterState, EndpointId, Network, NetworkId, ServiceId};
 use overlay::NetnsKey;
@@ -61,9 +61,7 @@ impl Clocks {
     /// What ends now.
     pub fn rule(
         &mut self,
-        state: &ClusterState,
-        unreachable: &Unreachable,
-        (local, peers): (&LocalNode, &Peers),
+        Inputs { state, unreachable, local, peers }: &Inputs,
         now: Instant,
     ) -> Ruled {
         let mut look = Look {
@@ -94,7 +92,7 @@ impl Clocks {
         self.selected.extend(self.leaving.values().flat_map(BTreeMap::keys));
         for endpoint in self.selected.iter().filter_map(|id| state.endpoints.get(id)) {
             if let Some(rules) = networks.get_mut(&endpoint.body.network) {
-                rules.selected.extend(addresses_of(endpoint));
+                rules.selected.extend(endpoint.body.addresses());
             }
         }
         let own = |id: &EndpointId| local.kept.endpoints.contains_key(id);
@@ -104,9 +102,10 @@ impl Clocks {
             let rules = networks.get_mut(&on.network.id).zip(state.endpoints.get(&id));
             let Some((rules, endpoint)) = rules else { continue };
             publish(on.port, on.publisher, rules);
-            rules.selected.extend(addresses_of(endpoint));
+            rules.selected.extend(endpoint.body.addresses());
             // what came by its own ports lives as long as it does
-            let backends = addresses_of(endpoint).map(|address| (address, Ends::Nothing)).collect();
+            let backends =
+                endpoint.body.addresses().map(|address| (address, Ends::Nothing)).collect();
             let of = ServiceRules { backends, ..ServiceRules::default() };
             rules.services.insert(on.publisher, of);
         }
@@ -174,9 +173,10 @@ impl Look<'_> {
                 // out of reach with all others: then it is more likely this node's fault
                 let lost = another && !in_reach(backend);
                 let ends = if fails || lost { Ends::Datagrams } else { Ends::Nothing };
-                of.backends.extend(addresses_of(backend.endpoint).map(|address| (address, ends)));
+                of.backends
+                    .extend(backend.endpoint.body.addresses().map(|address| (address, ends)));
             }
-            let serving = here.iter().filter(gets).flat_map(|b| addresses_of(b.endpoint));
+            let serving = here.iter().filter(gets).flat_map(|b| b.endpoint.body.addresses());
             let outside: Vec<_> = self.unreachable.outside(service).collect();
             of.backends.extend(outside.iter().map(|(_, address, _)| (*address, Ends::Nothing)));
             let serving = serving.chain(outside.iter().filter(|o| o.2.is_none()).map(|o| o.1));
@@ -188,7 +188,7 @@ impl Look<'_> {
                 if endpoint.body.network == *network {
                     let over = *since + grace;
                     let ends = self.connections_end(over);
-                    of.backends.extend(addresses_of(endpoint).map(|address| (address, ends)));
+                    of.backends.extend(endpoint.body.addresses().map(|address| (address, ends)));
                     self.draining.insert((service.id, *id), over);
                 }
             }

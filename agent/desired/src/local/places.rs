@@ -37,9 +37,8 @@ impl Places {
         &'a self,
         sandbox: &str,
     ) -> impl Iterator<Item = (&'a EndpointId, &'a LocalEndpoint)> + use<'a> {
-        let [first, last] =
-            [0, u8::MAX].map(|byte| (sandbox.to_owned(), EndpointId::from_bytes([byte; 16])));
-        self.by_sandbox.range(first..=last).map(|(_, id)| (id, &self.by_id[id]))
+        let there = EndpointId::all_with(sandbox.to_owned());
+        self.by_sandbox.range(there).map(|(_, id)| (id, &self.by_id[id]))
     }
 
     /// Adds one, in place of any with its id.

@@ -1,6 +1,6 @@
 use std::net::IpAddr;
 
-use crate::local::{Kept, LocalEndpoint};
+use crate::local::{Kept, LocalEndpoint, LocalNode};
 use crate::testing::Cluster;
 use gossip::Hlc;
 use gossip::service::{Claimed, EndpointHealth, Health, Protocol, Selector};
@@ -60,9 +60,13 @@ fn scene() -> Scene {
 
 impl Scene {
     fn ruled_after(&mut self, since: Duration) -> Ruled {
-        let (state, now) = (&self.cluster.state, self.start + since);
-        let peers = [(self.cluster.node(1), vec![ip("192.0.2.2")])].into();
-        self.clocks.rule(state, &self.unreachable, (&self.local, &peers), now)
+        let inputs = Inputs {
+            state: Arc::new(self.cluster.state.clone()),
+            peers: [(self.cluster.node(1), vec![ip("192.0.2.2")])].into(),
+            unreachable: Arc::new(self.unreachable.clone()),
+            local: self.local.clone(),
+        };
+        self.clocks.rule(&inputs, self.start + since)
     }
 
     fn rules_after(&mut self, since: Duration) -> Rules {
