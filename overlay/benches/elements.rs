@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use common::{APP, Host, lab};
 use overlay::kernel::netns::Netns;
-use overlay::plan::{Plan, Step};
+use overlay::plan::{ElementsChange, Plan, Step};
 use overlay::{Element, Elements, Family, NetnsKey, NodeState, Rules, Set};
 
 const SANDBOX: &str = "web";
@@ -107,7 +107,8 @@ fn one(element: &Element) -> Elements {
 
 fn step(ns: &NetnsKey, (old, new): (Element, Element)) -> Step {
     let (add, remove) = (one(&new), one(&old));
-    Step::ChangeElements { ns: ns.clone(), family: Family::Inet, add, remove }
+    let change = ElementsChange { add, remove }.into();
+    Step::ChangeElements { ns: ns.clone(), family: Family::Inet, change }
 }
 
 async fn apply(host: &Host, steps: Vec<Step>) {

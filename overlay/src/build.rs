@@ -56,31 +56,43 @@ impl NodeState {
                 physical::endpoint(&mut namespaces, network, endpoint);
             }
         }
+        let mut state = Self::default();
+        // Where all that we have is a table, it is mostly the same one.
+        let mut alike = BTreeMap::new();
         for name in &intent.sandboxes {
-            let ns = namespaces.entry(NetnsKey::Sandbox(name.clone())).or_default();
-            ns.links.insert("lo".into(), Link::loopback());
-        }
-        for (ns, tables) in &intent.rules {
-            // Only where we are anyway: rules alone make no namespace ours.
-            let Some(ns) = namespaces.get_mut(ns) else { continue };
-            for (family, rules) in tables.iter() {
-                ns.tables.entry(*family).or_insert_with(Table::empty).merge(rules);
+            let key = NetnsKey::Sandbox(name.clone());
+            if let Some(ns) = namespaces.get_mut(&key) {
+                ns.links.insert("lo".into(), Link::loopback());
+                continue;
             }
+            let bare = alike.entry(intent.rules.get(&key).map(Arc::as_ptr)).or_insert_with(|| {
+                let links = [("lo".into(), Link::loopback())].into();
+                with_rules(intent, &key, Namespace { links, ..Namespace::default() })
+            });
+            state.namespaces.insert(key, bare.clone());
         }
-        for (key, ns) in &mut namespaces {
-            let translates = match key {
-                NetnsKey::Host => !intent.networks.is_empty(),
-                NetnsKey::Tunnels => false,
-                NetnsKey::Network(_) | NetnsKey::Sandbox(_) => true,
-            };
-            if translates {
-                let times = TIMES.map(|(path, seconds)| (path.to_string(), seconds.to_string()));
-                ns.sysctls.extend(times);
-            }
+        for (key, ns) in namespaces {
+            let ns = with_rules(intent, &key, ns);
+            state.namespaces.insert(key, ns);
         }
-        let shared = namespaces.into_iter().map(|(key, ns)| (key, Arc::new(ns)));
-        Self { namespaces: shared.collect() }
+        state
     }
+}
+
+/// A namespace with the rules of others, and the times that translating takes. Rules alone make no namespace ours.
+fn with_rules(intent: &Intent, key: &NetnsKey, mut ns: Namespace) -> Arc<Namespace> {
+    for (family, rules) in intent.rules.get(key).into_iter().flat_map(|tables| tables.iter()) {
+        ns.tables.entry(*family).or_insert_with(Table::empty).merge(rules);
+    }
+    let translates = match key {
+        NetnsKey::Host => !intent.networks.is_empty(),
+        NetnsKey::Tunnels => false,
+        NetnsKey::Network(_) | NetnsKey::Sandbox(_) => true,
+    };
+    if translates {
+        ns.sysctls.extend(TIMES.map(|(path, seconds)| (path.to_string(), seconds.to_string())));
+    }
+    Arc::new(ns)
 }
 
 fn host(intent: &Intent) -> Namespace {

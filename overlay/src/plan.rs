@@ -14,7 +14,7 @@ use std::fmt;
 pub use diff::diff;
 #[cfg(feature = "kernel")]
 pub(crate) use model::forget_port;
-pub use step::{End, LinkChange, Object, Step, WireguardChange};
+pub use step::{ElementsChange, End, LinkChange, Object, Step, WireguardChange};
 #[cfg(feature = "kernel")]
 pub(crate) use step::{is_conntrack, sysctl_device};
 

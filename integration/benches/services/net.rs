@@ -1,14 +1,15 @@
 //! Clients and servers on one switch, with the tables that an agent gives to sandboxes: what tables cost, without anything else.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use integration::{Lab, Namespace};
 use loadbalancer::{Affinity, Backend, EndpointMode, Inside, Service};
 use overlay::kernel::Kernel;
-use overlay::plan::{Plan, Step};
-use overlay::{Elements, Family, NetnsKey, Rules, Shape, Table, elements_diff};
+use overlay::plan::{ElementsChange, Plan, Step};
+use overlay::{Family, NetnsKey, Rules, Shape, Table};
 use tokio::runtime::Runtime;
 
 /// A switch with namespaces on it.
@@ -60,13 +61,9 @@ impl Net {
     }
 
     /// Changes the elements of a sandbox's table.
-    pub(crate) fn change(&self, name: &str, change: &Change) -> Result<()> {
-        self.apply(vec![Step::ChangeElements {
-            ns: NetnsKey::Sandbox(name.into()),
-            family: Family::Inet,
-            add: change.add.clone(),
-            remove: change.remove.clone(),
-        }])
+    pub(crate) fn change(&self, name: &str, change: &Arc<ElementsChange>) -> Result<()> {
+        let (ns, family) = (NetnsKey::Sandbox(name.into()), Family::Inet);
+        self.apply(vec![Step::ChangeElements { ns, family, change: change.clone() }])
     }
 
     fn apply(&self, steps: Vec<Step>) -> Result<()> {
@@ -76,26 +73,9 @@ impl Net {
     }
 }
 
-/// Elements that differ between two tables.
-pub(crate) struct Change {
-    pub(crate) add: Elements,
-    pub(crate) remove: Elements,
-}
-
-impl Change {
-    /// What leads from `these` services to `those`.
-    pub(crate) fn between(these: &[Service], those: &[Service]) -> Self {
-        let (before, after) = (rules(these).elements, rules(those).elements);
-        Self { add: elements_diff(&after, &before), remove: elements_diff(&before, &after) }
-    }
-
-    pub(crate) fn back(self) -> Self {
-        Self { add: self.remove, remove: self.add }
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.add.values().chain(self.remove.values()).map(BTreeSet::len).sum()
-    }
+/// What leads from `these` services to `those`.
+pub(crate) fn between(these: &[Service], those: &[Service]) -> Arc<ElementsChange> {
+    Arc::new(ElementsChange::between(&rules(these).elements, &rules(those).elements))
 }
 
 /// The rules of a sandbox with these services.

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::Effort;
 use crate::load::{Server, connections};
-use crate::net::{Change, Net, at, rules, service, vip};
+use crate::net::{Net, at, between, rules, service, vip};
 use crate::stats::{Turns, median};
 
 const SERVER: u8 = 11;
@@ -123,13 +123,13 @@ fn update(
         let mut after = before.clone();
         after[0].backends.get_mut("b99").context("the second backend")?.draining = true;
         let start = Instant::now();
-        let change = Change::between(&before, &after);
+        let change = between(&before, &after);
         dealt.push(micros(start.elapsed()));
-        elements = change.len();
+        elements = change.count();
         let start = Instant::now();
         net.change(name, &change)?;
         applied.push(micros(start.elapsed()));
-        net.change(name, &change.back())?;
+        net.change(name, &between(&after, &before))?;
     }
     ensure!(elements > 0, "a backend that leaves changes nothing");
     // As the measurement of connections wants it.

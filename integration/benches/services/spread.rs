@@ -9,7 +9,7 @@ use loadbalancer::{Affinity, Service};
 
 use crate::Effort;
 use crate::load::{Connection, Server};
-use crate::net::{Change, Net, service, vip};
+use crate::net::{Net, between, service, vip};
 use crate::stats::chi_square;
 
 const BACKENDS: [u8; 3] = [11, 12, 13];
@@ -131,16 +131,16 @@ fn affinity(net: &Net, client: &Namespace, effort: &Effort) -> Result<()> {
         );
         moved
     };
-    net.change("client", &Change::between(&whole, &other))?;
+    net.change("client", &between(&whole, &other))?;
     let moved = row("a backend of another service", None, &ask()?);
     ensure!(moved == 0, "another service's backend moves clients");
-    net.change("client", &Change::between(&other, &whole))?;
+    net.change("client", &between(&other, &whole))?;
     let drained = with(Some(12), &[(11, 1), (12, 1)]);
-    net.change("client", &Change::between(&whole, &drained))?;
+    net.change("client", &between(&whole, &drained))?;
     let now = ask()?;
     ensure!(!now.contains(&12), "a drained backend gets connections");
     row("one of its three backends leaves", Some(12), &now);
-    net.change("client", &Change::between(&drained, &whole))?;
+    net.change("client", &between(&drained, &whole))?;
     let moved = row("it comes back, against the beginning", None, &ask()?);
     ensure!(moved == 0, "a backend that comes back does not get its clients back");
     Ok(())

@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use nft::table_script;
+use nft::{Family, table_script};
 use tracing::debug;
 
 use super::announce::Announcer;
-use super::elements::{Writer, close};
+use super::elements::{Batches, Writer, close};
 use super::error::{ApplyError, ElementsError, NetlinkError, StepError, name};
 use super::netlink::{Client, errno, has_ipv6};
 use super::netns::{Netns, NetnsError};
@@ -38,7 +39,7 @@ impl Kernel {
             kernel: self,
             open: BTreeMap::new(),
             announcers: BTreeMap::new(),
-            writers: BTreeMap::new(),
+            batches: BTreeMap::new(),
         };
         let mut report = ApplyReport::default();
         let mut missing: BTreeSet<Object> =
@@ -65,9 +66,6 @@ impl Kernel {
                 }
             }
         }
-        for (key, writer) in mem::take(&mut pass.writers) {
-            self.inner.writers.give_back(key, writer);
-        }
         close(mem::take(&mut pass.announcers));
         drop(pass);
         self.listen_in(plan.steps.iter().flat_map(Step::namespaces).collect()).await;
@@ -80,7 +78,8 @@ struct Pass<'a> {
     kernel: &'a Kernel,
     open: BTreeMap<NetnsKey, (Netns, Client)>,
     announcers: BTreeMap<NetnsKey, Announcer>,
-    writers: BTreeMap<NetnsKey, Writer>,
+    /// By the address of the change in the plan.
+    batches: BTreeMap<(usize, Family), Batches>,
 }
 
 impl Pass<'_> {
@@ -93,15 +92,14 @@ impl Pass<'_> {
         Ok(self.open.get_mut(key).expect("it was just opened"))
     }
 
-    async fn writer(&mut self, key: &NetnsKey) -> Result<&mut Writer, ApplyError> {
-        if !self.writers.contains_key(key) {
-            let netns = self.kernel.open(key).map_err(|e| no_namespace(key, e))?;
-            let writer = self.kernel.inner.writers.take(key, &netns).await?;
-            self.writers.insert(key.clone(), writer);
+    /// To be given back.
+    async fn writer(&self, key: &NetnsKey) -> Result<Writer, ApplyError> {
+        match self.kernel.inner.writers.take_kept(key) {
+            Some(writer) => Ok(writer),
+            None => {
+                Ok(Writer::open(&self.kernel.open(key).map_err(|e| no_namespace(key, e))?).await?)
+            }
         }
-        let writer = self.writers.get_mut(key).expect("it was just opened");
-        self.kernel.echoes().expect(key.clone(), Subject::Writer(writer.port_id()), Value::There);
-        Ok(writer)
     }
 
     async fn take(&mut self, step: &Step) -> Result<(), ApplyError> {
@@ -132,7 +130,6 @@ impl Pass<'_> {
                 self.kernel.ignore(ns);
                 self.open.remove(ns);
                 self.announcers.remove(ns);
-                close(self.writers.remove(ns));
                 self.kernel.mounts().unmount(ns).map_err(|e| no_namespace(ns, e))?;
             }
             Step::SetSysctl { ns, path, value } => {
@@ -144,11 +141,19 @@ impl Pass<'_> {
                 let (netns, _) = self.socket(ns).await?;
                 nft_program::run(netns, table_script(*family, table)).await?;
             }
-            Step::ChangeElements { ns, family, add, remove } => {
-                self.writer(ns).await?.change(*family, add, remove).await?;
+            Step::ChangeElements { ns, family, change } => {
+                let mut writer = self.writer(ns).await?;
+                let batches = self.batches.entry((Arc::as_ptr(change).addr(), *family));
+                let batches = batches.or_insert_with(|| Batches::new(*family, change));
+                let changed = writer.change(batches).await;
+                self.kernel.inner.writers.give_back(ns.clone(), writer);
+                changed?;
             }
             Step::DelTable { ns, family } => {
-                self.writer(ns).await?.remove_table(*family)?;
+                let mut writer = self.writer(ns).await?;
+                let removed = writer.remove_table(*family);
+                self.kernel.inner.writers.give_back(ns.clone(), writer);
+                removed?;
             }
             Step::AddLink { ns, name, link } => self.add_link(ns, name, link).await?,
             Step::AddPair { near, far } => self.add_pair(near, far).await?,

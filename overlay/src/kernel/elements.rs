@@ -12,8 +12,10 @@
 //! What was read is kept with the generation of the rules that it was read at, and follows our own changes: as long as nobody else makes a
 //! transaction in the namespace, nothing is read again.
 //!
-//! One message is one element, so what the kernel refuses is known by its place. A change that is larger than a batch is made in several.
+//! A change that is larger than a batch is made in several. One that is refused is tried again with a message for each element, so that what the kernel
+//! refuses is known by its place.
 
+mod batches;
 mod known;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,25 +23,20 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
+pub(crate) use batches::Batches;
+use batches::Change;
 use known::Known;
 
-use nft::{Element, Elements, Family, TABLE, Value};
+use nft::{Element, Family, TABLE};
 
 use super::error::{ElementsError, NetlinkError};
-use super::layout;
 use super::lists::Allowance;
-use super::netfilter::{Attributes, CREATE, Message, Netfilter, Refusal};
+use super::netfilter::{Attributes, Message, Netfilter, Refusal};
 use super::netlink::errno;
 use super::netns::{Netns, NetnsId};
-use super::nf_tables::{
-    DELSETELEM, DELTABLE, IN_TABLE, LIST_ELEMENT, LIST_ELEMENTS, LIST_SET, LIST_TABLE, NEWSETELEM,
-    SUBSYSTEM, number,
-};
+use super::nf_tables::{DELTABLE, IN_TABLE, SUBSYSTEM, number};
 use super::tables::{self, Count, Listed, Wanted};
 use crate::state::NetnsKey;
-
-/// So many changes take some 100 KiB at most: a batch must fit the socket's send buffer, 208 KiB by default.
-const BATCH: usize = 256;
 
 /// Our tables in a namespace.
 pub(crate) type Tables = Arc<BTreeMap<Family, Listed>>;
@@ -59,16 +56,32 @@ pub(crate) struct Writer {
 pub(crate) struct Writers(Mutex<BTreeMap<NetnsKey, Writer>>);
 
 impl Writers {
-    /// The writer in a namespace, for a pass, which gives it back.
+    /// The writer in a namespace, to be given back.
     pub(crate) async fn take(&self, key: &NetnsKey, ns: &Netns) -> io::Result<Writer> {
-        let kept = self.all().remove(key);
-        match kept {
+        match self.take_kept(key) {
             Some(writer) if writer.ns == ns.id()? => Ok(writer),
             // Another namespace has taken the name.
             kept => {
                 close(kept);
                 Writer::open(ns).await
             }
+        }
+    }
+
+    /// The one that was last in a namespace, without a look at which has that name now: who gives it to another has it looked at.
+    pub(crate) fn take_kept(&self, key: &NetnsKey) -> Option<Writer> {
+        self.all().remove(key)
+    }
+
+    /// Lets a writer know its tables by those of another that has the same: most sandboxes do, and they may be large.
+    pub(crate) fn share(&self, writer: &mut Writer) {
+        let Some(Known { tables, .. }) = &mut writer.known else { return };
+        let known = |other: &Writer| other.known.as_ref().map(|known| known.tables.clone());
+        let mut others: Vec<_> = self.all().values().filter_map(known).collect();
+        others.sort_by_key(Arc::as_ptr);
+        others.dedup_by_key(|other| Arc::as_ptr(other));
+        if let Some(same) = others.into_iter().find(|other| other == tables) {
+            *tables = same;
         }
     }
 
@@ -119,24 +132,11 @@ pub(crate) fn close(writers: impl IntoIterator<Item = impl Send + 'static>) {
     }
 }
 
-/// What happens to one key.
-struct Change<'a> {
-    set: &'a str,
-    element: &'a Element,
-    remove: bool,
-    add: bool,
-}
-
 impl Writer {
     /// Opens a socket in a namespace.
     pub(crate) async fn open(ns: &Netns) -> io::Result<Self> {
         let (ns, socket) = (ns.id()?, Netfilter::open(ns).await?);
         Ok(Self { socket, ns, known: None })
-    }
-
-    /// What notices of its changes say as their sender.
-    pub(crate) fn port_id(&self) -> u32 {
-        self.socket.port_id
     }
 
     /// Removes our table of a family, with all that is in it.
@@ -153,50 +153,35 @@ impl Writer {
     /// # Errors
     ///
     /// Of the first batch that the kernel refuses; those before it were done. What stands must be observed anew.
-    pub(crate) async fn change(
-        &mut self,
-        family: Family,
-        add: &Elements,
-        remove: &Elements,
-    ) -> Result<(), ElementsError> {
-        // By set and key, so that what happens to a key happens at once.
-        let mut changes = BTreeMap::new();
-        for (sets, add) in [(remove, false), (add, true)] {
-            for (set, element) in sets.iter().flat_map(|(set, of)| of.iter().map(move |e| (set, e)))
-            {
-                let remove = !add || changes.contains_key(&(set, element.key()));
-                changes.insert((set, element.key()), Change { set, element, remove, add });
-            }
-        }
-        let mut changes: Vec<_> = changes.into_values().collect();
-        // A range may overlap one that goes.
-        changes.sort_by_key(|change| change.add);
-        for batch in changes.chunks(BATCH) {
-            self.batch(family, batch)?;
-            if batch.len() == BATCH {
+    pub(crate) async fn change(&mut self, change: &mut Batches) -> Result<(), ElementsError> {
+        let mut known = self.known.take().and_then(|Known { generation, tables }| {
+            Some(Known { generation, tables: change.follow(tables)? })
+        });
+        for (n, batch) in change.batches.iter().enumerate() {
+            if n > 0 {
                 tokio::task::yield_now().await;
             }
+            let generation = known.as_ref().map(|known| known.generation);
+            if self.socket.batch(SUBSYSTEM, &batch.packed, generation).is_ok() {
+                known = known.map(Known::next);
+            } else {
+                // Another hand was here.
+                known = None;
+                self.one_by_one(change.family, &batch.changes)?;
+            }
         }
+        self.known = known;
         Ok(())
     }
 
     /// In one transaction.
-    fn batch(&mut self, family: Family, changes: &[Change<'_>]) -> Result<(), ElementsError> {
+    fn one_by_one(&mut self, family: Family, changes: &[Change]) -> Result<(), ElementsError> {
         let mut missing = BTreeSet::new();
         loop {
             let (messages, places) = messages(family, changes, &missing);
-            let generation = self.known.as_ref().map(Known::generation);
-            let Err(refusals) = self.socket.batch(SUBSYSTEM, &messages, generation) else {
-                if self.known.as_mut().is_some_and(|known| !known.follow(family, changes)) {
-                    self.known = None;
-                }
+            let Err(refusals) = self.socket.batch(SUBSYSTEM, &messages, None) else {
                 return Ok(());
             };
-            if refusals.iter().any(|r| r.message.is_none() && r.error.errno == errno::ERESTART) {
-                // Another hand was here since what is known was read.
-                self.known = None;
-                continue;
-            }
             let place = |refusal: &Refusal| places.get(refusal.message?).copied();
             let gone = |refusal: &Refusal| match place(refusal) {
                 Some((n, false)) if refusal.error.errno == errno::ENOENT => Some(n),
@@ -209,7 +194,7 @@ impl Writer {
             };
             let change = place(refusal).and_then(|(n, _)| changes.get(n));
             return Err(ElementsError {
-                set: change.or(changes.first()).map_or("", |change| change.set).into(),
+                set: change.or(changes.first()).map_or("", |change| &change.set).into(),
                 element: change.map(|change| change.element.to_string()),
                 source: refusal.error.clone(),
             });
@@ -240,47 +225,34 @@ impl Writer {
     ) -> Result<Tables, NetlinkError> {
         self.socket.allow(allowance);
         let generation = tables::generation(&mut self.socket)?;
-        if let Some(known) = self.known.as_ref().filter(|k| k.generation() == generation) {
-            return Ok(known.tables());
+        if let Some(known) = self.known.as_ref().filter(|k| k.generation == generation) {
+            return Ok(known.tables.clone());
         }
         self.known = None;
         let tables = Arc::new(tables::read(&mut self.socket, wanted)?);
         if tables::generation(&mut self.socket)? == generation {
-            self.known = Some(Known::new(generation, tables.clone()));
+            self.known = Some(Known { generation, tables: tables.clone() });
         }
         Ok(tables)
-    }
-}
-
-impl Change<'_> {
-    fn message(&self, family: Family, kind: u16, value: &[Value]) -> Message {
-        let element = layout::attributes(self.element.key(), value);
-        let list = Attributes::default().nest(LIST_ELEMENT, &element);
-        let body = Attributes::default()
-            .text(LIST_TABLE, TABLE)
-            .text(LIST_SET, self.set)
-            .nest(LIST_ELEMENTS, &list);
-        let flags = if kind == NEWSETELEM { CREATE } else { 0 };
-        Message { kind, flags, family: number(family), body }
     }
 }
 
 /// The messages of a batch, those that remove first; for each, which change it belongs to, and whether it adds.
 fn messages(
     family: Family,
-    changes: &[Change<'_>],
+    changes: &[Change],
     missing: &BTreeSet<usize>,
 ) -> (Vec<Message>, Vec<(usize, bool)>) {
     let (mut messages, mut places) = (Vec::new(), Vec::new());
     for (n, change) in changes.iter().enumerate() {
         if change.remove && !missing.contains(&n) {
-            messages.push(change.message(family, DELSETELEM, &[]));
+            messages.push(batches::message(family, false, &[change]));
             places.push((n, false));
         }
     }
     for (n, change) in changes.iter().enumerate() {
         if change.add {
-            messages.push(change.message(family, NEWSETELEM, change.element.value()));
+            messages.push(batches::message(family, true, &[change]));
             places.push((n, true));
         }
     }

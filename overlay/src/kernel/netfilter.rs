@@ -9,9 +9,10 @@
 //! The kernel works inside `send(2)`: when it returns, all answers to a request are there to be read, so nothing here waits.
 
 use std::io;
+use std::sync::atomic::{AtomicU16, Ordering};
 
-use netlink_sys::Socket;
 use netlink_sys::constants::NETLINK_NETFILTER;
+use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_DONTWAIT;
 use nix::sys::socket::{setsockopt, sockopt};
 
@@ -19,6 +20,10 @@ use super::error::NetlinkError;
 use super::lists::Allowance;
 use super::netlink::errno;
 use super::netns::Netns;
+
+/// The upper half of the port ids of our sockets, which notices name as their sender. The kernel chooses none such: it takes process ids, and negative
+/// numbers.
+pub(crate) const OUR_PORTS: u32 = 0x6f76_0000;
 
 /// `linux/netfilter/nfnetlink.h` NFNL_MSG_BATCH_BEGIN and its end.
 const BATCH_BEGIN: u16 = 0x10;
@@ -70,8 +75,6 @@ pub(crate) struct Refusal {
 #[derive(Debug)]
 pub(crate) struct Netfilter {
     socket: Socket,
-    /// What notices of its changes say as their sender.
-    pub(crate) port_id: u32,
     sequence: u32,
     allowance: Allowance,
 }
@@ -85,12 +88,17 @@ impl Netfilter {
     /// Opens a socket in the namespace of the calling thread.
     pub(crate) fn open_here() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        let port_id = socket.bind_auto()?.port_number();
+        static OPENED: AtomicU16 = AtomicU16::new(0);
+        let port = OUR_PORTS | u32::from(OPENED.fetch_add(1, Ordering::Relaxed));
+        if socket.bind(&SocketAddr::new(port, 0)).is_err() {
+            // Then what it changes is heard of like anybody's, which costs a look.
+            socket.bind_auto()?;
+        }
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
         // A namespace of a container may not allow it; the ordinary size does for fewer errors at once.
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BYTES);
-        Ok(Self { socket, port_id, sequence: 0, allowance: Allowance::ALL })
+        Ok(Self { socket, sequence: 0, allowance: Allowance::ALL })
     }
 
     /// From now on no more answers than this are read. A socket with a list that was too long is of no more use.

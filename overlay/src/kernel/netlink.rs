@@ -23,8 +23,6 @@ pub(crate) mod errno {
     pub(crate) const EEXIST: i32 = Errno::EEXIST as i32;
     pub(crate) const ENOENT: i32 = Errno::ENOENT as i32;
     pub(crate) const EINTR: i32 = Errno::EINTR as i32;
-    /// The rules are of another generation; nix has no name for it.
-    pub(crate) const ERESTART: i32 = nix::libc::ERESTART;
     pub(crate) const ENODEV: i32 = Errno::ENODEV as i32;
     /// What the kernel answers when what is to be removed is not there.
     pub(crate) const GONE: [i32; 4] =

@@ -15,7 +15,7 @@ use words::MacAddr;
 use super::link::ROUTE_PROTOCOL;
 use super::netfilter::{attribute, text_of};
 use super::read;
-use super::rulesets::{Whose, tells_of};
+use super::rulesets::{PORT_ID, Whose, tells_of};
 use crate::names::{LINK_GROUP, may_be_ours, port_mac};
 use crate::state::NetnsKey;
 
@@ -41,8 +41,6 @@ pub(super) enum Subject {
     /// An entry in a VXLAN device's own table.
     Vtep(u32, MacAddr),
     Neighbour(u32, IpAddr),
-    /// A change of our tables by the netlink socket with this port id.
-    Writer(u32),
 }
 
 /// What is said of a [`Subject`].
@@ -75,12 +73,8 @@ impl Echoes {
 
 /// A datagram of nftables: one transaction, or a part of one.
 pub(super) fn of_rules(datagram: &[u8]) -> Notice {
-    match word(datagram, PORT_ID) {
-        // Others may change theirs many times a second.
-        _ if !tells_of(datagram, Whose::Ours) => Notice::Nothing,
-        Some(port) => Notice::Fact(Subject::Writer(port), Value::There),
-        None => Notice::Change,
-    }
+    // Others may change theirs many times a second.
+    if tells_of(datagram, Whose::Ours) { Notice::Change } else { Notice::Nothing }
 }
 
 /// A message of rtnetlink(7): `nlmsghdr`, then at byte 16 `ifinfomsg`, `ndmsg`, `ifaddrmsg` or `rtmsg`. What the kernel does by itself is not our
@@ -153,8 +147,6 @@ fn word(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Where `nlmsg_pid` is.
-const PORT_ID: usize = 12;
 /// Where `ifi_change` is.
 const CHANGED_FLAGS: usize = 28;
 /// After `nlmsghdr` and `ifinfomsg`.

@@ -189,7 +189,8 @@ async fn tables(
     let mut writer = writers.take(key, ns).await.map_err(|e| enter(key, e))?;
     // Many elements take their time: not on the runtime.
     let read = spawn_blocking(move || (writer.tables(Some(&wanted), allowance), writer)).await;
-    let (tables, writer) = read.map_err(|e| enter(key, io::Error::other(e)))?;
+    let (tables, mut writer) = read.map_err(|e| enter(key, io::Error::other(e)))?;
+    writers.share(&mut writer);
     match tables {
         Ok(_) => writers.give_back(key.clone(), writer),
         // There may be more to be read.

@@ -8,9 +8,12 @@ use std::io;
 use netlink_sys::constants::NETLINK_NETFILTER;
 use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use nft::TABLE;
+use nix::libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
+use socket2::{SockFilter, SockRef};
 use tracing::warn;
 
 use super::Kernel;
+use super::netfilter::OUR_PORTS;
 use super::netns::Netns;
 use crate::state::NetnsKey;
 
@@ -62,9 +65,21 @@ impl Kernel {
     }
 }
 
-/// A socket that gets all that changes in the tables of a namespace, our own changes too.
+/// A socket that gets all that changes in the tables of a namespace, but by our own sockets. The kernel keeps those from it: they would wake us once for
+/// each sandbox, and many at once would fill the socket, which says that anything may have happened.
 pub(super) async fn listen_to_rules(ns: &Netns) -> io::Result<TokioSocket> {
-    listen_to(ns, NETLINK_NETFILTER, vec![NFTABLES_GROUP]).await
+    let step = |code: u32, skip_unless, value| SockFilter::new(code as u16, 0, skip_unless, value);
+    // Classic BPF (`linux/filter.h`), which reads numbers as they are on the wire.
+    let filter = [
+        step(BPF_LD | BPF_W | BPF_ABS, 0, PORT_ID as u32),
+        step(BPF_ALU | BPF_AND | BPF_K, 0, 0xffff_0000_u32.to_be()),
+        step(BPF_JMP | BPF_JEQ | BPF_K, 1, OUR_PORTS.to_be()),
+        step(BPF_RET | BPF_K, 0, 0),
+        step(BPF_RET | BPF_K, 0, u32::MAX),
+    ];
+    let socket = listen_to(ns, NETLINK_NETFILTER, vec![NFTABLES_GROUP]).await?;
+    SockRef::from(socket.socket_ref()).attach_filter(&filter)?;
+    Ok(socket)
 }
 
 /// A socket that gets the notices of some groups in a namespace.
@@ -138,6 +153,8 @@ const NFTABLES_GROUP: u32 = 7;
 /// NFNL_SUBSYS_NFTABLES (10) with NFT_MSG_NEWGEN (15).
 const NEW_GENERATION: u16 = 10 << 8 | 15;
 const TABLE_NAME: u16 = 1;
+/// Where `nlmsg_pid` is.
+pub(super) const PORT_ID: usize = 12;
 /// `nlmsghdr` and `nfgenmsg`.
 const HEADERS_BYTES: usize = 20;
 /// Notices are at most this long (`linux/netlink.h` NLMSG_GOODSIZE).

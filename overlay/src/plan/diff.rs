@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use nft::{Elements, elements_diff};
+use nft::{Elements, Family, elements_diff};
 
 use super::Plan;
 use super::model::{apply, entry};
-use super::step::{End, LinkChange, Step, WireguardChange, is_conntrack, sysctl_device};
+use super::step::{
+    ElementsChange, End, LinkChange, Step, WireguardChange, is_conntrack, sysctl_device,
+};
 use crate::names::BRIDGE;
 use crate::state::{LinkKind, Namespace, NetnsKey, NodeState, Vxlan};
 
@@ -21,6 +23,7 @@ pub fn diff(desired: &NodeState, observed: &NodeState) -> Plan {
     pass.namespaces();
     pass.switches(false);
     pass.tables();
+    pass.elements_of_sandboxes();
     pass.replaced_links();
     pass.new_links();
     pass.changed_links();
@@ -81,7 +84,8 @@ impl<'a> Pass<'a> {
     fn namespaces(&mut self) {
         for (ns, _) in self.wanted() {
             match ns {
-                NetnsKey::Network(_) | NetnsKey::Tunnels if self.now(ns).is_none() => {
+                _ if self.now(ns).is_some() => {}
+                NetnsKey::Network(_) | NetnsKey::Tunnels => {
                     self.push(Step::AddNamespace { ns: ns.clone() });
                 }
                 // A sandbox that is not there is not ours to make: the steps in it fail and say so.
@@ -104,23 +108,49 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// What is stale in them stays until the links are gone that it guards.
     fn tables(&mut self) {
         for (ns, want) in self.wanted() {
             for (family, table) in &want.tables {
                 let (ns, family) = (ns.clone(), *family);
                 let step = match self.now(&ns).and_then(|n| n.tables.get(&family)) {
                     Some(now) if now.shape == table.shape => {
+                        if matches!(ns, NetnsKey::Sandbox(_)) {
+                            continue;
+                        }
                         let add = elements_diff(&table.elements, &now.elements);
                         if add.is_empty() {
                             continue;
                         }
                         let remove = table.displaced(&add, &now.elements);
-                        Step::ChangeElements { ns, family, add, remove }
+                        let change = Arc::new(ElementsChange { add, remove });
+                        Step::ChangeElements { ns, family, change }
                     }
                     _ => Step::WriteTable { ns, family, table: table.clone() },
                 };
                 self.push(step);
             }
+        }
+    }
+
+    /// No element of a sandbox guards a link, so all change at once, and a backend is withdrawn before its link goes. Hundreds of sandboxes may share what
+    /// stands and what should: that is compared once.
+    fn elements_of_sandboxes(&mut self) {
+        let mut alike = BTreeMap::new();
+        for (ns, want) in self.wanted() {
+            let (NetnsKey::Sandbox(_), Some(now)) = (ns, self.current.namespaces.get_mut(ns))
+            else {
+                continue;
+            };
+            // what stood is kept, so that nothing else gets its address
+            let (_stood, changes, then) =
+                alike.entry([Arc::as_ptr(now), want]).or_insert_with(|| {
+                    let (changes, then) = with_elements(now, &self.desired.namespaces[ns]);
+                    (now.clone(), changes, then)
+                });
+            *now = then.clone();
+            let step = |(family, change)| Step::ChangeElements { ns: ns.clone(), family, change };
+            self.steps.extend(changes.iter().cloned().map(step));
         }
     }
 
@@ -384,11 +414,28 @@ impl<'a> Pass<'a> {
                 return Some(Step::DelTable { ns, family });
             };
             let remove = elements_diff(&table.elements, &wanted.elements);
-            let add = Elements::new();
-            (!remove.is_empty()).then_some(Step::ChangeElements { ns, family, add, remove })
+            let change = Arc::new(ElementsChange { add: Elements::new(), remove });
+            (change.count() > 0).then_some(Step::ChangeElements { ns, family, change })
         });
         self.push_all(stale.collect());
     }
+}
+
+/// What gives the tables that keep their shape the elements that are wanted, and what stands then: `want` itself, if that was all.
+fn with_elements(
+    now: &Namespace,
+    want: &Arc<Namespace>,
+) -> (Vec<(Family, Arc<ElementsChange>)>, Arc<Namespace>) {
+    let (mut changes, mut then) = (Vec::new(), now.clone());
+    for (family, table) in &mut then.tables {
+        let wanted = want.tables.get(family).filter(|it| it.shape == table.shape && *it != table);
+        if let Some(wanted) = wanted {
+            let change = ElementsChange::between(&table.elements, &wanted.elements);
+            changes.extend((change.count() > 0).then(|| (*family, Arc::new(change))));
+            table.elements.clone_from(&wanted.elements);
+        }
+    }
+    (changes, if then == **want { want.clone() } else { Arc::new(then) })
 }
 
 /// What is in `of` and not the same in `other`. Both are in order, so that nothing is looked up: a host may have many of everything.

@@ -53,13 +53,13 @@ fn apply_inside(ns: &mut Namespace, step: &Step) {
         Step::WriteTable { family, table, .. } => {
             ns.tables.insert(*family, table.clone());
         }
-        Step::ChangeElements { family, add, remove, .. } => {
+        Step::ChangeElements { family, change, .. } => {
             let Some(table) = ns.tables.get_mut(family) else { return };
-            for (set, elements) in remove {
+            for (set, elements) in &change.remove {
                 let present = table.elements.entry(set.clone()).or_default();
-                present.retain(|e| !elements.contains(e));
+                elements.iter().for_each(|e| _ = present.remove(e));
             }
-            for (set, elements) in add {
+            for (set, elements) in &change.add {
                 elements.iter().for_each(|e| add_element(&mut table.elements, set, e.clone()));
             }
             table.elements.retain(|_, elements| !elements.is_empty());

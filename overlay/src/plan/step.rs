@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
-use nft::{Elements, Family, Table};
+use nft::{Elements, Family, Table, elements_diff};
 use words::MacAddr;
 
 use crate::state::{
@@ -25,8 +26,8 @@ pub enum Step {
     SetSysctl { ns: NetnsKey, path: String, value: String },
     /// Replace a table whole, in one transaction.
     WriteTable { ns: NetnsKey, family: Family, table: Table },
-    /// Delete elements of sets and maps and add others, in one transaction.
-    ChangeElements { ns: NetnsKey, family: Family, add: Elements, remove: Elements },
+    /// Delete elements of sets and maps and add others. Sandboxes that have the same table share the change.
+    ChangeElements { ns: NetnsKey, family: Family, change: Arc<ElementsChange> },
     /// Remove a table.
     DelTable { ns: NetnsKey, family: Family },
     /// Make a link that is not a veth.
@@ -76,6 +77,27 @@ pub struct End {
     pub name: String,
     /// What it is.
     pub link: Link,
+}
+
+/// Elements that come and go. A key that is in both gets another value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ElementsChange {
+    /// Those that come.
+    pub add: Elements,
+    /// Those that go.
+    pub remove: Elements,
+}
+
+impl ElementsChange {
+    /// What leads from one to the other.
+    pub fn between(now: &Elements, want: &Elements) -> Self {
+        Self { add: elements_diff(want, now), remove: elements_diff(now, want) }
+    }
+
+    /// How many elements come or go.
+    pub fn count(&self) -> usize {
+        self.add.values().chain(self.remove.values()).map(BTreeSet::len).sum()
+    }
 }
 
 /// What can be changed on a link; `None` leaves it.
@@ -278,9 +300,9 @@ impl fmt::Display for Step {
                 let n: usize = table.elements.values().map(BTreeSet::len).sum();
                 write!(f, "write table {} overlayd ({n} elements)", family.as_str())
             }
-            Self::ChangeElements { family, add, remove, .. } => {
+            Self::ChangeElements { family, change, .. } => {
                 write!(f, "change table {} overlayd:", family.as_str())?;
-                for (sign, sets) in [('+', add), ('-', remove)] {
+                for (sign, sets) in [('+', &change.add), ('-', &change.remove)] {
                     for (set, elements) in sets {
                         write!(f, " {sign}{set} {{ {} }}", nft::texts(elements).join(", "))?;
                     }

@@ -115,7 +115,7 @@ async fn our_own_steps_wake_no_pass() {
 }
 
 /// Whether no notice comes: a sandbox is heard once a second.
-async fn quiet(notices: &mut Notices) -> bool {
+pub(crate) async fn quiet(notices: &mut Notices) -> bool {
     timeout(Duration::from_millis(1_200), notices.changed()).await.is_err()
 }
 

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
 use crate::common::{APP, Host, eventually, lab, sh, try_sh};
+use crate::notices::quiet;
 use overlay::Value::{Goto, RawAddress, RawMac, Zone};
-use overlay::plan::{Plan, Step};
+use overlay::plan::{ElementsChange, Plan, Step};
 use overlay::{Chain, Element, Elements, Family, MacAddr, NetnsKey, Rules, Set, Value, element};
 use words::spec::Protocol::{Sctp, Tcp, Udp};
 
@@ -177,7 +178,7 @@ async fn what_is_changed_by_hand_in_a_map_is_put_right() {
               delete element inet overlayd zones { 2 }'",
     );
     let plan = host.settle().await.to_string();
-    assert!(plan.contains("-slots4 { 10.0.1.100 . 3 : 10.9.9.9 }"), "{plan}");
+    assert!(plan.contains("-slots4 { 10.0.1.100 . 3 : 10.9.9.9, 10.9.9.9 . 1"), "{plan}");
     assert_eq!(host.plan().await.to_string(), "");
     sh(&web, "nft flush chain inet overlayd out");
     let plan = host.settle().await.to_string();
@@ -195,8 +196,7 @@ fn change(set: &str, add: &[Element], remove: &[Element]) -> Plan {
         steps: vec![Step::ChangeElements {
             ns: NetnsKey::Sandbox(WEB.into()),
             family: Family::Inet,
-            add: of(add),
-            remove: of(remove),
+            change: ElementsChange { add: of(add), remove: of(remove) }.into(),
         }],
     }
 }
@@ -348,4 +348,31 @@ async fn elements_count_what_they_were_found_for() {
     assert_eq!(read("from").await, [("127.0.0.1".to_string(), 6, all)]);
     assert_eq!(host.plan().await.to_string(), "", "counts are no difference");
     assert!(host.kernel.counters(&key, Family::Inet, "no_such").await.is_err());
+}
+
+/// They would be more than its socket holds, and what is lost there may be anything.
+#[tokio::test(flavor = "multi_thread")]
+async fn however_many_elements_we_change_we_do_not_hear_of_them() {
+    let Some(mut lab) = lab() else { return };
+    let [host, _] = &mut lab.hosts;
+    host.attach(APP, WEB, 5);
+    put(host, rules(false));
+    host.settle().await;
+    let mut notices = host.kernel.notices().await;
+    // Something else may happen meanwhile, as an address that proves to be nobody else's; but not every time.
+    let mut told = true;
+    for round in 1..6_u32 {
+        while !quiet(&mut notices).await {}
+        let slots: Vec<_> = (0..20_000)
+            .map(|n| element![ip("fd01::1"), round << 16 | n => ip("fd01::2")])
+            .collect();
+        assert!(host.kernel.apply(&change("slots6", &slots, &[])).await.failed.is_empty());
+        told = !quiet(&mut notices).await;
+        if !told {
+            break;
+        }
+    }
+    assert!(!told, "our own elements are no news");
+    sh(&host.sandbox(WEB), "nft flush map inet overlayd zones");
+    assert!(!quiet(&mut notices).await, "what others do to them is");
 }

@@ -3,55 +3,19 @@
 //! The kernel numbers the generations of a namespace's rules, one for each transaction that changed something. A batch of ours names the generation
 //! that it was made for, and is refused if it is another: so after it, what stands is what stood and our changes, at the next generation.
 
-use std::sync::Arc;
-
-use nft::Family;
-
-use super::{Change, Tables};
+use super::Tables;
 
 /// Our tables at a generation of the rules.
 #[derive(Debug)]
 pub(super) struct Known {
-    generation: u32,
-    tables: Tables,
+    pub(super) generation: u32,
+    pub(super) tables: Tables,
 }
 
 impl Known {
-    pub(super) fn new(generation: u32, tables: Tables) -> Self {
-        Self { generation, tables }
-    }
-
-    pub(super) fn generation(&self) -> u32 {
-        self.generation
-    }
-
-    pub(super) fn tables(&self) -> Tables {
-        self.tables.clone()
-    }
-
-    /// Takes changes that the kernel made at this generation. `false` if something is not as it was known: then it is of no use any more.
-    pub(super) fn follow(&mut self, family: Family, changes: &[Change<'_>]) -> bool {
-        let tables = Arc::make_mut(&mut self.tables);
-        let Some(table) = tables.get_mut(&family) else { return false };
-        let mut changed = false;
-        for change in changes {
-            let Some(elements) = table.elements.get_mut(change.set) else { return false };
-            let held = change.element.rival_in(elements).cloned();
-            if change.remove {
-                changed |= held.as_ref().is_some_and(|held| elements.remove(held));
-            } else if held.as_ref().is_some_and(|held| held != change.element) {
-                // The kernel refuses a second value for a key.
-                return false;
-            }
-            if change.add {
-                changed |= elements.insert(change.element.clone());
-            }
-        }
-        if changed {
-            // 0 is no generation.
-            self.generation = self.generation.checked_add(1).unwrap_or(1);
-        }
-        true
+    /// After a transaction of ours. 0 is no generation.
+    pub(super) fn next(self) -> Self {
+        Self { generation: self.generation.checked_add(1).unwrap_or(1), ..self }
     }
 }
 
@@ -61,12 +25,13 @@ mod tests {
     use super::super::super::netfilter::Netfilter;
     use super::super::super::netns::{Mounts, Netns};
     use super::super::super::{nft_program, tables};
-    use super::super::Writer;
-    use super::*;
+    use super::super::{Batches, Writer, Writers};
+    use crate::plan::ElementsChange;
     use crate::state::NetnsKey;
-    use nft::Table;
     use nft::{Element, Elements, Ruleset, Set, Shape, element, table_script};
+    use nft::{Family, Table};
     use std::net::IpAddr;
+    use std::sync::Arc;
 
     fn of(set: &str, elements: &[Element]) -> Elements {
         [(set.to_string(), elements.iter().cloned().collect())].into()
@@ -79,11 +44,20 @@ mod tests {
     /// What the writer says is what another socket reads; whether it knew without reading.
     fn agree(writer: &mut Writer, other: &mut Netfilter, after: &str) -> bool {
         let generation = tables::generation(other).expect("a generation");
-        let knew = writer.known.as_ref().is_some_and(|k| k.generation() == generation);
+        let knew = writer.known.as_ref().is_some_and(|k| k.generation == generation);
         let said = writer.tables(None, Allowance::ALL).expect("tables");
         let read = tables::read(other, None).expect("tables");
         assert_eq!(*said, read, "after {after}");
         knew
+    }
+
+    fn namespace() -> Netns {
+        let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
+        let mounts = Mounts::new(dir.path()).expect("a directory for mounts");
+        let key = NetnsKey::Network(1);
+        let ns = mounts.create(&key).expect("a namespace");
+        mounts.unmount(&key).expect("unmounted");
+        ns
     }
 
     async fn by_hand(ns: &Netns, script: &str) {
@@ -96,11 +70,7 @@ mod tests {
             eprintln!("skipped: needs root");
             return;
         }
-        let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
-        let mounts = Mounts::new(dir.path()).expect("a directory for mounts");
-        let key = NetnsKey::Network(1);
-        let ns = mounts.create(&key).expect("a namespace");
-        mounts.unmount(&key).expect("unmounted");
+        let ns = namespace();
         let mut ruleset = Ruleset::default();
         ruleset.sets.insert("slots".into(), Set::map("type ipv4_addr . mark : ipv4_addr"));
         ruleset.sets.insert("hosts".into(), Set::of("type ipv4_addr; counter"));
@@ -117,7 +87,8 @@ mod tests {
         let net: ipnet::IpNet = "10.0.1.7/24".parse().expect("a subnet");
         let mut ours = async |add: &Elements, remove: &Elements, known: bool| {
             let after = format!("+{add:?} -{remove:?}");
-            let _ = writer.change(Family::Inet, add, remove).await;
+            let change = ElementsChange { add: add.clone(), remove: remove.clone() };
+            let _ = writer.change(&mut Batches::new(Family::Inet, &change)).await;
             assert_eq!(agree(&mut writer, &mut other, &after), known, "after {after}");
         };
         ours(
@@ -138,12 +109,12 @@ mod tests {
         ours(&of("ranges", &[element!["ov-1", net]]), &none, true).await;
         ours(&none, &of("hosts", &[element![ip(1)]]), true).await;
         // What stands already makes no generation.
-        ours(&of("hosts", &[element![ip(10)]]), &none, true).await;
+        ours(&of("hosts", &[element![ip(10)]]), &none, false).await;
         ours(&of("hosts", &[element![ip(11)]]), &none, true).await;
         // What is refused as well: a second value for a key, and what nothing is known of.
-        ours(&of("slots", &[element![ip(1), 1_u32 => ip(7)]]), &none, true).await;
-        ours(&of("no_such", &[element![ip(1)]]), &none, true).await;
-        ours(&none, &of("hosts", &[element![ip(77)]]), true).await;
+        ours(&of("slots", &[element![ip(1), 1_u32 => ip(7)]]), &none, false).await;
+        ours(&of("no_such", &[element![ip(1)]]), &none, false).await;
+        ours(&none, &of("hosts", &[element![ip(77)]]), false).await;
 
         for change in [
             "add element inet overlayd hosts { 10.0.0.20 }",
@@ -160,5 +131,34 @@ mod tests {
         ours(&none, &none, false).await;
         by_hand(&ns, "delete table inet overlayd").await;
         ours(&of("hosts", &[element![ip(12)]]), &none, false).await;
+    }
+
+    #[tokio::test]
+    async fn tables_that_are_alike_are_known_once_also_after_a_change() {
+        if !nix::unistd::geteuid().is_root() {
+            eprintln!("skipped: needs root");
+            return;
+        }
+        let (writers, mut all) = (Writers::default(), Vec::new());
+        for (vni, last) in [(1, 1), (2, 2), (3, 1)] {
+            let set = format!("set hosts {{ type ipv4_addr; elements = {{ 10.0.0.{last} }}; }};");
+            let (ns, key) = (namespace(), NetnsKey::Network(vni));
+            by_hand(&ns, &format!("table inet overlayd {{ {set} }}")).await;
+            let mut writer = Writer::open(&ns).await.expect("a writer");
+            writer.tables(None, Allowance::ALL).expect("tables");
+            writers.share(&mut writer);
+            writers.give_back(key.clone(), writer);
+            all.push((key, ns));
+        }
+        let add = of("hosts", &[element![ip(9)]]);
+        let mut change = Batches::new(Family::Inet, &ElementsChange { add, ..Default::default() });
+        let mut known = Vec::new();
+        for (key, ns) in all {
+            let mut writer = writers.take_kept(&key).expect("given back");
+            writer.change(&mut change).await.expect("changed");
+            assert!(agree(&mut writer, &mut Netfilter::open(&ns).await.expect("a socket"), "it"));
+            known.push(writer.tables(None, Allowance::ALL).expect("tables"));
+        }
+        assert!(Arc::ptr_eq(&known[0], &known[2]) && known[0] != known[1]);
     }
 }

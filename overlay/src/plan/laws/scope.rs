@@ -92,3 +92,42 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn sandboxes_with_the_same_table_share_one_change_of_it() {
+    let ports = Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 };
+    let with = |slots: std::ops::Range<u32>| {
+        let mut rules = Rules::default();
+        rules.ruleset.sets.insert("slots".into(), Set::of("type mark"));
+        slots.for_each(|slot| rules.element("slots", nft::element![slot]));
+        let tables = Arc::new(BTreeMap::from([(Family::Inet, rules)]));
+        let sandboxes = (0..9).map(|n| format!("s{n}"));
+        Intent {
+            rules: sandboxes
+                .clone()
+                .map(|name| (NetnsKey::Sandbox(name), tables.clone()))
+                .collect(),
+            sandboxes: sandboxes.collect(),
+            underlay: Underlay { address: underlay(1), gossip: 7947, ports },
+            members: BTreeSet::new(),
+            tunnels: None,
+            networks: BTreeMap::new(),
+            physical: BTreeMap::new(),
+            tagged: BTreeMap::new(),
+        }
+    };
+    let (before, after) = (with(0..3), with(1..4));
+    let parts = Scope::between(&before, &after).narrow([&before, &after]);
+    let [stood, wanted] = parts.each_ref().map(NodeState::from_intent);
+    let steps = diff(&wanted, &stood).steps;
+    assert_eq!(steps.len(), 9, "what goes goes with what comes");
+    assert_eq!(
+        steps[0].to_string(),
+        "sb-s0: change table inet overlayd: +slots { 3 } -slots { 0 }"
+    );
+    let change = |step: &Step| match step {
+        Step::ChangeElements { change, .. } => Arc::as_ptr(change),
+        other => panic!("{other}"),
+    };
+    assert!(steps.iter().all(|step| change(step) == change(&steps[0])));
+}
