@@ -258,10 +258,12 @@ pub(crate) fn guards() -> Ruleset {
                 "ip6_in",
                 Chain::jumped_to([
                     "jump ip6_roles",
+                    // For routers, and none asks or answers. Every new interface sends some, and each would be copied to every port.
+                    "icmpv6 type { nd-router-solicit, mld-listener-report, mld2-listener-report } drop",
                     "icmpv6 type nd-neighbor-advert iifname . @th,64,128 != @port_nd counter name nd_target drop",
                     // Who hears that his new address is looked for gives it up.
                     "ip6 saddr :: icmpv6 type nd-neighbor-solicit iifname . @th,64,128 != @port_nd counter name nd_target drop",
-                    "ip6 saddr :: icmpv6 type { nd-neighbor-solicit, mld2-listener-report, mld-listener-report } accept",
+                    "ip6 saddr :: icmpv6 type nd-neighbor-solicit accept",
                     "iifname . ip6 saddr @port_ip6 accept",
                     "iifname . ip6 saddr != @port_net6 counter name ip6_source drop",
                 ]),

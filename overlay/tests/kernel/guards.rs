@@ -62,6 +62,33 @@ async fn a_port_speaks_only_for_itself() {
     assert!(a.drops(app, "source_mac").await > 0);
 }
 
+/// With hundreds of ports that is more work than all else that a new sandbox makes.
+#[tokio::test]
+async fn what_is_for_routers_is_not_copied_to_other_sandboxes() {
+    let Some(lab) = three().await else { return };
+    let [c, d] = ["c", "d"].map(|name| lab.hosts[0].sandbox(name));
+    // a report, a solicitation, and an echo that comes after them
+    let kinds = ["mld2-listener-report", "nd-router-solicit", "echo-request"];
+    let rules = kinds.map(|kind| format!("iifname eth0 icmpv6 type {kind} counter;")).concat();
+    sh(
+        &d,
+        &format!(
+            "nft 'table ip6 t {{ chain c {{ type filter hook prerouting priority 0; {rules} }}; }}'"
+        ),
+    );
+    sh(
+        &c,
+        r#"python3 -c 'import socket
+s = socket.socket(socket.AF_INET6, socket.SOCK_RAW, 58)
+for kind in 143, 133, 128: s.sendto(bytes([kind]) + bytes(7), ("ff02::1", 0, 0, socket.if_nametoindex("eth0")))'"#,
+    );
+    let has = |kind: &str, packets: u8| {
+        sh(&d, "nft list table ip6 t").contains(&format!("{kind} counter packets {packets} "))
+    };
+    eventually("the echo", || has(kinds[2], 1)).await;
+    assert!(has(kinds[0], 0) && has(kinds[1], 0));
+}
+
 #[tokio::test]
 async fn two_networks_cannot_reach_each_other() {
     let Some(lab) = three().await else { return };
