@@ -51,4 +51,5 @@ pub use sandbox::{Inside, Interface, inside, sandbox};
 pub use service::{
     Affinity, Backend, EndpointMode, Protocol, PublishMode, Published, Service, SourceIp,
 };
+pub use vip::virtual_addresses;
 pub use words::MacAddr;

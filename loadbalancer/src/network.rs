@@ -45,7 +45,7 @@ pub const PLACEHOLDER_NEIGHBOUR: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0,
 /// Its MAC, which the bridge replaces by the router's. No endpoint and no router may have it.
 pub const PLACEHOLDER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
 
-/// The `inet` table of a network's namespace.
+/// The `inet` table of a network's namespace. The elements of its [virtual addresses](crate::virtual_addresses) go beside these.
 pub fn network(network: &Network<'_>) -> Rules {
     let mut table = Rules::default();
     publish::declare(&mut table, "mesh", Place::Any);
@@ -111,9 +111,6 @@ pub fn network(network: &Network<'_>) -> Rules {
     );
     count::in_network(&mut table);
     let mut deals = Deals::default();
-    for service in &network.services {
-        vip::fill(&mut table.elements, &mut deals, service);
-    }
     for Local { service, published, alias } in publish::local(&network.services) {
         let key = [published.protocol.into(), alias.into()];
         for ip in published.families() {

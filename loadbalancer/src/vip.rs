@@ -34,7 +34,14 @@ pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
     table.chain("vip_refuse", Some(&hook), refused.concat());
 }
 
-/// Adds the addresses of a service, and where each leads.
+/// The addresses of a service and where each leads, as elements: the same in the table of its network and of every sandbox there.
+pub fn virtual_addresses(service: &Service) -> Elements {
+    let mut elements = Elements::new();
+    fill(&mut elements, &mut Deals::default(), service);
+    elements
+}
+
+/// Adds those.
 pub(crate) fn fill<'a>(elements: &mut Elements, deals: &mut Deals<'a>, service: &'a Service) {
     let EndpointMode::Vip(vips) = &service.mode else { return };
     for vip in vips {

@@ -65,7 +65,11 @@ fn table_of_a_sandbox() {
 
 #[test]
 fn table_of_a_network() {
-    insta::assert_snapshot!(script("inet", &network(&mesh(&services()))));
+    let mut table = network(&mesh(&services()));
+    for (set, elements) in services().iter().flat_map(loadbalancer::virtual_addresses) {
+        table.elements.entry(set).or_default().extend(elements);
+    }
+    insta::assert_snapshot!(script("inet", &table));
 }
 
 #[test]

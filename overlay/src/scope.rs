@@ -120,16 +120,19 @@ impl Scope {
         intents.iter().for_each(|intent| self.add_sandboxes(intent));
         intents.iter().for_each(|intent| self.add_networks(intent));
         let mut parts = intents.map(|intent| self.intent(intent));
+        let clients = self.clients.iter().cloned().map(NetnsKey::Sandbox);
         let mut compared = BTreeMap::new();
-        for name in &self.clients {
-            let ns = NetnsKey::Sandbox(name.clone());
+        // Tables are long, and of those that stay as they are made only the elements that differ are kept.
+        for ns in clients.chain(self.networks.iter().copied().map(NetnsKey::Network)) {
             let both = intents.map(|intent| intent.rules.get(&ns));
             let ([Some(a), Some(b)], false) = (both, self.is_whole(&ns)) else { continue };
             let differ = || differences(a, b);
             for (part, tables) in
                 parts.iter_mut().zip(compared.entry(which(both)).or_insert_with(differ))
             {
-                part.sandboxes.insert(name.clone());
+                if let NetnsKey::Sandbox(name) = &ns {
+                    part.sandboxes.insert(name.clone());
+                }
                 part.rules.insert(ns.clone(), tables.clone());
             }
         }

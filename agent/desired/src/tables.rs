@@ -5,7 +5,7 @@ use std::mem;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use gossip::{ClusterState, NetworkId};
+use gossip::{ClusterState, NetworkId, ServiceId};
 use imbl::OrdMap;
 use ipnet::IpNet;
 use loadbalancer::{Host, HostNetwork, Inside, Interface, Network, Service};
@@ -39,7 +39,31 @@ pub(super) struct Sandboxes {
 }
 
 /// What each network brings, which is made once for all its sandboxes.
-type Brought = BTreeMap<NetworkId, Arc<Elements>>;
+type Brought = BTreeMap<NetworkId, Vec<Arc<Elements>>>;
+
+/// The elements of each service's virtual addresses, and what they were made of: to deal all slots anew takes longer than all else that a change does.
+#[derive(Debug, Default)]
+pub(super) struct Dealt(BTreeMap<NetworkId, BTreeMap<ServiceId, (Service, Arc<Elements>)>>);
+
+impl Dealt {
+    /// Deals anew for the services that have changed.
+    pub(super) fn follow(&mut self, balanced: &Balanced) {
+        let mut before = mem::take(&mut self.0);
+        for (network, services) in balanced {
+            let mut before = before.remove(network).unwrap_or_default();
+            let now = services.iter().map(|(id, service)| {
+                let deal = || (service.clone(), Arc::new(loadbalancer::virtual_addresses(service)));
+                (*id, before.remove(id).filter(|(was, _)| was == service).unwrap_or_else(deal))
+            });
+            self.0.insert(*network, now.collect());
+        }
+    }
+
+    fn on(&self, network: NetworkId) -> Vec<Arc<Elements>> {
+        let services = self.0.get(&network).into_iter().flat_map(BTreeMap::values);
+        services.map(|(_, elements)| elements.clone()).collect()
+    }
+}
 
 impl Sandboxes {
     /// The tables as they are now.
@@ -49,8 +73,9 @@ impl Sandboxes {
         sites: &[Site<'_>],
         attached: &OrdMap<String, Attached>,
         balanced: &Balanced,
+        dealt: &Dealt,
     ) -> Tables {
-        let brought = brought(inputs, sites, balanced);
+        let brought = brought(inputs, sites, balanced, dealt);
         let changed: BTreeSet<_> = self.brought.changed(&brought).map(|(id, _)| *id).collect();
         let before = mem::replace(&mut self.attached, attached.clone());
         let mut due: Vec<_> =
@@ -79,18 +104,20 @@ impl Sandboxes {
     }
 }
 
-fn brought(inputs: &Inputs, sites: &[Site<'_>], balanced: &Balanced) -> Brought {
+fn brought(inputs: &Inputs, sites: &[Site<'_>], balanced: &Balanced, dealt: &Dealt) -> Brought {
     let within = Within::new(&inputs.state, &inputs.peers, &inputs.local);
     let (nodes, ports) = (within.nodes(), within.ports());
     let brings = |network: NetworkId| {
         let services = balanced.get(&network)?;
         let ports = ports.get(&network).into_iter().flatten();
-        let inside = Inside {
-            services: services.values().collect(),
+        let published = Inside {
+            services: Vec::new(),
             ports: ports.filter_map(|(id, at)| Some((services.get(id)?, at.clone()))).collect(),
             nodes: &nodes,
         };
-        Some((network, Arc::new(loadbalancer::inside(&inside))))
+        let mut parts = dealt.on(network);
+        parts.push(Arc::new(loadbalancer::inside(&published)));
+        Some((network, parts))
     };
     sites
         .iter()
@@ -100,7 +127,8 @@ fn brought(inputs: &Inputs, sites: &[Site<'_>], balanced: &Balanced) -> Brought 
 }
 
 fn of_sandbox(to: &Attached, brought: &Brought) -> overlay::Tables {
-    let shared: Vec<_> = to.networks.iter().filter_map(|id| brought.get(id).cloned()).collect();
+    let shared: Vec<_> =
+        to.networks.iter().filter_map(|id| brought.get(id)).flatten().cloned().collect();
     let is_balanced = !shared.is_empty() || !to.interfaces.is_empty();
     let balance = || loadbalancer::sandbox(&to.interfaces);
     let mut rules = Rules { shared, ..is_balanced.then(balance).unwrap_or_default() };
@@ -115,6 +143,7 @@ pub(super) fn mesh(
     sites: &[Site<'_>],
     networks: &BTreeMap<u32, NetworkIntent>,
     balanced: &Balanced,
+    dealt: &Dealt,
     own: &BTreeMap<NetworkId, Vec<Service>>,
 ) -> Tables {
     let mut tables = Tables::new();
@@ -133,7 +162,10 @@ pub(super) fn mesh(
             beyond: intent.routes.keys().copied().collect(),
         };
         let both = [
-            (Family::Inet, loadbalancer::network(&network)),
+            (
+                Family::Inet,
+                Rules { shared: dealt.on(site.network.id), ..loadbalancer::network(&network) },
+            ),
             (Family::Bridge, loadbalancer::bridge(&network)),
         ];
         tables.insert(NetnsKey::Network(vni), Arc::new(both.into()));

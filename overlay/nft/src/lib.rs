@@ -4,7 +4,6 @@
 mod element;
 mod value;
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -59,7 +58,7 @@ pub struct Rules {
     pub ruleset: Ruleset,
     /// By set or map. A key has one value.
     pub elements: Elements,
-    /// Elements that several tables have in common.
+    /// Elements that several tables have in common, in parts that change one by one. No key has a value in two of them.
     pub shared: Vec<Arc<Elements>>,
 }
 
@@ -68,13 +67,42 @@ impl Rules {
     pub fn differences(both: [&Self; 2]) -> [Self; 2] {
         let mut ruleset = Ruleset { sets: both[0].ruleset.sets.clone(), ..Ruleset::default() };
         ruleset.sets.retain(|_, set| set.is_interval());
+        // A part that both have is not gone through.
+        let parts = both.map(|rules| BTreeSet::from_iter(rules.shared.iter().map(Arc::as_ptr)));
+        let is_common =
+            |part: &&Arc<Elements>| parts.iter().all(|of| of.contains(&Arc::as_ptr(part)));
+        let common: Vec<_> = both[0].shared.iter().filter(is_common).collect();
         let [a, b] = both.map(|rules| {
-            let mut table = Table::empty();
-            table.merge(rules);
-            table.elements
+            let mut elements = Elements::new();
+            rules.add_to(&mut elements, rules.shared.iter().filter(|part| !is_common(part)));
+            elements
         });
-        let of = |elements| Self { ruleset: ruleset.clone(), elements, shared: Vec::new() };
-        [of(elements_diff(&a, &b)), of(elements_diff(&b, &a))]
+        [elements_diff(&a, &b), elements_diff(&b, &a)].map(|mut elements| {
+            for (set, stay) in common.iter().flat_map(|part| part.iter()) {
+                let Some(differ) = elements.get_mut(set) else { continue };
+                if !differ.is_disjoint(stay) {
+                    *differ = &*differ - stay;
+                }
+            }
+            Self { ruleset: ruleset.clone(), elements, shared: Vec::new() }
+        })
+    }
+
+    /// Adds its own elements, and those of some parts. An element with the name of an interface is left out if the name is an odd one: in a container
+    /// it is chosen by those inside.
+    fn add_to<'a>(&'a self, all: &mut Elements, parts: impl Iterator<Item = &'a Arc<Elements>>) {
+        for (set, elements) in self.elements.iter().filter(|(_, of)| !of.is_empty()) {
+            let plain = elements.iter().filter(|element| element.is_plain()).cloned();
+            all.entry(set.clone()).or_default().extend(plain);
+        }
+        let mut parts: Vec<_> = parts.flat_map(|part| part.iter()).collect();
+        parts.retain(|(_, elements)| !elements.is_empty());
+        // Then their elements are mostly in order, and a set is made of them far cheaper than one by one.
+        parts.sort_by_key(|(set, elements)| (*set, elements.first()));
+        for of_set in parts.chunk_by(|(a, _), (b, _)| a == b) {
+            let elements = of_set.iter().flat_map(|(_, elements)| *elements).cloned();
+            all.entry(of_set[0].0.clone()).or_default().append(&mut elements.collect());
+        }
     }
 
     /// Declares a set.
@@ -243,25 +271,13 @@ impl Table {
         gone
     }
 
-    /// Adds the rules and elements of others. An element with the name of an interface is left out if the name is an odd one: in a container it is
-    /// chosen by those inside.
+    /// Adds the rules and elements of others, but for elements with an odd name of an interface.
     pub fn merge(&mut self, rules: &Rules) {
         match &mut self.shape {
             Shape::Rules(ours) => ours.merge(&rules.ruleset),
             Shape::Unknown => self.shape = Shape::Rules(rules.ruleset.clone()),
         }
-        for (set, elements) in rules.elements.iter().filter(|(_, e)| !e.is_empty()) {
-            let elements = elements.iter().filter(|element| element.is_plain()).cloned();
-            self.elements.entry(set.clone()).or_default().extend(elements);
-        }
-        let shared = rules.shared.iter().flat_map(|elements| elements.iter());
-        for (set, elements) in shared.filter(|(_, e)| !e.is_empty()) {
-            match self.elements.entry(set.clone()) {
-                Entry::Occupied(mut ours) => ours.get_mut().extend(elements.iter().cloned()),
-                // far cheaper than one by one
-                Entry::Vacant(none) => _ = none.insert(elements.clone()),
-            }
-        }
+        rules.add_to(&mut self.elements, rules.shared.iter());
     }
 }
 
@@ -277,4 +293,21 @@ pub fn table_script(family: Family, table: &Table) -> String {
     }
     out.push_str("}\n");
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_part_in_common_has_too_is_no_difference() {
+        let part = |numbers: &[u32]| {
+            Arc::new(Elements::from([("s".into(), numbers.iter().map(|n| element![*n]).collect())]))
+        };
+        let common = part(&[1, 2]);
+        let [a, b] = [part(&[2, 3, 4]), part(&[1, 4, 5])]
+            .map(|own| Rules { shared: vec![common.clone(), own], ..Rules::default() });
+        let differ = Rules::differences([&a, &b]).map(|rules| texts(&rules.elements["s"]));
+        assert_eq!(differ, [["3"], ["5"]]);
+    }
 }

@@ -106,3 +106,20 @@ fn what_a_new_endpoint_does_not_concern_is_not_made_again() {
     assert!(Arc::ptr_eq(&before.zones.sandboxes["box-near0"], &now.zones.sandboxes["box-near0"]));
     assert!(Arc::ptr_eq(&before.intent.rules[&old], &now.intent.rules[&new]));
 }
+
+#[test]
+fn a_new_backend_has_only_the_slots_of_its_own_service_dealt_again() {
+    let ((mut scene, [app, ..]), mut memory) = (scene(), Memory::default());
+    scene.cluster.service(0, app, "db", "10.0.0.3");
+    let before = memory.compute(&scene.inputs());
+    let new = scene.here(app, "new", "10.0.0.9");
+    scene.body(new).service = Some("db".into());
+    let now = memory.compute(&scene.inputs());
+    let sandbox = overlay::NetnsKey::Sandbox("box-near0".into());
+    for ns in [sandbox, overlay::NetnsKey::Network(scene.vni(app))] {
+        let [before, now] = [&before, &now].map(|of| &of.intent.rules[&ns][&overlay::Family::Inet]);
+        let kept = before.shared.iter().zip(&now.shared).filter(|(a, b)| Arc::ptr_eq(a, b));
+        let kept: Vec<_> = kept.map(|(part, _)| overlay::texts(&part["vip_all4"])).collect();
+        assert_eq!(kept, [["10.0.0.2"]], "{ns}");
+    }
+}

@@ -376,8 +376,8 @@ fn what_a_network_brings_is_shared_by_its_sandboxes() {
         tables[&Family::Inet].shared.clone()
     };
     let (a, b) = (shared("box-a"), shared("box-b"));
-    assert_eq!((a.len(), b.len()), (1, 1));
-    assert!(Arc::ptr_eq(&a[0], &b[0]));
+    assert_eq!((a.len(), b.len()), (2, 2), "the service's addresses, and all ports");
+    assert!(a.iter().zip(&b).all(|(a, b)| Arc::ptr_eq(a, b)));
 }
 
 #[test]
