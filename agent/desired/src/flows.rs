@@ -6,4 +6,4 @@ mod rules;
 
 pub use clocks::{Clocks, Draining, Ruled};
 pub use namespaces::Namespaces;
-pub use rules::Rules;
+pub use rules::{Due, Rules};

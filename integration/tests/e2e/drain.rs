@@ -12,6 +12,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("drain::connections_have_their_grace_and_datagrams_move_at_once", 2, drained),
         Scenario::new("drain::a_drained_node_drains_its_backends", 2, node_drained),
         Scenario::new("drain::flows_to_a_backend_that_is_gone_end", 2, gone),
+        Scenario::new("drain::flows_that_no_count_tells_of_end_too", 1, uncounted),
         Scenario::new("drain::datagrams_leave_a_backend_out_of_reach", 3, out_of_reach),
         Scenario::new("drain::who_spoke_before_the_service_was_there_is_served", 1, early),
         Scenario::new("drain::what_came_in_by_a_node_is_drained_too", 3, drained_outside),
@@ -212,6 +213,33 @@ fn gone(lab: &Lab) -> Result<()> {
         detach.wait(GRACE)?.ok()?;
     }
     Ok(())
+}
+
+/// To list a sandbox's flows takes long, so those that have counted nothing for a backend wait for their turn.
+fn uncounted(lab: &Lab) -> Result<()> {
+    let (mut shop, host) = (Shop::open(lab)?, lab.host(1));
+    let run = |n| host.run("front", &format!("c{n}"), &["sleep", "600"]);
+    let others = (0..4).map(run).collect::<Result<Vec<_>>>()?;
+    let flows = |sandbox: &Sandbox| {
+        Ok(!sandbox.exec(&["conntrack", "-L", "-p", "udp", "--dport", "9"])?.is_empty())
+    };
+    let has_flows = || others.iter().map(flows).collect::<Result<Vec<_>>>();
+    let send = "sysctl -w net.netfilter.nf_conntrack_udp_timeout=600; echo >/dev/udp/web/9";
+    for (n, sandbox) in others.iter().enumerate() {
+        sandbox.exec(&["bash", "-ec", send])?;
+        if n >= 2 {
+            // as after a day of silence
+            sandbox.exec(&["nft", "flush set inet overlayd vip_count_sent4"])?;
+            sandbox.exec(&["nft", "flush set inet overlayd vip_count_sent6"])?;
+        }
+    }
+    ensure!(has_flows()? == [true; 4]);
+    shop.backends.clear();
+    eventually("every flow has ended", SOON, || {
+        let has = has_flows()?;
+        ensure!(has == [false; 4], "{has:?}");
+        Ok(())
+    })
 }
 
 fn out_of_reach(lab: &Lab) -> Result<()> {

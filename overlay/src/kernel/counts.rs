@@ -1,7 +1,8 @@
 //! What packets came by the elements of a set.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 
 use nft::{Element, Family};
 use tokio::task::spawn_blocking;
@@ -10,10 +11,39 @@ use super::Kernel;
 use super::elements::close;
 use super::error::ObserveError;
 use super::lists::Allowance;
-use super::tables::Count;
+use super::tables::{self, Count};
 use crate::state::NetnsKey;
 
 impl Kernel {
+    /// Whether a set of ours whose keys end in an address may have one of these there. It takes some microseconds, and says yes where it would take long
+    /// to tell, or cannot be told.
+    pub fn may_have(
+        &self,
+        ns: &NetnsKey,
+        family: Family,
+        set: &str,
+        addresses: &BTreeSet<IpAddr>,
+    ) -> bool {
+        let keys = self.inner.writers.ask(ns, |socket| {
+            socket.allow(Allowance::SHORT);
+            tables::keys(socket, family, set)
+        });
+        let has = |key: &Vec<u8>| {
+            let v4 = key.last_chunk::<4>().copied().map(IpAddr::from);
+            let v6 = key.last_chunk::<16>().copied().map(IpAddr::from);
+            v4.iter().chain(&v6).any(|address| addresses.contains(address))
+        };
+        match keys {
+            Some(Ok(keys)) => keys.iter().any(has),
+            Some(Err(error)) if error.errno == 0 => {
+                // There is more to be read.
+                self.inner.writers.close(ns);
+                true
+            }
+            Some(Err(_)) | None => true,
+        }
+    }
+
     /// Reads the counters of a set or map of ours that is declared with `counter`, by element, dynamic ones included.
     ///
     /// # Errors

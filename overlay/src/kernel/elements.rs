@@ -100,7 +100,11 @@ impl Writers {
     }
 
     /// Asks something short by the socket that is open in a namespace, if one is.
-    pub(crate) fn ask<T>(&self, key: &NetnsKey, ask: fn(&mut Netfilter) -> T) -> Option<T> {
+    pub(crate) fn ask<T>(
+        &self,
+        key: &NetnsKey,
+        ask: impl FnOnce(&mut Netfilter) -> T,
+    ) -> Option<T> {
         let mut all = self.all();
         let socket = &mut all.get_mut(key)?.socket;
         socket.allow(Allowance::ALL);

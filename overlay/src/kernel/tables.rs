@@ -9,8 +9,8 @@ use super::layout::Layout;
 use super::netfilter::{Attributes, Message, Netfilter, attribute, attributes, be32, text_of};
 use super::netlink::errno;
 use super::nf_tables::{
-    GETSET, GETSETELEM, IN_TABLE, LIST_ELEMENTS, LIST_SET, LIST_TABLE, SET_FLAGS, SET_NAME,
-    SUBSYSTEM, number,
+    ELEMENT_KEY, GETSET, GETSETELEM, IN_TABLE, LIST_ELEMENTS, LIST_SET, LIST_TABLE, SET_FLAGS,
+    SET_NAME, SUBSYSTEM, VALUE, number,
 };
 
 /// `linux/netfilter/nf_tables.h` NFT_MSG.
@@ -178,6 +178,16 @@ pub(crate) fn counted(
     let layout = described.first().and_then(|set| Layout::read(set));
     let counted = |element| Some((layout.as_ref()?.element(element)?, count(element)?));
     Ok(each(&dump_elements(socket, family, set)?).filter_map(counted).collect())
+}
+
+/// The keys of a set, as the kernel has them.
+pub(crate) fn keys(
+    socket: &mut Netfilter,
+    family: Family,
+    set: &str,
+) -> Result<Vec<Vec<u8>>, NetlinkError> {
+    let key = |element| Some(attribute(attribute(element, ELEMENT_KEY)?, VALUE)?.to_vec());
+    Ok(each(&dump_elements(socket, family, set)?).filter_map(key).collect())
 }
 
 fn dump_elements(

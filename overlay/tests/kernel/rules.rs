@@ -376,3 +376,32 @@ async fn however_many_elements_we_change_we_do_not_hear_of_them() {
     sh(&host.sandbox(WEB), "nft flush map inet overlayd zones");
     assert!(!quiet(&mut notices).await, "what others do to them is");
 }
+
+#[tokio::test]
+async fn a_set_is_asked_for_the_addresses_that_its_keys_end_in() {
+    let Some(mut lab) = lab() else { return };
+    let [host, _] = &mut lab.hosts;
+    host.attach(APP, WEB, 5);
+    let with = |count: u32| {
+        let mut rules = Rules::default();
+        rules.set("pairs4", "type ipv4_addr . ipv4_addr");
+        rules.set("pairs6", "type ipv6_addr . ipv6_addr");
+        rules.element("pairs6", element![ip("fd01::1"), ip("fd01::2")]);
+        let pair = |n: u32| element![IpAddr::from((10 << 24 | n).to_be_bytes()), ip("10.9.0.2")];
+        (0..count).for_each(|n| rules.element("pairs4", pair(n)));
+        rules
+    };
+    let may_have = |host: &Host, set, address| {
+        let web = NetnsKey::Sandbox(WEB.into());
+        host.kernel.may_have(&web, Family::Inet, set, &[ip(address)].into())
+    };
+    put(host, with(2));
+    host.settle().await;
+    assert!(may_have(host, "pairs4", "10.9.0.2") && may_have(host, "pairs6", "fd01::2"));
+    assert!(!may_have(host, "pairs4", "10.0.0.1") && !may_have(host, "pairs6", "fd01::1"));
+    assert!(may_have(host, "no_such", "10.0.0.1"), "nothing can be told");
+    put(host, with(20_000));
+    host.settle().await;
+    assert!(may_have(host, "pairs4", "10.0.0.1"), "it would take long");
+    assert_eq!(host.plan().await.to_string(), "", "what was left unread is in nobody's way");
+}

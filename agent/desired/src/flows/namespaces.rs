@@ -1,12 +1,12 @@
 //! The rules of all namespaces of this host. Those of a sandbox are those of its networks, and are put together when they are asked for.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use gossip::Endpoints;
 use overlay::NetnsKey;
 use words::Diff;
 
-use super::rules::{Compared, Rules};
+use super::rules::{Compared, Due, Rules};
 use crate::local::Places;
 
 /// What ends in each namespace that translates.
@@ -33,10 +33,10 @@ impl Namespaces {
     }
 
     /// Those where something is to end that was not `before`. At the start that is any; one that is new later has no old flows.
-    pub fn due(&self, before: Option<&Self>) -> BTreeSet<NetnsKey> {
+    pub fn due(&self, before: Option<&Self>) -> BTreeMap<NetnsKey, Due> {
         let mut compared = Compared::default();
         let places: Vec<_> = match before {
-            Some(before) if !compared.ends_more(&self.inside, &before.inside) => {
+            Some(before) if compared.due(&self.inside, &before.inside).is_none() => {
                 // they may be on one more network
                 let records = before.endpoints.changed(&self.endpoints).map(|e| &e.body.id);
                 let placed = before.places.changed(&self.places).map(|(id, _)| id);
@@ -44,12 +44,14 @@ impl Namespaces {
             }
             _ => self.places.values().collect(),
         };
-        let is_due = |ns: &NetnsKey| match (self.get(ns), before.map(|before| before.get(ns))) {
-            (Some(_), None) => true,
-            (Some(now), Some(Some(before))) => compared.ends_more(&now, &before),
-            (None, _) | (_, Some(None)) => false,
+        let due = |ns: NetnsKey| {
+            let due = match (self.get(&ns)?, before) {
+                (now, Some(before)) => compared.due(&now, &before.get(&ns)?)?,
+                (_, None) => Due::Any,
+            };
+            Some((ns, due))
         };
         let sandboxes = places.iter().map(|place| NetnsKey::Sandbox(place.sandbox.clone()));
-        self.own.keys().cloned().chain(sandboxes).filter(is_due).collect()
+        self.own.keys().cloned().chain(sandboxes).filter_map(due).collect()
     }
 }

@@ -85,22 +85,44 @@ impl Rules {
     }
 }
 
+/// Which flows may end that did not before.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Due {
+    /// Any.
+    Any,
+    /// Those that were translated to these backends. Others only where something has gone wrong before: they can wait.
+    To(Arc<BTreeSet<IpAddr>>),
+}
+
+impl Due {
+    /// Those of both.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::To(a), Self::To(b)) if a == b => Self::To(a),
+            (Self::To(a), Self::To(b)) => Self::To(Arc::new(&*a | &*b)),
+            _ => Self::Any,
+        }
+    }
+}
+
 /// Rules of networks that were held against those before: many namespaces have the same.
 #[derive(Debug, Default)]
 pub(super) struct Compared {
     none: Arc<NetworkRules>,
-    ends_more: BTreeMap<[*const NetworkRules; 2], bool>,
+    due: BTreeMap<[*const NetworkRules; 2], Option<Due>>,
 }
 
 impl Compared {
-    /// Whether a flow may end by the rules of `now` that did not by those of `before`.
-    pub(super) fn ends_more(&mut self, now: &Rules, before: &Rules) -> bool {
-        let networks = now.networks.iter().any(|(id, network)| {
+    /// The flows that may end by the rules of `now` and did not by those of `before`, if there are any.
+    pub(super) fn due(&mut self, now: &Rules, before: &Rules) -> Option<Due> {
+        let networks = now.networks.iter().filter_map(|(id, network)| {
             let before = before.networks.get(id).unwrap_or(&self.none);
             let which = [network, before].map(Arc::as_ptr);
-            *self.ends_more.entry(which).or_insert_with(|| network.ends_more_than(before))
+            self.due.entry(which).or_insert_with(|| network.due_since(before)).clone()
         });
-        networks || now.published.ports != before.published.ports
+        let host = (now.published.ports != before.published.ports).then_some(Due::Any);
+        networks.chain(host).reduce(Due::and)
     }
 }
 
@@ -134,14 +156,14 @@ impl Published {
 impl NetworkRules {
     fn end(&self, flow: &Flow, ingress: bool) -> bool {
         if !flow.translated {
-            // the client spoke before there was anybody, and goes on
+            // the client spoke before there was such an address, and goes on; what is refused for want of backends is not tracked
+            if self.vips.contains_key(&flow.destination) {
+                return !flow.answered;
+            }
             let serves = |id: &Publisher| {
                 let service = self.services.get(id);
                 service.is_some_and(|service| service.serves.contains(&Family::of(flow.answers)))
             };
-            if let Some(id) = self.vips.get(&flow.destination) {
-                return !flow.answered && serves(id);
-            }
             // by way of the node a backend is reached as well, but it does not see who asks
             return !ingress
                 && !CONNECTIONS.contains(&flow.protocol)
@@ -215,28 +237,42 @@ impl NetworkRules {
         self.subnets.iter().any(|subnet| subnet.contains(&address))
     }
 
-    fn ends_more_than(&self, before: &Self) -> bool {
+    fn due_since(&self, before: &Self) -> Option<Due> {
+        if self.vips != before.vips || !self.ports_of_services().eq(before.ports_of_services()) {
+            return Some(Due::Any);
+        }
+        let gone = before.selected.iter().filter(|address| !self.has_endpoint(**address));
+        let mut backends: BTreeSet<_> = gone.copied().collect();
+        let mut others = (&self.ports, self.aliases) != (&before.ports, before.aliases);
         let none = ServiceRules::default();
-        let service =
-            |id, now: &ServiceRules| now.ends_more_than(before.services.get(id).unwrap_or(&none));
-        before.selected.iter().any(|address| !self.has_endpoint(*address))
-            || before.vips.keys().any(|vip| !self.vips.contains_key(vip))
-            || self.vips.iter().any(|(vip, id)| before.vips.get(vip) != Some(id))
-            || (&self.ports, self.aliases) != (&before.ports, before.aliases)
-            || self.services.iter().any(|(id, now)| service(id, now))
+        for (id, now) in &self.services {
+            let before = before.services.get(id).unwrap_or(&none);
+            let serves_more = !now.serves.is_subset(&before.serves);
+            if now.others > before.others || (serves_more && self.publishes_datagrams(id)) {
+                return Some(Due::Any);
+            }
+            others |= serves_more;
+            let addresses = now.backends.keys().chain(before.backends.keys());
+            backends.extend(addresses.filter(|at| now.ends(**at) > before.ends(**at)));
+        }
+        (others || !backends.is_empty()).then(|| Due::To(Arc::new(backends)))
+    }
+
+    /// Those that sandboxes translate: of an endpoint's own ports they know nothing.
+    fn ports_of_services(&self) -> impl Iterator<Item = impl PartialEq> {
+        let all = self.ports.iter().flat_map(|(port, by)| by.iter().map(move |by| (port, by)));
+        all.filter(|(_, (publisher, _))| matches!(publisher, Publisher::Service(_)))
+    }
+
+    fn publishes_datagrams(&self, id: &Publisher) -> bool {
+        let mut ports = self.ports.iter();
+        ports.any(|((protocol, _), by)| !CONNECTIONS.contains(protocol) && by.contains_key(id))
     }
 }
 
 impl ServiceRules {
     fn ends(&self, backend: IpAddr) -> Ends {
         self.backends.get(&backend).copied().unwrap_or(self.others)
-    }
-
-    fn ends_more_than(&self, before: &Self) -> bool {
-        let mut addresses = self.backends.keys().chain(before.backends.keys());
-        self.others > before.others
-            || !self.serves.is_subset(&before.serves)
-            || addresses.any(|address| self.ends(*address) > before.ends(*address))
     }
 }
 

@@ -6,7 +6,7 @@ use gossip::Hlc;
 use gossip::service::{Claimed, EndpointHealth, Health, Protocol, Selector};
 use overlay::kernel::Flow;
 
-use super::super::rules::Compared;
+use super::super::rules::{Compared, Due};
 use super::*;
 use keeper::ports::HostPort;
 
@@ -93,7 +93,7 @@ impl Scene {
 }
 
 fn ends_more(now: &Rules, before: &Rules) -> bool {
-    Compared::default().ends_more(now, before)
+    Compared::default().due(now, before).is_some()
 }
 
 fn ip(text: &str) -> IpAddr {
@@ -212,9 +212,9 @@ fn what_was_sent_before_anybody_served_ends_once_somebody_does() {
         scene.drain(backend, true, Health::Healthy);
     }
     let before = scene.rules_after(GRACE);
-    assert!(!before.end(&early) && !before.end(&to_node));
+    assert!(before.end(&early) && !before.end(&to_node));
     scene.drain(0, false, Health::Healthy);
-    assert!(ends_more(&scene.rules_after(GRACE), &before));
+    assert_eq!(Compared::default().due(&scene.rules_after(GRACE), &before), Some(Due::Any));
 }
 
 #[test]
@@ -355,7 +355,7 @@ fn a_sandbox_is_swept_when_more_ends_on_its_networks_or_it_joins_another() {
     let mut last = None;
     let mut due = |scene: &mut Scene| {
         let now = scene.ruled_after(GRACE).rules;
-        let due = now.due(last.as_ref()).into_iter();
+        let due = now.due(last.as_ref()).into_keys();
         last = Some(now);
         due.filter(|ns| matches!(ns, NetnsKey::Sandbox(_))).collect::<Vec<_>>()
     };
@@ -373,4 +373,33 @@ fn a_sandbox_is_swept_when_more_ends_on_its_networks_or_it_joins_another() {
     assert_eq!(due(&mut scene), client);
     scene.cluster.state.endpoints.remove(&scene.backends[1]);
     assert_eq!(due(&mut scene), client);
+}
+
+#[test]
+fn what_comes_and_goes_with_endpoints_is_due_for_the_flows_to_them_alone() {
+    let mut scene = scene();
+    let mut before = scene.rules_after(GRACE);
+    let mut due = |scene: &mut Scene| {
+        let now = scene.rules_after(GRACE);
+        Compared::default().due(&now, &std::mem::replace(&mut before, now.clone()))
+    };
+    let to =
+        |backends: &[&str]| Some(Due::To(Arc::new(backends.iter().map(|at| ip(at)).collect())));
+    scene.drain(1, false, Health::Unhealthy);
+    assert_eq!(due(&mut scene), to(&["10.0.0.3"]));
+    scene.cluster.state.endpoints.remove(&scene.backends[0]);
+    assert_eq!(due(&mut scene), to(&["10.0.0.2"]));
+    scene.drain(1, false, Health::Healthy);
+    assert_eq!(due(&mut scene), to(&[]), "the first that serves");
+    let client = *scene.local.kept.endpoints.keys().next().expect("the client");
+    scene.cluster.body(client).ports = vec![PublishedPort::new(8080, 80)];
+    assert_eq!(due(&mut scene), to(&[]), "a port of its own");
+
+    let network = scene.cluster.state.endpoints[&client].body.network;
+    let db = scene.cluster.service(0, network, "db", "10.0.0.101");
+    assert_eq!(due(&mut scene), Some(Due::Any));
+    scene.cluster.publish(db, vec![PublishedPort::new(5432, 5432)]);
+    assert_eq!(due(&mut scene), Some(Due::Any));
+    scene.cluster.state.services.remove(&db);
+    assert_eq!(due(&mut scene), Some(Due::Any));
 }
