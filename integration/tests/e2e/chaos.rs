@@ -1,27 +1,34 @@
-//! Chaos: agents die, hosts part, move, burn down and come back, clocks step and disks are full, in an order that a seed gives, while
-//! endpoints come and go on them. No address is ever held twice; and whenever it has been quiet for a moment, all is as a simple
-//! [model](world) says.
+//! Chaos: agents die, hosts part, move, leave, burn down and come back, clocks step and disks are full, in an order that a seed gives, while
+//! endpoints and backends come and go on them. No address is ever held twice; and whenever it has been quiet for a moment, all is as a simple
+//! [model](model) says.
 //!
-//! `OVERLAYD_CHAOS_SEED=7 integration/test.sh chaos` replays a seed; with `OVERLAYD_CHAOS_MINUTES=120` further ones follow for that long.
+//! `OVERLAYD_CHAOS_SEED=7 integration/test.sh chaos` replays a seed; with `OVERLAYD_CHAOS_MINUTES=120` further ones follow for that long, and
+//! `OVERLAYD_CHAOS_HOSTS=7` takes from 3 to 7 hosts instead of 4.
 
+mod model;
 mod world;
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use integration::{Lab, Scenario};
+use integration::{Lab, Scenario, eventually};
+use rustix::process::Signal;
 
 use self::world::{NETWORK, World};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
+    let hosts = given("OVERLAYD_CHAOS_HOSTS").map_or(HOSTS, |hosts| hosts.clamp(3, 7) as usize);
     vec![
-        Scenario::new("chaos::all_is_as_it_should_be_when_it_is_over", HOSTS, chaos),
+        Scenario::new("chaos::all_is_as_it_should_be_when_it_is_over", hosts, chaos),
         Scenario::new("chaos::what_is_not_is_found", HOSTS, mutants),
     ]
 }
 
+fn given(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
 fn chaos(lab: &Lab) -> Result<()> {
-    let given = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first = given("OVERLAYD_CHAOS_SEED").unwrap_or(1);
     let time = Duration::from_secs(60 * given("OVERLAYD_CHAOS_MINUTES").unwrap_or_default());
     let begun = Instant::now();
@@ -35,7 +42,9 @@ fn chaos(lab: &Lab) -> Result<()> {
                 world.holds_no_address_twice()?;
             }
             world.calm_down()?;
-            world.is_as_it_should_be()
+            world.is_as_it_should_be()?;
+            world.ended.clear();
+            anyhow::Ok(())
         })();
         round.with_context(|| {
             format!("seed {seed}, after {} s: {}", begun.elapsed().as_secs(), steps.join("; "))
@@ -52,23 +61,38 @@ fn chaos(lab: &Lab) -> Result<()> {
 fn mutants(lab: &Lab) -> Result<()> {
     let mut world = World::new(lab)?;
     world.is_as_it_should_be()?;
-    let mut is_found = |what: &str| {
-        ensure!(world.is_as_it_should_be_now().is_err(), "{what}: that is not found");
-        Ok(())
-    };
     let stray = lab.host(2).run(NETWORK, "stray", &["sleep", "600"])?;
-    is_found("an endpoint that is in no model")?;
+    is_found(&mut world, "an endpoint that is in no model", "lists otherwise")?;
     drop(stray);
+    world.is_as_it_should_be()?;
     lab.cut(&[4], &[3])?;
-    is_found("two hosts that do not hear each other")?;
+    is_found(&mut world, "two hosts that do not hear each other", "")?;
     lab.heal()?;
+    world.is_as_it_should_be()?;
+
+    // nobody puts these right meanwhile, and nobody is asked whether he has
+    lab.host(3).signal_agent(Signal::STOP)?;
+    let slot = "add element inet overlayd vip_slot4 { 10.0.0.1 . 0 : 10.0.0.2 }";
+    world.probes[2].exec(&["nft", slot])?;
+    ensure!(world.has_the_backends(&[].into()).is_err(), "a stale backend: that is not found");
     lab.host(3).kill_agent()?;
     let namespaces = lab.host(3).hidden_namespaces();
     let network = namespaces.iter().find(|one| one.path().to_string_lossy().contains("net-"));
     network.context("no network namespace")?.ip(&["link", "set", "vx0", "down"])?;
-    is_found("a tunnel that somebody switched off")?;
+    is_found(&mut world, "a tunnel that somebody switched off", "")?;
     lab.host(3).start_agent(&[])?;
-    world.is_as_it_should_be()
+    world.is_as_it_should_be()?;
+
+    world.ended.insert("s1".into());
+    is_found(&mut world, "a name that should be gone", "still")
+}
+
+fn is_found(world: &mut World<'_>, what: &str, said: &str) -> Result<()> {
+    eventually(&format!("{what} is found"), Duration::from_secs(20), || {
+        let found = world.is_as_it_should_be_now().err().context("all is well")?;
+        ensure!(format!("{found:#}").contains(said), "only this is: {found:#}");
+        Ok(())
+    })
 }
 
 /// Numbers that follow from a seed (SplitMix64, Steele et al. 2014).

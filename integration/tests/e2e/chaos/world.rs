@@ -1,39 +1,40 @@
-//! What should be there, and what is.
+//! The hosts, and what is done to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use integration::{Host, Job, Lab, Sandbox, eventually};
+use anyhow::{Context, Result, ensure};
+use integration::{Job, Lab, Sandbox, eventually};
 use rustix::process::Signal;
-use serde_json::Value;
 
 use super::Dice;
-use crate::faults::no_address_twice;
 
 /// The lab, and what was done to it.
 pub(super) struct World<'a> {
-    lab: &'a Lab,
+    pub(super) lab: &'a Lab,
     /// One endpoint on each host that is always there, to look from.
-    probes: Vec<Sandbox>,
-    tasks: BTreeMap<String, Task>,
+    pub(super) probes: Vec<Sandbox>,
+    pub(super) tasks: BTreeMap<String, Task>,
+    /// Names of tasks that were ended.
+    pub(super) ended: BTreeSet<String>,
     /// Tasks so far.
     named: usize,
     /// Hosts whose agents hang.
-    paused: BTreeSet<usize>,
+    pub(super) paused: BTreeSet<usize>,
     /// Hosts that have lost everything, with the ids that they had.
-    burnt: BTreeMap<usize, String>,
+    pub(super) burnt: BTreeMap<usize, String>,
     ids: BTreeMap<usize, String>,
     /// Addresses given to hosts so far.
     moves: usize,
 }
 
 /// An `overlayd run`, which may have been refused.
-struct Task {
-    host: usize,
-    job: Job,
+pub(super) struct Task {
+    pub(super) host: usize,
+    pub(super) job: Job,
+    pub(super) is_backend: bool,
     /// The addresses of its endpoint, once they are known.
-    addresses: BTreeSet<String>,
+    pub(super) addresses: BTreeSet<String>,
 }
 
 impl<'a> World<'a> {
@@ -44,10 +45,13 @@ impl<'a> World<'a> {
         }
         lab.form_cluster()?;
         let probes = crate::traffic::one_on_each_host(lab, NETWORK)?;
+        let networks = format!("networks: {{{NETWORK}: {{external: true}}}}");
+        let file = format!("services: {{{SERVICE}: {{networks: [{NETWORK}]}}}}\n{networks}\n");
+        crate::drain::apply(lab.host(1), &file)?;
         let ids = BTreeMap::new();
         let (tasks, burnt) = (BTreeMap::new(), BTreeMap::new());
-        let paused = BTreeSet::new();
-        let mut world = Self { lab, probes, tasks, named: 0, paused, burnt, ids, moves: 0 };
+        let (paused, ended) = (BTreeSet::new(), BTreeSet::new());
+        let mut world = Self { lab, probes, tasks, ended, named: 0, paused, burnt, ids, moves: 0 };
         world.note_ids()?;
         Ok(world)
     }
@@ -59,18 +63,22 @@ impl<'a> World<'a> {
         let host = self.lab.host(n);
         // Hosts 1 and 2 are the managers.
         let other = 3 + dice.roll(hosts - 2);
-        Ok(match dice.roll(17) {
+        Ok(match dice.roll(18) {
             0..4 => {
                 self.named += 1;
                 let name = format!("t{}", self.named);
-                let run = ["run", "--network", NETWORK, "--name", &name, "--", "sleep", "3600"];
-                let task = Task { host: n, job: host.spawn(&run)?, addresses: BTreeSet::new() };
+                let is_backend = dice.roll(3) > 0;
+                let mut run = vec!["run", "--network", NETWORK, "--name", &name];
+                run.extend(["--service", SERVICE].into_iter().filter(|_| is_backend));
+                let job = host.spawn(&[&run[..], &["--", "sleep", "3600"]].concat())?;
+                let task = Task { host: n, job, is_backend, addresses: BTreeSet::new() };
                 self.tasks.insert(name.clone(), task);
-                format!("{name} starts on h{n}")
+                format!("{name} starts on h{n}{}", if is_backend { " as a backend" } else { "" })
             }
             4 | 5 => match self.tasks.keys().nth(dice.roll(self.tasks.len().max(1))).cloned() {
                 Some(name) => {
                     self.tasks.remove(&name);
+                    self.ended.insert(name.clone());
                     format!("{name} is killed")
                 }
                 None => "nothing to kill".into(),
@@ -127,6 +135,12 @@ impl<'a> World<'a> {
                 host.fill_disk()?;
                 format!("the disk of h{n} is full")
             }
+            16 if !self.lab.host(other).has_agent() || self.paused.contains(&other) => {
+                format!("nobody on h{other} hears that it is to leave")
+            }
+            16 => {
+                format!("h{other} {}", if self.leave(other)? { "leaves" } else { "cannot leave" })
+            }
             _ => {
                 self.burn(other)?;
                 format!("h{other} burns down")
@@ -134,10 +148,36 @@ impl<'a> World<'a> {
         })
     }
 
+    fn end_tasks(&mut self, n: usize) {
+        let on_it = self.tasks.extract_if(.., |_, task| task.host == n);
+        self.ended.extend(on_it.map(|(name, _)| name));
+    }
+
+    /// Ends what runs on a host and has it leave, which it may refuse where its disk is full. Says whether it has left.
+    fn leave(&mut self, n: usize) -> Result<bool> {
+        self.end_tasks(n);
+        let probe = self.probes[n - 1].job();
+        if probe.is_running()? {
+            probe.signal(Signal::KILL)?;
+        }
+        let left = eventually("its endpoints have ended", Duration::from_secs(3), || {
+            let left = self.lab.host(n).overlayd(&["node", "leave"])?;
+            ensure!(!left.to_string().contains("has endpoints"), "{left}");
+            // where nobody hears it, it is out all the same
+            Ok(left.code == 0 || left.to_string().contains("node rm NAME"))
+        });
+        let has_left = left.unwrap_or_default();
+        if has_left {
+            // it comes back as another node
+            self.burn(n)?;
+        }
+        Ok(has_left)
+    }
+
     /// All that a host has is gone, at once.
     fn burn(&mut self, n: usize) -> Result<()> {
         let host = self.lab.host(n);
-        self.tasks.retain(|_, task| task.host != n);
+        self.end_tasks(n);
         if host.has_agent() {
             host.kill_agent()?;
         }
@@ -171,13 +211,28 @@ impl<'a> World<'a> {
         let h1 = self.lab.host(1);
         for (n, id) in std::mem::take(&mut self.burnt) {
             let host = self.lab.host(n);
-            h1.overlayd(&["node", "rm", &id, "--force"])?.ok()?;
+            let removed = h1.overlayd(&["node", "rm", &id, "--force"])?;
+            // one that has left needs none of that
+            let nodes = h1.list(&["node", "ls"])?;
+            ensure!(nodes.iter().all(|node| node["id"] != id), "{removed}");
             let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
             host.start_agent(&[])?;
             host.overlayd(&["join", &h1.address(), "--token", token.trim()])?.ok()?;
             self.probes[n - 1] = host.run(NETWORK, &format!("s{n}"), crate::names::SERVER)?;
         }
         self.lab.all_alive()?;
+        for (n, host) in self.lab.hosts().iter().enumerate() {
+            if !self.probes[n].job().is_running()? {
+                // with a full disk its end is written when there is room again
+                self.probes[n] =
+                    eventually("who could not leave goes on", Duration::from_secs(40), || {
+                        let name = format!("s{}", n + 1);
+                        let endpoints = host.list(&["endpoint", "ls"])?;
+                        ensure!(endpoints.iter().all(|one| one["name"] != name), "{name} is there");
+                        host.run(NETWORK, &name, crate::names::SERVER)
+                    })?;
+            }
+        }
         self.lab.converged()?;
         self.note_ids()
     }
@@ -192,101 +247,8 @@ impl<'a> World<'a> {
         ensure!(nodes.len() == self.lab.hosts().len(), "others are members: {nodes:?}");
         Ok(())
     }
-
-    /// At no time do two endpoints that live have an address in common, whatever their hosts know of each other.
-    pub(super) fn holds_no_address_twice(&mut self) -> Result<()> {
-        let answers = |n: &usize| self.lab.host(*n).has_agent() && !self.paused.contains(n);
-        for n in (1..=self.lab.hosts().len()).filter(answers) {
-            let host = self.lab.host(n);
-            let own = |one: &Value| one["node"] == host.name();
-            // An agent that has just moved answers a moment later.
-            let listed = host.list(&["endpoint", "ls"]).unwrap_or_default();
-            for endpoint in listed.iter().filter(|one| own(one)) {
-                let task = endpoint["name"].as_str().and_then(|name| self.tasks.get_mut(name));
-                if let Some(task) = task.filter(|task| task.host == n) {
-                    task.addresses = addresses(endpoint);
-                }
-            }
-        }
-        let mut holders = BTreeMap::new();
-        let probes = self.probes.iter().enumerate();
-        let probes = probes.filter(|(n, _)| !self.burnt.contains_key(&(n + 1)));
-        for (n, probe) in probes {
-            holders.insert(probe.v4().to_owned(), format!("s{}", n + 1));
-        }
-        for (name, task) in &mut self.tasks {
-            if !task.job.is_running()? {
-                continue;
-            }
-            for address in &task.addresses {
-                if let Some(other) = holders.insert(address.clone(), name.clone()) {
-                    bail!("{address} is held by {other} and {name}");
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// As [`is_as_it_should_be_now`](Self::is_as_it_should_be_now), after a moment.
-    pub(super) fn is_as_it_should_be(&mut self) -> Result<()> {
-        eventually("all is as it should be", Duration::from_secs(40), || {
-            self.is_as_it_should_be_now()
-        })
-    }
-
-    /// Every host lists the endpoints that live, and no others; their names lead to them; those on every host reach them; the kernels hold what
-    /// they should; and nothing is left of hosts that are no more.
-    pub(super) fn is_as_it_should_be_now(&mut self) -> Result<()> {
-        let mut wanted: BTreeSet<_> =
-            (1..=self.probes.len()).map(|n| format!("s{n} on h{n}")).collect();
-        for (name, task) in &mut self.tasks {
-            if task.job.is_running()? {
-                wanted.insert(format!("{name} on h{}", task.host));
-            }
-        }
-        let mut found = BTreeMap::new();
-        for host in self.lab.hosts() {
-            found = listed(host)?;
-            let names: BTreeSet<_> = found.keys().cloned().collect();
-            let differ: Vec<_> = names.symmetric_difference(&wanted).collect();
-            ensure!(differ.is_empty(), "{} lists otherwise: {differ:?}", host.name());
-            host.overlayd(&["verify"])?.ok().with_context(|| host.name().to_owned())?;
-            let rings = host.list(&["ipam", "status"])?;
-            let mut shares = rings.iter().flat_map(|ring| ring["shares"].as_array()).flatten();
-            let left = shares.find(|share| !share["removed"].is_null());
-            ensure!(left.is_none(), "something is left of a removed host: {left:?}");
-        }
-        no_address_twice(self.lab)?;
-        for (name, addresses) in &found {
-            let short = name.split(' ').next().unwrap_or_default();
-            let v4 = addresses.iter().find(|address| !address.contains(':'));
-            let v4 = v4.context("an endpoint has no IPv4 address")?;
-            for (n, probe) in self.probes.iter().enumerate() {
-                let resolved = probe.resolve(short, 4)?;
-                ensure!(resolved == [v4.clone()], "on h{} {short} is {resolved:?}", n + 1);
-                probe
-                    .exec(&["ping", "-n", "-c", "1", "-W", "1", v4])
-                    .with_context(|| format!("h{} to {name}", n + 1))?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// The endpoints that a host lists, with their addresses.
-fn listed(host: &Host) -> Result<BTreeMap<String, BTreeSet<String>>> {
-    let mut found = BTreeMap::new();
-    for endpoint in host.list(&["endpoint", "ls"])? {
-        ensure!(endpoint["state"] == "up", "{}: {endpoint}", host.name());
-        let text = |field: &str| endpoint[field].as_str().unwrap_or_default().to_owned();
-        found.insert(format!("{} on {}", text("name"), text("node")), addresses(&endpoint));
-    }
-    Ok(found)
-}
-
-fn addresses(endpoint: &Value) -> BTreeSet<String> {
-    let ips = endpoint["ips"].as_array().into_iter().flatten();
-    ips.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 pub(super) const NETWORK: &str = "app";
+/// Has a virtual address there.
+pub(super) const SERVICE: &str = "web";

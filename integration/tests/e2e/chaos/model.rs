@@ -1,0 +1,136 @@
+//! What should be there, held against what is.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use integration::{Host, eventually};
+use serde_json::Value;
+
+use super::world::{NETWORK, SERVICE, World};
+use crate::faults::no_address_twice;
+
+impl World<'_> {
+    /// At no time do two endpoints that live have an address in common, whatever their hosts know of each other.
+    pub(super) fn holds_no_address_twice(&mut self) -> Result<()> {
+        let answers = |n: &usize| self.lab.host(*n).has_agent() && !self.paused.contains(n);
+        for n in (1..=self.lab.hosts().len()).filter(answers) {
+            let host = self.lab.host(n);
+            let own = |one: &Value| one["node"] == host.name();
+            // An agent that has just moved answers a moment later.
+            let listed = host.list(&["endpoint", "ls"]).unwrap_or_default();
+            for endpoint in listed.iter().filter(|one| own(one)) {
+                let task = endpoint["name"].as_str().and_then(|name| self.tasks.get_mut(name));
+                if let Some(task) = task.filter(|task| task.host == n) {
+                    task.addresses = addresses(endpoint);
+                }
+            }
+        }
+        let mut holders = BTreeMap::new();
+        for (n, probe) in self.probes.iter_mut().enumerate() {
+            if !self.burnt.contains_key(&(n + 1)) && probe.job().is_running()? {
+                holders.insert(probe.v4().to_owned(), format!("s{}", n + 1));
+            }
+        }
+        for (name, task) in &mut self.tasks {
+            if !task.job.is_running()? {
+                continue;
+            }
+            for address in &task.addresses {
+                if let Some(other) = holders.insert(address.clone(), name.clone()) {
+                    bail!("{address} is held by {other} and {name}");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// As [`is_as_it_should_be_now`](Self::is_as_it_should_be_now), after a moment.
+    pub(super) fn is_as_it_should_be(&mut self) -> Result<()> {
+        eventually("all is as it should be", Duration::from_secs(40), || {
+            self.is_as_it_should_be_now()
+        })
+    }
+
+    /// Every host lists the endpoints that live, and no others; their names lead to them; those on every host reach them; the service has its
+    /// backends; the kernels hold what they should; and nothing is left of hosts that are no more.
+    pub(super) fn is_as_it_should_be_now(&mut self) -> Result<()> {
+        let mut wanted: BTreeSet<_> =
+            (1..=self.probes.len()).map(|n| format!("s{n} on h{n}")).collect();
+        let mut backends = BTreeSet::new();
+        for (name, task) in &mut self.tasks {
+            if task.job.is_running()? {
+                let name = format!("{name} on h{}", task.host);
+                backends.extend(task.is_backend.then(|| name.clone()));
+                wanted.insert(name);
+            }
+        }
+        let mut found = BTreeMap::new();
+        for host in self.lab.hosts() {
+            found = listed(host)?;
+            let names: BTreeSet<_> = found.keys().cloned().collect();
+            let differ: Vec<_> = names.symmetric_difference(&wanted).collect();
+            ensure!(differ.is_empty(), "{} lists otherwise: {differ:?}", host.name());
+            host.overlayd(&["verify"])?.ok().with_context(|| host.name().to_owned())?;
+            let rings = host.list(&["ipam", "status"])?;
+            let mut shares = rings.iter().flat_map(|ring| ring["shares"].as_array()).flatten();
+            let left = shares.find(|share| !share["removed"].is_null());
+            ensure!(left.is_none(), "something is left of a removed host: {left:?}");
+        }
+        no_address_twice(self.lab)?;
+        let mut serving = BTreeSet::new();
+        for (name, addresses) in &found {
+            let short = name.split(' ').next().unwrap_or_default();
+            let v4 = addresses.iter().find(|address| !address.contains(':'));
+            let v4 = v4.context("an endpoint has no IPv4 address")?;
+            serving.extend(backends.contains(name).then(|| v4.clone()));
+            for (n, probe) in self.probes.iter().enumerate() {
+                let resolved = probe.resolve(short, 4)?;
+                ensure!(resolved == [v4.clone()], "on h{} {short} is {resolved:?}", n + 1);
+                probe
+                    .exec(&["ping", "-n", "-c", "1", "-W", "1", v4])
+                    .with_context(|| format!("h{} to {name}", n + 1))?;
+            }
+        }
+        for (n, probe) in self.probes.iter().enumerate() {
+            let stale = self.ended.iter().find(|name| probe.resolve(&whole(name), 4).is_ok());
+            ensure!(stale.is_none(), "on h{} {stale:?} still leads somewhere", n + 1);
+        }
+        self.has_the_backends(&serving)
+    }
+
+    /// On every host the service's name of all backends leads to these IPv4 addresses, and so do the slots in the kernel, whatever an agent says.
+    pub(super) fn has_the_backends(&self, wanted: &BTreeSet<String>) -> Result<()> {
+        for (n, probe) in self.probes.iter().enumerate() {
+            let named = probe.resolve(&whole(&format!("tasks.{SERVICE}")), 4).unwrap_or_default();
+            ensure!(named.iter().eq(wanted), "on h{} the backends are {named:?}", n + 1);
+            let listed = probe.exec(&["nft", "--json", "list map inet overlayd vip_slot4"])?;
+            let listed: Value = serde_json::from_str(&listed)?;
+            let slots = listed["nftables"][1]["map"]["elem"].as_array().into_iter().flatten();
+            let dealt: BTreeSet<_> = slots.filter_map(|slot| slot[1].as_str()).collect();
+            ensure!(dealt.iter().eq(wanted), "on h{} the slots lead to {dealt:?}", n + 1);
+        }
+        Ok(())
+    }
+}
+
+/// A name that nobody else is asked for, if it leads nowhere.
+fn whole(name: &str) -> String {
+    format!("{name}.{NETWORK}.overlay.internal.")
+}
+
+/// The endpoints that a host lists, with their addresses.
+fn listed(host: &Host) -> Result<BTreeMap<String, BTreeSet<String>>> {
+    let mut found = BTreeMap::new();
+    for endpoint in host.list(&["endpoint", "ls"])? {
+        ensure!(endpoint["state"] == "up", "{}: {endpoint}", host.name());
+        let text = |field: &str| endpoint[field].as_str().unwrap_or_default().to_owned();
+        found.insert(format!("{} on {}", text("name"), text("node")), addresses(&endpoint));
+    }
+    Ok(found)
+}
+
+fn addresses(endpoint: &Value) -> BTreeSet<String> {
+    let ips = endpoint["ips"].as_array().into_iter().flatten();
+    ips.filter_map(Value::as_str).map(str::to_owned).collect()
+}
