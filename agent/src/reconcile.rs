@@ -226,6 +226,7 @@ impl Reconciler {
         let (intent, now) = (&desired.intent, Instant::now());
         if memory.looks.is_due(now) {
             self.kernel.listen().await;
+            self.kernel.next_turn();
             let mut all = BTreeSet::from([NetnsKey::Host]);
             all.extend(intent.networks.keys().copied().map(NetnsKey::Network));
             all.extend(self.kernel.mounts().list().unwrap_or_default());

@@ -32,6 +32,7 @@ mod pairs;
 mod parents;
 mod probe;
 mod read;
+mod remembered;
 mod rulesets;
 mod sysctls;
 mod tables;
@@ -66,6 +67,7 @@ use crate::state::NetnsKey;
 use elements::Writers;
 use events::Listeners;
 use netns::{Mounts, Netns, NetnsError, NetnsId};
+use remembered::Remembered;
 
 /// A host's kernel, seen from the namespace of the thread that made this. Clones are the same one.
 #[derive(Clone, Debug)]
@@ -81,6 +83,7 @@ struct Inner {
     writers: Writers,
     /// Which namespace each sandbox is, as far as that was asked.
     mounted: Mutex<BTreeMap<String, NetnsId>>,
+    remembered: Mutex<Remembered>,
     /// Sandboxes that are left alone.
     resting: Mutex<BTreeSet<NetnsKey>>,
     /// Whether `br_netfilter` was there at the last look: it brings switches to every namespace.
@@ -100,6 +103,7 @@ impl Kernel {
             listeners: Listeners::default(),
             writers: Writers::default(),
             mounted: Mutex::default(),
+            remembered: Mutex::default(),
             resting: Mutex::default(),
             filters_bridges: AtomicBool::default(),
         };

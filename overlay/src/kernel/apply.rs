@@ -66,6 +66,11 @@ impl Kernel {
                 }
             }
         }
+        let standing = plan.steps.iter().filter_map(|step| match step {
+            Step::SetNeighbour { address, .. } => Some(*address),
+            _ => None,
+        });
+        self.remembered().saw(Some(standing));
         close(mem::take(&mut pass.announcers));
         drop(pass);
         self.listen_in(plan.steps.iter().flat_map(Step::namespaces).collect()).await;
@@ -165,6 +170,7 @@ impl Pass<'_> {
                 client.forget(name);
                 client.request(Message::DelLink(link::link_at(index)), 0).await?;
             }
+            Step::Announce { address, .. } if !self.kernel.remembered().may_have(*address) => {}
             Step::Announce { ns, device, address, mac } => {
                 let index = self.socket(ns).await?.1.index(device).await?;
                 if !self.announcers.contains_key(ns) {

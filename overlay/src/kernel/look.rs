@@ -11,7 +11,7 @@ use super::Kernel;
 use super::error::ObserveError;
 use super::events::Doubts;
 use super::netns::NetnsError;
-use super::observe::{namespace, some_links};
+use super::observe::{Read, namespace, some_links};
 use super::pairs::{RawLinks, join_pairs};
 use crate::intent::Intent;
 use crate::names::port_mac;
@@ -172,7 +172,8 @@ impl Kernel {
             };
             let wanted = desired.namespaces.get(key).cloned();
             match namespace(key, &ns, wanted, &self.inner.writers).await {
-                Ok((seen, raw)) => {
+                Ok(Read { seen, raw, neighbours }) => {
+                    self.remembered().saw(neighbours);
                     observed.namespaces.insert(key.clone(), Arc::new(seen));
                     links.insert(key.clone(), raw);
                 }
@@ -181,6 +182,9 @@ impl Kernel {
                 }
                 Err(error) => return Err(error),
             }
+        }
+        if !unseen.is_empty() || !due.is_disjoint(&resting) {
+            self.remembered().saw(None::<[_; 0]>);
         }
         let as_wanted = |key: &NetnsKey| Some((key.clone(), desired.namespaces.get(key)?.clone()));
         unread.namespaces.extend(resting.iter().chain(unseen.keys()).filter_map(as_wanted));

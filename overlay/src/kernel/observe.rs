@@ -37,13 +37,23 @@ const MOST_STRAYS: usize = 256;
 /// At most what the kernel lists of one element.
 const ELEMENT_BYTES: usize = 256;
 
-/// All that is ours in a namespace.
+/// What was found in a namespace.
+pub(super) struct Read {
+    /// All that is ours.
+    pub(super) seen: Namespace,
+    /// Its links as the kernel has them.
+    pub(super) raw: Vec<RawLink>,
+    /// Addresses of the neighbours of a network or a sandbox; `None` if they are too many.
+    pub(super) neighbours: Option<Vec<IpAddr>>,
+}
+
+/// Reads a namespace.
 pub(super) async fn namespace(
     key: &NetnsKey,
     ns: &Netns,
     desired: Option<Arc<Namespace>>,
     writers: &Writers,
-) -> Result<(Namespace, Vec<RawLink>), ObserveError> {
+) -> Result<Read, ObserveError> {
     let (inside, wanted, desired) = (key.clone(), desired.clone(), desired.as_deref());
     let listed = ns.spawn(move || lists(&inside, wanted.as_deref()));
     let listed = match key {
@@ -52,7 +62,7 @@ pub(super) async fn namespace(
             .map_err(|_| ObserveError::Late { ns: key.to_string(), patience: PATIENCE })?,
         NetnsKey::Host | NetnsKey::Tunnels | NetnsKey::Network(_) => listed.await,
     };
-    let (mut seen, raw) = listed.map_err(|source| enter(key, source))??;
+    let Read { mut seen, raw, neighbours } = listed.map_err(|source| enter(key, source))??;
     let elements = |table: &Table| table.elements.values().map(BTreeSet::len).sum::<usize>();
     let listed = tables(key, ns, desired, writers).await?;
     for (family, listed) in &*listed {
@@ -68,7 +78,7 @@ pub(super) async fn namespace(
     if let Some(desired) = desired.filter(|_| !has_ipv6()) {
         assume_ipv6(&mut seen, desired);
     }
-    Ok((seen, raw))
+    Ok(Read { seen, raw, neighbours })
 }
 
 /// Those links of these names that there are in a network's namespace, and its bridge; `None` if they cannot be read.
@@ -105,10 +115,7 @@ fn get_link(name: Option<String>) -> RouteNetlinkMessage {
 }
 
 /// All but the tables, on the calling thread, so in its namespace.
-fn lists(
-    key: &NetnsKey,
-    desired: Option<&Namespace>,
-) -> Result<(Namespace, Vec<RawLink>), ObserveError> {
+fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<Read, ObserveError> {
     let mut lists = Lists::open_here(Allowance::of(key, 0)).map_err(|e| enter(key, e))?;
     let mut seen = Namespace::default();
     let listed = list(key, &mut lists, "links", get_link(None))?;
@@ -134,7 +141,22 @@ fn lists(
         }
         assume_taken(&mut seen, desired, &all);
     }
-    Ok((seen, raw))
+    let neighbours = match key {
+        NetnsKey::Sandbox(_) if all.values().any(|name| name != "lo") => learnt(),
+        _ => Some(seen.neighbours.keys().map(|(_, address)| *address).collect()),
+    };
+    Ok(Read { seen, raw, neighbours })
+}
+
+/// Those that the kernel of the calling thread's namespace has looked for, found or not.
+fn learnt() -> Option<Vec<IpAddr>> {
+    let all = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    let listed = Lists::open_here(Allowance::SHORT).ok()?.dump(all).ok()?;
+    let address = |answer: &RouteNetlinkMessage| match answer {
+        RouteNetlinkMessage::NewNeighbour(m) => Some(read::neighbour(m)?.1),
+        _ => None,
+    };
+    Some(listed.iter().filter_map(address).collect())
 }
 
 fn enter(key: &NetnsKey, source: io::Error) -> ObserveError {

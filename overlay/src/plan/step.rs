@@ -64,7 +64,7 @@ pub enum Step {
     SetNeighbour { ns: NetnsKey, device: String, address: IpAddr, mac: MacAddr },
     /// Forget which MAC an address has.
     DelNeighbour { ns: NetnsKey, device: String, address: IpAddr },
-    /// Tell the local sandboxes which MAC an address has now.
+    /// Tell the local sandboxes which MAC an address has now, if any of them may remember another.
     Announce { ns: NetnsKey, device: String, address: IpAddr, mac: MacAddr },
 }
 

@@ -217,6 +217,34 @@ async fn an_address_with_a_new_mac_is_told_to_the_sandboxes() {
 }
 
 #[tokio::test]
+async fn so_is_one_that_comes_back_however_late_but_none_that_nobody_has_heard_of() {
+    let Some(mut lab) = pair().await else { return };
+    let [a, _] = &mut lab.hosts;
+    let c = a.sandbox("c");
+    eventually("ping", || pings(&c, "10.128.1.9") && pings(&c, "fd00:0:0:1::9")).await;
+    let remote = std::mem::take(&mut a.network(APP).remotes).into_iter().next();
+    a.settle().await;
+    a.restart();
+    for _ in 0..4 {
+        a.kernel.next_turn();
+        a.settle().await;
+    }
+    let rule =
+        "type filter hook input priority 0; arp operation reply arp saddr ip 10.128.1.77 counter;";
+    sh(&c, &format!("nft 'table arp t {{ chain c {{ {rule} }}; }}'"));
+    a.know(APP, 77);
+    a.settle().await;
+    let other = overlay::MacAddr([2, 0x42, 0, 0, 1, 0xf]);
+    a.network(APP).remotes.insert(other, remote.expect("a remote").1);
+    a.settle().await;
+    eventually("both addresses with the new MAC", || {
+        sh(&c, "ip neigh show").matches("02:42:00:00:01:0f").count() == 2
+    })
+    .await;
+    assert!(sh(&c, "nft list table arp t").contains("packets 0 "));
+}
+
+#[tokio::test]
 async fn the_underlay_address_moves_in_place() {
     let Some(mut lab) = pair().await else { return };
     let [a, b] = &mut lab.hosts;
