@@ -23,6 +23,9 @@ const BRIDGE_PORT: &str = "ovb";
 
 /// Group of every link of ours, set when it is made: the mark that rules and observation go by.
 pub const LINK_GROUP: u32 = 0x6f76;
+/// Group of ports that are about to be removed together.
+#[cfg(feature = "kernel")]
+pub(crate) const LEAVING_GROUP: u32 = LINK_GROUP + 1;
 
 /// Name of the host's end of a network's uplink.
 pub fn uplink_name(vni: u32) -> String {

@@ -18,6 +18,7 @@ use super::netns::{Netns, NetnsError};
 use super::notice::{Subject, Value};
 use super::owners::port_owner;
 use super::{Kernel, announce, link, nft_program, sysctls, tap, wireguard};
+use crate::names::port_mac;
 use crate::plan::{End, LinkChange, Object, Plan, Step, WireguardChange};
 use crate::state::{Link, LinkKind, NetnsKey, Wireguard};
 
@@ -44,7 +45,11 @@ impl Kernel {
         let mut report = ApplyReport::default();
         let mut missing: BTreeSet<Object> =
             self.resting().into_iter().map(Object::Namespace).collect();
-        for step in &plan.steps {
+        let mut together = 0;
+        for (n, step) in plan.steps.iter().enumerate() {
+            if n >= together {
+                together = n + pass.remove_ports(&plan.steps[n..]).await;
+            }
             let blocked = step.needs().into_iter().find(|need| missing.contains(need));
             let result = match blocked {
                 Some(object) => Err(ApplyError::Blocked(name(&object))),
@@ -105,6 +110,32 @@ impl Pass<'_> {
                 Ok(Writer::open(&self.kernel.open(key).map_err(|e| no_namespace(key, e))?).await?)
             }
         }
+    }
+
+    /// Where steps begin with the removal of several ports of a network, has those go in one request, and says how many. To remove a link waits for other
+    /// processors, some 20 ms, and so long for all of a group. The steps are taken all the same: they find nothing to do, or say what is wrong.
+    async fn remove_ports(&mut self, steps: &[Step]) -> usize {
+        let Some(network @ NetnsKey::Network(_)) = steps.first().map(Step::ns) else { return 0 };
+        let ports = steps.iter().map_while(|step| match step {
+            Step::DelLink { ns, name } if ns == network && port_mac(name).is_some() => Some(name),
+            _ => None,
+        });
+        let (ports, kernel) = (ports.collect::<Vec<_>>(), self.kernel);
+        if ports.len() > 1
+            && let Ok((_, client)) = self.socket(network).await
+        {
+            for name in &ports {
+                client.forget(name);
+                let _ = client.request(Message::SetLink(link::leaving(Some(name))), 0).await;
+                kernel.echoes().expect(
+                    network.clone(),
+                    Subject::Link((*name).clone()),
+                    Value::Gone,
+                );
+            }
+            let _ = client.request(Message::DelLink(link::leaving(None)), 0).await;
+        }
+        ports.len()
     }
 
     async fn take(&mut self, step: &Step) -> Result<(), ApplyError> {

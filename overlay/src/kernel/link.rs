@@ -21,7 +21,7 @@ use netlink_packet_route::route::{
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use words::MacAddr;
 
-use crate::names::LINK_GROUP;
+use crate::names::{LEAVING_GROUP, LINK_GROUP};
 use crate::sharing::Sharing;
 use crate::state::{Hop, Link, LinkKind, PolicyRule, Port, RouteKey, Vxlan};
 
@@ -226,6 +226,14 @@ pub(crate) fn set_port(index: u32, port: Port) -> LinkMessage {
 pub(crate) fn link_at(index: u32) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
+    message
+}
+
+/// Puts the link of that name among those that leave; without a name, all of those.
+pub(crate) fn leaving(name: Option<&str>) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.attributes.push(LinkAttribute::Group(LEAVING_GROUP));
+    message.attributes.extend(name.map(|name| LinkAttribute::IfName(name.into())));
     message
 }
 

@@ -26,7 +26,7 @@ use super::netns::Netns;
 use super::read::{self, RawLink};
 use super::tables::Wanted;
 use super::{sysctls, wireguard};
-use crate::names::{BRIDGE, LINK_GROUP, bridge_port_of, is_for_engine};
+use crate::names::{BRIDGE, LEAVING_GROUP, LINK_GROUP, bridge_port_of, is_for_engine};
 use crate::plan::sysctl_device;
 use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey};
 
@@ -264,7 +264,9 @@ fn links(
                 let is_made = is_marked && (is_tagged || is_named);
                 is_made || serves.is_some() || is_for_engine(&raw.name, &raw.link.kind)
             }
-            NetnsKey::Network(_) | NetnsKey::Tunnels => raw.group == LINK_GROUP || wanted.is_some(),
+            NetnsKey::Network(_) | NetnsKey::Tunnels => {
+                [LINK_GROUP, LEAVING_GROUP].contains(&raw.group) || wanted.is_some()
+            }
             NetnsKey::Sandbox(_) => raw.group == LINK_GROUP,
         };
         if is_ours {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::common;
 use overlay::kernel::{Known, Look, Notices};
-use overlay::plan::diff;
+use overlay::plan::{Plan, Step, diff};
 use overlay::{Engine, Intent, NetnsKey, port_name};
 use tokio::time::timeout;
 
@@ -215,4 +215,27 @@ async fn what_is_broken_is_found_by_looking_where_something_happened() {
         follow(host, &host.intent).await;
         assert_eq!(host.plan().await.to_string(), "", "{script}");
     }
+}
+
+/// One after the other, hundreds would hold up every other change for many seconds.
+#[tokio::test(flavor = "multi_thread")]
+async fn ports_that_end_together_go_in_one_request() {
+    let Some(mut lab) = common::lab() else { return };
+    let [host, _] = &mut lab.hosts;
+    host.attach(common::APP, "stays", 10);
+    let without = host.intent.clone();
+    (11..15).for_each(|n| host.attach(common::APP, &format!("s{n}"), n));
+    host.settle().await;
+    let app = host.netns(&NetnsKey::Network(common::APP));
+    // as an agent leaves it that is killed in the midst of it
+    let marked = port_name(common::mac(common::APP, 14));
+    common::sh(&app, &format!("ip link set {marked} group {}", overlay::LINK_GROUP + 1));
+    host.intent = without;
+    let mut plan = host.plan().await;
+    let removals = |plan: &Plan| plan.to_string().matches("remove link").count();
+    assert_eq!(removals(&plan), 4, "{plan}");
+    // A request for the whole group takes it along.
+    plan.steps.retain(|step| !matches!(step, Step::DelLink { name, .. } if *name == marked));
+    assert!(host.kernel.apply(&plan).await.failed.is_empty());
+    assert_eq!(host.plan().await.to_string(), "");
 }
