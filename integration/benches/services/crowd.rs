@@ -1,32 +1,28 @@
-//! Many hosts that join within seconds, as after a deployment: how long it takes, whom the cluster takes for dead meanwhile, and what its
-//! agents cost afterwards.
+//! Many hosts that join within seconds, as after a deployment, and whose agents start at once, as after a power cut: how long it takes, whom the
+//! cluster takes for dead meanwhile, and what its agents cost afterwards.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use integration::{Job, Lab, eventually};
+use integration::{Host, Job, Lab, eventually};
 
 use crate::{Effort, work};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     println!("\n### Many hosts join at once\n");
     println!(
-        "Everyone on this one machine. *Taken for dead* counts how often any agent says so of another; each is false. *Calm* is the last of them after the last join.\n"
+        "Everyone on this one machine. *Taken for dead* counts how often any agent says so of another; each is false. The last three columns are one agent's share of a core in the times that follow.\n"
     );
     println!(
-        "| hosts | all have joined, s | taken for dead | calm after, s | one agent then, % of a core |\n|---|---|---|---|---|"
+        "| hosts | | all are there, s | taken for dead | first {third} s, % | next {third} s, % | last {third} s, % |\n|---|---|---|---|---|---|---|",
+        third = (effort.calm / 3).as_secs()
     );
     for count in effort.hosts {
         let lab = Lab::quiet(*count)?;
-        let mut agents: Vec<Job> =
-            lab.hosts().iter().map(|host| host.spawn_agent(&[])).collect::<Result<_>>()?;
-        for host in lab.hosts() {
-            eventually("an agent answers", LONG, || host.json(&["status"]))?;
-        }
+        let agents = start(&lab)?;
         let h1 = lab.host(1);
         h1.overlayd(&["init"])?.ok()?;
         let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
-        let verdicts = || agents.iter().map(|a| a.stderr().matches(DOWN).count()).sum::<usize>();
 
         let begun = Instant::now();
         let join = ["join", &h1.address(), "--token", token.trim(), "--timeout", "120s"];
@@ -35,30 +31,42 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         for job in joining {
             job.wait(LONG)?.ok()?;
         }
-        let joined = begun.elapsed();
-        let (begun, mut seen, mut calm) = (Instant::now(), verdicts(), Duration::ZERO);
-        while begun.elapsed() < effort.calm {
-            std::thread::sleep(Duration::from_millis(500));
-            let now = verdicts();
-            if now > seen {
-                (seen, calm) = (now, begun.elapsed());
-            }
-        }
-        let before = work::of_jobs(&agents)?;
-        std::thread::sleep(effort.calm / 2);
-        let share = (work::of_jobs(&agents)? - before) / (effort.calm / 2).as_secs_f64();
+        watch(effort, "join", &agents, begun.elapsed())?;
+
+        drop(agents);
+        lab.hosts().iter().try_for_each(Host::forget_boot)?;
+        let begun = Instant::now();
+        let mut agents = start(&lab)?;
+        watch(effort, "start again", &agents, begun.elapsed())?;
+
         drop(agents.pop());
         eventually("a true verdict is counted", LONG, || {
             ensure!(agents[0].stderr().contains(DOWN), "the first host says nothing");
             Ok(())
         })?;
-        println!(
-            "| {count} | {:.1} | {seen} | {:.1} | {:.1} |",
-            joined.as_secs_f64(),
-            calm.as_secs_f64(),
-            100.0 * share / *count as f64
-        );
     }
+    Ok(())
+}
+
+fn start(lab: &Lab) -> Result<Vec<Job>> {
+    let agents = lab.hosts().iter().map(|host| host.spawn_agent(&[])).collect::<Result<_>>()?;
+    for host in lab.hosts() {
+        eventually("an agent answers", LONG, || host.json(&["status"]))?;
+    }
+    Ok(agents)
+}
+
+/// Prints the row of agents that are all there just now.
+fn watch(effort: &Effort, what: &str, agents: &[Job], took: Duration) -> Result<()> {
+    let share = |_| {
+        let (begun, before) = (Instant::now(), work::of_jobs(agents)?);
+        std::thread::sleep(effort.calm / 3);
+        let cores = (work::of_jobs(agents)? - before) / begun.elapsed().as_secs_f64();
+        Ok(format!("{:.1}", 100.0 * cores / agents.len() as f64))
+    };
+    let shares = (0..3).map(share).collect::<Result<Vec<_>>>()?.join(" | ");
+    let verdicts: usize = agents.iter().map(|agent| agent.stderr().matches(DOWN).count()).sum();
+    println!("| {} | {what} | {:.1} | {verdicts} | {shares} |", agents.len(), took.as_secs_f64());
     Ok(())
 }
 

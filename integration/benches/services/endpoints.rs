@@ -4,8 +4,9 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
-use integration::{Host, Job, Lab, eventually};
+use anyhow::{Result, ensure};
+use integration::{Host, Job, Lab, Sandbox, eventually};
+use rustix::process::Signal;
 
 use crate::stats::median;
 use crate::{Effort, work};
@@ -13,11 +14,12 @@ use crate::{Effort, work};
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     println!("\n### An endpoint more, by how many there are\n");
     println!(
-        "`overlayd run --network app -- true` on one of two hosts; the same as a backend of one of {SERVICES} services, which every sandbox there balances.\n"
+        "`overlayd run --network app -- true` on one of two hosts; the same as a backend of one of {SERVICES} services, which every sandbox there balances, and to another of which each has a connection. *By hand* is a namespace more on a bridge, with `ip` and no overlayd.\n"
     );
     println!(
-        "| endpoints on the host | start and end, ms | of the first | its agent's own code, ms | of the first | its agent in the kernel, ms | both, of the first | the other host's agent, ms | as a backend: start and end, ms | its agent, ms |\n|---|---|---|---|---|---|---|---|---|---|"
+        "| endpoints on the host | by hand, ms | start and end, ms | of the fewest | its agent's own code, ms | its agent in the kernel, ms | both, of the fewest | the other host's agent, ms | as a backend: start and end, ms | its agent, ms |\n|---|---|---|---|---|---|---|---|---|---|"
     );
+    let by_hand = by_hand(effort)?;
     let lab = Lab::quiet(2)?;
     let [host, other] = [1, 2].map(|n| lab.host(n));
     let agents = [host.spawn_agent(&[])?, other.spawn_agent(&[])?];
@@ -36,32 +38,47 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     host.overlayd(&["apply", "-f", &file.to_string_lossy()])?.ok()?;
     let token = host.overlayd(&["token", "create", "-q"])?.ok()?;
     other.overlayd(&["join", &host.address(), "--token", token.trim()])?.ok()?;
-    let _elsewhere = other.run("app", "elsewhere", &["sleep", "3600"])?;
-    let (mut standing, mut first) = (Vec::new(), None);
-    for count in effort.endpoints {
-        while standing.len() < *count {
-            let (name, service) = (format!("s{}", standing.len()), format!("v{}", standing.len()));
-            standing.push(host.run_with(
-                "app",
-                &name,
-                &["--service", &service],
-                &["sleep", "3600"],
-            )?);
+    let backend =
+        |n| other.run_with("app", &format!("b{n}"), &["--service", &format!("v{n}")], &SERVER);
+    let _backends: Vec<_> = (0..SERVICES).map(backend).collect::<Result<_>>()?;
+    let (mut standing, mut rows, mut at_once) = (Vec::new(), Vec::new(), (0, 0.0));
+    // The least once more: a machine's speed changes within minutes, and what has ended should cost nothing.
+    for at in (0..effort.endpoints.len()).chain([0]) {
+        let count = effort.endpoints[at];
+        if standing.len() > count {
+            let mut ending: Vec<Sandbox> = standing.split_off(count);
+            let begun = Instant::now();
+            ending.iter_mut().try_for_each(|sandbox| sandbox.job().signal(Signal::KILL))?;
+            eventually("they have ended", LONG, || {
+                let listed = host.list(&["endpoint", "ls"])?.len();
+                ensure!(listed == SERVICES + count, "{listed} are there");
+                Ok(())
+            })?;
+            host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
+            at_once = (ending.len(), begun.elapsed().as_secs_f64());
         }
-        let [took, own, in_kernel, elsewhere] =
-            starts(effort, effort.containers * 2, host, &agents, &[])?;
+        while standing.len() < count {
+            standing.push(host.run("app", &format!("s{}", standing.len()), &CLIENT)?);
+        }
+        let plain = starts(effort, effort.containers * 2, host, &agents, &[])?;
         let as_backend =
             starts(effort, effort.containers.div_ceil(4), host, &agents, &["--service", "v0"])?;
-        let least = *first.get_or_insert([took, own, own + in_kernel]);
+        rows.push((count, by_hand[at], plain, as_backend));
+    }
+    let least = [0, 1, 2].map(|n| f64::midpoint(rows[0].2[n], rows[rows.len() - 1].2[n]));
+    for (count, by_hand, [took, own, in_kernel, elsewhere], as_backend) in rows {
         println!(
-            "| {count} | {took:.0} | {:.1} | {own:.1} | {:.1} | {in_kernel:.1} | {:.1} | {elsewhere:.1} | {:.0} | {:.0} |",
+            "| {count} | {by_hand:.0} | {took:.0} | {:.1} | {own:.1} | {in_kernel:.1} | {:.1} | {elsewhere:.1} | {:.0} | {:.0} |",
             took / least[0],
-            own / least[1],
-            (own + in_kernel) / least[2],
+            (own + in_kernel) / (least[1] + least[2]),
             as_backend[0],
             as_backend[1] + as_backend[2]
         );
     }
+    let (count, took) = at_once;
+    println!(
+        "\nWhen {count} are killed at once, they are gone and the next one has run after {took:.1} s."
+    );
     Ok(())
 }
 
@@ -96,5 +113,48 @@ fn starts(
     Ok(times.map(median))
 }
 
+/// Milliseconds for what the kernel has to do in any case, for each number of others: namespaces for network and mounts, a veth pair to a bridge, an
+/// address, a route, and away with it.
+fn by_hand(effort: &Effort) -> Result<Vec<f64>> {
+    let lab = Lab::quiet(1)?;
+    let host = lab.host(1).namespace();
+    host.ip(&["link", "add", "br0", "up", "type", "bridge"])?;
+    let plug = |n: usize| {
+        let (host, address) = (host.path().display(), format!("10.9.{}.{}", n / 250, n % 250 + 2));
+        format!(
+            "ip link add eth0 type veth peer name p{n} netns {host}
+            nsenter --net={host} ip link set p{n} addrgenmode none master br0 up
+            echo 1 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6
+            ip address add {address}/20 dev eth0
+            ip link set eth0 up
+            ip route add default via 10.9.0.1"
+        )
+    };
+    let (mut standing, mut medians) = (0, Vec::new());
+    for count in effort.endpoints {
+        while standing < *count {
+            standing += 1;
+            lab.namespace(&format!("s{standing}"))?.exec(&["sh", "-ec", &plug(standing)])?;
+        }
+        sleep(effort.calm / 15);
+        let script = format!("{}; ip link delete eth0", plug(0));
+        let once = |_| {
+            let begun = Instant::now();
+            host.exec(&["unshare", "--net", "--mount", "sh", "-ec", &script])?;
+            Ok(begun.elapsed().as_secs_f64() * 1000.0)
+        };
+        medians.push(median((0..effort.containers * 5).map(once).collect::<Result<Vec<_>>>()?));
+    }
+    Ok(medians)
+}
+
+/// The kernel takes its connections for it.
+const SERVER: [&str; 3] = [
+    "python3",
+    "-c",
+    "import socket, time; s = socket.create_server(('', 80), family=10, backlog=1024, dualstack_ipv6=True); time.sleep(3600)",
+];
+const CLIENT: [&str; 3] =
+    ["bash", "-c", "until exec 3<>/dev/tcp/v1/80; do sleep 0.1; done; exec sleep 3600"];
 const SERVICES: usize = 20;
 const LONG: Duration = Duration::from_secs(30);
