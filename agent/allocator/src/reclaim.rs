@@ -13,7 +13,7 @@
 //! - The heir is the manager with the lowest id. Two may take themselves for it, while one has not heard of the other; each lacks the
 //!   promise of the other then. Whoever promises to another takes nothing for itself afterwards, and what it took before stands in its
 //!   log, which the other holds.
-//! - What is reclaimed prevails over whatever else the removed key has signed, or signs yet.
+//! - What is reclaimed prevails over whatever else the removed key has signed, or signs yet; and the deeds by which that key had it count for good.
 //!
 //! All this takes for granted what `node rm` asserts: the machine is off or wiped, and so is each that only removed nodes had heard
 //! of. Virtual addresses stay with the removed node that gave them while their services state them.
@@ -248,6 +248,28 @@ mod tests {
         // A member has, after the heir took it.
         cluster.deed(3, 2, app, (2, 254));
         assert_eq!(owner(&cluster), Some(heir));
+    }
+
+    #[test]
+    fn what_was_taken_back_stays_so_when_all_are_removed_who_had_it_before() {
+        let mut cluster = Cluster::new(6);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let ring = RingId::Addresses4(app);
+        let first = cluster.deed(0, 2, app, (128, 254));
+        let second = cluster.deed_of(ring, 2, 3, (192, 254), Some(first));
+        cluster.deed_of(ring, 3, 4, (224, 254), Some(second));
+        cluster.remove(4);
+        let heir = take(&mut cluster);
+        let n = (0..2).find(|n| cluster.node(*n) == heir).expect("a manager");
+        let taken = cluster.state.reclaimed.keys().next().copied();
+        cluster.deed_of(ring, n, 5, (240, 254), taken);
+        let runs = cluster.endpoint(5, app, "runs", "10.0.0.240");
+        for earlier in [2, 3] {
+            cluster.remove(earlier);
+            assert!(claim_states(&cluster.state)[&runs].counts(), "without {earlier}");
+            let again = left(&cluster.state, heir);
+            assert!(again.iter().all(|deed| deed.last < 224), "{again:?}");
+        }
     }
 
     #[test]

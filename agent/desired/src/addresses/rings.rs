@@ -47,8 +47,10 @@ impl<'a> Rings<'a> {
 
     fn of(state: &'a ClusterState, counts: impl Fn(&gossip::Deed) -> bool) -> Self {
         let mut deeds: BTreeMap<RingId, Vec<Deed>> = BTreeMap::new();
-        let signed =
-            state.deeds.iter().filter(|(_, deed)| counts(deed) && is_relied_on(state, deed));
+        let behind = behind_reclaimed(state);
+        let signed = state.deeds.iter().filter(|(id, deed)| {
+            counts(deed) && (is_relied_on(state, deed) || behind.contains(*id))
+        });
         let signed = signed.map(|(id, known)| {
             let deed = &known.signed.deed;
             (id, deed, deed.epoch.max(RECLAIMED + 1))
@@ -185,6 +187,19 @@ impl Space {
 pub fn is_relied_on(state: &ClusterState, deed: &gossip::Deed) -> bool {
     !state.removed.contains_key(&deed.signed.deed.from)
         || deed.logs.iter().any(|log| state.nodes.contains_key(log))
+}
+
+/// The deeds by which removed nodes had what was taken back from them. They count whoever has a copy: when the last of those is removed, the addresses must
+/// not fall back to an earlier owner, to be taken back once more from under who uses them.
+fn behind_reclaimed(state: &ClusterState) -> BTreeSet<Hash> {
+    let mut found = BTreeSet::new();
+    for reclaimed in state.reclaimed.values() {
+        let mut next = reclaimed.parent;
+        while let Some(id) = next.filter(|id| found.insert(*id)) {
+            next = state.deeds.get(&id).and_then(|deed| deed.signed.deed.parent);
+        }
+    }
+    found
 }
 
 /// The address rings of a network with their subnets, IPv4 first.
