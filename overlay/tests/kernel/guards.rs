@@ -69,7 +69,9 @@ async fn what_is_for_routers_is_not_copied_to_other_sandboxes() {
     let [c, d] = ["c", "d"].map(|name| lab.hosts[0].sandbox(name));
     // a report, a solicitation, and an echo that comes after them
     let kinds = ["mld2-listener-report", "nd-router-solicit", "echo-request"];
-    let rules = kinds.map(|kind| format!("iifname eth0 icmpv6 type {kind} counter;")).concat();
+    // The gateway's interface is new as well, and no port: its reports come.
+    let from = "ether saddr 02:42:00:00:01:05 ip6 daddr ff02::1";
+    let rules = kinds.map(|kind| format!("{from} icmpv6 type {kind} counter;")).concat();
     sh(
         &d,
         &format!(
