@@ -36,7 +36,7 @@ use crate::state::ClusterState;
 use crate::store::Store;
 use crate::swim::Swim;
 use crate::sync::push::Neighbours;
-use crate::sync::rounds::{Candidates, Rounds};
+use crate::sync::rounds::{Candidates, CaughtUp, Rounds};
 use crate::sync::session::Step;
 use crate::sync::{SyncReply, SyncRequest, answer, message};
 use crate::trust::Passport;
@@ -194,8 +194,8 @@ impl Replica {
         self.state.clone()
     }
 
-    /// The members whose knowledge this node has once had, all of it.
-    pub fn caught_up(&self) -> &BTreeSet<NodeId> {
+    /// When each member was last asked whose knowledge this node then got, all of it.
+    pub(crate) fn caught_up(&self) -> &CaughtUp {
         self.rounds.caught_up()
     }
 

@@ -1,6 +1,6 @@
 //! Asking owners for part of what they have.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::error::Chain;
 use desired::addresses::{Rings, Space, label, to_holder, to_node};
@@ -17,7 +17,7 @@ use super::{AddressError, Allocator, deeds, reclaim};
 impl Allocator {
     /// Gets space in a ring, or what of `want` others have, from the owner with most, or else the next. `here` says why this
     /// node's own space did not do in the state that it was `seen` in. What others gave unasked comes first, also if it has come since: they
-    /// would not give it again.
+    /// would not give it again. `Ok` says that it is worth choosing again.
     pub(super) async fn ask(
         &self,
         seen: &ClusterState,
@@ -36,8 +36,9 @@ impl Allocator {
         }
         let space = Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
         let before = self.owned(&space, want);
-        let mut silent = Vec::new();
-        for (owner, free) in self.candidates(&state, &space, want) {
+        let (mut silent, mut refusers) = (Vec::new(), Vec::new());
+        let asked = self.candidates(&state, &space, want);
+        for (owner, free) in asked.iter().copied() {
             match self.ask_one(&state, &space, want, owner).await? {
                 Answer::Deeds(sent) => {
                     self.keep(&sent).await?;
@@ -50,17 +51,37 @@ impl Allocator {
                         return Ok(());
                     }
                 }
-                Answer::Nothing => {}
+                Answer::Nothing => refusers.push(owner),
                 Answer::Silence(reason) => {
                     let name = state.node_name(owner);
                     silent.push(format!("{name}, which has {} free, {reason}", amount(free)));
                 }
             }
         }
+        // Who has nothing where this view shows something may have just given it to another, who is asked next.
+        self.hear_out(&refusers).await;
+        let now = self.state();
+        let others = Rings::new(&now).space(ring).map(|space| self.candidates(&now, &space, want));
+        let is_new = |(owner, _): &(NodeId, u128)| asked.iter().all(|(one, _)| one != owner);
+        if others.iter().flatten().any(is_new) {
+            return Ok(());
+        }
         if silent.is_empty() {
             return Err(self.full(ring, here));
         }
         Err(AddressError::Unreachable { what: what(&state, &space), owners: silent.join("; ") })
+    }
+
+    /// Waits a while until all is known here that these nodes know now.
+    async fn hear_out(&self, nodes: &[NodeId]) {
+        let since = Instant::now();
+        let heard = async {
+            for node in nodes {
+                self.gossip.caught_up_with(*node, since).await;
+            }
+        };
+        // either way what is known then decides
+        drop(timeout(PATIENCE, heard).await);
     }
 
     /// Copies deeds that others sent into this node's own log, if their signatures hold.

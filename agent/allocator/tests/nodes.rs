@@ -357,6 +357,21 @@ async fn a_wanted_address_comes_from_its_owner_and_a_used_one_does_not() {
 }
 
 #[tokio::test]
+async fn what_an_owner_has_just_given_to_another_is_asked_from_that_one() {
+    let [owner, _, other, asker] = cluster().await;
+    let app = owner.network("app", "10.0.0.0/24").await;
+    asker.sees("the network", |state| state.networks.contains_key(&app)).await;
+    // The deed is still on its way when the asker looks whom to ask.
+    for index in 2..10 {
+        let ring = RingId::Addresses4(app);
+        let request = SpaceRequest { ring, want: Some((index, index)), known: vec![] };
+        owner.addresses.answer(other.id(), &request).await.expect("free");
+        let wanted = Ipv4Addr::new(10, 0, 0, index as u8);
+        assert_eq!(asker.attach(app, &[wanted.into()]).await.expect("nobody uses it"), wanted);
+    }
+}
+
+#[tokio::test]
 async fn services_and_endpoints_never_get_the_same_address() {
     let nodes = cluster().await;
     let app = nodes[0].network("app", "10.0.0.0/29").await;

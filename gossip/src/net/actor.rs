@@ -6,7 +6,7 @@
 mod pace;
 mod writing;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,6 +36,7 @@ use crate::record::Record;
 use crate::replica::{OwnLog, Replica, ReplicaEvent, Transmit, What};
 use crate::sealed::{Opened, Sealer};
 use crate::state::ClusterState;
+use crate::sync::rounds::CaughtUp;
 use crate::trust::TokenOffer;
 
 /// Why gossip ended without having been asked to.
@@ -75,7 +76,7 @@ pub(super) struct Published {
     pub(super) members: watch::Sender<Arc<Members>>,
     pub(super) removed: watch::Sender<Option<String>>,
     pub(super) own_log: watch::Sender<OwnLog>,
-    pub(super) caught_up: watch::Sender<BTreeSet<NodeId>>,
+    pub(super) caught_up: watch::Sender<CaughtUp>,
 }
 
 /// What comes to the actor.
@@ -269,7 +270,7 @@ impl Actor {
             } else {
                 self.follow_own_log();
                 let known = self.replica.caught_up();
-                if known.len() != self.published.caught_up.borrow().len() && !self.pace.stale {
+                if !Arc::ptr_eq(known, &self.published.caught_up.borrow()) && !self.pace.stale {
                     self.published.caught_up.send_replace(known.clone());
                 }
                 return;

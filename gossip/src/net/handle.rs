@@ -1,9 +1,8 @@
 //! What the agent holds of a running gossip.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -23,6 +22,7 @@ use crate::members::Members;
 use crate::record::Draft;
 use crate::replica::{OwnLog, RecoverError};
 use crate::state::ClusterState;
+use crate::sync::rounds::CaughtUp;
 use crate::trust::JoinCode;
 
 /// The way to a running gossip. Cheap to clone.
@@ -35,7 +35,7 @@ pub struct Handle {
     pub(super) members: watch::Receiver<Arc<Members>>,
     pub(super) removed: watch::Receiver<Option<String>>,
     pub(super) own_log: watch::Receiver<OwnLog>,
-    pub(super) caught_up: watch::Receiver<BTreeSet<NodeId>>,
+    pub(super) caught_up: watch::Receiver<CaughtUp>,
     pub(super) peers: Peers,
     pub(super) admissions: Admissions,
 }
@@ -71,13 +71,13 @@ impl Handle {
         self.own_log.clone()
     }
 
-    /// Returns once the state has shown all that `node` knew when it was asked; never, if it does not answer.
-    pub async fn caught_up_with(&self, node: NodeId) {
+    /// Returns once the state has shown all that `node` knew at some moment `since`; never, if it does not answer.
+    pub async fn caught_up_with(&self, node: NodeId, since: Instant) {
         let mut caught_up = self.caught_up.clone();
         loop {
             self.sync_now(node).await;
             // Ends with gossip too, which says why. A question may be lost.
-            let known = caught_up.wait_for(|known| known.contains(&node));
+            let known = caught_up.wait_for(|known| known.get(&node).is_some_and(|at| *at >= since));
             if tokio::time::timeout(ASK_AGAIN, known).await.is_ok() {
                 return;
             }

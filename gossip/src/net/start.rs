@@ -1,6 +1,5 @@
 //! Starting a member.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -136,7 +135,7 @@ pub async fn start(
     let (members_tx, members) = watch::channel(replica.members());
     let (removed_tx, removed) = watch::channel(removed_by(&state.borrow(), node));
     let (own_log_tx, own_log) = watch::channel(replica.own_log());
-    let (caught_up_tx, caught_up) = watch::channel(BTreeSet::new());
+    let (caught_up_tx, caught_up) = watch::channel(Arc::default());
     let admissions = Admissions::new(cluster, key, config.name, passport.clone(), commands.clone());
     let hello = MemberHello { passport, seal: seal.public(), session: sealer.session() };
     let peers = Peers::new(PeersConfig {

@@ -1,6 +1,7 @@
 //! When anti-entropy runs, and with whom.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
@@ -30,9 +31,11 @@ pub(crate) struct Rounds {
     avoid: BTreeMap<NodeId, Instant>,
     /// This node, while it asks what others have of its own log.
     own: Option<NodeId>,
-    /// The peers of which everything was fetched once that they held.
-    caught_up: BTreeSet<NodeId>,
+    caught_up: CaughtUp,
 }
+
+/// For each peer, the last moment of which everything is here that it held then. A change makes another one of it while somebody holds the old.
+pub(crate) type CaughtUp = Arc<BTreeMap<NodeId, Instant>>;
 
 /// Whom to compare with.
 pub(crate) struct Candidates {
@@ -57,12 +60,11 @@ impl Rounds {
             faults: BTreeMap::new(),
             avoid: BTreeMap::new(),
             own: None,
-            caught_up: BTreeSet::new(),
+            caught_up: CaughtUp::default(),
         }
     }
 
-    /// The peers of which everything was fetched once that they held when they were asked.
-    pub(crate) fn caught_up(&self) -> &BTreeSet<NodeId> {
+    pub(crate) fn caught_up(&self) -> &CaughtUp {
         &self.caught_up
     }
 
@@ -159,6 +161,7 @@ impl Rounds {
         };
         let digest = compares(&reply).then(|| message::digest(store));
         let is_answer = reply != SyncReply::Unavailable;
+        let began = session.began;
         let step = session.handle(now, store, &mut self.resume, reply);
         if let (Some(equal), Some(digest)) = (step.equal, digest) {
             self.compared.insert(from, (digest, equal));
@@ -170,7 +173,7 @@ impl Rounds {
             Some(_) => drop(self.open.insert(from, now)),
             None => {
                 if is_answer && step.faulty.is_none() {
-                    self.caught_up.insert(from);
+                    Arc::make_mut(&mut self.caught_up).insert(from, began);
                 }
                 self.end(now);
             }
