@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use desired::addresses::{Rings, is_relied_on, to_holder};
+use desired::addresses::{ReliedOn, Rings, to_holder};
 use gossip::{ClusterState, DeedBody, Hash, NodeId, NodeKey, RingId, SignedDeed};
 use ipam::Piece;
 
@@ -119,10 +119,11 @@ pub(super) fn provable(state: &ClusterState, node: NodeId, sent: &[SignedDeed]) 
         let removed = || state.removed.get(&id).and_then(|removed| removed.key);
         state.nodes.get(&id).map(|node| node.key).or_else(removed)
     };
+    let relied_on = ReliedOn::new(state);
     let good = |id: &Hash, deed: &SignedDeed| {
         let known = state.deeds.get(id);
         let is_late = state.removed.contains_key(&deed.deed.from)
-            && known.is_none_or(|known| !is_relied_on(state, known));
+            && known.is_none_or(|known| !relied_on.counts(id, known));
         let signed = || key_of(deed.deed.from).is_some_and(|key| deed.verify(&key));
         let is_copied = known.is_some_and(|known| known.logs.contains(&node));
         wanted.contains(id) && !is_copied && !is_late && signed()

@@ -13,7 +13,8 @@
 //! - The heir is the manager with the lowest id. Two may take themselves for it, while one has not heard of the other; each lacks the
 //!   promise of the other then. Whoever promises to another takes nothing for itself afterwards, and what it took before stands in its
 //!   log, which the other holds.
-//! - What is reclaimed prevails over whatever else the removed key has signed, or signs yet; and the deeds by which that key had it count for good.
+//! - What is reclaimed prevails over whatever else the removed key has signed, or signs yet; and the deeds by which that key had it count for good
+//!   ([`ReliedOn`](desired::addresses::ReliedOn)).
 //!
 //! All this takes for granted what `node rm` asserts: the machine is off or wiped, and so is each that only removed nodes had heard
 //! of. Virtual addresses stay with the removed node that gave them while their services state them.
@@ -169,7 +170,7 @@ const AGAIN: Duration = Duration::from_secs(60);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use desired::addresses::claim_states;
+    use desired::addresses::{claim_states, vips_on};
     use desired::testing::Cluster;
 
     fn all_promise(cluster: &mut Cluster) {
@@ -269,6 +270,29 @@ mod tests {
             assert!(claim_states(&cluster.state)[&runs].counts(), "without {earlier}");
             let again = left(&cluster.state, heir);
             assert!(again.iter().all(|deed| deed.last < 224), "{again:?}");
+        }
+    }
+
+    #[test]
+    fn a_service_keeps_its_address_when_all_are_removed_who_had_it() {
+        let mut cluster = Cluster::new(5);
+        let app = cluster.network(2, "app", "10.0.0.0/24,fd00::/64");
+        for ring in [RingId::Addresses4(app), RingId::Addresses6(app)] {
+            let first = cluster.deed_of(ring, 2, 3, (9, 9), None);
+            cluster.deed_of(ring, 3, 4, (9, 9), Some(first));
+        }
+        cluster.service(4, app, "web", "10.0.0.9,fd00::9");
+        for n in [4, 3, 2] {
+            cluster.remove(n);
+            take(&mut cluster);
+            let state = &cluster.state;
+            let vips = vips_on(state, &Rings::new(state), &state.networks[&app]);
+            assert_eq!(vips.values().filter(|vip| vip.counts()).count(), 2, "{n}: {vips:?}");
+        }
+        cluster.state.services.clear();
+        let heir = take(&mut cluster);
+        for space in Rings::new(&cluster.state).of_network(&cluster.state.networks[&app]) {
+            assert_eq!(space.owner(9), Some(heir), "the service has ended");
         }
     }
 

@@ -2,15 +2,17 @@
 
 mod claims;
 mod plan;
+mod relied;
 mod rings;
 mod stated;
 mod vips;
 
 pub use claims::{ClaimState, User, claim_state, claim_states, claim_states_of, with_prefix};
 pub use plan::{gateway, purpose};
+pub use relied::ReliedOn;
 pub use rings::{
-    MANAGER_RINGS, RECLAIMED, Rings, Space, ULA_PREFIX, address_of, families, is_relied_on, label,
-    to_holder, to_node,
+    MANAGER_RINGS, RECLAIMED, Rings, Space, ULA_PREFIX, address_of, families, label, to_holder,
+    to_node,
 };
 pub use stated::{stated_vips, vip_label};
 pub use vips::{vip_user, vips_on};

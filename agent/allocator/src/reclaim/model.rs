@@ -1,11 +1,12 @@
 //! Nodes that hear of each other's records in any order, die, are cut apart, removed and let in, while they give addresses to each other:
-//! no address may have two holders. Each seed is another story; `OVERLAYD_SEEDS=10000` tells more of them.
+//! no address may have two holders, and who uses one does not lose it. Each seed is another story; `OVERLAYD_SEEDS=10000` tells more of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use desired::addresses::{Rings, to_holder};
+use desired::addresses::{Rings, to_holder, vips_on};
 use desired::testing::Cluster;
+use gossip::service::Service;
 use gossip::{
     ClusterState, Deed, DeedBody, Endpoint, EndpointId, NetworkId, NodeId, ReclaimPromise,
     RemovedNode, RingId, Role, SignedDeed,
@@ -31,6 +32,8 @@ enum Entry {
     Promise(ReclaimPromise),
     Deeds(Vec<SignedDeed>),
     Uses(BTreeSet<u128>),
+    /// The one service, with this virtual address.
+    Service(u128),
     Reclaimed(Vec<DeedBody>),
 }
 
@@ -39,6 +42,9 @@ struct World {
     cluster: Cluster,
     app: NetworkId,
     endpoint: Endpoint,
+    service: Service,
+    /// Its address once it is made, and who gave that.
+    vip: Option<(u128, usize)>,
     logs: Vec<Vec<Entry>>,
     known: Vec<BTreeMap<usize, usize>>,
     alive: BTreeSet<usize>,
@@ -57,12 +63,28 @@ impl World {
         let app = cluster.network(0, "app", "10.0.0.0/29");
         let id = cluster.endpoint(0, app, "any", "10.0.0.2");
         let endpoint = cluster.state.endpoints.remove(&id).expect("just made");
+        let id = cluster.service(0, app, "web", "10.0.0.2");
+        let service = cluster.state.services.remove(&id).expect("just made");
         let known = (0..NODES).map(|_| BTreeMap::new()).collect();
         let (logs, uses) = (vec![Vec::new(); NODES], vec![BTreeSet::new(); NODES]);
         let (alive, side) = ((0..FIRST).collect(), vec![false; NODES]);
         let random = (seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let sent = Vec::new();
-        Self { cluster, app, endpoint, logs, known, alive, side, uses, sent, random, waits }
+        let (sent, vip) = (Vec::new(), None);
+        Self {
+            cluster,
+            app,
+            endpoint,
+            service,
+            vip,
+            logs,
+            known,
+            alive,
+            side,
+            uses,
+            sent,
+            random,
+            waits,
+        }
     }
 
     /// Below `end`; xorshift64*.
@@ -116,6 +138,12 @@ impl World {
                     }
                 }
                 Entry::Uses(indices) => _ = uses.insert(log, indices),
+                Entry::Service(index) => {
+                    let (mut service, vip) = (self.service.clone(), [10, 0, 0, *index as u8]);
+                    service.body.networks.values_mut().for_each(|on| on.vip4 = Some(vip.into()));
+                    (service.vips[0].address, service.vips[0].at.1) = (vip.into(), self.id(log));
+                    state.services.insert(service.id, service);
+                }
                 Entry::Reclaimed(deeds) => {
                     reclaimed.extend(deeds.iter().map(|deed| (Some(log), deed.clone())));
                 }
@@ -162,7 +190,9 @@ impl World {
                 (index, Piece { span: ipam::Span::one(index), parent: segment.tip })
             })
         });
-        indices.filter(|(index, _)| !space.reserved.contains(index)).collect()
+        let is_free =
+            |index: &u128| !space.reserved.contains(index) && self.vip != Some((*index, n));
+        indices.filter(|(index, _)| is_free(index)).collect()
     }
 
     fn append(&mut self, n: usize, entry: Entry) {
@@ -282,6 +312,58 @@ impl World {
         removed.collect()
     }
 
+    /// An endpoint starts or ends on `a`.
+    fn start_or_end(&mut self, a: usize) {
+        let free: Vec<_> = self.holds(a, &self.view(a)).into_keys().collect();
+        match self.pick(&free).filter(|_| self.draw(3) > 0) {
+            Some(index) => _ = self.uses[a].insert(index),
+            None => _ = self.uses[a].pop_first(),
+        }
+        self.append(a, Entry::Uses(self.uses[a].clone()));
+    }
+
+    fn admit(&mut self, a: usize) {
+        let is_new = |n: &usize| self.known[*n].is_empty() && !self.alive.contains(n);
+        let Some(node) = (FIRST..NODES).find(is_new) else { return };
+        let manager = self.draw(2) == 0;
+        self.append(a, Entry::Admit { node, manager });
+        self.alive.insert(node);
+        (self.known[node], self.side[node]) = (self.known[a].clone(), self.side[a]);
+        self.react(node);
+    }
+
+    /// Hosts are replaced one by one, while all hear each other: addresses outlive long lines of owners, which is rare among cuts.
+    fn turn_over(&mut self) {
+        let alive: Vec<_> = self.alive.iter().copied().collect();
+        let (Some(a), Some(b)) = (self.pick(&alive), self.pick(&alive)) else { return };
+        let state = self.view(a);
+        match self.draw(20) {
+            0..12 if a != b => self.give(a, b),
+            12..14 => self.start_or_end(a),
+            14 if self.vip.is_none() && state.is_manager(self.id(a)) => {
+                let mut free = self.holds(a, &state).into_keys();
+                let Some(index) = free.find(|index| !self.uses[a].contains(index)) else { return };
+                self.vip = Some((index, a));
+                self.append(a, Entry::Service(index));
+            }
+            15.. if a != b && state.is_manager(self.id(a)) => {
+                self.admit(a);
+                self.all_hear_through(a);
+                self.alive.remove(&b);
+                self.remove(a);
+                // of the removal, of the promises, and of what the heir takes
+                (0..3).for_each(|_| self.all_hear_through(a));
+            }
+            _ => {}
+        }
+    }
+
+    fn all_hear_through(&mut self, a: usize) {
+        let others: Vec<_> = self.alive.iter().copied().filter(|n| *n != a).collect();
+        others.iter().for_each(|n| self.tell(*n, a, true));
+        others.iter().for_each(|n| self.tell(a, *n, true));
+    }
+
     fn step(&mut self) {
         let alive: Vec<_> = self.alive.iter().copied().collect();
         let (Some(a), Some(b)) = (self.pick(&alive), self.pick(&alive)) else { return };
@@ -297,24 +379,9 @@ impl World {
                 let at = self.draw(self.sent.len());
                 self.arrive(at);
             }
-            74..79 => {
-                let free: Vec<_> = self.holds(a, &self.view(a)).into_keys().collect();
-                match self.pick(&free).filter(|_| self.draw(3) > 0) {
-                    Some(index) => _ = self.uses[a].insert(index),
-                    None => _ = self.uses[a].pop_first(),
-                }
-                self.append(a, Entry::Uses(self.uses[a].clone()));
-            }
+            74..79 => self.start_or_end(a),
             79..84 if alive.len() > 2 => _ = self.alive.remove(&a),
-            84..88 if self.view(a).is_manager(self.id(a)) => {
-                let is_new = |n: &usize| self.known[*n].is_empty() && !self.alive.contains(n);
-                let Some(node) = (FIRST..NODES).find(is_new) else { return };
-                let manager = self.draw(2) == 0;
-                self.append(a, Entry::Admit { node, manager });
-                self.alive.insert(node);
-                (self.known[node], self.side[node]) = (self.known[a].clone(), self.side[a]);
-                self.react(node);
-            }
+            84..88 if self.view(a).is_manager(self.id(a)) => self.admit(a),
             88.. if self.view(a).is_manager(self.id(a)) => self.remove(a),
             _ => {}
         }
@@ -332,6 +399,19 @@ impl World {
             }
         }
         None
+    }
+
+    /// Something that is used and does not count for its user: an endpoint's address on its node, or the service's for who knows of it.
+    fn lost(&self) -> Option<String> {
+        let removed = self.removed();
+        self.alive.difference(&removed).find_map(|n| {
+            let state = self.view(*n);
+            let held = self.holds(*n, &state);
+            let own = self.uses[*n].iter().find(|index| !held.contains_key(index));
+            let vips = vips_on(&state, &Rings::new(&state), &state.networks[&self.app]);
+            let vip = vips.values().find(|vip| !vip.counts());
+            (own.is_some() || vip.is_some()).then(|| format!("on node {n}: {own:?}, {vip:?}"))
+        })
     }
 
     /// All who live meet; returns how many addresses removed nodes hold then, if nobody is missing.
@@ -364,6 +444,7 @@ fn tell_stories(waits: bool, seeds: u64) -> (usize, Vec<usize>) {
         let mut world = World::new(seed, waits);
         let held = (0..STEPS).find_map(|_| {
             world.step();
+            assert_eq!(world.lost().filter(|_| waits), None, "seed {seed}");
             world.held_twice()
         });
         left.extend(world.ends());
@@ -380,10 +461,28 @@ fn tell_stories(waits: bool, seeds: u64) -> (usize, Vec<usize>) {
     (twice, left)
 }
 
+fn seeds() -> u64 {
+    std::env::var("OVERLAYD_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(60)
+}
+
+#[test]
+fn who_uses_an_address_keeps_it_while_one_host_after_the_other_is_replaced() {
+    for seed in 0..seeds() {
+        let mut world = World::new(seed, true);
+        while world.alive.len() > 1 {
+            let before = world.alive.clone();
+            world.turn_over();
+            if world.alive != before {
+                assert_eq!((world.held_twice(), world.lost()), (None, None), "seed {seed}");
+            }
+        }
+        assert_eq!(world.ends(), Some(0), "seed {seed}");
+    }
+}
+
 #[test]
 fn no_address_has_two_holders_and_none_stays_with_the_removed() {
-    let seeds = std::env::var("OVERLAYD_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    let (_, left) = tell_stories(true, seeds.unwrap_or(60));
+    let (_, left) = tell_stories(true, seeds());
     assert!(left.len() > 10, "too few clusters were whole in the end: {}", left.len());
     assert_eq!(left.iter().sum::<usize>(), 0, "{left:?}");
 }

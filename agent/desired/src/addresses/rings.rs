@@ -8,6 +8,7 @@ use ipam::{Deed, DeedId, History, Holder, Ring, Span, Stock, subnet};
 use ipnet::IpNet;
 
 use super::plan;
+use super::relied::ReliedOn;
 use super::stated::stated_vips;
 
 /// The rings of one view.
@@ -47,10 +48,9 @@ impl<'a> Rings<'a> {
 
     fn of(state: &'a ClusterState, counts: impl Fn(&gossip::Deed) -> bool) -> Self {
         let mut deeds: BTreeMap<RingId, Vec<Deed>> = BTreeMap::new();
-        let behind = behind_reclaimed(state);
-        let signed = state.deeds.iter().filter(|(id, deed)| {
-            counts(deed) && (is_relied_on(state, deed) || behind.contains(*id))
-        });
+        let relied_on = ReliedOn::new(state);
+        let signed =
+            state.deeds.iter().filter(|(id, deed)| counts(deed) && relied_on.counts(id, deed));
         let signed = signed.map(|(id, known)| {
             let deed = &known.signed.deed;
             (id, deed, deed.epoch.max(RECLAIMED + 1))
@@ -181,25 +181,6 @@ impl Space {
         let (ring, reserved, range) = (&self.ring, &self.kept, self.range);
         Stock { ring, holder, used, reserved, range, history, now_ms }
     }
-}
-
-/// Whether a deed counts: that of a removed donor does if a member has copied it, for itself or as an ancestor.
-pub fn is_relied_on(state: &ClusterState, deed: &gossip::Deed) -> bool {
-    !state.removed.contains_key(&deed.signed.deed.from)
-        || deed.logs.iter().any(|log| state.nodes.contains_key(log))
-}
-
-/// The deeds by which removed nodes had what was taken back from them. They count whoever has a copy: when the last of those is removed, the addresses must
-/// not fall back to an earlier owner, to be taken back once more from under who uses them.
-fn behind_reclaimed(state: &ClusterState) -> BTreeSet<Hash> {
-    let mut found = BTreeSet::new();
-    for reclaimed in state.reclaimed.values() {
-        let mut next = reclaimed.parent;
-        while let Some(id) = next.filter(|id| found.insert(*id)) {
-            next = state.deeds.get(&id).and_then(|deed| deed.signed.deed.parent);
-        }
-    }
-    found
 }
 
 /// The address rings of a network with their subnets, IPv4 first.
