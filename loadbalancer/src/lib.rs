@@ -1,14 +1,14 @@
 //! Services as nft rules: virtual addresses, shares, affinity, published ports, the routing mesh.
 //!
-//! A [`Service`] has backends; [`slots`] deals them the slots of its flows' hash; [`sandbox()`] with [`inside()`], [`network()`] with
-//! [`bridge()`], and [`host()`] give the parts of the tables that carry it in each namespace, as [`Rules`]: rules that stay while services come and go, and
+//! A [`Service`] has backends; [`slots`] deals them the slots of its flows' hash; [`sandbox()`] with [`virtual_addresses`] and
+//! [`published_ports`], [`network()`] with [`bridge()`], and [`host()`] give the parts of the tables that carry it in each namespace, as [`Rules`]: rules that stay while services come and go, and
 //! elements that follow them. A connection costs one lookup per map, however many services there are. Names begin with `vip_`, `mesh_` or `leg_`, so that
 //! others' rules fit beside.
 //!
 //! Who is healthy and reachable is the caller's to say, and loading what this gives as well.
 //!
 //! ```
-//! use loadbalancer::{Affinity, Backend, EndpointMode, Inside, Service, inside, sandbox};
+//! use loadbalancer::{Affinity, Backend, EndpointMode, Service, sandbox, virtual_addresses};
 //! use std::net::Ipv4Addr;
 //!
 //! let backend = |last| Backend {
@@ -22,7 +22,7 @@
 //!     backends: [("a".into(), backend(11)), ("b".into(), backend(12))].into(),
 //!     ports: Vec::new(),
 //! };
-//! let elements = inside(&Inside { services: vec![&web], ..Inside::default() });
+//! let elements = virtual_addresses(&web);
 //! assert_eq!(nft::texts(&elements["vip_pick4"]), ["10.0.1.100 : goto vip_flow_16"]);
 //! assert_eq!(elements["vip_slot4"].len(), 16);
 //! assert!(sandbox(&[]).ruleset.sets.contains_key("vip_slot4"));
@@ -47,7 +47,7 @@ pub use network::{
 };
 pub use nft::{Elements, Rules};
 pub use publish::Node;
-pub use sandbox::{Inside, Interface, inside, sandbox};
+pub use sandbox::{Interface, published_ports, sandbox};
 pub use service::{
     Affinity, Backend, EndpointMode, Protocol, PublishMode, Published, Service, SourceIp,
 };

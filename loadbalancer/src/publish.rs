@@ -80,7 +80,7 @@ pub(crate) fn translate_here<'a>(
     }
 }
 
-/// Slots that were dealt already: a service has them in common for its virtual addresses and all its ports.
+/// Slots that were dealt already: a service has them in common for all its ports.
 #[derive(Default)]
 pub(crate) struct Deals<'a>(BTreeMap<(&'a str, Ip, bool), Dealt>);
 

@@ -1,7 +1,8 @@
 //! The table in a sandbox: its own connections to virtual addresses and to published ports go to backends straight away, and answers of a
 //! sandbox on several networks leave by the one they came from.
 //!
-//! What a network brings is the same in every sandbox on it: [`inside`] makes its elements once, for the maps and sets of [`sandbox`].
+//! What a network brings is the same in every sandbox on it: [`virtual_addresses`](crate::virtual_addresses) and [`published_ports`] make its
+//! elements once, for the maps and sets of [`sandbox`].
 
 use ipnet::IpNet;
 use nft::{Elements, Rules, add_element, element};
@@ -10,17 +11,6 @@ use crate::count;
 use crate::publish::{self, Deals, Node, Place};
 use crate::service::{Ip, Published, Service};
 use crate::vip;
-
-/// What a network brings into the tables of the sandboxes on it.
-#[derive(Clone, Debug, Default)]
-pub struct Inside<'a> {
-    /// Its services. Their own ports do not matter here.
-    pub services: Vec<&'a Service>,
-    /// Ports that are published through it, wherever. Of two under one key the first stands.
-    pub ports: Vec<(&'a Service, Published)>,
-    /// Addresses of nodes, on which ports are published.
-    pub nodes: &'a [Node],
-}
 
 /// An interface of a sandbox on several networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,19 +64,16 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
     table
 }
 
-/// The elements that a network brings into the table of each sandbox on it: virtual addresses, and published ports, which its backends would
-/// answer directly, past the node that was asked.
-pub fn inside(inside: &Inside<'_>) -> Elements {
+/// The elements of the `ports` that are published through a network, on any of `nodes`, for the table of each sandbox on it: its backends would
+/// answer it directly, past the node that was asked. Of two ports under one key the first stands.
+pub fn published_ports(ports: &[(&Service, Published)], nodes: &[Node]) -> Elements {
     let mut elements = Elements::new();
     let mut deals = Deals::default();
-    for service in &inside.services {
-        vip::fill(&mut elements, &mut deals, service);
+    for (service, port) in ports {
+        publish::translate_here(&mut elements, &mut deals, service, port, nodes);
     }
-    for (service, port) in &inside.ports {
-        publish::translate_here(&mut elements, &mut deals, service, port, inside.nodes);
-    }
-    if !inside.ports.is_empty() {
-        for node in inside.nodes {
+    if !ports.is_empty() {
+        for node in nodes {
             let set = format!("mesh_nodes{}", Ip::of(node.address).digit());
             add_element(&mut elements, set, element![node.address]);
         }

@@ -3,7 +3,7 @@
 use nft::{Elements, Rules, add_element, element};
 
 use crate::pick::{SLOT, pick_chains};
-use crate::publish::{Deals, Picked};
+use crate::publish::Picked;
 use crate::service::{EndpointMode, Ip, Service};
 
 /// Sets and maps of a table, and the chains that translate what their verdicts lead there: `ip daddr vmap @vip_pick4`.
@@ -37,17 +37,12 @@ pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
 /// The addresses of a service and where each leads, as elements: the same in the table of its network and of every sandbox there.
 pub fn virtual_addresses(service: &Service) -> Elements {
     let mut elements = Elements::new();
-    fill(&mut elements, &mut Deals::default(), service);
-    elements
-}
-
-/// Adds those.
-pub(crate) fn fill<'a>(elements: &mut Elements, deals: &mut Deals<'a>, service: &'a Service) {
-    let EndpointMode::Vip(vips) = &service.mode else { return };
+    let EndpointMode::Vip(vips) = &service.mode else { return elements };
     for vip in vips {
         let ip = Ip::of(*vip);
-        add_element(elements, format!("vip_all{}", ip.digit()), element![*vip]);
-        let dealt = deals.among_all(service, ip);
-        Picked { service, target: None, ip }.fill(elements, "vip", &[(*vip).into()], dealt);
+        add_element(&mut elements, format!("vip_all{}", ip.digit()), element![*vip]);
+        let dealt = service.deal(ip, |_, _| true);
+        Picked { service, target: None, ip }.fill(&mut elements, "vip", &[(*vip).into()], &dealt);
     }
+    elements
 }

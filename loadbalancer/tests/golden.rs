@@ -4,10 +4,10 @@ mod common;
 
 use std::collections::BTreeSet;
 
-use common::{backend, ports, service};
+use common::{backend, brought, service};
 use loadbalancer::{
-    Affinity, Backend, Host, HostNetwork, Inside, Interface, MacAddr, Network, Node, Protocol,
-    PublishMode, Published, Service, SourceIp, bridge, host, inside, network, sandbox,
+    Affinity, Backend, Host, HostNetwork, Interface, MacAddr, Network, Node, Protocol, PublishMode,
+    Published, Service, SourceIp, bridge, host, network, sandbox,
 };
 
 fn published(port: u16, mode: PublishMode, host_ip: Option<&str>, source: SourceIp) -> Published {
@@ -55,11 +55,8 @@ fn table_of_a_sandbox() {
         leg("eth0", 1, true, ["10.0.2.8/24", "fd02::8/64"]),
         leg("eth1", 2, false, ["10.0.1.8/24", "fd01::8/64"]),
     ]);
-    table.elements.extend(inside(&Inside {
-        services: services.iter().collect(),
-        ports: ports(&services),
-        nodes: &[node("192.0.2.1", &["b1"]), node("192.0.2.2", &["b2", "b3"])],
-    }));
+    let nodes = [node("192.0.2.1", &["b1"]), node("192.0.2.2", &["b2", "b3"])];
+    table.elements.extend(brought(&services, &nodes));
     insta::assert_snapshot!(script("inet", &table));
 }
 
@@ -105,8 +102,7 @@ fn table_of_the_host() {
 #[test]
 fn rules_do_not_depend_on_services() {
     let all = services();
-    let elements =
-        inside(&Inside { services: all.iter().collect(), ports: ports(&all), ..Inside::default() });
+    let elements = brought(&all, &[]);
     let declared = sandbox(&[]).ruleset.sets;
     assert!(elements.len() > 8 && elements.keys().all(|set| declared.contains_key(set)));
     let (some, none) = (network(&mesh(&all)), network(&mesh(&[])));

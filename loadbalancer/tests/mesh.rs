@@ -5,10 +5,10 @@ mod common;
 use std::collections::BTreeMap;
 
 use common::mesh::{Mesh, inner, mesh};
-use common::{backend, ports, service, table_of};
+use common::{backend, service, table_of};
 use loadbalancer::{
-    Backend, Counted, EndpointMode, Inside, Interface, Protocol, PublishMode, Published, Service,
-    SourceIp, sandbox,
+    Backend, Counted, EndpointMode, Interface, Protocol, PublishMode, Published, Service, SourceIp,
+    sandbox,
 };
 
 /// Published under both protocols.
@@ -86,8 +86,7 @@ fn every_client_reaches_every_backend_and_is_seen_as_itself() {
         assert_answers(&mesh, "c1", port, server, &seen);
     }
     let services = mesh.seen_by("A");
-    let (services, ports) = (services.iter().collect(), ports(&services));
-    mesh.lab.load("c1", &table_of(&Inside { services, ports, nodes: &mesh.nodes() }));
+    mesh.lab.load("c1", &table_of(&services, &mesh.nodes()));
     for (server, port) in [("E", 8080), ("F", 8081)] {
         let mut seen: Vec<(&str, &str)> = nodes.map(|node| (node, "10.0.1.5")).into();
         seen.extend(nodes6.map(|node| (node, "fd01::5")));

@@ -5,10 +5,10 @@ mod common;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use common::{Lab, backend, lab, ports, service, table_of};
+use common::{Lab, backend, lab, service, table_of};
 use loadbalancer::{
-    Affinity, Backend, Counted, EndpointMode, Inside, Node, Protocol, PublishMode, Published,
-    Rules, Service, SourceIp,
+    Affinity, Backend, Counted, EndpointMode, Node, Protocol, PublishMode, Published, Rules,
+    Service, SourceIp,
 };
 
 const LASTS: [(&str, u8); 4] = [("c", 5), ("b1", 11), ("b2", 12), ("b3", 13)];
@@ -41,7 +41,7 @@ fn web(vip: u8) -> Service {
 }
 
 fn of<'a>(services: impl IntoIterator<Item = &'a Service>) -> Rules {
-    table_of(&Inside { services: services.into_iter().collect(), ..Inside::default() })
+    table_of(services, &[])
 }
 
 /// Each within five standard deviations of its share; nobody else answers.
@@ -197,7 +197,7 @@ fn published_ports_of_the_own_network_are_translated_here() {
         node("192.0.2.3", &["b3"]),
         node("2001:db8::3", &["b3"]),
     ];
-    let table = table_of(&Inside { services: vec![&web], ports: ports([&web]), nodes: &nodes });
+    let table = table_of([&web], &nodes);
     // What is not translated leaves by this route, and ends there.
     lab.sh("c", "ip route add 192.0.2.0/24 dev eth0; ip -6 route add 2001:db8::/64 dev eth0");
     lab.load("c", &table);

@@ -80,7 +80,7 @@ pub struct Desired {
 #[derive(Debug, Default)]
 pub struct Memory {
     roster: Following,
-    dealt: tables::Dealt,
+    vips: tables::Vips,
     sandboxes: tables::Sandboxes,
     /// The sandboxes that are served names, and what that was taken from.
     served: (OrdSet<String>, OrdMap<String, Arc<SandboxView>>),
@@ -116,10 +116,10 @@ impl Memory {
         let balanced = services::balanced(inputs, &rings, &sites, &published, counts);
         let own = own::balanced(state, &published, counts);
         let others = state.nodes.keys().filter(|node| **node != local.id);
-        self.dealt.follow(&balanced);
+        self.vips.follow(&balanced);
         let mut rules =
-            self.sandboxes.tables(inputs, &sites, &roster.attached, &balanced, &self.dealt);
-        rules.extend(tables::mesh(state, local, &sites, &networks, &balanced, &self.dealt, &own));
+            self.sandboxes.tables(inputs, &sites, &roster.attached, &balanced, &self.vips);
+        rules.extend(tables::mesh(state, local, &sites, &networks, &balanced, &self.vips, &own));
         let tunnels = tunnels::tunnels(state, peers, local, &stations);
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
         let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));

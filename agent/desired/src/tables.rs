@@ -8,7 +8,7 @@ use std::sync::Arc;
 use gossip::{ClusterState, NetworkId, ServiceId};
 use imbl::OrdMap;
 use ipnet::IpNet;
-use loadbalancer::{Host, HostNetwork, Inside, Interface, Network, Service};
+use loadbalancer::{Host, HostNetwork, Interface, Network, Service};
 use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, uplink_name};
 use words::Diff;
 
@@ -43,9 +43,9 @@ type Brought = BTreeMap<NetworkId, Vec<Arc<Elements>>>;
 
 /// The elements of each service's virtual addresses, and what they were made of: to deal all slots anew takes longer than all else that a change does.
 #[derive(Debug, Default)]
-pub(super) struct Dealt(BTreeMap<NetworkId, BTreeMap<ServiceId, (Service, Arc<Elements>)>>);
+pub(super) struct Vips(BTreeMap<NetworkId, BTreeMap<ServiceId, (Service, Arc<Elements>)>>);
 
-impl Dealt {
+impl Vips {
     /// Deals anew for the services that have changed.
     pub(super) fn follow(&mut self, balanced: &Balanced) {
         let mut before = mem::take(&mut self.0);
@@ -73,9 +73,9 @@ impl Sandboxes {
         sites: &[Site<'_>],
         attached: &OrdMap<String, Attached>,
         balanced: &Balanced,
-        dealt: &Dealt,
+        vips: &Vips,
     ) -> Tables {
-        let brought = brought(inputs, sites, balanced, dealt);
+        let brought = brought(inputs, sites, balanced, vips);
         let changed: BTreeSet<_> = self.brought.changed(&brought).map(|(id, _)| *id).collect();
         let before = mem::replace(&mut self.attached, attached.clone());
         let mut due: Vec<_> =
@@ -104,19 +104,16 @@ impl Sandboxes {
     }
 }
 
-fn brought(inputs: &Inputs, sites: &[Site<'_>], balanced: &Balanced, dealt: &Dealt) -> Brought {
+fn brought(inputs: &Inputs, sites: &[Site<'_>], balanced: &Balanced, vips: &Vips) -> Brought {
     let within = Within::new(&inputs.state, &inputs.peers, &inputs.local);
     let (nodes, ports) = (within.nodes(), within.ports());
     let brings = |network: NetworkId| {
         let services = balanced.get(&network)?;
         let ports = ports.get(&network).into_iter().flatten();
-        let published = Inside {
-            services: Vec::new(),
-            ports: ports.filter_map(|(id, at)| Some((services.get(id)?, at.clone()))).collect(),
-            nodes: &nodes,
-        };
-        let mut parts = dealt.on(network);
-        parts.push(Arc::new(loadbalancer::inside(&published)));
+        let ports: Vec<_> =
+            ports.filter_map(|(id, at)| Some((services.get(id)?, at.clone()))).collect();
+        let mut parts = vips.on(network);
+        parts.push(Arc::new(loadbalancer::published_ports(&ports, &nodes)));
         Some((network, parts))
     };
     sites
@@ -143,7 +140,7 @@ pub(super) fn mesh(
     sites: &[Site<'_>],
     networks: &BTreeMap<u32, NetworkIntent>,
     balanced: &Balanced,
-    dealt: &Dealt,
+    vips: &Vips,
     own: &BTreeMap<NetworkId, Vec<Service>>,
 ) -> Tables {
     let mut tables = Tables::new();
@@ -164,7 +161,7 @@ pub(super) fn mesh(
         let both = [
             (
                 Family::Inet,
-                Rules { shared: dealt.on(site.network.id), ..loadbalancer::network(&network) },
+                Rules { shared: vips.on(site.network.id), ..loadbalancer::network(&network) },
             ),
             (Family::Bridge, loadbalancer::bridge(&network)),
         ];

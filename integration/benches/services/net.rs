@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use integration::{Lab, Namespace};
-use loadbalancer::{Affinity, Backend, EndpointMode, Inside, Service};
+use loadbalancer::{Affinity, Backend, EndpointMode, Service};
 use overlay::kernel::Kernel;
 use overlay::plan::{ElementsChange, Plan, Step};
 use overlay::{Family, NetnsKey, Rules, Shape, Table};
@@ -80,8 +80,11 @@ pub(crate) fn between(these: &[Service], those: &[Service]) -> Arc<ElementsChang
 
 /// The rules of a sandbox with these services.
 pub(crate) fn rules(services: &[Service]) -> Rules {
-    let inside = Inside { services: services.iter().collect(), ..Inside::default() };
-    Rules { elements: loadbalancer::inside(&inside), ..loadbalancer::sandbox(&[]) }
+    let mut rules = loadbalancer::sandbox(&[]);
+    for (set, elements) in services.iter().flat_map(loadbalancer::virtual_addresses) {
+        rules.elements.entry(set).or_default().extend(elements);
+    }
+    rules
 }
 
 /// Service number `n`, with these backends (last byte of the address, weight).

@@ -9,7 +9,7 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-use loadbalancer::{Affinity, Backend, EndpointMode, Inside, Published, Rules, Service};
+use loadbalancer::{Affinity, Backend, Elements, EndpointMode, Node, Rules, Service};
 use nft::{Family, Table, table_script};
 
 const SERVER: &str = include_str!("server.py");
@@ -23,17 +23,29 @@ fn written(table: &Rules) -> BTreeMap<String, BTreeSet<String>> {
     sets.map(|(set, of)| (set.clone(), of.iter().map(text).collect())).collect()
 }
 
-/// The table of a sandbox on one network.
-pub(crate) fn table_of(inside: &Inside<'_>) -> Rules {
-    Rules { elements: loadbalancer::inside(inside), ..loadbalancer::sandbox(&[]) }
+/// The table of a sandbox on the one network of these services, which publish their ports on these nodes.
+pub(crate) fn table_of<'a>(
+    services: impl IntoIterator<Item = &'a Service>,
+    nodes: &[Node],
+) -> Rules {
+    Rules { elements: brought(services, nodes), ..loadbalancer::sandbox(&[]) }
 }
 
-/// The ports of services, each where it says.
-pub(crate) fn ports<'a>(
+/// What that network brings.
+pub(crate) fn brought<'a>(
     services: impl IntoIterator<Item = &'a Service>,
-) -> Vec<(&'a Service, Published)> {
-    let own = |service: &'a Service| service.ports.iter().map(move |p| (service, p.clone()));
-    services.into_iter().flat_map(own).collect()
+    nodes: &[Node],
+) -> Elements {
+    let services: Vec<_> = services.into_iter().collect();
+    let own = |service: &&'a Service| {
+        service.ports.iter().map(|p| (*service, p.clone())).collect::<Vec<_>>()
+    };
+    let ports: Vec<_> = services.iter().flat_map(own).collect();
+    let mut all = loadbalancer::published_ports(&ports, nodes);
+    for (set, elements) in services.into_iter().flat_map(loadbalancer::virtual_addresses) {
+        all.entry(set).or_default().extend(elements);
+    }
+    all
 }
 
 pub(crate) struct Lab {
