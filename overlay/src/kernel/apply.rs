@@ -75,7 +75,7 @@ impl Kernel {
             Step::SetNeighbour { address, .. } => Some(*address),
             _ => None,
         });
-        self.remembered().saw(Some(standing));
+        self.remembered().saw(standing);
         close(mem::take(&mut pass.announcers));
         drop(pass);
         self.listen_in(plan.steps.iter().flat_map(Step::namespaces).collect()).await;

@@ -182,7 +182,11 @@ impl Writer {
     fn one_by_one(&mut self, family: Family, changes: &[Change]) -> Result<(), ElementsError> {
         let mut missing = BTreeSet::new();
         loop {
-            let (messages, places) = messages(family, changes, &missing);
+            let mut places = batches::in_order(changes);
+            places.retain(|(n, adds)| *adds || !missing.contains(n));
+            let alone =
+                |(n, adds): &(usize, bool)| batches::message(family, *adds, &[&changes[*n]]);
+            let messages: Vec<_> = places.iter().map(alone).collect();
             let Err(refusals) = self.socket.batch(SUBSYSTEM, &messages, None) else {
                 return Ok(());
             };
@@ -239,26 +243,4 @@ impl Writer {
         }
         Ok(tables)
     }
-}
-
-/// The messages of a batch, those that remove first; for each, which change it belongs to, and whether it adds.
-fn messages(
-    family: Family,
-    changes: &[Change],
-    missing: &BTreeSet<usize>,
-) -> (Vec<Message>, Vec<(usize, bool)>) {
-    let (mut messages, mut places) = (Vec::new(), Vec::new());
-    for (n, change) in changes.iter().enumerate() {
-        if change.remove && !missing.contains(&n) {
-            messages.push(batches::message(family, false, &[change]));
-            places.push((n, false));
-        }
-    }
-    for (n, change) in changes.iter().enumerate() {
-        if change.add {
-            messages.push(batches::message(family, true, &[change]));
-            places.push((n, true));
-        }
-    }
-    (messages, places)
 }

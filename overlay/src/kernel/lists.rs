@@ -23,7 +23,7 @@ pub(crate) struct Allowance(usize);
 impl Allowance {
     pub(crate) const ALL: Self = Self(usize::MAX);
 
-    /// What takes a millisecond to read.
+    /// What is not worth a wait: a longer list is given up.
     pub(crate) const SHORT: Self = Self(256 << 10);
 
     /// Bytes of a namespace's lists: of a sandbox some 1,000 interfaces or 20,000 addresses. `more` is for what we have put there ourselves.

@@ -173,7 +173,10 @@ impl Kernel {
             let wanted = desired.namespaces.get(key).cloned();
             match namespace(key, &ns, wanted, &self.inner.writers).await {
                 Ok(Read { seen, raw, neighbours }) => {
-                    self.remembered().saw(neighbours);
+                    match neighbours {
+                        Some(neighbours) => self.remembered().saw(neighbours),
+                        None => self.remembered().could_not_see(),
+                    }
                     observed.namespaces.insert(key.clone(), Arc::new(seen));
                     links.insert(key.clone(), raw);
                 }
@@ -184,7 +187,7 @@ impl Kernel {
             }
         }
         if !unseen.is_empty() || !due.is_disjoint(&resting) {
-            self.remembered().saw(None::<[_; 0]>);
+            self.remembered().could_not_see();
         }
         let as_wanted = |key: &NetnsKey| Some((key.clone(), desired.namespaces.get(key)?.clone()));
         unread.namespaces.extend(resting.iter().chain(unseen.keys()).filter_map(as_wanted));

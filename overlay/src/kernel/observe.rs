@@ -212,7 +212,9 @@ async fn tables(
     // Many elements take their time: not on the runtime.
     let read = spawn_blocking(move || (writer.tables(Some(&wanted), allowance), writer)).await;
     let (tables, mut writer) = read.map_err(|e| enter(key, io::Error::other(e)))?;
-    writers.share(&mut writer);
+    if matches!(key, NetnsKey::Sandbox(_)) {
+        writers.share(&mut writer);
+    }
     match tables {
         Ok(_) => writers.give_back(key.clone(), writer),
         // There may be more to be read.

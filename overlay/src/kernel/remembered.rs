@@ -19,13 +19,17 @@ pub(super) struct Remembered {
 }
 
 impl Remembered {
-    /// These stand in a network, or a sandbox has them among its neighbours; `None` if it may have any.
-    pub(super) fn saw(&mut self, addresses: Option<impl IntoIterator<Item = IpAddr>>) {
-        let is_known = addresses.is_some();
-        self.seen.extend(addresses.into_iter().flatten().map(|address| (address, self.turn)));
-        if !is_known || self.seen.len() > MOST {
-            (self.seen, self.unknown) = (BTreeMap::new(), Some(self.turn));
+    /// These stand in a network, or a sandbox has them among its neighbours.
+    pub(super) fn saw(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
+        self.seen.extend(addresses.into_iter().map(|address| (address, self.turn)));
+        if self.seen.len() > MOST {
+            self.could_not_see();
         }
+    }
+
+    /// A sandbox may have any address among its neighbours.
+    pub(super) fn could_not_see(&mut self) {
+        (self.seen, self.unknown) = (BTreeMap::new(), Some(self.turn));
     }
 
     pub(super) fn may_have(&self, address: IpAddr) -> bool {
@@ -51,7 +55,7 @@ impl Kernel {
     }
 }
 
-/// Some 10 MB.
+/// Of 25 bytes each, and what a tree adds.
 const MOST: usize = 1 << 18;
 
 #[cfg(test)]
@@ -64,7 +68,10 @@ mod tests {
         let too_many = Some((2..).take(MOST + 1).map(ip).collect());
         for (saw, any) in [(Some(vec![ip(1)]), false), (None, true), (too_many, true)] {
             let mut remembered = Remembered::default();
-            remembered.saw(saw);
+            match saw {
+                Some(addresses) => remembered.saw(addresses),
+                None => remembered.could_not_see(),
+            }
             for _ in 0..3 {
                 assert_eq!([1, 0].map(|n| remembered.may_have(ip(n))), [true, any]);
                 remembered.next_turn();

@@ -91,15 +91,14 @@ impl Batches {
 }
 
 impl Batch {
-    /// An old value goes before the new one comes.
     fn new(family: Family, changes: &[Change]) -> Self {
-        let mut packed = Vec::new();
-        for adds in [false, true] {
-            let these: Vec<_> =
-                changes.iter().filter(|one| if adds { one.add } else { one.remove }).collect();
-            packed
-                .extend(these.chunk_by(|a, b| a.set == b.set).map(|of| message(family, adds, of)));
-        }
+        let places = in_order(changes);
+        let alike = places.chunk_by(|a, b| a.1 == b.1 && changes[a.0].set == changes[b.0].set);
+        let pack = |alike: &[(usize, bool)]| {
+            let these: Vec<_> = alike.iter().map(|(n, _)| &changes[*n]).collect();
+            message(family, alike[0].1, &these)
+        };
+        let packed = alike.map(pack).collect();
         Self { changes: changes.to_vec(), packed }
     }
 }
@@ -115,6 +114,13 @@ impl Change {
             (false, _) => 3,
         }
     }
+}
+
+/// What a transaction does, each as the place of its change and whether it adds: an old value goes before the new one comes.
+pub(super) fn in_order(changes: &[Change]) -> Vec<(usize, bool)> {
+    let removals = changes.iter().enumerate().filter(|(_, change)| change.remove);
+    let additions = changes.iter().enumerate().filter(|(_, change)| change.add);
+    removals.map(|(n, _)| (n, false)).chain(additions.map(|(n, _)| (n, true))).collect()
 }
 
 /// Adds or removes elements of one set, at least one.
