@@ -412,7 +412,7 @@ impl Actor {
         };
         let by = match state.nodes.contains_key(&me) {
             true => None,
-            false => removed_by(state, me).or_else(|| {
+            false => put_out_by(state, me).or_else(|| {
                 let since = self.orphaned.unwrap_or_else(Instant::now);
                 with().filter(|_| since.elapsed() >= ORPHANED)
             }),
@@ -579,9 +579,15 @@ pub(super) fn vouch(
 }
 
 /// Who removed `node`, by name; `None` if nobody did.
-pub(super) fn removed_by(state: &ClusterState, node: NodeId) -> Option<String> {
+fn removed_by(state: &ClusterState, node: NodeId) -> Option<String> {
     let removed = state.removed.get(&node)?;
     Some(state.node_names(removed.by.iter().copied()).join(", "))
+}
+
+/// The same of this node, which may have left.
+pub(super) fn put_out_by(state: &ClusterState, me: NodeId) -> Option<String> {
+    let has_left = state.removed.get(&me)?.by.contains(&me);
+    if has_left { Some("its own request".into()) } else { removed_by(state, me) }
 }
 
 const TICK: Duration = Duration::from_secs(1);

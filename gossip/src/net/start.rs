@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::Identity;
-use super::actor::{Actor, Inputs, NetError, Pace, Published, Writes, removed_by, vouch};
+use super::actor::{Actor, Inputs, NetError, Pace, Published, Writes, put_out_by, vouch};
 use super::admission::Admissions;
 use super::command::RpcCall;
 use super::contacts::Contacts;
@@ -133,7 +133,7 @@ pub async fn start(
     let (events, events_rx) = mpsc::channel(QUEUE);
     let (state_tx, state) = watch::channel(replica.state());
     let (members_tx, members) = watch::channel(replica.members());
-    let (removed_tx, removed) = watch::channel(removed_by(&state.borrow(), node));
+    let (removed_tx, removed) = watch::channel(put_out_by(&state.borrow(), node));
     let (own_log_tx, own_log) = watch::channel(replica.own_log());
     let (caught_up_tx, caught_up) = watch::channel(Arc::default());
     let admissions = Admissions::new(cluster, key, config.name, passport.clone(), commands.clone());

@@ -219,4 +219,5 @@ async fn a_node_that_left_is_alone_and_told_so() {
     assert_eq!(a.state().nodes.len(), 1);
     let refused = b.handle.write(vec![]).await;
     assert!(matches!(refused, Err(WriteError::Removed)), "{refused:?}");
+    assert_eq!(b.handle.removed().borrow().as_deref(), Some("its own request"));
 }
