@@ -25,7 +25,9 @@ mod model;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use desired::addresses::{RECLAIMED, Rings, Space, stated_vips, to_node};
+use desired::addresses::{
+    RECLAIMED, Rings, Space, VipsOfRemoved, stated_vips, to_node, vips_of_removed,
+};
 use gossip::{
     Body as _, ClusterState, DeedBody, Draft, Hash, MemberState, Members, NodeId, ReclaimPromise,
     Reclaimed, RingId,
@@ -40,8 +42,8 @@ use super::{AddressError, Allocator};
 #[derive(Debug, Default)]
 pub(super) struct Reclaiming {
     promised: Option<ReclaimPromise>,
-    /// For which removals it has looked at what is left, and when.
-    looked: Option<(Hash, Instant)>,
+    /// For which removals and which services' addresses it has looked at what is left, and when.
+    looked: Option<(Hash, VipsOfRemoved, Instant)>,
 }
 
 impl Allocator {
@@ -62,11 +64,14 @@ impl Allocator {
             }
             return Ok(());
         }
-        let lately = |(of, at): &(Hash, Instant)| *of == promise.removed && at.elapsed() < AGAIN;
-        if promise.heir != self.id()
-            || done.looked.as_ref().is_some_and(lately)
-            || !is_agreed(&state, &promise)
-        {
+        if promise.heir != self.id() {
+            return Ok(());
+        }
+        let vips = vips_of_removed(&state);
+        let lately = done.looked.as_ref().is_some_and(|(of, with, at)| {
+            (of, with) == (&promise.removed, &vips) && at.elapsed() < AGAIN
+        });
+        if lately || !is_agreed(&state, &promise) {
             return Ok(());
         }
         let deeds = left(&state, self.id());
@@ -78,7 +83,7 @@ impl Allocator {
             let from: BTreeSet<_> = deeds.iter().map(|deed| state.node_name(deed.from)).collect();
             info!(?from, ranges = deeds.len(), "took back what removed nodes held");
         }
-        done.looked = Some((promise.removed, Instant::now()));
+        done.looked = Some((promise.removed, vips, Instant::now()));
         Ok(())
     }
 }
@@ -164,7 +169,7 @@ fn vips(state: &ClusterState, space: &Space) -> BTreeSet<u128> {
     stated_vips(state, network).filter_map(|(_, vip)| space.index(vip)).collect()
 }
 
-/// How long until the heir looks again at what is left of the same nodes: addresses of services that have ended since.
+/// How long until the heir looks again at what is left of the same nodes: a member may have signed a deed to one since.
 const AGAIN: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

@@ -32,15 +32,21 @@ fn share(state: &ClusterState, space: &Space, node: NodeId, pending: &str) -> Sh
     }
     let owned =
         ranges.iter().fold(0, |sum: u128, (a, b)| sum.saturating_add((b - a).saturating_add(1)));
+    let used = used.iter().filter(|index| space.owner(**index) == Some(node)).count() as u64;
+    let is_for_services = space.subnet.is_some() && owned == u128::from(used);
+    let until = match is_for_services {
+        true => "the virtual addresses that it gave are taken back when their services are removed",
+        false => pending,
+    };
     Share {
         node: state.node_name(node),
         owned: owned.to_string(),
-        used: used.iter().filter(|index| space.owner(**index) == Some(node)).count() as u64,
+        used,
         ranges: ranges
             .iter()
             .map(|(a, b)| format!("{}-{}", space.show(*a), space.show(*b)))
             .collect(),
-        removed: state.removed.contains_key(&node).then(|| pending.to_owned()),
+        removed: state.removed.contains_key(&node).then(|| until.to_owned()),
     }
 }
 

@@ -13,6 +13,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("dead_hosts::their_names_can_be_had_again", 3, names),
         Scenario::new("dead_hosts::their_addresses_come_back", 3, addresses),
+        Scenario::new("dead_hosts::a_service_outlives_all_who_had_its_address", 3, service),
         Scenario::new("dead_hosts::an_ephemeral_one_goes_by_itself", 3, ephemeral),
         Scenario::new("dead_hosts::a_cluster_that_lost_all_managers_gets_one", 4, managers),
     ]
@@ -115,6 +116,37 @@ fn addresses(lab: &Lab) -> Result<()> {
     let addresses: BTreeSet<_> = all.iter().map(|one| one.v4().to_owned()).collect();
     ensure!(addresses.len() == 5, "{addresses:?}");
     Ok(())
+}
+
+/// Host 2 gives a service an address that it has asked host 1 for. Both are replaced by host 3.
+fn service(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    h1.overlayd(&["network", "create", "app", "--subnet", "10.77.0.0/24"])?.ok()?;
+    h1.overlayd(&["node", "promote", "h3"])?.ok()?;
+    lab.converged()?;
+    let file = "services: {web: {networks: [app], x-overlayd: {vip: 10.77.0.9}}}
+networks: {app: {external: true}}";
+    crate::drain::apply(h2, file)?;
+    lab.converged()?;
+    for gone in [h2, h1] {
+        gone.kill_agent()?;
+        h3.overlayd(&["node", "rm", gone.name(), "--force"])?.ok()?;
+    }
+    let says = |wanted: &[&str]| {
+        let status = h3.overlayd(&["ipam", "status"])?.ok()?;
+        let notes = status.lines().filter(|line| line.contains("was removed"));
+        ensure!(notes.eq(wanted.iter().copied()), "{status}");
+        Ok(())
+    };
+    let kept = "h2 was removed from the cluster: the virtual addresses that it gave are taken back when their services are removed";
+    eventually("only that address is left of them", SOON, || says(&[kept]))?;
+    let _backend = h3.run_with("app", "one", &["--service", "web"], crate::names::SERVER)?;
+    let client = h3.run("app", "client", &["sleep", "300"])?;
+    eventually("the service answers there", SOON, || client.curl("http://10.77.0.9/"))?;
+
+    h3.overlayd(&["service", "rm", "web"])?.ok()?;
+    eventually("nothing is left of them", SOON, || says(&[]))
 }
 
 /// Host 3 is of a group that an autoscaler shrinks: nobody says goodbye.

@@ -49,8 +49,11 @@ impl<'a> ReliedOn<'a> {
     }
 }
 
-/// The virtual addresses that removed nodes state, by ring, node and index.
-fn vips_of_removed(state: &ClusterState) -> BTreeSet<(RingId, NodeId, u128)> {
+/// Virtual addresses, each as its ring, the removed node that states it, and its index.
+pub type VipsOfRemoved = BTreeSet<(RingId, NodeId, u128)>;
+
+/// The virtual addresses that removed nodes have given to services which are still there.
+pub fn vips_of_removed(state: &ClusterState) -> VipsOfRemoved {
     let claims = state.services.values().flat_map(|service| &service.vips);
     let of_removed = claims.filter(|claim| state.removed.contains_key(&claim.at.1));
     let placed = of_removed.filter_map(|claim| {
