@@ -240,6 +240,14 @@ impl Authority {
                 let reason = match removal_in(record) {
                     None => Err("malformed removal"),
                     Some(removal) if self.is_counted(record, removal.node) => Ok(()),
+                    // it left before it heard that it was removed, or the other way round
+                    Some(removal)
+                        if removal.node == origin
+                            && !demotes(record)
+                            && self.removed.contains_key(&origin) =>
+                    {
+                        Ok(())
+                    }
                     // the recovery key has overruled it
                     Some(removal) if demotes(record) && store.is_recovered(removal.node) => Ok(()),
                     Some(removal) => self.check_manager(origin).and(Err(match word {

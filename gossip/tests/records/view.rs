@@ -192,6 +192,17 @@ fn who_leaves_is_out_and_its_networks_stay() {
 }
 
 #[test]
+fn who_leaves_and_is_removed_at_once_leaves_nothing_to_complain_of() {
+    let (mut founder, mut manager, mut worker) = three();
+    founder.remove(30, &manager, 0);
+    founder.remove(31, &worker, 0);
+    manager.remove(30, &Writer::new(2), 0);
+    worker.remove(31, &Writer::new(3), 0);
+    let state = derive(&store_of(&[&founder, &manager, &worker]));
+    assert_eq!((state.nodes.len(), state.refused), (1, Vec::new()));
+}
+
+#[test]
 fn a_manager_that_left_has_no_say_afterwards() {
     let (founder, mut manager, worker) = three();
     manager.remove(20, &Writer::new(2), 0);
