@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 
 use allocator::Allocator;
 use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
@@ -63,13 +64,24 @@ pub(crate) struct Joined {
     /// One change of the health of an endpoint at a time: its record is read first.
     pub(crate) health: Mutex<()>,
     /// Whether the kernel of each peer that shares a network with this node answers through the tunnel now.
-    pub(crate) tunnels: watch::Sender<Arc<BTreeMap<NodeId, bool>>>,
+    pub(crate) tunnels: watch::Sender<Arc<BTreeMap<NodeId, Answers>>>,
     /// Ends this membership's tasks.
     pub(crate) cancel: CancellationToken,
     /// Ends its gossip, which is part of them and ends first.
     pub(crate) gossip_cancel: CancellationToken,
     /// All of them but gossip.
     pub(crate) tasks: TaskTracker,
+}
+
+/// Whether a peer answers through the tunnel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Answers {
+    No,
+    Yes,
+    /// It does, after so many silences in a row that it counts only if it goes on until then.
+    Again {
+        until: Instant,
+    },
 }
 
 impl Joined {

@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use crate::data_dir::write_whole;
-use crate::joined::Joined;
+use crate::joined::{Answers, Joined};
 use crate::tasks::publish;
 use echo::Echo;
 use ended::Questions;
@@ -52,7 +52,7 @@ pub(crate) enum Host {
 
 /// Says how the host of `node` stands.
 pub(crate) fn host(joined: &Joined, node: NodeId) -> Host {
-    let answers = joined.tunnels.borrow().get(&node).copied();
+    let answers = joined.tunnels.borrow().get(&node).map(|answers| *answers != Answers::No);
     match (joined.members().0.get(&node).map(|member| member.state), answers) {
         _ if node == joined.id => Host::Up,
         (Some(MemberState::Alive), Some(false)) => Host::NoTunnel,

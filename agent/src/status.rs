@@ -167,6 +167,7 @@ fn describe(status: &mut Status, agent: &Agent, joined: &Arc<Joined>) {
         problems.push(problem("members_down", message, hint));
     }
     problems.extend(tunnels::blocked(joined, &state));
+    problems.extend(tunnels::flapping(joined, &state));
     problems.extend(clock_problem(&state, &members));
     identity_problems(problems, joined, &state);
     share_problems(problems, &state);

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use gossip::NodeId;
 
+use crate::joined::Answers;
+
 /// How much depends on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interest {
@@ -121,9 +123,14 @@ impl Verdicts {
     }
 
     /// Whether each peer answers now; one that has not been asked for long enough is left out.
-    pub(super) fn answering(&self) -> BTreeMap<NodeId, bool> {
+    pub(super) fn answering(&self) -> BTreeMap<NodeId, Answers> {
         let judged = self.peers.iter().filter(|(_, peer)| peer.known || peer.reach == Reach::Out);
-        judged.map(|(id, peer)| (*id, peer.reach != Reach::Out)).collect()
+        let answers = |peer: &Peer| match peer.reach {
+            Reach::In { .. } => Answers::Yes,
+            Reach::Out => Answers::No,
+            Reach::Back { since } => Answers::Again { until: since + peer.penalty() },
+        };
+        judged.map(|(id, peer)| (*id, answers(peer))).collect()
     }
 
     /// When somebody is to be asked next.
@@ -289,6 +296,8 @@ mod tests {
             let mut wait = 0;
             while scene.is_out() {
                 scene.run(Duration::from_secs(1), true);
+                let says_so = matches!(scene.verdicts.answering()[&PEER], Answers::Again { .. });
+                assert_eq!(says_so, scene.is_out());
                 wait += 1;
             }
             waits.push(wait);

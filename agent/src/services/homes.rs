@@ -24,7 +24,7 @@ use tracing::{info, warn};
 
 use crate::calls::Caller;
 use crate::clock::until;
-use crate::joined::Joined;
+use crate::joined::{Answers, Joined};
 use crate::reach::{Host, host};
 
 /// Looks after homes for the life of a membership.
@@ -44,7 +44,8 @@ pub(crate) async fn run(
         let now = Instant::now();
         // of a node that was only never asked nobody knows
         let is_lost = |node| {
-            joined.tunnels.borrow().get(&node) == Some(&false) && host(&joined, node) == Host::Lost
+            joined.tunnels.borrow().get(&node) == Some(&Answers::No)
+                && host(&joined, node) == Host::Lost
         };
         let is_gone = |one: &Endpoint| ended.contains(&one.body.id) || is_lost(one.node);
         let (words, mut next) = match joined.is_manager() {

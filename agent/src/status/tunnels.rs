@@ -1,14 +1,14 @@
 //! Tunnels to other hosts, plain and encrypted, for people.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::types::{Encryption, Problem, Tunnel};
 use gossip::{ClusterState, MemberState, NodeId};
 use keeper::client;
 
 use super::problem;
-use crate::joined::Joined;
+use crate::joined::{Answers, Joined};
 use crate::node::Agent;
 use crate::reach::{self, Host};
 
@@ -56,6 +56,21 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     };
     problems.extend(by_port.into_iter().map(closed));
     problems
+}
+
+/// Peers that answer again and do not count yet: all else says that they are well.
+pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
+    let tunnels = joined.tunnels.borrow().clone();
+    let waiting = tunnels.iter().filter_map(|(id, answers)| {
+        let Answers::Again { until } = answers else { return None };
+        let (name, left) = (state.node_name(*id), until.saturating_duration_since(Instant::now()));
+        let message = format!(
+            "{name} was out of reach again and again: from here, names and services lead to its endpoints once it has answered for {} s more",
+            left.as_secs() + 1
+        );
+        Some(problem("flapping", message, "the agent's log says when; look at the link between the two hosts"))
+    });
+    waiting.collect()
 }
 
 /// Whether all networks are encrypted that both nodes take part in.

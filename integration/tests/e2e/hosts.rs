@@ -212,7 +212,8 @@ fn blocked_tunnel(lab: &Lab) -> Result<()> {
     let boxes = crate::traffic::one_on_each_host(lab, "app")?;
     eventually("the network works", SOON, || boxes[0].curl("http://s2/"))?;
     let (h1, h2) = (lab.host(1), lab.host(2));
-    h2.exec(&["nft", "add table inet site; add chain inet site in { type filter hook input priority -350; }; add rule inet site in udp dport 7948 drop"])?;
+    let close = "add table inet site; add chain inet site in { type filter hook input priority -350; }; add rule inet site in udp dport 7948 drop";
+    h2.exec(&["nft", close])?;
     for host in [h1, h2] {
         eventually(&format!("{} names the pair and the port", host.name()), SOON, || {
             let status = host.json(&["status"])?;
@@ -225,7 +226,23 @@ fn blocked_tunnel(lab: &Lab) -> Result<()> {
         })?;
     }
     h2.exec(&["nft", "delete table inet site"])?;
-    lab.all_alive()
+    lab.all_alive()?;
+
+    // When that happens again and again, it is said why names lead nowhere although all is open.
+    let says = |what: &str| {
+        eventually(what, SOON, || {
+            let problems = h1.json(&["status"])?["problems"].to_string();
+            ensure!(problems.contains(what), "{problems}");
+            Ok(())
+        })
+    };
+    for _ in 0..2 {
+        h2.exec(&["nft", close])?;
+        says("tunnel_blocked")?;
+        h2.exec(&["nft", "delete table inet site"])?;
+        lab.all_alive()?;
+    }
+    says("h2 was out of reach again and again")
 }
 
 const SOON: Duration = Duration::from_secs(30);
