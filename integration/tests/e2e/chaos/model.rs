@@ -47,12 +47,21 @@ impl World<'_> {
 
     /// As [`is_as_it_should_be_now`](Self::is_as_it_should_be_now), after a moment.
     pub(super) fn is_as_it_should_be(&mut self) -> Result<()> {
-        eventually("all is as it should be", Duration::from_secs(40), || {
-            self.is_as_it_should_be_now()
-        })
+        // Who has flapped waits, for five minutes at most, and its peers say so.
+        for _ in 0..8 {
+            let mut waits = false;
+            let found = eventually("all is as it should be", Duration::from_secs(40), || {
+                self.is_as_it_should_be_now()
+                    .inspect_err(|e| waits |= e.to_string().contains("flapping"))
+            });
+            if found.is_ok() || !waits {
+                return found;
+            }
+        }
+        self.is_as_it_should_be_now()
     }
 
-    /// Every host lists the endpoints that live, and no others; their names lead to them; those on every host reach them; the service has its
+    /// No host has a problem; each lists the endpoints that live, and no others; their names lead to them; those on every host reach them; the service has its
     /// backends; the kernels hold what they should; and nothing is left of hosts that are no more.
     pub(super) fn is_as_it_should_be_now(&mut self) -> Result<()> {
         let mut wanted: BTreeSet<_> =
@@ -67,6 +76,8 @@ impl World<'_> {
         }
         let mut found = BTreeMap::new();
         for host in self.lab.hosts() {
+            let problems = &host.json(&["status"])?["problems"];
+            ensure!(problems.as_array().is_some_and(Vec::is_empty), "{}: {problems}", host.name());
             found = listed(host)?;
             let names: BTreeSet<_> = found.keys().cloned().collect();
             let differ: Vec<_> = names.symmetric_difference(&wanted).collect();
@@ -74,7 +85,9 @@ impl World<'_> {
             host.overlayd(&["verify"])?.ok().with_context(|| host.name().to_owned())?;
             let rings = host.list(&["ipam", "status"])?;
             let mut shares = rings.iter().flat_map(|ring| ring["shares"].as_array()).flatten();
-            let left = shares.find(|share| !share["removed"].is_null());
+            // but for the service's own address
+            let is_left = |why: &str| !why.starts_with("the virtual addresses");
+            let left = shares.find(|share| share["removed"].as_str().is_some_and(is_left));
             ensure!(left.is_none(), "something is left of a removed host: {left:?}");
         }
         no_address_twice(self.lab)?;

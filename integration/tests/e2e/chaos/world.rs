@@ -61,8 +61,9 @@ impl<'a> World<'a> {
         let hosts = self.lab.hosts().len();
         let n = 1 + dice.roll(hosts);
         let host = self.lab.host(n);
-        // Hosts 1 and 2 are the managers.
         let other = 3 + dice.roll(hosts - 2);
+        // One manager is always left.
+        let mortal = if MANAGERS.iter().any(|n| self.burnt.contains_key(n)) { other } else { n };
         Ok(match dice.roll(18) {
             0..4 => {
                 self.named += 1;
@@ -135,15 +136,15 @@ impl<'a> World<'a> {
                 host.fill_disk()?;
                 format!("the disk of h{n} is full")
             }
-            16 if !self.lab.host(other).has_agent() || self.paused.contains(&other) => {
-                format!("nobody on h{other} hears that it is to leave")
+            16 if !self.lab.host(mortal).has_agent() || self.paused.contains(&mortal) => {
+                format!("nobody on h{mortal} hears that it is to leave")
             }
             16 => {
-                format!("h{other} {}", if self.leave(other)? { "leaves" } else { "cannot leave" })
+                format!("h{mortal} {}", if self.leave(mortal)? { "leaves" } else { "cannot leave" })
             }
             _ => {
-                self.burn(other)?;
-                format!("h{other} burns down")
+                self.burn(mortal)?;
+                format!("h{mortal} burns down")
             }
         })
     }
@@ -208,16 +209,18 @@ impl<'a> World<'a> {
             .filter(|(n, host)| !self.burnt.contains_key(&(n + 1)) && !host.has_agent());
         alive.map(|(_, host)| host).try_for_each(|host| host.start_agent(&[]))?;
         self.lab.all_alive()?;
-        let h1 = self.lab.host(1);
+        let manager = MANAGERS.into_iter().find(|n| !self.burnt.contains_key(n));
+        let manager = self.lab.host(manager.context("no manager is left")?);
         for (n, id) in std::mem::take(&mut self.burnt) {
             let host = self.lab.host(n);
-            let removed = h1.overlayd(&["node", "rm", &id, "--force"])?;
+            let removed = manager.overlayd(&["node", "rm", &id, "--force"])?;
             // one that has left needs none of that
-            let nodes = h1.list(&["node", "ls"])?;
+            let nodes = manager.list(&["node", "ls"])?;
             ensure!(nodes.iter().all(|node| node["id"] != id), "{removed}");
-            let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
+            let role = if MANAGERS.contains(&n) { "manager" } else { "worker" };
+            let token = manager.overlayd(&["token", "create", "-q", "--role", role])?.ok()?;
             host.start_agent(&[])?;
-            host.overlayd(&["join", &h1.address(), "--token", token.trim()])?.ok()?;
+            host.overlayd(&["join", &manager.address(), "--token", token.trim()])?.ok()?;
             self.probes[n - 1] = host.run(NETWORK, &format!("s{n}"), crate::names::SERVER)?;
         }
         self.lab.all_alive()?;
@@ -249,6 +252,8 @@ impl<'a> World<'a> {
     }
 }
 
+/// As [`Lab::form_cluster`] makes them.
+const MANAGERS: [usize; 2] = [1, 2];
 pub(super) const NETWORK: &str = "app";
 /// Has a virtual address there.
 pub(super) const SERVICE: &str = "web";
