@@ -53,7 +53,13 @@ mount -t devtmpfs dev dev
 mkdir -p dev/pts dev/shm
 ln -s /proc/self/fd dev/fd
 mount -t devpts devpts dev/pts
+# The checkout and its build may lie below what is made empty.
+mkdir /files
+mount --bind /host /files
 for place in dev/shm tmp run var/tmp; do mount -t tmpfs -o mode=1777 tmpfs $place; done
+while read -r place; do
+    [ -e "/host$place" ] || { mkdir -p "/host$place" && mount --bind "/files$place" "/host$place"; }
+done </places
 ip link set lo up
 # also for who enters the namespace of mounts; the kernel still finds modprobe where it was
 exec 9</command
@@ -64,6 +70,7 @@ echo o >/proc/sysrq-trigger
 sleep 60
 EOF
 chmod +x "$root/init"
+realpath . "$kernel/.." >"$root/places"
 {
     printf 'cd %q\n' "$PWD"
     # what the tests and overlayd go by
