@@ -42,6 +42,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         |n| other.run_with("app", &format!("b{n}"), &["--service", &format!("v{n}")], &SERVER);
     let _backends: Vec<_> = (0..SERVICES).map(backend).collect::<Result<_>>()?;
     let (mut standing, mut rows, mut at_once) = (Vec::new(), Vec::new(), (0, 0.0));
+    let mut swept = Instant::now();
     // The least once more: a machine's speed changes within minutes, and what has ended should cost nothing.
     for at in (0..effort.endpoints.len()).chain([0]) {
         let count = effort.endpoints[at];
@@ -55,14 +56,17 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
                 Ok(())
             })?;
             host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
-            at_once = (ending.len(), begun.elapsed().as_secs_f64());
+            (at_once, swept) = ((ending.len(), begun.elapsed().as_secs_f64()), Instant::now());
         }
         while standing.len() < count {
             standing.push(host.run("app", &format!("s{}", standing.len()), &CLIENT)?);
         }
+        sleep(swept.saturating_duration_since(Instant::now()));
         let plain = starts(effort, effort.containers * 2, host, &agents, &[])?;
         let as_backend =
             starts(effort, effort.containers.div_ceil(4), host, &agents, &["--service", "v0"])?;
+        // After a backend has ended the flows of one sandbox are looked at each second: that is no cost of the next row.
+        swept = Instant::now() + effort.calm / 30 * u32::try_from(count)?;
         rows.push((count, by_hand[at], plain, as_backend));
     }
     let least = [0, 1, 2].map(|n| f64::midpoint(rows[0].2[n], rows[rows.len() - 1].2[n]));
