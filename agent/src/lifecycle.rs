@@ -91,7 +91,6 @@ pub(crate) async fn join_reporting(
     request: JoinRequest,
     progress: mpsc::Sender<JoinProgress>,
 ) {
-    let began = Instant::now();
     let outcome = async {
         let joined = join(&agent, &request, &progress).await?;
         if let Some(seconds) = request.ephemeral_seconds {
@@ -102,7 +101,7 @@ pub(crate) async fn join_reporting(
     let outcome = outcome.await;
     let last = match outcome {
         Ok(joined) => {
-            has_caught_up(&joined, began).await;
+            has_caught_up(&joined).await;
             let (state, members) = (joined.state(), joined.members());
             let node = nodes::shown(&joined, joined.id, &state, &members);
             JoinProgress::Joined { cluster: status::cluster(&state), node }
@@ -114,10 +113,10 @@ pub(crate) async fn join_reporting(
 }
 
 /// Waits until this host knows what the one knows that let it in: the next command is about what the cluster has.
-async fn has_caught_up(joined: &Joined, since: Instant) {
+async fn has_caught_up(joined: &Joined) {
     let own = joined.state().nodes.get(&joined.id).and_then(|node| node.admitted_by);
     let Some((issuer, _)) = own else { return };
-    if timeout(CATCHING_UP, joined.gossip.caught_up_with(issuer, since.into_std())).await.is_err() {
+    if timeout(CATCHING_UP, joined.gossip.caught_up_with(issuer, None)).await.is_err() {
         warn!("this host does not know yet what others know; overlayd wait --converged");
     }
 }

@@ -58,12 +58,14 @@ impl Allocator {
                 }
             }
         }
-        // Who has nothing where this view shows something may have just given it to another, who is asked next.
+        // Who has nothing where this view shows something may have just given it away: to this node, or to one that is asked next.
         self.hear_out(&refusers).await;
-        let now = self.state();
-        let others = Rings::new(&now).space(ring).map(|space| self.candidates(&now, &space, want));
+        let state = self.state();
+        let space = Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
         let is_new = |(owner, _): &(NodeId, u128)| asked.iter().all(|(one, _)| one != owner);
-        if others.iter().flatten().any(is_new) {
+        if self.owned(&space, want) > before
+            || self.candidates(&state, &space, want).iter().any(is_new)
+        {
             return Ok(());
         }
         if silent.is_empty() {
@@ -77,7 +79,7 @@ impl Allocator {
         let since = Instant::now();
         let heard = async {
             for node in nodes {
-                self.gossip.caught_up_with(*node, since).await;
+                self.gossip.caught_up_with(*node, Some(since)).await;
             }
         };
         // either way what is known then decides

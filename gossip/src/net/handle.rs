@@ -71,13 +71,14 @@ impl Handle {
         self.own_log.clone()
     }
 
-    /// Returns once the state has shown all that `node` knew at some moment `since`; never, if it does not answer.
-    pub async fn caught_up_with(&self, node: NodeId, since: Instant) {
+    /// Returns once the state has shown all that `node` knew at some moment, which is not before `since`; never, if it does not answer.
+    pub async fn caught_up_with(&self, node: NodeId, since: Option<Instant>) {
         let mut caught_up = self.caught_up.clone();
         loop {
             self.sync_now(node).await;
             // Ends with gossip too, which says why. A question may be lost.
-            let known = caught_up.wait_for(|known| known.get(&node).is_some_and(|at| *at >= since));
+            let known =
+                caught_up.wait_for(|known| known.get(&node).is_some_and(|at| Some(*at) >= since));
             if tokio::time::timeout(ASK_AGAIN, known).await.is_ok() {
                 return;
             }
