@@ -68,10 +68,24 @@ impl Allocator {
         {
             return Ok(());
         }
+        let is_removed = |(owner, _): &(NodeId, u128)| state.removed.contains_key(owner);
+        if asked.iter().any(is_removed) && self.is_taken_back(ring, want).await {
+            return Ok(());
+        }
         if silent.is_empty() {
             return Err(self.full(ring, here));
         }
         Err(AddressError::Unreachable { what: what(&state, &space), owners: silent.join("; ") })
+    }
+
+    /// Waits a while until removed nodes have nothing of what is wanted: where all members answer, that follows a removal at once.
+    async fn is_taken_back(&self, ring: RingId, want: Option<Span>) -> bool {
+        let mut states = self.gossip.state();
+        let taken = states.wait_for(|state| {
+            let owners = Rings::new(state).space(ring).map(|it| self.candidates(state, &it, want));
+            owners.iter().flatten().all(|(owner, _)| !state.removed.contains_key(owner))
+        });
+        timeout(PATIENCE, taken).await.is_ok_and(|taken| taken.is_ok())
     }
 
     /// Waits a while until all is known here that these nodes know now.

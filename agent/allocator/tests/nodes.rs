@@ -372,6 +372,20 @@ async fn what_an_owner_has_just_given_to_another_is_asked_from_that_one() {
 }
 
 #[tokio::test]
+async fn what_a_node_had_can_be_asked_for_as_soon_as_it_is_removed() {
+    let [first, second, _third, _fourth] = cluster().await;
+    let app = second.network("app", "10.0.0.0/24").await;
+    first.sees("its share", |_| first.owned(RingId::Addresses4(app)) > 0).await;
+    let gone = second.id();
+    second.stop().await;
+
+    first.gossip.remove(gone).await.expect("a good disk");
+
+    let wanted = Ipv4Addr::new(10, 0, 0, 2);
+    assert_eq!(first.attach(app, &[wanted.into()]).await.expect("taken back"), wanted);
+}
+
+#[tokio::test]
 async fn services_and_endpoints_never_get_the_same_address() {
     let nodes = cluster().await;
     let app = nodes[0].network("app", "10.0.0.0/29").await;
