@@ -211,12 +211,15 @@ impl<'a> World<'a> {
         self.lab.all_alive()?;
         let manager = MANAGERS.into_iter().find(|n| !self.burnt.contains_key(n));
         let manager = self.lab.host(manager.context("no manager is left")?);
-        for (n, id) in std::mem::take(&mut self.burnt) {
-            let host = self.lab.host(n);
-            let removed = manager.overlayd(&["node", "rm", &id, "--force"])?;
+        // All of them first: nothing is taken back while a member is missing.
+        for id in self.burnt.values() {
+            let removed = manager.overlayd(&["node", "rm", id, "--force"])?;
             // one that has left needs none of that
             let nodes = manager.list(&["node", "ls"])?;
-            ensure!(nodes.iter().all(|node| node["id"] != id), "{removed}");
+            ensure!(nodes.iter().all(|node| node["id"] != *id), "{removed}");
+        }
+        for n in std::mem::take(&mut self.burnt).into_keys() {
+            let host = self.lab.host(n);
             let role = if MANAGERS.contains(&n) { "manager" } else { "worker" };
             let token = manager.overlayd(&["token", "create", "-q", "--role", role])?.ok()?;
             host.start_agent(&[])?;
