@@ -218,6 +218,8 @@ fn gone(lab: &Lab) -> Result<()> {
 /// To list a sandbox's flows takes long, so those that have counted nothing for a backend wait for their turn.
 fn uncounted(lab: &Lab) -> Result<()> {
     let (mut shop, host) = (Shop::open(lab)?, lab.host(1));
+    // Once an agent has run for as long as the grace, all are looked at anyway.
+    apply(host, &FILE.replace("4s", "5m"))?;
     let run = |n| host.run("front", &format!("c{n}"), &["sleep", "600"]);
     let others = (0..4).map(run).collect::<Result<Vec<_>>>()?;
     let flows = |sandbox: &Sandbox| {
