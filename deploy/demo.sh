@@ -12,5 +12,5 @@ if [ "$(id -u)" -ne 0 ]; then
     exit 1
 fi
 stage "packages" install_missing
-stage "build" cargo build --profile demo --locked --package cli
+stage "build" cargo build --profile demo --locked --package overlayd
 exec "${CARGO_TARGET_DIR:-target}/demo/overlayd" demo "$@"

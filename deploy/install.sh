@@ -125,7 +125,7 @@ if [ -n "$uninstall" ]; then
     binary=${binary:-$prefix/bin/overlayd}
 else
     binary=${binary:-${CARGO_TARGET_DIR:-$here/../target}/release/overlayd}
-    [ -x "$binary" ] || fail "there is no program at $binary" "cargo build --release --package cli"
+    [ -x "$binary" ] || fail "there is no program at $binary" "cargo build --release --package overlayd"
 fi
 if [ -n "$destdir" ]; then
     [ -z "$uninstall" ] || fail "--uninstall is for this host, not for --destdir"

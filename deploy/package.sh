@@ -10,7 +10,7 @@ if [ -z "$binary" ]; then
         cd "$here/.."
         . deploy/setup.sh
         stage "packages" install_missing
-        stage "build (release)" cargo build --release --locked --package cli
+        stage "build (release)" cargo build --release --locked --package overlayd
     ) >&2
     binary=$target/release/overlayd
 fi

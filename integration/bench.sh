@@ -7,7 +7,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup.sh
 . integration/programs.sh
 stage "packages" install_missing
-if [ -z "${OVERLAYD_BIN:-}" ]; then stage "build" cargo build --locked --release --package cli; fi
+if [ -z "${OVERLAYD_BIN:-}" ]; then stage "build" cargo build --locked --release --package overlayd; fi
 stage "build benchmarks" cargo bench --locked --package integration --bench services --no-run
 if [ "$(id -u)" -ne 0 ]; then
     echo "measuring takes root: run this again as root" >&2

@@ -497,7 +497,7 @@ pub fn binary() -> Result<PathBuf> {
     };
     ensure!(
         path.is_file(),
-        "no binary at {}: build it (cargo build -p cli) or set OVERLAYD_BIN",
+        "no binary at {}: build it (cargo build -p overlayd) or set OVERLAYD_BIN",
         path.display()
     );
     Ok(path)
