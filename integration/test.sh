@@ -35,6 +35,7 @@ cores() {
 }
 
 stage "packages" install_missing
+stage "previous release" integration/released.sh
 if [ $# -gt 0 ]; then
     stage "tests matching $*" run_tests --workspace "$@"
     exit

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use crate::namespace::Namespace;
 use crate::owner::Owner;
 use crate::process::{self, run};
+use crate::release::Release;
 
 /// Something that a test needs of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,6 +45,8 @@ pub enum Feature {
     Ipvlan,
     /// QEMU, and Debian's packages, one of which has another kernel.
     Guest,
+    /// The binary of a released commit.
+    Released(Release),
     /// That there are *no* VXLAN devices: for the one test of that error.
     NoVxlan,
 }
@@ -84,6 +87,7 @@ impl fmt::Display for Feature {
             Self::Wireguard => "wireguard",
             Self::Ipvlan => "ipvlan",
             Self::Guest => "guest",
+            Self::Released(release) => release.commit(),
             Self::NoVxlan => "no-vxlan",
         })
     }
@@ -97,16 +101,22 @@ pub fn missing(needed: &[Feature]) -> Option<(Feature, String)> {
 }
 
 /// Whether the environment promises that the machine has it, so that lacking it is a failure: `OVERLAYD_TEST_EXPECT`, a list of
-/// features separated by commas, or `all`, which leaves out `no-vxlan`, `netavark`, `wireguard` and `ipvlan`.
+/// features separated by commas, or `all`, which leaves out `no-vxlan`, `netavark`, `wireguard`, `ipvlan` and the released
+/// commits (a checkout may lack their history).
 pub(crate) fn is_expected(feature: Feature) -> bool {
     let expected = std::env::var("OVERLAYD_TEST_EXPECT").unwrap_or_default();
     let others = [Feature::NoVxlan, Feature::Netavark, Feature::Wireguard, Feature::Ipvlan];
-    let of_all = !others.contains(&feature);
+    let of_all = !others.contains(&feature) && !matches!(feature, Feature::Released(_));
     expected.split(',').any(|name| name == feature.to_string() || (name == "all" && of_all))
 }
 
 fn probe() -> BTreeMap<Feature, String> {
     let mut lacking = BTreeMap::new();
+    for release in [Release::First, Release::Previous] {
+        if let Err(error) = release.binary() {
+            lacking.insert(Feature::Released(release), format!("{error:#}"));
+        }
+    }
     if !rustix::process::geteuid().is_root() {
         for feature in [
             Feature::Root,

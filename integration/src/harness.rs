@@ -8,6 +8,7 @@ use libtest_mimic::{Arguments, Failed, Trial};
 
 use crate::features::{self, Feature, missing};
 use crate::lab::Lab;
+use crate::release::Release;
 
 /// A test with a lab of its own.
 #[derive(Debug)]
@@ -27,6 +28,12 @@ impl Scenario {
     /// Replaces what it needs.
     pub fn needs(mut self, needs: &[Feature]) -> Self {
         self.needs = needs.to_vec();
+        self
+    }
+
+    /// Adds the binary of a released commit to what it needs.
+    pub fn needs_release(mut self, release: Release) -> Self {
+        self.needs.push(Feature::Released(release));
         self
     }
 

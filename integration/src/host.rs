@@ -19,6 +19,7 @@ use crate::outside::NameServer;
 use crate::owner::{MARK, Owner};
 use crate::process::{Finished, Job, output};
 use crate::reaper::mounts_below;
+use crate::release::Release;
 use crate::traces::Traces;
 
 /// A host: its namespace, its directories, and its agent while one runs.
@@ -30,6 +31,8 @@ pub struct Host {
     namespace: Namespace,
     directory: PathBuf,
     agent: Mutex<Option<Job>>,
+    /// The release that is installed, if not the binary under test.
+    release: Mutex<Option<Release>>,
 }
 
 impl Host {
@@ -46,7 +49,8 @@ impl Host {
             directory.join("config.yaml"),
             format!("dns:\n  upstreams: [{}]\n", fabric::ROUTER),
         )?;
-        Ok(Self { name, number, owner: *owner, namespace, directory, agent: Mutex::new(None) })
+        let (agent, release) = Default::default();
+        Ok(Self { name, number, owner: *owner, namespace, directory, agent, release })
     }
 
     /// `h1`, `h2`…: also its node's name.
@@ -95,6 +99,26 @@ impl Host {
     /// Where its commands' output is kept.
     pub fn jobs(&self) -> PathBuf {
         self.directory.join("jobs")
+    }
+
+    /// Chooses the build that later commands and agents run: a release, or with `None` the binary under test.
+    pub fn install(&self, release: Option<Release>) {
+        *self.release.lock().unwrap_or_else(PoisonError::into_inner) = release;
+    }
+
+    /// Installs a build and restarts the agent, as a package upgrade or downgrade does.
+    ///
+    /// # Errors
+    /// No agent runs, or the new one does not start.
+    pub fn switch_to(&self, release: Option<Release>) -> Result<()> {
+        self.install(release);
+        self.stop_agent()?;
+        self.start_agent(&[])
+    }
+
+    fn binary(&self) -> Result<PathBuf> {
+        let release = *self.release.lock().unwrap_or_else(PoisonError::into_inner);
+        release.map_or_else(binary, Release::binary)
     }
 
     /// A command on this host, in its home; `overlayd` commands find its agent by their environment.
@@ -153,7 +177,7 @@ impl Host {
     /// # Errors
     /// It cannot be started.
     pub fn spawn(&self, args: &[&str]) -> Result<Job> {
-        let mut command = self.command(binary()?);
+        let mut command = self.command(self.binary()?);
         command.args(args);
         self.spawn_command(command)
     }
@@ -248,7 +272,7 @@ impl Host {
     /// # Errors
     /// There is no binary.
     pub fn agent_command(&self, args: &[&str]) -> Result<Command> {
-        let mut command = self.command(binary()?);
+        let mut command = self.command(self.binary()?);
         command
             .arg("agent")
             .arg("--config")

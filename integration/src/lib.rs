@@ -47,6 +47,7 @@ mod outside;
 mod owner;
 mod process;
 mod reaper;
+mod release;
 mod servers;
 mod traces;
 
@@ -61,5 +62,6 @@ pub use outside::NameServer;
 pub use owner::Owner;
 pub use process::{Finished, Job};
 pub use reaper::{reap, wreck};
+pub use release::Release;
 pub use servers::{Nginx, Postgres, ask, echo, iperf};
 pub use traces::Traces;

@@ -1,0 +1,36 @@
+//! Released builds of overlayd, for upgrade tests. `integration/released.sh` builds them.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+
+/// A released commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Release {
+    /// The first release, c01ca53.
+    First,
+    /// The previous release, 109a418.
+    Previous,
+}
+
+impl Release {
+    /// The abbreviated commit.
+    pub fn commit(self) -> &'static str {
+        match self {
+            Self::First => "c01ca53",
+            Self::Previous => "109a418",
+        }
+    }
+
+    /// The path of its binary.
+    ///
+    /// # Errors
+    /// It has not been built.
+    pub fn binary(self) -> Result<PathBuf> {
+        let test = std::env::current_exe()?;
+        let target = test.ancestors().nth(3).context("the test is not in a target directory")?;
+        let path = target.join("released").join(format!("overlayd-{}", self.commit()));
+        ensure!(path.is_file(), "not built: run integration/released.sh {}", self.commit());
+        Ok(path)
+    }
+}
