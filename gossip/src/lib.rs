@@ -13,6 +13,8 @@ mod body;
 mod chain;
 mod fork;
 pub mod genesis;
+#[cfg(test)]
+mod golden;
 mod hlc;
 mod keys;
 mod live;

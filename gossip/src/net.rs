@@ -14,6 +14,8 @@ mod command;
 mod contacts;
 mod disk;
 mod frame;
+#[cfg(test)]
+mod golden;
 mod handle;
 mod hello;
 mod join;

@@ -23,7 +23,7 @@ use foca::{
 use rand::rngs::StdRng;
 use words::NodeId;
 
-use self::identity::SwimId;
+pub(crate) use self::identity::SwimId;
 use self::meeting::Unmet;
 use self::packet::{PacketError, WireCodec};
 use crate::members::MemberState;

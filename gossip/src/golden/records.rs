@@ -1,0 +1,212 @@
+//! A sample of every record kind, with every optional part set.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+
+use super::{check, genesis, key, variants};
+use crate::service::*;
+use crate::*;
+
+const NODE: NodeId = NodeId::from_bytes([0x22; 16]);
+const NETWORK: NetworkId = NetworkId::from_bytes([0x33; 16]);
+const HASH: Hash = Hash::from_bytes([0x44; 32]);
+const ENDPOINT: EndpointId = EndpointId::from_bytes([0x55; 16]);
+const SERVICE: ServiceId = ServiceId::from_bytes([0x11; 16]);
+
+/// Pins signed records, and remembers their kinds.
+#[derive(Default)]
+struct Samples(BTreeSet<u16>);
+
+impl Samples {
+    #[track_caller]
+    fn draft(&mut self, name: &str, draft: &Draft) -> Record {
+        let stamp = Stamp { epoch: 1, version: 2, hlc: Hlc(3) };
+        let record = Record::sign(&key(), stamp, HASH, draft).unwrap();
+        check(&format!("record.{name}"), record.bytes());
+        self.0.insert(draft.kind);
+        Record::parse(record.bytes().clone()).unwrap()
+    }
+
+    #[track_caller]
+    fn body<B: Body + PartialEq + Debug>(&mut self, name: &str, body: &B) -> Record {
+        let record = self.draft(name, &body.draft());
+        assert_eq!(&B::decode(&record).unwrap(), body);
+        record
+    }
+}
+
+#[test]
+fn every_record_kind_keeps_its_bytes() {
+    let mut samples = Samples::default();
+    authority(&mut samples);
+    own(&mut samples);
+    networks(&mut samples);
+    services(&mut samples);
+    cluster(&mut samples);
+    let kinds = (0..=u16::MAX).filter(|kind| Kind::from_u16(*kind).is_some());
+    assert_eq!(samples.0, kinds.collect(), "every kind needs a sample");
+}
+
+#[test]
+fn enums_inside_records_keep_their_bytes() {
+    variants("family", &[Family::V4, Family::V6]);
+    variants("role", &[Role::Manager, Role::Worker]);
+    variants("via", &[Via::Token(key().public()), Via::Approval]);
+    let (v4, v6) = (RingId::Addresses4(NETWORK), RingId::Addresses6(NETWORK));
+    variants("ring", &[RingId::Vnis, RingId::Subnets4, RingId::Subnets6, v4, v6]);
+    variants("party", &["*", "db", "tier=web"].map(|text| text.parse::<Party>().unwrap()));
+}
+
+fn deed() -> DeedBody {
+    let (ring, from, parent) = (RingId::Addresses4(NETWORK), key().id(), Some(HASH));
+    DeedBody { ring, first: 2, last: 1 << 70, from, to: NODE, parent, epoch: 1, serial: 7 }
+}
+
+fn authority(samples: &mut Samples) {
+    samples.body("genesis", &Genesis::decode(&genesis()).unwrap());
+    let (key, previous) = (key(), Some(HASH));
+    let via = Via::Token(key.public());
+    samples.body("admission", &Admission { key: key.public(), role: Role::Worker, via, previous });
+    let removal = Removal { node: NODE, head: Some((1, 9, HASH)), previous, tips: None };
+    samples.body("removal.short", &removal);
+    samples.body("removal.no-tips", &Removal { tips: Some(Vec::new()), ..removal.clone() });
+    let removal = Removal { tips: Some(vec![HASH]), ..removal };
+    samples.body("removal", &removal);
+    samples.draft("demotion", &Draft { kind: Kind::Demotion as u16, ..removal.draft() });
+    samples.body("deed", &SignedDeed::sign(deed(), &key));
+}
+
+fn own(samples: &mut Samples) {
+    let seal = SealKey::from_bytes([6; 32]).public();
+    let facts = NodeFacts {
+        name: "h1".into(),
+        advertise: "192.0.2.1:7947".parse().unwrap(),
+        others: Vec::new(),
+        seal,
+        version: "0.1.0".into(),
+    };
+    samples.body("facts.short", &facts);
+    let facts = NodeFacts { others: vec!["[2001:db8::1]:7947".parse().unwrap()], ..facts };
+    samples.body("facts", &facts);
+    let first = samples.body("participation", &Participation { network: NETWORK });
+    let second = samples.draft("tombstone", &Participation { network: NETWORK }.tombstone());
+    let addresses = vec!["192.0.2.1".parse().unwrap()];
+    samples.body("fork", &Fork { first, second, addresses });
+    let endpoint = EndpointBody {
+        id: ENDPOINT,
+        network: NETWORK,
+        name: Some("web-1".into()),
+        aliases: vec!["www".into()],
+        mac: MacAddr([2, 3, 4, 5, 6, 7]),
+        ipv4: Some([10, 0, 0, 2].into()),
+        ipv6: Some("fd00::2".parse().unwrap()),
+        labels: [("a".into(), "b".into())].into(),
+        service: Some("web".into()),
+        ports: vec![PublishedPort::new(8080, 80)],
+    };
+    samples.body("endpoint", &endpoint);
+    let health = EndpointHealth {
+        endpoint: ENDPOINT,
+        health: Health::Unhealthy,
+        draining: true,
+        since_unix_ms: 1_700_000_000_000,
+        output: "refused".into(),
+    };
+    samples.body("health", &health);
+    let (routes, resolvers) = (vec!["10.9.0.0/16".parse().unwrap()], vec![[10, 9, 0, 53].into()]);
+    samples.body("surroundings", &Surroundings { routes, resolvers });
+    samples.body("promise", &ReclaimPromise { removed: HASH, heir: NODE });
+    samples.body("lease", &Lease { seconds: 3600 });
+    samples.body("tunnel-key", &TunnelKey { key: seal });
+}
+
+fn networks(samples: &mut Samples) {
+    let network = NetworkBody {
+        creator: NODE,
+        driver: "overlay".into(),
+        subnet4: Some("10.0.0.0/24".parse().unwrap()),
+        subnet6: Some("fd00::/64".parse().unwrap()),
+        vni: 70_000,
+        encrypted: true,
+        internal: false,
+        nonce: [8; 16],
+        plan: AddressPlan::default(),
+        mode: String::new(),
+    };
+    samples.body("network.short", &network);
+    let plan = AddressPlan {
+        gateways: [[10, 0, 0, 254].into()].into(),
+        ranges: ["10.0.0.128/26".parse().unwrap()].into(),
+        aux: [("printer".into(), [10, 0, 0, 130].into())].into(),
+    };
+    samples.body("network.no-mode", &NetworkBody { plan: plan.clone(), ..network.clone() });
+    let (driver, mode) = ("ipvlan".into(), "l2".into());
+    samples.body("network", &NetworkBody { driver, plan, mode, ..network });
+    let by_node = [("h1".into(), "eth1".into())].into();
+    let settings = NetworkSettings {
+        labels: [("a".into(), "b".into())].into(),
+        mtu: Some(1400),
+        isolated: true,
+        watched: false,
+        multicast: true,
+        hosts: false,
+        parents: Parents { everywhere: "eth0".into(), by_node },
+        routes: [("10.20.0.0/16".parse().unwrap(), "vpn".into())].into(),
+        egress: vec![NODE],
+        ..NetworkSettings::new(NETWORK, "app", NODE)
+    };
+    samples.body("network-settings", &settings);
+    let other_flags = NetworkSettings { watched: true, multicast: false, ..settings };
+    samples.body("network-settings.watched", &other_flags);
+    samples.body("network-removal", &NetworkRemoval { network: NETWORK });
+    let policy = PolicyBody {
+        network: NETWORK,
+        from: "tier=web".parse().unwrap(),
+        to: "db".parse().unwrap(),
+        ports: [Exposed { first: 5432, last: 5433, protocol: Protocol::Tcp }].into(),
+        revision: 2,
+        holds: true,
+    };
+    samples.body("policy", &policy);
+}
+
+/// `tests/records/service_encoding.rs` pins the fields of a specification.
+fn services(samples: &mut Samples) {
+    let mut service = ServiceBody {
+        id: SERVICE,
+        revision: 2,
+        requested_by: NODE,
+        spec: ServiceSpec::new("web"),
+        networks: [(NETWORK, ServiceNetwork::default())].into(),
+        nodes: [NODE].into(),
+        since: Since::default(),
+    };
+    samples.body("service.short", &service);
+    service.since.knew = Some(vec![(Hlc(7), NODE)]);
+    samples.body("service.updated", &service);
+    service.since.checked = Some((Hlc(8), NODE));
+    service.spec.allow_from = Some([Party::Named("app".into())].into());
+    service.spec.one_replica = true;
+    let external = ["192.0.2.100:5432", "db.example.net:5432"];
+    service.spec.external = external.map(|text| text.parse().unwrap()).into();
+    samples.body("service", &service);
+    samples.body("service-removal", &ServiceRemoval { service: SERVICE });
+    samples.body("drain", &Drain { node: NODE, revision: 3, draining: true, requested_by: NODE });
+    let others = [NodeId::from_bytes([0x66; 16])].into();
+    samples.body("home", &Home { service: "db".into(), revision: 3, node: Some(NODE), others });
+}
+
+fn cluster(samples: &mut Samples) {
+    let key = key().public();
+    let expires_unix_ms = 1_700_000_000_000;
+    samples.body("token", &TokenBody { key, role: Role::Worker, expires_unix_ms, uses: Some(3) });
+    samples.body("token-revocation", &TokenRevocation { key });
+    let workers_may = "networks=7,serve,ports".parse().unwrap();
+    let settings =
+        samples.body("settings", &Settings { revision: 2, workers_may, encrypted: true });
+    let (key, value) = (settings.hash().as_bytes().to_vec(), Some(settings.bytes().to_vec()));
+    samples.draft("kept", &Draft { kind: Kind::Kept as u16, key, value });
+    let replaced = [Hash::from_bytes([9; 32])].into();
+    samples.body("name-holders", &NameHolders { claims: [HASH].into(), replaced });
+    samples.body("reclaimed", &Reclaimed { deeds: vec![deed()] });
+}
