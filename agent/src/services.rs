@@ -23,6 +23,7 @@ use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
 use gossip::ClusterState;
 use requests::allowed;
 use requests::names::find_one_service;
+use requests::networks::check::is_physical;
 use requests::plan;
 
 use crate::calls::{Call, Caller};
@@ -56,7 +57,9 @@ pub(crate) async fn apply(
     let _creating = joined.creating.lock().await;
     let state = joined.state();
     let plan = taken::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
-    let subnets: Vec<_> = plan.create_networks.iter().flat_map(|n| n.subnets.clone()).collect();
+    // A physical network is one that hosts reach already.
+    let overlays = plan.create_networks.iter().filter(|network| !is_physical(network));
+    let subnets: Vec<_> = overlays.flat_map(|network| network.subnets.clone()).collect();
     if let Some(refusal) = Failure::several(Site::of(joined, &state).refusals(&subnets)) {
         return Err(refusal);
     }

@@ -232,6 +232,10 @@ fn ranges(lab: &Lab) -> Result<()> {
         fs::write(h1.home().join("lan.yaml"), text)?;
         h1.overlayd(&["apply", "-f", "lan.yaml", "-p", "lan"])?.ok()
     };
+    // The hosts' own subnet is no overlap for a physical network.
+    let own = "networks: {own: {driver: macvlan, driver_opts: {parent: eth0}, ipam: {config: [{subnet: 192.0.2.0/24}]}}}";
+    fs::write(h1.home().join("own.yaml"), own)?;
+    h1.overlayd(&["apply", "-f", "own.yaml", "-p", "own", "--dry-run"])?.ok()?;
     file("")?;
     let again = file("")?;
     ensure!(again.contains("as it should be") || !again.contains("lan"), "{again}");
