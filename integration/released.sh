@@ -19,7 +19,7 @@ for commit in "$@"; do
     # -m: cargo compares modification times, and the releases share a version number.
     git archive "$commit" | tar -xm -C "$source"
     # The target directory is shared, and naming a test selects the features that the tests use, so dependencies are not built again.
-    (cd "$source" && CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=$target cargo build --locked --workspace --bin overlayd --test lab)
+    (cd "$source" && RUSTC_WORKSPACE_WRAPPER="" CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=$target cargo build --locked --workspace --bin overlayd --test lab)
     mv "$target/debug/overlayd" "$binary.part"
     mv "$binary.part" "$binary"
     rm -rf "$source"
