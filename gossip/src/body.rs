@@ -3,6 +3,7 @@
 //! Kinds below 16 are *authority* records: permanent, chained by hash within their origin's log (`previous`), never
 //! superseded. Kinds from 16 are a node's own; from 32, cluster scope, counted only from managers.
 
+mod codec;
 mod networks;
 mod nodes;
 mod policies;
@@ -10,19 +11,21 @@ mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
+use std::ops::RangeInclusive;
 
 use ipnet::{Ipv4Net, Ipv6Net};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use words::spec::PublishedPort;
 use words::{Hash, MacAddr, NetworkId, NodeId};
 
+use crate::extension::{Extension, extension};
 use crate::keys::{NodeKey, PublicKey, Signature};
-use crate::record::{Draft, Record};
+use crate::level::{ClusterLevel, Level};
+use crate::record::Record;
 use crate::settings::Settings;
-use crate::wire::{self, DecodeError};
+use crate::wire;
 
+pub use codec::{Body, OnUnsupported};
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
 pub use nodes::{Lease, NodeFacts, Surroundings, TunnelKey};
 pub use policies::PolicyBody;
@@ -30,7 +33,7 @@ pub use services::{
     Claim, Drain, EndpointHealth, Health, Home, ServiceBody, ServiceNetwork, ServiceRemoval, Since,
 };
 
-/// The kinds of record this version understands; others are stored and relayed unread.
+/// The kinds of record this version understands; others are stored and relayed unread, but see [`Kind::MUST_UNDERSTAND`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum Kind {
@@ -90,9 +93,14 @@ pub enum Kind {
     Policy = 44,
     /// [`Home`].
     Home = 45,
+    /// [`ClusterLevel`].
+    ClusterLevel = 46,
 }
 
 impl Kind {
+    /// The numbers for new kinds that restrict something. A node that does not know such a kind [suspends](OnUnsupported::SuspendAll) all networks.
+    pub const MUST_UNDERSTAND: RangeInclusive<u16> = 0x8000..=u16::MAX;
+
     /// What is chained.
     pub(crate) const CHAIN: [Self; 4] =
         [Self::Genesis, Self::Admission, Self::Removal, Self::Demotion];
@@ -128,51 +136,9 @@ impl Kind {
             43 => Self::Reclaimed,
             44 => Self::Policy,
             45 => Self::Home,
+            46 => Self::ClusterLevel,
             _ => return None,
         })
-    }
-}
-
-/// A value that is the content of one kind of record.
-pub trait Body: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// The kind of the record.
-    const KIND: Kind;
-
-    /// The record's key.
-    fn key(&self) -> Vec<u8>;
-
-    /// How much it says. However short a part is in the record, read it takes some 100 bytes.
-    fn parts(&self) -> usize {
-        1
-    }
-
-    /// The draft that writes this value.
-    fn draft(&self) -> Draft {
-        Draft { kind: Self::KIND as u16, key: self.key(), value: Some(wire::encode(self)) }
-    }
-
-    /// The draft that deletes what stands at this value's key.
-    fn tombstone(&self) -> Draft {
-        Draft { kind: Self::KIND as u16, key: self.key(), value: None }
-    }
-
-    /// Reads a record's value.
-    ///
-    /// # Errors
-    /// Not the encoding of this kind.
-    fn decode(record: &Record) -> Result<Self, DecodeError> {
-        wire::decode_with_tail::<Self, { Record::MAX_VALUE }>(record.value())
-    }
-
-    /// As [`decode`](Self::decode), but reads a record once; `None` if it is malformed or of another kind.
-    fn read(record: &Record) -> Option<&Arc<Self>> {
-        let kinds: &[Kind] = match Self::KIND {
-            Kind::Removal => &[Kind::Removal, Kind::Demotion],
-            _ => &[Self::KIND],
-        };
-        let is_it = kinds.iter().any(|kind| record.kind == *kind as u16);
-        let read = || Self::decode(record).ok().map(Arc::new);
-        is_it.then(|| record.read_once(read))?.as_ref()
     }
 }
 
@@ -260,7 +226,7 @@ pub struct Removal {
     /// Hash of the issuer's previous authority record (kinds 1 to 3, and 5).
     pub previous: Option<Hash>,
     /// Hashes of the last authority records of it that the remover knew: they and all before them stay. One, unless its
-    /// log has forked. `None` in older records, by which everything up to `head` stays. Travels as the value's tail.
+    /// log has forked. `None` in older records, by which everything up to `head` stays.
     #[serde(skip)]
     pub tips: Option<Vec<Hash>>,
 }
@@ -272,20 +238,12 @@ impl Body for Removal {
         self.node.as_bytes().to_vec()
     }
 
-    fn draft(&self) -> Draft {
-        let value = match &self.tips {
-            None => wire::encode(self),
-            Some(tips) => wire::encode_and_tail(self, tips),
-        };
-        Draft { kind: Self::KIND as u16, key: self.key(), value: Some(value) }
-    }
-
-    fn decode(record: &Record) -> Result<Self, DecodeError> {
-        let (removal, tail) = wire::decode_and_tail::<Self, { Record::MAX_VALUE }>(record.value())?;
-        let tips = tail.map(wire::decode_prefix::<Vec<Hash>, { Record::MAX_VALUE }>).transpose()?;
-        Ok(Self { tips: tips.map(|(tips, _)| tips), ..removal })
+    fn on_unsupported(&self, _record: &Record) -> OnUnsupported {
+        OnUnsupported::Apply
     }
 }
+
+extension!(Removal, positional: [tips as present]);
 
 /// An index space whose ownership moves by deeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -434,6 +392,8 @@ impl EndpointBody {
     }
 }
 
+impl Extension for EndpointBody {}
+
 impl Body for EndpointBody {
     const KIND: Kind = Kind::Endpoint;
 
@@ -480,56 +440,7 @@ pub struct TokenRevocation {
     pub key: PublicKey,
 }
 
-impl Body for ServiceBody {
-    const KIND: Kind = Kind::Service;
-
-    fn key(&self) -> Vec<u8> {
-        self.id.as_bytes().to_vec()
-    }
-
-    fn draft(&self) -> Draft {
-        let Since { knew, checked, .. } = &self.since;
-        let words::spec::ServiceSpec { allow_from, one_replica, external, .. } = &self.spec;
-        let value = match knew {
-            None if allow_from.is_none() && !one_replica && external.is_empty() => {
-                wire::encode(self)
-            }
-            knew => {
-                let knew = knew.as_deref().unwrap_or_default();
-                let external = (!external.is_empty()).then_some(external);
-                let tail = (knew, checked, allow_from, one_replica.then_some(()), external);
-                wire::encode_and_tail(self, &tail)
-            }
-        };
-        Draft { kind: Self::KIND as u16, key: self.key(), value: Some(value) }
-    }
-
-    fn decode(record: &Record) -> Result<Self, DecodeError> {
-        let (mut body, tail) =
-            wire::decode_and_tail::<Self, { Record::MAX_VALUE }>(record.value())?;
-        if let Some(tail) = tail {
-            let (knew, rest) = wire::decode_prefix::<_, { Record::MAX_VALUE }>(tail)?;
-            body.since.knew = Some(knew);
-            // older writers end here, or after one of the next
-            let (checked, rest) = decode_more(rest)?;
-            body.since.checked = checked;
-            let (allow_from, rest) = decode_more(rest)?;
-            body.spec.allow_from = allow_from;
-            let (one_replica, rest) = decode_more::<()>(rest)?;
-            body.spec.one_replica = one_replica.is_some();
-            body.spec.external = decode_more(rest)?.0.unwrap_or_default();
-        }
-        Ok(body)
-    }
-}
-
-/// What follows in a tail, if its writer knew of it.
-fn decode_more<T: DeserializeOwned>(rest: &[u8]) -> Result<(Option<T>, &[u8]), DecodeError> {
-    match rest {
-        [] => Ok((None, rest)),
-        _ => wire::decode_prefix::<_, { Record::MAX_VALUE }>(rest),
-    }
-}
+extension!(Settings, positional: [encrypted as plain]);
 
 impl Body for Settings {
     const KIND: Kind = Kind::Settings;
@@ -538,21 +449,20 @@ impl Body for Settings {
         Vec::new()
     }
 
-    fn draft(&self) -> Draft {
-        let value = wire::encode_and_tail(self, &self.encrypted);
-        Draft { kind: Self::KIND as u16, key: self.key(), value: Some(value) }
+    fn revision(&self) -> Option<u64> {
+        Some(self.revision)
     }
 
-    fn decode(record: &Record) -> Result<Self, DecodeError> {
-        let (settings, tail) =
-            wire::decode_and_tail::<Self, { Record::MAX_VALUE }>(record.value())?;
-        let tail = tail.map(wire::decode_prefix::<bool, { Record::MAX_VALUE }>).transpose()?;
-        Ok(Self { encrypted: tail.is_some_and(|(encrypted, _)| encrypted), ..settings })
+    fn level(&self) -> Level {
+        if self.encrypted { Level::ENCRYPTION } else { Level::FIRST }
     }
 }
 
+/// A kind without an extension. Further methods of [`Body`] may follow its key.
 macro_rules! body {
-    ($name:ty, $kind:ident, |$this:ident| $key:expr) => {
+    ($name:ty, $kind:ident, |$this:ident| $key:expr $(, $($method:item)+)?) => {
+        impl Extension for $name {}
+
         impl Body for $name {
             const KIND: Kind = Kind::$kind;
 
@@ -560,6 +470,24 @@ macro_rules! body {
                 let $this = self;
                 $key
             }
+
+            $($($method)+)?
+        }
+    };
+}
+
+macro_rules! on_unsupported {
+    ($action:ident) => {
+        fn on_unsupported(&self, _record: &Record) -> OnUnsupported {
+            OnUnsupported::$action
+        }
+    };
+}
+
+macro_rules! revision {
+    () => {
+        fn revision(&self) -> Option<u64> {
+            Some(self.revision)
         }
     };
 }
@@ -570,18 +498,18 @@ body!(SignedDeed, Deed, |this| this.id().as_bytes().to_vec());
 body!(Surroundings, Surroundings, |_this| Vec::new());
 body!(Participation, Participation, |this| this.network.as_bytes().to_vec());
 body!(EndpointHealth, EndpointHealth, |this| this.endpoint.as_bytes().to_vec());
-body!(TokenBody, Token, |this| this.key.0.to_vec());
-body!(TokenRevocation, TokenRevocation, |this| this.key.0.to_vec());
-body!(NetworkRemoval, NetworkRemoval, |this| this.network.as_bytes().to_vec());
-body!(ServiceRemoval, ServiceRemoval, |this| this.service.as_bytes().to_vec());
-body!(PolicyBody, Policy, |this| this.id().as_bytes().to_vec());
-body!(Drain, Drain, |this| this.node.as_bytes().to_vec());
-body!(Home, Home, |this| this.service.clone().into_bytes());
+body!(TokenBody, Token, |this| this.key.0.to_vec(), on_unsupported!(Reject););
+body!(TokenRevocation, TokenRevocation, |this| this.key.0.to_vec(), on_unsupported!(Apply););
+body!(NetworkRemoval, NetworkRemoval, |it| it.network.as_bytes().to_vec(), on_unsupported!(Apply););
+body!(ServiceRemoval, ServiceRemoval, |it| it.service.as_bytes().to_vec(), on_unsupported!(Apply););
+body!(Drain, Drain, |this| this.node.as_bytes().to_vec(), revision!(););
+body!(Home, Home, |this| this.service.clone().into_bytes(), revision!(););
 body!(NameHolders, NameHolders, |_this| Vec::new());
 body!(Lease, Lease, |_this| Vec::new());
 body!(TunnelKey, TunnelKey, |_this| Vec::new());
 body!(ReclaimPromise, ReclaimPromise, |_this| Vec::new());
 body!(Reclaimed, Reclaimed, |this| Hash::of(&[&wire::encode(this)]).as_bytes().to_vec());
+body!(ClusterLevel, ClusterLevel, |_this| Vec::new());
 
 const DEED_DOMAIN: &[u8] = b"ovl-deed1";
 const NAME_DOMAIN: &[u8] = b"ovl-name1";

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use words::{Hash, NodeId};
 
 use crate::body::{Body, Kind};
+use crate::extension::Extension;
 use crate::keys::PublicKey;
 use crate::log::At;
 use crate::record::Record;
@@ -71,6 +72,8 @@ impl Fork {
         self
     }
 }
+
+impl Extension for Fork {}
 
 impl Body for Fork {
     const KIND: Kind = Kind::Fork;

@@ -11,12 +11,14 @@
 
 mod body;
 mod chain;
+mod extension;
 mod fork;
 pub mod genesis;
 #[cfg(test)]
 mod golden;
 mod hlc;
 mod keys;
+mod level;
 mod live;
 mod log;
 mod members;
@@ -39,13 +41,15 @@ pub mod net;
 
 pub use body::{
     AddressPlan, Admission, Body, DeedBody, EndpointBody, Family, Genesis, Kind, Lease, MAX_PARTS,
-    NameHolders, NetworkBody, NetworkRemoval, NetworkSettings, NodeFacts, Parents, Participation,
-    PolicyBody, ReclaimPromise, Reclaimed, Removal, RingId, Role, SignedDeed, Surroundings,
-    TokenBody, TokenRevocation, TunnelKey, Via,
+    NameHolders, NetworkBody, NetworkRemoval, NetworkSettings, NodeFacts, OnUnsupported, Parents,
+    Participation, PolicyBody, ReclaimPromise, Reclaimed, Removal, RingId, Role, SignedDeed,
+    Surroundings, TokenBody, TokenRevocation, TunnelKey, Via,
 };
+pub use extension::{Extension, Fields, Reader, Writer};
 pub use fork::Fork;
 pub use hlc::Hlc;
 pub use keys::{KeyError, NodeKey, PublicKey, SealKey, Signature};
+pub use level::{ClusterLevel, Level};
 pub use live::LiveSet;
 pub use log::{At, Log};
 pub use members::{Member, MemberState, Members};
@@ -57,8 +61,8 @@ pub use replica::{
 pub use sealed::{Opened, SealSession, SealToken, Sealer};
 pub use settings::{ParseWorkersMayError, Settings, WorkersMay};
 pub use state::{
-    ClusterState, Deed, Endpoint, Endpoints, Forked, Network, Node, Refused, RemovedNode, Tag,
-    Token,
+    ClusterState, Compatibility, Deed, Endpoint, Endpoints, Forked, LevelError, Network, Node,
+    Refused, RemovedNode, Tag, Token, Unsupported,
 };
 pub use store::{Inserted, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use words::{Hash, Size};
 
@@ -101,12 +102,18 @@ impl Log {
 
     /// The live records of one kind, in order of key, then the strays.
     pub fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Record> {
-        let kind = kind as u16;
+        self.of_kinds(kind as u16..=kind as u16)
+    }
+
+    /// As [`of_kind`](Self::of_kind), for a range of kinds that need not be known.
+    pub(crate) fn of_kinds(&self, kinds: RangeInclusive<u16>) -> impl Iterator<Item = &Record> {
+        let last = *kinds.end();
         self.chains
-            .range((kind, Vec::new())..(kind + 1, Vec::new()))
+            .range((*kinds.start(), Vec::new())..)
+            .take_while(move |((kind, _), _)| *kind <= last)
             .filter_map(|(_, chain)| chain.last())
             .filter(|record| record.is_lasting())
-            .chain(self.strays().filter(move |record| record.kind == kind))
+            .chain(self.strays().filter(move |record| kinds.contains(&record.kind)))
     }
 
     /// The record that stands at `key`, also if it is a tombstone.

@@ -6,6 +6,8 @@ use std::time::Instant;
 
 use words::NodeId;
 
+use crate::level::Level;
+
 /// What SWIM says of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberState {
@@ -34,6 +36,8 @@ pub struct Member {
     pub others: Vec<IpAddr>,
     /// How far its wall clock was ahead of this node's when it last answered, in milliseconds; `None` before that.
     pub clock_ahead_ms: Option<i64>,
+    /// The level that it offered, if this node refused it for being below the cluster's.
+    pub outdated: Option<Level>,
 }
 
 /// All members but this node.

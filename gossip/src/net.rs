@@ -19,6 +19,7 @@ mod golden;
 mod handle;
 mod hello;
 mod join;
+mod levels;
 mod link;
 mod peers;
 mod places;

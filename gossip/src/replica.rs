@@ -10,6 +10,7 @@
 //!  prepare(drafts) ──▶ signed records ──▶ disk ──▶ commit(records) ──▶ visible here, pushed to peers
 //! ```
 
+mod levels;
 mod own;
 mod writing;
 
@@ -30,6 +31,7 @@ use crate::chain::is_chained;
 use crate::genesis::GenesisError;
 use crate::hlc::Hlc;
 use crate::keys::NodeKey;
+use crate::level::Level;
 use crate::members::{Member, MemberState, Members};
 use crate::record::{Record, RecordKey};
 use crate::state::ClusterState;
@@ -127,6 +129,10 @@ struct Peer {
     address: Option<IpAddr>,
     others: Vec<IpAddr>,
     clock_ahead_ms: Option<i64>,
+    /// The level that it offered, if that was refused.
+    outdated: Option<Level>,
+    /// Whether it has sent something that the first release cannot.
+    is_past_first_release: bool,
 }
 
 impl Replica {
@@ -205,8 +211,10 @@ impl Replica {
         let member = |(node, state): (NodeId, MemberState)| {
             let peer = self.peers.get(&node).cloned().unwrap_or_default();
             let equal = self.rounds.equal(node, digest);
-            let Peer { last_heard, address, others, clock_ahead_ms } = peer;
-            (node, Member { state, last_heard, equal, address, others, clock_ahead_ms })
+            let Peer { last_heard, address, others, clock_ahead_ms, outdated, .. } = peer;
+            // Without an address, the data plane neither sends to a member nor accepts its frames.
+            let address = address.filter(|_| outdated.is_none());
+            (node, Member { state, last_heard, equal, address, others, clock_ahead_ms, outdated })
         };
         Arc::new(Members(self.swim.states().map(member).collect()))
     }
@@ -276,7 +284,7 @@ impl Replica {
         from: NodeId,
         request: SyncRequest,
     ) -> SyncReply {
-        if !self.hears(now, from) {
+        if !self.hears(now, from) || self.withholds_from(from) {
             return SyncReply::Unavailable;
         }
         let reply = answer::answer(&self.store, &request);
@@ -318,6 +326,7 @@ impl Replica {
     /// Takes a SWIM packet that `from` sealed.
     pub fn handle_swim(&mut self, now: Instant, from: NodeId, packet: &[u8]) {
         if self.hears(now, from) {
+            self.peers.entry(from).and_modify(|peer| peer.is_past_first_release = true);
             self.swim.handle_data(now, from, packet);
             // whom it says what of is looked at with the next timeout: many a packet says nothing new
             self.send_swim();
@@ -405,9 +414,10 @@ impl Replica {
         Some(self.swim.next_timeout().min(self.rounds.next_timeout()))
     }
 
-    /// Notes that a member spoke; `false` if it is none.
+    /// Notes that a member spoke; `false` if it is none, or outdated.
     fn hears(&mut self, now: Instant, node: NodeId) -> bool {
-        let Some(peer) = self.peers.get_mut(&node) else { return false };
+        let peer = self.peers.get_mut(&node).filter(|peer| peer.outdated.is_none());
+        let Some(peer) = peer else { return false };
         peer.last_heard = Some(now);
         true
     }
@@ -440,7 +450,9 @@ impl Replica {
             }
             left = &left[part.len()..];
             for to in self.neighbours.draw(now, &pool, from, &mut self.rng) {
-                self.transmits.push_back(Transmit { to, what: What::Push(part.clone()) });
+                if !self.withholds_from(to) {
+                    self.transmits.push_back(Transmit { to, what: What::Push(part.clone()) });
+                }
             }
         }
     }

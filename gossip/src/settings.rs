@@ -12,7 +12,7 @@ pub struct Settings {
     pub revision: u64,
     /// What workers may have managers do.
     pub workers_may: WorkersMay,
-    /// Whether new networks are encrypted unless somebody says otherwise. Travels as the value's tail.
+    /// Whether new networks are encrypted unless somebody says otherwise.
     #[serde(skip)]
     pub encrypted: bool,
 }

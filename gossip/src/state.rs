@@ -2,6 +2,7 @@
 
 mod backends;
 mod endpoints;
+mod levels;
 mod services;
 mod tags;
 
@@ -24,6 +25,7 @@ use crate::settings::Settings;
 
 pub use backends::{Backend, Ineligible};
 pub use endpoints::Endpoints;
+pub use levels::{Compatibility, LevelError, Unsupported};
 pub use services::{Claimed, Contested, PortOnNode, Service, VipClaim};
 pub use tags::Tag;
 
@@ -53,6 +55,8 @@ pub struct ClusterState {
     pub policies: BTreeMap<PolicyId, PolicyBody>,
     /// What managers have set for the whole cluster.
     pub settings: Settings,
+    /// The cluster's level, and the records that a newer build wrote.
+    pub compatibility: Compatibility,
     /// Members to whose endpoints no new flows go.
     pub drained: BTreeSet<NodeId>,
     /// The revision of the last word on whether a member is drained, of those on which there is one.
@@ -234,6 +238,7 @@ impl ClusterState {
             services,
             policies,
             settings,
+            compatibility,
             drained,
             drain_revisions,
             deeds,
@@ -250,7 +255,8 @@ impl ClusterState {
             && (id, genesis, settings) == (&self.id, &self.genesis, &self.settings)
             && (networks, services, policies) == (&self.networks, &self.services, &self.policies)
             && (deeds, reclaimed, vnis) == (&self.deeds, &self.reclaimed, &self.vnis)
-            && (removed, forked) == (&self.removed, &self.forked)
+            && (removed, forked, compatibility)
+                == (&self.removed, &self.forked, &self.compatibility)
             && (drained, drain_revisions) == (&self.drained, &self.drain_revisions)
             && (tokens, revoked) == (&self.tokens, &self.revoked)
     }

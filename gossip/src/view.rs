@@ -22,6 +22,7 @@ mod claims;
 mod endpoints;
 mod forks;
 pub(crate) mod kept;
+mod levels;
 mod networks;
 mod services;
 
@@ -39,7 +40,7 @@ use crate::keys::PublicKey;
 use crate::log::Log;
 use crate::record::Record;
 use crate::settings::Settings;
-use crate::state::{ClusterState, Deed, Network, Node, Refused, RemovedNode, Token};
+use crate::state::{ClusterState, Compatibility, Deed, Network, Node, Refused, RemovedNode, Token};
 use crate::store::Store;
 
 use authority::Authority;
@@ -76,7 +77,8 @@ pub fn derive_again(store: &Store, memory: &mut Memory) -> ClusterState {
     let before = std::mem::take(checked);
     let authority = Authority::judge(store);
     let kept = kept::records(store, &authority, &before, checked);
-    let mut view = View { store, authority, kept: &kept, refused: BTreeSet::new() };
+    let (refused, compatibility) = Default::default();
+    let mut view = View { store, authority, kept: &kept, refused, compatibility };
     let (mut networks, removals, vnis) = networks::derive(&mut view);
     let endpoints = memory.endpoints.derive(&mut view, &networks);
     let services = services::derive(&mut view, &networks);
@@ -98,6 +100,7 @@ pub fn derive_again(store: &Store, memory: &mut Memory) -> ClusterState {
         services,
         policies,
         settings,
+        compatibility: Compatibility::default(),
         drained,
         drain_revisions,
         deeds: view.deeds(&before, checked),
@@ -107,6 +110,7 @@ pub fn derive_again(store: &Store, memory: &mut Memory) -> ClusterState {
         revoked,
         refused: Vec::new(),
     };
+    state.compatibility = levels::derive(&mut view, &state.networks, &state.services);
     view.refuse_strangers();
     state.refused = view.refused.into_iter().take(MAX_REFUSED).collect();
     state
@@ -134,16 +138,18 @@ struct View<'a> {
     /// Records of removed and demoted managers, as others keep them.
     kept: &'a BTreeMap<Hash, Record>,
     refused: BTreeSet<Refused>,
+    /// The unknown fields in the kinds that have been read so far.
+    compatibility: Compatibility,
 }
 
 impl<'a> View<'a> {
     /// The well-formed records of one cluster-scope kind that count, with their content. The others are refused.
     fn cluster_scope<B: Body>(&mut self) -> Vec<(&'a Record, &'a Arc<B>)> {
-        let mut found = Vec::new();
+        let mut valid = Vec::new();
         for (_, log) in self.store.logs() {
             for record in log.of_kind(B::KIND).filter(|record| !record.tombstone) {
                 match self.authority.counts(record) {
-                    Ok(()) => found.extend(self.decoded(record)),
+                    Ok(()) => valid.push(record),
                     Err(_) if self.kept.contains_key(&record.hash()) => {}
                     // It ended with its manager.
                     Err(_)
@@ -153,10 +159,10 @@ impl<'a> View<'a> {
                 }
             }
         }
-        for record in self.kept.values().filter(|record| record.kind == B::KIND as u16) {
-            found.extend(self.decoded(record));
-        }
-        found
+        valid.extend(self.kept.values().filter(|record| record.kind == B::KIND as u16));
+        // Before keys are checked: an unknown field may be part of a record's key.
+        levels::note_unknown_fields::<B>(&mut self.compatibility, &valid);
+        valid.into_iter().filter_map(|record| self.decoded(record)).collect()
     }
 
     /// The well-formed records of one of a node's own kinds, of members, with their content. Of an overfull log, of which
@@ -187,9 +193,13 @@ impl<'a> View<'a> {
     /// The content of a record, if it is well formed and stands at the key that its content gives.
     fn decoded<B: Body>(&mut self, record: &'a Record) -> Option<(&'a Record, &'a Arc<B>)> {
         match B::read(record) {
-            Some(body) if body.key() == record.key() => Some((record, body)),
+            Some(body) if body.matches_key(record) => Some((record, body)),
             Some(_) => {
                 self.refuse(record, "its key is not that of its content");
+                None
+            }
+            None if B::unknown_fields(record).is_some() => {
+                self.refuse(record, "it has a field that needs a newer overlayd");
                 None
             }
             None => {
@@ -265,7 +275,9 @@ impl<'a> View<'a> {
             .collect();
         for (record, facts) in self.own::<NodeFacts>() {
             if let Some(node) = nodes.get_mut(&record.origin) {
-                node.facts = Some((**facts).clone());
+                let mut facts = (**facts).clone();
+                facts.others.truncate(NodeFacts::MAX_OTHERS);
+                node.facts = Some(facts);
             }
         }
         for (record, surroundings) in self.own::<Surroundings>() {

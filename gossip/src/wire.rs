@@ -1,7 +1,7 @@
 //! The one place that names bincode (standard configuration: little endian, varints).
 //!
-//! Decoding is always bounded, and always checks that every byte was used. A record's value may carry a tail that an
-//! older reader skips: `u32` length in little endian, then that many bytes.
+//! Decoding is always bounded, and always checks that every byte was used. A value may be followed by a *tail* that an
+//! older reader skips: `u32` length in little endian, then that many bytes. Records keep their extension in it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -25,6 +25,18 @@ pub enum DecodeError {
     Trailing {
         /// Bytes left over.
         left: usize,
+    },
+    /// A tagged field is repeated, out of order, or one too many.
+    #[error("field {tag} is repeated, out of order, or one too many")]
+    Field {
+        /// Its tag.
+        tag: u32,
+    },
+    /// A must-understand field that this build does not know.
+    #[error("field {tag} needs a newer overlayd")]
+    MustUnderstand {
+        /// Its tag.
+        tag: u32,
     },
 }
 

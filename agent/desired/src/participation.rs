@@ -16,7 +16,8 @@ pub struct Need {
     pub port: bool,
 }
 
-/// The networks that `node` takes part in, of whose endpoints these are its own. None once it is out of the cluster.
+/// The networks that `node` takes part in, of whose endpoints these are its own. None once it is out of the cluster, and none that are
+/// [suspended](ClusterState::is_suspended).
 pub fn wanted_networks(
     state: &ClusterState,
     node: NodeId,
@@ -40,6 +41,7 @@ pub fn wanted_networks(
     for network in published.chain(state.networks.values().filter(leads)) {
         wanted.entry(network.id).or_default().port = true;
     }
+    wanted.retain(|network, _| !state.is_suspended(*network));
     wanted
 }
 

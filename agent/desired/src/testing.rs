@@ -28,6 +28,7 @@ pub fn member(state: MemberState) -> Member {
         address: None,
         others: Vec::new(),
         clock_ahead_ms: None,
+        outdated: None,
     }
 }
 
@@ -70,6 +71,7 @@ impl Cluster {
             services: BTreeMap::new(),
             policies: BTreeMap::new(),
             settings: Settings::default(),
+            compatibility: gossip::Compatibility::default(),
             drained: BTreeSet::new(),
             drain_revisions: BTreeMap::new(),
             reclaimed: BTreeMap::new(),
@@ -86,6 +88,7 @@ impl Cluster {
                 others: Vec::new(),
                 seal: SealKey::from_bytes([n as u8; 32]).public(),
                 version: "0.1.0".into(),
+                level: Some(gossip::Level::CURRENT),
             };
             let node = Node {
                 id: key.id(),

@@ -7,9 +7,10 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use words::{Hash, NetworkId, NodeId};
 
-use super::{Body, Kind};
+use super::{Body, Kind, OnUnsupported};
+use crate::extension::{self, Fields, extension};
+use crate::level::Level;
 use crate::record::{Draft, Record};
-use crate::wire::{self, DecodeError};
 
 /// A network's immutable part. Its id is the truncated SHA-256 of the encoded value. Key: the id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,10 +31,10 @@ pub struct NetworkBody {
     pub internal: bool,
     /// Random.
     pub nonce: [u8; 16],
-    /// What its addresses are for. Travels in the value's tail, where it is not the usual.
+    /// What its addresses are for.
     #[serde(skip)]
     pub plan: AddressPlan,
-    /// How a physical network's interfaces share their parent, in the driver's words. Follows in the tail.
+    /// How a physical network's interfaces share their parent, in the driver's words.
     #[serde(skip)]
     pub mode: String,
 }
@@ -53,25 +54,23 @@ impl NetworkBody {
     /// The driver of networks in tunnels.
     pub const OVERLAY: &str = "overlay";
 
-    /// The id of the network that this value makes.
+    /// The id of the network that this value makes when this build writes it.
     pub fn id(&self) -> NetworkId {
-        NetworkId::from_bytes(Hash::of(&[&self.value()]).truncated())
+        Self::id_of(&extension::encode(self, Fields::default()))
+    }
+
+    /// The id of the network that an encoded value makes. It covers fields that this build does not know.
+    pub(crate) fn id_of(value: &[u8]) -> NetworkId {
+        NetworkId::from_bytes(Hash::of(&[value]).truncated())
     }
 
     /// Whether its endpoints are on a network that the hosts are on themselves, and nothing of it is in tunnels.
     pub fn is_physical(&self) -> bool {
         self.driver != Self::OVERLAY
     }
-
-    fn value(&self) -> Vec<u8> {
-        let tail = (&self.plan, &self.mode);
-        if tail == (&AddressPlan::default(), &String::new()) {
-            wire::encode(self)
-        } else {
-            wire::encode_and_tail(self, &tail)
-        }
-    }
 }
+
+extension!(NetworkBody, positional: [plan as plain, mode as plain]);
 
 impl Body for NetworkBody {
     const KIND: Kind = Kind::Network;
@@ -80,15 +79,23 @@ impl Body for NetworkBody {
         self.id().as_bytes().to_vec()
     }
 
-    fn draft(&self) -> Draft {
-        Draft { kind: Self::KIND as u16, key: self.key(), value: Some(self.value()) }
+    fn matches_key(&self, record: &Record) -> bool {
+        Self::id_of(record.value()).as_bytes() == record.key()
     }
 
-    fn decode(record: &Record) -> Result<Self, DecodeError> {
-        let (body, tail) = wire::decode_and_tail::<Self, { Record::MAX_VALUE }>(record.value())?;
-        let tail = tail.map(wire::decode::<_, { Record::MAX_VALUE }>).transpose()?;
-        let (plan, mode) = tail.unwrap_or_default();
-        Ok(Self { plan, mode, ..body })
+    fn level(&self) -> Level {
+        let is_plain = !self.encrypted && !self.is_physical() && extension::is_default(&self.plan);
+        if is_plain { Level::FIRST } else { Level::ENCRYPTION }
+    }
+
+    fn on_unsupported(&self, record: &Record) -> OnUnsupported {
+        OnUnsupported::Suspend(vec![Self::id_of(record.value())])
+    }
+
+    fn draft_with(&self, unknown: Fields) -> Draft {
+        let value = extension::encode(self, unknown);
+        let key = Self::id_of(&value).as_bytes().to_vec();
+        Draft { kind: Self::KIND as u16, key, value: Some(value) }
     }
 }
 
@@ -107,26 +114,25 @@ pub struct NetworkSettings {
     pub mtu: Option<u16>,
     /// The node that asked for it.
     pub requested_by: NodeId,
-    /// Whether its endpoints reach each other only as policies allow. Travels in the value's tail.
+    /// Whether its endpoints reach each other only as policies allow.
     #[serde(skip)]
     pub isolated: bool,
-    /// Whether hosts remember who connects to whom, for `overlayd policy learn`. Follows in the tail.
+    /// Whether hosts remember who connects to whom, for `overlayd policy learn`.
     #[serde(skip)]
     pub watched: bool,
-    /// Whether multicast and broadcast go to all hosts. Follows in the tail.
+    /// Whether multicast and broadcast go to all hosts.
     #[serde(skip)]
     pub multicast: bool,
-    /// Whether every host reaches its endpoints, also those without any. Follows in the tail.
+    /// Whether every host reaches its endpoints, also those without any.
     #[serde(skip)]
     pub hosts: bool,
-    /// Where a physical network is, on each host. Follows in the tail.
+    /// Where a physical network is, on each host.
     #[serde(skip)]
     pub parents: Parents,
-    /// Where its endpoints reach what is beyond it: ranges, each by the name of an endpoint on it. Follows in the tail.
+    /// Where its endpoints reach what is beyond it: ranges, each by the name of an endpoint on it.
     #[serde(skip)]
     pub routes: BTreeMap<IpNet, String>,
-    /// The nodes by whose address it speaks to the outside, if that is not each endpoint's own: the first of them that is there. Follow in
-    /// the tail.
+    /// The nodes by whose address it speaks to the outside, if that is not each endpoint's own: the first of them that is there.
     #[serde(skip)]
     pub egress: Vec<NodeId>,
 }
@@ -169,6 +175,14 @@ impl Parents {
     }
 }
 
+extension!(
+    NetworkSettings,
+    positional: [
+        isolated as plain, watched as plain, multicast as plain, hosts as plain,
+        parents as plain, routes as plain, egress as plain
+    ]
+);
+
 impl Body for NetworkSettings {
     const KIND: Kind = Kind::NetworkSettings;
 
@@ -176,26 +190,17 @@ impl Body for NetworkSettings {
         self.network.as_bytes().to_vec()
     }
 
-    fn draft(&self) -> Draft {
-        let flags = [self.isolated, self.watched, self.multicast, self.hosts];
-        let value =
-            wire::encode_and_tail(self, &(flags, &self.parents, &self.routes, &self.egress));
-        Draft { kind: Self::KIND as u16, key: self.key(), value: Some(value) }
+    fn revision(&self) -> Option<u64> {
+        Some(self.revision)
     }
 
-    fn decode(record: &Record) -> Result<Self, DecodeError> {
-        let (settings, tail) =
-            wire::decode_and_tail::<Self, { Record::MAX_VALUE }>(record.value())?;
-        // a byte for each of four flags, of which earlier writers have fewer
-        let tail = tail.unwrap_or_default();
-        let mut flags = tail.iter().take(4).map(|byte| *byte == 1);
-        let mut next = || flags.next().unwrap_or_default();
-        let [isolated, watched, multicast, hosts] = [next(), next(), next(), next()];
-        let (parents, routes, egress) = match tail.get(4..) {
-            None | Some([]) => Default::default(),
-            Some(rest) => wire::decode_prefix::<_, { Record::MAX_VALUE }>(rest)?.0,
-        };
-        Ok(Self { isolated, watched, multicast, hosts, parents, routes, egress, ..settings })
+    fn level(&self) -> Level {
+        let restricts = self.isolated || !self.routes.is_empty() || !self.egress.is_empty();
+        if restricts { Level::ENCRYPTION } else { Level::FIRST }
+    }
+
+    fn on_unsupported(&self, _record: &Record) -> OnUnsupported {
+        OnUnsupported::Suspend(vec![self.network])
     }
 }
 

@@ -6,9 +6,9 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{Body, Kind};
+use crate::extension::extension;
 use crate::keys::SealPublicKey;
-use crate::record::{Draft, Record};
-use crate::wire::{self, DecodeError};
+use crate::level::Level;
 
 /// What a node says of itself. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,13 +17,16 @@ pub struct NodeFacts {
     pub name: String,
     /// Underlay address, and the port of gossip.
     pub advertise: SocketAddr,
-    /// Where else it may be reached, after that; each in turn. Travel as the value's tail.
+    /// Where else it may be reached, after that; each in turn.
     #[serde(skip)]
     pub others: Vec<SocketAddr>,
     /// Key that SWIM datagrams to it are sealed for.
     pub seal: SealPublicKey,
     /// Its overlayd version.
     pub version: String,
+    /// The highest protocol level that it supports; `None` from the builds before levels.
+    #[serde(skip)]
+    pub level: Option<Level>,
 }
 
 impl NodeFacts {
@@ -79,26 +82,12 @@ impl Surroundings {
     }
 }
 
+extension!(NodeFacts, positional: [others as plain], tagged: [2 => level since Level::FIRST]);
+
 impl Body for NodeFacts {
     const KIND: Kind = Kind::NodeFacts;
 
     fn key(&self) -> Vec<u8> {
         Vec::new()
-    }
-
-    fn draft(&self) -> Draft {
-        let value = match self.others.is_empty() {
-            true => wire::encode(self),
-            false => wire::encode_and_tail(self, &self.others),
-        };
-        Draft { kind: Self::KIND as u16, key: self.key(), value: Some(value) }
-    }
-
-    fn decode(record: &Record) -> Result<Self, DecodeError> {
-        let (facts, tail) = wire::decode_and_tail::<Self, { Record::MAX_VALUE }>(record.value())?;
-        let tail = tail.map(wire::decode_prefix::<_, { Record::MAX_VALUE }>).transpose()?;
-        let mut others: Vec<_> = tail.map(|(others, _)| others).unwrap_or_default();
-        others.truncate(Self::MAX_OTHERS);
-        Ok(Self { others, ..facts })
     }
 }

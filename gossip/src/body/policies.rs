@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 use words::spec::{Exposed, Party};
 use words::{Hash, NetworkId, PolicyId};
 
+use super::{Body, Kind, OnUnsupported};
+use crate::extension::Extension;
+use crate::level::Level;
+use crate::record::Record;
 use crate::wire;
 
 /// Lets one party of a network reach another. Key: its id. Of all records for one id, the one with the highest (revision, HLC, NodeId) prevails.
@@ -43,6 +47,28 @@ impl PolicyBody {
     pub fn is_bounded(&self) -> bool {
         let count = |ports: &Exposed| usize::from(ports.last.saturating_sub(ports.first)) + 1;
         self.ports.iter().map(count).sum::<usize>() <= Self::MAX_PORTS
+    }
+}
+
+impl Extension for PolicyBody {}
+
+impl Body for PolicyBody {
+    const KIND: Kind = Kind::Policy;
+
+    fn key(&self) -> Vec<u8> {
+        self.id().as_bytes().to_vec()
+    }
+
+    fn revision(&self) -> Option<u64> {
+        Some(self.revision)
+    }
+
+    fn level(&self) -> Level {
+        if self.holds { Level::ENCRYPTION } else { Level::FIRST }
+    }
+
+    fn on_unsupported(&self, _record: &Record) -> OnUnsupported {
+        OnUnsupported::Suspend(vec![self.network])
     }
 }
 

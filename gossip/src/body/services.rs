@@ -8,8 +8,11 @@ use words::spec::check::{MAX_LEN, name_error, result, spec_errors};
 use words::spec::{EndpointMode, ServiceSpec, SpecError};
 use words::{EndpointId, NetworkId, NodeId, ServiceId};
 
+use super::{Body, Kind, OnUnsupported};
+use crate::extension::extension;
 use crate::hlc::Hlc;
-
+use crate::level::Level;
+use crate::record::Record;
 use crate::wire;
 
 /// When, and by whom, a name or port was claimed: the lowest holds.
@@ -55,10 +58,10 @@ pub struct Since {
     /// Each published port, in the order of the specification.
     pub ports: Vec<Option<Claim>>,
     /// When, and by whom, the records of the service were written that the writer knew: another manager's that is not here was
-    /// written beside this one. `None` in the first, and in older ones. Travels as the value's tail.
+    /// written beside this one. `None` in the first, and in older ones.
     #[serde(skip)]
     pub knew: Option<Vec<Claim>>,
-    /// Its health check, whatever that is; follows `knew` in the tail.
+    /// Its health check, whatever that is.
     #[serde(skip)]
     pub checked: Option<Claim>,
 }
@@ -163,6 +166,34 @@ impl ServiceBody {
     }
 }
 
+extension!(
+    ServiceBody,
+    positional: [
+        since.knew as present, since.checked as plain,
+        spec.allow_from as plain, spec.one_replica as plain, spec.external as optional
+    ]
+);
+
+impl Body for ServiceBody {
+    const KIND: Kind = Kind::Service;
+
+    fn key(&self) -> Vec<u8> {
+        self.id.as_bytes().to_vec()
+    }
+
+    fn revision(&self) -> Option<u64> {
+        Some(self.revision)
+    }
+
+    fn level(&self) -> Level {
+        if self.spec.allow_from.is_some() { Level::ENCRYPTION } else { Level::FIRST }
+    }
+
+    fn on_unsupported(&self, _record: &Record) -> OnUnsupported {
+        OnUnsupported::Suspend(self.networks.keys().copied().collect())
+    }
+}
+
 impl ServiceNetwork {
     /// The virtual addresses, IPv4 first.
     pub fn vips(&self) -> impl Iterator<Item = IpAddr> + use<> {
@@ -188,7 +219,7 @@ impl EndpointHealth {
     }
 }
 
-const _: () = assert!(MAX_LEN + 16 * 1024 <= crate::record::Record::MAX_VALUE);
+const _: () = assert!(MAX_LEN + 16 * 1024 <= Record::MAX_VALUE);
 
 #[cfg(test)]
 mod tests {

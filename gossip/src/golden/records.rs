@@ -84,10 +84,13 @@ fn own(samples: &mut Samples) {
         others: Vec::new(),
         seal,
         version: "0.1.0".into(),
+        level: None,
     };
     samples.body("facts.short", &facts);
     let facts = NodeFacts { others: vec!["[2001:db8::1]:7947".parse().unwrap()], ..facts };
     samples.body("facts", &facts);
+    let level = Some(Level::EXTENSIONS);
+    samples.body("facts.level", &NodeFacts { others: Vec::new(), level, ..facts });
     let first = samples.body("participation", &Participation { network: NETWORK });
     let second = samples.draft("tombstone", &Participation { network: NETWORK }.tombstone());
     let addresses = vec!["192.0.2.1".parse().unwrap()];
@@ -208,5 +211,6 @@ fn cluster(samples: &mut Samples) {
     samples.draft("kept", &Draft { kind: Kind::Kept as u16, key, value });
     let replaced = [Hash::from_bytes([9; 32])].into();
     samples.body("name-holders", &NameHolders { claims: [HASH].into(), replaced });
+    samples.body("cluster-level", &ClusterLevel { level: Level::EXTENSIONS });
     samples.body("reclaimed", &Reclaimed { deeds: vec![deed()] });
 }

@@ -185,15 +185,17 @@ impl Actor {
     fn handle(&mut self, event: Event) {
         let now = Instant::now();
         match event {
-            Event::Connected(peer, address, how) => {
+            Event::Connected(peer, address, how, level) => {
                 let node = peer.node();
                 self.replica.learn(now, unix_ms(), peer.passport);
                 if self.replica.is_peer(node) {
+                    self.replica.accepted_at(node, level);
                     self.sealer.set_peer(node, peer.seal);
                     self.prove(node, address, how);
                     self.replica.heard_from(now, node);
                 }
             }
+            Event::Outdated(node, level) => self.replica.refused_at(node, level),
             Event::Pushed { from, records } => {
                 self.replica.handle_push(now, unix_ms(), from, records);
             }
@@ -371,7 +373,10 @@ impl Actor {
         self.follow_removal(&state);
         self.readmit(&state);
         self.peers.cut_off(state.removed.keys().copied());
-        self.published.state.send_replace(state);
+        let level = state.level();
+        if self.published.state.send_replace(state).level() < level {
+            self.peers.close_outdated(level);
+        }
         self.published.members.send_replace(self.replica.members());
         self.want_own();
         self.seek();
@@ -380,6 +385,11 @@ impl Actor {
     /// Once a second: what no event calls for.
     fn tick(&mut self) {
         let members = self.replica.members();
+        for (node, _) in members.0.iter().filter(|(_, member)| member.outdated.is_some()) {
+            // Only a handshake shows that it was upgraded.
+            let (peers, node) = (self.peers.clone(), *node);
+            tokio::spawn(async move { drop(peers.link(node, false).await) });
+        }
         // Times of last contact move on without being news.
         self.published.members.send_if_modified(|shown| {
             *shown = members;

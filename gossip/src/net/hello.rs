@@ -18,10 +18,12 @@ use tokio::time::timeout;
 use words::{ClusterId, NodeId};
 
 use super::frame::{self, FrameError};
+use super::levels::OUTDATED;
 use super::socket::Socket;
 use super::tls::peer_key;
 use crate::genesis;
 use crate::keys::{PublicKey, SealPublicKey};
+use crate::level::Level;
 use crate::record::Record;
 use crate::sealed::SealSession;
 use crate::trust::{Passport, PassportError, VerifiedPassport};
@@ -179,6 +181,18 @@ pub enum DialError {
     )]
     Unproved {
         /// Where.
+        address: SocketAddr,
+    },
+    /// The peer's protocol level is below the cluster's.
+    #[error("the node at {address} runs an overlayd that is too old for this cluster")]
+    PeerOutdated {
+        /// The peer's address.
+        address: SocketAddr,
+    },
+    /// This build's protocol level is below the cluster's.
+    #[error("the cluster of the node at {address} needs a protocol level above {}", Level::CURRENT)]
+    Outdated {
+        /// The peer's address.
         address: SocketAddr,
     },
     /// The peer does not want us.
@@ -345,6 +359,9 @@ fn explain(address: SocketAddr, error: ConnectionError) -> DialError {
         ConnectionError::VersionMismatch
         | ConnectionError::TransportError(_)
         | ConnectionError::ConnectionClosed(_) => DialError::NotOverlayd { address },
+        ConnectionError::ApplicationClosed(close) if close.error_code == OUTDATED => {
+            DialError::Outdated { address }
+        }
         ConnectionError::LocallyClosed => DialError::Stopping,
         _ => DialError::Lost { address, source: FrameError::lost(error) },
     }

@@ -129,6 +129,7 @@ impl JoinError {
             Self::Peer(DialError::NotOverlayd { .. }) => "not_overlayd",
             Self::Peer(DialError::NotInCluster { .. }) => "peer_not_in_cluster",
             Self::Peer(DialError::Rejected { .. }) => "peer_busy",
+            Self::Peer(DialError::Outdated { .. }) => "upgrade_required",
             Self::Peer(_) => "peer_unreachable",
             Self::OtherCluster { .. } | Self::Offer(OfferError::OtherCluster { .. }) => {
                 "wrong_cluster"
@@ -161,7 +162,9 @@ impl JoinError {
     /// Whether asking this or another peer again may help.
     pub fn is_final(&self) -> bool {
         match self {
-            Self::Name(_) | Self::OtherCluster { .. } => true,
+            Self::Name(_) | Self::OtherCluster { .. } | Self::Peer(DialError::Outdated { .. }) => {
+                true
+            }
             Self::Offer(error) => {
                 matches!(error, OfferError::OtherCluster { .. } | OfferError::Expired { .. })
             }
@@ -198,6 +201,7 @@ impl JoinError {
             "rejected" | "approval_timed_out" | "approval_refused" => {
                 "run overlayd join again, then overlayd node approve CODE on a manager"
             }
+            "upgrade_required" => "upgrade overlayd on this host, then join again",
             "no_manager" => "join through a manager, or wait until one is back",
             _ => return None,
         })

@@ -17,12 +17,14 @@ use super::admission::Admissions;
 use super::command::{CallError, LeaveError, RpcCall};
 use super::frame::FrameError;
 use super::hello::{self, DONE, DialError, Dialled, Hello, REMOVED, VerifiedPeer};
+use super::levels;
 use super::link::Link;
 use super::places::{Met, Places, usable};
 use super::serve;
 use super::socket::Socket;
 use super::tls::widen;
 use crate::body::{NodeFacts, Role};
+use crate::level::Level;
 use crate::members::{MemberState, Members};
 use crate::record::Record;
 use crate::state::ClusterState;
@@ -31,8 +33,10 @@ use crate::trust::Bearer;
 
 /// What the connections tell the actor.
 pub(super) enum Event {
-    /// A peer proved who it is, at this address.
-    Connected(Box<VerifiedPeer>, SocketAddr, Met),
+    /// A peer proved who it is, at this address and level.
+    Connected(Box<VerifiedPeer>, SocketAddr, Met, Level),
+    /// A peer was refused, because its level is below the cluster's.
+    Outdated(NodeId, Level),
     /// Records came.
     Pushed { from: NodeId, records: Vec<Record> },
     /// A question of anti-entropy came.
@@ -241,6 +245,9 @@ impl Peers {
             connection.close(hello::REFUSED, b"");
             return Err(error);
         }
+        if self.refuses_outdated(&connection, found).await {
+            return Err(DialError::PeerOutdated { address });
+        }
         let link = self.welcome(connection, peer, Met::Dialled).await.ok_or(DialError::Stopping)?;
         match expected.filter(|expected| *expected != found) {
             // Another member has the address now. Its connection is kept: hosts that all moved may find each other by no other way.
@@ -269,9 +276,29 @@ impl Peers {
             return None;
         }
         // Before anything else that comes from this peer.
-        self.tell(Event::Connected(peer, link.address(), how)).await;
+        self.tell(Event::Connected(peer, link.address(), how, levels::of(&link.connection))).await;
         serve::begin(self.clone(), link.clone());
         Some(link)
+    }
+
+    /// Closes a new connection and tells the actor, if `node` is below the cluster's level.
+    pub(super) async fn refuses_outdated(&self, connection: &Connection, node: NodeId) -> bool {
+        let cluster = self.state().level();
+        let is_outdated = levels::is_outdated(connection, cluster);
+        if is_outdated {
+            levels::refuse(connection, cluster);
+            self.tell(Event::Outdated(node, levels::of(connection))).await;
+        }
+        is_outdated
+    }
+
+    /// Closes the connections that were negotiated below the level of the `cluster`.
+    pub(super) fn close_outdated(&self, cluster: Level) {
+        for link in self.table().links.values().flatten() {
+            if levels::is_outdated(&link.connection, cluster) {
+                levels::refuse(&link.connection, cluster);
+            }
+        }
     }
 
     /// Whether there is a live connection with anybody.

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::admission;
 use super::command::RpcCall;
 use super::frame::FrameError;
 use super::hello::{self, DIAL, DONE, Heard, Hello, HelloRefusal, HelloReply, REFUSED, REMOVED};
 use super::join::unix_ms;
+use super::levels;
 use super::link::{self, Link, MAX_CALL, NOT_SERVED, Purpose};
 use super::peers::{Event, Peers};
 use super::places::Met;
@@ -83,6 +84,9 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
     let refusal = match peer.verified.bearer(&state) {
         _ if node == peers.node() => HelloReply::Refused(HelloRefusal::Invalid),
         Bearer::Member | Bearer::Newcomer => {
+            if peers.refuses_outdated(&connection, node).await {
+                return Ok(None);
+            }
             let Hello::Member(own) = peers.hello() else {
                 unreachable!("a member says hello as one")
             };
@@ -221,7 +225,11 @@ async fn call(
 async fn serve_guest(peers: &Peers, guest: Guest, handshake: Place, guests: &Guests) {
     let Guest { connection, mut reply } = guest;
     let from = connection.remote_address();
-    let place = guests.enter(from.ip());
+    let (place, level) = (guests.enter(from.ip()), peers.state().level());
+    if place.is_some() && levels::is_outdated(&connection, level) {
+        warn!(%from, %level, "refused a join: that host's overlayd is below the cluster's protocol level");
+        return levels::refuse(&connection, level);
+    }
     let served = async {
         if place.is_none() {
             let busy = HelloReply::Refused(HelloRefusal::Busy);

@@ -25,6 +25,7 @@ use super::serve;
 use super::socket::{Inlet, Socket};
 use super::witness::Witness;
 use crate::body::NodeFacts;
+use crate::level::Level;
 use crate::record::Record;
 use crate::replica::{OwnLog, Replica, ReplicaConfig, ReplicaError};
 use crate::sealed::Sealer;
@@ -116,6 +117,7 @@ pub async fn start(
         others: config.others,
         seal: seal.public(),
         version: config.version,
+        level: Some(Level::CURRENT),
     };
     // Before anyone looks: who follows the members would take their tunnels away, if only for a moment.
     let known = replica.state();

@@ -334,7 +334,7 @@ async fn admitted(a: &Member) -> Puppet {
 #[tokio::test]
 async fn another_protocol_is_told_from_silence() {
     let own = identity();
-    let other = TlsConfig::with_protocol(&own.key, b"h3").server;
+    let other = TlsConfig::with_protocols(&own.key, vec![b"h3".to_vec()]).server;
     let server = quinn::Endpoint::server(other, ([127, 0, 0, 1], 0).into()).expect("loopback");
     let at = server.local_addr().expect("bound");
     tokio::spawn(async move {

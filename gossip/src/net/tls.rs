@@ -21,6 +21,7 @@ use rustls::{
     SignatureScheme,
 };
 
+use super::levels;
 use crate::keys::{NodeKey, PublicKey};
 
 /// The QUIC configurations of one node key.
@@ -31,11 +32,11 @@ pub(super) struct TlsConfig {
 
 impl TlsConfig {
     pub(super) fn new(key: &NodeKey) -> Self {
-        Self::with_protocol(key, ALPN)
+        Self::with_protocols(key, levels::protocols())
     }
 
-    /// For another protocol than overlayd's.
-    pub(super) fn with_protocol(key: &NodeKey, alpn: &[u8]) -> Self {
+    /// With these ALPN identifiers, the preferred one first.
+    pub(super) fn with_protocols(key: &NodeKey, alpn: Vec<Vec<u8>>) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = Arc::new(RawKeyVerifier { provider: provider.clone() });
         let certified = Arc::new(certified_key(key, &provider));
@@ -47,7 +48,7 @@ impl TlsConfig {
             .with_cert_resolver(Arc::new(rustls::server::AlwaysResolvesServerRawPublicKeys::new(
                 certified.clone(),
             )));
-        server.alpn_protocols = vec![alpn.to_vec()];
+        server.alpn_protocols = alpn.clone();
         server.send_tls13_tickets = 0;
 
         let mut client = rustls::ClientConfig::builder_with_provider(provider)
@@ -58,7 +59,7 @@ impl TlsConfig {
             .with_client_cert_resolver(Arc::new(
                 rustls::client::AlwaysResolvesClientRawPublicKeys::new(certified),
             ));
-        client.alpn_protocols = vec![alpn.to_vec()];
+        client.alpn_protocols = alpn;
         client.resumption = rustls::client::Resumption::disabled();
         client.enable_sni = false;
 
@@ -226,8 +227,6 @@ fn transport() -> TransportConfig {
     transport
 }
 
-/// RFC 7301.
-const ALPN: &[u8] = b"overlayd/1";
 /// An Ed25519 `SubjectPublicKeyInfo` up to the key itself (RFC 8410, section 4).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 0x21, 0];
 /// An Ed25519 `OneAsymmetricKey` up to the seed itself (RFC 8410, section 7).

@@ -12,7 +12,7 @@ use crate::keys::{NodeKey, PublicKey};
 use crate::log::Log;
 use crate::record::{Draft, Record, RecordError, Stamp};
 use crate::size::tolerated;
-use crate::state::ClusterState;
+use crate::state::{ClusterState, LevelError};
 use crate::store::admission_in;
 use crate::trust::Passport;
 use crate::view::{self, Known};
@@ -32,6 +32,12 @@ pub enum PrepareError {
         /// How much of what it has written stands.
         size: Size,
     },
+    /// A draft needs a higher protocol level.
+    #[error(transparent)]
+    Level(#[from] LevelError),
+    /// A draft would replace or bypass a restriction that this build does not understand.
+    #[error("the cluster has settings that this version of overlayd does not understand")]
+    Unsupported,
     /// A draft that is no record.
     #[error("draft {index} cannot be written")]
     Draft {
@@ -97,7 +103,8 @@ impl Replica {
     /// they are [committed](Self::commit), which must follow their being on disk.
     ///
     /// # Errors
-    /// Another write is not finished, no peer has answered yet, a draft is too long, or this node has written its share.
+    /// Another write is not finished, no peer has answered yet, a draft is too long or incompatible with the cluster's level,
+    /// or this node has written its share.
     pub fn prepare(
         &mut self,
         unix_ms: u64,
@@ -106,6 +113,8 @@ impl Replica {
         if self.asking.is_some() {
             return Err(PrepareError::Asking);
         }
+        let drafts = drafts.into_iter().map(|draft| self.make_compatible(draft));
+        let drafts = drafts.collect::<Result<_, _>>()?;
         self.prepare_unasked(unix_ms, drafts)
     }
 

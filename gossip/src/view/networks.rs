@@ -20,7 +20,7 @@ pub(super) fn derive(
         if body.vni == 0 || body.vni >= VNI_END {
             view.refuse(record, "its VNI does not have 24 bits");
         } else {
-            bodies.insert(body.id(), body);
+            bodies.insert(NetworkBody::id_of(record.value()), body);
         }
     }
     let vnis = bodies.values().map(|body| body.vni).collect();

@@ -4,6 +4,7 @@ mod backends;
 mod changes;
 mod demoted_managers;
 mod laws;
+mod levels;
 mod passport;
 mod policies;
 mod removed_managers;

@@ -67,6 +67,7 @@ impl Host {
                 others: Vec::new(),
                 seal: self.seal_key.public(),
                 version: "0".to_owned(),
+                level: Some(gossip::Level::CURRENT),
             };
             drafts.push(facts.draft());
         }

@@ -46,13 +46,13 @@ pub struct ServiceSpec {
     pub drain_grace_ms: u64,
     /// When a backend is healthy.
     pub health: HealthGate,
-    /// Who on its networks may connect to its backends; everybody if `None`. Travels in the tail of the service's record.
+    /// Who on its networks may connect to its backends; everybody if `None`.
     #[serde(skip)]
     pub allow_from: Option<BTreeSet<Party>>,
-    /// Whether there is to be one backend: those on other nodes than its home get no traffic. Follows `allow_from`.
+    /// Whether there is to be one backend: those on other nodes than its home get no traffic.
     #[serde(skip)]
     pub one_replica: bool,
-    /// What serves it outside the cluster, if a manager says so. Follows `one_replica`.
+    /// What serves it outside the cluster, if a manager says so.
     #[serde(skip)]
     pub external: BTreeSet<External>,
 }

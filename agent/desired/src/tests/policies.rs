@@ -1,7 +1,7 @@
 //! What a host checks of who may reach whom.
 
 use gossip::service::{Exposed, Protocol};
-use gossip::{Party, PolicyBody};
+use gossip::{Draft, Hlc, LiveSet, NodeKey, Party, PolicyBody, Stamp, Unsupported};
 use overlay::policies::{Allowed, Policies};
 
 use super::*;
@@ -60,4 +60,26 @@ fn an_endpoint_that_lost_its_mac_closes_nobody_else() {
     allow(&mut scene, app, Party::Named("nobody".into()), "other", &[]);
     let policies = scene.compute().intent.networks[&vni].policies.clone();
     assert_eq!(policies, Some(Policies::default()));
+}
+
+#[test]
+fn a_network_with_a_restriction_that_is_not_understood_is_not_programmed() {
+    let mut scene = Scene::new(2);
+    let (app, other) = (scene.network("app", "10.0.0.0/24"), scene.network("other", "10.0.1.0/24"));
+    scene.here(app, "web", "10.0.0.2");
+    scene.here(other, "db", "10.0.1.2");
+    // One memory for all steps, so that the incremental path has to notice the change.
+    let mut memory = Memory::default();
+    let mut programmed =
+        |scene: &Scene| Vec::from_iter(memory.compute(&scene.inputs()).intent.networks.into_keys());
+    assert_eq!(programmed(&scene), [scene.vni(app), scene.vni(other)]);
+
+    let draft = Draft { kind: 0x8000, key: Vec::new(), value: Some(Vec::new()) };
+    let stamp = Stamp { epoch: 1, version: 1, hlc: Hlc(1) };
+    let record = LiveSet::default().sign(&NodeKey::from_seed([1; 32]), stamp, &draft);
+    let unsupported = Unsupported { record: record.expect("short"), networks: Some([app].into()) };
+    scene.cluster.state.compatibility.unsupported.push(unsupported);
+    assert_eq!(programmed(&scene), [scene.vni(other)]);
+    scene.cluster.state.compatibility.unsupported[0].networks = None;
+    assert!(programmed(&scene).is_empty());
 }

@@ -154,6 +154,7 @@ impl Actor {
             true => vec![own],
             false => proved.get(&node).cloned().unwrap_or_default(),
         });
+        drafts.extend(self.replica.level_due());
         if node.facts.as_ref() != Some(&self.facts) || self.replica.must_write() {
             drafts.push(self.facts.draft());
         }

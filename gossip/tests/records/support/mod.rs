@@ -108,6 +108,7 @@ impl Writer {
             others: Vec::new(),
             seal: SealKey::from_bytes([1; 32]).public(),
             version: "0".to_owned(),
+            level: Some(gossip::Level::CURRENT),
         };
         self.write(hlc, &facts.draft())
     }

@@ -1,0 +1,114 @@
+//! [`Body`]: how a kind of record is encoded, decoded and keyed.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use words::NetworkId;
+
+use super::Kind;
+use crate::extension::{self, Extension, Fields};
+use crate::level::Level;
+use crate::record::{Draft, Record};
+use crate::wire::DecodeError;
+
+/// A value that is the content of one kind of record.
+pub trait Body: Extension + Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// The kind of the record.
+    const KIND: Kind;
+
+    /// The record's key.
+    fn key(&self) -> Vec<u8>;
+
+    /// Whether `record`, which holds this value, has the key that belongs to it.
+    fn matches_key(&self, record: &Record) -> bool {
+        self.key() == record.key()
+    }
+
+    /// How much it says. However short a part is in the record, read it takes some 100 bytes.
+    fn parts(&self) -> usize {
+        1
+    }
+
+    /// Its revision, for kinds where a higher revision by any manager replaces it.
+    fn revision(&self) -> Option<u64> {
+        None
+    }
+
+    /// The level below which a node would misread its core or positional fields, and fail open.
+    fn level(&self) -> Level {
+        Level::FIRST
+    }
+
+    /// How to fail closed if `record` has a must-understand field that this build does not know.
+    fn on_unsupported(&self, record: &Record) -> OnUnsupported {
+        match record.is_cluster_scope() {
+            true => OnUnsupported::SuspendAll,
+            false => OnUnsupported::Reject,
+        }
+    }
+
+    /// The draft that writes this value.
+    fn draft(&self) -> Draft {
+        self.draft_with(Fields::default())
+    }
+
+    /// As [`draft`](Self::draft), with fields that this build does not know.
+    fn draft_with(&self, unknown: Fields) -> Draft {
+        let value = Some(extension::encode(self, unknown));
+        Draft { kind: Self::KIND as u16, key: self.key(), value }
+    }
+
+    /// The draft that deletes what stands at this value's key.
+    fn tombstone(&self) -> Draft {
+        Draft { kind: Self::KIND as u16, key: self.key(), value: None }
+    }
+
+    /// Reads a record's value.
+    ///
+    /// # Errors
+    /// Not the encoding of this kind, or [rejected](OnUnsupported::Reject) for a must-understand field.
+    fn decode(record: &Record) -> Result<Self, DecodeError> {
+        let (body, unknown) = extension::decode::<Self>(record.value())?;
+        rejection(&body, &unknown, record).map_or(Ok(body), Err)
+    }
+
+    /// As [`decode`](Self::decode), but reads a record once; `None` if that fails or it is of another kind.
+    fn read(record: &Record) -> Option<&Arc<Self>> {
+        let (body, unknown) = cached::<Self>(record)?;
+        rejection(&**body, unknown, record).is_none().then_some(body)
+    }
+
+    /// The record's tagged fields that this build does not know, if it has any.
+    fn unknown_fields(record: &Record) -> Option<&Fields> {
+        cached::<Self>(record).map(|(_, unknown)| unknown).filter(|unknown| !unknown.is_empty())
+    }
+}
+
+/// How a node fails closed on a must-understand field that it does not know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OnUnsupported {
+    /// The record is invalid. For kinds that grant something, such as a token or an endpoint.
+    Reject,
+    /// The record applies as far as it is understood. For removals, which already take everything away.
+    Apply,
+    /// This host carries no traffic on these networks.
+    Suspend(Vec<NetworkId>),
+    /// This host carries no traffic on any network, and makes no cluster-wide changes.
+    SuspendAll,
+}
+
+fn rejection<B: Body>(body: &B, unknown: &Fields, record: &Record) -> Option<DecodeError> {
+    let tag = unknown.must_understand()?;
+    let is_rejected = body.on_unsupported(record) == OnUnsupported::Reject;
+    is_rejected.then_some(DecodeError::MustUnderstand { tag })
+}
+
+fn cached<B: Body>(record: &Record) -> Option<&(Arc<B>, Fields)> {
+    let is_demotion = B::KIND == Kind::Removal && record.kind == Kind::Demotion as u16;
+    if record.kind != B::KIND as u16 && !is_demotion {
+        return None;
+    }
+    let decode = || extension::decode::<B>(record.value()).ok();
+    record.read_once(|| decode().map(|(body, unknown)| (Arc::new(body), unknown))).as_ref()
+}

@@ -1,0 +1,39 @@
+//! Protocol levels: one number that says which formats and features a build understands.
+//!
+//! Each node announces the highest level that it supports, in its facts and in the TLS handshake. The cluster has a level
+//! too, which only rises. A node writes nothing that needs more than the cluster's level, so every build at that level
+//! can still be a member. A build below it is refused.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A protocol level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Level(pub u16);
+
+impl Level {
+    /// The first release. It ignores encryption, policies and demotions, and its SWIM datagrams have another format.
+    pub const FIRST: Self = Self(1);
+    /// Encrypted and physical networks, policies and demotions. A cluster without a [`ClusterLevel`] is at this level.
+    pub const ENCRYPTION: Self = Self(2);
+    /// Tagged fields, must-understand marks, and the levels themselves.
+    pub const EXTENSIONS: Self = Self(3);
+    /// The highest level that this build supports.
+    pub const CURRENT: Self = Self::EXTENSIONS;
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The cluster's level is at least this. Key: empty.
+///
+/// The highest one applies. Every manager repeats it in its own log, so it outlives the removal of the manager that raised it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterLevel {
+    /// The level.
+    pub level: Level,
+}

@@ -1,0 +1,45 @@
+//! Protocol levels in the handshake: each side offers its levels by ALPN (RFC 7301), and the highest common one is chosen.
+
+use quinn::crypto::rustls::HandshakeData;
+use quinn::{Connection, VarInt};
+
+use crate::level::Level;
+
+/// Close code: the peer's level is below the cluster's.
+pub(super) const OUTDATED: VarInt = VarInt::from_u32(4);
+
+/// The ALPN identifiers of this build, the highest level first.
+pub(super) fn protocols() -> Vec<Vec<u8>> {
+    levels().map(protocol).collect()
+}
+
+/// The level that a connection was negotiated at.
+pub(super) fn of(connection: &Connection) -> Level {
+    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+    let chosen = data.and_then(|data| data.protocol);
+    levels().find(|level| chosen == Some(protocol(*level))).unwrap_or(Level::ENCRYPTION)
+}
+
+/// Whether the peer of a connection is below the level of the `cluster`.
+pub(super) fn is_outdated(connection: &Connection, cluster: Level) -> bool {
+    // A connection is never above this build's own level, whatever the peer supports.
+    of(connection) < cluster.min(Level::CURRENT)
+}
+
+/// Closes the connection of an outdated peer. Released builds know no such close code, but `overlayd join` prints the reason.
+pub(super) fn refuse(connection: &Connection, cluster: Level) {
+    let reason = format!(
+        "this cluster is at protocol level {cluster}, which your overlayd does not support; upgrade overlayd on this host"
+    );
+    connection.close(OUTDATED, reason.as_bytes());
+}
+
+fn levels() -> impl Iterator<Item = Level> {
+    (Level::ENCRYPTION.0..=Level::CURRENT.0).rev().map(Level)
+}
+
+pub(super) fn protocol(level: Level) -> Vec<u8> {
+    // Both builds before levels offer this one.
+    let number = if level < Level::EXTENSIONS { 1 } else { level.0 };
+    format!("overlayd/{number}").into_bytes()
+}

@@ -1,0 +1,288 @@
+//! Protocol levels, and records written by a simulated future version.
+
+use std::time::Instant;
+
+use gossip::service::ServiceRemoval;
+use gossip::{
+    Body, ClusterLevel, Draft, EndpointBody, Fields, JoinToken, Kind, Level, LevelError,
+    NetworkBody, NetworkId, NetworkSettings, NodeFacts, Party, Passport, PolicyBody, PrepareError,
+    Record, Removal, Replica, ReplicaConfig, Role, SealKey, Settings, SyncReply, SyncRequest,
+    TunnelKey,
+};
+
+use crate::support::three::{Three, id};
+use crate::support::{Writer, network};
+
+const OPTIONAL: u32 = 1000;
+const MUST_UNDERSTAND: u32 = 1001;
+
+/// A field that only a future version knows.
+fn future(tag: u32) -> Fields {
+    let mut fields = Fields::default();
+    fields.insert(tag, &"from the future");
+    fields
+}
+
+/// Today's build as the founder, with everything that the three have written.
+fn today(three: &Three) -> Replica {
+    let writers = [&three.founder, &three.manager, &three.worker];
+    let records: Vec<_> = writers.iter().flat_map(|writer| &writer.records).cloned().collect();
+    let passport = Passport(vec![records[0].clone()]);
+    let config = ReplicaConfig { key: three.founder.key.clone(), passport, booted: false };
+    Replica::new(config, records, Instant::now(), 1_000, 1).expect("a cluster")
+}
+
+fn write(three: &Three, draft: Draft) -> Result<Record, PrepareError> {
+    today(three).prepare(1_000, vec![draft]).map(|mut records| records.remove(0))
+}
+
+fn settings(three: &Three, revision: u64) -> NetworkSettings {
+    NetworkSettings { revision, ..NetworkSettings::new(three.app(), "app", three.founder.id()) }
+}
+
+fn policy(network: NetworkId) -> PolicyBody {
+    let (from, to) = (Party::Everyone, Party::Named("db".into()));
+    PolicyBody { network, from, to, ports: Default::default(), revision: 1, holds: true }
+}
+
+/// Publishes what a node of that level publishes.
+fn announce(writer: &mut Writer, name: &str, level: Level) {
+    let facts = NodeFacts::decode(&writer.facts(20, name)).expect("facts");
+    let announced = Some(level).filter(|level| *level >= Level::EXTENSIONS);
+    writer.write(21, &NodeFacts { level: announced, ..facts }.draft());
+    if level > Level::FIRST {
+        writer.write(22, &TunnelKey { key: SealKey::from_bytes([1; 32]).public() }.draft());
+    }
+}
+
+#[test]
+fn an_unknown_optional_field_survives_a_rewrite_by_todays_manager() {
+    let mut three = Three::new();
+    let drafts = [
+        settings(&three, 2).draft_with(future(OPTIONAL)),
+        three.service(1, "web").draft_with(future(OPTIONAL)),
+        Settings::default().draft_with(future(OPTIONAL)),
+    ];
+    for draft in &drafts {
+        three.manager.write(30, draft);
+    }
+    let state = three.state();
+    assert_eq!((state.networks[&three.app()].settings.revision, state.services.len()), (2, 1));
+    assert!(state.refused.is_empty() && !state.is_suspended(three.app()));
+
+    let isolated = NetworkSettings { isolated: true, ..settings(&three, 3) };
+    let rewritten = write(&three, isolated.draft()).expect("a rewrite");
+    assert_eq!(NetworkSettings::decode(&rewritten).expect("settings"), isolated);
+    assert_eq!(NetworkSettings::unknown_fields(&rewritten), Some(&future(OPTIONAL)));
+
+    let mut service = three.service(1, "web");
+    service.revision = 2;
+    let rewritten = write(&three, service.draft()).expect("a rewrite");
+    assert_eq!(Some(rewritten.value().to_vec()), service.draft_with(future(OPTIONAL)).value);
+
+    let rewritten = write(&three, Settings { revision: 1, ..Settings::default() }.draft());
+    assert_eq!(Settings::unknown_fields(&rewritten.expect("a rewrite")), Some(&future(OPTIONAL)));
+
+    let other = write(&three, three.service(2, "db").draft()).expect("another service");
+    assert_eq!(Some(other.value().to_vec()), three.service(2, "db").draft().value);
+}
+
+#[test]
+fn a_field_that_a_later_revision_dropped_does_not_come_back() {
+    let mut three = Three::new();
+    three.manager.write(30, &settings(&three, 2).draft_with(future(MUST_UNDERSTAND)));
+    three.founder.write(31, &settings(&three, 3).draft());
+    assert!(!three.state().is_suspended(three.app()));
+    let rewritten = write(&three, settings(&three, 4).draft()).expect("a rewrite");
+    assert_eq!(NetworkSettings::unknown_fields(&rewritten), None);
+}
+
+#[test]
+fn a_nodes_own_record_keeps_its_unknown_fields_after_a_rollback() {
+    let mut three = Three::new();
+    let (web, db) = (three.endpoint(1, "web", None), three.endpoint(2, "db", None));
+    three.founder.write(30, &web.draft_with(future(OPTIONAL)));
+    three.founder.write(31, &db.draft_with(future(MUST_UNDERSTAND)));
+    let rewritten = write(&three, web.draft()).expect("a rewrite");
+    assert_eq!(EndpointBody::unknown_fields(&rewritten), Some(&future(OPTIONAL)));
+    assert!(matches!(write(&three, db.draft()), Err(PrepareError::Unsupported)));
+    assert!(write(&three, db.tombstone()).is_ok());
+}
+
+#[test]
+fn the_id_of_a_network_covers_its_unknown_fields() {
+    let mut three = Three::new();
+    let body = network(&three.manager, 2);
+    let draft = body.draft_with(future(OPTIONAL));
+    let id = NetworkId::from_bytes(draft.key.clone().try_into().expect("an id"));
+    three.manager.write(30, &draft);
+    three.manager.settings(31, id, 1, "new");
+    assert_ne!(id, body.id());
+    assert_eq!(three.state().networks[&id].body, body);
+}
+
+#[test]
+fn a_must_understand_field_suspends_its_network_and_cannot_be_overwritten() {
+    let restrictions: [fn(&Three) -> Draft; 4] = [
+        |three| settings(three, 2).draft_with(future(MUST_UNDERSTAND)),
+        |three| three.service(1, "web").draft_with(future(MUST_UNDERSTAND)),
+        |three| policy(three.app()).draft_with(future(MUST_UNDERSTAND)),
+        // The new field is part of the policy's id.
+        |three| Draft {
+            key: vec![7; 16],
+            ..policy(three.app()).draft_with(future(MUST_UNDERSTAND))
+        },
+    ];
+    for restriction in restrictions {
+        let mut three = Three::new();
+        let other = network(&three.founder, 2);
+        three.founder.network(13, &other, "other");
+        three.worker.write(29, &restriction(&three));
+        assert!(!three.state().is_suspended(three.app()), "a worker cannot suspend a network");
+        three.manager.write(30, &restriction(&three));
+        let state = three.state();
+        assert!(state.is_suspended(three.app()) && !state.is_suspended(other.id()));
+        assert!(matches!(write(&three, restriction(&three)), Err(PrepareError::Unsupported)));
+        assert!(write(&three, three.service(2, "db").draft()).is_ok());
+    }
+}
+
+#[test]
+fn removing_a_service_lifts_its_suspension() {
+    let mut three = Three::new();
+    three.manager.write(30, &three.service(1, "web").draft_with(future(MUST_UNDERSTAND)));
+    three.founder.write(31, &ServiceRemoval { service: id(1) }.draft());
+    assert!(!three.state().is_suspended(three.app()));
+}
+
+#[test]
+fn a_cluster_wide_restriction_suspends_everything_even_after_its_writer_is_removed() {
+    let kind = |kind| Draft { kind, key: Vec::new(), value: Some(vec![1]) };
+    let settings = Settings::default().draft_with(future(MUST_UNDERSTAND));
+    for (draft, suspends) in [(kind(0x7fff), false), (kind(0x8000), true), (settings, true)] {
+        let mut three = Three::new();
+        three.worker.write(29, &draft);
+        assert!(!three.state().is_suspended(three.app()));
+        three.manager.write(30, &draft);
+        assert_eq!(three.state().is_suspended(three.app()), suspends);
+        three.founder.remove(31, &three.manager, 1);
+        assert_eq!(three.state().is_suspended(three.app()), suspends);
+        assert_eq!(write(&three, three.service(1, "web").draft()).is_err(), suspends);
+    }
+}
+
+#[test]
+fn a_must_understand_field_voids_a_grant_but_not_a_removal() {
+    let mut three = Three::new();
+    let token = JoinToken::new(three.state().id, [5; 32]).body(Role::Worker, u64::MAX, None);
+    three.manager.write(30, &token.draft_with(future(MUST_UNDERSTAND)));
+    three.worker.write(31, &three.endpoint(1, "web", None).draft_with(future(MUST_UNDERSTAND)));
+    let state = three.state();
+    assert!(state.tokens.is_empty() && state.endpoints.is_empty());
+    assert_eq!(state.refused.len(), 2);
+    assert!(!state.is_suspended(three.app()));
+
+    let (node, previous) = (three.worker.id(), three.founder.tip);
+    let removal = Removal { node, head: None, previous, tips: Some(Vec::new()) };
+    three.founder.write(32, &removal.draft_with(future(MUST_UNDERSTAND)));
+    assert!(three.state().removed.contains_key(&node));
+}
+
+#[test]
+fn the_level_only_rises_and_outlives_the_manager_that_raised_it() {
+    let mut three = Three::new();
+    let level = |level| ClusterLevel { level }.draft();
+    three.worker.write(30, &level(Level::EXTENSIONS));
+    assert_eq!(three.state().level(), Level::ENCRYPTION);
+    assert_eq!(today(&three).level_due(), None);
+
+    three.manager.write(31, &level(Level::EXTENSIONS));
+    three.founder.write(32, &level(Level::FIRST));
+    assert_eq!(three.state().level(), Level::EXTENSIONS);
+
+    three.founder.write(33, &today(&three).level_due().expect("the founder repeats it"));
+    assert_eq!(today(&three).level_due(), None);
+    three.founder.remove(34, &three.manager, 0);
+    assert_eq!(three.state().level(), Level::EXTENSIONS);
+}
+
+#[test]
+fn a_build_below_the_clusters_level_makes_no_cluster_wide_changes() {
+    let mut three = Three::new();
+    three.manager.write(30, &ClusterLevel { level: Level(Level::CURRENT.0 + 1) }.draft());
+    assert!(matches!(write(&three, settings(&three, 2).draft()), Err(PrepareError::Unsupported)));
+    assert!(write(&three, three.endpoint(1, "web", None).tombstone()).is_ok());
+}
+
+#[test]
+fn a_feature_above_the_clusters_level_is_refused_with_the_hosts_to_upgrade() {
+    let mut three = Three::new();
+    announce(&mut three.founder, "h1", Level::EXTENSIONS);
+    announce(&mut three.manager, "h2", Level::ENCRYPTION);
+    announce(&mut three.worker, "h3", Level::ENCRYPTION);
+    let hosts = |three: &Three| three.state().require_level(Level::EXTENSIONS).map_err(|e| e.hosts);
+    assert_eq!(three.state().require_level(Level::ENCRYPTION), Ok(()));
+    assert_eq!(hosts(&three), Err(vec!["h2".into(), "h3".into()]));
+    announce(&mut three.manager, "h2", Level::EXTENSIONS);
+    announce(&mut three.worker, "h3", Level::EXTENSIONS);
+    assert_eq!(hosts(&three), Err(Vec::new()), "the level has not been raised yet");
+    three.founder.write(30, &ClusterLevel { level: Level::EXTENSIONS }.draft());
+    assert_eq!(hosts(&three), Ok(()));
+}
+
+#[test]
+fn restrictions_are_refused_while_a_member_runs_the_first_release() {
+    let mut three = Three::new();
+    announce(&mut three.worker, "h3", Level::FIRST);
+    let mut service = three.service(1, "web");
+    assert!(write(&three, service.draft()).is_ok());
+    assert!(write(&three, network(&three.founder, 2).draft()).is_ok());
+    service.spec.allow_from = Some(Default::default());
+    let (node, previous) = (three.manager.id(), three.founder.tip);
+    let demotion = Removal { node, head: None, previous, tips: Some(Vec::new()) }.draft();
+    for draft in [
+        NetworkBody { encrypted: true, ..network(&three.founder, 2) }.draft(),
+        NetworkSettings { isolated: true, ..settings(&three, 2) }.draft(),
+        Settings { encrypted: true, ..Settings::default() }.draft(),
+        policy(three.app()).draft(),
+        service.draft(),
+        Draft { kind: Kind::Demotion as u16, ..demotion },
+    ] {
+        let refused = write(&three, draft);
+        let names_h3 = matches!(&refused, Err(PrepareError::Level(LevelError { hosts, .. })) if hosts == &["h3"]);
+        assert!(names_h3, "{refused:?}");
+    }
+}
+
+fn is_served(replica: &mut Replica, peer: &Writer) -> bool {
+    let request = SyncRequest::Compare { digest: [0; 16] };
+    replica.handle_request(Instant::now(), peer.id(), request) != SyncReply::Unavailable
+}
+
+#[test]
+fn a_peer_that_may_run_the_first_release_is_not_told_of_an_encrypted_network() {
+    let mut three = Three::new();
+    announce(&mut three.manager, "h2", Level::ENCRYPTION);
+    assert!(is_served(&mut today(&three), &three.worker));
+    let secret = NetworkBody { encrypted: true, ..network(&three.founder, 2) };
+    three.founder.network(30, &secret, "secret");
+    let mut replica = today(&three);
+    replica.accepted_at(three.worker.id(), Level::ENCRYPTION);
+    assert!(is_served(&mut replica, &three.manager) && !is_served(&mut replica, &three.worker));
+    replica.handle_swim(Instant::now(), three.worker.id(), &[]);
+    assert!(is_served(&mut replica, &three.worker));
+}
+
+#[test]
+fn a_refused_member_gets_no_records_and_no_traffic_until_it_is_upgraded() {
+    let three = Three::new();
+    let (mut replica, worker) = (today(&three), three.worker.id());
+    let address = [192, 0, 2, 3].into();
+    replica.verified_address(worker, address, Vec::new());
+    replica.refused_at(worker, Level::ENCRYPTION);
+    assert_eq!(replica.members().0[&worker].address, None);
+    assert!(!is_served(&mut replica, &three.worker));
+    replica.accepted_at(worker, Level::EXTENSIONS);
+    assert_eq!(replica.members().0[&worker].address, Some(address));
+    assert!(is_served(&mut replica, &three.worker));
+}
