@@ -36,6 +36,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::joined::Joined;
+use crate::levels;
 use crate::netns;
 use crate::node::Agent;
 use crate::participation;
@@ -62,6 +63,7 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
     joined.require_own_log()?;
     let state = joined.state();
     let network = find_network(&state, &request.network)?.clone();
+    levels::require_not_suspended(&state, &network)?;
 
     let id = EndpointId::of(joined.id, rand::random());
     let (sandbox, pinned) = pin(agent, &netns, id)?;

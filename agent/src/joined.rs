@@ -11,7 +11,7 @@ use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
 use desired::local::Kept;
 use gossip::Members;
 use gossip::net::{Handle, WriteError};
-use gossip::{ClusterId, ClusterState, Draft, NodeId, OwnLog, PrepareError, SealKey};
+use gossip::{ClusterId, ClusterState, Draft, LevelError, NodeId, OwnLog, PrepareError, SealKey};
 use overlay::kernel::Kernel;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
@@ -178,12 +178,25 @@ pub(crate) fn not_written(error: &WriteError) -> Failure {
         WriteError::Prepare(source @ PrepareError::Full { .. }) => {
             Failure::conflict("share_used", source).hint(FULL_HINT)
         }
+        WriteError::Prepare(PrepareError::Level(source)) => upgrade_required(source),
+        WriteError::Prepare(source @ PrepareError::Unsupported) => {
+            Failure::conflict("upgrade_required", source)
+                .hint("upgrade overlayd on this host, or run the command on an upgraded manager")
+        }
         WriteError::Prepare(source) => {
             Failure::unavailable("not_written", "this node cannot write records now")
                 .because(source)
                 .hint("it can as soon as it reaches another member: overlayd node ls")
         }
     }
+}
+
+/// A change that has to wait for an upgrade, or for a higher cluster level.
+pub(crate) fn upgrade_required(error: &LevelError) -> Failure {
+    Failure::conflict("upgrade_required", error).hint(match error.hosts.is_empty() {
+        true => "overlayd cluster raise-level, on a manager",
+        false => "upgrade overlayd on those hosts, or remove them with overlayd node rm; overlayd node ls shows each host's level",
+    })
 }
 
 fn over() -> Failure {

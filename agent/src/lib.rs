@@ -18,6 +18,7 @@ mod health;
 mod host_names;
 mod joined;
 mod lease;
+mod levels;
 mod lifecycle;
 pub mod local;
 mod membership;

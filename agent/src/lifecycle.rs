@@ -11,7 +11,9 @@ use api::types::{
 use gossip::genesis::{self, GenesisParams};
 use gossip::net::{self, JoinHello, JoinHow, JoinStep, LeaveError, Socket};
 use gossip::trust::ParseTokenError;
-use gossip::{Family, Hlc, JoinToken, Passport, PublicKey, Record, Role};
+use gossip::{
+    Body as _, ClusterLevel, Family, Hlc, JoinToken, Level, Passport, PublicKey, Record, Role,
+};
 use ipam::subnet::Pool;
 use keeper::process::boot_id;
 use requests::names;
@@ -69,6 +71,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let records = vec![genesis];
     let entry = Entry { socket, passport, records, reached, contacts: Vec::new(), fresh: true };
     let joined = enter(agent, entry).await?;
+    joined.write(vec![ClusterLevel { level: Level::CURRENT }.draft()]).await?;
     let encrypted = Some(request.encrypted);
     settings::set(&joined, &SettingsRequest { workers_may: request.workers_may, encrypted })
         .await?;

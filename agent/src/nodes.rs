@@ -28,6 +28,7 @@ pub(crate) fn shown(joined: &Joined, id: NodeId, state: &ClusterState, members: 
     let node = state.nodes.get(&id);
     let facts = node.and_then(|node| node.facts.as_ref());
     let member = members.0.get(&id);
+    let outdated = member.and_then(|member| member.outdated);
     let (this, host) = (id == joined.id, reach::host(joined, id));
     Node {
         id: id.to_string(),
@@ -56,7 +57,9 @@ pub(crate) fn shown(joined: &Joined, id: NodeId, state: &ClusterState, members: 
             .filter(|_| !this)
             .and_then(|member| member.last_heard)
             .map(|heard| Instant::now().saturating_duration_since(heard).as_secs()),
-        version: facts.map(|facts| facts.version.clone()),
+        // The facts of a refused member date from before it was rolled back.
+        version: facts.filter(|_| outdated.is_none()).map(|facts| facts.version.clone()),
+        level: outdated.or_else(|| node?.level()).map(|level| level.0),
         admitted: match node.and_then(|node| node.admitted_by) {
             None => "genesis",
             Some((_, Via::Token(_))) => "token",

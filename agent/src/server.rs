@@ -26,8 +26,8 @@ use crate::node::Agent;
 use crate::policies::Which;
 use crate::ports::{held, not_held};
 use crate::{
-    docker, endpoints, lifecycle, metrics, networks, nodes, pairs, policies, services, settings,
-    status, tokens, traffic, tunnel_key,
+    docker, endpoints, levels, lifecycle, metrics, networks, nodes, pairs, policies, services,
+    settings, status, tokens, traffic, tunnel_key,
 };
 
 /// Opens the socket: mode 0660, group `overlayd` where it exists. The run directory is private until then.
@@ -111,6 +111,7 @@ fn of_members(api: &mut Api) {
     api.on(routes::set, |agent, (request,)| async move {
         settings::set(&*agent.joined()?, &request).await
     });
+    api.on(routes::raise_level, |agent, ()| async move { levels::raise(&*agent.joined()?).await });
     api.on(routes::nodes, |agent, ()| async move { Ok(nodes::list(&*agent.joined()?)) });
     api.on(routes::remove_node, |agent, (node, force)| async move {
         nodes::remove(&*agent.joined()?, &node, force).await

@@ -26,7 +26,7 @@ use crate::dockerd::Trouble;
 use crate::joined::Joined;
 use crate::node::{Agent, Phase};
 use crate::site::Site;
-use crate::{nodes, reconcile};
+use crate::{levels, nodes, reconcile};
 
 pub(crate) use wait::wait;
 
@@ -66,6 +66,7 @@ pub(crate) async fn of(agent: &Agent) -> Status {
                 status.notices.push(format!("others are to reach this host at {advertised}, which none of its links has: what is sent there to the UDP ports of gossip, VXLAN and WireGuard has to be led here"));
             }
             let state = joined.state();
+            status.notices.extend(levels::notices(&state));
             for network in state.networks.values().filter(|network| network.settings.watched) {
                 let name = &network.settings.name;
                 status.notices.push(format!("hosts write down who connects to whom on network {name}, for overlayd policy learn; if nobody runs that, overlayd policy learn {name} --for 1s ends it"));
@@ -146,6 +147,7 @@ fn describe(status: &mut Status, agent: &Agent, joined: &Arc<Joined>) {
     }
     status.converged = convergence(joined.id, &state, &members);
     let problems = &mut status.problems;
+    problems.extend(levels::problems(&state, &members));
     let down: Vec<_> = nodes::list(joined)
         .into_iter()
         .filter(|node| match node.state.as_str() {
@@ -506,7 +508,11 @@ fn convergence(own: NodeId, state: &ClusterState, members: &Members) -> Converge
 
 /// A cluster as people see it.
 pub(crate) fn cluster(state: &ClusterState) -> Cluster {
-    Cluster { id: state.id.to_string(), name: state.genesis.name.clone() }
+    Cluster {
+        id: state.id.to_string(),
+        name: state.genesis.name.clone(),
+        level: Some(state.level().0),
+    }
 }
 
 fn problem(code: &str, message: String, hint: &str) -> Problem {

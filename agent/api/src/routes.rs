@@ -61,6 +61,8 @@ routes! {
     trust_disk: POST "/v1/trust-disk" () => Done;
     /// Changes settings of the cluster.
     set: POST "/v1/settings" (), request: SettingsRequest => Done;
+    /// Raises the cluster's protocol level to the highest that every member supports. This cannot be undone.
+    raise_level: POST "/v1/cluster/raise-level" () => RaisedLevel;
     /// Gives the agent's tunnels a new key.
     rotate_key: POST "/v1/key/rotate" () => Done;
 

@@ -92,6 +92,18 @@ pub struct Cluster {
     pub id: String,
     /// Its name.
     pub name: String,
+    /// Its protocol level; `None` from an agent that predates levels.
+    #[serde(default)]
+    pub level: Option<u16>,
+}
+
+/// The result of raising the cluster's protocol level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaisedLevel {
+    /// The level now.
+    pub level: u16,
+    /// The level before; the same if it was the highest already.
+    pub previous: u16,
 }
 
 /// Members by state.
@@ -271,6 +283,9 @@ pub struct Node {
     pub last_contact_seconds: Option<u64>,
     /// Its overlayd version.
     pub version: Option<String>,
+    /// The highest protocol level that it supports, if known.
+    #[serde(default)]
+    pub level: Option<u16>,
     /// How it was let in: `genesis`, `token` or `approval`.
     pub admitted: String,
     /// Seconds without a manager after which it leaves by itself; `None` for one that stays.

@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use agent::recovery::{self, RecoveryKey, Unnamed};
 use api::client::{Client, ClientError};
 use api::error::{Failure, Hint};
-use api::types::{InitAnswer, InitRequest, JoinProgress, JoinRequest, SettingsRequest};
+use api::types::{
+    InitAnswer, InitRequest, JoinProgress, JoinRequest, RaisedLevel, SettingsRequest,
+};
 use config::{Advertise, read_token_file};
 use gossip::{ParseWorkersMayError, WorkersMay};
 use ipam::subnet::Pool;
 
-use super::output::{Io, parse_span, short};
+use super::output::{Io, ShowFormat, parse_span, short};
 use super::secret;
 
 /// Arguments of `overlayd init`.
@@ -97,6 +99,11 @@ pub enum ClusterCommand {
         #[arg(value_name = "SETTING=VALUE", value_parser = parse_setting)]
         setting: SettingsRequest,
     },
+    /// Finish an upgrade: raise the cluster's protocol level, on a manager
+    ///
+    /// Raises it to the highest level that every host supports. This cannot be undone: afterwards no host can be rolled back
+    /// to a version below that level.
+    RaiseLevel(ShowFormat),
 }
 
 pub(super) async fn run(
@@ -104,7 +111,21 @@ pub(super) async fn run(
     command: ClusterCommand,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let ClusterCommand::Set { setting } = command;
+    match command {
+        ClusterCommand::Set { setting } => set(client, setting, io).await,
+        ClusterCommand::RaiseLevel(format) => {
+            let text = |&RaisedLevel { level, previous }: &RaisedLevel| match level == previous {
+                true => format!("The cluster is already at protocol level {level}.\n"),
+                false => {
+                    format!("Raised the cluster's protocol level from {previous} to {level}.\n")
+                }
+            };
+            format.print(&client.raise_level().await?, text, io)
+        }
+    }
+}
+
+async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyhow::Result<u8> {
     client.set(&setting).await?;
     if let Some(workers_may) = setting.workers_may {
         io.answer(&format!("workers-may={workers_may}\n"))?;

@@ -23,6 +23,7 @@ pub(super) fn nodes() -> Vec<Node> {
         address: Some("192.0.2.2:7947".into()),
         last_contact_seconds: Some(0),
         version: Some("0.1.0".into()),
+        level: Some(2),
         admitted: "token".into(),
         ephemeral_seconds: None,
         written: gossip::Size { records: 120, bytes: 48_000 },
@@ -43,6 +44,7 @@ pub(super) fn nodes() -> Vec<Node> {
             address: None,
             last_contact_seconds: Some(10_900),
             version: None,
+            level: None,
             admitted: "approval".into(),
             ..node("c", "h3")
         },
@@ -50,7 +52,7 @@ pub(super) fn nodes() -> Vec<Node> {
 }
 
 pub(super) fn cluster() -> Cluster {
-    Cluster { id: "k".repeat(52), name: "lab".into() }
+    Cluster { id: "k".repeat(52), name: "lab".into(), level: Some(2) }
 }
 
 pub(super) fn status() -> Status {

@@ -194,7 +194,7 @@ pub(super) fn table(nodes: &[Node]) -> String {
     let mut sorted: Vec<_> = nodes.iter().collect();
     sorted.sort_by_key(|node| (&node.name, &node.id));
     let mut table =
-        Table::new(["name", "id", "role", "state", "last contact", "address", "version"]);
+        Table::new(["name", "id", "role", "state", "last contact", "address", "version", "level"]);
     for node in sorted {
         table.row([
             if node.this { format!("{} *", node.name) } else { node.name.clone() },
@@ -204,6 +204,7 @@ pub(super) fn table(nodes: &[Node]) -> String {
             last_contact(node),
             optional(node.address.as_ref()),
             optional(node.version.as_ref()),
+            optional(node.level),
         ]);
     }
     table.render()
@@ -222,6 +223,7 @@ fn details(node: &Node) -> String {
         .field("last contact", last_contact(node))
         .field("address", optional(node.address.as_ref()))
         .field("version", optional(node.version.as_ref()))
+        .field("level", optional(node.level))
         .field("let in by", &node.admitted)
         .field("records", share(node));
     if let Some(seconds) = node.ephemeral_seconds {

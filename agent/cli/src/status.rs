@@ -98,6 +98,7 @@ fn render(status: &Status) -> String {
         let members = &status.members;
         fields
             .field("cluster", format!("{} ({})", cluster.name, short(&cluster.id)))
+            .field("level", optional(cluster.level))
             .field(
                 "members",
                 format!(
