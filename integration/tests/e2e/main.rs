@@ -63,6 +63,7 @@ mod story;
 mod teardown;
 mod top;
 mod traffic;
+mod upgrade;
 
 use std::process::ExitCode;
 
@@ -129,6 +130,7 @@ fn main() -> ExitCode {
         routes::scenarios(),
         run_errors::scenarios(),
         demo::scenarios(),
+        upgrade::scenarios(),
     ];
     integration::main(groups.into_iter().flatten().collect())
 }

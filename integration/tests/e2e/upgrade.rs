@@ -1,0 +1,257 @@
+//! Upgrades from the released binaries: one host at a time under traffic, rollback, and the cluster's protocol level.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Engine, Feature, Host, Job, Lab, Release, Sandbox, Scenario, echo, eventually};
+use serde_json::Value;
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    vec![
+        Scenario::new("upgrade::rolling_upgrade_and_rollback_lose_no_traffic", 3, rolling)
+            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
+            .needs_release(Release::Previous),
+        Scenario::new("upgrade::a_raised_level_keeps_the_previous_release_out", 3, raised)
+            .needs_release(Release::Previous),
+        Scenario::new("upgrade::the_first_release_never_gets_an_encrypted_network", 3, first)
+            .needs_release(Release::First),
+        Scenario::new("upgrade::a_new_cluster_starts_at_the_highest_level", 3, new_cluster),
+    ]
+}
+
+const SOON: Duration = Duration::from_secs(40);
+const IDLE: &[&str] = &["sleep", "600"];
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const STACK: &str = "name: shop
+services:
+  web: {networks: [front], ports: ['8080:80']}
+networks:
+  front: {}
+";
+
+fn rolling(lab: &Lab) -> Result<()> {
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    let (docker1, docker3) = (Engine::start(h1)?, Engine::start(h3)?);
+    lab.form_cluster()?;
+    fs::write(h1.home().join("compose.yaml"), STACK)?;
+    ok(h1, "apply -f compose.yaml")?;
+    ok(h1, "network create --encrypted secret")?;
+    ok(h1, "policy allow app db:5432 --network secret")?;
+    for host in [h2, h3] {
+        eventually("the policy is known", SOON, || {
+            ensure!(host.list(&["policy", "ls"])?.len() == 1);
+            Ok(())
+        })?;
+    }
+    docker1.has_network("shop_front")?;
+    docker3.has_network("shop_front")?;
+
+    let _web =
+        h2.run_with("shop_front", "web1", &["--service", "shop_web"], &echo("web", &["80"]))?;
+    let db = h3.run("secret", "db", &echo("db", &["5432"]))?;
+    let on_front = |name| ["run", "-d", "--network", "shop_front", "--name", name, "image"];
+    let servers = "httpd -h /www && exec busybox nc -ll -p 7 -e busybox cat";
+    docker3.docker(&[&on_front("site")[..], &["sh", "-c", servers]].concat())?;
+    docker1.docker(&[&on_front("browser")[..], IDLE].concat())?;
+    let app = h1.run("secret", "app", IDLE)?;
+    let intruder = h2.run("secret", "intruder", IDLE)?;
+    let front = h1.run("shop_front", "front", IDLE)?;
+
+    let published = lab
+        .hosts()
+        .iter()
+        .flat_map(|host| ["hold", "connect"].map(|kind| format!("{kind}:{}:8080", host.address())));
+    let published = published.collect::<Vec<_>>().join(" ");
+    let denied = format!("deny:{}:5432", db.v4());
+    let browse = || {
+        let mut command = h1.command(integration::docker_client());
+        let script =
+            "while curl -fsS -m 10 -o /dev/null http://site/; do echo round; sleep 0.1; done";
+        command.args(["--host", &format!("unix://{}", docker1.at("docker.sock"))]);
+        command.args(["exec", "browser", "sh", "-c", script]);
+        command
+    };
+    let commands: [&dyn Fn() -> Command; 5] = [
+        &|| client(app.command("python3"), "hold:db:5432 connect:db:5432"),
+        &|| client(intruder.command("python3"), &denied),
+        &|| client(front.command("python3"), "hold:web:80 connect:web:80 hold:site:7"),
+        &|| client(lab.fabric().command("python3"), &published),
+        &browse,
+    ];
+    let start = |command: &dyn Fn() -> Command| {
+        eventually("a client gets through", SOON, || {
+            let mut job = h1.spawn_command(command())?;
+            keeps_running(&mut job).map(|()| job)
+        })
+    };
+    let mut clients = commands.into_iter().map(start).collect::<Result<Vec<_>>>()?;
+
+    let mut switch = |host: &Host, release: Option<Release>| {
+        let mut step = || {
+            host.switch_to(release)?;
+            lab.all_alive()?;
+            ok(host, "run --network secret -- getent hosts db")?;
+            lab.converged()?;
+            clients.iter_mut().try_for_each(keeps_running)
+        };
+        step().with_context(|| format!("{} switched to {release:?}", host.name()))
+    };
+
+    switch(h3, None)?;
+    ok(h3, "network create relayed-to-old")?;
+    has_levels(h3, [2, 2, 3])?;
+    let mixed = format!("mixed versions: 0.1.0 (level 2) on h1, h2; {VERSION} (level 3) on h3");
+    ensure!(ok(h3, "status")?.contains(&mixed));
+    ensure!(ok(h1, "node ls")?.contains(VERSION));
+    // The command line of each version works with the agent of the other.
+    for (host, cli, agent) in
+        [(h3, Some(Release::Previous), None), (h1, None, Some(Release::Previous))]
+    {
+        host.install(cli);
+        for command in ["status", "node ls", "service ps shop_web", "run --network secret -- true"]
+        {
+            ok(host, command)?;
+        }
+        host.install(agent);
+    }
+
+    switch(h1, None)?;
+    switch(h2, None)?;
+    ok(h2, "policy allow app db:5433 --network secret")?;
+    switch(h3, Some(Release::Previous))?;
+    ok(h3, "network create relayed-to-new")?;
+    ensure!(h3.list(&["policy", "ls"])?.len() == 2);
+    has_levels(h1, [3, 3, 2])?;
+    h1.overlayd(&["cluster", "raise-level"])?.explains(1, &["level 3", "do not support: h3"])?;
+
+    switch(h3, None)?;
+    has_levels(h1, [3, 3, 3])?;
+    ensure!(ok(h1, "status")?.contains("overlayd cluster raise-level"));
+    ensure!(ok(h1, "cluster raise-level")?.contains("from 2 to 3"));
+    for host in lab.hosts() {
+        eventually("the upgrade is finished", SOON, || {
+            let status = host.json(&["status"])?;
+            ensure!(status["cluster"]["level"] == 3 && codes(&status).is_empty(), "{status}");
+            ensure!(!status["notices"].to_string().contains("level"), "{status}");
+            Ok(())
+        })?;
+    }
+    clients.iter_mut().try_for_each(keeps_running)
+}
+
+fn raised(lab: &Lab) -> Result<()> {
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::Previous)));
+    lab.form_cluster_of(1)?;
+    h1.switch_to(None)?;
+    ok(h1, "network create --encrypted secret")?;
+    ok(h1, "network create app")?;
+    // Until the level rises, the previous release can still join, and learns of encrypted networks.
+    h2.start_agent(&[])?;
+    h2.overlayd(&["join", &h1.address(), "--token", &token(h1)?])?.ok()?;
+    eventually("h2 knows the networks", SOON, || ok(h2, "network inspect secret"))?;
+    h2.switch_to(None)?;
+    let server = h1.run("app", "server", IDLE)?;
+    let sandbox = h2.run("app", "client", IDLE)?;
+    reaches(&sandbox, &server)?;
+    eventually("the level rises", SOON, || ok(h1, "cluster raise-level"))?;
+
+    h3.start_agent(&[])?;
+    let join = ["join", &h1.address(), "--token", &token(h1)?, "--timeout", "3s"];
+    h3.overlayd(&join)?.explains(1, &["protocol level 3", "upgrade overlayd on this host"])?;
+    ensure!(h1.list(&["node", "ls"])?.len() == 2);
+
+    h2.switch_to(Some(Release::Previous))?;
+    eventually("h1 names the outdated host and drops its traffic", SOON, || {
+        let status = h1.json(&["status"])?;
+        ensure!(codes(&status).contains(&"member_outdated"), "{status}");
+        ensure!(status["problems"].to_string().contains("overlayd on h2 is below"), "{status}");
+        ensure!(status["data_plane"]["in_sync"] == true && sandbox.ping(server.v4()).is_err());
+        Ok(())
+    })?;
+    has_levels(h1, [3, 2])?;
+    ok(h1, "network create later")?;
+    ensure!(ok(h2, "network inspect later").is_err());
+
+    h2.switch_to(None)?;
+    eventually("h2 catches up", SOON, || ok(h2, "network inspect later"))?;
+    reaches(&sandbox, &server)?;
+    ensure!(!codes(&h1.json(&["status"])?).contains(&"member_outdated"));
+    Ok(())
+}
+
+fn first(lab: &Lab) -> Result<()> {
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::First)));
+    lab.form_cluster_of(2)?;
+    h1.switch_to(None)?;
+    let status = h1.json(&["status"])?;
+    ensure!(status["problems"].to_string().contains("on h2 is the first release"), "{status}");
+    let create = ["network", "create", "--encrypted", "secret"];
+    h1.overlayd(&create)?.explains(1, &["level 2", "do not support: h2"])?;
+
+    h2.switch_to(None)?;
+    eventually("encryption is allowed", SOON, || h1.overlayd(&create)?.ok())?;
+    h3.start_agent(&[])?;
+    h3.overlayd(&["join", &h1.address(), "--token", &token(h1)?])?.ok()?;
+    eventually("h1 names the host that joined", SOON, || {
+        let status = h1.json(&["status"])?;
+        ensure!(codes(&status).contains(&"member_outdated"), "{status}");
+        Ok(())
+    })?;
+    ensure!(h3.list(&["network", "ls"])?.is_empty());
+    h3.switch_to(None)?;
+    eventually("h3 catches up", SOON, || ok(h3, "network inspect secret")).map(drop)
+}
+
+fn new_cluster(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h3) = (lab.host(1), lab.host(3));
+    has_levels(h3, [3, 3, 3])?;
+    let status = h3.json(&["status"])?;
+    ensure!(status["cluster"]["level"] == 3 && status["version"] == VERSION, "{status}");
+    ensure!(ok(h1, "cluster raise-level")?.contains("already at protocol level 3"));
+    h3.overlayd(&["cluster", "raise-level"])?.explains(1, &["worker", "h1, h2"])
+}
+
+fn ok(host: &Host, command: &str) -> Result<String> {
+    host.overlayd(&command.split(' ').collect::<Vec<_>>())?.ok()
+}
+
+fn token(manager: &Host) -> Result<String> {
+    let minted = manager.json(&["token", "create"])?;
+    minted["secret"].as_str().map(str::to_owned).with_context(|| format!("no token in {minted}"))
+}
+
+fn codes(status: &Value) -> Vec<&str> {
+    let problems = status["problems"].as_array().into_iter().flatten();
+    problems.filter_map(|problem| problem["code"].as_str()).collect()
+}
+
+fn has_levels<const N: usize>(host: &Host, levels: [u64; N]) -> Result<()> {
+    eventually(&format!("{} lists the levels {levels:?}", host.name()), SOON, || {
+        let nodes = host.list(&["node", "ls"])?;
+        ensure!(nodes.iter().map(|node| node["level"].as_u64()).eq(levels.map(Some)), "{nodes:?}");
+        Ok(())
+    })
+}
+
+fn reaches(client: &Sandbox, server: &Sandbox) -> Result<()> {
+    eventually("the endpoints reach each other", SOON, || client.ping(server.v4()))
+}
+
+/// Adds `upgrade/client.py` and its probes to a command that runs Python.
+fn client(mut python: Command, probes: &str) -> Command {
+    python.args(["-c", include_str!("upgrade/client.py")]).args(probes.split(' '));
+    python
+}
+
+/// Waits until a client has finished three more rounds. It exits at its first failure.
+fn keeps_running(client: &mut Job) -> Result<()> {
+    let rounds = |output: &str| output.matches("round\n").count();
+    let goal = rounds(&client.stdout()) + 3;
+    client.until("more rounds", SOON, |output| (rounds(output) >= goal).then_some(()))
+}
