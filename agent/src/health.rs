@@ -31,7 +31,7 @@ use crate::joined::Joined;
 use checks::Checks;
 use records::{Change, Verdicts};
 
-pub(crate) use command::Ways;
+pub(crate) use command::{NO_WAY, Ways};
 
 /// Checks this node's endpoints for the life of a membership. Where `asks_docker`, Docker has its word on those of its containers.
 pub(crate) async fn run(joined: Arc<Joined>, ways: Ways, asks_docker: bool) -> anyhow::Result<()> {

@@ -3,6 +3,7 @@
 mod connections;
 mod networks;
 mod replicas;
+mod restrictions;
 mod tunnels;
 mod wait;
 
@@ -71,6 +72,7 @@ pub(crate) async fn of(agent: &Agent) -> Status {
                 let name = &network.settings.name;
                 status.notices.push(format!("hosts write down who connects to whom on network {name}, for overlayd policy learn; if nobody runs that, overlayd policy learn {name} --for 1s ends it"));
             }
+            status.notices.extend(restrictions::notices(&state));
             status.problems.extend(connections::problems(agent, joined).await);
             if let Some((encryption, dropped, problems)) = tunnels::encryption(agent, joined).await
             {

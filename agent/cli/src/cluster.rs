@@ -184,8 +184,9 @@ pub(super) async fn init(client: &Client, args: InitArgs, io: &mut Io<'_>) -> an
     }
     let file = named.hint("keep it, and give it a name of your choice: the cluster is made")?;
     io.explain(&format!(
-        "The recovery key is in {}. Move it offline: it outranks every manager.\n",
-        file.display()
+        "The recovery key is in {}. Move it offline: it outranks every manager.\n{}",
+        file.display(),
+        if args.recovery_key.is_none() { KEY_LOCATION } else { "" }
     ))?;
     Ok(0)
 }
@@ -313,6 +314,8 @@ impl Progress {
     }
 }
 
+const KEY_LOCATION: &str =
+    "Scripts can choose its location with `overlayd init --recovery-key FILE`.\n";
 const KEY_HINT: &str = "name a file by --recovery-key, in a directory that you may write to";
 /// A token that is read from standard input.
 const ASKED_FOR: &str = "-";

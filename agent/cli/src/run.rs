@@ -8,6 +8,7 @@ use api::client::Client;
 use api::error::{Failure, report};
 use api::types::AttachRequest;
 use stack::parse_duration;
+use tokio::time::{sleep, timeout};
 
 use super::endpoint::EndpointArgs;
 use super::output::Io;
@@ -36,7 +37,10 @@ pub struct RunArgs {
 pub(super) async fn run(client: &Client, args: RunArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let special = args.networks.iter().find(|name| [NONE, HOST].contains(&name.as_str())).cloned();
     let requests = match &special {
-        Some(name) => check_alone(name, &args).map(|()| Vec::new())?,
+        Some(name) => {
+            check_unambiguous(client, name).await?;
+            check_alone(name, &args).map(|()| Vec::new())?
+        }
         None => {
             let mut requests = requests(client, args.networks, args.endpoint).await?;
             requests[0].dns = args.dns;
@@ -51,6 +55,31 @@ pub(super) async fn run(client: &Client, args: RunArgs, io: &mut Io<'_>) -> anyh
         io.explain(&report(&failure.into()))?;
     }
     Ok(ended.exit)
+}
+
+/// Refuses `host` or `none` if the cluster has a network of that name, which the first release could create.
+///
+/// Both modes work without an agent and outside a cluster, so a failed lookup is not an error.
+async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {
+    let lookup = async {
+        loop {
+            match client.network(name).await {
+                Err(error) if error.code() == Some("starting") => sleep(LOOKUP_RETRY).await,
+                answer => return answer,
+            }
+        }
+    };
+    let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await else { return Ok(()) };
+    let id = found.network.id;
+    let (mode, instead) = match name {
+        HOST => ("the host's own network", "run the command without overlayd"),
+        _ => ("no network", "unshare --net CMD"),
+    };
+    Err(Failure::bad_request("ambiguous", format!("--network {name} is ambiguous"))
+        .because_of(format!("it means {mode}, and the cluster also has a network named {name}"))
+        .hint(format!(
+            "for the cluster's network: overlayd run --network {id}; for {mode}: {instead}"
+        )))
 }
 
 /// What is on no network of the cluster has nothing that an endpoint has, and on the host's it has the host's names.
@@ -102,3 +131,6 @@ async fn requests(
 /// As Docker has them: nothing but a loopback device, and the host's own network.
 const NONE: &str = "none";
 const HOST: &str = "host";
+/// How long to wait for an agent that is starting or does not respond.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const LOOKUP_RETRY: Duration = Duration::from_millis(50);

@@ -99,7 +99,8 @@ pub fn check_subnets(state: &ClusterState, from: NodeId, subnets: &[IpNet]) -> R
     let what = format!(
         "{node} is a worker, and {large} is larger than the /{shortest} that workers may take"
     );
-    Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
+    Err(Failure::forbidden("workers_may_not", what)
+        .hint(format!("run it on a manager; or make {node} one: overlayd node promote {node}")))
 }
 
 /// Refuses a name for an endpoint of `node` that somebody outside may have.
@@ -235,6 +236,9 @@ mod tests {
             check_subnets(&cluster.state, node, &[net.parse().expect("a subnet")]).is_err()
         };
         assert!(refused(worker, "10.128.0.0/10") && refused(worker, "fd00::/48"));
+        let large = ["10.128.0.0/10".parse().expect("a subnet")];
+        let hint = check_subnets(&cluster.state, worker, &large).expect_err("too large").hint;
+        assert!(hint.is_some_and(|hint| hint.ends_with("overlayd node promote host2")));
         assert!(!refused(worker, "10.128.0.0/16") && !refused(manager, "10.128.0.0/10"));
         let refusal = check_network(&cluster.state, worker, "b").expect_err("one");
         assert_eq!(refusal.message, "host2 has as many networks as a worker may have: 1");

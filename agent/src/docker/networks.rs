@@ -12,6 +12,7 @@ use desired::addresses::families;
 use gossip::{ClusterState, Network, NetworkId};
 use ipnet::IpNet;
 use keeper::docker::{BORN, DRIVER, ENCRYPTED, MTU, NETWORK, half};
+use requests::networks::check::is_reserved;
 
 use super::create::encrypted;
 use crate::dockerd::Trouble;
@@ -100,16 +101,23 @@ fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<Trouble>
     if let Some(other) = others.iter().find(|other| other.name.as_ref() == Some(name)) {
         let driver = other.driver.as_deref().unwrap_or("unknown");
         let project = other.labels.as_ref().and_then(|labels| labels.get(compose::PROJECT));
-        let end = match project {
-            Some(project) => format!("docker compose -p {project} down, and up a moment later"),
-            None => format!("docker network rm {name}"),
+        let replace = |command| format!("{command}: the cluster's takes its place");
+        let hint = match project {
+            _ if is_reserved(name) => format!(
+                "Docker reserves this name; attach containers by id: overlayd attach --network {} --container NAME",
+                network.id
+            ),
+            Some(project) => {
+                replace(format!("docker compose -p {project} down, and up a moment later"))
+            }
+            None => replace(format!("docker network rm {name}")),
         };
         return Some(Trouble {
             code: "docker_name_taken",
             message: format!(
                 "network {name} is not in this host's Docker, which has another one of that name, of driver {driver}"
             ),
-            hint: format!("{end}: the cluster's takes its place"),
+            hint,
         });
     }
     let bridges = others.iter().filter(|other| other.driver.as_deref() == Some("bridge"));
@@ -246,6 +254,15 @@ mod tests {
 
         cluster.state.networks.clear();
         assert!(changes(&cluster.state, &known, &[], false).known.is_empty());
+    }
+
+    #[test]
+    fn removing_a_built_in_network_is_never_suggested() {
+        let mut cluster = Cluster::new(1);
+        let id = cluster.network(0, "host", "10.0.0.0/24");
+        let built_in = [listed("1", "host", "host", "172.17.0.0/16")];
+        let found = changes(&cluster.state, &BTreeMap::new(), &built_in, false);
+        assert!(found.troubles[0].hint.contains(&format!("overlayd attach --network {id}")));
     }
 
     #[test]

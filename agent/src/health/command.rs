@@ -124,7 +124,8 @@ async fn ask(socket: &Path, command: &[String]) -> io::Result<Result<Done, Strin
 
 /// How soon a way is looked for again where there was none.
 pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(30);
-const NO_WAY: &str = "no command can be run inside it, only in Docker's containers and what `overlayd run` started: \
+/// The health output of an endpoint in which no command can be run.
+pub(crate) const NO_WAY: &str = "no command can be run inside it, only in Docker's containers and what `overlayd run` started: \
                       give the service `x-overlayd: {healthcheck: {tcp: PORT}}`, or `http`";
 const LONGEST_ANSWER: u64 = 64 * 1024;
 

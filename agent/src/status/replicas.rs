@@ -29,7 +29,7 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
         let (what, hint) = match first.filter(|first| !unreachable.has(first)) {
             Some(first) => (
                 format!("{} gets all traffic, {} none", on(first), on(second)),
-                "end the one whose data is not wanted; or, if the service is made for several: `deploy: {replicas: 2}` in its file, and overlayd apply".to_owned(),
+                format!("end the one whose data is not wanted; or, {SEVERAL}"),
             ),
             None => (
                 format!(
@@ -37,7 +37,9 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
                     state.node_name(home.id),
                     on(second)
                 ),
-                format!("{again}; or, if the data on {node} is what you want: overlayd service move {name} {node}"),
+                format!(
+                    "{again}; or, if the data on {node} is what you want: overlayd service move {name} {node}; or, {SEVERAL}"
+                ),
             ),
         };
         let what = format!("service {name} is to have one replica: {what}");
@@ -45,3 +47,6 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
     }
     problems
 }
+
+const SEVERAL: &str =
+    "if the service is made for several: `deploy: {replicas: 2}` in its file, and overlayd apply";

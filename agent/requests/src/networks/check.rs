@@ -16,9 +16,10 @@ use overlay::{BRIDGE, Sharing};
 /// What is wrong.
 pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
     check_name("a network", &request.name)?;
-    if RESERVED.contains(&request.name.as_str()) {
+    if is_reserved(&request.name) {
         return Err(bad(format!("no network can be called {}", request.name))
-            .hint("for Docker, and for overlayd run, that is no network of the cluster's"));
+            .hint("choose another name: Docker and overlayd run reserve bridge, host and none. \
+                   An existing network of that name works by its id (overlayd network ls); in a Compose file: `external: true` and `name: ID`"));
     }
     // what a manager has written of a network stays when that is gone
     let labels = request.labels.iter();
@@ -56,6 +57,11 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
         }
         _ => Ok(()),
     }
+}
+
+/// Whether Docker has a built-in network of this name. Only the first release could create a network with such a name.
+pub fn is_reserved(name: &str) -> bool {
+    RESERVED.contains(&name)
 }
 
 /// What the addresses are for, as records have it: without what is so anyway.

@@ -29,6 +29,7 @@ impl Planner<'_> {
         };
         let managers = self.state.managers().map(|node| node.id);
         let managers = self.state.node_names(managers).join(", ");
+        let asker = self.state.node_name(self.asker.node);
         self.problem(
             Failure::forbidden(
                 "too_many_ports",
@@ -36,7 +37,7 @@ impl Planner<'_> {
                     "services of {who} would publish {ports} ports on the cluster's hosts, and may publish {limit}"
                 ),
             )
-            .hint(format!("publish fewer, or run it on a manager: {managers}")),
+            .hint(format!("publish fewer, or run it on a manager: {managers}; or make {asker} one: overlayd node promote {asker}")),
         );
     }
 }

@@ -1,0 +1,110 @@
+//! Notices for objects that the first release accepted and that are restricted today. Each names the command that makes them work.
+
+use std::collections::BTreeSet;
+
+use api::error::told;
+use gossip::service::{HealthGate, Ineligible, Service};
+use gossip::{ClusterState, WorkersMay};
+use requests::networks::check::is_reserved;
+
+use crate::health::NO_WAY;
+
+pub(super) fn notices(state: &ClusterState) -> Vec<String> {
+    let reserved = state.networks.values().filter(|network| is_reserved(&network.settings.name));
+    let reserved = reserved.map(|network| {
+        let (name, id) = (&network.settings.name, network.id);
+        format!("network {name} has a reserved name; use its id: overlayd run --network {id}")
+    });
+    let checks = state.services.values().filter_map(|service| unchecked_backends(state, service));
+    reserved.chain(dotted_names(state)).chain(checks).collect()
+}
+
+/// Backends that get no traffic because the service's health check cannot run on them.
+fn unchecked_backends(state: &ClusterState, service: &Service) -> Option<String> {
+    let HealthGate::Check(_) = service.body.spec.health else { return None };
+    let name = service.name();
+    state.backends_of(service).iter().find_map(|backend| match backend.ineligible? {
+        Ineligible::NotChecked => {
+            let worker = state.node_name(service.body.requested_by);
+            Some(format!(
+                "service {name} has a health check and was applied on worker {worker}, so backends on other hosts get no traffic; \
+                 run on a manager: overlayd service rm {name}, then overlayd apply"
+            ))
+        }
+        Ineligible::Unhealthy { output: NO_WAY } => Some(format!(
+            "service {name} has backends that get no traffic because its health check command cannot run in them; \
+             restart them with overlayd run, or set `x-overlayd: {{healthcheck: {{tcp: PORT}}}}` and run overlayd apply"
+        )),
+        _ => None,
+    })
+}
+
+fn dotted_names(state: &ClusterState) -> Option<String> {
+    let mut hidden = BTreeSet::new();
+    for endpoint in state.endpoints.values() {
+        let names = endpoint.body.name.iter().chain(&endpoint.body.aliases);
+        hidden.extend(names.filter(|name| !state.may_name(endpoint.node, name)));
+    }
+    let first = hidden.first()?;
+    let names = match hidden.len() - 1 {
+        0 => told(first),
+        more => format!("{} and {more} more", told(first)),
+    };
+    let wider = WorkersMay { names: true, ..state.settings.workers_may };
+    Some(format!(
+        "workers' endpoint names with a dot resolve only on their own host ({names}); \
+         to resolve them on all hosts, run on a manager: overlayd cluster set workers-may={wider}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+    use gossip::service::{EndpointHealth, Health, HealthCheck, Probe, Selector};
+
+    use super::*;
+
+    #[test]
+    fn only_dotted_names_of_workers_are_reported() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        cluster.endpoint(0, app, "manager.example", "10.0.0.2");
+        let web = cluster.endpoint(2, app, "web", "10.0.0.3");
+        assert!(notices(&cluster.state).is_empty());
+        cluster.body(web).aliases = vec!["a.example".into(), "b.example".into()];
+        let [notice] = &notices(&cluster.state)[..] else { panic!("not one notice") };
+        assert!(notice.contains("(a.example and 1 more)"), "{notice}");
+        assert!(notice.ends_with("workers-may=networks=32,serve,names"), "{notice}");
+        cluster.state.settings.workers_may.names = true;
+        assert!(notices(&cluster.state).is_empty());
+    }
+
+    #[test]
+    fn backends_that_a_health_check_cannot_reach_are_reported() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let endpoint = cluster.endpoint(0, app, "web1", "10.0.0.2");
+        let id = cluster.service(2, app, "web", "10.0.0.100");
+        let spec = &mut cluster.state.services.get_mut(&id).expect("created").body.spec;
+        spec.select = vec![Selector::name("web1")];
+        spec.health = HealthGate::Check(HealthCheck {
+            probe: Probe::Exec { command: vec!["true".into()] },
+            interval_ms: 1_000,
+            timeout_ms: 1_000,
+            retries: 1,
+            start_period_ms: 0,
+            start_interval_ms: 1_000,
+        });
+        let mut failing_with = |output: &str| {
+            let (health, output) = (Health::Unhealthy, output.into());
+            let record =
+                EndpointHealth { endpoint, health, draining: false, since_unix_ms: 0, output };
+            cluster.state.health.insert(endpoint, record);
+            notices(&cluster.state).concat()
+        };
+        assert!(failing_with(NO_WAY).contains("restart them with overlayd run"));
+        assert_eq!(failing_with("status 1"), "");
+        cluster.state.services.get_mut(&id).expect("created").by_manager = false;
+        assert!(notices(&cluster.state).concat().contains("overlayd service rm web"));
+    }
+}
