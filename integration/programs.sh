@@ -3,6 +3,7 @@ need ping iputils-ping
 need tcpdump tcpdump
 need conntrack conntrack
 need curl curl
+need xz xz-utils
 # Copied to where there are no libraries: of Debian's two, it has to be the static one.
 if ! command -v busybox >/dev/null 2>&1 || ldd "$(command -v busybox)" >/dev/null 2>&1; then missing_packages+=(busybox-static); fi
 need dig bind9-dnsutils

@@ -25,7 +25,7 @@ use crate::local::{LocalStore, Surroundings};
 use crate::node::{Agent, Phase};
 use crate::server;
 use crate::supervisor::Supervisor;
-use crate::{firewalls, lifecycle, metrics, moved, reach, reconcile, underlay};
+use crate::{firewalls, lifecycle, metrics, moved, netns, reach, reconcile, underlay};
 
 /// Runs the agent until SIGTERM, SIGINT or a fault. The data plane and the keeper stay.
 ///
@@ -44,11 +44,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         .hint("stop the other agent, or give this one another --run-dir")?;
     let data_dir = DataDir::open(&config.data_dir)
         .hint("stop the other agent, or give this one another --data-dir that root can write")?;
-    let kept = data_dir.local();
-    let local =
-        LocalStore::open(&kept).with_context(|| format!("cannot read {}", kept.display()))?;
     let kernel = Kernel::new(&config.run_dir)
         .with_context(|| format!("cannot keep namespaces in {}", config.run_dir.display()))?;
+    let local = LocalStore::open(&data_dir.local(), &netns::mounted_sandboxes(&kernel)?)?;
     probe(&kernel, &config).await?;
     let wireguard_in_kernel = match config.wireguard {
         Wireguard::Auto => has_wireguard(),
@@ -68,6 +66,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         config,
         data_dir: Arc::new(data_dir),
         local: Arc::new(local),
+        lost_endpoints: watch::Sender::default(),
         surroundings: Surroundings::default(),
         kernel,
         wireguard_in_kernel,

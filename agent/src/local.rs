@@ -1,6 +1,11 @@
 //! What only this host knows: its sandboxes, and the host-local numbers it has given out. Kept in `<data-dir>/local`.
 
-use std::collections::BTreeMap;
+mod format;
+mod legacy;
+mod load;
+#[cfg(test)]
+mod release_tests;
+
 use std::fs::File;
 use std::io;
 use std::net::IpAddr;
@@ -9,11 +14,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use api::error::Failure;
 use desired::local::{Interfaces, Kept};
-use gossip::wire;
 use overlay::kernel::here;
 
 use crate::data_dir::write_whole;
+
+pub(crate) use load::damaged_copies;
 
 /// What is kept across restarts, on disk as one document, and a watch of it.
 #[derive(Debug)]
@@ -25,16 +32,13 @@ pub struct LocalStore {
 }
 
 impl LocalStore {
-    /// Reads the file; nothing is kept yet where there is none.
+    /// Reads the file, or migrates the first release's database beside it; the state is empty if neither exists. `mounted` names the
+    /// sandboxes whose namespaces are mounted on this host.
     ///
     /// # Errors
-    /// It cannot be read, is damaged, or was written by a newer overlayd.
-    pub fn open(path: &Path) -> Result<Self, LocalStoreError> {
-        let kept = match std::fs::read(path) {
-            Ok(bytes) => decode(&bytes)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Kept::default(),
-            Err(error) => return Err(error.into()),
-        };
+    /// A file cannot be read, was written by a newer overlayd, or is damaged while a mounted sandbox depends on it.
+    pub fn open(path: &Path, mounted: &[String]) -> Result<Self, Failure> {
+        let kept = load::load(path, mounted)?;
         let now = tokio::sync::watch::Sender::new(Arc::new(kept));
         Ok(Self { path: path.to_owned(), refused: AtomicBool::new(false), now })
     }
@@ -86,29 +90,9 @@ impl LocalStore {
 
     /// The whole state, since it is small: a host has hundreds of endpoints.
     fn save(&self, kept: &Kept) -> Result<(), LocalStoreError> {
-        let mut bytes = vec![FORMAT];
-        bytes.extend(wire::encode_and_tail(kept, &BTreeMap::from_iter(&kept.name_servers)));
-        let written = write_whole(&self.path, &bytes);
+        let written = write_whole(&self.path, &format::encode(kept));
         self.refused.store(written.is_err(), Ordering::Relaxed);
         Ok(written?)
-    }
-}
-
-/// A later version may have added to the end.
-fn decode(bytes: &[u8]) -> Result<Kept, LocalStoreError> {
-    match bytes.split_first() {
-        Some((&FORMAT, kept)) => {
-            let read = || {
-                let (mut kept, tail) = wire::decode_and_tail::<Kept, LIMIT_BYTES>(kept)?;
-                let name_servers: Option<BTreeMap<String, Vec<IpAddr>>> =
-                    tail.map(wire::decode_with_tail::<_, LIMIT_BYTES>).transpose()?;
-                kept.name_servers = name_servers.unwrap_or_default().into();
-                Ok::<_, wire::DecodeError>(kept)
-            };
-            read().map_err(|_| LocalStoreError::Damaged)
-        }
-        Some((&found, _)) => Err(LocalStoreError::Newer { found }),
-        None => Err(LocalStoreError::Damaged),
     }
 }
 
@@ -161,27 +145,10 @@ impl Surroundings {
     }
 }
 
-/// Why nothing can be kept, or read.
+/// The disk refused a change.
 #[derive(Debug, thiserror::Error)]
-pub enum LocalStoreError {
-    /// The disk refuses.
-    #[error("what this host knows cannot be kept")]
-    Disk(#[from] io::Error),
-    /// Written by a newer overlayd.
-    #[error("it has format {found}, and this overlayd knows {FORMAT}")]
-    Newer {
-        /// The format found.
-        found: u8,
-    },
-    /// It does not decode.
-    #[error("it is damaged")]
-    Damaged,
-}
-
-/// The file's first byte.
-const FORMAT: u8 = 2;
-/// Tens of thousands of endpoints.
-const LIMIT_BYTES: usize = 16 << 20;
+#[error("what this host knows cannot be kept")]
+pub struct LocalStoreError(#[from] io::Error);
 
 #[cfg(test)]
 mod tests {
@@ -222,7 +189,7 @@ mod tests {
             return;
         };
         let [path, rest] = ["local", "rest"].map(|name| small.0.path().join(name));
-        let store = LocalStore::open(&path).expect("a new file");
+        let store = LocalStore::open(&path, &[]).expect("a new file");
         // more than the file has room for already
         let change = |store: &LocalStore, vni: u32| {
             store.update(|kept| kept.uplinks.extend((vni..vni + 9_000).map(|vni| (vni, 1))))
@@ -235,7 +202,7 @@ mod tests {
         change(&store, 1).expect("there is room");
         assert!(store.trouble().is_none());
         drop(store);
-        assert_eq!(LocalStore::open(&path).expect("ours").kept().uplinks.len(), 9_000);
+        assert_eq!(LocalStore::open(&path, &[]).expect("ours").kept().uplinks.len(), 9_000);
     }
 
     #[test]
@@ -251,7 +218,7 @@ mod tests {
         };
         let port = |port, address| HostPort { protocol: Protocol::Udp, port, address };
         let held = [port(53, None), port(53, Some([192, 0, 2, 1].into()))];
-        let store = LocalStore::open(&path).expect("a new file");
+        let store = LocalStore::open(&path, &[]).expect("a new file");
         store
             .update(|kept| {
                 kept.endpoints.insert(id, endpoint.clone());
@@ -273,7 +240,7 @@ mod tests {
             .expect("a disk");
         let before = store.kept();
         drop(store);
-        let store = LocalStore::open(&path).expect("our own file");
+        let store = LocalStore::open(&path, &[]).expect("our own file");
         assert_eq!(store.kept(), before);
         store
             .update(|kept| {
@@ -285,23 +252,12 @@ mod tests {
             })
             .expect("a disk");
         drop(store);
-        let kept = LocalStore::open(&path).expect("our own file").kept();
+        let kept = LocalStore::open(&path, &[]).expect("our own file").kept();
         assert_eq!((kept.endpoints.len(), kept.uplinks.len()), (0, 2));
         assert!(
             kept.engines.is_empty() && kept.given.is_empty() && kept.docker_networks.is_empty()
         );
         assert_eq!(kept.held, BTreeSet::from([held[1]]));
-    }
-
-    #[test]
-    fn a_damaged_length_takes_no_memory() {
-        let kept = Kept::default();
-        let whole = [&[FORMAT][..], &wire::encode_and_tail(&kept, &0_u64)].concat();
-        assert_eq!(decode(&whole).expect("all is empty"), kept);
-        for at in 1..whole.len() {
-            let damaged = [&whole[..at], &wire::encode(&(1_u64 << 50))].concat();
-            assert!(matches!(decode(&damaged), Err(LocalStoreError::Damaged)), "at {at}");
-        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use anyhow::Context as _;
 use overlay::NetnsKey;
 use overlay::kernel::netns::{Netns, NetnsError};
 use overlay::kernel::{Kernel, here};
@@ -15,6 +16,19 @@ pub(crate) async fn has_default_route(kernel: &Kernel, sandbox: &str) -> io::Res
         .map_err(io::Error::other)?
         .spawn(|| here::default_routes().next().is_some())
         .await
+}
+
+/// The sandboxes whose namespaces are mounted in the run directory.
+///
+/// # Errors
+/// The directory cannot be listed.
+pub(crate) fn mounted_sandboxes(kernel: &Kernel) -> anyhow::Result<Vec<String>> {
+    let keys = kernel.mounts().list().context("cannot list mounted namespaces")?;
+    let sandboxes = keys.into_iter().filter_map(|key| match key {
+        NetnsKey::Sandbox(name) if open(kernel, &name).is_ok() => Some(name),
+        _ => None,
+    });
+    Ok(sandboxes.collect())
 }
 
 /// The namespace of a sandbox.

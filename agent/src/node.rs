@@ -37,6 +37,8 @@ pub(crate) struct Agent {
     pub(crate) data_dir: Arc<DataDir>,
     /// What only this host knows.
     pub(crate) local: Arc<LocalStore>,
+    /// Full names of the running endpoints that this agent disconnected because they were missing from `local`.
+    pub(crate) lost_endpoints: watch::Sender<BTreeSet<String>>,
     /// What the host's namespace has beside.
     pub(crate) surroundings: Surroundings,
     /// The data plane.

@@ -10,17 +10,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use desired::local::{Kept, LocalEndpoint};
-use gossip::{EndpointId, OwnLog};
+use gossip::{ClusterState, EndpointId, OwnLog};
 use keeper::FileId;
 use overlay::NetnsKey;
 use plugins::owed::Owed;
+use requests::names::full_name;
 use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 use words::Diff;
 
 use crate::joined::Joined;
 use crate::node::Agent;
-use crate::{docker, endpoints};
+use crate::{docker, endpoints, netns};
 
 use exits::Exits;
 
@@ -100,7 +101,7 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
     let own = state.endpoints.values().filter(|endpoint| endpoint.node == joined.id);
     for id in own.map(|endpoint| &endpoint.body.id) {
         let reason = match kept.endpoints.get(id) {
-            None => "nothing is known of its sandbox",
+            None => UNKNOWN,
             Some(local) if local.process.is_some_and(|process| !process.is_alive()) => {
                 "its process is gone"
             }
@@ -109,6 +110,9 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
             Some(_) => continue,
         };
         over.entry(reason).or_default().push(*id);
+    }
+    if let Some(unknown) = over.get(UNKNOWN) {
+        report_lost(agent, &state, unknown);
     }
     let unwritten = kept.endpoints.keys().filter(|id| !state.endpoints.contains_key(id)).copied();
     over.insert("its record was never written", unwritten.collect());
@@ -126,6 +130,20 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
         }
         Err(error) => warn!(%error, "mounted namespaces cannot be listed"),
     }
+}
+
+/// Reports endpoints that have a record but no entry in `local`, if a sandbox without an entry is still mounted. The file was lost or
+/// replaced by an older one, and withdrawing these endpoints disconnects running workloads.
+fn report_lost(agent: &Agent, state: &ClusterState, ids: &[EndpointId]) {
+    let kept = agent.local.kept();
+    let is_known = |name: &String| kept.endpoints.inside(name).next().is_some();
+    if netns::mounted_sandboxes(&agent.kernel).is_ok_and(|mounted| mounted.iter().all(is_known)) {
+        return;
+    }
+    let endpoints = ids.iter().filter_map(|id| state.endpoints.get(id));
+    let names = endpoints.map(|endpoint| full_name(endpoint, state)).collect();
+    warn!(endpoints = ?names, "disconnecting endpoints that are missing from the local state file");
+    agent.lost_endpoints.send_replace(names);
 }
 
 /// As [`withdraw_what_is_over`], as soon as this node knows all that it has written: its disk may be an old one.
@@ -184,6 +202,7 @@ async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId], reason: &s
     }
 }
 
+const UNKNOWN: &str = "nothing is known of its sandbox";
 const ENDED: &str = "its process ended";
 const TAKEN_AWAY: &str = "its namespace is gone from where it was given";
 /// How often what no event tells of is looked for.

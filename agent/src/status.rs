@@ -1,6 +1,7 @@
 //! `overlayd status`, `plan`, `verify` and `ipam status`: how things stand.
 
 mod connections;
+mod local_state;
 mod networks;
 mod replicas;
 mod restrictions;
@@ -73,6 +74,7 @@ pub(crate) async fn of(agent: &Agent) -> Status {
                 status.notices.push(format!("hosts write down who connects to whom on network {name}, for overlayd policy learn; if nobody runs that, overlayd policy learn {name} --for 1s ends it"));
             }
             status.notices.extend(restrictions::notices(&state));
+            local_state::report(&mut status, agent, joined.id, &state);
             status.problems.extend(connections::problems(agent, joined).await);
             if let Some((encryption, dropped, problems)) = tunnels::encryption(agent, joined).await
             {

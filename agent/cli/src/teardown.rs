@@ -163,12 +163,16 @@ const RUN_FILES: [&str; 8] = [
     "lock",
 ];
 /// What the agent makes in the data dir, but for a cluster's recovery key, which is more than this node's.
-const DATA_FILES: [&str; 9] = [
+const DATA_FILES: [&str; 13] = [
     "passport",
     "passport.left",
     "advertise",
     "cluster.redb",
     "local",
+    "local.damaged",
+    "local.redb",
+    "local.redb.damaged",
+    "local.redb.migrated",
     "node.key",
     "seal.key",
     "tunnel.key",

@@ -39,6 +39,7 @@ mod mesh_modes;
 mod mesh_partition;
 mod mesh_paths;
 mod metrics;
+mod migration;
 mod multicast;
 mod names;
 mod outside;
@@ -81,6 +82,7 @@ fn main() -> ExitCode {
         hostile_checks::scenarios(),
         hostile_names::scenarios(),
         metrics::scenarios(),
+        migration::scenarios(),
         multicast::scenarios(),
         names::scenarios(),
         addresses::scenarios(),

@@ -83,7 +83,9 @@ fn old_disk(lab: &Lab, booted: bool) -> Result<()> {
             Ok(())
         })?;
         let problems = host.json(&["status"])?["problems"].clone();
-        ensure!(problems.as_array().is_some_and(Vec::is_empty), "{problems}");
+        let codes = problems.as_array().into_iter().flatten().map(|problem| &problem["code"]);
+        let expected = (host.name() == h3.name()).then_some("endpoints_lost");
+        ensure!(codes.eq(expected), "{problems}");
     }
     eventually("the new one talks", SOON, || {
         fresh.ping("there")?;

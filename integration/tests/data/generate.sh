@@ -1,0 +1,136 @@
+#!/bin/bash
+# Records the data directories of a two-host cluster that a released binary created.
+# Usage, as root: integration/tests/data/generate.sh COMMIT BINARY
+# Writes COMMIT.tar.xz (the directories) and COMMIT.json (the cluster as that binary listed it) beside this script.
+# The keys in the archive belong to this throwaway cluster only. After a release, record it once; never regenerate data to make a test pass.
+set -euo pipefail
+if [ $# -ne 2 ]; then
+    echo "usage: $0 COMMIT BINARY" >&2
+    exit 2
+fi
+commit=$1
+binary=$(realpath "$2")
+output=$(dirname "$(realpath "$0")")/$commit
+
+# Private namespaces: every process, mount and link is removed when the script exits.
+if [ $$ -ne 1 ]; then exec unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "$@"; fi
+mount -t tmpfs ovt-data /run
+mount --make-shared /run
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/run/ovt
+mkdir "$HOME"
+cd "$HOME"
+
+on() { nsenter "--net=/run/netns/ovt-$1" env "OVERLAYD_SOCKET=$HOME/$1/run/api.sock" "${@:2}"; }
+overlayd() { on "$1" "$binary" "${@:2}"; }
+retry() {
+    for _ in $(seq 300); do
+        if "$@" >/dev/null 2>&1; then return; fi
+        sleep 0.2
+    done
+    "$@"
+}
+is_up() { overlayd h1 endpoint ls --json | jq -e --arg name "$1" 'any(.name == $name and .state == "up")'; }
+# The path is relative to the agent's working directory, so a test can provide it anywhere.
+new_netns() {
+    ip netns add "ovt-$1"
+    ln -s "/run/netns/ovt-$1" "$1.netns"
+    echo "/proc/self/cwd/$1.netns"
+}
+
+ip link add br0 up type bridge
+ip address add 192.0.2.254/24 dev br0
+for number in 1 2; do
+    host=h$number
+    ip netns add "ovt-$host"
+    ip link add "$host" up master br0 type veth peer name eth0 netns "ovt-$host"
+    on "$host" ip link set lo up
+    on "$host" ip link set eth0 up
+    on "$host" ip address add "192.0.2.$number/24" dev eth0
+    on "$host" ip route add default via 192.0.2.254
+    echo 'dns: {upstreams: [192.0.2.254]}' >"$host.yaml"
+done
+echo 'docker: {plugin_socket: /run/docker/plugins/overlayd.sock, socket: /run/docker.sock}' >>h1.yaml
+mkdir -p /run/docker/plugins
+agents=()
+for host in h1 h2; do
+    nsenter "--net=/run/netns/ovt-$host" "$binary" agent --name "$host" --config "$host.yaml" \
+        --data-dir "$HOME/$host/data" --run-dir "$HOME/$host/run" --log-level warn &
+    agents+=($!)
+    retry overlayd "$host" status
+done
+
+overlayd h1 init --name released --json >init.json
+overlayd h2 join 192.0.2.1 --token "$(jq -r .worker_token init.json)"
+overlayd h1 token create --role manager --uses 5 --ttl 7d >/dev/null
+overlayd h1 token revoke "$(jq -r .manager_token init.json)"
+overlayd h1 network create app --subnet 10.1.0.0/24 --subnet fd00:1::/64 --label tier=front
+overlayd h2 network create internal --internal --ipv6 false --mtu 1400
+cat >shop.yaml <<'YAML'
+name: shop
+services:
+  web:
+    networks: [app]
+    ports: ["8080:80"]
+  db:
+    networks: [back]
+    deploy: {replicas: 1, endpoint_mode: dnsrr}
+    x-overlayd: {healthcheck: {tcp: 5432}}
+networks:
+  app: {external: true}
+  back: {}
+YAML
+overlayd h1 apply -f shop.yaml
+
+run_flags=()
+if [ "$commit" = c01ca53 ]; then
+    # Later releases refuse these, and this one has no cluster settings.
+    overlayd h1 network create host
+    echo '{name: blog, services: {cms: {networks: [app]}}, networks: {app: {external: true}}}' >blog.yaml
+    overlayd h2 apply -f blog.yaml
+    overlayd h2 attach --network app --name api.example --netns "$(new_netns dotted)"
+else
+    overlayd h1 network create secret --encrypted
+    overlayd h1 attach --network secret --name vault --netns "$(new_netns vault)"
+    overlayd h2 attach --network secret --name reader --netns "$(new_netns reader)"
+    overlayd h1 policy allow --network secret reader vault:80
+    overlayd h1 cluster set workers-may=networks=3,services
+    overlayd h1 cluster set encrypted=true
+    run_flags=(--dns 192.0.2.53)
+fi
+
+# One endpoint of each kind: attach, CNI, run and Docker.
+overlayd h1 attach --network app --name web1 --alias www --label version=1 --ip 10.1.0.10 \
+    --service shop_web --publish 8081:80 --netns "$(new_netns web1)"
+ln -s "$binary" overlayd-cni
+echo '{"cniVersion": "1.1.0", "name": "app", "type": "overlayd-cni", "network": "app"}' |
+    on h2 CNI_COMMAND=ADD CNI_CONTAINERID=client CNI_IFNAME=net0 "CNI_PATH=$HOME" \
+        "CNI_NETNS=$(new_netns client)" ./overlayd-cni
+overlayd h1 run --network internal --name job "${run_flags[@]}" -- sleep infinity &
+retry is_up job
+
+echo '{}' >daemon.json
+on h1 dockerd --config-file daemon.json --data-root "$HOME/docker" --storage-driver vfs >dockerd.log 2>&1 &
+docker() { command docker --host unix:///run/docker.sock "$@"; }
+retry docker network inspect app
+{ echo /bin/sleep; ldd /bin/sleep | grep -o '/[^ ]*'; } | tar -chP -T - | docker import - image
+docker run --detach --network app --name container --publish 127.0.0.1:5353:53/udp image /bin/sleep infinity
+retry is_up container
+
+for host in h1 h2; do overlayd "$host" wait --converged; done
+# Fields that depend on the clock or on which hosts are reachable are left out.
+list() { overlayd h1 "$1" ls --json | jq --arg key "$1" "{(\$key): map($2)}"; }
+{
+    overlayd h1 status --json | jq '{status: ({cluster, workers_may} | del(.[] | nulls))}'
+    list node '{id, name, role}'
+    list token 'del(.expires_seconds)'
+    list network .
+    list service 'del(.ready)'
+    list endpoint 'del(.state)'
+    if [ "$commit" != c01ca53 ]; then list policy .; fi
+} | jq --slurp --sort-keys add >"$output.json"
+
+# The endpoints keep running, as they do during an upgrade.
+kill "${agents[@]}"
+wait "${agents[@]}"
+tar --create --xz --sparse --sort=name --owner=0 --group=0 --numeric-owner --file "$output.tar.xz" h1/data h2/data
+docker rm --force container

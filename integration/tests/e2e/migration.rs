@@ -1,0 +1,345 @@
+//! Data that released binaries wrote: committed data directories, running endpoints, and damaged state files.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Engine, Feature, Host, Lab, Namespace, Release, Scenario, eventually};
+use serde_json::Value;
+
+use crate::names::SERVER;
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    vec![
+        Scenario::new("migration::data_of_c01ca53_opens_whole", 2, data_of_first_release),
+        Scenario::new("migration::data_of_109a418_opens_whole", 2, data_of_previous_release),
+        Scenario::new("migration::running_endpoints_of_c01ca53_are_adopted", 2, running_endpoints)
+            .needs(&[Feature::OVERLAY, &[Feature::Docker]].concat())
+            .needs_release(Release::First),
+        Scenario::new("migration::the_previous_release_reads_local_state", 1, rollback)
+            .needs_release(Release::Previous),
+        Scenario::new("migration::damaged_local_state_is_never_silent", 1, damaged_local_state),
+    ]
+}
+
+fn data_of_first_release(lab: &Lab) -> Result<()> {
+    let cluster = ReleasedCluster::open(lab, Release::First)?;
+    let (manager, worker) = (lab.host(1), lab.host(2));
+    ensure!(manager.data_dir().join("local.redb.migrated").exists(), "no copy was kept");
+
+    // `host` is ambiguous, and the error names the network's id.
+    let id = cluster.id("network", "host")?;
+    let by_id = format!("overlayd run --network {id}");
+    for flags in [&[][..], &["--name", "old"]] {
+        let args = [&["run", "--network", "host"], flags, &["--", "true"]].concat();
+        manager.overlayd(&args)?.explains(125, &["ambiguous", &by_id])?;
+    }
+    let links = manager.overlayd(&["run", "--network", id, "--", "ip", "-br", "addr"])?.ok()?;
+    ensure!(links.contains("eth0") && !links.contains(&manager.address()), "{links}");
+    ensure!(notices(manager)?.contains(&by_id), "status does not name the id");
+    let file = format!(
+        "{{name: old, services: {{s: {{networks: [n]}}}}, networks: {{n: {{external: true, name: {id}}}}}}}"
+    );
+    fs::write(manager.home().join("old.yaml"), file)?;
+    manager.overlayd(&["apply", "-f", "old.yaml"])?.ok()?;
+
+    // The release had no settings: workers get the defaults, and the suggested commands restore what they could do.
+    ensure!(worker.json(&["status"])?["workers_may"] == "networks=32,serve");
+    let web = cluster.namespace("web1")?;
+    ensure!(resolve(web, "api.example").is_err(), "a worker's dotted name resolves on h1");
+    run_suggested(manager, &notices(manager)?)?;
+    eventually("the dotted name resolves", PATIENCE, || resolve(web, "api.example"))?;
+    let file =
+        "{name: blog, services: {wiki: {networks: [app]}}, networks: {app: {external: true}}}";
+    fs::write(worker.home().join("blog.yaml"), file)?;
+    let apply = || worker.overlayd(&["apply", "-f", "blog.yaml"]);
+    run_suggested(manager, &apply()?.fails(1)?)?;
+    eventually("the worker may apply", PATIENCE, || apply()?.ok()).map(drop)
+}
+
+fn data_of_previous_release(lab: &Lab) -> Result<()> {
+    let cluster = ReleasedCluster::open(lab, Release::Previous)?;
+    let (h1, vault) = (lab.host(1), cluster.namespace("vault")?);
+    let mut server = vault.command(SERVER[0]);
+    server.args(&SERVER[1..]).current_dir(h1.home());
+    let _server = h1.spawn_command(server)?;
+    let reader = cluster.namespace("reader")?;
+    eventually("the encrypted network carries traffic", PATIENCE, || {
+        fetch(reader, &resolve(reader, "vault")?)
+    })?;
+    h1.overlayd(&["policy", "test", "reader", "vault:81"])?.fails(1)?;
+    ensure!(h1.json(&["network", "create", "new"])?["encrypted"] == true, "the setting is lost");
+    Ok(())
+}
+
+/// The cluster of `tests/data`, running the binary under test.
+struct ReleasedCluster {
+    /// What the release listed, by command.
+    listing: Value,
+    /// The namespaces of the endpoints that were attached by path.
+    namespaces: Vec<(&'static str, Namespace)>,
+}
+
+impl ReleasedCluster {
+    /// Compares each host's data with the listing, then starts both hosts and checks the names and ports that both releases have.
+    fn open(lab: &Lab, release: Release) -> Result<Self> {
+        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(release.commit());
+        let mut tar = lab.command("tar");
+        tar.arg("-xf").arg(data.with_extension("tar.xz")).current_dir(lab.directory());
+        ensure!(tar.status()?.success(), "cannot unpack {}.tar.xz", data.display());
+        let listing = serde_json::from_slice(&fs::read(data.with_extension("json"))?)?;
+        let mut cluster = Self { listing, namespaces: Vec::new() };
+        cluster.mount_sandboxes(lab)?;
+
+        // One at a time, so that neither host can get records from the other. A host that has not heard a peer since booting
+        // writes nothing, so the endpoints whose processes are gone are still listed.
+        let (h1, h2) = (lab.host(1), lab.host(2));
+        h2.start_agent(&[])?;
+        cluster.compare(h2)?;
+        h2.stop_agent()?;
+        h1.start_agent(&[])?;
+        cluster.compare(h1)?;
+        h2.start_agent(&[])?;
+        lab.all_alive()?;
+
+        let mut server = cluster.namespace("web1")?.command(SERVER[0]);
+        server.args(&SERVER[1..]).current_dir(h1.home());
+        let _server = h1.spawn_command(server)?;
+        let client = cluster.namespace("client")?;
+        for name in ["web1", "www", "web"] {
+            eventually(&format!("{name} serves"), PATIENCE, || {
+                fetch(client, &resolve(client, name)?)
+            })?;
+        }
+        for port in [format!("{}:8081", h1.address()), format!("{}:8080", h2.address())] {
+            eventually(&format!("{port} is published"), PATIENCE, || fetch(lab.fabric(), &port))?;
+        }
+        Ok(cluster)
+    }
+
+    /// Provides a namespace at each stored path, and mounts it in the run directory as the release had it.
+    fn mount_sandboxes(&mut self, lab: &Lab) -> Result<()> {
+        let attached = [
+            (1, "web1", "name", "web1"),
+            (1, "vault", "name", "vault"),
+            (2, "reader", "name", "reader"),
+            (2, "dotted", "name", "api.example"),
+            (2, "client", "aliases", "client"),
+        ];
+        for (number, file, field, value) in attached {
+            let mut endpoints = self.listing["endpoint"].as_array().into_iter().flatten();
+            let is_it = |one: &&Value| one[field] == value || one[field][0] == value;
+            let Some(id) = endpoints.find(is_it).and_then(|one| one["id"].as_str()) else {
+                continue;
+            };
+            let (host, namespace) = (lab.host(number), lab.namespace(file)?);
+            symlink(namespace.path(), host.home().join(format!("{file}.netns")))?;
+            let mounts = host.run_dir().join("netns");
+            fs::create_dir_all(&mounts)?;
+            let mount = mounts.join(format!("sb-{}", &id[..8]));
+            fs::write(&mount, "")?;
+            let mut bind = lab.command("mount");
+            ensure!(bind.arg("--bind").arg(namespace.path()).arg(mount).status()?.success());
+            self.namespaces.push((file, namespace));
+        }
+        Ok(())
+    }
+
+    fn compare(&self, host: &Host) -> Result<()> {
+        for (command, listed) in self.listing.as_object().context("not an object")? {
+            let mut listed = listed.clone();
+            let found = match command.as_str() {
+                "status" => host.json(&["status"])?,
+                _ => host.json(&[command, "ls"])?,
+            };
+            // h1 made the listing, and only an endpoint's own host knows these.
+            if command == "endpoint" && host.name() != "h1" {
+                let endpoints = listed.as_array_mut().into_iter().flatten();
+                for endpoint in endpoints.filter_map(Value::as_object_mut) {
+                    endpoint.retain(|field, _| field != "pid" && field != "ifname");
+                }
+            }
+            ensure_contains(&found, &listed, &format!("{}: {command}", host.name()))?;
+        }
+        Ok(())
+    }
+
+    fn id(&self, command: &str, name: &str) -> Result<&str> {
+        let mut items = self.listing[command].as_array().into_iter().flatten();
+        let id = items.find(|item| item["name"] == name).and_then(|item| item["id"].as_str());
+        id.with_context(|| format!("no {command} {name} is listed"))
+    }
+
+    fn namespace(&self, name: &str) -> Result<&Namespace> {
+        let found = self.namespaces.iter().find(|(known, _)| *known == name);
+        found.map(|(_, namespace)| namespace).with_context(|| format!("no endpoint {name}"))
+    }
+}
+
+/// Requires `found` to equal `expected`, except that its objects may have more fields.
+fn ensure_contains(found: &Value, expected: &Value, path: &str) -> Result<()> {
+    match (found, expected) {
+        (Value::Object(found), Value::Object(expected)) if !path.ends_with(".labels") => {
+            for (field, expected) in expected {
+                let path = format!("{path}.{field}");
+                let found = found.get(field).with_context(|| format!("{path} is missing"))?;
+                ensure_contains(found, expected, &path)?;
+            }
+        }
+        (Value::Array(found), Value::Array(expected)) if found.len() == expected.len() => {
+            for (index, (found, expected)) in found.iter().zip(expected).enumerate() {
+                ensure_contains(found, expected, &format!("{path}[{index}]"))?;
+            }
+        }
+        _ => ensure!(found == expected, "{path} is {found}, and the release listed {expected}"),
+    }
+    Ok(())
+}
+
+fn running_endpoints(lab: &Lab) -> Result<()> {
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let engine = Engine::start(h1)?;
+    lab.hosts().iter().for_each(|host| host.install(Some(Release::First)));
+    lab.form_cluster()?;
+    h1.overlayd(&["network", "create", "app"])?.ok()?;
+    lab.converged()?;
+    engine.has_network("app")?;
+    let web = h1.run_with("app", "web", &["-p", "8080:80"], SERVER)?;
+    let docker_run = ["run", "-d", "--network", "app", "--name", "box", "-p", "8081:80", "image"];
+    engine.docker(&[&docker_run[..], &["httpd", "-f", "-h", "/www"]].concat())?;
+    let client = h2.run("app", "client", &["sleep", "infinity"])?;
+    let cni = lab.namespace("cni")?;
+    let plugin = h2.home().join("overlayd-cni");
+    symlink(Release::First.binary()?, &plugin)?;
+    let call_cni = |command: &str| {
+        let config = r#"{"cniVersion":"1.1.0","name":"app","type":"overlayd-cni","network":"app"}"#;
+        let script = format!(
+            "echo '{config}' | CNI_COMMAND={command} CNI_CONTAINERID=pod CNI_IFNAME=eth0 CNI_PATH=. CNI_NETNS={} ./overlayd-cni",
+            cni.path().display()
+        );
+        h2.exec(&["sh", "-c", &script])
+    };
+    call_cni("ADD")?;
+    let everything_works = || {
+        eventually("names and ports work", PATIENCE, || {
+            for name in ["web", "box"] {
+                client.curl(&format!("http://{name}/"))?;
+                fetch(&cni, &resolve(&cni, name)?)?;
+            }
+            engine.docker(&["exec", "box", "curl", "-fsS", "-m", "2", "http://web/"])?;
+            web.resolve("pod", 4)?;
+            fetch(lab.fabric(), &format!("{}:8080", h1.address()))?;
+            fetch(lab.fabric(), &format!("{}:8081", h1.address()))
+        })
+    };
+    // An interface that was created again has another index.
+    let interfaces = || -> Result<[String; 3]> {
+        let show = ["ip", "-o", "link", "show", "eth0"];
+        let in_box = engine.docker(&[&["exec", "box"], &show[..]].concat())?;
+        Ok([web.exec(&show)?, cni.exec(&show)?, in_box])
+    };
+    everything_works()?;
+    let before = interfaces()?;
+
+    for host in lab.hosts() {
+        host.stop_agent()?;
+        host.kill_keeper()?;
+        host.install(None);
+    }
+    lab.hosts().iter().try_for_each(|host| host.start_agent(&[]))?;
+    lab.all_alive()?;
+    lab.converged()?;
+    everything_works()?;
+    ensure!(interfaces()? == before, "interfaces were replaced: {before:?}");
+    for host in lab.hosts() {
+        eventually("the kernel is as desired", PATIENCE, || host.overlayd(&["verify"])?.ok())?;
+    }
+
+    // Each adopted endpoint can also be removed.
+    fs::remove_file(&plugin)?;
+    symlink(integration::binary()?, &plugin)?;
+    call_cni("DEL")?;
+    engine.docker(&["rm", "--force", "box"])?;
+    drop((web, client));
+    eventually("no endpoint is left", PATIENCE, || {
+        let endpoints = h1.list(&["endpoint", "ls"])?;
+        ensure!(endpoints.is_empty(), "{endpoints:?}");
+        Ok(())
+    })
+}
+
+fn rollback(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    // The previous release creates the cluster, so that it can read the records.
+    host.install(Some(Release::Previous));
+    lab.form_cluster()?;
+    host.overlayd(&["network", "create", "app"])?.ok()?;
+    host.switch_to(None)?;
+    let web = host.run_with("app", "web", &["--dns", "192.0.2.53"], &["sleep", "infinity"])?;
+    host.switch_to(Some(Release::Previous))?;
+    let endpoints = host.list(&["endpoint", "ls"])?;
+    ensure!(endpoints.len() == 1 && endpoints[0]["pid"] == web.pid(), "{endpoints:?}");
+    Ok(())
+}
+
+fn damaged_local_state(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    lab.form_cluster()?;
+    host.overlayd(&["network", "create", "app"])?.ok()?;
+    let web = host.run_with("app", "web", &["-p", "8080:80"], SERVER)?;
+    let page = || fetch(lab.fabric(), &format!("{}:8080", host.address()));
+    eventually("the port is published", PATIENCE, page)?;
+    host.stop_agent()?;
+    let local = host.data_dir().join("local");
+    fs::write(&local, "")?;
+
+    let advice = format!("mv {0} {0}.damaged", local.display());
+    host.spawn_agent(&[])?.wait(PATIENCE)?.explains(1, &["is damaged", &advice])?;
+    page().context("the refusal interrupted traffic")?;
+
+    host.exec(&["sh", "-c", &advice])?;
+    host.start_agent(&[])?;
+    let lost = || -> Result<Option<Value>> {
+        let status = host.json(&["status"])?;
+        let mut problems = status["problems"].as_array().into_iter().flatten();
+        Ok(problems.find(|problem| problem["code"] == "endpoints_lost").cloned())
+    };
+    let problem = lost()?.context("status does not report the disconnected endpoint")?;
+    ensure!(problem["message"].as_str().is_some_and(|text| text.ends_with("app/web")), "{problem}");
+    ensure!(notices(host)?.contains("local.damaged"), "status does not name the damaged file");
+    drop(web);
+    let _web = host.run("app", "web", &["sleep", "infinity"])?;
+    ensure!(lost()?.is_none(), "the problem outlasts the endpoint's restart");
+    Ok(())
+}
+
+fn notices(host: &Host) -> Result<String> {
+    let status = host.json(&["status"])?;
+    let notices = status["notices"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    Ok(notices.collect::<Vec<_>>().join("\n"))
+}
+
+/// Runs the `overlayd cluster set` command that a message suggests.
+fn run_suggested(manager: &Host, message: &str) -> Result<()> {
+    let rest = message.split_once("overlayd cluster set ").map(|(_, rest)| rest);
+    let setting = rest.and_then(|rest| rest.split_whitespace().next());
+    let setting = setting.with_context(|| format!("no command is suggested: {message}"))?;
+    manager.overlayd(&["cluster", "set", setting])?.ok().map(drop)
+}
+
+/// Returns a name's IPv4 address, from the sandbox's own DNS server.
+fn resolve(sandbox: &Namespace, name: &str) -> Result<String> {
+    let answer = sandbox.exec(&["dig", "+short", "+tries=1", "@127.0.0.11", name])?;
+    let address = answer.lines().next();
+    Ok(address.with_context(|| format!("{name} does not resolve"))?.to_owned())
+}
+
+fn fetch(from: &Namespace, address: &str) -> Result<()> {
+    let page = from.exec(&["curl", "-fsS", "-m", "2", &format!("http://{address}/")])?;
+    ensure!(page == "hello from h1\n", "{page}");
+    Ok(())
+}
+
+const PATIENCE: Duration = Duration::from_secs(30);
