@@ -28,6 +28,7 @@ mod netns;
 mod networks;
 mod node;
 mod nodes;
+pub mod nss;
 mod outside;
 pub mod pairs;
 pub mod participation;

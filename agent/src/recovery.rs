@@ -129,7 +129,7 @@ impl Drop for Unnamed {
 /// # Errors
 /// There is none.
 pub fn home() -> Result<PathBuf, RecoveryError> {
-    std::env::home_dir().filter(|home| home.is_absolute()).ok_or(RecoveryError::Homeless)
+    crate::nss::home_dir().filter(|home| home.is_absolute()).ok_or(RecoveryError::Homeless)
 }
 
 /// The usual name of the file, for a cluster's id.

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use crate::nss;
+
 /// The address that `IP|NAME[:PORT]` means now.
 ///
 /// # Errors
@@ -10,11 +12,17 @@ pub(crate) async fn resolve(peer: &str) -> std::io::Result<SocketAddr> {
     if let Ok(ip) = peer.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, DEFAULT_PORT));
     }
-    let with_port =
-        |peer: &str| peer.rsplit_once(':').is_some_and(|(_, p)| p.parse::<u16>().is_ok());
-    let peer = if with_port(peer) { peer.to_owned() } else { format!("{peer}:{DEFAULT_PORT}") };
-    let mut found = tokio::net::lookup_host(peer).await?;
-    found.next().ok_or_else(|| std::io::Error::new(std::io::ErrorKind::NotFound, "no address"))
+    if let Ok(address) = peer.parse() {
+        return Ok(address);
+    }
+    let with_port = peer.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = with_port.unwrap_or((peer, DEFAULT_PORT));
+    let host = host.to_owned();
+    let found = tokio::task::spawn_blocking(move || nss::addresses(&host, port)).await??;
+    found
+        .first()
+        .copied()
+        .ok_or_else(|| std::io::Error::new(std::io::ErrorKind::NotFound, "no address"))
 }
 
 const DEFAULT_PORT: u16 = 7947;

@@ -41,10 +41,10 @@ pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
     }
     let listener = UnixListener::bind(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o660))?;
-    if let Ok(Some(group)) = nix::unistd::Group::from_name("overlayd") {
-        chown(path, None, Some(group.gid.as_raw()))?;
+    if let Ok(Some(group)) = crate::nss::group_id("overlayd") {
+        chown(path, None, Some(group))?;
         if let Some(run_dir) = path.parent() {
-            chown(run_dir, None, Some(group.gid.as_raw()))?;
+            chown(run_dir, None, Some(group))?;
         }
     }
     Ok(listener)

@@ -1,7 +1,7 @@
 //! What a test runs in the sandbox of each host: it answers the others, and asks them, by UDP echo (RFC 862).
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::{
@@ -9,6 +9,8 @@ use rustix::net::sockopt::{
     set_ipv6_mtu_discover,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::nss;
 
 /// Arguments of the hidden `overlayd sandbox-try`.
 #[derive(Debug, clap::Args)]
@@ -69,7 +71,7 @@ fn reach(name: &str) -> Found {
     // The others begin at about the same time: their names come one family after the other, and they answer a moment later.
     let (mut ipv4, mut ipv6, mut named) = (None, None, false);
     while (ipv4.is_none() || ipv6.is_none()) && begun.elapsed() < PATIENCE {
-        let addresses = (name, PORT).to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
+        let addresses = nss::addresses(name, PORT).unwrap_or_default();
         named |= !addresses.is_empty();
         for address in &addresses {
             let way = if address.is_ipv4() { &mut ipv4 } else { &mut ipv6 };
