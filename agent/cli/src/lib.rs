@@ -9,6 +9,7 @@ mod doctor;
 mod endpoint;
 #[cfg(test)]
 mod fixtures;
+mod install;
 mod ipam;
 mod key;
 mod man;
@@ -146,6 +147,10 @@ pub enum Command {
     Doctor(doctor::DoctorArgs),
     /// Remove everything that overlayd has made on this host, once its agent has stopped
     Teardown(teardown::TeardownArgs),
+    /// Install or upgrade overlayd on this host: the binary, systemd units and container plugins
+    Install(install::InstallArgs),
+    /// Stop overlayd on this host, tear down its networks and remove the installed files
+    Uninstall(install::UninstallArgs),
     /// Build a whole cluster on this one machine, and show it
     Demo(demo::DemoArgs),
     /// Print a shell's completion script
@@ -220,6 +225,8 @@ impl Cli {
             Command::Test(args) => test::test(&client, args, io).await,
             Command::Doctor(args) => doctor::doctor(&client, args, io).await,
             Command::Teardown(args) => teardown::teardown(args, io).await,
+            Command::Install(args) => install::install(&args, io),
+            Command::Uninstall(args) => install::uninstall(&args, io).await,
             Command::Demo(args) => demo::run(args, io).await,
             Command::Completions { shell } => {
                 let mut script = Vec::new();

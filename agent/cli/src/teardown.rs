@@ -23,7 +23,7 @@ use crate::processes;
 use super::output::{Io, count};
 
 /// Arguments of `overlayd teardown`.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 pub struct TeardownArgs {
     /// The agent's configuration file [default: /etc/overlayd/config.yaml]
     #[arg(long, value_name = "FILE")]
@@ -37,6 +37,13 @@ pub struct TeardownArgs {
     /// Remove this node's identity and records too: it can never be the same node again
     #[arg(long)]
     purge: bool,
+}
+
+impl TeardownArgs {
+    /// For the agent that the default configuration file describes.
+    pub(super) fn of_installed_agent(purge: bool) -> Self {
+        Self { purge, ..Self::default() }
+    }
 }
 
 pub(super) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
