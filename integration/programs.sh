@@ -32,8 +32,9 @@ need strace strace
 [ -d /usr/lib/python3/dist-packages/zeroconf ] || missing_packages+=(python3-zeroconf)
 # Another kernel, for what this one may lack.
 need qemu-system-x86_64 qemu-system-x86
-# What the Debian package is tried with.
+# What the packages are tried with.
 need systemd-analyze systemd
+need rpmbuild rpm
 need man man-db
 need zsh zsh
 need fish fish

@@ -45,6 +45,8 @@ pub enum Feature {
     Ipvlan,
     /// QEMU, and Debian's packages, one of which has another kernel.
     Guest,
+    /// A git URL in `OVERLAYD_TEST_GIT_URL`, which enables the test that builds overlayd with `cargo install`.
+    GitUrl,
     /// The binary of a released commit.
     Released(Release),
     /// That there are *no* VXLAN devices: for the one test of that error.
@@ -87,6 +89,7 @@ impl fmt::Display for Feature {
             Self::Wireguard => "wireguard",
             Self::Ipvlan => "ipvlan",
             Self::Guest => "guest",
+            Self::GitUrl => "git-url",
             Self::Released(release) => release.commit(),
             Self::NoVxlan => "no-vxlan",
         })
@@ -101,11 +104,12 @@ pub fn missing(needed: &[Feature]) -> Option<(Feature, String)> {
 }
 
 /// Whether the environment promises that the machine has it, so that lacking it is a failure: `OVERLAYD_TEST_EXPECT`, a list of
-/// features separated by commas, or `all`, which leaves out `no-vxlan`, `netavark`, `wireguard`, `ipvlan` and the released
+/// features separated by commas, or `all`, which leaves out `no-vxlan`, `netavark`, `wireguard`, `ipvlan`, `git-url` and the released
 /// commits (a checkout may lack their history).
 pub(crate) fn is_expected(feature: Feature) -> bool {
     let expected = std::env::var("OVERLAYD_TEST_EXPECT").unwrap_or_default();
-    let others = [Feature::NoVxlan, Feature::Netavark, Feature::Wireguard, Feature::Ipvlan];
+    let others =
+        [Feature::NoVxlan, Feature::Netavark, Feature::Wireguard, Feature::Ipvlan, Feature::GitUrl];
     let of_all = !others.contains(&feature) && !matches!(feature, Feature::Released(_));
     expected.split(',').any(|name| name == feature.to_string() || (name == "all" && of_all))
 }
@@ -116,6 +120,9 @@ fn probe() -> BTreeMap<Feature, String> {
         if let Err(error) = release.binary() {
             lacking.insert(Feature::Released(release), format!("{error:#}"));
         }
+    }
+    if std::env::var_os("OVERLAYD_TEST_GIT_URL").is_none() {
+        lacking.insert(Feature::GitUrl, "a full build: set OVERLAYD_TEST_GIT_URL".to_owned());
     }
     if !rustix::process::geteuid().is_root() {
         for feature in [
@@ -265,10 +272,12 @@ const DOCKER: &[&str] = &[
 const PACKAGES: &[&str] = &[
     "/lib/systemd/systemd",
     "bash",
+    "busybox",
     "dpkg-deb",
     "fish",
     "gzip",
     "man",
+    "rpmbuild",
     "strip",
     "systemd-analyze",
     "unshare",

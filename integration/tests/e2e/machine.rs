@@ -7,22 +7,33 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use integration::{Finished, Host, Job, Lab, binary, eventually};
 
-/// Makes the package of the binary under test, and says where the machine sees it.
+/// Makes the Debian package of the binary under test, and returns its path on the machine.
 pub(crate) fn build(lab: &Lab) -> Result<String> {
-    let shared = shared(lab);
-    fs::create_dir(&shared)?;
-    let program = shared.join("overlayd");
-    let mut strip = lab.command("strip");
-    strip.arg("-o").arg(&program).arg(binary()?);
-    Job::start(strip, &lab.directory())?.wait(PATIENCE)?.ok()?;
+    build_as(lab, "deb")
+}
+
+/// The same for any format of `deploy/package.sh`.
+pub(crate) fn build_as(lab: &Lab, format: &str) -> Result<String> {
     let mut make = lab.command(repository().join("deploy/package.sh"));
-    make.arg(&program).arg(&shared).env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    make.args(["--quick", "--formats", format]).arg(share_binary(lab)?).arg(shared(lab));
     let made = Job::start(make, &lab.directory())?.wait(PATIENCE)?.ok()?;
     let name = Path::new(made.trim()).file_name().context("a path")?;
     Ok(format!("/mnt/{}", name.to_string_lossy()))
 }
 
+/// Makes the binary under test the machine's `/mnt/overlayd`, and returns its path outside the machine.
+pub(crate) fn share_binary(lab: &Lab) -> Result<PathBuf> {
+    fs::create_dir(shared(lab))?;
+    let program = shared(lab).join("overlayd");
+    let mut strip = lab.command("strip");
+    strip.arg("-o").arg(&program).arg(binary()?);
+    Job::start(strip, &lab.directory())?.wait(PATIENCE)?.ok()?;
+    Ok(program)
+}
+
 /// A machine with this one's files, systemd, and the network of a host. Ends when dropped.
+///
+/// `OVERLAYD_TEST_ROOT` names a root filesystem to use instead of this machine's. It is not modified.
 pub(crate) struct Machine<'a> {
     lab: &'a Lab,
     host: &'a Host,
@@ -38,6 +49,7 @@ impl<'a> Machine<'a> {
         command.args(["--mount", "--uts", "--ipc", "sh", "-c", include_str!("machine/boot.sh")]);
         command.arg("sh").arg(root).arg(lab.owner().to_string());
         command.arg(shared(lab)).arg(repository());
+        command.arg(std::env::var_os("OVERLAYD_TEST_ROOT").unwrap_or_else(|| "/".into()));
         let mut init = host.spawn_command(command)?;
         let pid = init.until("a machine", PATIENCE, |text| {
             text.split_once("machine ")?.1.split_once('\n').map(|(pid, _)| pid.to_owned())

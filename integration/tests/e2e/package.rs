@@ -1,26 +1,122 @@
-//! The Debian package and the install script, on a machine with systemd.
+//! Each way to install overlayd, on a machine with systemd.
+
+use std::fs;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Lab, Scenario, eventually};
+use integration::{Feature, Job, Lab, Release, Sandbox, Scenario, eventually};
+use serde_json::Value;
 
 use crate::faults::Load;
-use crate::machine::{Machine, PATIENCE, build};
+use crate::machine::{Machine, PATIENCE, build, build_as, share_binary, shared};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::OVERLAY, &[Feature::Packages]].concat();
-    vec![Scenario::new("package::comes_is_upgraded_and_goes", 2, comes_and_goes).needs(&needs)]
+    let with_git_url = [&needs[..], &[Feature::GitUrl]].concat();
+    vec![
+        Scenario::new("package::deb_installs_upgrades_and_removes", 2, deb).needs(&needs),
+        Scenario::new("package::rpm_installs_upgrades_and_removes", 2, rpm).needs(&needs),
+        Scenario::new("package::tarball_installs_upgrades_and_removes", 2, tarball).needs(&needs),
+        Scenario::new("package::installed_files_are_usable", 1, installed_files).needs(&needs),
+        Scenario::new("package::script_installs_and_removes_an_older_release", 1, older_release)
+            .needs(&needs)
+            .needs_release(Release::Previous),
+        Scenario::new("package::cargo_install_from_git", 2, cargo_install).needs(&with_git_url),
+    ]
 }
 
-fn comes_and_goes(lab: &Lab) -> Result<()> {
-    let (h1, h2) = (lab.host(1), lab.host(2));
+fn deb(lab: &Lab) -> Result<()> {
     let package = build(lab)?;
-    let machine = Machine::boot(lab, h1)?;
+    let machine = Machine::boot(lab, lab.host(1))?;
     let bare = machine.left()?;
 
-    machine.run(&["dpkg", "--install", &package])?;
-    machine.run(&["systemctl", "is-active", "overlayd", "overlayd-keeper"])?;
-    machine.run(&["systemctl", "is-enabled", "overlayd", "overlayd-keeper"])?;
-    machine.run(&["getent", "group", "overlayd"])?;
+    // nft needs /etc/protocols, but its package only recommends netbase.
+    let depends = machine.run(&["dpkg-deb", "--field", &package, "Depends"])?;
+    ensure!(depends.contains("netbase"), "{depends}");
+    let install = ["dpkg", "--install", &package];
+    machine.run(&install)?;
+    machine.exec(&["overlayd", "uninstall"])?.explains(1, &["apt remove overlayd"])?;
+    let web = Web::start(lab, &machine)?;
+    web.survives_upgrade(lab, &machine, &install)?;
+
+    let said = machine.run(&["dpkg", "--remove", "overlayd"])?;
+    ensure!(said.contains("its identity in the cluster stays"), "{said}");
+    web.server.wait(PATIENCE)?;
+    ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
+    machine.run(&["test", "-e", IDENTITY, "-a", "-e", CONFIG])?;
+    machine.run(&["touch", "/var/lib/overlayd/recovery.key"])?;
+    let said = machine.run(&["dpkg", "--purge", "overlayd"])?;
+    ensure!(said.contains("recovery key is still"), "{said}");
+    let kept = machine.run(&["ls", "/var/lib/overlayd"])?;
+    ensure!(kept == "recovery.key\n", "{kept}");
+    no_files_remain(&machine, &[])
+}
+
+fn rpm(lab: &Lab) -> Result<()> {
+    let package = build_as(lab, "rpm")?;
+    let machine = Machine::boot(lab, lab.host(1))?;
+    let bare = machine.left()?;
+
+    // On Debian, RPM's database does not list the installed dependencies.
+    machine.run(&["rpm", "--install", "--nodeps", &package])?;
+    machine.exec(&["overlayd", "install"])?.explains(1, &["dnf remove overlayd"])?;
+    machine.run(&["test", "-e", "/usr/share/zsh/site-functions/_overlayd"])?;
+    let web = Web::start(lab, &machine)?;
+    web.survives_upgrade(lab, &machine, &["rpm", "--reinstall", "--nodeps", &package])?;
+
+    machine.run(&["rpm", "--erase", "overlayd"])?;
+    web.server.wait(PATIENCE)?;
+    ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
+    machine.run(&["test", "-e", IDENTITY])?;
+    no_files_remain(&machine, &["/etc/overlayd"])
+}
+
+fn tarball(lab: &Lab) -> Result<()> {
+    let package = build_as(lab, "tar")?;
+    let machine = Machine::boot(lab, lab.host(1))?;
+    let bare = machine.left()?;
+
+    machine.run(&["sh", "-c", "cd /mnt && sha256sum --check --strict SHA256SUMS"])?;
+    machine.run(&["tar", "-C", "/tmp", "--strip-components", "1", "-xf", &package])?;
+    let install = ["/tmp/install.sh", "--prefix", "/usr/local"];
+    machine.run(&install)?;
+    let web = Web::start(lab, &machine)?;
+    // Without --prefix, the command upgrades the installation that exists.
+    web.survives_upgrade(lab, &machine, &["/tmp/overlayd", "install"])?;
+    machine.exec(&["test", "-e", "/usr/bin/overlayd"])?.fails(1)?;
+    let elsewhere = ["overlayd", "uninstall", "--prefix", "/opt"];
+    machine.exec(&elsewhere)?.explains(1, &["installed as /usr/local/bin/overlayd"])?;
+
+    machine.run(&[&install[..], &["--uninstall"]].concat())?;
+    web.server.wait(PATIENCE)?;
+    ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
+    machine.run(&["test", "-e", IDENTITY, "-a", "-e", CONFIG])?;
+    no_files_remain(&machine, &["/etc/overlayd"])?;
+    machine.run(&["/tmp/overlayd", "uninstall", "--purge"])?;
+    machine.exec(&["test", "-e", IDENTITY])?.fails(1)?;
+    no_files_remain(&machine, &[])
+}
+
+fn installed_files(lab: &Lab) -> Result<()> {
+    share_binary(lab)?;
+    let machine = Machine::boot(lab, lab.host(1))?;
+    let unprivileged = ["setpriv", "--reuid", "65534", "/mnt/overlayd", "install"];
+    machine.exec(&unprivileged)?.explains(1, &["sudo /mnt/overlayd install"])?;
+    machine.run(&["mv", "/etc/protocols", "/tmp"])?;
+    machine.exec(&["/mnt/overlayd", "install"])?.explains(1, &["/etc/protocols", "netbase"])?;
+    machine.run(&["mv", "/tmp/protocols", "/etc"])?;
+    machine.run(&["sh", "-c", "umask 077 && /mnt/overlayd install --no-start"])?;
+    machine.exec(&["systemctl", "is-active", "overlayd"])?.fails(3)?;
+    // A binary that does not run must not replace the installed one.
+    machine.exec(&["overlayd", "install", "--binary", "/bin/false"])?.fails(1)?;
+    machine.run(&["cmp", "/mnt/overlayd", "/usr/bin/overlayd"])?;
+
+    let private = "find /usr /opt /etc -xdev -path '*overlayd*' ! -perm -o=r";
+    let private = machine.run(&["sh", "-c", private])?;
+    ensure!(private.is_empty(), "not readable by all users: {private}");
+    machine.run(&["diff", "-r", "/srv/deploy/examples", "/usr/share/doc/overlayd/examples"])?;
+    let units = "cd /srv/deploy/systemd && for u in *; do cmp $u /usr/lib/systemd/system/$u; done";
+    machine.run(&["sh", "-ec", units])?;
     let units = ["overlayd.service", "overlayd-keeper.service"];
     let verified = machine.exec(&[&["systemd-analyze", "verify"], &units[..]].concat())?;
     ensure!(verified.code == 0 && verified.stderr.is_empty(), "{verified}");
@@ -45,55 +141,112 @@ fn comes_and_goes(lab: &Lab) -> Result<()> {
         let output = machine.run(&[shell, "-c", script])?;
         ensure!(output.contains(expected), "{script}: {output}");
     }
+    Ok(())
+}
 
-    // In use, with another host's agent.
-    let token = machine.run(&["overlayd", "init", "--json"])?;
-    let token: serde_json::Value = serde_json::from_str(&token)?;
-    let token = token["manager_token"].as_str().context("a token")?;
-    h2.start_agent(&[])?;
-    h2.overlayd(&["join", &h1.address(), "--token", token])?.ok()?;
-    machine.run(&["overlayd", "network", "create", "app"])?;
-    let serve = ["overlayd", "run", "--network", "app", "--name", "web", "--"];
-    let server = ["python3", "-m", "http.server", "--directory", "/srv", "80"];
-    let server = machine.spawn(&[&serve[..], &server].concat())?;
-    let client = h2.run("app", "client", &["sleep", "600"])?;
-    eventually("web serves", PATIENCE, || client.curl("http://web/"))?;
+/// The previous release has no `install` command. The prefix is outside systemd's search path.
+fn older_release(lab: &Lab) -> Result<()> {
+    share_binary(lab)?;
+    fs::copy(Release::Previous.binary()?, shared(lab).join("previous"))?;
+    let machine = Machine::boot(lab, lab.host(1))?;
+    let bare = machine.left()?;
 
-    // An upgrade restarts the agent and nothing else.
-    let web = machine.run(&["overlayd", "endpoint", "inspect", "web", "--json"])?;
-    let web: serde_json::Value = serde_json::from_str(&web)?;
-    let load = Load::start(h2, &client, "web", web["ips"][0].as_str().context("an address")?)?;
-    let (agent, keeper) = (machine.pid_of("overlayd")?, machine.pid_of("overlayd-keeper")?);
-    machine.run(&["dpkg", "--install", &package])?;
-    ensure!(machine.pid_of("overlayd")? != agent, "the agent is the old one");
-    ensure!(machine.pid_of("overlayd-keeper")? == keeper, "the keeper is another");
-    machine.run(&["overlayd", "wait", "--converged"])?;
-    load.has_lost_nothing()?;
+    machine.run(&["cp", "/srv/deploy/install.sh", "/mnt"])?;
+    let install = ["/mnt/install.sh", "--prefix", "/opt/tools"];
+    machine.run(&[&install[..], &["--binary", "/mnt/previous"]].concat())?;
+    machine.run(&["cmp", "/mnt/previous", "/opt/tools/bin/overlayd"])?;
+    machine.run(&["/opt/tools/bin/overlayd", "status"])?;
 
-    // What is removed leaves the identity, what is purged nothing.
-    let said = machine.run(&["dpkg", "--remove", "overlayd"])?;
-    ensure!(said.contains("its identity in the cluster stays"), "{said}");
-    server.wait(PATIENCE)?;
-    ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
-    machine.run(&["test", "-e", "/var/lib/overlayd/passport", "-a", "-e", CONFIG])?;
-    machine.run(&["touch", "/var/lib/overlayd/recovery.key"])?;
-    let said = machine.run(&["dpkg", "--purge", "overlayd"])?;
-    ensure!(said.contains("recovery key is still"), "{said}");
-    let kept = machine.run(&["ls", "/var/lib/overlayd"])?;
-    ensure!(kept == "recovery.key\n", "{kept}");
-    machine.exec(&["ls", CONFIG])?.fails(2)?;
-
-    // The same by hand.
-    let install = ["/srv/deploy/install.sh", "--prefix", "/usr/local"];
-    let from = ["--binary", "/mnt/overlayd"];
-    machine.run(&[&install[..], &from].concat())?;
-    machine.run(&[&install[..], &from].concat())?;
-    machine.run(&["/usr/local/bin/overlayd", "status"])?;
     machine.run(&[&install[..], &["--uninstall", "--purge"]].concat())?;
     ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
+    no_files_remain(&machine, &[])
+}
+
+/// `OVERLAYD_TEST_CARGO_FLAGS` adds options that shorten the build, such as `--debug --target-dir DIR`.
+fn cargo_install(lab: &Lab) -> Result<()> {
+    let url = std::env::var("OVERLAYD_TEST_GIT_URL")?;
+    let mut cargo = lab.command(env!("CARGO"));
+    cargo.args(["install", "--locked", "--git", &url, "overlayd", "--root"]).arg(shared(lab));
+    cargo.args(std::env::var("OVERLAYD_TEST_CARGO_FLAGS").unwrap_or_default().split_whitespace());
+    Job::start(cargo, &lab.directory())?.wait(Duration::from_secs(2 * 60 * 60))?.ok()?;
+    let machine = Machine::boot(lab, lab.host(1))?;
+    let bare = machine.left()?;
+
+    machine.run(&["/mnt/bin/overlayd", "install"])?;
+    // The installation is a copy, so `cargo uninstall` does not break it.
+    fs::remove_dir_all(shared(lab).join("bin"))?;
+    let web = Web::start(lab, &machine)?;
+    web.survives_upgrade(lab, &machine, &["overlayd", "install"])?;
+
+    machine.run(&["overlayd", "uninstall", "--purge"])?;
+    web.server.wait(PATIENCE)?;
+    ensure!(machine.left()? == bare, "left: {}\nbefore: {bare}", machine.left()?);
+    no_files_remain(&machine, &[])
+}
+
+/// A web server on the machine, and its client on host 2.
+struct Web {
+    server: Job,
+    client: Sandbox,
+}
+
+impl Web {
+    /// Checks the installed services, joins the machine to host 2 by host name, and waits for a response.
+    fn start(lab: &Lab, machine: &Machine<'_>) -> Result<Self> {
+        for unit in ["overlayd", "overlayd-keeper"] {
+            machine.run(&["systemctl", "is-active", unit])?;
+            machine.run(&["systemctl", "is-enabled", unit])?;
+        }
+        let group = machine.run(&["stat", "--format", "%G", "/run/overlayd/api.sock"])?;
+        ensure!(group == "overlayd\n", "the socket's group is {group}");
+
+        let h2 = lab.host(2);
+        h2.start_agent(&[])?;
+        let cluster = h2.json(&["init"])?;
+        let token = cluster["manager_token"].as_str().context("a token")?;
+        let prepare = format!(
+            "echo {} ovt-peer >>/etc/hosts && mkdir /tmp/www && echo hello >/tmp/www/index.html",
+            h2.address()
+        );
+        machine.run(&["sh", "-c", &prepare])?;
+        machine.run(&["overlayd", "join", "ovt-peer", "--token", token])?;
+        machine.run(&["overlayd", "network", "create", "app"])?;
+        let run = ["overlayd", "run", "--network", "app", "--name", "web", "--"];
+        let httpd = ["busybox", "httpd", "-f", "-h", "/tmp/www"];
+        let server = machine.spawn(&[&run[..], &httpd].concat())?;
+        eventually("host 2 has the network", PATIENCE, || h2.json(&["network", "inspect", "app"]))?;
+        let client = h2.run("app", "client", &["sleep", "600"])?;
+        let page = eventually("web responds", PATIENCE, || client.curl("http://web/"))?;
+        ensure!(page.trim() == "hello", "{page}");
+        Ok(Self { server, client })
+    }
+
+    /// The command must restart the agent and nothing else, keep an edited configuration, and lose no traffic.
+    fn survives_upgrade(&self, lab: &Lab, machine: &Machine<'_>, upgrade: &[&str]) -> Result<()> {
+        machine.run(&["sh", "-c", &format!("echo '# edited' >>{CONFIG}")])?;
+        let web = machine.run(&["overlayd", "endpoint", "inspect", "web", "--json"])?;
+        let web: Value = serde_json::from_str(&web)?;
+        let address = web["ips"][0].as_str().context("an address")?;
+        let load = Load::start(lab.host(2), &self.client, "web", address)?;
+        let (agent, keeper) = (machine.pid_of("overlayd")?, machine.pid_of("overlayd-keeper")?);
+
+        machine.run(upgrade)?;
+        ensure!(machine.pid_of("overlayd")? != agent, "the agent was not restarted");
+        ensure!(machine.pid_of("overlayd-keeper")? == keeper, "the keeper was restarted");
+        machine.run(&["systemctl", "is-enabled", "overlayd"])?;
+        machine.run(&["grep", "# edited", CONFIG])?;
+        machine.run(&["overlayd", "wait", "--converged"])?;
+        load.has_lost_nothing()
+    }
+}
+
+fn no_files_remain(machine: &Machine<'_>, except: &[&str]) -> Result<()> {
+    // dpkg removes /opt with the last file in it.
+    machine.run(&["mkdir", "-p", "/opt"])?;
     let files = machine.run(&["find", "/usr", "/opt", "/etc", "-xdev", "-name", "*overlayd*"])?;
-    ensure!(files.is_empty(), "{files}");
+    ensure!(files.lines().eq(except.iter().copied()), "these files remain: {files}");
     Ok(())
 }
 
 const CONFIG: &str = "/etc/overlayd/config.yaml";
+const IDENTITY: &str = "/var/lib/overlayd/passport";

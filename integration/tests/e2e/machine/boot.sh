@@ -1,10 +1,11 @@
 # Boots systemd on a root of this machine's own files; what is written there stays in memory. It starts no service by itself.
-# $1: an empty directory for the root, $2: the name of host and cgroup, $3: a directory for the machine's /mnt, $4: one for /srv
+# $1: an empty directory for the root, $2: the name of host and cgroup, $3: a directory for the machine's /mnt, $4: one for /srv,
+# $5: the root filesystem to start from
 set -e
 root=$1/root
 mount -t tmpfs none "$1"
 mkdir "$1/up" "$1/work" "$root"
-mount -t overlay -o "lowerdir=/,upperdir=$1/up,workdir=$1/work" overlay "$root"
+mount -t overlay -o "lowerdir=$5,upperdir=$1/up,workdir=$1/work" overlay "$root"
 for dir in run tmp dev; do mount -t tmpfs none "$root/$dir"; done
 mount -t sysfs none "$root/sys"
 for device in null zero full random urandom tty; do
