@@ -46,11 +46,14 @@ pub(crate) struct Swim {
     tell_at: Instant,
     cluster_size: usize,
     started_as: u64,
+    rejoins: u64,
+    /// When peers last rejected this process's identity, and by how much its generation rose then.
+    last_rejoin: Option<(Instant, u64)>,
 }
 
 impl Swim {
-    /// A member that knows nobody yet. `generation` is higher than any that an earlier process of this node used: the
-    /// start time in Unix milliseconds.
+    /// A member that knows nobody yet. `generation` is the start time in Unix milliseconds: higher than any that an earlier
+    /// process of this node used, unless the clock was set back.
     pub(crate) fn new(node: NodeId, generation: u64, now: Instant, mut rng: StdRng) -> Self {
         use rand::SeedableRng;
         let id = SwimId { node, generation };
@@ -71,6 +74,8 @@ impl Swim {
             tell_at: now,
             cluster_size: 1,
             started_as,
+            rejoins: 0,
+            last_rejoin: None,
         }
     }
 
@@ -135,7 +140,30 @@ impl Swim {
             let above = SwimId { generation: generation + 1, ..own };
             note("pass an older self", self.foca.change_identity(above, &mut self.outbox));
         }
+        let before = self.foca.identity().generation;
         note("read a packet", self.foca.handle_data(&checked.data, &mut self.outbox));
+        if self.foca.identity().generation != before {
+            self.after_rejoin(now);
+        }
+    }
+
+    /// Raises the generation in growing steps while peers reject one identity after another. They then remember an earlier process
+    /// with a later clock, and their rejection does not say its generation. foca alone would take one round trip per millisecond
+    /// of the difference.
+    fn after_rejoin(&mut self, now: Instant) {
+        self.rejoins += 1;
+        let step = match self.last_rejoin {
+            Some((at, step)) if now < at + REJECTED_AGAIN => step.saturating_mul(STEP_GROWTH),
+            _ => 1,
+        };
+        self.last_rejoin = Some((now, step));
+        let own = *self.foca.identity();
+        let limit = self.started_as.saturating_add(MAX_PASSED);
+        let generation = own.generation.saturating_add(step - 1).min(limit);
+        if generation > own.generation {
+            let above = SwimId { generation, ..own };
+            note("skip generations", self.foca.change_identity(above, &mut self.outbox));
+        }
     }
 
     /// Fires what is due at `now`.
@@ -214,9 +242,9 @@ impl Swim {
         self.outbox.late
     }
 
-    /// By how much this process's generation has risen: once for each time it was wrongly declared down.
+    /// How often this process was declared down and took a new identity.
     pub(crate) fn rejoins(&self) -> u64 {
-        self.foca.identity().generation - self.started_as
+        self.rejoins
     }
 }
 
@@ -308,9 +336,13 @@ fn note(what: &'static str, result: Result<(), foca::Error>) {
 pub(crate) const MAX_PACKET: usize = 1100;
 /// A generation above this one is believed only of the sender itself: a forged one would shut its victim out.
 const MAX_HEARSAY: u64 = 1 << 48;
-/// How far ahead of this process an earlier one may have been: 35 years of milliseconds. What is said to be further
-/// ahead is forged, and passing it would leave no generation to go on with.
-const MAX_PASSED: u64 = 1 << 40;
+/// How far ahead of this process an earlier one may have been: 139 years of milliseconds, enough for a clock that was
+/// reset to 1970. What is said to be further ahead is forged, and passing it would leave no generation to go on with.
+const MAX_PASSED: u64 = 1 << 42;
+/// A rejoin this soon after the last one shows that the new identity was rejected too.
+const REJECTED_AGAIN: Duration = Duration::from_secs(3);
+/// Factor between the steps of such rejoins: the seventh passes a clock that was set back by four hours.
+const STEP_GROWTH: u64 = 16;
 /// How often a suspect is told by its accuser.
 const TELL_EVERY: Duration = Duration::from_millis(400);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);

@@ -133,8 +133,9 @@ pub(crate) fn check<'a>(
         return Err(PacketError::Stranger { node: header.dst.node });
     }
     let is_answer = matches!(header.message, Message::Ack(_) | Message::Feed);
+    let addressed = Some(header.dst).filter(&accept).map(|id| id.generation);
     if rest.len() < 2 {
-        return Ok(Checked { data: Cow::Borrowed(data), own_generation: None, is_answer });
+        return Ok(Checked { data: Cow::Borrowed(data), own_generation: addressed, is_answer });
     }
     let count = rest.get_u16();
     let mut members = Vec::new();
@@ -146,8 +147,8 @@ pub(crate) fn check<'a>(
     }
     let before = members.len();
     members.retain(|m| accept(m.id()));
-    let own_generation =
-        members.iter().filter(|m| m.id().node == own).map(|m| m.id().generation).max();
+    let mentioned = members.iter().filter(|m| m.id().node == own).map(|m| m.id().generation);
+    let own_generation = mentioned.chain(addressed).max();
     if members.len() == before {
         return Ok(Checked { data: Cow::Borrowed(data), own_generation, is_answer });
     }

@@ -307,3 +307,31 @@ fn a_generation_forged_by_another_member_is_passed() {
     assert_eq!(net.states(2)[&node(3)], MemberState::Alive);
     assert!(net.members[&node(3)].foca.identity().generation > 1_000);
 }
+
+#[test]
+fn a_restart_with_the_clock_set_back_takes_few_rejoins() {
+    const TODAY_MS: u64 = 1_800_000_000_000;
+    // Down for no time at all, or long enough to be declared down. The clock goes back an hour, or to 1970.
+    for (down_s, back_ms) in [(0, 3_600_000), (5, 3_600_000), (5, TODAY_MS)] {
+        let mut net = Net::new(3);
+        let start = |net: &mut Net, unix_ms| {
+            let swim = Swim::new(node(1), unix_ms, net.now, StdRng::seed_from_u64(7));
+            net.members.insert(node(1), swim);
+            net.knows(1, 1..=3);
+        };
+        // With a delay, each rejoin takes a round trip of virtual time.
+        net.delay = net.every;
+        start(&mut net, TODAY_MS);
+        net.run(Duration::from_secs(3));
+        net.cut = vec![node(1)];
+        net.run(Duration::from_secs(down_s));
+        net.cut.clear();
+        start(&mut net, TODAY_MS - back_ms);
+        net.run(Duration::from_secs(3));
+        let restarted = &net.members[&node(1)];
+        assert!(restarted.rejoins() <= 12, "{} rejoins", restarted.rejoins());
+        assert!(restarted.foca.identity().generation > TODAY_MS);
+        assert_eq!(net.states(2)[&node(1)], MemberState::Alive);
+        assert_eq!(net.states(1)[&node(2)], MemberState::Alive);
+    }
+}

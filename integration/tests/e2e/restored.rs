@@ -17,6 +17,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("restored::the_other_of_two_is_gone_for_good", 2, other_of_two_is_gone),
         Scenario::new("restored::one_of_two_is_back_after_a_power_cut", 2, one_is_back),
         Scenario::new("restored::all_hosts_booted_at_once", 3, all_booted),
+        Scenario::new("restored::a_boot_with_the_clock_set_back", 2, clock_set_back),
         Scenario::new("restored::a_copy_that_runs_beside_the_original", 4, copy_beside_original),
     ]
 }
@@ -163,6 +164,23 @@ fn all_booted(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
+fn clock_set_back(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    h2.kill_agent()?;
+    h2.forget_boot()?;
+    eventually("host 1 declares host 2 down", SOON, || {
+        ensure!(h1.json(&["status"])?["members"]["down"] == 1, "not yet");
+        Ok(())
+    })?;
+    h2.set_clock(-2)?;
+    h2.start_agent(&[])?;
+    lab.all_alive()?;
+    let rejoins = h2.agent_log()?.matches("rejoined with a new identity").count();
+    ensure!(rejoins <= 20, "it rejoined {rejoins} times");
+    Ok(())
+}
+
 fn copy_beside_original(lab: &Lab) -> Result<()> {
     lab.form_cluster_of(3)?;
     let (h1, h3, h4) = (lab.host(1), lab.host(3), lab.host(4));
@@ -211,12 +229,12 @@ fn copy_beside_original(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn problem(host: &Host, code: &str) -> Result<Option<Value>> {
+pub(crate) fn problem(host: &Host, code: &str) -> Result<Option<Value>> {
     let problems = host.json(&["status"])?["problems"].clone();
     Ok(problems.as_array().into_iter().flatten().find(|one| one["code"] == code).cloned())
 }
 
-fn has_problem(host: &Host, code: &str) -> Result<()> {
+pub(crate) fn has_problem(host: &Host, code: &str) -> Result<()> {
     eventually(&format!("status of {} says {code}", host.name()), SOON, || {
         problem(host, code)?.map(drop).context("it does not")
     })
