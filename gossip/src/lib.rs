@@ -55,8 +55,8 @@ pub use log::{At, Log};
 pub use members::{Member, MemberState, Members};
 pub use record::{Draft, Record, RecordError, RecordKey, Stamp};
 pub use replica::{
-    OwnLog, PrepareError, RecoverError, Replica, ReplicaConfig, ReplicaError, ReplicaEvent,
-    Transmit, What,
+    EmptyLog, OwnLog, PrepareError, RecoverError, Replica, ReplicaConfig, ReplicaError,
+    ReplicaEvent, Transmit, What,
 };
 pub use sealed::{Opened, SealSession, SealToken, Sealer};
 pub use settings::{ParseWorkersMayError, Settings, WorkersMay};

@@ -25,6 +25,7 @@ mod peers;
 mod places;
 pub mod rpc;
 mod serve;
+mod snapshot;
 mod socket;
 mod start;
 mod tls;
@@ -34,12 +35,13 @@ pub use actor::NetError;
 pub use command::{
     AdmitError, Admitted, ApproveError, CallError, LeaveError, PendingJoin, RpcCall, WriteError,
 };
-pub use disk::DiskError;
+pub use disk::{DiskError, keep_damaged, read_database, write_database};
 pub use frame::FrameError;
 pub use handle::Handle;
 pub use hello::{DialError, HelloRefusal};
 pub use join::{JoinError, JoinHello, JoinHow, JoinStep, join};
 pub use places::source_toward;
+pub use snapshot::Snapshot;
 pub use socket::{BindError, Socket};
 pub use start::{Config, StartError, start};
 

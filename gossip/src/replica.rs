@@ -10,6 +10,7 @@
 //!  prepare(drafts) ──▶ signed records ──▶ disk ──▶ commit(records) ──▶ visible here, pushed to peers
 //! ```
 
+mod history;
 mod levels;
 mod own;
 mod writing;
@@ -24,8 +25,9 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use words::NodeId;
 
+use self::history::Returned;
 use self::own::Asking;
-pub use self::own::OwnLog;
+pub use self::own::{EmptyLog, OwnLog};
 pub use self::writing::{PrepareError, RecoverError};
 use crate::chain::is_chained;
 use crate::genesis::GenesisError;
@@ -56,6 +58,7 @@ pub struct Replica {
     asking: Option<Asking>,
     /// The next write opens a higher epoch.
     raise: bool,
+    returned: Returned,
     state: Arc<ClusterState>,
     derived: view::Memory,
     state_is_stale: bool,
@@ -163,6 +166,7 @@ impl Replica {
             prepared: None,
             asking: None,
             raise: false,
+            returned: Returned::default(),
             state: Arc::new(view::derive_again(&store, &mut derived)),
             derived,
             state_is_stale: false,
@@ -239,6 +243,7 @@ impl Replica {
         if !self.hears(now, from) {
             return;
         }
+        self.note_returned(&records);
         let rejected = self.store.rejected().count();
         let (inserted, forged) = self.store.insert_pushed(records);
         if forged {
@@ -287,7 +292,12 @@ impl Replica {
         if !self.hears(now, from) || self.withholds_from(from) {
             return SyncReply::Unavailable;
         }
-        let reply = answer::answer(&self.store, &request);
+        let mut reply = answer::answer(&self.store, &request);
+        if let SyncReply::Summaries(logs) = &mut reply
+            && self.hides_own_log()
+        {
+            logs.retain(|log| log.origin != self.node);
+        }
         if let SyncRequest::Compare { digest } = request {
             let equal = reply == SyncReply::Equal;
             let before = self.rounds.compared(from);
@@ -303,13 +313,18 @@ impl Replica {
             return;
         }
         let before = self.rounds.compared(from);
+        self.note_returned_in(&reply);
         let step = self.rounds.handle_reply(now, &mut self.store, from, reply);
         self.note_compared(from, before);
         if !self.caught_up().is_empty() {
             self.swim.caught_up();
         }
-        let Step { inserted, dropped, next, own_answered, .. } = step;
+        let Step { inserted, dropped, lost, next, own_answered, .. } = step;
         self.took(now, unix_ms, inserted, dropped);
+        if let Some(to) = lost.first().map(|record| record.origin).filter(|to| self.is_peer(*to)) {
+            // What does not fit into one message goes in a later round.
+            self.transmits.push_back(Transmit { to, what: What::Push(message::fill(&lost).0) });
+        }
         if own_answered {
             self.own_answered(now, from);
         }

@@ -250,8 +250,12 @@ impl Store {
 
     /// What an admitted node may write.
     pub fn share(&self, node: NodeId) -> Size {
-        let manager = self.admitted.get(&node).is_some_and(|admitted| admitted.manager);
-        if manager { Role::Manager.share() } else { Role::Worker.share() }
+        if self.was_manager(node) { Role::Manager.share() } else { Role::Worker.share() }
+    }
+
+    /// Whether a node was ever admitted as a manager.
+    pub(crate) fn was_manager(&self, node: NodeId) -> bool {
+        self.admitted.get(&node).is_some_and(|admitted| admitted.manager)
     }
 
     /// Whether a node has written so much that nothing more of it is taken.
@@ -339,7 +343,12 @@ impl Store {
         if let Some(log) = self.logs.get_mut(&own) {
             log.absorb();
         }
-        let inserted = self.insert_all(records);
+        // Records that peers have returned may lie below the complete head.
+        let complete = self.log(own).map_or((0, 0), Log::complete);
+        let (mut inserted, new): (Vec<_>, Vec<_>) =
+            records.into_iter().partition(|record| record.at() <= complete);
+        inserted.retain(|it| matches!(self.insert_listed(it.clone()), Inserted::New { .. }));
+        inserted.extend(self.insert_all(new));
         self.unbounded = false;
         self.guarded = guarded;
         inserted

@@ -27,6 +27,7 @@ use super::disk::{Disk, DiskError};
 use super::join::unix_ms;
 use super::peers::{Event, Peers};
 use super::places::{Met, usable};
+use super::snapshot::Snapshot;
 use super::socket::Socket;
 use super::witness::Witness;
 use crate::body::{Kind, NodeFacts, Role};
@@ -173,10 +174,15 @@ impl Actor {
                 });
             }
             Command::TrustDisk { reply } => {
-                self.replica.trust_disk();
-                self.follow_own_log();
+                let trusted = self.replica.trust_disk();
+                self.pace.hurry();
+                self.drain();
                 // The asker may have gone.
-                let _ = reply.send(());
+                let _ = reply.send(trusted);
+            }
+            Command::Snapshot { reply } => {
+                // The asker may have gone.
+                let _ = reply.send(Snapshot::of(self.replica.store(), self.proved.clone()));
             }
             Command::SyncWith(node) => self.replica.sync_with(Instant::now(), node),
         }
@@ -283,13 +289,24 @@ impl Actor {
     /// Shows how this node stands to its own log, and what that calls for.
     fn follow_own_log(&mut self) {
         let (now, before) = (self.replica.own_log(), *self.published.own_log.borrow());
-        if now == before {
+        // A disk stays unconfirmed until its log covers what peers had of it.
+        if self.replica.is_unconfirmed() || !self.replica.must_write() {
+            self.witness.set_unconfirmed(self.replica.is_unconfirmed());
+        }
+        // The agent removes sandboxes without a record once the asking ends, so the state is published first.
+        if now == before || (before == OwnLog::Asking && self.pace.stale) {
             return;
         }
         let head = self.replica.store().log(self.replica.node()).and_then(|log| log.head());
         match (before, now) {
             (OwnLog::Asking, _) => {
-                info!("this node has its own log from other members, and writes again");
+                if self.replica.is_unconfirmed() {
+                    warn!(
+                        "this node writes on a trusted disk; peers get its records once they have answered"
+                    );
+                } else {
+                    info!("this node has its own log from other members, and writes again");
+                }
                 // Its records from others are written behind; what the disk lacks is asked for again.
                 if let Some(head) = head {
                     self.witness.saw(head.at());

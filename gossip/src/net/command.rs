@@ -11,10 +11,11 @@ use words::NodeId;
 use super::frame::FrameError;
 use super::hello::DialError;
 use super::link::MAX_CALL;
+use super::snapshot::Snapshot;
 use crate::body::{Role, Via};
 use crate::keys::{NodeKey, PublicKey};
 use crate::record::{Draft, Record};
-use crate::replica::{PrepareError, RecoverError};
+use crate::replica::{EmptyLog, PrepareError, RecoverError};
 use crate::state::ClusterState;
 use crate::trust::{DecideError, ParseCodeError, Passport, TokenOffer, TokenProof, TokenRefusal};
 
@@ -158,7 +159,8 @@ pub(super) enum Command {
     Demote { node: NodeId, reply: oneshot::Sender<Result<Arc<ClusterState>, WriteError>> },
     Leave { reply: oneshot::Sender<Result<Vec<Record>, WriteError>> },
     Recover { key: Box<NodeKey>, node: NodeId, reply: oneshot::Sender<Result<(), RecoverError>> },
-    TrustDisk { reply: oneshot::Sender<()> },
+    TrustDisk { reply: oneshot::Sender<Result<(), EmptyLog>> },
+    Snapshot { reply: oneshot::Sender<Snapshot> },
     Offer { token: PublicKey, reply: oneshot::Sender<Option<Box<TokenOffer>>> },
     SyncWith(NodeId),
 }

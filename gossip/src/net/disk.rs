@@ -11,17 +11,23 @@
 //!  addresses  node 16 | address as IPv6, 16     -> u64, Unix milliseconds of the last proof
 //! ```
 
+mod damage;
 mod headroom;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use tokio::sync::{mpsc, oneshot};
+use tracing::warn;
 use words::{ClusterId, NodeId};
 
+use super::snapshot::Snapshot;
 use crate::record::{Record, RecordKey};
+use damage::catch_panic;
+pub use damage::keep_damaged;
 use headroom::Headroom;
 
 /// A disk that cannot be used.
@@ -70,12 +76,51 @@ pub enum DiskError {
     Ended,
 }
 
-/// What stood on the disk.
-#[derive(Debug, Default)]
-pub(super) struct Saved {
-    pub(super) records: Vec<Record>,
-    /// Proved addresses, the latest first.
-    pub(super) addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+/// Reads a database that no node has open. Returns its cluster too.
+///
+/// # Errors
+/// The file is missing, empty, damaged, in use, or of a newer format.
+pub fn read_database(path: &Path) -> Result<(ClusterId, Snapshot), DiskError> {
+    catch_panic(path, || {
+        let file = File::open(path, |builder| builder.open(path))?;
+        let cluster = file.cluster()?;
+        file.claim(cluster)?;
+        Ok((cluster, file.read()?))
+    })
+}
+
+/// Writes `snapshot` to a new database, durably.
+///
+/// # Errors
+/// The file exists or cannot be written.
+pub fn write_database(
+    path: &Path,
+    cluster: ClusterId,
+    snapshot: &Snapshot,
+) -> Result<(), DiskError> {
+    create_private(path)?;
+    let (file, _) = File::load(path, cluster)?;
+    let mut changes = vec![Change::Records(snapshot.records.clone())];
+    for (node, addresses) in &snapshot.addresses {
+        // Only the order of the times matters.
+        let proofs = addresses.iter().rev().zip(0..);
+        let node = *node;
+        changes.extend(proofs.map(|(&address, unix_ms)| Change::Address {
+            node,
+            address,
+            unix_ms,
+        }));
+    }
+    file.commit(changes).map(drop)
+}
+
+fn create_private(path: &Path) -> Result<(), DiskError> {
+    let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path);
+    created.map(drop).map_err(|error| io_error(path, error))
+}
+
+fn io_error(path: &Path, error: impl Into<redb::Error>) -> DiskError {
+    DiskError::Io { path: path.to_owned(), source: Box::new(error.into()) }
 }
 
 /// The way to the disk thread. Closed by dropping it; what was sent before is still written.
@@ -96,13 +141,19 @@ enum Change {
 }
 
 impl Disk {
-    /// Opens or creates the database, reads all of it, and starts the thread.
-    pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(Self, Saved), DiskError> {
-        let open = |source| DiskError::Open { path: path.to_owned(), source: Box::new(source) };
-        let database = Database::create(path).map_err(open)?;
-        let file = File { database, path: path.to_owned(), headroom: Headroom::new(path) };
-        file.claim(cluster)?;
-        let saved = file.read()?;
+    /// Opens or creates the database, reads all of it, and starts the thread. A damaged file is kept under another name, and
+    /// an empty database takes its place.
+    pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(Self, Snapshot), DiskError> {
+        let (file, saved) = match File::load(path, cluster) {
+            Err(error) if error.is_damage() => {
+                let kept = keep_damaged(path).map_err(|error| io_error(path, error))?;
+                let error = &error as &dyn std::error::Error;
+                warn!(error, kept = %kept.display(), "the database is damaged; starting with an empty one");
+                create_private(path)?;
+                File::load(path, cluster)?
+            }
+            loaded => loaded?,
+        };
         let (sender, receiver) = mpsc::unbounded_channel();
         let (failed, failure) = oneshot::channel();
         let thread = std::thread::Builder::new()
@@ -113,10 +164,7 @@ impl Disk {
                     let _ = failed.send(error);
                 }
             })
-            .map_err(|error| DiskError::Io {
-                path: path.to_owned(),
-                source: Box::new(redb::Error::Io(error)),
-            })?;
+            .map_err(|error| io_error(path, error))?;
         Ok((Self { sender, failure, thread: Some(thread) }, saved))
     }
 
@@ -182,6 +230,37 @@ struct File {
 }
 
 impl File {
+    /// Opens the file and verifies every page: redb otherwise trusts a file that was closed cleanly.
+    fn open(
+        path: &Path,
+        open: impl FnOnce(&redb::Builder) -> Result<Database, redb::DatabaseError>,
+    ) -> Result<Self, DiskError> {
+        let database =
+            open(Database::builder().set_check_integrity_on_open(true)).map_err(|source| {
+                DiskError::Open { path: path.to_owned(), source: Box::new(source) }
+            })?;
+        Ok(Self { database, path: path.to_owned(), headroom: Headroom::new(path) })
+    }
+
+    /// Opens or creates the database of `cluster`, and reads all of it.
+    fn load(path: &Path, cluster: ClusterId) -> Result<(Self, Snapshot), DiskError> {
+        catch_panic(path, || {
+            let file = Self::open(path, |builder| builder.create(path))?;
+            file.claim(cluster)?;
+            let saved = file.read()?;
+            Ok((file, saved))
+        })
+    }
+
+    /// The cluster that the file belongs to.
+    fn cluster(&self) -> Result<ClusterId, DiskError> {
+        let transaction = self.database.begin_read().map_err(|e| self.io(e))?;
+        let meta = transaction.open_table(META).map_err(|e| self.io(e))?;
+        let found = meta.get(CLUSTER_KEY).map_err(|e| self.io(e))?;
+        let id = found.and_then(|bytes| bytes.value().try_into().ok());
+        id.map(ClusterId::from_bytes).ok_or_else(|| self.damaged("its cluster"))
+    }
+
     /// Ends when the sender is gone and all is written, or at the first failure.
     fn serve(mut self, mut changes: mpsc::UnboundedReceiver<Change>) -> Result<(), DiskError> {
         while let Some(first) = changes.blocking_recv() {
@@ -298,9 +377,9 @@ impl File {
         transaction.commit().map_err(|e| self.io(e))
     }
 
-    fn read(&self) -> Result<Saved, DiskError> {
+    fn read(&self) -> Result<Snapshot, DiskError> {
         let transaction = self.database.begin_read().map_err(|e| self.io(e))?;
-        let mut saved = Saved::default();
+        let mut saved = Snapshot::default();
         let records = transaction.open_table(RECORDS).map_err(|e| self.io(e))?;
         for entry in records.iter().map_err(|e| self.io(e))? {
             let (_, bytes) = entry.map_err(|e| self.io(e))?;
@@ -323,7 +402,7 @@ impl File {
     }
 
     fn io(&self, error: impl Into<redb::Error>) -> DiskError {
-        DiskError::Io { path: self.path.clone(), source: Box::new(error.into()) }
+        io_error(&self.path, error)
     }
 
     fn damaged(&self, what: &'static str) -> DiskError {
@@ -419,6 +498,53 @@ mod tests {
         drop(disk);
         let (_, saved) = Disk::open(&path, CLUSTER).expect("closed by the drop");
         assert_eq!(saved.records, both);
+    }
+
+    fn snapshot() -> Snapshot {
+        let records: Vec<_> = (1..=200).map(|n| record(n.into(), n)).collect();
+        let addresses = vec![IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 9])];
+        Snapshot { addresses: [(records[0].origin, addresses)].into(), records }
+    }
+
+    #[test]
+    fn a_written_snapshot_is_read_back() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("cluster.redb");
+        write_database(&path, CLUSTER, &snapshot()).expect("a new file");
+        assert_eq!(read_database(&path).expect("intact"), (CLUSTER, snapshot()));
+        assert!(write_database(&path, CLUSTER, &snapshot()).is_err(), "it exists");
+    }
+
+    #[test]
+    fn a_damaged_database_is_kept_and_replaced_by_an_empty_one() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("cluster.redb");
+        write_database(&path, CLUSTER, &snapshot()).expect("a new file");
+        let whole = std::fs::read(&path).expect("written");
+        let mut damaged: Vec<_> =
+            [5, 100, 4096, 20_000, whole.len() / 2].map(|len| whole[..len].to_vec()).into();
+        damaged.push(vec![0; whole.len()]);
+        damaged.push([&whole[..4096], &vec![0xff; whole.len() - 4096]].concat());
+        // One bit of a signature: the record still parses.
+        let needle = record(100, 100).bytes().clone();
+        let mut flipped = whole.clone();
+        for at in (0..whole.len()).filter(|at| whole[*at..].starts_with(&needle)) {
+            flipped[at + needle.len() - 1] ^= 1;
+        }
+        damaged.push(flipped);
+
+        for (index, bytes) in damaged.iter().enumerate() {
+            std::fs::write(&path, bytes).expect("writable");
+            let (_, saved) = Disk::open(&path, CLUSTER).expect("replaced");
+            assert!(saved == Snapshot::default(), "case {index}");
+            let mode = std::fs::metadata(&path).expect("created").permissions().mode();
+            assert_eq!(mode & 0o777, 0o600);
+            let files = std::fs::read_dir(dir.path()).expect("readable").count();
+            assert_eq!(files, index + 2, "case {index}: every damaged file is kept");
+        }
+        let first = std::fs::read(dir.path().join("cluster.redb.damaged")).expect("kept");
+        assert_eq!(first, damaged[0]);
     }
 
     #[test]

@@ -16,11 +16,12 @@ use super::command::{
 use super::hello::DialError;
 use super::link::MAX_CALL;
 use super::peers::{self, Peers};
+use super::snapshot::Snapshot;
 use crate::body::{Role, Via};
 use crate::keys::{NodeKey, PublicKey};
 use crate::members::Members;
 use crate::record::Draft;
-use crate::replica::{OwnLog, RecoverError};
+use crate::replica::{EmptyLog, OwnLog, RecoverError};
 use crate::state::ClusterState;
 use crate::sync::rounds::CaughtUp;
 use crate::trust::JoinCode;
@@ -117,9 +118,17 @@ impl Handle {
     }
 
     /// Has this node write again although no other member has shown what it has of its log: its disk is no old copy.
-    pub async fn trust_disk(&self) {
+    ///
+    /// # Errors
+    /// The disk holds none of this node's records.
+    pub async fn trust_disk(&self) -> Result<(), EmptyLog> {
         // Gossip may have ended: then nothing is written anyway.
-        let _ = self.ask(|reply| Command::TrustDisk { reply }).await;
+        self.ask(|reply| Command::TrustDisk { reply }).await.unwrap_or(Ok(()))
+    }
+
+    /// A consistent copy of all records and peer addresses; `None` if gossip has ended.
+    pub async fn snapshot(&self) -> Option<Snapshot> {
+        self.ask(|reply| Command::Snapshot { reply }).await
     }
 
     /// Puts a node out, for ever. Also while this node still asks others for its own log: whoever says that they are gone

@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::Identity;
 use super::actor::{Actor, Inputs, NetError, Pace, Published, Writes, put_out_by, vouch};
@@ -23,7 +23,7 @@ use super::join::unix_ms;
 use super::peers::{Peers, PeersConfig};
 use super::serve;
 use super::socket::{Inlet, Socket};
-use super::witness::Witness;
+use super::witness::{Verdict, Witness};
 use crate::body::NodeFacts;
 use crate::level::Level;
 use crate::record::Record;
@@ -105,12 +105,23 @@ pub async fn start(
 
     let mut witness = Witness::new(config.witness, config.boot, node);
     let own = saved.records.iter().filter(|record| record.origin == node).map(Record::at).max();
+    // A node that has just joined or created its cluster brings records, and has written none yet.
+    let is_lost = config.records.is_empty() && !saved.has_log_of(node);
     let records = saved.records.into_iter().chain(config.records).collect();
-    let booted = !own.is_some_and(|head| witness.vouches_for(head));
+    let verdict = own.map_or(Verdict::Unknown, |head| witness.judge(head));
+    let booted = verdict != Verdict::Current;
     let replica_config = ReplicaConfig { key: key.clone(), passport: passport.clone(), booted };
     let mut replica =
         Replica::new(replica_config, records, Instant::now(), unix_ms(), rand::random())
             .map_err(StartError::Replica)?;
+    if is_lost {
+        warn!(
+            "the database holds none of this node's records; waiting for them from other members"
+        );
+        replica.await_lost_log();
+    } else if verdict == Verdict::Unconfirmed && replica.trust_disk().is_ok() {
+        witness.set_unconfirmed(replica.is_unconfirmed());
+    }
     let facts = NodeFacts {
         name: config.name.clone(),
         advertise: config.advertise,
@@ -201,7 +212,9 @@ pub async fn start(
         node.is_none_or(|node| node.facts.as_ref() == Some(&facts))
     });
     // A log that peers have to complete first takes as long as it takes.
-    let _ = timeout(PUBLISHED, own).await;
+    if !is_lost {
+        let _ = timeout(PUBLISHED, own).await;
+    }
     Ok((handle, task))
 }
 

@@ -55,7 +55,7 @@ async fn member() -> Member {
         socket,
         identity: identity.clone(),
         passport: passport.clone(),
-        records: vec![],
+        records: passport.0.clone(),
         disk: dir.path().join("cluster.redb"),
         witness: dir.path().join("own-log"),
         boot: Some([1; 16]),

@@ -5,8 +5,9 @@
 //! beside it, may have been restored or cloned. One line of text:
 //!
 //! ```text
-//!  <boot id, 32 hex digits> <node id> <epoch> <version>
+//!  <boot id, 32 hex digits> <node id> <epoch> <version> [unconfirmed]
 //! ```
+//! `unconfirmed` says that the operator has trusted the disk and no peer has confirmed it yet.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -24,22 +25,48 @@ pub(super) struct Witness {
     boot: Option<[u8; 16]>,
     node: NodeId,
     last: Option<At>,
+    unconfirmed: bool,
     failing: bool,
+}
+
+/// What the file says of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It may be an old copy.
+    Unknown,
+    /// It is the one written last, but only the operator has said that it was complete.
+    Unconfirmed,
+    /// It is the one written last.
+    Current,
 }
 
 impl Witness {
     pub(super) fn new(path: PathBuf, boot: Option<[u8; 16]>, node: NodeId) -> Self {
-        Self { path, boot, node, last: None, failing: false }
+        Self { path, boot, node, last: None, unconfirmed: false, failing: false }
     }
 
     /// Whether a disk whose log ends at `head` is not older than what this boot has seen.
-    pub(super) fn vouches_for(&self, head: At) -> bool {
-        let Ok(text) = fs::read_to_string(&self.path) else { return false };
+    pub(super) fn judge(&self, head: At) -> Verdict {
+        let text = fs::read_to_string(&self.path).unwrap_or_default();
         let words: Vec<_> = text.split_whitespace().collect();
-        let [boot, node, epoch, version] = words[..] else { return false };
-        let Some(own) = self.boot.map(hex) else { return false };
-        let seen = epoch.parse().ok().zip(version.parse().ok());
-        boot == own && node == self.node.to_string() && seen.is_some_and(|seen: At| seen <= head)
+        let (verdict, [boot, node, epoch, version]) = match words[..] {
+            [a, b, c, d] => (Verdict::Current, [a, b, c, d]),
+            [a, b, c, d, UNCONFIRMED] => (Verdict::Unconfirmed, [a, b, c, d]),
+            _ => return Verdict::Unknown,
+        };
+        let is_ours =
+            self.boot.is_some_and(|own| hex(own) == boot) && node == self.node.to_string();
+        let seen: Option<At> = epoch.parse().ok().zip(version.parse().ok());
+        if is_ours && seen.is_some_and(|seen| seen <= head) { verdict } else { Verdict::Unknown }
+    }
+
+    /// Records whether the disk still waits for a peer's confirmation.
+    pub(super) fn set_unconfirmed(&mut self, unconfirmed: bool) {
+        if std::mem::replace(&mut self.unconfirmed, unconfirmed) != unconfirmed
+            && let Some(head) = self.last.take()
+        {
+            self.saw(head);
+        }
     }
 
     /// This node's log is durable up to `head`.
@@ -62,7 +89,9 @@ impl Witness {
     fn write(&self, (epoch, version): At) -> io::Result<()> {
         let Some(boot) = self.boot.map(hex) else { return Ok(()) };
         let temporary = self.path.with_extension("new");
-        fs::write(&temporary, format!("{boot} {} {epoch} {version}\n", self.node))?;
+        let mark = if self.unconfirmed { UNCONFIRMED } else { "" };
+        let line = format!("{boot} {} {epoch} {version} {mark}", self.node);
+        fs::write(&temporary, format!("{}\n", line.trim_end()))?;
         fs::rename(&temporary, &self.path)
     }
 }
@@ -71,9 +100,31 @@ fn hex(bytes: [u8; 16]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
+const UNCONFIRMED: &str = "unconfirmed";
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Witness {
+        fn vouches_for(&self, head: At) -> bool {
+            self.judge(head) == Verdict::Current
+        }
+    }
+
+    #[test]
+    fn a_trusted_disk_stays_unconfirmed_across_restarts() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let start =
+            || Witness::new(dir.path().join("own-log"), Some([1; 16]), NodeId::from_bytes([1; 16]));
+        let mut witness = start();
+        witness.set_unconfirmed(true);
+        witness.saw((2, 5));
+        assert_eq!(start().judge((2, 5)), Verdict::Unconfirmed);
+        assert_eq!(start().judge((2, 4)), Verdict::Unknown);
+        witness.set_unconfirmed(false);
+        assert_eq!(start().judge((2, 5)), Verdict::Current);
+    }
 
     #[test]
     fn it_vouches_for_the_same_disk_in_the_same_boot_only() {

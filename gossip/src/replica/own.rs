@@ -11,6 +11,9 @@
 //!    │                                          └──or three seconds have passed since the first ──────────────┤
 //!    └─ mere restart ─────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
+//! A node whose database was lost asks until a peer that has its own database answers. An operator can end the wait of any
+//! other node ([`Replica::trust_disk`]): the node then writes, and goes on asking (see `history`).
+//!
 //! From then on nobody else adds to this node's log. A record of it that comes from elsewhere and stands above its head was
 //! written by another machine with the same key (or by this one before its memory was set back): this node writes one for
 //! the same place, and so makes the proof by which everybody fences both.
@@ -41,9 +44,26 @@ pub enum OwnLog {
     Contested,
 }
 
+/// The disk holds none of this node's records, so there is nothing to trust.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the database holds none of this node's records")]
+pub struct EmptyLog;
+
+/// What is known of the disk while peers are asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DiskState {
+    /// It may be an old copy. Only removals of nodes are written.
+    Doubted,
+    /// It held none of this node's records. Nothing is written.
+    Lost,
+    /// The operator says that it is current. Everything is written.
+    Trusted,
+}
+
 /// Who has answered.
 #[derive(Debug)]
 pub(super) struct Asking {
+    disk: DiskState,
     answered: BTreeSet<NodeId>,
     first_answer: Option<Instant>,
     /// The head that the disk held, or that this node has written since.
@@ -53,13 +73,25 @@ pub(super) struct Asking {
 impl Replica {
     /// How this node stands to its own log.
     pub fn own_log(&self) -> OwnLog {
-        if self.asking.is_some() {
+        // Records above the head of a trusted disk are its lost history, not another machine's.
+        let is_foreign = self.asking.is_none() && !self.raise && self.store.foreign().is_some();
+        if matches!(self.disk_state(), Some(DiskState::Doubted | DiskState::Lost)) {
             OwnLog::Asking
-        } else if self.store.foreign().is_some() || self.state.forked.contains_key(&self.node) {
+        } else if is_foreign || self.state.forked.contains_key(&self.node) {
             OwnLog::Contested
         } else {
             OwnLog::Current
         }
+    }
+
+    /// Whether this node writes on a [trusted](Self::trust_disk) disk that peers have not confirmed yet.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.disk_state() == Some(DiskState::Trusted)
+    }
+
+    /// `None` unless peers are being asked.
+    pub(super) fn disk_state(&self) -> Option<DiskState> {
+        self.asking.as_ref().map(|asking| asking.disk)
     }
 
     /// Whether this node has to write something, whatever it is: to open its new epoch, to cover strays of its log, or to
@@ -68,7 +100,11 @@ impl Replica {
         let strays = || self.store.log(self.node).is_some_and(Log::can_absorb);
         let proved = self.state.forked.get(&self.node).map_or(0, |forked| forked.at.0);
         let contested = self.store.foreign().is_some_and(|foreign| proved < foreign.epoch);
-        self.asking.is_none() && (self.raise || contested || strays())
+        match self.disk_state() {
+            None => self.raise || contested || strays() || self.has_returned(),
+            Some(DiskState::Trusted) => self.raise,
+            Some(DiskState::Doubted | DiskState::Lost) => false,
+        }
     }
 
     /// What this node should write of itself: proofs of forks that nobody has written yet, or not with all the addresses
@@ -171,17 +207,34 @@ impl Replica {
     /// Decides at the start whether peers are asked first.
     pub(super) fn begin_own(&mut self, booted: bool) {
         let log = self.store.log(self.node);
-        let began_at = log.and_then(|log| log.head()).map_or((0, 0), |head| head.at());
         let whole = log.is_none_or(|log| log.is_complete());
         let forked = self.state.forked.contains_key(&self.node);
         self.raise = forked || !whole;
         if booted || self.raise {
-            let (answered, first_answer) = (BTreeSet::new(), None);
-            self.asking = Some(Asking { answered, first_answer, began_at });
-            self.rounds.ask_for_own(Some(self.node));
+            self.begin_asking(DiskState::Doubted);
         } else {
             self.store.guard(Some(self.node));
         }
+    }
+
+    /// Tells a new replica that its database was lost. It writes nothing until a peer has answered, even if it knows of none:
+    /// the list of members was lost too.
+    pub fn await_lost_log(&mut self) {
+        self.begin_asking(DiskState::Lost);
+    }
+
+    fn begin_asking(&mut self, disk: DiskState) {
+        let head = self.store.log(self.node).and_then(|log| log.head());
+        let began_at = head.map_or((0, 0), |head| head.at());
+        self.asking =
+            Some(Asking { disk, answered: BTreeSet::new(), first_answer: None, began_at });
+        self.rounds.ask_for_own(Some(self.node));
+        self.store.guard(None);
+    }
+
+    /// Whether a node's first write, its facts, is held.
+    fn has_log_of(&self, node: NodeId) -> bool {
+        self.store.log(node).is_some_and(|log| log.of_kind(Kind::NodeFacts).next().is_some())
     }
 
     /// `peer` has shown all that it has of this log.
@@ -222,9 +275,19 @@ impl Replica {
         if !enough && !patience_is_over {
             return;
         }
+        let is_lost = asking.disk == DiskState::Lost;
+        // A peer that has lost its database too has nothing to show.
+        if is_lost && !asking.answered.iter().any(|peer| self.has_log_of(*peer)) {
+            return;
+        }
+        // The recovered endpoints are only valid with their networks, which are in other logs.
+        if head > asking.began_at && !self.peers.is_empty() && self.caught_up().is_empty() {
+            return;
+        }
         let forked = self.store.forks().any(|fork| fork.node() == self.node);
         let strays = log.is_some_and(Log::can_absorb);
-        if head > asking.began_at || forked || strays {
+        let was_behind = self.has_returned() || self.store.foreign().is_some();
+        if head > asking.began_at || forked || strays || was_behind {
             self.raise = true;
             let (had, found) = (asking.began_at.1, head.1);
             tracing::warn!(
@@ -233,19 +296,30 @@ impl Replica {
                 "this node's disk was restored or cloned: its own records are back from its peers"
             );
         }
+        if !self.is_unconfirmed() {
+            self.store.guard(Some(self.node));
+        }
         self.asking = None;
         self.rounds.ask_for_own(None);
-        self.store.guard(Some(self.node));
     }
 
     /// Goes on from what the disk holds, by the word of a person who knows that it is no old copy. The next write opens a higher epoch all the
-    /// same.
-    pub fn trust_disk(&mut self) {
-        if self.asking.take().is_some() {
-            self.raise = true;
-            self.rounds.ask_for_own(None);
-            self.store.guard(Some(self.node));
+    /// same, and peers are still asked.
+    ///
+    /// # Errors
+    /// The disk holds none of this node's records.
+    pub fn trust_disk(&mut self) -> Result<(), EmptyLog> {
+        let has_log = self.has_log_of(self.node);
+        match &mut self.asking {
+            Some(asking) if asking.disk == DiskState::Lost || !has_log => return Err(EmptyLog),
+            Some(asking) if asking.disk == DiskState::Doubted => {
+                asking.disk = DiskState::Trusted;
+                self.raise = true;
+                self.store.guard(Some(self.node));
+            }
+            _ => {}
         }
+        Ok(())
     }
 
     /// Those that this node has yet to ask, if it is asking; else all.

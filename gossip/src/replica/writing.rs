@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use words::{NodeId, Size};
 
-use super::Replica;
+use super::own::DiskState;
+use super::{OwnLog, Replica};
 use crate::body::{Admission, Body, Kind, Removal, Role, Via};
 use crate::chain;
 use crate::keys::{NodeKey, PublicKey};
@@ -100,7 +101,8 @@ impl Replica {
     }
 
     /// Signs drafts as the next records of this node's log. They are not visible, and nobody else has seen them, until
-    /// they are [committed](Self::commit), which must follow their being on disk.
+    /// they are [committed](Self::commit), which must follow their being on disk. Records that peers have returned come
+    /// first in the result.
     ///
     /// # Errors
     /// Another write is not finished, no peer has answered yet, a draft is too long or incompatible with the cluster's level,
@@ -110,7 +112,7 @@ impl Replica {
         unix_ms: u64,
         drafts: Vec<Draft>,
     ) -> Result<Vec<Record>, PrepareError> {
-        if self.asking.is_some() {
+        if self.own_log() == OwnLog::Asking {
             return Err(PrepareError::Asking);
         }
         let drafts = drafts.into_iter().map(|draft| self.make_compatible(draft));
@@ -122,7 +124,7 @@ impl Replica {
     /// says of the peers that do not answer.
     ///
     /// # Errors
-    /// As [`prepare`](Self::prepare), but for the peers.
+    /// As [`prepare`](Self::prepare); for want of peers only if the database was lost.
     pub fn prepare_unasked(
         &mut self,
         unix_ms: u64,
@@ -131,6 +133,12 @@ impl Replica {
         if self.prepared.is_some() {
             return Err(PrepareError::Busy);
         }
+        let raise = match self.disk_state() {
+            None => self.raise,
+            Some(DiskState::Doubted) => true,
+            Some(DiskState::Trusted) => self.raise || self.store.foreign().is_some(),
+            Some(DiskState::Lost) => return Err(PrepareError::Asking),
+        };
         let none = Log::default();
         let log = self.store.log(self.node).unwrap_or(&none);
         let last = log.head().into_iter().chain(log.strays()).map(|record| record.version).max();
@@ -139,9 +147,10 @@ impl Replica {
             Some(foreign) => (foreign.epoch, foreign.version - 1),
             None => (log.epoch().max(FIRST_EPOCH), last.unwrap_or_default()),
         };
-        let raise = self.raise || self.asking.is_some();
         let epoch = if raise { epoch + 1 } else { epoch };
         let mut live = log.whole_live_set();
+        let returned: Vec<_> = self.returned.missing_from(log, (epoch, version)).cloned().collect();
+        returned.iter().for_each(|record| live.apply(record));
         let mut decided = None;
         let (mut hlc, mut records) = (self.hlc, Vec::with_capacity(drafts.len()));
         for (index, draft) in drafts.iter().enumerate() {
@@ -166,8 +175,9 @@ impl Replica {
             return Err(PrepareError::Full { size });
         }
         self.hlc = hlc;
-        if let Some(last) = records.last() {
-            self.prepared = Some((version + 1, last.version));
+        if let Some(last) = records.last().map(|record| record.version) {
+            records.splice(..0, returned);
+            self.prepared = Some((records[0].version, last));
         }
         Ok(records)
     }
@@ -204,7 +214,10 @@ impl Replica {
         let inserted = self.store.insert_own(self.node, records);
         let (_, dropped) = self.store.prove(self.node);
         self.noted_own_head();
-        self.push(now, None, &inserted);
+        self.prune_returned();
+        if !self.hides_own_log() {
+            self.push(now, None, &inserted);
+        }
         let (own, released): (Vec<_>, Vec<_>) =
             inserted.into_iter().partition(|record| record.origin == self.node);
         self.settle(now, &own, dropped);

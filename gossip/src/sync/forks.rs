@@ -1,7 +1,7 @@
 //! Laws of logs that have forked: comparing them ends, and the next epoch makes everybody equal without losing what is
 //! permanent.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use proptest::prelude::*;
@@ -85,22 +85,48 @@ impl Writer {
 
     /// Opens a higher epoch in its own store.
     fn open_epoch(&self, store: &mut Store) {
+        self.cover(store, 1, Vec::new());
+    }
+
+    /// Compares until all are equal, and meanwhile takes back into the store at `own` what the others return. Returns whether they
+    /// became equal.
+    fn heal(&self, stores: &mut [Store], own: usize) -> bool {
+        (0..8).any(|_| {
+            let mut returned = Vec::new();
+            let equal = round(stores, &mut returned);
+            let log = stores[own].log(self.key.id()).expect("the genesis");
+            returned.retain(|it| log.get(&it.record_key()).is_none_or(|held| held.at() < it.at()));
+            returned.sort_by_key(Record::at);
+            let returned: BTreeMap<_, _> =
+                returned.into_iter().map(|record| (record.record_key(), record)).collect();
+            if !returned.is_empty() {
+                self.cover(&mut stores[own], 0, returned.into_values().collect());
+            }
+            equal
+        })
+    }
+
+    /// Writes a head that covers `returned` too, `raise` epochs higher.
+    fn cover(&self, store: &mut Store, raise: u64, mut returned: Vec<Record>) {
         let origin = self.key.id();
         let log = store.log(origin).expect("the genesis");
         let all = log.live().chain(log.head());
         let (epoch, version) = all.fold((0, 0), |(epoch, version), record| {
             (record.epoch.max(epoch), record.version.max(version))
         });
-        let stamp = Stamp { epoch: epoch + 1, version: version + 1, hlc: Hlc(1_000) };
+        let stamp = Stamp { epoch: epoch + raise, version: version + 1, hlc: Hlc(1_000) };
         let facts = Draft { kind: Kind::NodeFacts as u16, key: vec![], value: Some(vec![1]) };
-        let record = log.whole_live_set().sign(&self.key, stamp, &facts).expect("short");
-        let _ = store.insert_own(origin, vec![record]);
+        let mut live = log.whole_live_set();
+        returned.iter().for_each(|record| live.apply(record));
+        returned.push(live.sign(&self.key, stamp, &facts).expect("short"));
+        let _ = store.insert_own(origin, returned);
         assert!(store.prove(origin).0, "its own log is whole");
     }
 }
 
 /// One comparison, to its end. Returns whether both were equal.
-fn compare(asker: &mut Store, answerer: &Store, resume: &mut Resume) -> bool {
+fn compare(asker: &mut Store, answerer: &Store, returned: &mut Vec<Record>) -> bool {
+    let resume = &mut Resume::new();
     let (now, peer) = (Instant::now(), NodeId::from_bytes([9; 16]));
     let (mut session, mut request) = Session::start(now, peer, message::digest(asker), None);
     let mut equal = false;
@@ -109,6 +135,7 @@ fn compare(asker: &mut Store, answerer: &Store, resume: &mut Resume) -> bool {
         equal |= reply == SyncReply::Equal;
         let step = session.handle(now, asker, resume, reply);
         assert_eq!(step.faulty, None);
+        returned.extend(step.lost);
         match step.next {
             Some(next) => request = next,
             None => return equal,
@@ -118,12 +145,12 @@ fn compare(asker: &mut Store, answerer: &Store, resume: &mut Resume) -> bool {
 }
 
 /// Everybody asks everybody. Returns whether all were equal.
-fn round(stores: &mut [Store]) -> bool {
+fn round(stores: &mut [Store], returned: &mut Vec<Record>) -> bool {
     let mut equal = true;
     for asker in 0..stores.len() {
         for answerer in (0..stores.len()).filter(|at| *at != asker) {
             let other = stores[answerer].clone();
-            equal &= compare(&mut stores[asker], &other, &mut Resume::new());
+            equal &= compare(&mut stores[asker], &other, returned);
         }
     }
     equal
@@ -132,6 +159,11 @@ fn round(stores: &mut [Store]) -> bool {
 fn deeds(store: &Store) -> BTreeSet<Hash> {
     let logs = store.logs().flat_map(|(_, log)| log.of_kind(Kind::Deed));
     logs.map(Record::hash).collect()
+}
+
+fn settings(store: &Store) -> BTreeSet<Vec<u8>> {
+    let records = store.logs().flat_map(|(_, log)| log.of_kind(Kind::NetworkSettings));
+    records.map(|record| record.key().to_vec()).collect()
 }
 
 proptest! {
@@ -162,14 +194,15 @@ proptest! {
         };
         let mut stores: Vec<_> = seen.iter().map(hold).collect();
         for _ in 0..compared_before {
-            round(&mut stores);
+            round(&mut stores, &mut Vec::new());
         }
         let given: BTreeSet<_> = stores.iter().flat_map(deeds).collect();
+        let written: BTreeSet<_> = stores.iter().flat_map(settings).collect();
 
         writer.open_epoch(&mut stores[healer]);
-        let rounds = (0..6).find(|_| round(&mut stores));
-        prop_assert!(rounds.is_some(), "not equal after six rounds");
+        prop_assert!(writer.heal(&mut stores, healer), "not equal after eight rounds");
         for store in &stores {
+            prop_assert_eq!(&settings(store), &written, "no key of cluster scope is lost");
             prop_assert!(deeds(store).is_superset(&given), "what is permanent is nowhere lost");
             prop_assert_eq!(&deeds(store), &deeds(&stores[0]));
             let log = store.log(writer.key.id()).expect("the genesis");
@@ -177,7 +210,7 @@ proptest! {
         }
         // What it did not list was a stray on everybody, and stands again now, but for what another stands in place of.
         writer.open_epoch(&mut stores[healer]);
-        prop_assert!((0..6).any(|_| round(&mut stores)));
+        prop_assert!(writer.heal(&mut stores, healer));
         let strays = |store: &Store| store.logs().any(|(_, log)| log.can_absorb());
         prop_assert!(!stores.iter().any(strays));
         prop_assert!(stores.iter().all(|store| deeds(store).is_superset(&given)));

@@ -1,6 +1,6 @@
 //! The asking side of anti-entropy: one comparison with one peer, from the digest to the last record.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
 use words::{Hash, NodeId};
@@ -25,6 +25,8 @@ pub(crate) struct Session {
     ahead: Ahead,
     /// This node, while it asks what others have of its own log: that comes first.
     own: Option<NodeId>,
+    /// Whether the log being fetched lacks records that are held here, so that it cannot be proved yet.
+    holds_lost: bool,
 }
 
 enum Stage {
@@ -49,6 +51,8 @@ pub(crate) struct Step {
     pub(crate) inserted: Vec<Record>,
     /// Records that are held no more.
     pub(crate) dropped: Vec<Record>,
+    /// Cluster-scope records held here that their origin has lost: they are sent back to it.
+    pub(crate) lost: Vec<Record>,
     /// What to ask next; `None` ends the session.
     pub(crate) next: Option<SyncRequest>,
     /// Whether both held the same, when that was the question.
@@ -80,6 +84,7 @@ impl Session {
             queue,
             ahead: Ahead::default(),
             own,
+            holds_lost: false,
         };
         (session, SyncRequest::Compare { digest })
     }
@@ -253,13 +258,24 @@ impl Session {
         if is_proved(store, origin, &head) {
             return Ok(None);
         }
-        drop_unlisted(store, step, origin, &head, entries);
+        let lost = lost_by_origin(store, &head, entries);
+        if lost.is_empty() {
+            drop_unlisted(store, step, origin, &head, entries);
+        }
+        self.holds_lost = !lost.is_empty();
         let held = store.log(origin).map(|log| log.range((0, 0), head.at())).unwrap_or_default();
         let held: BTreeMap<_, _> =
             held.into_iter().map(|r| (r.record_key(), r.content_hash())).collect();
         let missing = entries.values().filter(|entry| held.get(&entry.key) != Some(&entry.hash));
-        let missing: BTreeMap<_, _> =
+        let mut missing: BTreeMap<_, _> =
             missing.map(|entry| (entry.key.clone(), entry.hash)).collect();
+        if self.holds_lost {
+            // The log stays as its last complete head describes it, so that others can still fetch it. Only the disputed keys are
+            // fetched: a listing has no epochs, and a lower version may be the later record.
+            let disputed: BTreeSet<_> = lost.iter().map(Record::record_key).collect();
+            missing.retain(|key, _| disputed.contains(key));
+        }
+        step.lost.extend(lost);
         self.fetch_or_conclude(store, step, head, missing)
     }
 
@@ -306,7 +322,7 @@ impl Session {
     ) -> Result<Option<SyncRequest>, &'static str> {
         let origin = head.origin;
         if missing.is_empty() {
-            if !conclude(store, step, origin, &head) {
+            if !conclude(store, step, origin, &head) && !self.holds_lost {
                 tracing::warn!(%origin, version = head.version, "a log that cannot be made whole");
             }
             let (_, dropped) = store.prove(origin);
@@ -403,8 +419,8 @@ fn wanted(
         return (theirs.complete == theirs.head).then_some(listing);
     }
     let complete = match ours {
-        // A fork may lie anywhere.
-        Some(ours) if is_own && theirs.head <= ours.head => (0, 0),
+        // A fork, or a record that the disk has lost, may lie anywhere.
+        Some(_) if is_own => (0, 0),
         ours => ours.map_or((0, 0), |ours| ours.complete),
     };
     let above = resume.get(&origin).map_or(complete, |at| complete.max(*at));
@@ -464,6 +480,22 @@ fn conclude(store: &mut Store, step: &mut Step, origin: NodeId, head: &Record) -
     }
     step.dropped.extend(store.mark_complete(head));
     is_proved(store, origin, head)
+}
+
+/// The cluster-scope records of a manager that are held here, and missing from the listing or older there. An intact log never
+/// loses one, so the manager has written on top of an old backup. Its log stays unproved until it has taken them back.
+fn lost_by_origin(
+    store: &Store,
+    head: &Record,
+    entries: &BTreeMap<RecordKey, ListingEntry>,
+) -> Vec<Record> {
+    let log = store.log(head.origin).filter(|_| store.was_manager(head.origin));
+    let standing = log.into_iter().flat_map(|log| log.standing_as_of(head.at()));
+    let is_lost = |record: &&Record| {
+        record.is_cluster_scope()
+            && entries.get(&record.record_key()).is_none_or(|it| it.version < record.version)
+    };
+    standing.filter(is_lost).cloned().collect()
 }
 
 /// Drops what stood here as of `head` and is not in the proved listing of that place. Under what is dropped an earlier

@@ -8,6 +8,7 @@ mod network;
 mod world;
 
 mod convergence;
+mod history;
 mod membership;
 mod quota;
 mod repair;

@@ -1,0 +1,45 @@
+//! A copy of everything in a node's database, for backups and repairs.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use words::{ClusterId, NodeId};
+
+use crate::body::Kind;
+use crate::genesis;
+use crate::record::Record;
+use crate::store::Store;
+use crate::trust::Passport;
+
+/// The content of a node's database at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Snapshot {
+    /// The records of all nodes.
+    pub records: Vec<Record>,
+    /// The addresses that each peer has proved, the latest first.
+    pub addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+}
+
+impl Snapshot {
+    /// Copies the live records and the head of each log.
+    pub(super) fn of(store: &Store, addresses: BTreeMap<NodeId, Vec<IpAddr>>) -> Self {
+        let mut records = Vec::new();
+        for (_, log) in store.logs() {
+            records.extend(log.live().chain(log.head().filter(|it| !it.is_lasting())).cloned());
+        }
+        Self { records, addresses }
+    }
+
+    /// Whether `node` has written here. Every node's first write is its facts.
+    pub fn has_log_of(&self, node: NodeId) -> bool {
+        let facts = |record: &Record| record.kind == Kind::NodeFacts as u16;
+        self.records.iter().any(|record| record.origin == node && facts(record))
+    }
+
+    /// Rebuilds the admission chain of `node` in `cluster` from the records.
+    pub fn passport_of(&self, cluster: ClusterId, node: NodeId) -> Option<Passport> {
+        let mut geneses = self.records.iter().filter(|it| it.kind == Kind::Genesis as u16);
+        let genesis = geneses.find(|record| genesis::cluster_of(record) == cluster)?;
+        Store::load(genesis.clone(), self.records.clone()).ok()?.passport_of(node)
+    }
+}
