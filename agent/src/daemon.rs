@@ -53,9 +53,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         Wireguard::Kernel => true,
         Wireguard::Userspace => false,
     };
-    let passport = data_dir.passport().hint(
-        "restore it from a backup, or overlayd teardown --purge makes this host a new node",
-    )?;
+    let passport = data_dir.repair()?;
     let listener = server::listen(&config.api_socket())
         .with_context(|| format!("cannot listen on {}", config.api_socket().display()))?;
 

@@ -9,6 +9,13 @@
 //! | `advertise` | 0600 | what this host advertises, as it was given or found |
 //! | `cluster.redb` | 0600 | every record of the cluster |
 //! | `local` | 0600 | what only this host knows |
+//! | `restored` | 0600 | nothing; there from a restore until the next start of the agent |
+//! | `NAME.damaged`, `replaced.N/` | | what a repair or a restore has replaced |
+
+mod repair;
+mod replace;
+#[cfg(test)]
+pub(crate) mod testing;
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
@@ -19,9 +26,12 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use api::error::Failure;
 use config::{Advertise, ParseValueError};
 use gossip::net::Identity;
 use gossip::{NodeKey, Passport, SealKey, trust, wire};
+
+pub use replace::remove_copies;
 
 /// A locked data directory.
 #[derive(Debug)]
@@ -40,6 +50,7 @@ impl DataDir {
         let data_dir = Self { path: path.to_owned(), _lock: lock };
         data_dir.remove(&HALF_WRITTEN)?;
         data_dir.finish_forgetting()?;
+        data_dir.finish_replacing()?;
         Ok(data_dir)
     }
 
@@ -67,11 +78,31 @@ impl DataDir {
         self.path.join("recovery.key")
     }
 
+    /// After a restore, deletes the `witness` file that would let the node write without asking its peers.
+    ///
+    /// # Errors
+    /// A file cannot be removed.
+    pub(crate) fn acknowledge_restore(&self, witness: &Path) -> Result<(), DataDirError> {
+        if !self.path.join(RESTORED).exists() {
+            return Ok(());
+        }
+        match fs::remove_file(witness) {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(DataDirError::Io { path: witness.to_owned(), source })
+            }
+            _ => self.remove(&[RESTORED]),
+        }
+    }
+
     /// This node's keys; made on first use.
     ///
     /// # Errors
-    /// A key file cannot be read or written, or does not hold a key.
+    /// A key file cannot be read or written, or does not hold a key. A member's node key is missing.
     pub(crate) fn identity(&self) -> Result<Identity, DataDirError> {
+        let path = self.path.join("node.key");
+        if !path.exists() && self.path.join("passport").exists() {
+            return Err(DataDirError::Io { path, source: io::ErrorKind::NotFound.into() });
+        }
         let key = self.key("node.key")?;
         let seal = self.key("seal.key")?;
         Ok(Identity { key: NodeKey::from_seed(key), seal: SealKey::from_bytes(seal) })
@@ -106,15 +137,10 @@ impl DataDir {
     /// # Errors
     /// The file is there and cannot be read, or is no passport.
     pub(crate) fn passport(&self) -> Result<Option<Passport>, DataDirError> {
-        let path = self.path.join("passport");
-        match fs::read(&path) {
-            Ok(bytes) => match wire::decode::<Passport, { trust::MAX_MESSAGE }>(&bytes) {
-                Ok(passport) => Ok(Some(passport)),
-                Err(source) => Err(DataDirError::Passport { path, source }),
-            },
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(DataDirError::Io { path, source }),
-        }
+        let decode = |bytes: Vec<u8>| wire::decode::<Passport, { trust::MAX_MESSAGE }>(&bytes);
+        let passport = self.read("passport")?.map(decode).transpose();
+        passport
+            .map_err(|source| DataDirError::Passport { path: self.path.join("passport"), source })
     }
 
     /// Keeps the passport: from now on this node belongs to its cluster.
@@ -125,9 +151,10 @@ impl DataDir {
         self.write("passport", &wire::encode(passport))
     }
 
-    /// What was advertised at the last start.
+    /// What was advertised at the last start. A file without its final newline is truncated.
     pub(crate) fn advertised(&self) -> Option<Advertised> {
-        fs::read_to_string(self.path.join("advertise")).ok()?.trim().parse().ok()
+        let text = fs::read_to_string(self.path.join("advertise")).ok()?;
+        text.strip_suffix('\n')?.trim().parse().ok()
     }
 
     /// Keeps what is advertised for the next start.
@@ -208,16 +235,21 @@ impl DataDir {
     }
 
     fn key(&self, name: &str) -> Result<[u8; 32], DataDirError> {
+        let Some(bytes) = self.read(name)? else {
+            let key = rand::random::<[u8; 32]>();
+            self.write(name, &key)?;
+            return Ok(key);
+        };
+        let path = self.path.join(name);
+        bytes.try_into().map_err(|bytes: Vec<u8>| DataDirError::Key { path, len: bytes.len() })
+    }
+
+    /// The content of a file; `None` if it is missing.
+    fn read(&self, name: &str) -> Result<Option<Vec<u8>>, DataDirError> {
         let path = self.path.join(name);
         match fs::read(&path) {
-            Ok(bytes) => bytes
-                .try_into()
-                .map_err(|bytes: Vec<u8>| DataDirError::Key { path, len: bytes.len() }),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let key = rand::random::<[u8; 32]>();
-                self.write(name, &key)?;
-                Ok(key)
-            }
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(DataDirError::Io { path, source }),
         }
     }
@@ -308,6 +340,11 @@ const HALF_WRITTEN: [&str; 7] = [
     "recovery.new",
 ];
 const LEFT: &str = "passport.left";
+/// The marker that a restore leaves for the agent.
+pub(crate) const RESTORED: &str = "restored";
+/// What to do when the file system fails.
+pub(crate) const DISK_HINT: &str =
+    "check that the data directory is writable by this user and has free space, and see dmesg";
 
 /// What is wrong with a directory of the agent.
 #[derive(Debug, thiserror::Error)]
@@ -348,6 +385,17 @@ pub(crate) enum DataDirError {
         /// Why.
         source: wire::DecodeError,
     },
+}
+
+impl From<DataDirError> for Failure {
+    fn from(error: DataDirError) -> Self {
+        Self::internal("disk", &error).hint(match error {
+            DataDirError::Key { .. } | DataDirError::Passport { .. } => {
+                "restart the agent: it repairs damaged files when it starts"
+            }
+            _ => DISK_HINT,
+        })
+    }
 }
 
 #[cfg(test)]

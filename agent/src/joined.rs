@@ -117,7 +117,34 @@ impl Joined {
     /// The disk refuses, or the membership is over. Nothing was written.
     pub(crate) async fn write(&self, drafts: Vec<Draft>) -> Result<Arc<ClusterState>, Failure> {
         let written = self.gossip.write(drafts).await;
-        written.map_err(|error| not_written(&error))
+        written.map_err(|error| self.refusal(&error))
+    }
+
+    /// Whether the database holds none of this node's records: it was lost, or the node has only just joined.
+    pub(crate) fn has_empty_log(&self) -> bool {
+        self.state().nodes.get(&self.id).is_none_or(|node| node.facts.is_none())
+    }
+
+    /// Lets this node write although no peer has answered.
+    ///
+    /// # Errors
+    /// Its log is empty.
+    pub(crate) async fn trust_disk(&self) -> Result<(), Failure> {
+        self.gossip.trust_disk().await.map_err(|error| {
+            Failure::conflict("empty_log", "cannot trust this disk")
+                .because(&error)
+                .hint(EMPTY_LOG_HINT)
+        })
+    }
+
+    /// As [`not_written`], with the hint that fits an empty log.
+    fn refusal(&self, error: &WriteError) -> Failure {
+        match error {
+            WriteError::Prepare(PrepareError::Asking) if self.has_empty_log() => {
+                not_written(error).hint(EMPTY_LOG_HINT)
+            }
+            _ => not_written(error),
+        }
     }
 
     /// Refuses what was asked of a membership that is over by now.
@@ -136,7 +163,7 @@ impl Joined {
     pub(crate) fn require_own_log(&self) -> Result<(), Failure> {
         match *self.gossip.own_log().borrow() {
             OwnLog::Current => Ok(()),
-            OwnLog::Asking => Err(not_written(&WriteError::Prepare(PrepareError::Asking))),
+            OwnLog::Asking => Err(self.refusal(&WriteError::Prepare(PrepareError::Asking))),
             OwnLog::Contested => Err(Failure::conflict(
                 "forked",
                 "two machines run with this node's identity: it takes no new addresses",
@@ -198,6 +225,9 @@ pub(crate) fn upgrade_required(error: &LevelError) -> Failure {
         false => "upgrade overlayd on those hosts, or remove them with overlayd node rm; overlayd node ls shows each host's level",
     })
 }
+
+/// What to do on a node that waits for a peer and holds none of its own records.
+pub(crate) const EMPTY_LOG_HINT: &str = "start another member, or name one: overlayd join ADDRESS; if no other member is left, stop the agent and run overlayd restore FILE";
 
 fn over() -> Failure {
     Failure::unavailable("ending", "this node's part in the cluster is ending")

@@ -3,6 +3,7 @@
 
 mod advertise;
 mod answers;
+pub mod backup;
 mod calls;
 mod clock;
 pub mod daemon;

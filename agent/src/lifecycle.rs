@@ -413,13 +413,15 @@ async fn keep_and_start(
     }
     let records_db = agent.data_dir.cluster_db().map_err(|error| disk(&error))?;
     let identity = identity(agent)?;
+    let witness = agent.run_dir().join("own-log");
+    agent.data_dir.acknowledge_restore(&witness)?;
     let config = |rpc| net::Config {
         socket,
         identity,
         passport,
         records,
         disk: records_db,
-        witness: agent.run_dir().join("own-log"),
+        witness,
         boot: boot_id().ok(),
         name: node_name(agent),
         advertise: reached.address,

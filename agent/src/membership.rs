@@ -8,7 +8,7 @@ use allocator::Allocator;
 use api::error::Failure;
 use desired::local::LocalNode;
 use futures_util::FutureExt as _;
-use gossip::net::{self, RpcCall};
+use gossip::net::{self, DiskError, RpcCall, StartError};
 use gossip::{ClusterState, NodeId, OwnLog};
 use overlay::kernel::{HostLink, host_links};
 use overlay::{Secret, Tagged};
@@ -16,6 +16,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio_util::task::TaskTracker;
 use tracing::info;
 
+use crate::data_dir::DISK_HINT;
 use crate::ending;
 use crate::endpoints::disputes;
 use crate::flows::Flows;
@@ -45,10 +46,11 @@ pub(crate) async fn start(
     let config = config(calls);
     let (advertise, others) = (config.advertise, config.others.clone());
     let key = config.identity.key.clone();
+    let is_resumed = config.records.is_empty();
     let tunnel = agent.data_dir.tunnel_key();
     let tunnel = tunnel.map_err(|error| Failure::internal("disk", &error))?;
     let started = net::start(config, gossip_cancel.clone()).await;
-    let (gossip, task) = started.map_err(|error| Failure::internal("gossip", &error))?;
+    let (gossip, task) = started.map_err(|error| not_started(&error))?;
     let state = gossip.state().borrow().clone();
     let joined = Arc::new(Joined {
         id: gossip.id(),
@@ -73,10 +75,24 @@ pub(crate) async fn start(
         gossip,
     });
     agent.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
-    Tasks { agent, joined: &joined }.start(incoming).await;
+    let lacks_endpoints =
+        agent.local.kept().endpoints.keys().any(|id| !state.endpoints.contains_key(id));
+    let is_behind = is_resumed && (joined.has_empty_log() || lacks_endpoints);
+    Tasks { agent, joined: &joined, is_behind }.start(incoming).await;
     info!(node = %joined.id.short(), cluster = %state.genesis.name, "member of the cluster");
     agent.phase.send_replace(Phase::Joined(joined.clone()));
     Ok(joined)
+}
+
+fn not_started(error: &StartError) -> Failure {
+    Failure::internal("gossip", error).hint(match error {
+        StartError::Disk(DiskError::Newer { .. }) => "install the release that wrote it",
+        StartError::Disk(DiskError::OtherCluster { .. }) => {
+            "move that file away; the agent then fetches this cluster's records from other members"
+        }
+        StartError::Disk(_) => DISK_HINT,
+        _ => "overlayd restore FILE; without a backup, overlayd teardown --purge makes this host a new node",
+    })
 }
 
 /// By which of its links this host reaches others, if they reach it at these. That may be the address of a translator in front of it, as
@@ -170,13 +186,19 @@ fn reconciler(agent: &Arc<Agent>, joined: &Arc<Joined>) -> Reconciler {
 struct Tasks<'a> {
     agent: &'a Arc<Agent>,
     joined: &'a Arc<Joined>,
+    /// The database is older than what runs on this host, or lost. Tasks wait for the records from peers then: applying the old
+    /// state would disconnect running endpoints.
+    is_behind: bool,
 }
 
 impl Tasks<'_> {
     async fn start(&self, incoming: mpsc::Receiver<RpcCall>) {
         let (agent, config, cancel) = (self.agent, &self.agent.config, &self.joined.cancel);
         let (joined, reconcile) = (|| self.joined.clone(), || agent.reconcile.clone());
-        self.follow("rpc", answers::run(joined(), incoming));
+        let at_once = Tasks { is_behind: false, ..*self };
+        at_once.follow("rpc", answers::run(joined(), incoming));
+        at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
+        at_once.follow("removal", ending::watch_removal(agent.clone(), joined()));
         self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
         ports::held::forget_what_fell(agent);
         let outside = Outside::recall(&config.run_dir, agent.unreachable.clone());
@@ -209,7 +231,6 @@ impl Tasks<'_> {
             containers: agent.docker_containers.subscribe(),
         };
         self.follow("health", health::run(joined(), ways, has_docker));
-        self.follow("reconnect", reconnect::run(joined(), config.join.clone()));
         self.follow("site", site::run(joined()));
         if let Some(listen) = config.dns.listen {
             let (keeper, transfer_keys) =
@@ -220,7 +241,6 @@ impl Tasks<'_> {
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
         self.follow("disputes", disputes::run(joined()));
         self.follow("homes", services::keep_homes(joined(), agent.unreachable.subscribe()));
-        self.follow("removal", ending::watch_removal(agent.clone(), joined()));
         self.follow("lease", lease::run(agent.clone(), joined()));
     }
 
@@ -242,8 +262,10 @@ impl Tasks<'_> {
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         let (states, scope) = (self.joined.gossip.state(), self.joined.gossip_cancel.clone());
+        let (is_behind, mut own_log) = (self.is_behind, self.joined.gossip.own_log());
         let task = self.joined.tasks.track_future(async move {
-            let ended = task.await;
+            let may_run = !is_behind || own_log.wait_for(|it| *it != OwnLog::Asking).await.is_ok();
+            let ended = if may_run { task.await } else { Ok(()) };
             if states.has_changed().is_ok() && !scope.is_cancelled() {
                 return ended;
             }

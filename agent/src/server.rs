@@ -26,8 +26,8 @@ use crate::node::Agent;
 use crate::policies::Which;
 use crate::ports::{held, not_held};
 use crate::{
-    docker, endpoints, levels, lifecycle, metrics, networks, nodes, pairs, policies, services,
-    settings, status, tokens, traffic, tunnel_key,
+    backup, docker, endpoints, levels, lifecycle, metrics, networks, nodes, pairs, policies,
+    services, settings, status, tokens, traffic, tunnel_key,
 };
 
 /// Opens the socket: mode 0660, group `overlayd` where it exists. The run directory is private until then.
@@ -92,9 +92,9 @@ fn of_this_node(api: &mut Api) {
     api.on(routes::new_identity, |agent, ()| {
         whole(async move { lifecycle::new_identity(&agent).await })
     });
-    api.on(routes::trust_disk, |agent, ()| async move {
-        agent.joined()?.gossip.trust_disk().await;
-        Ok(())
+    api.on(routes::trust_disk, |agent, ()| async move { agent.joined()?.trust_disk().await });
+    api.on(routes::backup, |agent, ()| async move {
+        backup::create(&agent.data_dir, &*agent.joined()?).await
     });
     api.on(routes::rotate_key, |agent, ()| {
         whole(async move {

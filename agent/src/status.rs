@@ -25,7 +25,7 @@ use keeper::client::KeeperStatus;
 use requests::names::full_name;
 
 use crate::dockerd::Trouble;
-use crate::joined::Joined;
+use crate::joined::{EMPTY_LOG_HINT, Joined};
 use crate::node::{Agent, Phase};
 use crate::site::Site;
 use crate::{levels, nodes, reconcile};
@@ -58,6 +58,12 @@ pub(crate) async fn of(agent: &Agent) -> Status {
     };
     if !agent.surroundings.has_ipv6() {
         status.notices.push(NO_IPV6.into());
+    }
+    for path in agent.data_dir.damaged_files() {
+        status.notices.push(format!(
+            "a damaged file was replaced and is kept as {}: check the disk, then delete it",
+            path.display()
+        ));
     }
     match &phase {
         Phase::Joined(joined) => {
@@ -320,7 +326,11 @@ fn serves_with_its_namesake(state: &ClusterState, endpoint: &gossip::Endpoint) -
 
 /// What is in doubt about who wrote what.
 fn identity_problems(problems: &mut Vec<Problem>, joined: &Joined, state: &ClusterState) {
-    if *joined.gossip.own_log().borrow() == OwnLog::Asking {
+    let is_asking = *joined.gossip.own_log().borrow() == OwnLog::Asking;
+    if is_asking && joined.has_empty_log() {
+        let message = "waiting for a peer: the database holds none of this node's records, so nothing is written until another member has sent them";
+        problems.push(problem("waiting_for_peer", message.into(), EMPTY_LOG_HINT));
+    } else if is_asking {
         let message = "waiting for a peer since this host was booted: its disk may be an old one, so nothing is written until another member has shown what it has of this node's records";
         problems.push(problem("waiting_for_peer", message.into(), WAITING_HINT));
     }

@@ -59,6 +59,8 @@ routes! {
     new_identity: POST "/v1/new-identity" () => Done;
     /// Has this node go on from what its disk holds, though no other member answers.
     trust_disk: POST "/v1/trust-disk" () => Done;
+    /// A backup of this node. It holds the node's private keys.
+    backup: POST "/v1/backup" () => BackupAnswer;
     /// Changes settings of the cluster.
     set: POST "/v1/settings" (), request: SettingsRequest => Done;
     /// Raises the cluster's protocol level to the highest that every member supports. This cannot be undone.

@@ -35,6 +35,13 @@ pub use traffic::{Traffic, TrafficOfBackend};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Done {}
 
+/// A backup of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupAnswer {
+    /// The content of the backup file, in base64 (RFC 4648, section 4).
+    pub base64: String,
+}
+
 impl From<()> for Done {
     fn from((): ()) -> Self {
         Self {}

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod apply;
+mod backup;
 mod cluster;
 mod container;
 mod demo;
@@ -145,6 +146,10 @@ pub enum Command {
     Test(test::TestArgs),
     /// Look for what could keep overlayd from working on this host; exit 1 if something does
     Doctor(doctor::DoctorArgs),
+    /// Save this node's keys and the cluster's records to a file, while the agent runs
+    Backup(backup::BackupArgs),
+    /// Restore this node from a backup, while the agent is stopped
+    Restore(backup::RestoreArgs),
     /// Remove everything that overlayd has made on this host, once its agent has stopped
     Teardown(teardown::TeardownArgs),
     /// Install or upgrade overlayd on this host: the binary, systemd units and container plugins
@@ -224,6 +229,8 @@ impl Cli {
             Command::Ipam(command) => ipam::run(&client, command, io).await,
             Command::Test(args) => test::test(&client, args, io).await,
             Command::Doctor(args) => doctor::doctor(&client, args, io).await,
+            Command::Backup(args) => backup::backup(&client, args, io).await,
+            Command::Restore(args) => backup::restore(args, io),
             Command::Teardown(args) => teardown::teardown(args, io).await,
             Command::Install(args) => install::install(&args, io),
             Command::Uninstall(args) => install::uninstall(&args, io).await,

@@ -61,6 +61,8 @@ pub(super) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
         io.explain(&format!("{kept}\n"))?;
     }
     if args.purge {
+        agent::backup::remove_copies(&config.data_dir)
+            .with_context(|| format!("cannot empty {}", config.data_dir.display()))?;
         remove_files(&config.data_dir, &DATA_FILES)?;
         io.explain(&format!("Wiped the identity in {}.\n", config.data_dir.display()))?;
         let recovery = config.data_dir.join("recovery.key");
@@ -170,7 +172,7 @@ const RUN_FILES: [&str; 8] = [
     "lock",
 ];
 /// What the agent makes in the data dir, but for a cluster's recovery key, which is more than this node's.
-const DATA_FILES: [&str; 13] = [
+const DATA_FILES: [&str; 14] = [
     "passport",
     "passport.left",
     "advertise",
@@ -183,6 +185,7 @@ const DATA_FILES: [&str; 13] = [
     "node.key",
     "seal.key",
     "tunnel.key",
+    "restored",
     "lock",
 ];
 

@@ -1,6 +1,7 @@
 //! End to end: real agents on hosts in namespaces, driven by the commands that people type.
 
 mod addresses;
+mod backup;
 mod bridges;
 mod chaos;
 mod cni;
@@ -125,6 +126,7 @@ fn main() -> ExitCode {
         own_ports::scenarios(),
         resolvers::scenarios(),
         restored::scenarios(),
+        backup::scenarios(),
         teardown::scenarios(),
         errors::scenarios(),
         join_errors::scenarios(),

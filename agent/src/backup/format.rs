@@ -1,0 +1,138 @@
+//! The backup file.
+//!
+//! ```text
+//!  0                     16        20       28        28 + length
+//!  +---------------------+---------+--------+-- - - --+-----------------------+
+//!  | "overlayd backup\n" | version | length | payload | SHA-256 of all before |
+//!  | 16 bytes            | u32 = 1 | u64    | bincode | 32 bytes              |
+//!  +---------------------+---------+--------+-- - - --+-----------------------+
+//! ```
+//! Integers are little endian. Every version keeps this frame, so a reader can tell a newer file from a damaged one.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use gossip::{Hash, NodeId, Record, wire};
+use serde::{Deserialize, Serialize};
+
+/// The payload of version 1. Fields are positional: any change needs a new version.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Payload {
+    pub(super) created_unix_ms: u64,
+    pub(super) node_name: String,
+    pub(super) node_key: [u8; 32],
+    pub(super) seal_key: [u8; 32],
+    /// The content of the `advertise` file, without its newline.
+    pub(super) advertise: Option<String>,
+    pub(super) admission_chain: Vec<Record>,
+    pub(super) records: Vec<Record>,
+    pub(super) peer_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+}
+
+/// Why bytes are not a usable backup.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum FormatError {
+    #[error("it is empty")]
+    Empty,
+    #[error("it is not an overlayd backup")]
+    Foreign,
+    #[error("it is truncated after {len} bytes")]
+    Truncated { len: usize },
+    #[error("it is larger than the limit of {} MiB", MAX_LEN >> 20)]
+    TooLarge,
+    #[error("it is damaged: its checksum does not match")]
+    Checksum,
+    #[error("it has format version {found}, and this overlayd reads version {VERSION}")]
+    Version { found: u32 },
+    #[error("it is damaged: its content is malformed")]
+    Malformed,
+}
+
+pub(super) fn encode(payload: &Payload) -> Result<Vec<u8>, FormatError> {
+    let bytes = frame(VERSION, &wire::encode(payload));
+    if bytes.len() > MAX_LEN { Err(FormatError::TooLarge) } else { Ok(bytes) }
+}
+
+fn frame(version: u32, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u64).to_le_bytes();
+    let mut bytes = [MAGIC, &version.to_le_bytes(), &length, payload].concat();
+    bytes.extend(*Hash::of(&[&bytes]).as_bytes());
+    bytes
+}
+
+pub(super) fn decode(bytes: &[u8]) -> Result<Payload, FormatError> {
+    let truncated = || FormatError::Truncated { len: bytes.len() };
+    let rest = match bytes.strip_prefix(MAGIC) {
+        Some(_) if bytes.len() > MAX_LEN => return Err(FormatError::TooLarge),
+        Some(rest) => rest,
+        None if bytes.is_empty() => return Err(FormatError::Empty),
+        None if MAGIC.starts_with(bytes) => return Err(truncated()),
+        None => return Err(FormatError::Foreign),
+    };
+    let (version, rest) = rest.split_first_chunk().ok_or_else(truncated)?;
+    let (length, rest) = rest.split_first_chunk().ok_or_else(truncated)?;
+    let (payload, checksum) = rest.split_last_chunk::<32>().ok_or_else(truncated)?;
+    if (payload.len() as u64) < u64::from_le_bytes(*length) {
+        return Err(truncated());
+    }
+    if Hash::of(&[&bytes[..bytes.len() - checksum.len()]]).as_bytes() != checksum {
+        return Err(FormatError::Checksum);
+    }
+    match u32::from_le_bytes(*version) {
+        VERSION => wire::decode::<_, MAX_LEN>(payload).map_err(|_| FormatError::Malformed),
+        found => Err(FormatError::Version { found }),
+    }
+}
+
+/// The first bytes of every backup.
+pub(super) const MAGIC: &[u8] = b"overlayd backup\n";
+const VERSION: u32 = 1;
+/// Largest file, in bytes: several hundred thousand records. In base64 it still fits into an API response.
+pub(super) const MAX_LEN: usize = 128 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn payload() -> Payload {
+        Payload {
+            created_unix_ms: 7,
+            node_name: "h1".into(),
+            node_key: [1; 32],
+            seal_key: [2; 32],
+            advertise: Some("eth0".into()),
+            admission_chain: Vec::new(),
+            records: Vec::new(),
+            peer_addresses: [(NodeId::from_bytes([3; 16]), vec![[192, 0, 2, 1].into()])].into(),
+        }
+    }
+
+    #[test]
+    fn every_truncation_and_every_flipped_bit_is_refused() {
+        let bytes = encode(&payload()).expect("small");
+        assert!(decode(&bytes) == Ok(payload()));
+        for len in 1..bytes.len() {
+            assert_eq!(decode(&bytes[..len]).err(), Some(FormatError::Truncated { len }));
+        }
+        for bit in 0..bytes.len() * 8 {
+            let mut flipped = bytes.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            let error = decode(&flipped).err();
+            assert!(!matches!(error, None | Some(FormatError::Version { .. })), "bit {bit}");
+        }
+        assert_eq!(decode(&[&bytes, &b"\n"[..]].concat()).err(), Some(FormatError::Checksum));
+    }
+
+    #[test]
+    fn other_files_are_told_apart() {
+        let huge_name = [&[0][..], &wire::encode(&(1_u64 << 50))].concat();
+        for (bytes, error) in [
+            (Vec::new(), FormatError::Empty),
+            (b"#!/bin/sh\n".to_vec(), FormatError::Foreign),
+            (frame(2, b"new"), FormatError::Version { found: 2 }),
+            (frame(1, &huge_name), FormatError::Malformed),
+        ] {
+            assert_eq!(decode(&bytes).err(), Some(error));
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Backups, restores, and damaged files in the data directory.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Host, Lab, Release, Scenario, eventually};
+
+use crate::faults::no_address_twice;
+use crate::restored::{has_problem, problem};
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    vec![
+        Scenario::new("backup::one_host_is_restored", 2, one_host),
+        Scenario::new("backup::a_lost_cluster_is_restored_from_one_backup", 3, lost_cluster),
+        Scenario::new("backup::damaged_files_are_recovered_without_cutting_traffic", 2, damaged),
+        Scenario::new("backup::a_trusted_old_backup_erases_nothing_on_an_old_peer", 2, trusted)
+            .needs_release(Release::Previous),
+    ]
+}
+
+const SOON: Duration = Duration::from_secs(30);
+const SLEEP: &[&str] = &["sleep", "600"];
+
+fn one_host(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    create_network(lab, h2, "early")?;
+    h1.overlayd(&["backup", "h1.backup"])?.ok()?;
+    h2.overlayd(&["backup", "h2.backup"])?.ok()?;
+    let file = h2.home().join("h2.backup");
+    ensure!(fs::metadata(&file)?.permissions().mode() & 0o777 == 0o600, "others can read the keys");
+    h2.overlayd(&["restore", "h2.backup"])?.explains(1, &["agent runs", "try:"])?;
+
+    h2.stop_agent()?;
+    let database = fs::read(h2.data_dir().join("cluster.redb"))?;
+    let whole = fs::read(&file)?;
+    let mut flipped = whole.clone();
+    flipped[whole.len() / 2] ^= 1;
+    for (bytes, why) in [
+        (whole[..whole.len() / 2].to_vec(), "truncated"),
+        (flipped, "checksum"),
+        (database.clone(), "not an overlayd backup"),
+        (fs::read(h1.home().join("h1.backup"))?, "another node"),
+    ] {
+        fs::write(h2.home().join("bad"), bytes)?;
+        h2.overlayd(&["restore", "bad"])?.explains(1, &[why, "try:"])?;
+    }
+    ensure!(fs::read(h2.data_dir().join("cluster.redb"))? == database, "a refusal changed it");
+
+    // Even a backup that is as new as the disk makes the node ask first.
+    h2.overlayd(&["restore", "h2.backup"])?.ok()?;
+    ensure!(fs::read(h2.data_dir().join("replaced.1/cluster.redb"))? == database, "not kept");
+    lab.cut(&[1], &[2])?;
+    h2.start_agent(&[])?;
+    has_problem(h2, "waiting_for_peer")?;
+    lab.heal()?;
+    create_network(lab, h2, "late")?;
+
+    // The host is lost with everything on it.
+    wipe(h2)?;
+    h2.overlayd(&["restore", "h2.backup"])?.ok()?;
+    h2.start_agent(&[])?;
+    create_network(lab, h2, "after")?;
+    all_have(lab, &["after", "early", "late"])?;
+    let (a, _b) = (h1.run("late", "a", SLEEP)?, h2.run("late", "b", SLEEP)?);
+    eventually("the hosts talk", SOON, || a.ping("b"))
+}
+
+/// Host 1's backup is all that is left, and it is restored on host 3.
+fn lost_cluster(lab: &Lab) -> Result<()> {
+    lab.form_cluster_of(2)?;
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    create_network(lab, h1, "first")?;
+    create_network(lab, h2, "second")?;
+    h1.overlayd(&["backup", "h1.backup"])?.ok()?;
+    wipe(h1)?;
+    wipe(h2)?;
+
+    fs::copy(h1.home().join("h1.backup"), h3.home().join("h1.backup"))?;
+    h3.overlayd(&["restore", "h1.backup"])?.ok()?;
+    h3.start_agent(&[])?;
+    has_problem(h3, "waiting_for_peer")?;
+    h3.overlayd(&["node", "rm", "h2"])?.ok()?;
+    let token = h3.overlayd(&["token", "create", "-q"])?.ok()?;
+    h2.start_agent(&[])?;
+    h2.overlayd(&["join", &h3.address(), "--token", token.trim()])?.ok()?;
+    all_have(lab, &["first", "second"])?;
+    let (a, _b) = (h3.run("second", "a", SLEEP)?, h2.run("second", "b", SLEEP)?);
+    eventually("the hosts talk", SOON, || a.ping("b"))?;
+    no_address_twice(lab)
+}
+
+/// Host 1 created the cluster, so its admission chain names no other node to ask.
+fn damaged(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    h1.overlayd(&["network", "create", "--encrypted", "secret"])?.ok()?;
+    create_network(lab, h2, "app")?;
+    let (a, b) = (h1.run("app", "a", SLEEP)?, h2.run("app", "b", SLEEP)?);
+    eventually("the hosts talk", SOON, || a.ping("b"))?;
+    let interfaces = || a.exec(&["ip", "-o", "link", "show", "eth0"]);
+    let before = interfaces()?;
+
+    h1.stop_agent()?;
+    h2.stop_agent()?;
+    truncate(h1, "cluster.redb", 50_000)?;
+    h1.start_agent(&[])?;
+    let waiting = problem(h1, "waiting_for_peer")?.context("it does not wait")?;
+    ensure!(!waiting.to_string().contains("trust-disk"), "{waiting}");
+    h1.overlayd(&["node", "trust-disk"])?.explains(1, &["none of this node's records", "try:"])?;
+    h1.overlayd(&["backup", "empty"])?.explains(1, &["nothing to back up"])?;
+    a.ping(b.v4())?;
+
+    for name in ["seal.key", "tunnel.key", "passport", "advertise"] {
+        truncate(h2, name, 5)?;
+    }
+    h2.start_agent(&[])?;
+    create_network(lab, h1, "after")?;
+    all_have(lab, &["after", "app", "secret"])?;
+    lab.all_alive()?;
+    a.ping("b")?;
+    ensure!(interfaces()? == before, "the endpoint's interface was replaced");
+    let (c, _d) = (h1.run("secret", "c", SLEEP)?, h2.run("secret", "d", SLEEP)?);
+    eventually("the new tunnel key works", SOON, || c.ping("d"))?;
+    for (host, kept) in [(h1, 1), (h2, 4)] {
+        let notices = host.json(&["status"])?["notices"].to_string();
+        ensure!(notices.matches(".damaged").count() == kept, "{notices}");
+    }
+
+    h2.stop_agent()?;
+    fs::remove_file(h2.data_dir().join("node.key"))?;
+    h2.spawn_agent(&[])?.wait(SOON)?.explains(1, &["node.key is missing", "try: overlayd restore"])
+}
+
+/// Host 1 runs the previous release, which drops whatever a newer head of a log does not cover.
+fn trusted(lab: &Lab) -> Result<()> {
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    h1.install(Some(Release::Previous));
+    lab.form_cluster()?;
+    h2.overlayd(&["backup", "old"])?.ok()?;
+    create_network(lab, h2, "app")?;
+    let (a, b) = (h1.run("app", "a", SLEEP)?, h1.run("app", "b", SLEEP)?);
+    let interfaces = || a.exec(&["ip", "-o", "link", "show", "eth0"]);
+    let before = interfaces()?;
+
+    h2.stop_agent()?;
+    h2.overlayd(&["restore", "old"])?.ok()?;
+    lab.cut(&[1], &[2])?;
+    h2.start_agent(&[])?;
+    h2.overlayd(&["node", "trust-disk"])?.ok()?;
+    // The operator's decision outlives a restart of the agent, and so does the doubt.
+    h2.overlayd(&["token", "create"])?.ok()?;
+    h2.stop_agent()?;
+    h2.start_agent(&[])?;
+    h2.overlayd(&["network", "create", "alone", "--subnet", "10.99.0.0/24"])?.ok()?;
+
+    lab.heal()?;
+    all_have(lab, &["alone", "app"])?;
+    lab.converged()?;
+    a.ping(b.v4())?;
+    ensure!(interfaces()? == before, "the network was gone for a moment");
+    Ok(())
+}
+
+/// Creates a network as soon as `host` can write, and waits until every running host has it.
+fn create_network(lab: &Lab, host: &Host, name: &str) -> Result<()> {
+    eventually(&format!("{} writes", host.name()), SOON, || {
+        ensure!(problem(host, "waiting_for_peer")?.is_none(), "it waits for a peer");
+        Ok(())
+    })?;
+    host.overlayd(&["network", "create", name])?.ok()?;
+    for host in lab.hosts().iter().filter(|host| host.has_agent()) {
+        eventually(&format!("{} has {name}", host.name()), SOON, || {
+            host.overlayd(&["network", "inspect", name])?.ok()
+        })?;
+    }
+    Ok(())
+}
+
+fn all_have(lab: &Lab, networks: &[&str]) -> Result<()> {
+    for host in lab.hosts().iter().filter(|host| host.has_agent()) {
+        eventually(&format!("{} has {networks:?}", host.name()), SOON, || {
+            let listed = host.list(&["network", "ls"])?;
+            let mut names: Vec<_> = listed.iter().filter_map(|it| it["name"].as_str()).collect();
+            names.sort_unstable();
+            ensure!(names == networks, "{names:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+fn wipe(host: &Host) -> Result<()> {
+    host.stop_agent()?;
+    host.overlayd(&["teardown", "--purge"])?.ok()?;
+    ensure!(!host.data_dir().exists(), "files are left in {}", host.data_dir().display());
+    Ok(())
+}
+
+fn truncate(host: &Host, name: &str, len: u64) -> Result<()> {
+    Ok(fs::File::options().write(true).open(host.data_dir().join(name))?.set_len(len)?)
+}
