@@ -52,7 +52,7 @@ pub(crate) struct Swim {
 }
 
 impl Swim {
-    /// A member that knows nobody yet. `generation` is the start time in Unix milliseconds: higher than any that an earlier
+    /// A member without peers. `generation` is the start time in Unix milliseconds: higher than any that an earlier
     /// process of this node used, unless the clock was set back.
     pub(crate) fn new(node: NodeId, generation: u64, now: Instant, mut rng: StdRng) -> Self {
         use rand::SeedableRng;

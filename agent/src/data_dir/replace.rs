@@ -1,7 +1,7 @@
 //! Replaces several files of the data directory as one crash-safe step, and keeps the old ones.
 //!
 //! 1. The new files are written to `restore.new/new/`. After a crash here, the directory is deleted.
-//! 2. `restore.new` is renamed to `restore.ready`. After a crash from here on, whoever opens the data directory finishes.
+//! 2. `restore.new` is renamed to `restore.ready`. After a crash from here on, the next open of the data directory finishes.
 //! 3. Each old file moves to `restore.ready/`, and its successor moves into place.
 //! 4. `restore.ready` is renamed to `replaced.N`.
 

@@ -87,6 +87,9 @@ fn lost_cluster(lab: &Lab) -> Result<()> {
     h2.start_agent(&[])?;
     h2.overlayd(&["join", &h3.address(), "--token", token.trim()])?.ok()?;
     all_have(lab, &["first", "second"])?;
+    eventually("the removed node's addresses are reclaimed", SOON, || {
+        h3.overlayd(&["run", "--network", "second", "--", "true"])?.ok()
+    })?;
     let (a, _b) = (h3.run("second", "a", SLEEP)?, h2.run("second", "b", SLEEP)?);
     eventually("the hosts talk", SOON, || a.ping("b"))?;
     no_address_twice(lab)
@@ -120,7 +123,7 @@ fn damaged(lab: &Lab) -> Result<()> {
     create_network(lab, h1, "after")?;
     all_have(lab, &["after", "app", "secret"])?;
     lab.all_alive()?;
-    a.ping("b")?;
+    eventually("DNS works", SOON, || a.ping("b"))?;
     ensure!(interfaces()? == before, "the endpoint's interface was replaced");
     let (c, _d) = (h1.run("secret", "c", SLEEP)?, h2.run("secret", "d", SLEEP)?);
     eventually("the new tunnel key works", SOON, || c.ping("d"))?;
@@ -139,6 +142,8 @@ fn trusted(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     h1.install(Some(Release::Previous));
     lab.form_cluster()?;
+    // From here on host 2 owns ranges, so it can create a network while it is cut off.
+    create_network(lab, h2, "early")?;
     h2.overlayd(&["backup", "old"])?.ok()?;
     create_network(lab, h2, "app")?;
     let (a, b) = (h1.run("app", "a", SLEEP)?, h1.run("app", "b", SLEEP)?);
@@ -157,7 +162,7 @@ fn trusted(lab: &Lab) -> Result<()> {
     h2.overlayd(&["network", "create", "alone", "--subnet", "10.99.0.0/24"])?.ok()?;
 
     lab.heal()?;
-    all_have(lab, &["alone", "app"])?;
+    all_have(lab, &["alone", "app", "early"])?;
     lab.converged()?;
     a.ping(b.v4())?;
     ensure!(interfaces()? == before, "the network was gone for a moment");
