@@ -95,7 +95,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     supervisor.spawn("keeper", scope.clone(), {
         let (run_dir, intent) = (agent.run_dir().to_owned(), agent.keeper_intent.subscribe());
         let plugin = agent.config.docker_plugin();
-        let client = keeper::client::run(run_dir, plugin, intent, agent.keeper.clone(), scope);
+        let options =
+            keeper::client::Options::new(run_dir, plugin, agent.config.dns.listen.is_some());
+        let client = keeper::client::run(options, intent, agent.keeper.clone(), scope);
         async move {
             client.await;
             Ok(())

@@ -454,11 +454,20 @@ fn tenants(agent: &Agent, sandbox: &str) -> String {
 
 /// What is wrong with the keeper itself.
 fn keeper_problem(keeper: &KeeperStatus, log: &Path) -> Option<Problem> {
+    let hint = "systemctl restart overlayd-keeper, which interrupts DNS for about a second; without systemd, end the process overlayd-keeper, and the agent starts another; recreate a keeper's own container from the new image";
+    let cause =
+        keeper.upgrade_error.as_ref().map(|error| format!("it could not be replaced: {error}"));
     if let Some(build) = &keeper.version_mismatch {
         let message = format!(
-            "the keeper is of overlayd {build} and speaks another protocol than this agent: names stay as they are, and no more ports are held"
+            "the keeper is of overlayd {build} and speaks another protocol than this agent, so DNS records and published ports are not updated; {}",
+            cause
+                .as_deref()
+                .unwrap_or("the agent replaces it once it has loaded the cluster state")
         );
-        let hint = "systemctl restart overlayd-keeper; without systemd, end the process overlayd-keeper, and the agent starts another";
+        return Some(problem("keeper_version", message, hint));
+    }
+    if let (Some(cause), None) = (cause, &keeper.error) {
+        let message = format!("the keeper works, but is of another build than this agent; {cause}");
         return Some(problem("keeper_version", message, hint));
     }
     let message = format!("names and published ports are not kept up: {}", keeper.error.as_ref()?);

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use gossip::service::Protocol;
-use keeper::client::{self, KeeperAnswer, KeeperIntent, KeeperStatus};
+use keeper::client::{self, KeeperAnswer, KeeperIntent, KeeperStatus, Options};
 use keeper::ports::{HostPort, NotHeld};
 use nix::sched::{CloneFlags, unshare};
 use rustix::process::{Pid, PidfdFlags, Signal, getsid, pidfd_open, pidfd_send_signal};
@@ -73,15 +73,9 @@ impl Place {
         let (intent, wanted) = watch::channel(intent.map(Arc::new));
         let (publish, status) = watch::channel(Arc::default());
         let cancel = CancellationToken::new();
-        let (run_dir, token) = (self.0.clone(), cancel.clone());
-        let task = tokio::spawn(client::run_program(
-            program.into(),
-            run_dir,
-            None,
-            wanted,
-            publish,
-            token,
-        ));
+        let options =
+            Options { program: program.into(), ..Options::new(self.0.clone(), None, false) };
+        let task = tokio::spawn(client::run(options, wanted, publish, cancel.clone()));
         Agent { intent, status, cancel, task }
     }
 

@@ -1,6 +1,7 @@
 //! The agent's side: the task that keeps the keeper right, and what the CLI asks of it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -24,21 +25,23 @@ use words::EndpointId;
 
 mod held;
 mod ports;
+mod replace;
 
 use api::error::Chain;
 
 use self::held::Held;
 use self::ports::Ports;
+use self::replace::Attempts;
 use super::ended::Life;
 use super::frames::{FrameError, Frames};
-use super::launch::{LaunchError, SOCKET, launch};
-use super::message::{ClientHello, KeeperHello, PROTOCOL, Reply, Request, Role};
-use super::server::{BUILD, NAME};
+use super::launch::{LaunchError, NAME, SOCKET, launch};
+use super::message::{BUILD, ClientHello, KeeperHello, PROTOCOL, Reply, Request, Role};
 use super::sockets;
 use crate::file_id::FileId;
-use crate::in_use;
 use crate::ports::{HostPort, NotHeld};
 use crate::tunnels::{Tunnels, TunnelsStatus};
+use crate::upgrade::{UpgradeLock, step};
+use crate::{in_use, process};
 
 /// What the keeper should hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,6 +92,8 @@ pub struct KeeperStatus {
     pub carried: BTreeSet<u32>,
     /// The version of overlayd of a keeper that speaks another protocol. It goes on with the zones it has.
     pub version_mismatch: Option<String>,
+    /// Why a keeper of another build could not be replaced. It keeps running, and the agent tries again.
+    pub upgrade_error: Option<String>,
     /// What is wrong, in one line.
     pub error: Option<String>,
 }
@@ -140,31 +145,44 @@ pub enum ClientError {
     },
 }
 
+/// What the agent's configuration says about the keeper.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The program that is started as `PROGRAM keeper --run-dir RUN_DIR`. A keeper of another build is replaced.
+    pub program: PathBuf,
+    /// The agent's run dir.
+    pub run_dir: PathBuf,
+    /// The socket of Docker's plugin, if it is served.
+    pub plugin: Option<PathBuf>,
+    /// Whether the host has a DNS server. The first intent then lacks [`KeeperIntent::host`], and is ignored.
+    pub host_dns: bool,
+}
+
+impl Options {
+    /// For a keeper of this process's own executable.
+    pub fn new(run_dir: PathBuf, plugin: Option<PathBuf>, host_dns: bool) -> Self {
+        Self { program: "/proc/self/exe".into(), run_dir, plugin, host_dns }
+    }
+
+    /// Whether an intent can be applied. One without the host's zones would close the sockets of the host's DNS server.
+    /// The empty intent, of a node that has left its cluster, is meant to.
+    fn is_complete(&self, intent: &KeeperIntent) -> bool {
+        !self.host_dns || intent.host.is_some() || *intent == KeeperIntent::default()
+    }
+}
+
 /// Keeps the keeper of a run dir as `intent` says, until cancelled; leaves it running then.
 ///
 /// Level-triggered: whatever the keeper has when it is met, after this it has what it should. Starts one if none
-/// answers. While the intent is `None`, which means not known yet, nothing is changed: an agent that has just started
-/// must not take the names of its sandboxes for gone.
+/// answers, and replaces one of another build. While the intent is `None`, which means not known yet, nothing is
+/// changed: an agent that has just started must not take the names of its sandboxes for gone.
 pub async fn run(
-    run_dir: PathBuf,
-    plugin: Option<PathBuf>,
+    options: Options,
     intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
     status: watch::Sender<Arc<KeeperStatus>>,
     cancel: CancellationToken,
 ) {
-    run_program("/proc/self/exe".into(), run_dir, plugin, intent, status, cancel).await;
-}
-
-/// Like [`run`], with the program that is started as `PROGRAM keeper --run-dir RUN_DIR`.
-pub async fn run_program(
-    program: PathBuf,
-    run_dir: PathBuf,
-    plugin: Option<PathBuf>,
-    intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
-    status: watch::Sender<Arc<KeeperStatus>>,
-    cancel: CancellationToken,
-) {
-    let mut client = Client { program, run_dir, plugin, intent, status };
+    let mut client = Client { options, intent, status, upgrade: Attempts::default() };
     tokio::select! {
         () = cancel.cancelled() => {} // drops the connection, which the keeper outlives
         () = client.hold() => {} // ends with the intent's sender: the agent is about to end
@@ -176,8 +194,7 @@ pub async fn run_program(
 /// # Errors
 /// There is one, but it does not answer.
 pub async fn ask(run_dir: &Path) -> Result<Option<KeeperAnswer>, ClientError> {
-    let Some(stream) = connect(run_dir).await? else { return Ok(None) };
-    let (_, hello) = greet(stream, Role::Visitor).await?;
+    let Some(hello) = visit(run_dir).await? else { return Ok(None) };
     Ok(Some(KeeperAnswer {
         speaks_ours: hello.protocol == PROTOCOL,
         build: hello.build,
@@ -186,6 +203,12 @@ pub async fn ask(run_dir: &Path) -> Result<Option<KeeperAnswer>, ClientError> {
         holding: hello.holding,
         tunnels: hello.tunnels,
     }))
+}
+
+/// Exchanges hellos with the keeper of a run dir; `None` if there is none.
+pub(crate) async fn visit(run_dir: &Path) -> Result<Option<KeeperHello>, ClientError> {
+    let Some(stream) = connect(run_dir).await? else { return Ok(None) };
+    Ok(Some(greet(stream, Role::Visitor).await?.1))
 }
 
 /// What a keeper says of itself.
@@ -211,6 +234,7 @@ pub struct KeeperAnswer {
 /// # Errors
 /// It cannot be reached, or does not end.
 pub async fn stop(run_dir: &Path) -> Result<bool, ClientError> {
+    UpgradeLock::wait(run_dir).await;
     let Some(stream) = connect(run_dir).await? else { return Ok(false) };
     let Some(process) = Process::behind(&stream)? else { return Ok(true) };
     let asked = async {
@@ -272,10 +296,17 @@ impl Process {
     }
 }
 
+/// How a session ended without an error.
+enum SessionEnd {
+    /// The intent's sender is gone.
+    Shutdown,
+    /// The keeper is of another build, and is to be replaced by one with this state.
+    Upgrade(Arc<KeeperIntent>),
+}
+
 struct Client {
-    program: PathBuf,
-    run_dir: PathBuf,
-    plugin: Option<PathBuf>,
+    options: Options,
+    upgrade: Attempts,
     intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
     status: watch::Sender<Arc<KeeperStatus>>,
 }
@@ -285,7 +316,11 @@ impl Client {
     async fn hold(&mut self) {
         loop {
             let began = Instant::now();
-            let Err(error) = self.session().await else { return };
+            let error = match self.session().await {
+                Ok(SessionEnd::Shutdown) => return,
+                Ok(SessionEnd::Upgrade(_)) => continue,
+                Err(error) => error,
+            };
             let version_mismatch = match &error {
                 ClientError::Version { build } => Some(build.clone()),
                 _ => None,
@@ -295,7 +330,14 @@ impl Client {
                 _ => BTreeMap::new(),
             };
             let error = Some(Chain(&error).to_string());
-            self.publish(KeeperStatus { version_mismatch, error, refused, ..Default::default() });
+            let upgrade_error = version_mismatch.as_ref().and(self.upgrade.error.clone());
+            self.publish(KeeperStatus {
+                version_mismatch,
+                upgrade_error,
+                error,
+                refused,
+                ..Default::default()
+            });
             sleep_until(began + RETRY_AFTER).await;
         }
     }
@@ -309,21 +351,94 @@ impl Client {
         others.map(|taken| (taken.port, NotHeld::Taken { by: taken.by })).collect()
     }
 
-    /// Connects and keeps the keeper right until the connection fails; `Ok` when there is no more intent.
-    async fn session(&mut self) -> Result<(), ClientError> {
-        let stream = match connect(&self.run_dir).await? {
+    /// The current intent, if it is known and complete.
+    fn current_intent(&mut self) -> Option<Arc<KeeperIntent>> {
+        self.intent.borrow_and_update().clone().filter(|intent| self.options.is_complete(intent))
+    }
+
+    /// The state for a successor, if an attempt to replace the keeper is due. While the intent is unknown, only an idle
+    /// keeper can be replaced.
+    fn upgrade_to(
+        &self,
+        intent: Option<Arc<KeeperIntent>>,
+        is_idle: bool,
+    ) -> Option<Arc<KeeperIntent>> {
+        intent.or_else(|| is_idle.then(Arc::default)).filter(|_| self.upgrade.is_due())
+    }
+
+    /// Connects, and follows the intent until the connection fails or the keeper has had an attempt to replace it.
+    async fn session(&mut self) -> Result<SessionEnd, ClientError> {
+        let Options { program, run_dir, plugin, .. } = &self.options;
+        UpgradeLock::wait(run_dir).await;
+        let stream = match connect(run_dir).await? {
             Some(stream) => stream,
-            None => launch(&self.program, &self.run_dir, self.plugin.as_deref()).await?,
+            None => launch(program, run_dir, plugin.as_deref()).await?,
         };
+        let pid = stream.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
+        let keeper = pid.and_then(|pid| process::Process::of(pid).ok());
         let greeted = greet(stream, Role::Agent).await;
         if matches!(greeted, Err(ClientError::Silent)) {
             warn!("the keeper hangs: it is killed, and another one started");
-            kill(&self.run_dir).await?;
+            kill(run_dir).await?;
         }
         let (mut frames, hello) = greeted?;
+        let is_other_build = self.upgrade.is_needed(&self.options, keeper, &hello).await;
         if hello.protocol != PROTOCOL {
-            return Err(ClientError::Version { build: hello.build });
+            let (options, is_idle) = (&self.options, hello.is_idle());
+            let known = self.intent.wait_for(|intent| {
+                is_idle || intent.as_ref().is_some_and(|intent| options.is_complete(intent))
+            });
+            // Without an intent by then, the status shows the mismatch, and the next session waits again.
+            let _ = timeout(RETRY_AFTER, known).await;
+            let intent = self.current_intent();
+            let intent = self.upgrade_to(intent, is_idle);
+            let intent = intent.ok_or(ClientError::Version { build: hello.build })?;
+            self.replace(keeper, &intent, None).await;
+            return Ok(SessionEnd::Upgrade(intent));
         }
+        let end = self.follow(&mut frames, hello, is_other_build, None).await?;
+        if let SessionEnd::Upgrade(intent) = &end {
+            self.replace(keeper, intent, Some(frames)).await;
+        }
+        Ok(end)
+    }
+
+    /// Makes one attempt to replace a keeper. While that one drains, changes go to the successor, so that a new sandbox
+    /// has DNS at once. Only encrypted networks stay with the `old` keeper, if it speaks our protocol.
+    async fn replace(
+        &mut self,
+        keeper: Option<process::Process>,
+        intent: &KeeperIntent,
+        old: Option<Frames>,
+    ) {
+        let options = self.options.clone();
+        let outcome = async {
+            let (ours, theirs) = UnixStream::pair().map_err(step("make a socket pair"))?;
+            let meanwhile = async {
+                // The outcome explains a failure, and the next session applies what is left.
+                if let Ok((mut frames, hello)) = greet(ours, Role::Agent).await {
+                    let _ = self.follow(&mut frames, hello, false, old).await;
+                }
+                pending().await
+            };
+            tokio::select! {
+                outcome = replace::run(&options, keeper, intent, theirs) => outcome,
+                never = meanwhile => never, // its connections are dropped with it
+            }
+        };
+        let outcome = outcome.await;
+        self.upgrade.record(outcome);
+    }
+
+    /// Applies every intent to a keeper, until the connection fails or an attempt to replace the keeper is due.
+    async fn follow(
+        &mut self,
+        frames: &mut Frames,
+        hello: KeeperHello,
+        is_other_build: bool,
+        predecessor: Option<Frames>,
+    ) -> Result<SessionEnd, ClientError> {
+        let is_idle = hello.is_idle();
         let mut serving = hello.serving;
         if hello.socket != Some(sockets::LISTENS) {
             // One of before an upgrade may have them elsewhere: they are opened anew.
@@ -336,13 +451,14 @@ impl Client {
             serving: serving.into(),
             ports: Ports::held(hello.holding),
             host: None,
+            predecessor,
         };
         let (serving, holding) = (held.serving.len(), held.ports.held.len());
         info!(pid = hello.pid, serving, holding, "keeper answers");
         loop {
-            let intent = self.intent.borrow_and_update().clone();
-            let failures = match intent {
-                Some(intent) => held.bring_to(&mut frames, intent).await?,
+            let intent = self.current_intent();
+            let failures = match intent.clone() {
+                Some(intent) => held.bring_to(frames, intent).await?,
                 None => BTreeMap::new(),
             };
             let look_again = match failures.is_empty() {
@@ -350,6 +466,8 @@ impl Client {
                 true if held.ports.refused.is_empty() && held.host.is_none() => LOOK_AGAIN,
                 true => PORTS_AGAIN,
             };
+            let backoff = self.upgrade.backoff.filter(|_| is_other_build);
+            let look_again = backoff.map_or(look_again, |backoff| backoff.min(look_again));
             self.publish(KeeperStatus {
                 connected: true,
                 serving: held.serving.clone(),
@@ -358,11 +476,16 @@ impl Client {
                 refused: held.ports.refused.clone(),
                 carried: held.carried(),
                 version_mismatch: None,
+                upgrade_error: self.upgrade.error.clone().filter(|_| is_other_build),
                 error: summary(&failures),
             });
+            // After the old keeper is up to date: it stays in use if the attempt fails.
+            if is_other_build && let Some(intent) = self.upgrade_to(intent, is_idle) {
+                return Ok(SessionEnd::Upgrade(intent));
+            }
             tokio::select! {
                 changed = self.intent.changed() => if changed.is_err() { // cancel-safe: a change stays to be seen
-                    return Ok(());
+                    return Ok(SessionEnd::Shutdown);
                 },
                 received = frames.receive::<Reply>() => return Err(match received { // cancel-safe: see there
                     Ok(None) => ClientError::Closed,

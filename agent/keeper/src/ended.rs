@@ -10,7 +10,7 @@
 //! than its question, and says nothing about ids that the asker does not know.
 
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use overlay::kernel::netns::Netns;
@@ -39,9 +39,7 @@ pub(super) fn mounted(path: &Path) -> Option<FileId> {
 /// # Errors
 /// The namespace cannot be entered, or something in it has the port.
 pub(super) async fn open(netns: &Netns) -> io::Result<std::net::UdpSocket> {
-    netns
-        .spawn(|| std::net::UdpSocket::bind(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), PORT)))
-        .await?
+    netns.spawn(|| std::net::UdpSocket::bind(LISTENS)).await?
 }
 
 /// A question, or an answer.
@@ -71,6 +69,8 @@ impl Asked {
 
 /// Where a host answers, in a network's own namespace.
 pub const PORT: u16 = 7949;
+/// The address of that socket.
+pub(crate) const LISTENS: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), PORT);
 /// Ids in one question: it fits the least MTU of IPv6 (RFC 8200, section 5), 1,280 bytes.
 pub const AT_ONCE: usize = 60;
 /// Bytes that hold any question, and show a longer one.

@@ -74,19 +74,31 @@ pub(crate) async fn launch(
 
 fn spawn(program: &Path, run_dir: &Path, plugin: Option<&Path>, log: &Path) -> io::Result<Child> {
     let output = open_log(log)?;
-    Command::new(program)
-        .arg("keeper")
-        .arg("--run-dir")
-        .arg(std::path::absolute(run_dir)?)
-        .args(plugin.iter().flat_map(|socket| ["--docker-plugin".as_ref(), socket.as_os_str()]))
-        // It may find another configuration file than this agent.
-        .env("OVERLAYD_DOCKER_ENABLED", plugin.is_some().to_string())
+    let mut command = Command::new(program);
+    configure(&mut command, run_dir, plugin)?;
+    command
         .env_remove("OVERLAYD_TOKEN")
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)
         .stderr(output)
         .spawn()
+}
+
+/// Adds the arguments and variables that make a command the keeper of a run dir.
+pub(crate) fn configure(
+    command: &mut Command,
+    run_dir: &Path,
+    plugin: Option<&Path>,
+) -> io::Result<()> {
+    command
+        .arg("keeper")
+        .arg("--run-dir")
+        .arg(std::path::absolute(run_dir)?)
+        .args(plugin.iter().flat_map(|socket| ["--docker-plugin".as_ref(), socket.as_os_str()]))
+        // It may find another configuration file than this agent.
+        .env("OVERLAYD_DOCKER_ENABLED", plugin.is_some().to_string());
+    Ok(())
 }
 
 /// Opens the log to append to; one that has grown too long starts anew.
@@ -107,10 +119,12 @@ async fn reap(mut child: Child) {
 }
 
 /// Whether systemd started this very process (systemd.exec(5): `SYSTEMD_EXEC_PID`), so that its cgroup is a unit's.
-fn is_main_of_unit() -> bool {
+pub(crate) fn is_main_of_unit() -> bool {
     std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string())
 }
 
+/// The name of the keeper's process.
+pub(crate) const NAME: &str = "overlayd-keeper";
 /// Name of the keeper's socket in the run dir.
 pub(crate) const SOCKET: &str = "keeper.sock";
 /// Name of its log in the run dir.

@@ -15,8 +15,10 @@ pub mod process;
 pub mod server;
 mod sockets;
 pub mod tunnels;
+mod upgrade;
 
 pub use file_id::FileId;
 pub use frames::FrameError;
 pub use launch::LaunchError;
 pub use sockets::{ADDRESS, ASKER, LISTENS};
+pub use upgrade::UpgradeError;

@@ -17,6 +17,8 @@ use crate::tunnels::{Tunnels, TunnelsStatus};
 
 /// Version of the protocol; one more for every change that the other side would not understand.
 pub(crate) const PROTOCOL: u32 = 6;
+/// Version of overlayd that this is.
+pub(crate) const BUILD: &str = env!("CARGO_PKG_VERSION");
 
 /// What a client asks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -104,7 +106,7 @@ impl LivesChange {
 
 /// The name by which a network is served: no sandbox has a slash in its own.
 pub(crate) fn network(vni: u32) -> String {
-    format!("net/{vni}")
+    format!("{NETWORK}{vni}")
 }
 
 /// The name by which this host is served at an address.
@@ -114,6 +116,10 @@ pub(crate) fn host(listen: SocketAddr) -> String {
 
 /// With this begins the name by which this host is served.
 pub(crate) const HOST: &str = "host/";
+/// The prefix of the name that a network is served under.
+pub(crate) const NETWORK: &str = "net/";
+/// The namespace that this host is served in.
+pub(crate) const HOST_NETNS: &str = "/proc/self/ns/net";
 
 /// What the keeper replies.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -172,6 +178,13 @@ pub(crate) struct KeeperHello {
     /// How it goes with encrypted networks, if there are any.
     #[serde(default)]
     pub(crate) tunnels: Option<TunnelsStatus>,
+}
+
+impl KeeperHello {
+    /// Whether the keeper has no sockets of the agent's.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.serving.is_empty() && self.holding.is_empty() && self.tunnels.is_none()
+    }
 }
 
 /// How many sockets a port has: one for its address, or one per family.

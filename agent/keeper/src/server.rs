@@ -14,7 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, setsid};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::{JoinSet, spawn_blocking, yield_now};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -22,19 +22,23 @@ use tracing::{debug, info, warn};
 mod held;
 mod lives;
 mod plugin;
+mod rollback;
 mod served;
+mod successor;
 mod tunnels;
 
 use api::error::Chain;
 
 use self::held::Held;
+use self::rollback::EarlyDrops;
 use self::served::Served;
 use self::tunnels::Tunnels;
 use super::frames::{FrameError, Frames};
-use super::launch::SOCKET;
-use super::message::{KeeperHello, PROTOCOL, Reply, Request, Role};
+use super::launch::{NAME, SOCKET};
+use super::message::{BUILD, KeeperHello, PROTOCOL, Reply, Request, Role};
 use super::sockets::LISTENS;
 use crate::file_id::FileId;
+use crate::upgrade::{DETACH, STAGE, TAKE_OVER, UpgradeError};
 
 /// Why there is no keeper. Nothing of a running one was touched.
 #[derive(Debug, thiserror::Error)]
@@ -56,16 +60,20 @@ pub enum KeeperError {
     /// The process cannot be set up.
     #[error("cannot set up the keeper's process")]
     Process(#[source] io::Error),
+    /// It was started to replace a keeper, and could not.
+    #[error("cannot replace the running keeper")]
+    Upgrade(#[from] UpgradeError),
 }
-
-/// The name of its process.
-pub(crate) const NAME: &str = "overlayd-keeper";
 
 /// Is the keeper of a run dir, with Docker's plugin if it has a socket, until `stop`, SIGTERM or SIGINT: the whole life of the `overlayd keeper` process.
 ///
 /// # Errors
 /// There is one already, or the run dir cannot be used.
 pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperError> {
+    let stage = std::env::var(STAGE).unwrap_or_default();
+    if stage == DETACH {
+        return successor::detach().map_err(KeeperError::Process);
+    }
     let run_dir = std::path::absolute(run_dir).map_err(KeeperError::Process)?;
     // Fails for a process that leads a group already, as one that a shell or systemd started: that one needs no new one.
     let _ = setsid();
@@ -78,27 +86,44 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
     let mut terminate = signal(SignalKind::terminate()).map_err(KeeperError::Process)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(KeeperError::Process)?;
     let scope = cancel.child_token();
-    let served = async {
-        let ended = serve(&run_dir, cancel.clone()).await;
-        scope.cancel();
-        ended
-    };
     // The keeper, with its names and ports, does not depend on Docker's part.
-    let docker = async {
-        if let Some(socket) = &plugin {
-            plugin::run(socket, &run_dir, scope.clone()).await;
+    let mut docker = None;
+    let mut serve_plugin = |inherited| {
+        let (run_dir, scope) = (run_dir.clone(), scope.clone());
+        docker = plugin.clone().map(|socket| {
+            tokio::spawn(async move { plugin::run(&socket, inherited, &run_dir, scope).await })
+        });
+    };
+    // An error in here leaves the plugin's socket in place: it belongs to the keeper that runs.
+    let (keeper, lock, listener) = if stage == TAKE_OVER {
+        let keeper = Keeper::new(&run_dir, &cancel)?;
+        let taken = successor::take_over(&keeper, &run_dir, plugin.as_deref(), serve_plugin);
+        let (lock, listener) = taken.await?;
+        (keeper, lock, listener)
+    } else {
+        let lock = lock(&run_dir)?;
+        // Docker's part is begun first: systemd starts Docker as soon as the keeper is ready.
+        serve_plugin(None);
+        yield_now().await;
+        (Keeper::new(&run_dir, &cancel)?, lock, Listener::bind(&run_dir.join(SOCKET))?)
+    };
+    let served = async {
+        accept(keeper, &run_dir, &lock, listener).await;
+        scope.cancel();
+        if let Some(docker) = docker {
+            // A panic has been printed already.
+            let _ = docker.await;
         }
     };
-    // Docker's part is begun first: systemd starts Docker as soon as the keeper is ready.
-    let served = async { tokio::join!(docker, served).1 };
     tokio::pin!(served);
     tokio::select! {
-        ended = &mut served => return ended, // is not polled again
+        () = &mut served => return Ok(()), // is not polled again
         _ = terminate.recv() => {} // nothing is lost: it ends here
         _ = interrupt.recv() => {} // likewise
     }
     cancel.cancel();
-    served.await
+    served.await;
+    Ok(())
 }
 
 /// Does something that Docker asks the plugin about, and serves it meanwhile if no keeper does: Docker would wait for each answer.
@@ -112,7 +137,7 @@ pub async fn with_plugin<T>(socket: &Path, run_dir: &Path, work: impl Future<Out
         cancel.cancel();
         done
     };
-    tokio::join!(plugin::run(socket, run_dir, cancel.clone()), work).1
+    tokio::join!(plugin::run(socket, None, run_dir, cancel.clone()), work).1
 }
 
 /// Is the keeper of a run dir until cancelled or told to stop.
@@ -121,23 +146,19 @@ pub async fn with_plugin<T>(socket: &Path, run_dir: &Path, work: impl Future<Out
 /// There is one already, or the run dir cannot be used.
 pub async fn serve(run_dir: &Path, cancel: CancellationToken) -> Result<(), KeeperError> {
     let lock = lock(run_dir)?;
+    let keeper = Keeper::new(run_dir, &cancel)?;
+    accept(keeper, run_dir, &lock, Listener::bind(&run_dir.join(SOCKET))?).await;
+    Ok(())
+}
+
+/// Serves clients until the keeper is stopped, then closes its sockets.
+async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: Listener) {
     let path = run_dir.join(SOCKET);
-    let mut listener = Listener::bind(&path)?;
     info!(socket = %path.display(), build = BUILD, "keeper serves");
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         warn!(%error, "cannot tell systemd that the keeper is ready");
     }
 
-    let mounts = Mounts::new(run_dir)
-        .map_err(|source| KeeperError::File { path: run_dir.to_owned(), source })?;
-    let keeper = Arc::new(Keeper {
-        served: Served::default(),
-        held: Held::default(),
-        tunnels: Arc::new(Tunnels::new(mounts)),
-        agent: AtomicU64::new(0),
-        agents: AtomicUsize::new(0),
-        stop: cancel.child_token(),
-    });
     let mut connections = JoinSet::new();
     let mut check = interval(CHECK_EVERY);
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -149,7 +170,7 @@ pub async fn serve(run_dir: &Path, cancel: CancellationToken) -> Result<(), Keep
                 () = keeper.stop.cancelled() => break None, // cancel-safe: a token stays cancelled
                 _ = check.tick() => { // cancel-safe: the next tick comes
                     keeper.served.drop_unmounted(|| keeper.has_agent()).await;
-                    if !is_ours(&lock, run_dir) {
+                    if !is_ours(lock, run_dir) {
                         warn!("the run dir is another's now: this keeper can be told nothing more, and ends");
                         break None;
                     }
@@ -187,7 +208,6 @@ pub async fn serve(run_dir: &Path, cancel: CancellationToken) -> Result<(), Keep
     keeper.served.drop_all().await;
     keeper.held.release_all();
     info!("keeper ended");
-    Ok(())
 }
 
 /// What all connections share.
@@ -195,6 +215,7 @@ struct Keeper {
     served: Served,
     held: Held,
     tunnels: Arc<Tunnels>,
+    early_drops: EarlyDrops,
     /// Number of the connection of the latest agent.
     agent: AtomicU64,
     /// How many agents are connected.
@@ -203,6 +224,20 @@ struct Keeper {
 }
 
 impl Keeper {
+    fn new(run_dir: &Path, cancel: &CancellationToken) -> Result<Arc<Self>, KeeperError> {
+        let mounts = Mounts::new(run_dir)
+            .map_err(|source| KeeperError::File { path: run_dir.to_owned(), source })?;
+        Ok(Arc::new(Self {
+            served: Served::default(),
+            held: Held::default(),
+            tunnels: Arc::new(Tunnels::new(mounts)),
+            early_drops: EarlyDrops::default(),
+            agent: AtomicU64::new(0),
+            agents: AtomicUsize::new(0),
+            stop: cancel.child_token(),
+        }))
+    }
+
     /// Speaks with one client until it closes or breaks the rules.
     async fn converse(self: Arc<Self>, stream: UnixStream, number: u64) {
         match self.listen(Frames::new(stream), number).await {
@@ -232,6 +267,7 @@ impl Keeper {
         let (serving, holding) = (ours.serving.len(), ours.holding.len());
         info!(role = ?hello.role, build = hello.build, serving, holding, "client connected");
         frames.send(&Reply::Hello(ours), &[]).await?;
+        let mut early_drops = self.early_drops.watch(&hello.build);
         loop {
             let received = tokio::select! {
                 () = self.stop.cancelled() => return Ok(()), // cancel-safe: a token stays cancelled
@@ -246,6 +282,9 @@ impl Keeper {
                     self.stop.cancel();
                     return Ok(());
                 }
+                request if is_agent && early_drops.refuses(&request) => Reply::Refused {
+                    reason: "the host's DNS server stays open until the agent has started".into(),
+                },
                 request if is_agent => self.heed(request, descriptors).await,
                 _ => Reply::Refused { reason: "only the agent that came last may say that".into() },
             };
@@ -356,19 +395,25 @@ struct Listener {
 
 impl Listener {
     fn bind(path: &Path) -> Result<Self, KeeperError> {
-        let bound = || {
-            // Bound beside the final name, given its mode, and moved there, so that nobody meets it with another mode.
-            let fresh = path.with_extension("new");
-            match fs::remove_file(&fresh) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-            let socket = UnixListener::bind(&fresh)?;
-            fs::set_permissions(&fresh, Permissions::from_mode(0o600))?;
-            fs::rename(&fresh, path)?;
-            Ok(Self { socket, id: FileId::of(path)? })
-        };
-        bound().map_err(|source| KeeperError::File { path: path.to_owned(), source })
+        let bound = Self::stage(path).and_then(|staged| Self::publish(path).map(|()| staged));
+        bound.map_err(|source| KeeperError::File { path: path.to_owned(), source })
+    }
+
+    /// Binds beside the final name, so that no client finds the socket before it has its mode.
+    fn stage(path: &Path) -> io::Result<Self> {
+        let staged = path.with_extension(STAGED);
+        match fs::remove_file(&staged) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let socket = UnixListener::bind(&staged)?;
+        fs::set_permissions(&staged, Permissions::from_mode(0o600))?;
+        Ok(Self { socket, id: FileId::of(&staged)? })
+    }
+
+    /// Moves the staged socket to its final name.
+    fn publish(path: &Path) -> io::Result<()> {
+        fs::rename(path.with_extension(STAGED), path)
     }
 
     /// Whether it is what clients find.
@@ -377,8 +422,8 @@ impl Listener {
     }
 }
 
-/// Version of overlayd that this is.
-pub(crate) const BUILD: &str = env!("CARGO_PKG_VERSION");
+/// Extension of the keeper's socket until it is published.
+const STAGED: &str = "new";
 /// Name of the lock in the run dir.
 pub(crate) const LOCK: &str = "keeper.lock";
 /// Connections at once: one agent, its successor, and people who look.
@@ -407,17 +452,8 @@ mod tests {
     use crate::message::ClientHello;
 
     fn keeper() -> Arc<Keeper> {
-        let (agent, agents) = (AtomicU64::new(0), AtomicUsize::new(0));
         let dir = tempfile::tempdir().expect("a directory");
-        let mounts = Mounts::new(dir.path()).expect("it is ours");
-        Arc::new(Keeper {
-            served: Served::default(),
-            held: Held::default(),
-            tunnels: Arc::new(Tunnels::new(mounts)),
-            agent,
-            agents,
-            stop: CancellationToken::new(),
-        })
+        Keeper::new(dir.path(), &CancellationToken::new()).expect("it is ours")
     }
 
     fn hello(role: Role) -> Request {

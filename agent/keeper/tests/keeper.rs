@@ -13,7 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use dns::{SandboxView, Zone, Zones};
-use keeper::client::{self, KeeperIntent, KeeperStatus};
+use keeper::client::{self, KeeperIntent, KeeperStatus, Options};
 use keeper::server;
 use nix::sched::{CloneFlags, setns};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -178,14 +178,8 @@ impl Agent {
         let (publish, status) = watch::channel(Arc::default());
         let cancel = CancellationToken::new();
         let program = "/nonexistent/overlayd".into();
-        let task = tokio::spawn(client::run_program(
-            program,
-            run_dir.to_owned(),
-            None,
-            wanted,
-            publish,
-            cancel.clone(),
-        ));
+        let options = Options { program, ..Options::new(run_dir.to_owned(), None, false) };
+        let task = tokio::spawn(client::run(options, wanted, publish, cancel.clone()));
         Self { intent, status, cancel, task }
     }
 

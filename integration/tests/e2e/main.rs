@@ -32,6 +32,7 @@ mod hostile_names;
 mod hostile_sandbox;
 mod hosts;
 mod join_errors;
+mod keeper_upgrade;
 mod machine;
 mod mesh;
 mod mesh_availability;
@@ -112,6 +113,7 @@ fn main() -> ExitCode {
         compose::scenarios(),
         stacks::scenarios(),
         package::scenarios(),
+        keeper_upgrade::scenarios(),
         pairs::scenarios(),
         encrypted::scenarios(),
         engines::scenarios(),

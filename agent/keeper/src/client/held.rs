@@ -33,6 +33,8 @@ pub(super) struct Held {
     /// Why it does not answer this host.
     pub(super) host: Option<String>,
     pub(super) ports: Ports,
+    /// During an upgrade, the connection to the old keeper, which runs the encrypted networks until it exits.
+    pub(super) predecessor: Option<Frames>,
 }
 
 impl Held {
@@ -67,7 +69,8 @@ impl Held {
         // Before the sandboxes: after a keeper has died frames wait for this.
         if self.carried.as_ref().is_none_or(|carried| carried.tunnels != intent.tunnels) {
             self.carried = None;
-            match request(frames, &Request::Tunnels(intent.tunnels.clone()), &[]).await {
+            let keeper = self.predecessor.as_mut().unwrap_or(&mut *frames);
+            match request(keeper, &Request::Tunnels(intent.tunnels.clone()), &[]).await {
                 Ok(()) => self.carried = Some(intent.clone()),
                 Err(error @ ClientError::Refused { .. }) => {
                     failures.insert(ENCRYPTED.to_owned(), error);
@@ -87,7 +90,7 @@ impl Held {
             networks.map(|(vni, at)| (message::network(*vni), (at.as_path(), Answers::Ends))),
         );
         let host = intent.host.as_ref().map(|host| (message::host(host.listen), host.listen));
-        let own = Path::new("/proc/self/ns/net");
+        let own = Path::new(message::HOST_NETNS);
         places.extend(host.iter().map(|(name, at)| (name.clone(), (own, Answers::Host(*at)))));
         let is_wanted = |name| intent.sandboxes.contains_key(name) || places.contains_key(name);
         let mut gone: Vec<_> = changed().map(|(name, _)| name.clone()).collect();

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,8 +36,13 @@ use tracing::{info, warn};
 use super::FileId;
 use crate::docker::{self as protocol, failure};
 
-/// Serves until cancelled. The socket is made anew if it is lost.
-pub(super) async fn run(socket: &Path, run_dir: &Path, cancel: CancellationToken) {
+/// Serves until cancelled, and binds the socket again if it is lost. `inherited` is a predecessor's listener at that path.
+pub(super) async fn run(
+    socket: &Path,
+    mut inherited: Option<OwnedFd>,
+    run_dir: &Path,
+    cancel: CancellationToken,
+) {
     let api = run_dir.join(API_SOCKET);
     let plugin = Arc::new(Plugin {
         agent: Client::new(api.clone()),
@@ -45,7 +51,7 @@ pub(super) async fn run(socket: &Path, run_dir: &Path, cancel: CancellationToken
     });
     let served = async {
         loop {
-            match bind(socket) {
+            match inherited.take().map_or_else(|| bind(socket), |copy| adopt(copy, socket)) {
                 Ok((listener, id)) => {
                     info!(socket = %socket.display(), "Docker's plugin is served");
                     serve(&plugin, listener, socket, id).await;
@@ -167,6 +173,10 @@ fn unanswered(error: &ClientError) -> String {
     }
 }
 
+fn adopt(listener: OwnedFd, socket: &Path) -> io::Result<(UnixListener, FileId)> {
+    Ok((UnixListener::from_std(listener.into())?, FileId::of(socket)?))
+}
+
 fn bind(socket: &Path) -> io::Result<(UnixListener, FileId)> {
     if let Some(directory) = socket.parent() {
         // Where Docker is not yet, its own directory is made as it makes it.
@@ -248,7 +258,7 @@ mod tests {
         let run_dir = directory.path().to_owned();
         let (socket, cancel) = (run_dir.join("plugins/overlayd.sock"), CancellationToken::new());
         let (at, within, scope) = (socket.clone(), run_dir.clone(), cancel.clone());
-        tokio::spawn(async move { run(&at, &within, scope).await });
+        tokio::spawn(async move { run(&at, None, &within, scope).await });
         while UnixStream::connect(&socket).await.is_err() {
             tokio::task::yield_now().await;
         }

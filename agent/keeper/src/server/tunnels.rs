@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -13,7 +13,7 @@ use overlay::kernel::{port_owner, tap};
 use overlay::{MacAddr, NetnsKey, TUNNEL};
 use tracing::{info, warn};
 use wireguard::{Engine, PublicKey, StaticSecret};
-use words::SealPublicKey;
+use words::{NodeId, SealPublicKey};
 
 use crate::file_id::FileId;
 use crate::tunnels::{Own, Peer, PeerStatus, Tunnels as Wanted, TunnelsStatus};
@@ -31,6 +31,8 @@ struct Running {
     engine: Engine,
     /// In which namespace each TAP was opened.
     opened: BTreeMap<u32, FileId>,
+    /// Where a predecessor last heard from each peer, valid while the peer advertises the same key and endpoints.
+    inherited: BTreeMap<NodeId, (Peer, SocketAddr)>,
 }
 
 impl Tunnels {
@@ -60,14 +62,34 @@ impl Tunnels {
                 }
                 Running { wanted, ..before }
             }
-            None => Running::start(wanted)?,
+            None => Running::start(wanted, None)?,
         });
-        running.engine.set_peers(running.wanted.peers.iter().map(peer).collect());
+        running.set_peers();
         let gone =
             running.opened.extract_if(.., |vni, _| !running.wanted.networks.contains_key(vni));
         gone.for_each(|(vni, _)| running.engine.remove_network(vni));
         running.opened.keys().for_each(|vni| running.place(*vni));
         running.open(&self.mounts)
+    }
+
+    /// Continues a predecessor's tunnels on its socket. Each handshake goes to where the peer was last heard from, which
+    /// is the only address that reaches a peer behind NAT. Blocks for a moment.
+    ///
+    /// # Errors
+    /// As [`Self::apply`].
+    pub(super) fn adopt(
+        &self,
+        wanted: Wanted,
+        socket: Option<UdpSocket>,
+        status: &TunnelsStatus,
+    ) -> io::Result<()> {
+        let up = status.peers.iter().filter(|peer| peer.handshake_seconds.is_some());
+        let heard: HashMap<_, _> =
+            up.filter_map(|peer| Some((peer.key.0, peer.endpoint?))).collect();
+        let inherit = |peer: &Peer| Some((peer.id, (peer.clone(), *heard.get(&peer.key.0)?)));
+        let inherited = wanted.peers.iter().filter_map(inherit).collect();
+        *self.lock() = Some(Running { inherited, ..Running::start(wanted.clone(), socket)? });
+        self.apply(Some(wanted))
     }
 
     /// Opens anew what was lost: somebody may have removed a TAP, and the agent made it again. Blocks for a moment.
@@ -116,9 +138,10 @@ impl Tunnels {
 }
 
 impl Running {
-    fn start(wanted: Wanted) -> io::Result<Self> {
+    fn start(wanted: Wanted, socket: Option<UdpSocket>) -> io::Result<Self> {
         let listen = wanted.own.listen;
-        let socket = UdpSocket::bind(listen).map_err(|error| match error.kind() {
+        let socket = socket.map_or_else(|| UdpSocket::bind(listen), Ok);
+        let socket = socket.map_err(|error| match error.kind() {
             io::ErrorKind::AddrInUse => {
                 let port = listen.port();
                 let taken = format!("UDP port {port} is taken by {}", port_owner(port));
@@ -128,7 +151,20 @@ impl Running {
         })?;
         let engine = Engine::start(own(&wanted.own), socket)?;
         info!(%listen, "encrypted networks are carried");
-        Ok(Self { wanted, engine, opened: BTreeMap::new() })
+        Ok(Self { wanted, engine, opened: BTreeMap::new(), inherited: BTreeMap::new() })
+    }
+
+    fn set_peers(&self) {
+        let peers = self.wanted.peers.iter().map(|wanted| {
+            let mut peer = peer(wanted);
+            if let Some((_, heard)) = self.inherited.get(&wanted.id).filter(|(of, _)| of == wanted)
+            {
+                peer.endpoints.retain(|endpoint| endpoint != heard);
+                peer.endpoints.insert(0, *heard);
+            }
+            peer
+        });
+        self.engine.set_peers(peers.collect());
     }
 
     /// Opens the TAPs that are not open.
@@ -184,5 +220,48 @@ fn peer(peer: &Peer) -> wireguard::Peer {
         key: PublicKey::from(peer.key.0),
         address: peer.address,
         endpoints: peer.endpoints.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+    use std::time::Duration;
+
+    use overlay::Secret;
+
+    use super::*;
+
+    #[test]
+    fn a_successor_contacts_a_peer_where_it_was_last_heard_from() {
+        let bind = || UdpSocket::bind("127.0.0.1:0").expect("a port is free");
+        let at = |socket: &UdpSocket| socket.local_addr().expect("bound");
+        let (inherited, advertised, nat, moved) = (bind(), bind(), bind(), bind());
+        let (listen, address) = (at(&inherited), Ipv6Addr::LOCALHOST);
+        let key = SealPublicKey(PublicKey::from(&StaticSecret::from([2; 32])).to_bytes());
+        let wanted = |endpoint| Wanted {
+            own: Own { secret: Secret([1; 32]), address, listen, port: 7950 },
+            peers: vec![Peer {
+                id: NodeId::from_bytes([3; NodeId::LEN]),
+                key,
+                address,
+                endpoints: vec![endpoint],
+            }],
+            networks: BTreeMap::new(),
+        };
+        let heard = PeerStatus { key, endpoint: Some(at(&nat)), handshake_seconds: Some(1) };
+        let before = TunnelsStatus { peers: vec![heard], ..TunnelsStatus::default() };
+        let directory = tempfile::tempdir().expect("a directory");
+        let tunnels = Tunnels::new(Mounts::new(directory.path()).expect("it is ours"));
+
+        tunnels.adopt(wanted(at(&advertised)), Some(inherited), &before).expect("it has a socket");
+        // The first handshake only: it would be repeated at the next address after 5 s.
+        advertised.set_nonblocking(true).expect("a socket");
+        nat.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
+        assert_eq!(nat.recv_from(&mut [0; 256]).expect("a handshake"), (148, listen));
+        advertised.recv(&mut [0; 256]).expect_err("it was not tried first");
+
+        tunnels.apply(Some(wanted(at(&moved)))).expect("it runs");
+        assert_eq!(tunnels.status().expect("it runs").peers[0].endpoint, Some(at(&moved)));
     }
 }

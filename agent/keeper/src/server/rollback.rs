@@ -1,0 +1,73 @@
+//! Keeps the host's DNS server open while an agent of 0.1.0 starts, after a rollback.
+//!
+//! That agent applies its first intent before it has computed the host's zones. It drops the host's sockets, and opens
+//! new ones some milliseconds later. If the drop is refused it reconnects, and has the zones by then.
+
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use crate::message::{HOST, Request};
+
+/// Counts the drops that were refused in a row, across connections.
+#[derive(Debug, Default)]
+pub(super) struct EarlyDrops(AtomicU8);
+
+impl EarlyDrops {
+    /// Starts to watch the connection of a client of this version.
+    pub(super) fn watch(&self, build: &str) -> Watch<'_> {
+        Watch { refused: &self.0, is_starting: build == "0.1.0" }
+    }
+}
+
+/// The state of one connection.
+pub(super) struct Watch<'a> {
+    refused: &'a AtomicU8,
+    /// The client is an agent of 0.1.0, and has not sent the host's zones.
+    is_starting: bool,
+}
+
+impl Watch<'_> {
+    /// Whether to refuse the connection's next request.
+    pub(super) fn refuses(&mut self, request: &Request) -> bool {
+        match request {
+            Request::Drop { sandbox } if self.is_starting && sandbox.starts_with(HOST) => {
+                if self.refused.fetch_add(1, Ordering::Relaxed) < LIMIT {
+                    return true;
+                }
+            }
+            Request::Domain { .. } => self.is_starting = false,
+            _ => return false,
+        }
+        self.refused.store(0, Ordering::Relaxed);
+        false
+    }
+}
+
+/// Refusals before a drop is accepted: the agent, which tries once a second, may have `dns.listen` turned off.
+const LIMIT: u8 = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn drop_of(sandbox: &str) -> Request {
+        Request::Drop { sandbox: sandbox.into() }
+    }
+
+    #[test]
+    fn only_an_early_drop_of_the_host_by_a_released_agent_is_refused() {
+        let (drops, host) = (EarlyDrops::default(), drop_of("host/127.0.0.79:53"));
+        assert!(!drops.watch("0.2.0").refuses(&host));
+        let mut released = drops.watch("0.1.0");
+        assert!(!released.refuses(&drop_of("sandbox")));
+        assert!(released.refuses(&host));
+        assert!(!released.refuses(&Request::Domain { zones: Default::default(), settings: None }));
+        assert!(!released.refuses(&host));
+    }
+
+    #[test]
+    fn an_agent_that_insists_is_obeyed() {
+        let (drops, host) = (EarlyDrops::default(), drop_of("host/127.0.0.79:53"));
+        let refused: Vec<_> = (0..6).map(|_| drops.watch("0.1.0").refuses(&host)).collect();
+        assert_eq!(refused, [true, true, true, true, false, true]);
+    }
+}
