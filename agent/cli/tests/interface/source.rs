@@ -1,0 +1,104 @@
+//! The workspace's source code without its tests, as syntax trees and as tokens.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
+use quote::ToTokens;
+use syn::{Attribute, Item};
+
+pub(crate) struct Crate {
+    /// Its directory in the workspace.
+    pub(crate) name: String,
+    /// The items of all its modules.
+    pub(crate) items: Vec<Item>,
+    /// The same as [`tokens`]. Patterns are searched here, because a syntax tree does not look into macros.
+    pub(crate) tokens: Vec<String>,
+}
+
+impl Crate {
+    pub(crate) fn new(name: &str, items: Vec<Item>) -> Self {
+        let tokens = items.iter().flat_map(|item| tokens(item.to_token_stream())).collect();
+        Self { name: name.to_owned(), items, tokens }
+    }
+}
+
+pub(crate) fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// The libraries in `agent` and `gossip`. The other crates define no API types, codes or metrics.
+pub(crate) fn workspace() -> Vec<Crate> {
+    let mut crates = Vec::new();
+    for top in ["agent", "gossip"] {
+        let entries = fs::read_dir(root().join(top)).expect("a readable directory");
+        let nested =
+            entries.map(|it| format!("{top}/{}", it.expect("an entry").file_name().display()));
+        for name in nested.chain([top.to_owned()]) {
+            let source = root().join(&name).join("src");
+            if source.join("lib.rs").is_file() {
+                crates.push(Crate::new(&name, flatten(parse(&source.join("lib.rs")), &source)));
+            }
+        }
+    }
+    crates
+}
+
+fn parse(path: &Path) -> Vec<Item> {
+    let text =
+        fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display())).items
+}
+
+/// Replaces each module by its items, and leaves out test modules. `directory` holds the files of the modules.
+fn flatten(items: Vec<Item>, directory: &Path) -> Vec<Item> {
+    let mut all = Vec::new();
+    for item in items {
+        match item {
+            Item::Mod(module) if module.attrs.iter().any(is_test_only) => {}
+            Item::Mod(module) => {
+                let directory = directory.join(module.ident.to_string());
+                let items = match module.content {
+                    Some((_, items)) => items,
+                    None => parse(&directory.with_extension("rs")),
+                };
+                all.extend(flatten(items, &directory));
+            }
+            item => all.push(item),
+        }
+    }
+    all
+}
+
+fn is_test_only(attribute: &Attribute) -> bool {
+    let is_test = |token: &String| token == "test" || token == "\"testing\"";
+    attribute.path().is_ident("cfg") && tokens(attribute.to_token_stream()).iter().any(is_test)
+}
+
+/// One string for each identifier, literal, bracket and punctuation character.
+pub(crate) fn tokens(stream: TokenStream) -> Vec<String> {
+    fn push(stream: TokenStream, all: &mut Vec<String>) {
+        for tree in stream {
+            let TokenTree::Group(group) = tree else {
+                all.push(tree.to_string());
+                continue;
+            };
+            let (open, close) = match group.delimiter() {
+                Delimiter::Brace => ("{", "}"),
+                Delimiter::Bracket => ("[", "]"),
+                Delimiter::Parenthesis | Delimiter::None => ("(", ")"),
+            };
+            all.push(open.to_owned());
+            push(group.stream(), all);
+            all.push(close.to_owned());
+        }
+    }
+    let mut all = Vec::new();
+    push(stream, &mut all);
+    all
+}
+
+/// The text of a string literal.
+pub(crate) fn string(token: &str) -> Option<&str> {
+    token.strip_prefix('"')?.strip_suffix('"')
+}

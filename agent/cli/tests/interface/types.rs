@@ -1,0 +1,327 @@
+//! API routes, their JSON types and the configuration keys, from the Rust definitions and their serde attributes.
+//!
+//! A type or attribute that this file does not know fails the test, so that no field goes unlisted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quote::ToTokens;
+use syn::punctuated::Punctuated;
+use syn::{Attribute, Fields, GenericArgument, Item, ItemEnum, Meta, PathArguments, Token, Type};
+
+use crate::snapshot::Interface;
+use crate::source::{Crate, string, tokens};
+
+/// Adds the `routes!` of the first crate. Their types are defined there or in a later crate.
+pub(crate) fn add_routes(interface: &mut Interface, crates: &[&Crate]) {
+    let table = crates[0].items.iter().find_map(|item| match item {
+        Item::Macro(item) if item.mac.path.is_ident("routes") => Some(item.mac.tokens.clone()),
+        _ => None,
+    });
+    let table = tokens(table.expect("the routes! table"));
+    let table: Vec<&str> = table.iter().map(String::as_str).collect();
+    for mut route in table.split(|token| *token == ";").filter(|route| !route.is_empty()) {
+        while let ["#", "[", "doc", "=", _, "]", rest @ ..] = route {
+            route = rest;
+        }
+        add_route(interface, crates, route);
+    }
+    Walk::new(interface, crates, "response").describe(&parse(&["Failure"]), "");
+}
+
+/// `name: METHOD "path" (segments) ? flag, body: Type => Response, by how`
+fn add_route(interface: &mut Interface, crates: &[&Crate], route: &[&str]) {
+    let [name, ":", method, path, rest @ ..] = route else { panic!("unknown route: {route:?}") };
+    let line = format!("route {} {method}", string(path).expect("a path"));
+    interface.add(&line);
+    // Relayed requests and the `api` crate use this name.
+    interface.add(format!("{line}: name {name}"));
+    let after = |token| rest.iter().position(|it| *it == token).map(|at| at + 1);
+    let arrow = after("=").expect("a response type");
+    if let Some(flag) = after("?") {
+        interface.add(format!("{line}: query {}", rest[flag]));
+    }
+    if let Some(body) = after(":").filter(|body| *body < arrow) {
+        let mut walk = Walk::new(interface, crates, "request");
+        let body = walk.describe(&parse(&rest[body..arrow - 1]), "");
+        let is_required = walk.with_required_fields.contains(&body);
+        interface.add_input(&format!("{line}: request {body}"), is_required, &line);
+    }
+    let response = match &rest[arrow + 1..] {
+        [response @ .., ",", "by", _] | response => parse(response),
+    };
+    let response = Walk::new(interface, crates, "response").describe(&response, "");
+    interface.add(format!("{line}: response {response}"));
+}
+
+pub(crate) fn add_config(interface: &mut Interface, config: &Crate) {
+    Walk::new(interface, &[config], CONFIG).describe(&parse(&["Config"]), "");
+}
+
+/// Adds a type and all types that it contains.
+struct Walk<'a> {
+    interface: &'a mut Interface,
+    /// A name is resolved in the first of these that defines it.
+    crates: &'a [&'a Crate],
+    /// The first word of the lines.
+    section: &'static str,
+    visited: BTreeSet<String>,
+    with_required_fields: BTreeSet<String>,
+}
+
+impl<'a> Walk<'a> {
+    fn new(interface: &'a mut Interface, crates: &'a [&'a Crate], section: &'static str) -> Self {
+        let (visited, with_required_fields) = Default::default();
+        Self { interface, crates, section, visited, with_required_fields }
+    }
+
+    /// Returns the notation of the type of the field at `place`.
+    fn describe(&mut self, ty: &Type, place: &str) -> String {
+        let (name, arguments) = name_and_arguments(ty);
+        let arguments: Vec<_> = arguments.iter().map(|ty| self.describe(ty, place)).collect();
+        match (name.as_str(), &arguments[..]) {
+            ("Option", [inner]) => format!("{inner} | null"),
+            ("Vec" | "BTreeSet", [inner]) => format!("list<{inner}>"),
+            ("BTreeMap", [key, value]) => format!("map<{key}, {value}>"),
+            ("Lines", [inner]) => format!("ndjson<{inner}>"),
+            ("Box", [inner]) => inner.clone(),
+            ("String" | "PathBuf", []) => "string".into(),
+            (scalar, []) if SCALARS.contains(&scalar) => name,
+            _ => self.describe_defined(&name, place),
+        }
+    }
+
+    fn describe_defined(&mut self, name: &str, place: &str) -> String {
+        let (item, crates) = self.resolve(name);
+        if let Item::Enum(item) = item
+            && item.variants.iter().all(|variant| variant.fields.is_empty())
+            && !serde(&item.attrs).contains_key("tag")
+        {
+            for (value, _) in variants(item) {
+                self.interface.add(format!("{} {place} = {value:?}", self.section));
+            }
+            return "string".into();
+        }
+        // The names of API types are public in the `api` crate. Those of the configuration are not, so its keys are listed by path.
+        let (owner, notation) = match self.section {
+            CONFIG => (if place.is_empty() { "file" } else { place }, "object"),
+            _ => (name, name),
+        };
+        if self.visited.insert(owner.to_owned()) {
+            self.interface.add(format!("{} {owner}", self.section));
+            let outer = std::mem::replace(&mut self.crates, crates);
+            match item {
+                Item::Struct(item) => self.add_fields(owner, &item.attrs, &item.fields),
+                Item::Enum(item) => self.add_variants(owner, item),
+                _ => unreachable!("resolve returns structs and enums"),
+            }
+            self.crates = outer;
+        }
+        notation.to_owned()
+    }
+
+    fn add_fields(&mut self, owner: &str, attributes: &[Attribute], fields: &Fields) {
+        let container = serde(attributes);
+        assert!(!container.contains_key("rename_all"), "{owner}: rename_all is not supported");
+        let parent = format!("{} {owner}", self.section);
+        let is_strict = container.contains_key("deny_unknown_fields");
+        assert!(
+            !is_strict || self.section == CONFIG,
+            "{owner} must ignore a newer release's fields"
+        );
+        for field in fields {
+            let options = serde(&field.attrs);
+            let (type_name, _) = name_and_arguments(&field.ty);
+            if options.contains_key("skip") {
+                continue;
+            }
+            if options.contains_key("flatten") {
+                let (Item::Struct(inner), _) = self.resolve(&type_name) else {
+                    panic!("{owner}: only structs can be flattened");
+                };
+                self.add_fields(owner, &inner.attrs, &inner.fields);
+                continue;
+            }
+            let ident = field.ident.as_ref().expect("tuple structs are not supported").to_string();
+            let name = options.get("rename").map_or(ident.trim_start_matches("r#"), String::as_str);
+            let place = format!("{owner}.{name}");
+            let mut ty = self.describe(&field.ty, &place);
+            if self.section == "response" && options.contains_key("skip_serializing_if") {
+                ty.push_str(" | absent");
+            }
+            // A client requires a response's field in the same way: a new one without a default would make it reject older agents.
+            let has_default = options.contains_key("default") || container.contains_key("default");
+            let is_required = !has_default && type_name != "Option";
+            if is_required {
+                self.with_required_fields.insert(owner.to_owned());
+            }
+            self.interface.add_input(&format!("{parent}.{name}: {ty}"), is_required, &parent);
+        }
+    }
+
+    fn add_variants(&mut self, owner: &str, item: &ItemEnum) {
+        if let Some(tag) = serde(&item.attrs).get("tag") {
+            self.interface.add(format!("{} {owner}: tag {tag}", self.section));
+        }
+        for (name, variant) in variants(item) {
+            let place = format!("{owner}::{name}");
+            let mut line = format!("{} {place}", self.section);
+            match &variant.fields {
+                Fields::Unit | Fields::Named(_) => {
+                    self.add_fields(&place, &variant.attrs, &variant.fields)
+                }
+                Fields::Unnamed(fields) => {
+                    let types = fields.unnamed.iter().map(|it| self.describe(&it.ty, &place));
+                    line = format!("{line}({})", types.collect::<Vec<_>>().join(", "));
+                }
+            }
+            // Without a tag, a unit variant is a string and any other is an object.
+            if matches!(variant.fields, Fields::Unit) && !serde(&item.attrs).contains_key("tag") {
+                line.push_str(": string");
+            }
+            self.interface.add(line);
+        }
+    }
+
+    /// Returns the definition, and the crates in which the names inside it are resolved.
+    fn resolve(&self, name: &str) -> (&'a Item, &'a [&'a Crate]) {
+        let defines = |item: &&Item| match item {
+            Item::Struct(item) => item.ident == name && derives_deserialize(&item.attrs),
+            Item::Enum(item) => item.ident == name && derives_deserialize(&item.attrs),
+            _ => false,
+        };
+        for (at, source) in self.crates.iter().enumerate() {
+            match source.items.iter().filter(defines).collect::<Vec<_>>()[..] {
+                [] => {}
+                [item] => return (item, &self.crates[at..]),
+                _ => panic!("{} defines several types named {name}", source.name),
+            }
+        }
+        panic!(
+            "no type {name} derives Deserialize here; if it is a string in JSON, add it to SCALARS"
+        )
+    }
+}
+
+fn derives_deserialize(attributes: &[Attribute]) -> bool {
+    let derives = attributes.iter().filter(|attribute| attribute.path().is_ident("derive"));
+    derives.flat_map(|derive| tokens(derive.to_token_stream())).any(|token| token == "Deserialize")
+}
+
+/// The variants with their names in JSON.
+fn variants(item: &ItemEnum) -> Vec<(String, &syn::Variant)> {
+    let rule = serde(&item.attrs).remove("rename_all");
+    let rename = |ident: String| {
+        let separator = match rule.as_deref() {
+            None => return ident,
+            Some("lowercase") => "",
+            Some("snake_case") => "_",
+            Some("kebab-case") => "-",
+            Some(other) => panic!("rename_all = {other:?} is not supported"),
+        };
+        let words = ident.char_indices().map(|(at, letter)| {
+            let separator = if at > 0 && letter.is_uppercase() { separator } else { "" };
+            format!("{separator}{}", letter.to_ascii_lowercase())
+        });
+        words.collect()
+    };
+    let name = |variant: &syn::Variant| {
+        serde(&variant.attrs).remove("rename").unwrap_or_else(|| rename(variant.ident.to_string()))
+    };
+    item.variants.iter().map(|variant| (name(variant), variant)).collect()
+}
+
+/// The options in `#[serde(…)]`, with their values.
+fn serde(attributes: &[Attribute]) -> BTreeMap<String, String> {
+    let mut options = BTreeMap::new();
+    for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("serde")) {
+        let list = attribute.parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated);
+        for option in list.expect("serde options") {
+            let tokens = tokens(option.to_token_stream());
+            let (key, value) = (&tokens[0], tokens.get(2).and_then(|value| string(value)));
+            assert!(OPTIONS.contains(&key.as_str()), "#[serde({key})] is not supported");
+            options.insert(key.clone(), value.unwrap_or_default().to_owned());
+        }
+    }
+    options
+}
+
+fn name_and_arguments(ty: &Type) -> (String, Vec<&Type>) {
+    let Type::Path(path) = ty else { panic!("the type {} is not supported", ty.to_token_stream()) };
+    let last = path.path.segments.last().expect("a path has a segment");
+    let mut types = Vec::new();
+    if let PathArguments::AngleBracketed(arguments) = &last.arguments {
+        for argument in &arguments.args {
+            if let GenericArgument::Type(ty) = argument {
+                types.push(ty);
+            }
+        }
+    }
+    (last.ident.to_string(), types)
+}
+
+fn parse(tokens: &[&str]) -> Type {
+    syn::parse_str(&tokens.concat()).unwrap_or_else(|error| panic!("{tokens:?}: {error}"))
+}
+
+const CONFIG: &str = "config";
+/// Numbers, booleans, and strings with a fixed syntax.
+const SCALARS: &[&str] = &[
+    "bool",
+    "f64",
+    "i32",
+    "i64",
+    "u8",
+    "u16",
+    "u32",
+    "u64",
+    "usize",
+    "Advertise",
+    "IpAddr",
+    "IpNet",
+    "Listen",
+    "SocketAddr",
+    "TransferKey",
+];
+const OPTIONS: &[&str] = &[
+    "default",
+    "deny_unknown_fields",
+    "deserialize_with",
+    "flatten",
+    "rename",
+    "rename_all",
+    "skip",
+    "skip_serializing_if",
+    "tag",
+];
+
+#[test]
+fn serde_attributes_decide_names_and_presence() {
+    let file: syn::File = syn::parse_quote! {
+        routes! { put: PUT "/v1/a/{id}" (id) ? force, request: A => Lines<Failure>, by lines; }
+        #[derive(Deserialize)]
+        struct A { #[serde(flatten)] b: B, #[serde(skip)] c: C, #[serde(default, rename = "e")] d: Vec<D> }
+        #[derive(Deserialize)]
+        struct B { id: u8 }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        enum D { ClientIp }
+        #[derive(Deserialize)]
+        struct Failure { #[serde(skip_serializing_if = "Option::is_none")] hint: Option<String> }
+    };
+    let mut interface = Interface::default();
+    add_routes(&mut interface, &[&Crate::new("api", file.items)]);
+    let expected = [
+        "request A",
+        "request A.e = \"client-ip\"",
+        "request A.e: list<string> (optional)",
+        "request A.id: u8 (required)",
+        "response Failure",
+        "response Failure.hint: string | null | absent (optional)",
+        "route /v1/a/{id} PUT",
+        "route /v1/a/{id} PUT: name put",
+        "route /v1/a/{id} PUT: query force",
+        "route /v1/a/{id} PUT: request A (required)",
+        "route /v1/a/{id} PUT: response ndjson<Failure>",
+    ];
+    assert_eq!(interface.lines(), expected);
+}
