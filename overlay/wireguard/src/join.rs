@@ -107,12 +107,15 @@ fn begin(frame: &[u8]) -> Option<Run> {
     can_grow.then_some(Run { layout, size, carried: size, is_over: false })
 }
 
-/// Whether it has the length that it says, and the right checksum.
+/// Whether its lengths and checksums are valid. Coalescing overwrites them, so the kernel cannot check them afterwards.
 fn is_whole(layout: &Layout, frame: &[u8]) -> bool {
     let transport = &frame[layout.header..];
-    let has_none = layout.transport == Transport::Udp && transport[6..8] == [0, 0];
+    let udp_field = |at: usize| usize::from(u16::from_be_bytes([transport[at], transport[at + 1]]));
+    // A UDP checksum of zero means that there is none.
+    let is_valid_udp = || udp_field(4) == transport.len() && udp_field(6) != 0;
     layout.packet_len(frame) == frame.len() - IP
-        && !has_none
+        && (layout.version == Version::V6 || is_right(sum(&frame[IP..layout.header])))
+        && (layout.transport == Transport::Tcp || is_valid_udp())
         && is_right(layout.pseudo(frame, transport.len()) + sum(transport))
 }
 
@@ -243,6 +246,33 @@ mod tests {
         let joined = join(&frames);
         assert_eq!(joined.len(), 3, "one, the wrong one, and the two after it");
         assert_eq!(joined[1], (Offload::default(), frames[1].clone()));
+    }
+
+    /// The kernel drops such a frame. Coalescing would write a valid header checksum instead.
+    #[test]
+    fn frame_with_a_wrong_ip_checksum_is_not_coalesced() {
+        for wrong in 0..2 {
+            let mut frames = stream(Version::V4, Transport::Tcp, &[1_000; 2]);
+            frames[wrong][IP + 10] ^= 1;
+            let unchanged: Vec<_> =
+                frames.iter().map(|it| (Offload::default(), it.clone())).collect();
+            assert_eq!(join(&frames), unchanged);
+        }
+    }
+
+    /// The kernel trims or drops such a datagram. Coalescing would deliver the whole IP payload instead.
+    #[test]
+    fn datagram_with_a_wrong_udp_length_is_not_coalesced() {
+        for (version, header) in [(Version::V4, 34), (Version::V6, 54)] {
+            let mut frames = stream(version, Transport::Udp, &[100; 2]);
+            // Swapping two words keeps the checksum valid.
+            let (length, word) = (header + 4, header + 8);
+            frames[1].swap(length, word);
+            frames[1].swap(length + 1, word + 1);
+            let unchanged: Vec<_> =
+                frames.iter().map(|it| (Offload::default(), it.clone())).collect();
+            assert_eq!(join(&frames), unchanged);
+        }
     }
 
     proptest! {
