@@ -27,6 +27,8 @@ mod authority;
 mod domain;
 mod engine;
 mod forward;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod handler;
 mod notify;
 mod shared;

@@ -13,6 +13,8 @@ mod body;
 mod chain;
 mod extension;
 mod fork;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 pub mod genesis;
 #[cfg(test)]
 mod golden;

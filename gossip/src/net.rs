@@ -14,6 +14,8 @@ mod command;
 mod contacts;
 mod disk;
 mod frame;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 #[cfg(test)]
 mod golden;
 mod handle;

@@ -22,6 +22,8 @@
 //! Who steals a node's X25519 key can forge SWIM from and to that node, and between no others.
 
 pub(crate) mod budget;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod pair;
 mod window;
 

@@ -7,6 +7,8 @@ pub mod docker;
 pub mod ended;
 mod file_id;
 mod frames;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 pub mod in_use;
 mod launch;
 mod message;

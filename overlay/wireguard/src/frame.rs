@@ -122,7 +122,7 @@ impl Transport {
 /// Where the packet begins.
 pub(crate) const IP: usize = 14;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod testing {
     use super::*;
 

@@ -4,6 +4,8 @@ mod checksum;
 mod engine;
 mod envelope;
 mod frame;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod identity;
 mod join;
 mod offload;
