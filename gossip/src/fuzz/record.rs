@@ -16,10 +16,12 @@ use words::spec::{
 use words::{EndpointId, Hash, MacAddr, NetworkId, NodeId, SealPublicKey, ServiceId};
 
 use crate::body::*;
+use crate::extension::Fields;
 use crate::fork::Fork;
 use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
 use crate::keys::NodeKey;
+use crate::level::{ClusterLevel, Level};
 use crate::record::{Draft, Record, Stamp, unsigned};
 use crate::settings::{Settings, WorkersMay};
 use crate::wire;
@@ -97,16 +99,20 @@ fn body(record: &Record) -> bool {
         Kind::Reclaimed => round_trip::<Reclaimed>(record),
         Kind::Policy => round_trip::<PolicyBody>(record),
         Kind::Home => round_trip::<Home>(record),
+        Kind::ClusterLevel => round_trip::<ClusterLevel>(record),
     }
 }
 
-/// A manager that rewrites a value must not change its meaning or its key.
+/// A manager that rewrites a value must not change its meaning, its key or its unknown fields.
 fn round_trip<B: Body + PartialEq + Debug>(record: &Record) -> bool {
     let Ok(body) = B::decode(record) else { return false };
-    let draft = body.draft();
-    let again = B::decode(&record_of(&draft)).expect("an encoded value decodes");
+    let unknown = B::unknown_fields(record).cloned().unwrap_or_default();
+    let draft = body.draft_with(unknown.clone());
+    let rewritten = record_of(&draft);
+    let again = B::decode(&rewritten).expect("an encoded value decodes");
     assert_eq!(again, body);
-    assert_eq!(again.draft(), draft);
+    assert_eq!(B::unknown_fields(&rewritten), B::unknown_fields(record));
+    assert_eq!(again.draft_with(unknown), draft);
     true
 }
 
@@ -147,6 +153,9 @@ pub(super) fn drafts() -> Vec<Draft> {
     let address: SocketAddr = parse("192.0.2.1:7947");
     let mut facts: NodeFacts = from_fields(("host", address, SealPublicKey([3; 32]), "0.1.0"));
     facts.others = vec![parse("[2001:db8::1]:7947")];
+    facts.level = Some(Level::CURRENT);
+    let mut unknown = Fields::default();
+    unknown.insert(100, &"optional");
     let mut settings: Settings = from_fields((1u64, WorkersMay::default()));
     settings.encrypted = true;
     let lease = record_of(&draft::<Lease>(60u32));
@@ -165,7 +174,8 @@ pub(super) fn drafts() -> Vec<Draft> {
         draft::<TokenBody>((public, Role::Manager, 1u64 << 40, Some(3u32))),
         draft::<TokenRevocation>(public),
         draft::<Drain>((NODE, 1u64, true, NODE)),
-        settings.draft(),
+        settings.draft_with(unknown),
+        draft::<ClusterLevel>(Level::CURRENT),
         draft::<NameHolders>((vec![hash], vec![hash])),
         Draft { kind: Kind::Kept as u16, key: Vec::new(), value: Some(lease.bytes().to_vec()) },
         draft::<Reclaimed>(vec![grant]),
