@@ -262,7 +262,8 @@ impl Replica {
 
     /// Ends the asking if enough peers have answered, or there are none.
     pub(super) fn try_begin_writing(&mut self, now: Instant) {
-        let Some(asking) = &self.asking else { return };
+        // The commit of a write that is under way would clear `raise`. The next timeout tries again.
+        let Some(asking) = self.asking.as_ref().filter(|_| self.prepared.is_none()) else { return };
         let log = self.store.log(self.node);
         let head = log.and_then(|log| log.head()).map_or((0, 0), |head| head.at());
         let wanted = match head.1 {
