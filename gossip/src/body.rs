@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 use words::spec::PublishedPort;
 use words::{Hash, MacAddr, NetworkId, NodeId};
 
-use crate::extension::{Extension, extension};
+use crate::extension::{Extension, Reader, extension};
 use crate::keys::{NodeKey, PublicKey, Signature};
 use crate::level::{ClusterLevel, Level};
 use crate::record::Record;
 use crate::settings::Settings;
-use crate::wire;
+use crate::wire::{self, DecodeError};
 
 pub use codec::{Body, OnUnsupported};
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
@@ -319,6 +319,23 @@ impl SignedDeed {
     }
 }
 
+/// A grant is copied between logs, and its signature covers only the core. Every build must agree on who owns a range, so all ignore
+/// its extension.
+impl Extension for SignedDeed {
+    fn read_extension(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        reader.skip();
+        Ok(())
+    }
+}
+
+impl Body for SignedDeed {
+    const KIND: Kind = Kind::Deed;
+
+    fn key(&self) -> Vec<u8> {
+        self.id().as_bytes().to_vec()
+    }
+}
+
 /// Says that of what removed nodes gave away this node uses nothing but what stands in its log by now, and who may have the rest. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReclaimPromise {
@@ -494,7 +511,6 @@ macro_rules! revision {
 
 body!(Genesis, Genesis, |_this| Vec::new());
 body!(Admission, Admission, |this| this.key.id().as_bytes().to_vec());
-body!(SignedDeed, Deed, |this| this.id().as_bytes().to_vec());
 body!(Surroundings, Surroundings, |_this| Vec::new());
 body!(Participation, Participation, |this| this.network.as_bytes().to_vec());
 body!(EndpointHealth, EndpointHealth, |this| this.endpoint.as_bytes().to_vec());

@@ -21,24 +21,41 @@ use crate::level::Level;
 use crate::record::Record;
 use crate::wire::{self, DecodeError};
 
-/// The tagged fields of a record, each still encoded.
+/// Tagged fields in their wire form. Every decoded record keeps its unknown ones, so they take no more memory than on the wire.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Fields(BTreeMap<u32, Vec<u8>>);
+pub struct Fields {
+    encoded: Vec<u8>,
+    must_understand: Option<u32>,
+}
+
+/// Encoded values by tag.
+type Tagged = BTreeMap<u32, Vec<u8>>;
 
 impl Fields {
-    /// Whether there are none.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// One field. This build declares its own in `extension!`, so this is for simulating another build.
+    pub fn one<T: Serialize>(tag: u32, value: &T) -> Self {
+        Self::of(&[(tag, wire::encode(value))].into())
     }
 
-    /// Adds a field, or replaces the one with that tag.
-    pub fn insert<T: Serialize>(&mut self, tag: u32, value: &T) {
-        self.0.insert(tag, wire::encode(value));
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.encoded.is_empty()
     }
 
     /// The lowest must-understand tag.
     pub fn must_understand(&self) -> Option<u32> {
-        self.0.keys().copied().find(|tag| tag % 2 == 1)
+        self.must_understand
+    }
+
+    fn of(tagged: &Tagged) -> Self {
+        let encoded = tagged.iter().flat_map(|field| wire::encode(&field)).collect();
+        Self { encoded, must_understand: tagged.keys().copied().find(|tag| tag % 2 == 1) }
+    }
+
+    fn tagged(&self) -> Tagged {
+        let mut reader = Reader { rest: &self.encoded, tagged: Tagged::new() };
+        reader.index_tagged().expect("they were encoded from a valid list");
+        reader.tagged
     }
 }
 
@@ -97,12 +114,13 @@ pub(crate) use extension;
 
 /// Encodes `body`, with the `unknown` fields of the record that it replaces.
 pub(crate) fn encode<B: Serialize + Extension>(body: &B, unknown: Fields) -> Vec<u8> {
-    let mut writer = Writer { positional: Vec::new(), has_positional: false, tagged: unknown };
+    let mut writer =
+        Writer { positional: Vec::new(), has_positional: false, tagged: unknown.tagged() };
     body.write_extension(&mut writer);
     let Writer { positional: mut extension, has_positional, tagged } = writer;
     let mut value = wire::encode(body);
     if has_positional || !tagged.is_empty() {
-        extension.extend(tagged.0.iter().flat_map(|field| wire::encode(&field)));
+        extension.extend(Fields::of(&tagged).encoded);
         let len = u32::try_from(extension.len()).expect("a record's value is far shorter");
         value.extend(len.to_le_bytes());
         value.extend(extension);
@@ -115,10 +133,10 @@ pub(crate) fn decode<B: DeserializeOwned + Extension>(
     value: &[u8],
 ) -> Result<(B, Fields), DecodeError> {
     let (mut body, extension) = wire::decode_and_tail::<B, { Record::MAX_VALUE }>(value)?;
-    let mut reader = Reader { rest: extension.unwrap_or_default(), tagged: Fields::default() };
+    let mut reader = Reader { rest: extension.unwrap_or_default(), tagged: Tagged::new() };
     body.read_extension(&mut reader)?;
     reader.index_tagged()?;
-    Ok((body, reader.tagged))
+    Ok((body, Fields::of(&reader.tagged)))
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -131,7 +149,7 @@ pub struct Writer {
     positional: Vec<u8>,
     /// Whether a positional field differs from what its absence means.
     has_positional: bool,
-    tagged: Fields,
+    tagged: Tagged,
 }
 
 impl Writer {
@@ -154,7 +172,7 @@ impl Writer {
 
     pub(crate) fn tagged<T: Serialize + Default + PartialEq>(&mut self, tag: u32, value: &T) {
         if !is_default(value) {
-            self.tagged.insert(tag, value);
+            self.tagged.insert(tag, wire::encode(value));
         }
     }
 }
@@ -164,7 +182,7 @@ impl Writer {
 pub struct Reader<'a> {
     rest: &'a [u8],
     /// The tagged fields that have not been read.
-    tagged: Fields,
+    tagged: Tagged,
 }
 
 impl Reader<'_> {
@@ -190,26 +208,31 @@ impl Reader<'_> {
         tag: u32,
     ) -> Result<T, DecodeError> {
         self.index_tagged()?;
-        match self.tagged.0.remove(&tag) {
+        match self.tagged.remove(&tag) {
             Some(bytes) => wire::decode::<T, { Record::MAX_VALUE }>(&bytes),
             None => Ok(T::default()),
         }
     }
 
+    /// Ignores the rest of the extension.
+    pub(crate) fn skip(&mut self) {
+        self.rest = &[];
+    }
+
     /// Reads all that is left as tagged fields.
     fn index_tagged(&mut self) -> Result<(), DecodeError> {
         while let Some((tag, bytes)) = self.present::<(u32, Vec<u8>)>()? {
-            let is_next = self.tagged.0.last_key_value().is_none_or(|(last, _)| *last < tag);
-            if !is_next || self.tagged.0.len() == MAX_FIELDS {
+            let is_next = self.tagged.last_key_value().is_none_or(|(last, _)| *last < tag);
+            if !is_next || self.tagged.len() == MAX_FIELDS {
                 return Err(DecodeError::Field { tag });
             }
-            self.tagged.0.insert(tag, bytes);
+            self.tagged.insert(tag, bytes);
         }
         Ok(())
     }
 }
 
-/// Most tagged fields in one record. A decoded field takes far more memory than its two bytes on the wire.
+/// Most tagged fields in one record.
 const MAX_FIELDS: usize = 64;
 
 #[cfg(test)]

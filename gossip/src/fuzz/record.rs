@@ -154,8 +154,6 @@ pub(super) fn drafts() -> Vec<Draft> {
     let mut facts: NodeFacts = from_fields(("host", address, SealPublicKey([3; 32]), "0.1.0"));
     facts.others = vec![parse("[2001:db8::1]:7947")];
     facts.level = Some(Level::CURRENT);
-    let mut unknown = Fields::default();
-    unknown.insert(100, &"optional");
     let mut settings: Settings = from_fields((1u64, WorkersMay::default()));
     settings.encrypted = true;
     let lease = record_of(&draft::<Lease>(60u32));
@@ -174,7 +172,7 @@ pub(super) fn drafts() -> Vec<Draft> {
         draft::<TokenBody>((public, Role::Manager, 1u64 << 40, Some(3u32))),
         draft::<TokenRevocation>(public),
         draft::<Drain>((NODE, 1u64, true, NODE)),
-        settings.draft_with(unknown),
+        settings.draft_with(Fields::one(100, &"optional")),
         draft::<ClusterLevel>(Level::CURRENT),
         draft::<NameHolders>((vec![hash], vec![hash])),
         Draft { kind: Kind::Kept as u16, key: Vec::new(), value: Some(lease.bytes().to_vec()) },

@@ -23,7 +23,10 @@ impl Replica {
             // Facts describe the running build, so they inherit nothing. A kept record is copied whole.
             Kind::NodeFacts | Kind::Kept => Ok(draft),
             Kind::Demotion => {
-                self.state.require_level(Level::ENCRYPTION)?;
+                // Repeating a demotion that already applies is part of this node's own upkeep, which must not fail.
+                if self.state.managers().any(|node| node.id.as_bytes()[..] == draft.key) {
+                    self.state.require_level(Level::ENCRYPTION)?;
+                }
                 self.checked::<Removal>(draft)
             }
             Kind::Genesis => self.checked::<Genesis>(draft),

@@ -18,9 +18,7 @@ const MUST_UNDERSTAND: u32 = 1001;
 
 /// A field that only a future version knows.
 fn future(tag: u32) -> Fields {
-    let mut fields = Fields::default();
-    fields.insert(tag, &"from the future");
-    fields
+    Fields::one(tag, &"from the future")
 }
 
 /// Today's build as the founder, with everything that the three have written.
@@ -189,6 +187,17 @@ fn a_must_understand_field_voids_a_grant_but_not_a_removal() {
 }
 
 #[test]
+fn a_range_grant_is_valid_whatever_follows_it_as_in_the_released_builds() {
+    for extension in [&[1, 0, 0, 0, 0xff][..], &[2, 0, 0, 0, 1, 0]] {
+        let mut three = Three::new();
+        let mut draft = three.worker.deed(three.founder.id(), 1).draft();
+        draft.value.as_mut().expect("a value").extend(extension);
+        three.worker.write(30, &draft);
+        assert_eq!(three.state().deeds.len(), 1);
+    }
+}
+
+#[test]
 fn the_level_only_rises_and_outlives_the_manager_that_raised_it() {
     let mut three = Three::new();
     let level = |level| ClusterLevel { level }.draft();
@@ -252,6 +261,9 @@ fn restrictions_are_refused_while_a_member_runs_the_first_release() {
         let names_h3 = matches!(&refused, Err(PrepareError::Level(LevelError { hosts, .. })) if hosts == &["h3"]);
         assert!(names_h3, "{refused:?}");
     }
+    three.founder.end(Kind::Demotion, 30, &three.manager, 0);
+    let again = Removal { node, head: None, previous: three.founder.tip, tips: Some(Vec::new()) };
+    assert!(write(&three, Draft { kind: Kind::Demotion as u16, ..again.draft() }).is_ok());
 }
 
 fn is_served(replica: &mut Replica, peer: &Writer) -> bool {
