@@ -78,9 +78,6 @@ pub(crate) fn notices(state: &ClusterState) -> Vec<String> {
 /// Members that are too old for the cluster, and records that are too new for this host.
 pub(crate) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let mut report = |code: &str, message: String, hint: &str| {
-        problems.push(Problem { code: code.into(), message, hint: Some(hint.into()) });
-    };
     let level = state.level();
     let refused = members.0.iter().filter(|(_, member)| member.outdated.is_some());
     let refused = state.node_names(refused.map(|(id, _)| *id));
@@ -89,7 +86,7 @@ pub(crate) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
             "overlayd on {} is below the cluster's protocol level {level}, so this host exchanges neither records nor traffic with it",
             abridged(&refused)
         );
-        report("member_outdated", message, UPGRADE_THEM);
+        problems.push(problem("member_outdated", message, UPGRADE_THEM));
     }
     // One that joined later may never publish its facts. It connects, but answers no SWIM probe.
     let never_probed = |id| {
@@ -104,14 +101,14 @@ pub(crate) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
             "overlayd on {} is the first release (protocol level 1). It shows as down, and it ignores encryption and policies, so those are refused for now",
             abridged(&first)
         );
-        report("member_outdated", message, UPGRADE_THEM);
+        problems.push(problem("member_outdated", message, UPGRADE_THEM));
     }
     if level > Level::CURRENT {
         let message = format!(
             "the cluster is at protocol level {level}, and this overlayd supports only level {}: other hosts refuse it",
             Level::CURRENT
         );
-        report("upgrade_required", message, UPGRADE_THIS);
+        problems.push(problem("upgrade_required", message, UPGRADE_THIS));
     }
     let suspended = state.networks.values().filter(|network| state.is_suspended(network.id));
     let suspended: Vec<_> = suspended.map(|network| network.settings.name.clone()).collect();
@@ -122,9 +119,13 @@ pub(crate) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
             first.record.kind,
             if suspended.is_empty() { "none".into() } else { abridged(&suspended) }
         );
-        report("upgrade_required", message, UPGRADE_THIS);
+        problems.push(problem("upgrade_required", message, UPGRADE_THIS));
     }
     problems
+}
+
+fn problem(code: &str, message: String, hint: &str) -> Problem {
+    Problem { code: code.into(), message, hint: Some(hint.into()) }
 }
 
 fn abridged(names: &[String]) -> String {
