@@ -78,19 +78,20 @@ impl DataDir {
         self.path.join("recovery.key")
     }
 
-    /// After a restore, deletes the `witness` file that would let the node write without asking its peers.
+    /// After a restore, deletes the `witness` file that would let the node write without asking its peers. Returns whether this is the
+    /// first start after a restore.
     ///
     /// # Errors
     /// A file cannot be removed.
-    pub(crate) fn acknowledge_restore(&self, witness: &Path) -> Result<(), DataDirError> {
+    pub(crate) fn acknowledge_restore(&self, witness: &Path) -> Result<bool, DataDirError> {
         if !self.path.join(RESTORED).exists() {
-            return Ok(());
+            return Ok(false);
         }
         match fs::remove_file(witness) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
                 Err(DataDirError::Io { path: witness.to_owned(), source })
             }
-            _ => self.remove(&[RESTORED]),
+            _ => self.remove(&[RESTORED]).map(|()| true),
         }
     }
 

@@ -414,7 +414,7 @@ async fn keep_and_start(
     let records_db = agent.data_dir.cluster_db().map_err(|error| disk(&error))?;
     let identity = identity(agent)?;
     let witness = agent.run_dir().join("own-log");
-    agent.data_dir.acknowledge_restore(&witness)?;
+    let is_restored = agent.data_dir.acknowledge_restore(&witness)?;
     let config = |rpc| net::Config {
         socket,
         identity,
@@ -430,7 +430,7 @@ async fn keep_and_start(
         version: env!("CARGO_PKG_VERSION").into(),
         rpc,
     };
-    membership::start(agent, underlay, config).await
+    membership::start(agent, underlay, is_restored, config).await
 }
 
 fn not_left(error: &LeaveError) -> Failure {

@@ -38,6 +38,7 @@ use crate::{
 pub(crate) async fn start(
     agent: &Arc<Agent>,
     underlay: Underlay,
+    is_restored: bool,
     config: impl FnOnce(mpsc::Sender<RpcCall>) -> net::Config,
 ) -> Result<Arc<Joined>, Failure> {
     let cancel = agent.supervisor.cancel().child_token();
@@ -75,9 +76,11 @@ pub(crate) async fn start(
         gossip,
     });
     agent.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
-    let lacks_endpoints =
-        agent.local.kept().endpoints.keys().any(|id| !state.endpoints.contains_key(id));
-    let is_behind = is_resumed && (joined.has_empty_log() || lacks_endpoints);
+    // Running endpoints may be newer than the database, or subject to newer policies. They stay as they are until a peer has answered.
+    let may_be_newer = |id| is_restored || !state.endpoints.contains_key(id);
+    let kept = agent.local.kept();
+    let is_behind =
+        is_resumed && (joined.has_empty_log() || kept.endpoints.keys().any(may_be_newer));
     Tasks { agent, joined: &joined, is_behind }.start(incoming).await;
     info!(node = %joined.id.short(), cluster = %state.genesis.name, "member of the cluster");
     agent.phase.send_replace(Phase::Joined(joined.clone()));

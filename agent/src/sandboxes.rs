@@ -3,14 +3,14 @@
 
 mod exits;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use desired::local::{Kept, LocalEndpoint};
-use gossip::{ClusterState, EndpointId, OwnLog};
+use gossip::{Body as _, ClusterState, EndpointBody, EndpointId, OwnLog};
 use keeper::FileId;
 use overlay::NetnsKey;
 use plugins::owed::Owed;
@@ -114,8 +114,8 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
     if let Some(unknown) = over.get(UNKNOWN) {
         report_lost(agent, &state, unknown);
     }
-    let unwritten = kept.endpoints.keys().filter(|id| !state.endpoints.contains_key(id)).copied();
-    over.insert("its record was never written", unwritten.collect());
+    let unlisted = kept.endpoints.keys().filter(|id| !state.endpoints.contains_key(id)).copied();
+    over.insert("its record was never written", without_record(joined, unlisted.collect()).await);
     for (reason, ids) in over {
         withdraw(agent, joined, &ids, reason).await;
     }
@@ -130,6 +130,18 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
         }
         Err(error) => warn!(%error, "mounted namespaces cannot be listed"),
     }
+}
+
+/// Those of `ids` that this node's log does not hold. The view also omits an endpoint whose network has not arrived yet, as after a restore.
+async fn without_record(joined: &Joined, mut ids: Vec<EndpointId>) -> Vec<EndpointId> {
+    if !ids.is_empty()
+        && let Some(snapshot) = joined.gossip.snapshot().await
+    {
+        let own = snapshot.records.iter().filter(|record| record.origin == joined.id);
+        let written: BTreeSet<_> = own.filter_map(EndpointBody::read).map(|body| body.id).collect();
+        ids.retain(|id| !written.contains(id));
+    }
+    ids
 }
 
 /// Reports endpoints that have a record but no entry in `local`, if a sandbox without an entry is still mounted. The file was lost or

@@ -15,6 +15,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("backup::one_host_is_restored", 2, one_host),
         Scenario::new("backup::a_lost_cluster_is_restored_from_one_backup", 3, lost_cluster),
         Scenario::new("backup::damaged_files_are_recovered_without_cutting_traffic", 2, damaged),
+        Scenario::new("backup::a_restore_keeps_running_endpoints_and_their_policies", 2, running),
         Scenario::new("backup::a_trusted_old_backup_erases_nothing_on_an_old_peer", 2, trusted)
             .needs_release(Release::Previous),
     ]
@@ -135,6 +136,48 @@ fn damaged(lab: &Lab) -> Result<()> {
     h2.stop_agent()?;
     fs::remove_file(h2.data_dir().join("node.key"))?;
     h2.spawn_agent(&[])?.wait(SOON)?.explains(1, &["node.key is missing", "try: overlayd restore"])
+}
+
+fn running(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let restore = || {
+        h2.stop_agent()?;
+        h2.overlayd(&["restore", "old"])?.ok()
+    };
+    create_network(lab, h1, "early")?;
+    let (a, b) = (h2.run("early", "a", SLEEP)?, h2.run("early", "b", SLEEP)?);
+    a.ping(b.v4())?;
+    h2.overlayd(&["backup", "old"])?.ok()?;
+    h1.overlayd(&["policy", "isolate", "early"])?.ok()?;
+    eventually("the network is isolated", SOON, || {
+        ensure!(a.ping(b.v4()).is_err());
+        Ok(())
+    })?;
+
+    // The backup predates the isolation.
+    restore()?;
+    lab.cut(&[1], &[2])?;
+    h2.start_agent(&[])?;
+    has_problem(h2, "waiting_for_peer")?;
+    ensure!(a.ping(b.v4()).is_err(), "the restore lifted the isolation");
+    lab.heal()?;
+
+    // Host 1 hides its log until it has asked host 2, so host 2 can get its endpoint back before that endpoint's network.
+    create_network(lab, h2, "between")?;
+    create_network(lab, h1, "late")?;
+    let (c, _d) = (h2.run("late", "c", SLEEP)?, h1.run("late", "d", SLEEP)?);
+    lab.converged()?;
+    restore()?;
+    h1.stop_agent()?;
+    h1.forget_boot()?;
+    h1.start_agent(&[])?;
+    h1.overlayd(&["node", "trust-disk"])?.ok()?;
+    h1.overlayd(&["token", "create"])?.ok()?;
+    h2.start_agent(&[])?;
+    create_network(lab, h2, "after")?;
+    all_have(lab, &["after", "between", "early", "late"])?;
+    eventually("the endpoint is still attached", SOON, || c.ping("d"))
 }
 
 /// Host 1 runs the previous release, which drops whatever a newer head of a log does not cover.
