@@ -164,12 +164,12 @@ async fn who_speaks_first_and_by_which_ports_saves_no_connection() {
     let pull = |(client, port)| Child::run(&a.sandbox(client), PULL, &[port, "50000"]);
     let mut held = held.map(pull);
     lab.close(&may_at(5, Protocol::Tcp, 50_000)).await;
-    let said = held.each_mut().map(|client| client.line());
+    let said = held.each_mut().map(Child::ask);
     assert_eq!(said, ["goes on", "ended", "ended"]);
     // What has ended does not come back, whatever its client makes of being told.
     lab.close(&[]).await;
     let client = &mut held[0];
-    assert_eq!(client.line(), "ended");
+    assert_eq!(client.ask(), "ended");
 }
 
 #[tokio::test]
@@ -184,7 +184,7 @@ async fn a_client_at_a_port_that_all_may_reach_is_taken_for_no_server() {
         host.network(APP).policies = Some(Policies { closed, allowed, watched: false });
         host.settle().await;
     }
-    assert_eq!(held.line(), "ended");
+    assert_eq!(held.ask(), "ended");
 }
 
 #[tokio::test]
@@ -331,26 +331,22 @@ print("ready", flush=True)
 while True: threading.Thread(target=push, args=(s.accept()[0],), daemon=True).start()
 "#;
 
-/// Hears that at a port there from one of its own, and says each second whether something comes.
+/// Hears that at a port there from one of its own, and says for each line of input whether data still arrives.
 const PULL: &str = r#"
-import socket, sys, time
+import socket, sys
 s = socket.socket()
 s.bind(("", int(sys.argv[1])))
 s.connect(("10.128.1.9", int(sys.argv[2])))
 s.settimeout(0.7)
 s.recv(1)
 print("ready", flush=True)
-time.sleep(1)
-while True:
+while sys.stdin.readline():
     try:
         while len(s.recv(9999)) > 5: pass
         for _ in range(3): s.recv(9999)
         print("goes on", flush=True)
-        time.sleep(1)
     except OSError:
         print("ended", flush=True)
-        break
-time.sleep(60)
 "#;
 
 /// Asks `d`, and says what becomes of the next answer.
@@ -392,13 +388,25 @@ struct Child(std::process::Child, BufReader<std::process::ChildStdout>);
 impl Child {
     fn run(ns: &Netns, program: &str, args: &[&str]) -> Self {
         let run = || {
-            Command::new("python3").args(["-c", program]).args(args).stdout(Stdio::piped()).spawn()
+            let mut python = Command::new("python3");
+            python
+                .args(["-c", program])
+                .args(args)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
         };
         let mut child = ns.run(run).expect("entered").expect("python3 runs");
         let out = BufReader::new(child.stdout.take().expect("piped"));
         let mut child = Self(child, out);
         assert_eq!(child.line(), "ready");
         child
+    }
+
+    /// Sends an empty line, and returns the answer.
+    fn ask(&mut self) -> String {
+        writeln!(self.0.stdin.as_mut().expect("piped")).expect("it reads");
+        self.line()
     }
 
     fn line(&mut self) -> String {
