@@ -59,7 +59,7 @@ impl Fields {
     }
 }
 
-/// A part of a record's value that follows its core. [`extension!`] implements it.
+/// A part of a record's value that follows its core. The macro `extension!` implements it.
 pub trait Extension: Sized {
     /// Adds the fields that are not in the core.
     fn write_extension(&self, _writer: &mut Writer) {}
