@@ -1,0 +1,1 @@
+//! The catalogue of error and problem codes.

@@ -1,0 +1,1 @@
+//! Types that the keeper shares with crates that do no I/O.
