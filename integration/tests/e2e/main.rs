@@ -22,6 +22,7 @@ mod errors;
 mod faults;
 mod firewall;
 mod firewalls;
+mod getting_started;
 mod guards;
 mod homes;
 mod host_names;
@@ -73,6 +74,7 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     let groups = [
         story::scenarios(),
+        getting_started::scenarios(),
         traffic::scenarios(),
         guards::scenarios(),
         hostile_sandbox::scenarios(),

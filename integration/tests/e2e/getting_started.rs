@@ -1,0 +1,117 @@
+//! Runs the commands of `docs/getting-started.md` as they are written, on two hosts with Docker.
+//!
+//! The text before a code block, or a comment after a command, says which hosts run it. The images are local stand-ins.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+
+use anyhow::{Context, Result, bail, ensure};
+use integration::{Engine, Feature, Lab, Scenario, binary, docker_client, eventually};
+
+use crate::compose::{COMPOSE, fetch};
+use crate::docker::PATIENCE;
+
+const PAGE: &str = include_str!("../../../docs/getting-started.md");
+const TOKEN_PLACEHOLDER: &str = "OVL1-...";
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
+    vec![Scenario::new("getting_started::every_command_works_as_written", 2, follow).needs(&needs)]
+}
+
+fn follow(lab: &Lab) -> Result<()> {
+    let engines = [Engine::start(lab.host(1))?, Engine::start(lab.host(2))?];
+    fetch(lab)?;
+    for engine in &engines {
+        install(engine)?;
+    }
+    let (_, steps) = PAGE.split_once("## Create the cluster").context("the first step")?;
+    let (mut token, mut responses) = (None, Vec::new());
+    let parts: Vec<&str> = steps.split("```").collect();
+    for part in parts.chunks_exact(2) {
+        let (text, (language, block)) = (part[0], part[1].split_once('\n').context("a block")?);
+        if language == "yaml" {
+            for engine in &engines {
+                fs::write(engine.host.home().join("compose.yaml"), block)?;
+            }
+            continue;
+        }
+        for line in block.lines() {
+            let hosts = hosts_of(line).or_else(|| hosts_of(text)).unwrap_or(&[1]);
+            let line = line.replace(TOKEN_PLACEHOLDER, token.as_deref().unwrap_or_default());
+            for engine in hosts.iter().map(|number| &engines[number - 1]) {
+                if line.contains("curl") {
+                    // A backend serves once its health check has passed.
+                    responses.push(eventually(&line, PATIENCE, || shell(engine, &line))?);
+                } else {
+                    let output = shell(engine, &line).with_context(|| line.clone())?;
+                    let mut words = output.split_whitespace().map(str::to_owned);
+                    token = token.or_else(|| words.find(|word| word.starts_with("OVL1-")));
+                }
+            }
+        }
+        networks_are_in_docker(&engines)?;
+    }
+
+    let [by_name, published @ ..] = &responses[..] else { bail!("the page requests nothing") };
+    ensure!(by_name.trim() == "hello from h1", "{by_name}");
+    ensure!(published.len() == 2, "{published:?}");
+    ensure!(published.iter().all(|page| page.starts_with("hello from h")), "{published:?}");
+    let joined = lab.host(1).json(&["node", "inspect", "h2"])?;
+    ensure!(joined["role"] == "manager", "the first token is the managers': {joined}");
+    for left in [lab.host(1).list(&["network", "ls"])?, lab.host(1).list(&["service", "ls"])?] {
+        ensure!(left.is_empty(), "the clean-up leaves {left:?}");
+    }
+    Ok(())
+}
+
+/// The hosts that the last such phrase in `text` names.
+fn hosts_of(text: &str) -> Option<&'static [usize]> {
+    let phrases: [(&str, &[usize]); 5] = [
+        ("on host 1", &[1]),
+        ("on host 2", &[2]),
+        ("on either host", &[2]),
+        ("on each host", &[1, 2]),
+        ("on both hosts", &[1, 2]),
+    ];
+    let text = text.to_lowercase().replace('\n', " ");
+    let found = phrases.iter().filter_map(|(phrase, hosts)| Some((text.rfind(phrase)?, *hosts)));
+    found.max().map(|(_, hosts)| hosts)
+}
+
+/// Starts the agent, puts `overlayd` and `docker` in `~/bin`, and imports the two images that the page names.
+fn install(engine: &Engine<'_>) -> Result<()> {
+    engine.host.start_agent(&[])?;
+    let bin = engine.host.home().join("bin");
+    fs::create_dir_all(&bin)?;
+    symlink(binary()?, bin.join("overlayd"))?;
+    let docker = format!(
+        "#!/bin/sh\nif [ \"$1\" = compose ]; then shift; exec {COMPOSE} \"$@\"; fi\nexec {} \"$@\"\n",
+        docker_client()
+    );
+    fs::write(bin.join("docker"), docker)?;
+    fs::set_permissions(bin.join("docker"), fs::Permissions::from_mode(0o755))?;
+    let import = format!("tar -C {} -c . | docker import", engine.at("root"));
+    let server = r#"-c 'CMD ["httpd", "-f", "-h", "/www"]' -c 'STOPSIGNAL SIGKILL'"#;
+    shell(engine, &format!("{import} {server} - nginx"))?;
+    shell(engine, &format!(r#"{import} -c 'ENTRYPOINT ["curl"]' - curlimages/curl"#)).map(drop)
+}
+
+/// Runs a command line in the host's home directory, and returns stdout followed by stderr.
+fn shell(engine: &Engine<'_>, line: &str) -> Result<String> {
+    let mut command = engine.host.command("sh");
+    command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
+    command.args(["-c", &format!("PATH=$HOME/bin:$PATH; {line}")]);
+    let finished = engine.host.spawn_command(command)?.wait(PATIENCE)?;
+    ensure!(finished.code == 0, "{finished:?}");
+    Ok(finished.stdout + &finished.stderr)
+}
+
+/// Waits for what happens while a person moves to the next step: new networks reach both Docker daemons.
+fn networks_are_in_docker(engines: &[Engine<'_>]) -> Result<()> {
+    for network in engines[0].host.list(&["network", "ls"])? {
+        let name = network["name"].as_str().context("a name")?;
+        engines.iter().try_for_each(|engine| engine.has_network(name))?;
+    }
+    Ok(())
+}
