@@ -1,4 +1,4 @@
-//! What is saved when a test fails.
+//! Saves packet captures, links, FDB entries and rules when a test fails.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Agents formed into a cluster, for tests whose subject comes after that.
+//! Forms a lab's agents into a cluster.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Docker daemons on hosts of the lab, and what their containers run.
+//! Docker daemons on lab hosts, and the test image that their containers run.
 
 use std::fs;
 use std::path::{Path, PathBuf};

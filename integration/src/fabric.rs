@@ -1,4 +1,4 @@
-//! What joins the hosts: a bridge that can be cut, and a world outside.
+//! The lab's underlay: a bridge that can be partitioned, and a simulated internet.
 
 use std::fmt::Write as _;
 

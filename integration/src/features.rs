@@ -1,4 +1,4 @@
-//! What the machine can do: a test that needs more is listed as ignored, with the reason.
+//! Detects what the machine supports. A test that needs more is reported as ignored, with the reason.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! A machine with another kernel, for what this one's lacks.
+//! A QEMU guest with Debian's kernel, for features that the host kernel lacks.
 
 use anyhow::{Result, ensure};
 

@@ -1,4 +1,4 @@
-//! The lab: hosts as network namespaces, agents of the real binary in them, faults on demand.
+//! The test lab: hosts as network namespaces, each running the real agent, with fault injection.
 //!
 //! ```text
 //!   ovt-lab-<pid>-<start>-<n>-fabric        br0 192.0.2.254, "the internet" 198.51.100.1
@@ -7,12 +7,13 @@
 //!      …-h1        …-h2        …-h3         one agent each: own data dir, run dir, socket
 //! ```
 //!
-//! Everything that a lab makes carries its name: namespaces, and one directory in the system's temporary directory. Dropping the
-//! [`Lab`] removes all of it, processes first; what a killed run left behind is removed by the next one, since the name says
-//! which process it belonged to. Commands enter a host by its network namespace alone, so the mount namespace stays the
-//! machine's: a hidden namespace that an agent mounts is seen by later commands and outlives that agent, as on a real host.
+//! A lab's namespaces and its temporary directory are named after the lab and the process that owns it. Dropping the [`Lab`] stops its
+//! processes and removes them all. The next run removes what a killed run left behind.
 //!
-//! What overlayd does is left to the binary under test; this crate knows its command line and its JSON, no more.
+//! Commands enter only a host's network namespace and share the machine's mount namespace. A namespace that an agent mounts is therefore
+//! visible to later commands and outlives the agent, as on a real host.
+//!
+//! This crate knows overlayd only by its command line and JSON output.
 //!
 //! ```no_run
 //! use std::time::Duration;

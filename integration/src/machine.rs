@@ -1,4 +1,4 @@
-//! What goes wrong with a host's machine: its clock steps, its disk is full.
+//! Fault injection on a host: clock steps and a full disk.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-//! The world outside: a name server that knows one name.
+//! An upstream DNS server that resolves one name.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;

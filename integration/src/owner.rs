@@ -1,4 +1,4 @@
-//! Whose a lab is, written in the names of all that it makes.
+//! Encodes the owning process in the name of everything that a lab creates.
 
 use std::fmt;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Removal of everything that a lab made: its own at the end, and that of runs that were killed.
+//! Removes what a lab created, and what killed test runs left behind.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

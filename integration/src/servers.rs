@@ -1,4 +1,4 @@
-//! Servers as users have them, and what asks them: they tell who their clients are.
+//! Real servers that report their clients' addresses, and clients for them.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

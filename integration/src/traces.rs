@@ -1,4 +1,4 @@
-//! What overlayd leaves in a host, to compare before and after.
+//! Snapshots of a host's network state, to check that overlayd leaves nothing behind.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,6 +1,6 @@
-//! Whoever reads a module should need those below it and no others: so modules import each other in one direction.
+//! Checks that modules import each other in one direction.
 //!
-//! Between the modules of a crate there is no circle. Inside one of them up to [`CLOSE`] files may know each other. Tests may import anything.
+//! A crate's top-level modules have no import cycle. Inside a module, a cycle may span up to [`CLOSE`] files. Tests may import anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

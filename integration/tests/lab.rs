@@ -1,4 +1,4 @@
-//! The lab itself: what the end-to-end tests stand on.
+//! Tests of the lab itself.
 
 use std::env;
 use std::fs;

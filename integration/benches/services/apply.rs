@@ -1,4 +1,4 @@
-//! What an `apply` costs by the number of services: it should grow as they do.
+//! Measures `overlayd apply` by the number of services.
 
 use std::fs;
 use std::time::Instant;
@@ -10,11 +10,11 @@ use crate::Effort;
 use crate::stats::Turns;
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
-    println!("\n### To apply services\n");
+    println!("\n### Applying a Compose file\n");
     println!(
-        "`overlayd apply` of a file, to its end, each service with a name, a virtual address and a published port; then the same file again.\n"
+        "Duration of `overlayd apply` in a new one-host cluster. Each service has a DNS name, a virtual IP and a published port.\n"
     );
-    println!("| services | applied, ms | of the first | again, ms |\n|---|---|---|---|");
+    println!("| Services | First apply, ms | Ratio to the first row | Unchanged file, ms |\n|---|---|---|---|");
     let mut again = vec![Vec::new(); effort.applied.len()];
     let times = Turns::take(effort.rounds.div_ceil(5), effort.applied.len(), |i| {
         // A cluster keeps what ended: each time another one.

@@ -1,5 +1,4 @@
-//! Many hosts that join within seconds, as after a deployment, and whose agents start at once, as after a power cut: how long it takes, whom the
-//! cluster takes for dead meanwhile, and what its agents cost afterwards.
+//! Measures many hosts that join or restart at once: duration, false failure detections, and CPU use afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +8,12 @@ use integration::{Host, Job, Lab, eventually};
 use crate::{Effort, work};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
-    println!("\n### Many hosts join at once\n");
+    println!("\n### Many hosts at once\n");
     println!(
-        "Everyone on this one machine. *Taken for dead* counts how often any agent says so of another; each is false. The last three columns are one agent's share of a core in the times that follow.\n"
+        "All agents share this machine. A restart follows a `kill -9` of every agent. A false failure is one agent logging a running peer as down. CPU is the mean per agent, in percent of one core, after all have started.\n"
     );
     println!(
-        "| hosts | | all are there, s | taken for dead | first {third} s, % | next {third} s, % | last {third} s, % |\n|---|---|---|---|---|---|---|",
+        "| Hosts | Event | Duration, s | False failures | CPU, first {third} s | CPU, next {third} s | CPU, last {third} s |\n|---|---|---|---|---|---|---|",
         third = (effort.calm / 3).as_secs()
     );
     for count in effort.hosts {
@@ -37,11 +36,11 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         lab.hosts().iter().try_for_each(Host::forget_boot)?;
         let begun = Instant::now();
         let mut agents = start(&lab)?;
-        watch(effort, "start again", &agents, begun.elapsed())?;
+        watch(effort, "restart", &agents, begun.elapsed())?;
 
         drop(agents.pop());
-        eventually("a true verdict is counted", LONG, || {
-            ensure!(agents[0].stderr().contains(DOWN), "the first host says nothing");
+        eventually("a real failure is counted", LONG, || {
+            ensure!(agents[0].stderr().contains(DOWN), "the first host logged no failure");
             Ok(())
         })?;
     }

@@ -1,4 +1,4 @@
-//! Inside a network, with agents on two hosts: a backend by its own address, and by the service's.
+//! Compares connections through a service's virtual IP with direct connections to its backend.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -24,11 +24,11 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     let backends = [Backend::start(h1, "near")?, Backend::start(h2, "far")?];
     let from = Namespace::of_process(client.pid());
 
-    println!("\n### By virtual address against direct\n");
+    println!("\n### Virtual IP compared with a direct connection\n");
     println!(
-        "Agents on two hosts; the client is a sandbox on the first, `near` runs on the same host, `far` on the other (VXLAN).\n"
+        "Two hosts. The client is a sandbox on the first. `near` runs on the same host, and `far` on the other.\n"
     );
-    println!("| | direct | by VIP | VIP of direct |\n|---|---|---|---|");
+    println!("| Backend and measurement | Direct | Through the VIP | Ratio |\n|---|---|---|---|");
     for backend in &backends {
         for family in [4, 6] {
             let to = backend.reached(&client, family)?;
@@ -42,7 +42,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
                 );
             };
             let bits = |ip| Ok(throughput(&from, SocketAddr::new(ip, IPERF), effort.stream)? / 1e9);
-            row("TCP stream", "Gbit/s", &Turns::take(effort.streams, 2, |i| bits(to[i]))?);
+            row("TCP throughput", "Gbit/s", &Turns::take(effort.streams, 2, |i| bits(to[i]))?);
             let to = to.map(|ip| SocketAddr::new(ip, PORT));
             let rate = |to| connections(&from, to, effort.slice);
             row("new connections", "1/s", &Turns::take(effort.rounds, 2, |i| rate(to[i]))?);
@@ -52,9 +52,9 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
                 slowest[i].push(high);
                 Ok(middle)
             })?;
-            row("request, median", "us", &time);
+            row("median latency", "µs", &time);
             let [direct, by_vip] = slowest.map(median);
-            println!("| {place}: request, 99 of 100 within, us | {direct:.1} | {by_vip:.1} | |");
+            println!("| {place}: p99 latency, µs | {direct:.1} | {by_vip:.1} | |");
         }
     }
     Ok(())

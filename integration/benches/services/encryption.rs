@@ -1,4 +1,4 @@
-//! Between two hosts: an encrypted network, a plain one, the hosts themselves, and other WireGuards in userspace with VXLAN inside.
+//! Compares encrypted and unencrypted networks with the underlay, and with VXLAN over other userspace WireGuard implementations.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -18,8 +18,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     let _servers = serve(lab.host(2).namespace(), lab.host(2))?;
     let mut ways = vec![
         Way::network(&lab, "encrypted network", "sealed", "--encrypted")?,
-        Way::network(&lab, "plain network", "plain", "--encrypted=false")?,
-        Way::hosts(&lab, "hosts themselves", lab.host(2).address().parse()?, Vec::new()),
+        Way::network(&lab, "unencrypted network", "plain", "--encrypted=false")?,
+        Way::hosts(&lab, "host to host, no overlay", lab.host(2).address().parse()?, Vec::new()),
     ];
     let others = [
         ("boringtun-cli", &["--foreground", "--disable-drop-privileges"][..]),
@@ -27,7 +27,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     ];
     for (number, (program, args)) in others.into_iter().enumerate() {
         if Command::new(program).arg("--version").output().is_err() {
-            println!("\nNot measured: there is no {program}.");
+            println!("\nNot measured: {program} is not installed.");
             continue;
         }
         let (to, jobs) = other(&lab, number, program, args)?;
@@ -40,10 +40,10 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
 
     println!("\n### Encryption\n");
     println!(
-        "Between sandboxes, or programs, of two hosts with a core each. Processor time is that of both hosts and of `iperf3`.\n"
+        "Two hosts, each pinned to one core with its end of `iperf3`. CPU time covers both hosts and `iperf3`. The other WireGuard implementations run between the hosts, without a bridge or sandboxes.\n"
     );
     println!(
-        "| | TCP stream, Gbit/s | of the encrypted network's | 8 streams, Gbit/s | core-seconds per GB | request, median, us | 99 of 100 within, us |"
+        "| Path | TCP throughput, Gbit/s | Ratio to encrypted | 8 connections, Gbit/s | CPU seconds per GB | Median latency, µs | p99 latency, µs |"
     );
     println!("|---|---|---|---|---|---|---|");
     let mut costs = vec![Vec::new(); ways.len()];
@@ -80,7 +80,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         );
     }
     let others = others / time.as_secs_f64();
-    println!("\nOther programs kept {others:.1} cores busy meanwhile.");
+    println!("\nOther programs used {others:.1} cores during this measurement.");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! What it costs a host to start and end an endpoint, by how many it has already.
+//! Measures the cost of starting and stopping an endpoint, by the number of endpoints on the host.
 
 use std::fs;
 use std::thread::sleep;
@@ -12,12 +12,12 @@ use crate::stats::median;
 use crate::{Effort, work};
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
-    println!("\n### An endpoint more, by how many there are\n");
+    println!("\n### Endpoint start by the number of endpoints\n");
     println!(
-        "`overlayd run --network app -- true` on one of two hosts; the same as a backend of one of {SERVICES} services, which every sandbox there balances, and to another of which each has a connection. *By hand* is a namespace more on a bridge, with `ip` and no overlayd.\n"
+        "`overlayd run --network app -- true` on one of two hosts, first as a plain endpoint and then as a backend. The network has {SERVICES} services, and every other endpoint holds a connection to one. The baseline adds a namespace to a bridge with `ip`. Agent times are CPU time, without `nft`. Ratios are to the mean of the first and last rows.\n"
     );
     println!(
-        "| endpoints on the host | by hand, ms | start and end, ms | of the fewest | its agent's own code, ms | its agent in the kernel, ms | both, of the fewest | the other host's agent, ms | as a backend: start and end, ms | its agent, ms |\n|---|---|---|---|---|---|---|---|---|---|"
+        "| Endpoints on the host | Baseline, ms | Start and stop, ms | Ratio | Agent user, ms | Agent system, ms | Agent ratio | Remote agent, ms | Backend start and stop, ms | Backend: agent, ms |\n|---|---|---|---|---|---|---|---|---|---|"
     );
     let by_hand = by_hand(effort)?;
     let lab = Lab::quiet(2)?;
@@ -81,7 +81,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     }
     let (count, took) = at_once;
     println!(
-        "\nWhen {count} are killed at once, they are gone and the next one has run after {took:.1} s."
+        "\nAfter {count} endpoints are killed at once, removing them and running a new one takes {took:.1} s."
     );
     Ok(())
 }

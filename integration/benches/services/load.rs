@@ -1,4 +1,4 @@
-//! Load: servers that answer each byte with their own, and clients that count and time.
+//! Load generators: one-byte echo servers, and clients that measure rates and latency.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

@@ -1,6 +1,6 @@
-//! What networks and services cost, and how they deal: prints tables in Markdown. `integration/bench.sh` builds what it takes and runs it, as root.
+//! Benchmarks of networks and services. Prints Markdown tables; `integration/bench.sh` builds and runs it as root.
 //!
-//! Arguments name the parts to run, all if there are none; with `--brief` each is run for a moment, to see that it works.
+//! Arguments name the parts to run (default: all). `--brief` runs each part just long enough to check that it works.
 
 #![allow(clippy::print_stdout, reason = "this is what it is for")]
 
@@ -131,7 +131,7 @@ fn run() -> Result<()> {
     named.retain(|arg| arg != "--brief");
     if let Some(unknown) = named.iter().find(|name| !PARTS.iter().any(|(part, _)| part == name)) {
         let parts: Vec<&str> = PARTS.iter().map(|(name, _)| *name).collect();
-        bail!("no part is called {unknown}: there are {}", parts.join(", "));
+        bail!("unknown part {unknown}; the parts are {}", parts.join(", "));
     }
     if let Some((_, why)) = missing(Feature::SERVICES) {
         if brief {

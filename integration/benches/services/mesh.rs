@@ -1,4 +1,4 @@
-//! Published ports, with agents on two hosts: a backend on the node that is asked and one on the other, against what is there without a mesh.
+//! Compares published ports, with a local and a remote backend, with connections that bypass the routing mesh.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -46,12 +46,12 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     let _server = Server::start(h1.namespace(), &[PORT], b'0')?;
     let _iperf = iperf_server(h1.namespace(), &h1.jobs())?;
 
-    println!("\n### By published port against direct\n");
+    println!("\n### Routing mesh\n");
     println!(
-        "Agents on two hosts, both ask the first host's address; `near` runs there, `far` on the other (VXLAN). A ratio is against the first row of its client.\n"
+        "Two hosts. Clients connect to the first host's IPv4 address. `near` runs on that host, and `far` on the other. Each ratio is to the client's first row.\n"
     );
     println!(
-        "| client, IPv4 | TCP stream, Gbit/s | | new connections, 1/s | | request, median, us | | 99 of 100 within, us |\n|---|---|---|---|---|---|---|---|"
+        "| Client and path | TCP throughput, Gbit/s | Ratio | New connections, 1/s | Ratio | Median latency, µs | Ratio | p99 latency, µs |\n|---|---|---|---|---|---|---|---|"
     );
     let own: IpAddr = h1.address().parse()?;
     let inside: IpAddr = near.sandbox.v4().parse()?;
@@ -60,13 +60,13 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         to: SocketAddr::new(ip, port),
         stream: SocketAddr::new(ip, stream),
     };
-    let near_way = way("by mesh to near", own, 8001, 5301);
-    let far_way = way("by mesh to far", own, 8002, 5302);
-    let on_host = [way("host to its container", inside, PORT, IPERF), near_way, far_way];
+    let near_way = way("published port, near", own, 8001, 5301);
+    let far_way = way("published port, far", own, 8002, 5302);
+    let on_host = [way("directly to its container", inside, PORT, IPERF), near_way, far_way];
     rows("host 1", h1.namespace(), &on_host, effort)?;
-    let near_way = way("by mesh to near", own, 8001, 5301);
-    let far_way = way("by mesh to far", own, 8002, 5302);
-    let outside = [way("host's own server", own, PORT, IPERF), near_way, far_way];
+    let near_way = way("published port, near", own, 8001, 5301);
+    let far_way = way("published port, far", own, 8002, 5302);
+    let outside = [way("a server on the host", own, PORT, IPERF), near_way, far_way];
     rows("outside", lab.fabric(), &outside, effort)
 }
 

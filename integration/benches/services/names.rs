@@ -1,4 +1,4 @@
-//! Answers a second by the name server that a container has: ours, and the one of Docker's engine.
+//! Compares the query rate of overlayd's and Docker's embedded DNS servers.
 
 use std::net::UdpSocket;
 use std::path::Path;
@@ -16,7 +16,7 @@ const NETWORKS: [(&str, &str); 2] = [("Docker's bridge", "plain"), ("overlayd", 
 const WAITING: [usize; 2] = [1, 8];
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
-    println!("\n### Names in a container\n");
+    println!("\n### DNS in a container\n");
     if let Some((_, why)) = missing(&[Feature::Docker]) {
         println!("Not measured: {why}.");
         return Ok(());
@@ -37,16 +37,16 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         start("web")?;
         let pid = engine.docker(&["inspect", "--format", "{{.State.Pid}}", &start("client")?])?;
         let ns = format!("/proc/{pid}/ns/net");
-        eventually("its name server knows the name", Duration::from_secs(10), || {
+        eventually("the name resolves", Duration::from_secs(10), || {
             ask(Path::new(&ns), 1, Duration::from_millis(1))
         })?;
         clients.push(ns);
     }
 
     println!(
-        "Answers a second to a container that asks its name server at 127.0.0.11 for the address of another one.\n"
+        "Queries per second that 127.0.0.11 answers for another container's name.\n"
     );
-    println!("| questions at a time | Docker's bridge | overlayd | overlayd of Docker's |");
+    println!("| Concurrent queries | Docker's bridge | overlayd | Ratio |");
     println!("|---|---|---|---|");
     for waiting in WAITING {
         let rates = Turns::take(effort.rounds, clients.len(), |i| {

@@ -1,4 +1,4 @@
-//! Clients and servers on one switch, with the tables that an agent gives to sandboxes: what tables cost, without anything else.
+//! Clients and servers on one bridge with a sandbox's nftables rules, to measure the rules without agents.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,4 +1,4 @@
-//! How long it takes until others go on when a host dies, comes back, moves or is removed.
+//! Measures failover times after a host fails, returns, changes its address or is removed.
 
 use std::time::{Duration, Instant};
 
@@ -9,18 +9,18 @@ use crate::Effort;
 use crate::stats::median;
 
 const WHAT: [&str; 6] = [
-    "a host dies, until its names lead nowhere on the others",
-    "the same in its first second on the network, before it has ever answered there",
-    "its endpoint's name is taken over, from `overlayd run` until it leads to the new one",
-    "a host that was cut off is back, until its names lead there again",
-    "a host gets another address, until its names lead there again",
-    "a dead host is removed, until all its addresses are others'",
+    "A host fails, until DNS stops returning its addresses",
+    "The same, within its first second on the network",
+    "`overlayd run` takes over a failed host's endpoint name, until the name resolves to the new endpoint",
+    "A partition heals, until the host's names resolve again",
+    "A host's address changes, until its names resolve again",
+    "A failed host is removed, until its address ranges are reclaimed",
 ];
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
-    println!("\n### Until others go on\n");
-    println!("Agents on three hosts, each with an endpoint; looked at from the first.\n");
-    println!("| what | seconds | longest |\n|---|---|---|");
+    println!("\n### Failover\n");
+    println!("Three hosts with one endpoint each, observed from the first.\n");
+    println!("| Event | Median, s | Maximum, s |\n|---|---|---|");
     let mut times = vec![Vec::new(); WHAT.len()];
     for _ in 0..effort.rounds.div_ceil(3) {
         for (times, took) in times.iter_mut().zip(round()?) {
@@ -85,7 +85,7 @@ fn round() -> Result<[f64; WHAT.len()]> {
 fn until(holds: impl Fn() -> Result<bool>) -> Result<f64> {
     let begun = Instant::now();
     while !holds()? {
-        ensure!(begun.elapsed() < LONGEST, "it does not come to hold");
+        ensure!(begun.elapsed() < LONGEST, "timed out");
         std::thread::sleep(Duration::from_millis(10));
     }
     Ok(begun.elapsed().as_secs_f64())

@@ -1,4 +1,4 @@
-//! What 1, 100 and 10,000 services cost: a connection, and a change of one backend.
+//! Measures the connection rate and the cost of a backend change with 1, 100 and 10,000 services.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -55,12 +55,12 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         }
     })?;
 
-    println!("\n### A connection, by the number of services\n");
+    println!("\n### Connection rate by the number of services\n");
     println!(
-        "One client, one server, one switch; a connection is opened, carries a byte each way and is closed; one after the other.\n"
+        "One client and one server on a bridge, with overlayd's nftables rules and no agents. The last row is a linear rule list, as simple firewall-based load balancers use.\n"
     );
     println!(
-        "| table in the client's namespace | direct, /s | by VIP, /s | VIP of direct | VIP of no table |\n|---|---|---|---|---|"
+        "| Rules in the client's namespace | Direct, 1/s | Through the VIP, 1/s | Ratio to direct | Ratio to no rules |\n|---|---|---|---|---|"
     );
     println!("| none (no connection tracking) | {:.0} | - | - | - |", turns.median(0));
     for (i, (count, ..)) in clients.iter().enumerate() {
@@ -74,7 +74,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         );
     }
     println!(
-        "| {} rules, one after the other | {:.0} | {:.0} | {:.2} | {:.2} |",
+        "| {} linear rules | {:.0} | {:.0} | {:.2} | {:.2} |",
         effort.services[effort.services.len() - 1],
         turns.median(2),
         turns.median(1),
@@ -82,12 +82,12 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         turns.ratio(1, 0)
     );
 
-    println!("\n### A backend that comes or goes, by the number of services\n");
+    println!("\n### Backend change by the number of services\n");
     println!(
-        "In one sandbox's table: the service's slots are dealt anew, and the elements that differ go to the kernel in one batch.\n"
+        "One backend leaves one sandbox's table. The service's slots are reassigned, and the changed map elements go to the kernel in one batch.\n"
     );
     println!(
-        "| services | elements in the table | rendered whole | written whole | elements changed | dealt, us | in the kernel, us |\n|---|---|---|---|---|---|---|"
+        "| Services | Elements | Full render | Full write | Elements changed | Reassignment, µs | Kernel update, µs |\n|---|---|---|---|---|---|---|"
     );
     for ((count, _, elements, rendered, written), update) in clients.iter().zip(&updates) {
         println!(

@@ -1,4 +1,4 @@
-//! Who gets which connection: shares by weight, and what stays when backends change.
+//! Measures how connections are distributed by weight, and how client affinity survives backend changes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -32,13 +32,13 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
 }
 
 fn shares(net: &Net, client: &Namespace, effort: &Effort) -> Result<()> {
-    println!("\n### Shares by weight\n");
+    println!("\n### Distribution by weight\n");
     println!(
-        "{} connections, each another flow. Slots are whole: 1 of 6 of 64 slots is 11 of them. Chi-square is against the slots; above 13.8 (2 degrees of freedom) chance would be below 0.001.\n",
+        "{} connections with distinct flows. Weights are rounded to whole slots. The chi-square test compares connections with slots.\n",
         effort.flows
     );
     println!(
-        "| weights | slots | connections | share | chi-square | p |\n|---|---|---|---|---|---|"
+        "| Weights | Slots | Connections | Share | Chi-square | p |\n|---|---|---|---|---|---|"
     );
     for weights in [[1_u16, 1, 1], [1, 1, 2], [1, 2, 3]] {
         let backends: Vec<(u8, u16)> = BACKENDS.into_iter().zip(weights).collect();
@@ -62,7 +62,7 @@ fn shares(net: &Net, client: &Namespace, effort: &Effort) -> Result<()> {
             join(&seen, |s| format!("{s:.0}")),
             join(&seen, |s| format!("{:.4}", s / total as f64)),
         );
-        ensure!(p > 0.001, "connections are not dealt by weight");
+        ensure!(p > 0.001, "connections do not follow the weights");
     }
     Ok(())
 }
@@ -114,12 +114,12 @@ fn affinity(net: &Net, client: &Namespace, effort: &Effort) -> Result<()> {
     let before = ask()?;
     ensure!(before == ask()?, "a client's second connection goes elsewhere");
 
-    println!("\n### Affinity by client\n");
+    println!("\n### Client affinity\n");
     println!(
         "{} clients of a service with three backends and `client-ip` affinity.\n",
         clients.len()
     );
-    println!("| what changes | clients whose backend stays | of them moved |\n|---|---|---|");
+    println!("| Change | Clients whose backend remains | Moved |\n|---|---|---|");
     let other = with(None, &[(12, 1), (13, 1)]);
     let row = |what: &str, gone: Option<u8>, now: &[u8]| {
         let stay: Vec<_> = before.iter().zip(now).filter(|(b, _)| Some(**b) != gone).collect();
@@ -132,7 +132,7 @@ fn affinity(net: &Net, client: &Namespace, effort: &Effort) -> Result<()> {
         moved
     };
     net.change("client", &between(&whole, &other))?;
-    let moved = row("a backend of another service", None, &ask()?);
+    let moved = row("another service's backend leaves", None, &ask()?);
     ensure!(moved == 0, "another service's backend moves clients");
     net.change("client", &between(&other, &whole))?;
     let drained = with(Some(12), &[(11, 1), (12, 1)]);
@@ -141,7 +141,7 @@ fn affinity(net: &Net, client: &Namespace, effort: &Effort) -> Result<()> {
     ensure!(!now.contains(&12), "a drained backend gets connections");
     row("one of its three backends leaves", Some(12), &now);
     net.change("client", &between(&drained, &whole))?;
-    let moved = row("it comes back, against the beginning", None, &ask()?);
+    let moved = row("that backend returns (compared with the start)", None, &ask()?);
     ensure!(moved == 0, "a backend that comes back does not get its clients back");
     Ok(())
 }

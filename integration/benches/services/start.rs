@@ -1,4 +1,4 @@
-//! How long `docker run` takes by network: of ours, of Docker's own bridge, and of Swarm's overlay, in turns on one host.
+//! Compares `docker run` on an overlayd network, Docker's bridge and a Swarm overlay, on one host.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ const NETWORKS: [(&str, &str); 3] =
     [("Docker's bridge", "plain"), ("Swarm's overlay", "swarm"), ("overlayd", "app")];
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
-    println!("\n### To start a container\n");
+    println!("\n### Container start\n");
     if let Some((_, why)) = missing(&[Feature::Docker]) {
         println!("Not measured: {why}.");
         return Ok(());
@@ -28,10 +28,10 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     engine.docker(&["network", "create", "--driver", "overlay", "--attachable", "swarm"])?;
 
     println!(
-        "`docker run --rm --network … image true`, from the command to its end, {} times on each.\n",
+        "Duration of `docker run --rm --network … image true`, {} times on each network.\n",
         effort.containers
     );
-    println!("| network | median, ms | of Docker's bridge |\n|---|---|---|");
+    println!("| Network | Median, ms | Ratio to Docker's bridge |\n|---|---|---|");
     let times = Turns::take(effort.containers, NETWORKS.len(), |i| {
         let begun = Instant::now();
         engine.docker(&["run", "--rm", "--network", NETWORKS[i].1, "image", "true"])?;

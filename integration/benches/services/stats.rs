@@ -1,4 +1,4 @@
-//! Figures from repeated measurements.
+//! Medians and ratios of repeated measurements.
 
 use anyhow::Result;
 

@@ -1,4 +1,4 @@
-//! WireGuard in userspace, but for what it carries: what tunnels cost that carry nothing, and how long nothing is carried when the keeper is replaced.
+//! Measures the cost of idle userspace WireGuard tunnels, and the outage when the keeper is killed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,15 +13,15 @@ use wireguard::{Engine, Own, Peer, PublicKey, StaticSecret};
 use crate::Effort;
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
-    println!("\n### Idle tunnels, and a new keeper\n");
+    println!("\n### Idle tunnels and keeper restart\n");
     let (memory, work) = idle(effort)?;
     println!(
-        "{} tunnels that carry nothing take {memory:.1} MB and {work:.2} % of a core.",
+        "{} idle userspace WireGuard tunnels use {memory:.1} MB and {work:.2} % of a core.",
         effort.tunnels
     );
     let lost = replaced(effort)?;
     println!(
-        "While the keeper is killed and another one takes its place, {lost} requests in a row have no answer, of one every 20 ms."
+        "With one request every 20 ms on an encrypted network, killing the keeper loses {lost} in a row."
     );
     Ok(())
 }

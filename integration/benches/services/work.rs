@@ -1,4 +1,4 @@
-//! Processor time: that of chosen programs, and that of the whole machine, which others may use as well.
+//! CPU time of chosen processes and of the whole machine.
 
 use std::collections::BTreeSet;
 use std::fs;

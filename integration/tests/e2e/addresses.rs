@@ -1,4 +1,4 @@
-//! Addresses and subnets: who gets which, from several hosts, and what a network may not have.
+//! Address and subnet allocation across hosts, and subnets that are refused.
 
 use std::time::Duration;
 

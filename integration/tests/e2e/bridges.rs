@@ -1,4 +1,4 @@
-//! Networks on a bridge that the hosts have, as those that run virtual machines do: an endpoint is one more port of it.
+//! Networks attached to an existing host bridge, as on virtualization hosts.
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
-//! Chaos: agents die, hosts part, move, leave, burn down and come back, clocks step and disks are full, in an order that a seed gives, while
-//! endpoints and backends come and go on them. No address is ever held twice; and whenever it has been quiet for a moment, all is as a simple
-//! [model](model) says.
+//! Chaos test. A seed orders the faults: killed agents, partitions, address changes, lost hosts, clock steps and full disks. Endpoints and
+//! backends start and stop meanwhile. No address may be allocated twice, and after a quiet period the cluster must match a [model](model).
 //!
 //! `OVERLAYD_CHAOS_SEED=7 integration/test.sh chaos` replays a seed; with `OVERLAYD_CHAOS_MINUTES=120` further ones follow for that long, and
 //! `OVERLAYD_CHAOS_HOSTS=7` takes from 3 to 7 hosts instead of 4.

@@ -1,4 +1,4 @@
-//! Any host may command; nodes and tokens are managers' business.
+//! Commands from any host, and manager-only operations on nodes and tokens.
 
 use std::time::Duration;
 

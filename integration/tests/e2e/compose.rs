@@ -1,4 +1,4 @@
-//! One unedited file for `overlayd apply` and for Compose, of either generation, on hosts with a Docker each.
+//! One unedited file used by `overlayd apply` and by Compose 1 and 2.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Connections and senders that are there for long: what they meet when backends come and go, and how long silence may last.
+//! Long-lived and idle connections while backends change.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Hosts that die for good: what was theirs does not stay in the way.
+//! Permanently failed hosts: their names and addresses become available again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a container of Docker's sees: Docker's own names beside the cluster's, health, and answers by the network that was asked.
+//! DNS and health checks as seen from inside a Docker container.
 
 use std::fs;
 use std::net::Ipv4Addr;

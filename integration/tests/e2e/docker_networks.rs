@@ -1,4 +1,4 @@
-//! Networks that are made, and removed, in Docker; what keeps one from appearing there; and how they go.
+//! Networks created and removed through Docker, and conflicts with Docker's own networks.
 
 use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Scenario, eventually};

@@ -1,4 +1,4 @@
-//! What becomes of flows when a backend leaves: connections have their grace, datagrams move at once, and no new ones come.
+//! Draining: TCP connections get a grace period, UDP flows move at once, and new connections go elsewhere.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Encrypted networks: they work as others do, and the wire shows nothing of them, whoever dies.
+//! Encrypted networks: traffic works and no cleartext reaches the underlay, whichever process is killed.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What goes wrong on a host by itself: each error says what, why and what to do, and leaves nothing behind.
+//! Single-host errors: each says what failed, why and what to do, and leaves nothing behind.
 
 use std::fs;
 use std::net::UdpSocket;

@@ -1,4 +1,4 @@
-//! Agents that stop, die and stay dead: traffic and names go on.
+//! Traffic and DNS keep working while agents are stopped or killed.
 
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Other firewalls of a host: what they drop, what the agent adds in their places, and that it takes back.
+//! Host firewalls that drop overlay traffic, and the rules that the agent adds to them and removes.
 
 use std::time::Duration;
 

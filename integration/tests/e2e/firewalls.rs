@@ -1,4 +1,4 @@
-//! Real firewalls on a host of the lab, of which the machine notices nothing.
+//! Helpers that run Docker, ufw and firewalld on a lab host, isolated from the machine.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

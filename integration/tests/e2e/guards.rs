@@ -1,4 +1,4 @@
-//! Frames that a host must not let in.
+//! Anti-spoofing: frames that a host must drop.
 
 use std::time::Duration;
 

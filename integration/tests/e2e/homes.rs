@@ -1,4 +1,4 @@
-//! A service of one replica serves where its data is, whatever else is started beside it.
+//! A single-replica service stays pinned to the node that has its data.
 
 use std::time::Duration;
 

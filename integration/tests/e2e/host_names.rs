@@ -1,4 +1,4 @@
-//! Names for a host's own programs, and for name servers that copy them.
+//! DNS for a host's own programs, and zone transfers.
 
 use std::fs;
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! Health checks as a way to other people's hosts: a command runs inside the sandbox that it is to check, or nowhere.
+//! A health check command runs only inside the sandbox that it checks.
 
 use std::path::PathBuf;
 use std::time::Duration;

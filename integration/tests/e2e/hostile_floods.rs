@@ -1,4 +1,4 @@
-//! What one worker can take from all, and secrets where others look for them.
+//! Quotas against a flooding worker, and secrets that must not leak.
 
 use std::fs;
 use std::time::Duration;

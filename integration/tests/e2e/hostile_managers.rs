@@ -1,4 +1,4 @@
-//! Managers that were removed, and go on as if they were not.
+//! Removed managers that keep writing records.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Somebody else holds host 3, a worker, and types what would bring him what is meant for others.
+//! A compromised worker (host 3) tries to hijack other endpoints' DNS names and traffic.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What root with `CAP_NET_ADMIN` in a container can do to the host that it runs on, and to its neighbours there.
+//! A container with root and `CAP_NET_ADMIN` attacks its host and its neighbours.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Hosts as they are: other addresses after a boot, a firewall in the way.
+//! Host address changes after a reboot, and firewalls between hosts.
 
 use std::time::Duration;
 

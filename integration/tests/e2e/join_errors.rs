@@ -1,4 +1,4 @@
-//! Joins that must not succeed: why is said, and host 2 is as free to join as before.
+//! Joins that must fail: the error says why, and the host can still join afterwards.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! End to end: real agents on hosts in namespaces, driven by the commands that people type.
+//! End-to-end tests: real agents on hosts in network namespaces, driven through the CLI.
 
 mod addresses;
 mod backup;

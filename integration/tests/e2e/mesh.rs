@@ -1,4 +1,4 @@
-//! The routing mesh: a published port answers on every node, and servers see who their clients are, wherever those are.
+//! The routing mesh: a published port works on every node and preserves the client's address.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Published ports under load: backends roll, agents end and come back, a node dies.
+//! Published ports under load during rolling updates, agent restarts and a node failure.
 
 use std::time::{Duration, Instant, SystemTime};
 

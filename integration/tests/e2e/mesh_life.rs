@@ -1,4 +1,4 @@
-//! Published ports while nodes come and go, without backends, and on a network that is closed otherwise.
+//! Published ports while nodes join and leave, without backends, and on an isolated network.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! Published ports that are not published as most are: where backends run, on some nodes, on one address, a range, with the client hidden,
-//! with nobody behind.
+//! Publishing modes: host mode, selected nodes, one address, port ranges, SNAT, and no backends.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! One published port, claimed on both sides of a cut.
+//! One published port claimed on both sides of a partition.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The mesh's way there and back: errors, sizes, two ways at once, a backend whose default route is elsewhere.
+//! Return paths of the routing mesh: ICMP errors, packet sizes, asymmetric routes, and a backend with another default route.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What Prometheus reads, by its own client's parser.
+//! Metrics, parsed by Prometheus's own client library.
 
 use std::fs;
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! Programs that find each other by multicast, across hosts.
+//! Multicast discovery across hosts.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Names in sandboxes.
+//! DNS in sandboxes.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;

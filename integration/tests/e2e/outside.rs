@@ -1,4 +1,4 @@
-//! Services that lead outside the cluster.
+//! Services whose backends are outside the cluster.
 
 use std::collections::BTreeSet;
 use std::fs;

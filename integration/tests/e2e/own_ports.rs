@@ -1,4 +1,4 @@
-//! Ports that an endpoint publishes itself: on its own host, from its start to its end, to clients who are seen as they are.
+//! Ports that an endpoint publishes on its own host (`-p`).
 
 use std::time::Duration;
 

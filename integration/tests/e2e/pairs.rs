@@ -1,4 +1,4 @@
-//! `overlayd test`: every pair of hosts, from sandbox to sandbox.
+//! `overlayd test`: connectivity between every pair of hosts.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A cluster that falls apart and comes together again.
+//! Network partitions and their recovery.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Networks that the hosts are on themselves: endpoints there are machines of that network like others.
+//! macvlan and ipvlan networks, whose endpoints are on the hosts' physical network.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Who may reach whom inside a network: said in one place, held to on every host.
+//! Network policies, enforced on every host.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Published ports are held on every host: a port that a process has is refused with its name, and none can take one that is
-//! published, whatever dies.
+//! Port reservation: a port in use is refused with its owner's name, and no process can take a published port.
 
 use std::process::Command;
 use std::time::Duration;

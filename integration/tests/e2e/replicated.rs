@@ -1,5 +1,5 @@
-//! Databases on three hosts, one of which dies for good. What ran there is started elsewhere under the same name, with its data; its peers and
-//! its clients go on, and nobody restarts them.
+//! Replicated databases on three hosts. A failed host's member restarts elsewhere under the same name, and its peers and clients
+//! recover without a restart.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Resolvers beside ours: a sandbox's own, an engine's, and what the host's says of domains. And a host without IPv6.
+//! Coexistence with other resolvers (a sandbox's, an engine's, the host's split DNS), and hosts without IPv6.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Disks that were set back or copied: no address is given out twice.
+//! Rolled-back or cloned disks: no address is allocated twice.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What is beyond a network, behind one of its endpoints: a VPN, or an appliance.
+//! Routes through an endpoint, such as a VPN gateway.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Runs that must not succeed: the exit code is a shell's, and nothing is left.
+//! `overlayd run` failures: exit codes follow the shell's, and nothing is left behind.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Servers as users have them behind a service: they see who their clients are.
+//! Real servers behind a service see their clients' addresses.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Services inside networks: one address for many backends, or all of theirs, from a Compose file.
+//! Services from Compose files, with a virtual IP or DNS round robin.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Hosts with several links, of which some lead to one neighbour and others to another, as machines of one provider and those elsewhere have them.
+//! Multi-homed hosts that reach different peers over different links.
 
 use std::time::Duration;
 

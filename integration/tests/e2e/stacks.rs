@@ -1,5 +1,5 @@
-//! Five applications as people find them on the web. Each goes from its unedited file to an answer at every host, and the way to that answer
-//! leads over all three. What the files name are stand-ins with the manners of the real programs, as far as a network sees them.
+//! Five typical Compose applications, unedited and spread over three hosts. The images are stand-ins that behave like the real
+//! programs on the network.
 
 use std::path::{Path, PathBuf};
 use std::thread;

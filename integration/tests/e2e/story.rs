@@ -1,4 +1,4 @@
-//! First light: from `overlayd init` to `curl http://web` across hosts, typed as a person would type it.
+//! The first steps: from `overlayd init` to `curl http://web` across hosts.
 
 use std::fs;
 use std::net::Ipv4Addr;

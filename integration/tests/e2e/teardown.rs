@@ -1,4 +1,4 @@
-//! What stays when an agent stops, and what goes with `teardown`.
+//! What survives an agent stop, and what `teardown` removes.
 
 use std::fs;
 use std::time::Duration;

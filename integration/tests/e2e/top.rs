@@ -1,4 +1,4 @@
-//! `overlayd top services`: what every node has counted.
+//! `overlayd top services`: traffic counters from all nodes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Traffic between sandboxes, to the outside, and not between networks.
+//! Traffic between sandboxes and to the outside, and isolation between networks.
 
 use std::thread;
 use std::time::Duration;

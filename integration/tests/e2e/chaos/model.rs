@@ -1,4 +1,4 @@
-//! What should be there, held against what is.
+//! The expected cluster state, and its comparison with the real one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The hosts, and what is done to them.
+//! The hosts of a chaos run, and the faults injected into them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
