@@ -14,7 +14,9 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     println!(
         "Duration of `overlayd apply` in a new one-host cluster. Each service has a DNS name, a virtual IP and a published port.\n"
     );
-    println!("| Services | First apply, ms | Ratio to the first row | Unchanged file, ms |\n|---|---|---|---|");
+    println!(
+        "| Services | First apply, ms | Ratio to the first row | Unchanged file, ms |\n|---|---|---|---|"
+    );
     let mut again = vec![Vec::new(); effort.applied.len()];
     let times = Turns::take(effort.rounds.div_ceil(5), effort.applied.len(), |i| {
         // A cluster keeps what ended: each time another one.

@@ -43,9 +43,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         clients.push(ns);
     }
 
-    println!(
-        "Queries per second that 127.0.0.11 answers for another container's name.\n"
-    );
+    println!("Queries per second that 127.0.0.11 answers for another container's name.\n");
     println!("| Concurrent queries | Docker's bridge | overlayd | Ratio |");
     println!("|---|---|---|---|");
     for waiting in WAITING {

@@ -8,7 +8,7 @@ use integration::{Lab, Scenario, binary, eventually};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("addresses::a_small_network_is_filled_from_three_hosts", 3, small_network),
-        Scenario::new("addresses::no_network_hides_what_members_reach", 3, site),
+        Scenario::new("addresses::subnets_that_overlap_a_members_routes_are_refused", 3, site),
     ]
 }
 

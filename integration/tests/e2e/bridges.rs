@@ -12,7 +12,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
     vec![
         Scenario::new("bridges::endpoints_are_ports_of_the_hosts_bridge", 3, ports),
-        Scenario::new("bridges::containers_are_too", 2, containers).needs(&docker),
+        Scenario::new("bridges::docker_containers_are_ports_of_the_hosts_bridge", 2, containers)
+            .needs(&docker),
     ]
 }
 

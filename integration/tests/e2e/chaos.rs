@@ -18,8 +18,8 @@ use self::world::{NETWORK, World};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let hosts = given("OVERLAYD_CHAOS_HOSTS").map_or(HOSTS, |hosts| hosts.clamp(3, 7) as usize);
     vec![
-        Scenario::new("chaos::all_is_as_it_should_be_when_it_is_over", hosts, chaos),
-        Scenario::new("chaos::what_is_not_is_found", HOSTS, mutants),
+        Scenario::new("chaos::the_cluster_matches_the_model_after_random_faults", hosts, chaos),
+        Scenario::new("chaos::the_model_detects_a_wrong_state", HOSTS, mutants),
     ]
 }
 

@@ -15,8 +15,8 @@ use crate::sandboxes::nothing_is_attached;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("cni::containers_on_two_hosts_come_talk_and_go", 2, come_talk_and_go),
-        Scenario::new("cni::what_is_not_listed_is_collected", 1, what_is_not_listed_is_collected),
-        Scenario::new("cni::what_goes_while_the_agent_is_dead_is_gone", 1, goes_while_dead),
+        Scenario::new("cni::gc_removes_unlisted_attachments", 1, what_is_not_listed_is_collected),
+        Scenario::new("cni::del_takes_effect_while_the_agent_is_down", 1, goes_while_dead),
     ]
 }
 

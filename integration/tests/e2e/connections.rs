@@ -10,7 +10,7 @@ use crate::servers::knows;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("connections::who_goes_on_sending_reaches_the_first_backend", 2, senders),
+        Scenario::new("connections::a_continuous_sender_reaches_the_first_backend", 2, senders),
         Scenario::new("connections::a_half_closed_connection_has_an_hour", 1, half_closed),
     ]
 }

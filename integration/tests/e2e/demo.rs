@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     // One, since a machine has one demo at a time.
-    vec![Scenario::new("demo::stands_answers_and_leaves_nothing", 0, |lab| {
+    vec![Scenario::new("demo::starts_responds_and_leaves_nothing", 0, |lab| {
         stands_answers_and_leaves_nothing(lab)?;
         a_killed_one_is_cleared_away(lab)
     })]

@@ -16,7 +16,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("docker::names_that_docker_knows_are_dockers_to_answer", 1, names_of_docker)
             .needs(&names),
         Scenario::new(
-            "docker::a_healthy_container_answers_the_way_it_was_asked",
+            "docker::a_healthy_container_replies_on_the_network_of_the_request",
             1,
             health_and_ways,
         )

@@ -12,14 +12,14 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("drain::connections_have_their_grace_and_datagrams_move_at_once", 2, drained),
         Scenario::new("drain::a_drained_node_drains_its_backends", 2, node_drained),
         Scenario::new("drain::flows_to_a_backend_that_is_gone_end", 2, gone),
-        Scenario::new("drain::flows_that_no_count_tells_of_end_too", 1, uncounted),
-        Scenario::new("drain::datagrams_leave_a_backend_out_of_reach", 3, out_of_reach),
-        Scenario::new("drain::who_spoke_before_the_service_was_there_is_served", 1, early),
-        Scenario::new("drain::what_came_in_by_a_node_is_drained_too", 3, drained_outside),
-        Scenario::new("drain::who_spoke_to_a_node_before_its_port_is_served", 2, early_outside),
+        Scenario::new("drain::flows_without_a_counter_are_deleted_too", 1, uncounted),
+        Scenario::new("drain::datagrams_leave_an_unreachable_backend", 3, out_of_reach),
+        Scenario::new("drain::a_flow_older_than_the_service_is_served", 1, early),
+        Scenario::new("drain::flows_through_a_published_port_are_drained", 3, drained_outside),
+        Scenario::new("drain::a_flow_older_than_the_published_port_is_served", 2, early_outside),
         Scenario::new("drain::an_idle_connection_is_not_forgotten", 1, idle),
-        Scenario::new("drain::all_that_end_at_once_go_at_once", 1, killed),
-        Scenario::new("drain::a_server_that_is_told_to_end_costs_no_request", 2, told_to_end),
+        Scenario::new("drain::backends_that_exit_together_are_withdrawn_together", 1, killed),
+        Scenario::new("drain::stopping_a_server_loses_no_request", 2, told_to_end),
     ]
 }
 

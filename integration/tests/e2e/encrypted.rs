@@ -11,10 +11,10 @@ use crate::servers::knows;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("encrypted::nothing_shows_whoever_dies", 3, nothing_shows),
+        Scenario::new("encrypted::no_cleartext_after_any_process_dies", 3, nothing_shows),
         Scenario::new("encrypted::no_endpoint_without_a_tunnel", 2, no_tunnel),
-        Scenario::new("encrypted::from_behind_address_translators", 4, from_behind_translators),
-        Scenario::new("encrypted::and_plain_at_a_translated_public_address", 3, public_address),
+        Scenario::new("encrypted::from_behind_nat", 4, from_behind_translators),
+        Scenario::new("encrypted::unencrypted_behind_one_to_one_nat", 3, public_address),
         Scenario::new(BY_THE_KERNEL, 2, by_the_kernel)
             .needs(&[Feature::OVERLAY, &[Feature::Wireguard]].concat()),
         Scenario::new("encrypted::by_the_kernel_of_a_guest", 0, by_the_kernel_of_a_guest).needs(&[

@@ -11,7 +11,11 @@ use crate::servers::{apply, knows};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("homes::traffic_stays_where_the_data_is", 3, stays),
-        Scenario::new("homes::one_that_ended_beside_a_dead_agent_is_replaced", 3, replaced),
+        Scenario::new(
+            "homes::a_replica_that_exits_while_its_agent_is_down_is_replaced",
+            3,
+            replaced,
+        ),
     ]
 }
 

@@ -14,7 +14,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let packages = [Feature::OVERLAY, &[Feature::Packages]].concat();
     vec![
         Scenario::new("host_names::every_host_reaches_the_networks_for_hosts", 3, every_host),
-        Scenario::new("host_names::another_name_server_copies_them", 2, copied),
+        Scenario::new("host_names::zone_transfer_to_another_dns_server", 2, copied),
         Scenario::new("host_names::systemd_resolved_asks_for_them", 2, resolved).needs(&packages),
     ]
 }

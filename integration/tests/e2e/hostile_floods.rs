@@ -10,7 +10,7 @@ use crate::ports::stack;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![Scenario::new(
-        "hostile_floods::no_secret_lies_about_and_a_worker_takes_few_ports",
+        "hostile_floods::secrets_stay_private_and_a_worker_has_a_port_quota",
         3,
         typed,
     )]

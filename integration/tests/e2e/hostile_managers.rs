@@ -7,7 +7,7 @@ use integration::{Lab, Scenario, eventually};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![Scenario::new(
-        "hostile_managers::whom_one_lets_in_after_its_removal_is_out_and_told_why",
+        "hostile_managers::a_node_admitted_by_a_removed_manager_is_rejected",
         3,
         lets_in_after_its_removal,
     )]

@@ -8,7 +8,11 @@ use integration::{Host, Lab, Scenario, eventually};
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("hostile_sandbox::no_name_gets_out_of_it", 1, no_name_gets_out),
-        Scenario::new("hostile_sandbox::a_crowd_in_it_costs_nobody", 1, a_crowd_costs_nobody),
+        Scenario::new(
+            "hostile_sandbox::many_objects_in_it_do_not_affect_others",
+            1,
+            a_crowd_costs_nobody,
+        ),
         Scenario::new("hostile_sandbox::an_odd_file_is_no_namespace", 1, an_odd_file),
     ]
 }

@@ -9,9 +9,9 @@ use crate::servers::{Servers, apply, knows};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("mesh::servers_see_every_client_as_it_is", 3, |lab| every_client(lab, FILE))
+        Scenario::new("mesh::client_addresses_are_preserved", 3, |lab| every_client(lab, FILE))
             .needs(Feature::SERVICES),
-        Scenario::new("mesh::and_on_an_encrypted_network", 3, |lab| {
+        Scenario::new("mesh::client_addresses_are_preserved_on_an_encrypted_network", 3, |lab| {
             every_client(lab, &FILE.replace("net: {}", "net: {x-overlayd: {encrypted: true}}"))
         })
         .needs(Feature::SERVICES),

@@ -12,11 +12,11 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("mesh::nodes_come_and_go_with_their_ports", 3, nodes_come_and_go)
             .needs(Feature::SERVICES),
-        Scenario::new("mesh::a_port_that_nobody_serves_is_refused_at_once", 2, nobody_serves)
+        Scenario::new("mesh::a_port_without_backends_is_refused_at_once", 2, nobody_serves)
             .needs(Feature::SERVICES),
         Scenario::new("mesh::an_internal_network_publishes_and_stays_closed", 2, internal)
             .needs(Feature::SERVICES),
-        Scenario::new("mesh::a_sandbox_with_a_way_out_of_its_own_serves_too", 2, own_way_out)
+        Scenario::new("mesh::a_backend_with_its_own_default_route_serves", 2, own_way_out)
             .needs(Feature::SERVICES),
     ]
 }

@@ -9,10 +9,10 @@ use crate::servers::{apply, knows};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("mesh::errors_and_sizes_find_their_way_back", 3, errors_and_sizes)
+        Scenario::new("mesh::icmp_errors_and_large_packets_return", 3, errors_and_sizes)
             .needs(Feature::SERVICES),
         Scenario::new(
-            "mesh::a_backend_on_two_networks_answers_the_way_it_was_asked",
+            "mesh::a_backend_on_two_networks_replies_on_the_network_of_the_request",
             2,
             two_networks,
         )

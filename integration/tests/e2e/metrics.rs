@@ -13,8 +13,8 @@ use crate::top::ASK;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new("metrics::prometheus_reads_how_a_host_stands", 3, read),
-        Scenario::new("metrics::a_kernel_that_does_not_answer_is_told_of", 1, hanging),
+        Scenario::new("metrics::prometheus_parses_the_metrics", 3, read),
+        Scenario::new("metrics::a_stuck_reconcile_pass_is_reported", 1, hanging),
     ]
 }
 

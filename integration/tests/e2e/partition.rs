@@ -17,7 +17,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             one_name_on_both_sides,
         ),
         Scenario::new(
-            "partition::a_service_changed_on_both_sides_is_decided_by_who_applies",
+            "partition::apply_resolves_a_service_changed_on_both_sides",
             3,
             one_service_on_both_sides,
         ),

@@ -13,10 +13,10 @@ use crate::services::write;
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
     vec![
-        Scenario::new("policies::only_who_may_reaches_a_database", 3, only_who_may),
+        Scenario::new("policies::only_allowed_clients_reach_a_database", 3, only_who_may),
         Scenario::new("policies::a_file_says_who_may_connect", 2, a_file_says),
-        Scenario::new("policies::what_was_learnt_closes_a_network_without_a_cut", 2, learnt),
-        Scenario::new("policies::containers_are_held_to_them", 2, containers).needs(&docker),
+        Scenario::new("policies::learned_policies_isolate_a_network_without_an_outage", 2, learnt),
+        Scenario::new("policies::apply_to_docker_containers", 2, containers).needs(&docker),
     ]
 }
 

@@ -9,12 +9,8 @@ use crate::names::SERVER;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
-        Scenario::new(
-            "several_links::each_host_is_spoken_to_by_the_best_that_leads_there",
-            3,
-            best,
-        )
-        .needs(Feature::OVERLAY),
+        Scenario::new("several_links::each_peer_is_reached_over_the_best_link", 3, best)
+            .needs(Feature::OVERLAY),
     ]
 }
 
