@@ -14,24 +14,37 @@ if cargo nextest --version >/dev/null 2>&1; then
     # most of them wait for something
     threads=$(($(nproc) * 2))
     run_tests() {
-        cargo nextest run --locked --no-fail-fast --profile "$profile" --test-threads "$threads" "$@"
+        local nextest=(cargo nextest run --locked --no-fail-fast --profile "$profile" --test-threads "$threads") only=()
+        if [ "$(id -u)" -eq 0 ]; then
+            # Runs the tests marked "needs root" too, but not the end-to-end tests whose prerequisites this machine lacks.
+            local unmet
+            unmet=$(cargo nextest list --locked --workspace -E 'package(integration)' --run-ignored only --message-format oneline |
+                awk '{ printf " - test(/(^| )%s$/)", $NF }')
+            only=(--run-ignored all -E "all()$unmet")
+        fi
+        "${nextest[@]}" "${only[@]}" "$@"
     }
 else
-    run_tests() { cargo test --locked --no-fail-fast --lib --bins --tests "$@"; }
+    run_tests() {
+        local only=()
+        if [ "$(id -u)" -eq 0 ]; then only=(-- --include-ignored); fi
+        cargo test --locked --no-fail-fast --lib --bins --tests "$@" "${only[@]}"
+    }
 fi
 
 # The cores build without tokio, netlink or any other driver's dependency. What they do is the same, and was tested.
 cores() {
     local crate found
-    for crate in gossip dns overlay; do
+    for crate in gossip dns overlay api codes desired requests keeper-types ipam loadbalancer nft words; do
         found=$(cargo tree --locked --package "$crate" --no-default-features --edges normal --prefix none |
-            grep -E '^(tokio|quinn|rtnetlink|netlink-sys|hickory-server|hickory-resolver|redb|nix) ' || true)
+            grep -E '^(tokio|axum|hyper|quinn|boringtun|rtnetlink|netlink-sys|hickory-server|hickory-resolver|redb|nix|rustix|socket2) ' || true)
         if [ -n "$found" ]; then
             echo "the core of $crate depends on: $found" >&2
             return 1
         fi
     done
-    cargo check --locked --package gossip --package dns --package overlay --no-default-features --lib
+    # These two import all the others.
+    cargo check --locked --package desired --package requests --lib
 }
 
 stage "packages" install_missing

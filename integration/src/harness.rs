@@ -74,6 +74,8 @@ pub fn main(scenarios: Vec<Scenario>) -> ExitCode {
     let mut arguments = Arguments::from_args();
     // Two machines' worth of hosts on one machine slow each other down until deadlines pass.
     arguments.test_threads = arguments.test_threads.or(Some(1));
+    // That flag is for the crates' tests that need root. A scenario is ignored only if it cannot run here.
+    arguments.include_ignored = false;
     libtest_mimic::run(&arguments, scenarios.into_iter().map(Scenario::trial).collect()).exit_code()
 }
 
