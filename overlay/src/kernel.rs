@@ -4,42 +4,17 @@
 //! socket keeps its namespace alive: those that stay open, for notices and for elements, are closed before a namespace is unmounted, the others after the
 //! pass. The host's namespace is the one of the process.
 
-mod announce;
 mod apply;
-mod conflict;
-mod counts;
-mod drops;
-mod elements;
-mod engine;
+mod conntrack;
 mod error;
-mod events;
-mod flows;
-pub mod here;
-mod interfaces;
-mod layout;
-mod link;
-mod lists;
-mod look;
-mod netfilter;
+mod host;
+mod monitor;
+mod neighbours;
 mod netlink;
 pub mod netns;
-mod nf_tables;
-mod nft_program;
-mod notice;
+mod nftables;
 mod observe;
-mod owners;
-mod pairs;
-mod parents;
-mod probe;
-mod read;
-mod remembered;
-mod rulesets;
-mod sysctls;
-mod tables;
 pub mod tap;
-mod teardown;
-mod tracked;
-mod underlay;
 mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,26 +23,28 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub use apply::ApplyReport;
-pub use conflict::holder;
-pub use drops::Drops;
+pub use apply::executor::ApplyReport;
+pub use conntrack::eviction::{Flow, FlowsError};
 pub use error::{ApplyError, ElementsError, NetlinkError, NftError, ObserveError, StepError};
-pub use events::Notices;
-pub use flows::{Flow, FlowsError};
-pub use interfaces::{Interface, raise_loopback};
-pub use look::{Known, Look};
-pub use owners::{PortOwner, Transport, port_owner, port_owners};
-pub use parents::{HostLink, host_links};
-pub use probe::ProbeError;
-pub use rulesets::RulesetNotices;
-pub use tables::Count;
+pub use host::current_netns;
+pub use host::current_netns as here;
+pub use host::parent_links::{HostLink, host_links};
+pub use host::port_owners::{PortOwner, Transport, port_owner, port_owners};
+pub use host::preflight::ProbeError;
+pub use monitor::listeners::Notices;
+pub use monitor::rulesets::RulesetNotices;
+pub use neighbours::arp_probe::holder;
+pub use nftables::drop_counters::Drops;
+pub use nftables::reader::Count;
+pub use observe::incremental::{Known, Look};
+pub use observe::sandbox_interfaces::{Interface, raise_loopback};
 pub use wireguard::{Tunnel, has_wireguard};
 
 use crate::state::NetnsKey;
-use elements::Writers;
-use events::Listeners;
+use monitor::listeners::Listeners;
+use neighbours::recent_addresses::Remembered;
 use netns::{Mounts, Netns, NetnsError, NetnsId};
-use remembered::Remembered;
+use nftables::writer::Writers;
 
 /// A host's kernel, seen from the namespace of the thread that made this. Clones are the same one.
 #[derive(Clone, Debug)]

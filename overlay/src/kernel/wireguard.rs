@@ -17,8 +17,8 @@ use netlink_sys::constants::NETLINK_GENERIC;
 
 use super::Kernel;
 use super::error::{NetlinkError, ObserveError};
-use super::lists::{Allowance, Lists};
-use super::netlink::has_ipv6;
+use super::netlink::blocking::{Allowance, Lists};
+use super::netlink::client::has_ipv6;
 use super::netns::NetnsError;
 use crate::names::WIREGUARD;
 use crate::plan::WireguardChange;

@@ -1,0 +1,100 @@
+//! Interfaces that container engines take: made here, moved and named by the engine.
+
+use std::os::fd::AsRawFd;
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::RouteNetlinkMessage as Message;
+use words::MacAddr;
+
+use super::executor::{no_namespace, not_shared};
+use crate::build::physical::{self, bridge_port};
+use crate::intent::PhysicalIntent;
+use crate::kernel::Kernel;
+use crate::kernel::error::ApplyError;
+use crate::kernel::netlink::client::{Client, errno};
+use crate::kernel::netlink::encode;
+use crate::names::{bridge_port_name, engine_link_name, engine_name, port_name};
+use crate::plan::LinkChange;
+use crate::sharing::Sharing;
+use crate::state::{Link, LinkKind, NetnsKey};
+
+impl Kernel {
+    /// Makes the veth of an endpoint that an engine asks for, and returns the name of the engine's end, which is in the host's namespace. What
+    /// is left of an earlier one goes. The bridge's end becomes a port by the next pass.
+    ///
+    /// # Errors
+    /// The network's namespace is not there yet, or the kernel refuses.
+    pub async fn make_engine_pair(
+        &self,
+        vni: u32,
+        mac: MacAddr,
+        mtu: u32,
+    ) -> Result<String, ApplyError> {
+        let (port, mtu) = (veth(None, Some(mtu)), Some(mtu));
+        self.engine_pair(NetnsKey::Network(vni), (&port_name(mac), &port), mac, mtu).await
+    }
+
+    async fn engine_pair(
+        &self,
+        key: NetnsKey,
+        near: (&str, &Link),
+        mac: MacAddr,
+        mtu: Option<u32>,
+    ) -> Result<String, ApplyError> {
+        let netns = self.open(&key).map_err(|e| no_namespace(&key, e))?;
+        let host = self.open(&NetnsKey::Host).map_err(|e| no_namespace(&NetnsKey::Host, e))?;
+        let mut client = Client::open(&netns).await?;
+        let far = engine_name(mac);
+        if let Ok(index) = client.index(near.0).await {
+            client.forget(near.0);
+            match client.request(Message::DelLink(encode::link_at(index)), 0).await {
+                Err(error) if !errno::GONE.contains(&error.errno) => return Err(error.into()),
+                _ => {}
+            }
+        }
+        let message =
+            encode::new_engine_pair(near, (&far, &veth(Some(mac), mtu)), host.as_raw_fd());
+        client.request(Message::NewLink(message), NLM_F_CREATE | NLM_F_EXCL).await?;
+        // The next pass need not wait for the kernel to tell.
+        self.doubt_link(key, near.0.into());
+        Ok(far)
+    }
+
+    /// Makes the link of an endpoint on a physical network that an engine asks for, and returns its name in the host's namespace. What is left
+    /// of an earlier one goes.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub async fn make_engine_link(
+        &self,
+        network: &PhysicalIntent,
+        mac: MacAddr,
+    ) -> Result<String, ApplyError> {
+        if network.sharing == Sharing::Bridged {
+            let port = bridge_port(network, mac, None);
+            let (name, mtu) = (bridge_port_name(network.vni, mac), network.mtu);
+            return self.engine_pair(NetnsKey::Host, (&name, &port), mac, mtu).await;
+        }
+        let host = self.open(&NetnsKey::Host).map_err(|e| no_namespace(&NetnsKey::Host, e))?;
+        let mut client = Client::open(&host).await?;
+        let (name, own) = (engine_link_name(mac), physical::link(network, mac));
+        if let Ok(index) = client.index(&name).await {
+            client.forget(&name);
+            client.request(Message::DelLink(encode::link_at(index)), 0).await?;
+        }
+        let message = Message::NewLink(encode::new_engine_link(&name, &own));
+        let made = client.request(message, NLM_F_CREATE | NLM_F_EXCL).await;
+        made.map_err(|error| not_shared(error, &name, &own.kind))?;
+        let index = client.index(&name).await?;
+        let change = LinkChange { alias: Some(own.alias), ..LinkChange::default() };
+        client.request(Message::SetLink(encode::set_link(index, &change, None)), 0).await?;
+        self.doubt([NetnsKey::Host]);
+        Ok(name)
+    }
+}
+
+/// One end, as an engine's pair has it.
+fn veth(mac: Option<MacAddr>, mtu: Option<u32>) -> Link {
+    let kind = LinkKind::Veth { peer: None };
+    Link { kind, mac, mtu, up: false, ..Link::loopback() }
+}

@@ -1,0 +1,291 @@
+//! Ends flows that connection tracking still sends to where they began, such as those to a backend that has left.
+//!
+//! All entries are listed, and then each that is to end is deleted by its original tuple, copied as the kernel gave it, with its zone and number, so
+//! that no other goes with it. A delete without a tuple would empty the whole namespace.
+//!
+//! Connections that are over are left: there are thousands of them after many short ones, a client may take the port of any of them for a new
+//! connection before it is deleted, and the kernel may give that the number of the old one.
+//!
+//! The kernel has one table for all namespaces, and walks the whole of it for each list: that is done once for both families, and not at all where
+//! a namespace has no entries.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use crate::kernel::Kernel;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::netlink::client::errno;
+use crate::kernel::netlink::netfilter::{Attributes, Message, Netfilter, attribute, be32};
+use crate::kernel::netns::NetnsError;
+use crate::kernel::nftables::writer::close;
+use crate::state::NetnsKey;
+
+/// `linux/netfilter/nfnetlink_conntrack.h`: NFNL_SUBSYS_CTNETLINK, then IPCTNL_MSG_CT_GET, DELETE and GET_STATS.
+const GET: u16 = 0x101;
+const DELETE: u16 = 0x102;
+const STATS: u16 = 0x105;
+/// CTA_STATS_GLOBAL: entries of the namespace.
+const STATS_ENTRIES: u16 = 1;
+/// CTA.
+const TUPLE_ORIGINAL: u16 = 1;
+const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const PROTOCOL_INFO: u16 = 4;
+const ID: u16 = 12;
+const ZONE: u16 = 18;
+/// CTA_TUPLE.
+const TUPLE_IP: u16 = 1;
+const TUPLE_PROTOCOL: u16 = 2;
+/// CTA_IP.
+const IP4_SOURCE: u16 = 1;
+const IP4_DESTINATION: u16 = 2;
+const IP6_SOURCE: u16 = 3;
+const IP6_DESTINATION: u16 = 4;
+/// CTA_PROTO.
+const PROTOCOL_NUMBER: u16 = 1;
+const SOURCE_PORT: u16 = 2;
+const DESTINATION_PORT: u16 = 3;
+/// CTA_PROTOINFO_TCP, its CTA_PROTOINFO_TCP_STATE, and of `linux/netfilter/nf_conntrack_tcp.h` TCP_CONNTRACK_TIME_WAIT and _CLOSE.
+const INFO_TCP: u16 = 1;
+const TCP_STATE: u16 = 1;
+const TCP_OVER: [u8; 2] = [7, 8];
+/// `linux/netfilter/nf_conntrack_common.h`: IPS_SEEN_REPLY and IPS_DST_NAT.
+const SEEN_REPLY: u32 = 1 << 1;
+const DST_NAT: u32 = 1 << 5;
+/// NFPROTO.
+const ANY: u8 = 0;
+const IPV4: u8 = 2;
+const IPV6: u8 = 10;
+
+/// A flow as connection tracking has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Flow {
+    /// Where the client sent it: a VIP, or a node.
+    pub destination: IpAddr,
+    /// Who answers it: a backend.
+    pub answers: IpAddr,
+    /// IP protocol number.
+    pub protocol: u8,
+    /// The port that the client sent it to; ICMP has none.
+    pub port: Option<u16>,
+    /// The port that it is answered from.
+    pub answering: Option<u16>,
+    /// Whether its destination was translated.
+    pub translated: bool,
+    /// Whether an answer was seen.
+    pub answered: bool,
+}
+
+/// Why flows were not ended. Those ended before stay so.
+#[derive(Debug, thiserror::Error)]
+pub enum FlowsError {
+    /// There is no such namespace.
+    #[error("cannot open namespace {ns}")]
+    Open {
+        /// Which.
+        ns: NetnsKey,
+        /// Why.
+        source: NetnsError,
+    },
+    /// It cannot be entered.
+    #[error("cannot enter the namespace")]
+    Enter(#[from] io::Error),
+    /// The kernel refused to list or delete.
+    #[error("connection tracking refused")]
+    Netlink(#[from] NetlinkError),
+}
+
+impl Kernel {
+    /// Ends the flows in a namespace that are to end, and returns how many. All are listed before the first is judged: what `ends` looks up then is no
+    /// older than any of them. It is called on a thread of its own, in that namespace. A flow that begins meanwhile may be missed.
+    ///
+    /// # Errors
+    ///
+    /// If the kernel refuses.
+    pub async fn forget_flows(
+        &self,
+        ns: &NetnsKey,
+        ends: impl FnMut(&Flow) -> bool + Send + 'static,
+    ) -> Result<usize, FlowsError> {
+        if self.inner.writers.ask(ns, has_none) == Some(true) {
+            return Ok(0);
+        }
+        let open = self.open(ns).map_err(|source| FlowsError::Open { ns: ns.clone(), source })?;
+        // A long table takes its time: not on the runtime.
+        open.spawn(move || forget(ends)).await?
+    }
+}
+
+/// In the namespace of the calling thread.
+fn forget(ends: impl FnMut(&Flow) -> bool) -> Result<usize, FlowsError> {
+    let mut socket = Netfilter::open_here()?;
+    let forgotten = forget_by(&mut socket, ends);
+    // That may wait for those in a sandbox.
+    close([socket]);
+    forgotten
+}
+
+fn forget_by(
+    socket: &mut Netfilter,
+    mut ends: impl FnMut(&Flow) -> bool,
+) -> Result<usize, FlowsError> {
+    if has_none(socket) {
+        return Ok(0);
+    }
+    let list = Message { kind: GET, flags: 0, family: ANY, body: Attributes::default() };
+    let mut forgotten = 0;
+    for entry in &socket.dump(&list)? {
+        let entry = Entry::read(entry).filter(|entry| !entry.is_over && ends(&entry.flow));
+        let Some(entry) = entry else { continue };
+        match socket.request(&deletion(&entry)) {
+            Ok(_) => forgotten += 1,
+            // It ended by itself.
+            Err(e) if e.errno == errno::ENOENT => {}
+            Err(e) => return Err(e.into()),
+        }
+    }
+    Ok(forgotten)
+}
+
+/// Whether the namespace has no entries; a kernel that does not say may have some.
+fn has_none(socket: &mut Netfilter) -> bool {
+    let stats = Message { kind: STATS, flags: 0, family: ANY, body: Attributes::default() };
+    let answers = socket.request(&stats).unwrap_or_default();
+    answers.first().and_then(|stats| be32(attribute(stats, STATS_ENTRIES)?)) == Some(0)
+}
+
+fn deletion(entry: &Entry<'_>) -> Message {
+    let mut body = Attributes::default().copy_nested(TUPLE_ORIGINAL, entry.tuple);
+    body = body.put(ID, entry.id);
+    if let Some(zone) = entry.zone {
+        body = body.put(ZONE, zone);
+    }
+    let family = if entry.flow.destination.is_ipv4() { IPV4 } else { IPV6 };
+    Message { kind: DELETE, flags: 0, family, body }
+}
+
+/// An entry as listed.
+struct Entry<'a> {
+    /// The original tuple's attributes; never empty.
+    tuple: &'a [u8],
+    id: &'a [u8],
+    /// If it is the same in both directions; otherwise it is part of the tuple.
+    zone: Option<&'a [u8]>,
+    /// A connection that both sides have closed, or one has reset.
+    is_over: bool,
+    flow: Flow,
+}
+
+impl<'a> Entry<'a> {
+    fn read(entry: &'a [u8]) -> Option<Self> {
+        let tuple = attribute(entry, TUPLE_ORIGINAL)?;
+        let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
+        let reply = attribute(entry, TUPLE_REPLY)?;
+        let status = attribute(entry, STATUS).and_then(be32).unwrap_or_default();
+        let flow = Flow {
+            destination: address(tuple, IP4_DESTINATION, IP6_DESTINATION)?,
+            answers: address(reply, IP4_SOURCE, IP6_SOURCE)?,
+            protocol: *attribute(protocol, PROTOCOL_NUMBER)?.first()?,
+            port: port(protocol, DESTINATION_PORT),
+            answering: port(attribute(reply, TUPLE_PROTOCOL)?, SOURCE_PORT),
+            translated: status & DST_NAT != 0,
+            answered: status & SEEN_REPLY != 0,
+        };
+        let (id, zone) = (attribute(entry, ID)?, attribute(entry, ZONE));
+        Some(Self { tuple, id, zone, is_over: is_over(entry).unwrap_or_default(), flow })
+    }
+}
+
+fn is_over(entry: &[u8]) -> Option<bool> {
+    let tcp = attribute(attribute(entry, PROTOCOL_INFO)?, INFO_TCP)?;
+    Some(TCP_OVER.contains(attribute(tcp, TCP_STATE)?.first()?))
+}
+
+fn port(protocol: &[u8], kind: u16) -> Option<u16> {
+    attribute(protocol, kind)?.try_into().ok().map(u16::from_be_bytes)
+}
+
+fn address(tuple: &[u8], v4: u16, v6: u16) -> Option<IpAddr> {
+    let ip = attribute(tuple, TUPLE_IP)?;
+    if let Some(address) = attribute(ip, v4) {
+        return Some(Ipv4Addr::from(<[u8; 4]>::try_from(address).ok()?).into());
+    }
+    Some(Ipv6Addr::from(<[u8; 16]>::try_from(attribute(ip, v6)?).ok()?).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+    use std::process::Command;
+    use std::thread;
+
+    use nix::sched::{CloneFlags, unshare};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_namespace_without_flows_is_told_from_one_with_one() {
+        let run = |program: &str, words: &str| {
+            let mut command = Command::new(program);
+            let status = command.args(words.split(' ')).status().expect("it is installed");
+            assert!(status.success(), "{program} {words}");
+        };
+        let said = thread::spawn(move || {
+            // Takes root.
+            unshare(CloneFlags::CLONE_NEWNET).ok()?;
+            let mut socket = Netfilter::open_here().expect("a socket");
+            let before = has_none(&mut socket);
+            run("ip", "link set lo up");
+            // Without a rule that asks for it nothing is tracked.
+            run(
+                "nft",
+                "table inet t { chain c { type filter hook output priority 0; ct state new accept; }; }",
+            );
+            let client = UdpSocket::bind("127.0.0.1:0").expect("bound");
+            client.send_to(b"x", client.local_addr().expect("bound")).expect("sent");
+            Some((before, has_none(&mut socket)))
+        });
+        let said = said.join().expect("no panic");
+        assert!(matches!(said, None | Some((true, false))), "{said:?}");
+    }
+
+    #[test]
+    fn a_deletion_always_has_a_tuple() {
+        let no_tuple = Attributes::default().put(ID, &[0, 0, 0, 1]);
+        assert!(Entry::read(no_tuple.bytes()).is_none());
+        let ip = |kind| Attributes::default().put(kind, &[10, 0, 0, 1]);
+        let protocol = Attributes::default().put(PROTOCOL_NUMBER, &[6]);
+        let protocol = protocol.put(SOURCE_PORT, &[31, 144]).put(DESTINATION_PORT, &[0, 80]);
+        let tuple =
+            |kind| Attributes::default().nest(TUPLE_IP, &ip(kind)).nest(TUPLE_PROTOCOL, &protocol);
+        let entry = Attributes::default()
+            .nest(TUPLE_ORIGINAL, &tuple(IP4_DESTINATION))
+            .nest(TUPLE_REPLY, &tuple(IP4_SOURCE))
+            .put(ID, &[0, 0, 0, 1])
+            .put(STATUS, &[0, 0, 0, 0x20])
+            .put(ZONE, &[0, 7]);
+        let in_state = |state| {
+            let tcp = Attributes::default().put(TCP_STATE, &[state]);
+            let info = Attributes::default().nest(INFO_TCP, &tcp);
+            entry.clone().nest(PROTOCOL_INFO, &info)
+        };
+        assert!(Entry::read(in_state(7).bytes()).expect("in TIME_WAIT").is_over);
+        assert!(!Entry::read(in_state(3).bytes()).expect("established").is_over);
+        let read = Entry::read(entry.bytes()).expect("a flow");
+        assert_eq!((read.flow.protocol, read.flow.port, read.is_over), (6, Some(80), false));
+        assert_eq!(read.flow.answering, Some(8080));
+        assert_eq!((read.flow.translated, read.flow.answered), (true, false));
+        let body = deletion(&read).body;
+        let copied = attribute(body.bytes(), TUPLE_ORIGINAL);
+        assert_eq!(copied, Some(tuple(IP4_DESTINATION).bytes()));
+        assert_eq!(attribute(body.bytes(), ZONE), Some(&[0, 7][..]));
+    }
+
+    proptest! {
+        #[test]
+        fn no_entry_makes_it_panic(entry in prop::collection::vec(any::<u8>(), 0..200)) {
+            Entry::read(&entry);
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! How full the kernel's table of connections is.
+
+use std::{fs, io};
+
+use crate::kernel::Kernel;
+use crate::state::NetnsKey;
+
+impl Kernel {
+    /// How many connections are tracked in a network's namespace, and how many may be: one more is refused.
+    ///
+    /// # Errors
+    ///
+    /// There is no such namespace, or nothing is tracked there.
+    pub async fn tracked(&self, vni: u32) -> io::Result<(u64, u64)> {
+        let ns = self.open(&NetnsKey::Network(vni)).map_err(io::Error::other)?;
+        let read = |what: &str| {
+            let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{what}"))?;
+            text.trim().parse::<u64>().map_err(io::Error::other)
+        };
+        ns.spawn(move || Ok((read("count")?, read("max")?))).await?
+    }
+}

@@ -1,0 +1,9 @@
+//! Facts and settings of the host or the current namespace: addresses, routes, parent links, port owners, sysctls and
+//! the preflight checks.
+
+pub mod current_netns;
+pub(super) mod parent_links;
+pub(super) mod port_owners;
+pub(super) mod preflight;
+pub(super) mod sysctls;
+mod underlay_mtu;

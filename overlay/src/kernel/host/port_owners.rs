@@ -1,0 +1,260 @@
+//! Whose the ports of the host are: sockets as `/proc/net` lists them, and the processes that have them open (`proc_pid_fd(5)`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+/// A transport protocol whose sockets the kernel lists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Transport {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
+/// Who has a port.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PortOwner {
+    /// A process; of several that share the socket, the one with the lowest pid.
+    Process {
+        /// Its name.
+        name: String,
+        /// Its pid.
+        pid: u32,
+    },
+    /// A socket of the kernel's own.
+    Kernel,
+    /// A process of which nothing can be seen.
+    Unseen,
+}
+
+/// Who is in the way of binding each of these, as the calling thread's namespace has it. Those that nobody visible is in the
+/// way of are left out: a TCP connection that has ended keeps its port for a minute (TIME_WAIT) and belongs to nobody, and
+/// before Linux 6.8 the kernel does not list a TCP socket that is bound and neither listens nor is connected.
+pub fn port_owners(
+    of: &BTreeSet<(Transport, SocketAddr)>,
+) -> BTreeMap<(Transport, SocketAddr), PortOwner> {
+    let ports: BTreeSet<_> = of.iter().map(|(transport, at)| (*transport, at.port())).collect();
+    let sockets = sockets(&ports);
+    let found = of.iter().filter_map(|wanted| {
+        let (transport, at) = wanted;
+        let on_port = sockets.get(&(*transport, at.port()))?;
+        let in_the_way = on_port.iter().filter(|socket| socket.is_in_the_way_of(at.ip()));
+        // of its own family before those of both, listening ones before connections
+        Some((*wanted, in_the_way.min_by_key(|s| (s.at.is_ipv4() != at.is_ipv4(), !s.listens))?))
+    });
+    let found: BTreeMap<_, _> = found.collect();
+    let inodes = found.values().map(|socket| socket.inode).filter(|inode| *inode != 0).collect();
+    let processes = processes(&inodes);
+    let owner = |socket: &Socket| match socket.inode {
+        0 => PortOwner::Kernel,
+        inode => processes.get(&inode).cloned().unwrap_or(PortOwner::Unseen),
+    };
+    found.into_iter().map(|(wanted, socket)| (wanted, owner(socket))).collect()
+}
+
+/// Who has a UDP port of the calling thread's namespace on any address, as well as can be named.
+pub fn port_owner(port: u16) -> String {
+    udp_owner(port).unwrap_or(PortOwner::Unseen).to_string()
+}
+
+/// Who has a UDP port of the calling thread's namespace on any address. It is looked up, not tried: two that try at once would
+/// be in each other's way.
+pub(crate) fn udp_owner(port: u16) -> Option<PortOwner> {
+    let any = [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)];
+    let any = any.map(|address| (Transport::Udp, SocketAddr::new(address, port)));
+    port_owners(&any.into()).into_values().min()
+}
+
+impl fmt::Display for PortOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Process { name, pid } => write!(f, "{name} (pid {pid})"),
+            Self::Kernel => {
+                f.write_str("a device of the kernel: another VXLAN, perhaps of another overlay")
+            }
+            Self::Unseen => f.write_str("a process that cannot be seen from here"),
+        }
+    }
+}
+
+/// A socket with a port.
+struct Socket {
+    at: IpAddr,
+    listens: bool,
+    inode: u64,
+}
+
+impl Socket {
+    /// Whether one that serves `address` alone, or every address of its family, could not be bound beside it. An IPv6 socket for
+    /// every address may serve IPv4 too; whether it does is not listed.
+    fn is_in_the_way_of(&self, address: IpAddr) -> bool {
+        let at = self.at.to_canonical();
+        if self.at.is_ipv6() && self.at.is_unspecified() {
+            return true;
+        }
+        at.is_ipv4() == address.is_ipv4()
+            && (at == address || at.is_unspecified() || address.is_unspecified())
+    }
+}
+
+/// The sockets that have one of these ports.
+fn sockets(ports: &BTreeSet<(Transport, u16)>) -> BTreeMap<(Transport, u16), Vec<Socket>> {
+    let mut sockets: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (transport, table) in TABLES {
+        if !ports.iter().any(|(wanted, _)| *wanted == transport) {
+            continue;
+        }
+        let table = format!("/proc/thread-self/net/{table}");
+        for line in fs::read_to_string(table).unwrap_or_default().lines().skip(1) {
+            let Some((port, socket)) = line_of(line) else { continue };
+            // TCP's without a file are what is left of connections
+            let is_left_over = transport == Transport::Tcp && socket.inode == 0;
+            if ports.contains(&(transport, port)) && !is_left_over {
+                sockets.entry((transport, port)).or_default().push(socket);
+            }
+        }
+    }
+    sockets
+}
+
+/// A line of `/proc/net/{tcp,tcp6,udp,udp6}`: number, local address, remote address, state, and the inode as the tenth field.
+/// An address is printed as words in the byte order of the host.
+fn line_of(line: &str) -> Option<(u16, Socket)> {
+    let mut fields = line.split_ascii_whitespace();
+    let (address, port) = fields.nth(1)?.rsplit_once(':')?;
+    let listens = fields.nth(1)? == LISTENS;
+    let inode = fields.nth(5)?.parse().ok()?;
+    let word = |at: usize| {
+        let word = address.get(at * 8..at * 8 + 8)?;
+        Some(u32::from_str_radix(word, 16).ok()?.to_ne_bytes())
+    };
+    let at = match address.len() {
+        8 => IpAddr::from(word(0)?),
+        _ => {
+            let words = [word(0)?, word(1)?, word(2)?, word(3)?];
+            IpAddr::from(<[u8; 16]>::try_from(words.as_flattened()).ok()?)
+        }
+    };
+    Some((u16::from_str_radix(port, 16).ok()?, Socket { at, listens, inode }))
+}
+
+/// The processes that have sockets with these inodes open.
+fn processes(inodes: &BTreeSet<u64>) -> BTreeMap<u64, PortOwner> {
+    let mut owners: BTreeMap<u64, PortOwner> = BTreeMap::new();
+    if inodes.is_empty() {
+        return owners;
+    }
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    let pids: BTreeSet<_> = pids.collect();
+    for pid in pids {
+        // one that has ended meanwhile, or may not be looked at, has nothing to show
+        let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        for descriptor in descriptors {
+            let Ok(target) = fs::read_link(descriptor.path()) else { continue };
+            let inode = target.to_str().and_then(|target| {
+                target.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u64>().ok()
+            });
+            let Some(inode) = inode.filter(|inode| inodes.contains(inode)) else { continue };
+            owners.entry(inode).or_insert_with(|| {
+                let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+                // Anybody may call his process as he likes.
+                let name = name.trim().escape_debug().to_string();
+                PortOwner::Process { name, pid }
+            });
+        }
+        if owners.len() == inodes.len() {
+            break;
+        }
+    }
+    owners
+}
+
+const TABLES: [(Transport, &str); 4] = [
+    (Transport::Tcp, "tcp"),
+    (Transport::Tcp, "tcp6"),
+    (Transport::Udp, "udp"),
+    (Transport::Udp, "udp6"),
+];
+/// TCP_LISTEN of `linux/tcp_states.h`, as it is printed.
+const LISTENS: &str = "0A";
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream, UdpSocket};
+
+    use super::*;
+
+    fn owner(transport: Transport, at: &str) -> Option<PortOwner> {
+        let wanted = (transport, at.parse().expect("an address"));
+        port_owners(&BTreeSet::from([wanted])).remove(&wanted)
+    }
+
+    fn is_this_process(owner: Option<PortOwner>) -> bool {
+        matches!(owner, Some(PortOwner::Process { pid, name }) if pid == std::process::id() && !name.is_empty())
+    }
+
+    #[test]
+    fn the_owner_of_a_udp_port_is_named() {
+        let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+        let port = socket.local_addr().expect("an address").port();
+        let owner = port_owner(port);
+        assert!(owner.ends_with(&format!("(pid {})", std::process::id())), "{owner}");
+    }
+
+    #[test]
+    fn a_listener_is_in_the_way_of_its_address_and_of_every_address() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let port = listener.local_addr().expect("an address").port();
+        for address in ["127.0.0.1", "0.0.0.0"] {
+            assert!(is_this_process(owner(Transport::Tcp, &format!("{address}:{port}"))));
+        }
+        assert_eq!(owner(Transport::Tcp, &format!("127.0.0.2:{port}")), None);
+        assert_eq!(owner(Transport::Tcp, &format!("[::]:{port}")), None);
+        assert_eq!(owner(Transport::Udp, &format!("0.0.0.0:{port}")), None);
+    }
+
+    #[test]
+    fn an_ipv6_listener_for_all_is_in_the_way_of_both_families() {
+        let Ok(listener) = TcpListener::bind("[::]:0") else {
+            eprintln!("not run: this host has no IPv6");
+            return;
+        };
+        let port = listener.local_addr().expect("an address").port();
+        for address in ["[::]", "[::1]", "0.0.0.0", "127.0.0.1"] {
+            assert!(is_this_process(owner(Transport::Tcp, &format!("{address}:{port}"))));
+        }
+    }
+
+    #[test]
+    fn a_connection_has_its_port_and_what_is_left_of_one_belongs_to_nobody() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let at = listener.local_addr().expect("an address");
+        let client = TcpStream::connect(at).expect("it listens");
+        let (accepted, _) = listener.accept().expect("it connected");
+        drop(listener);
+        assert!(is_this_process(owner(Transport::Tcp, &at.to_string())));
+        // whoever closes first is left with TIME_WAIT
+        drop(accepted);
+        drop(client);
+        assert_eq!(owner(Transport::Tcp, &at.to_string()), None);
+    }
+
+    #[test]
+    fn lines_of_the_kernels_tables_are_read() {
+        let line = "  1: 00000000000000000000000001000000:0050 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4242 1 0000000000000000 100 0 0 10 0";
+        let (port, socket) = line_of(line).expect("a line");
+        assert_eq!((port, socket.inode, socket.listens), (80, 4242, true));
+        if cfg!(target_endian = "little") {
+            assert_eq!(socket.at, IpAddr::from(Ipv6Addr::LOCALHOST));
+        }
+        for cut in 0..line.len() - 40 {
+            // never panics
+            let _ = line_of(&line[..cut]);
+        }
+        assert!(line_of("  sl  local_address rem_address   st").is_none());
+    }
+}

@@ -1,0 +1,157 @@
+//! What a notice of the kernel is about, and whether it only repeats what we have just done.
+//!
+//! The kernel does not say whose doing a link or a forwarding entry is. But it says what stands now, and a notice that agrees with what we wrote
+//! last is no news, whoever caused it. A link has too many sides for that, and passes through several states while it is made: it is read again.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use nix::libc;
+use words::MacAddr;
+
+use super::rulesets::{PORT_ID, Whose, tells_of};
+use crate::kernel::netlink::decode;
+use crate::kernel::netlink::encode::ROUTE_PROTOCOL;
+use crate::kernel::netlink::netfilter::{attribute, text_of};
+use crate::names::{LINK_GROUP, may_be_ours, port_mac};
+use crate::state::NetnsKey;
+
+/// What the kernel tells of.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Notice {
+    /// Nothing of ours.
+    Nothing,
+    /// The link of that name may be otherwise, and nothing else by that.
+    Link(String),
+    /// This is so now.
+    Fact(Subject, Value),
+    /// Anything may be otherwise in the namespace.
+    Change,
+}
+
+/// Something that one step sets. Devices are named by their index.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subject {
+    Link(String),
+    /// An entry in the bridge's table.
+    Fdb(u32, MacAddr),
+    /// An entry in a VXLAN device's own table.
+    Vtep(u32, MacAddr),
+    Neighbour(u32, IpAddr),
+}
+
+/// What is said of a [`Subject`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Value {
+    Gone,
+    There,
+    Address(IpAddr),
+    Mac(MacAddr),
+}
+
+/// What we wrote lately.
+#[derive(Debug, Default)]
+pub(crate) struct Echoes(BTreeMap<(NetnsKey, Subject), (Value, Instant)>);
+
+impl Echoes {
+    /// A step is about to make it so.
+    pub(crate) fn expect(&mut self, ns: NetnsKey, subject: Subject, value: Value) {
+        self.0.insert((ns, subject), (value, Instant::now()));
+    }
+
+    pub(crate) fn has(&self, ns: NetnsKey, subject: Subject, value: Value) -> bool {
+        self.0.get(&(ns, subject)).is_some_and(|(ours, at)| *ours == value && at.elapsed() < ECHO)
+    }
+
+    pub(crate) fn forget_old(&mut self) {
+        self.0.retain(|_, (_, at)| at.elapsed() < ECHO);
+    }
+}
+
+/// A datagram of nftables: one transaction, or a part of one.
+pub(crate) fn of_rules(datagram: &[u8]) -> Notice {
+    // Others may change theirs many times a second.
+    if tells_of(datagram, Whose::Ours) { Notice::Change } else { Notice::Nothing }
+}
+
+/// A message of rtnetlink(7): `nlmsghdr`, then at byte 16 `ifinfomsg`, `ndmsg`, `ifaddrmsg` or `rtmsg`. What the kernel does by itself is not our
+/// business: neighbours that it resolves, addresses of a link that it makes, and routes to them.
+pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notice {
+    let change = |matters| Some(if matters { Notice::Change } else { Notice::Nothing });
+    let kind = message.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
+    let notice = match kind {
+        Some(libc::RTM_NEWLINK) => of_link(ns, message, false),
+        Some(libc::RTM_DELLINK) => of_link(ns, message, true),
+        Some(libc::RTM_NEWNEIGH | libc::RTM_DELNEIGH) => of_neighbour(message),
+        // ifa_family, ifa_scope
+        Some(libc::RTM_NEWADDR | libc::RTM_DELADDR) => {
+            change(!matches!(message.get(16..20), Some([INET6, _, _, libc::RT_SCOPE_LINK])))
+        }
+        // Another's route may have taken the place of ours, of which nothing more is said.
+        Some(libc::RTM_NEWROUTE) if replaces(message) => None,
+        // rtm_protocol
+        Some(libc::RTM_NEWROUTE | libc::RTM_DELROUTE) => {
+            change(message.get(21).is_none_or(|protocol| *protocol == ROUTE_PROTOCOL))
+        }
+        _ => None,
+    };
+    notice.unwrap_or(Notice::Change)
+}
+
+fn replaces(message: &[u8]) -> bool {
+    let flags = message.get(6..8).map(|flags| u16::from_ne_bytes([flags[0], flags[1]]));
+    flags.is_some_and(|flags| flags & netlink_packet_core::NLM_F_REPLACE != 0)
+}
+
+fn of_link(ns: &NetnsKey, message: &[u8], is_gone: bool) -> Option<Notice> {
+    let attributes = message.get(LINK_ATTRIBUTES..)?;
+    let name = text_of(attribute(attributes, libc::IFLA_IFNAME)?);
+    let group = attribute(attributes, libc::IFLA_GROUP).and_then(|group| word(group, 0));
+    Some(match ns {
+        // An engine makes one for each container.
+        NetnsKey::Host if group != Some(LINK_GROUP) && !may_be_ours(&name) => Notice::Nothing,
+        NetnsKey::Network(_) if is_gone => Notice::Fact(Subject::Link(name), Value::Gone),
+        // Any other link that goes down takes its routes along, without a word.
+        NetnsKey::Network(_) if port_mac(&name).is_some() || word(message, CHANGED_FLAGS)? == 0 => {
+            Notice::Link(name)
+        }
+        _ => Notice::Change,
+    })
+}
+
+fn of_neighbour(bytes: &[u8]) -> Option<Notice> {
+    let (message, is_gone) = match NetlinkMessage::deserialize(bytes).ok()?.payload {
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbour(m)) => (m, false),
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelNeighbour(m)) => (m, true),
+        _ => return None,
+    };
+    let fact = if message.header.family == AddressFamily::Bridge {
+        decode::fdb(&message).map(|(index, mac, row)| match row.vtep {
+            Some(vtep) => (Subject::Vtep(index, mac), Value::Address(vtep)),
+            None => (Subject::Fdb(index, mac), Value::There),
+        })
+    } else {
+        let (index, address, mac) = decode::neighbour(&message)?;
+        // One that a program deletes is said to have failed, in that program's name.
+        let matters = mac.is_some() || word(bytes, PORT_ID)? != 0;
+        matters.then(|| (Subject::Neighbour(index, address), mac.map_or(Value::Gone, Value::Mac)))
+    };
+    let Some((subject, value)) = fact else { return Some(Notice::Nothing) };
+    Some(Notice::Fact(subject, if is_gone { Value::Gone } else { value }))
+}
+
+fn word(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+/// Where `ifi_change` is.
+const CHANGED_FLAGS: usize = 28;
+/// After `nlmsghdr` and `ifinfomsg`.
+const LINK_ATTRIBUTES: usize = 32;
+/// `AF_INET6`, as a message has it.
+const INET6: u8 = libc::AF_INET6 as u8;
+/// How long after a step its notice is known for ours. A later one costs a look.
+const ECHO: Duration = Duration::from_secs(5);

@@ -1,0 +1,266 @@
+//! A notice that something changed in the kernel. It says where at most: a pass looks for itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::mem;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use netlink_sys::constants::NETLINK_ROUTE;
+use netlink_sys::{AsyncSocketExt as _, TokioSocket};
+use nix::libc;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::classify::{self, Echoes, Notice};
+use super::rulesets::{goes_on, listen_to, listen_to_rules};
+use crate::kernel::Kernel;
+use crate::kernel::netns::Netns;
+use crate::kernel::nftables::writer::close;
+use crate::state::NetnsKey;
+
+/// Wakes when something may have changed in a namespace of ours.
+#[derive(Clone, Debug)]
+pub struct Notices(watch::Receiver<()>);
+
+impl Notices {
+    /// Waits for the next change. Cancel-safe: a change that nobody waited for is told at the next call.
+    pub async fn changed(&mut self) {
+        if self.0.changed().await.is_err() {
+            // The kernel handle is gone, so no more is to come.
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// One task per namespace, with its sockets.
+#[derive(Debug, Default)]
+pub(crate) struct Listeners {
+    changed: Arc<Changed>,
+    tasks: Mutex<BTreeMap<NetnsKey, JoinHandle<()>>>,
+}
+
+/// What may be otherwise than it was left.
+#[derive(Debug, Default)]
+pub(crate) struct Doubts {
+    pub(crate) namespaces: BTreeSet<NetnsKey>,
+    /// Single links in the namespaces of networks, by VNI.
+    pub(crate) links: BTreeMap<u32, BTreeSet<String>>,
+}
+
+/// What was heard since it was last looked at.
+#[derive(Debug, Default)]
+struct Changed {
+    wake: watch::Sender<()>,
+    doubts: Mutex<Doubts>,
+    /// How often anything happened to links, addresses or routes in the host's namespace.
+    host: AtomicU64,
+    echoes: Mutex<Echoes>,
+}
+
+impl Changed {
+    fn hear(&self, key: &NetnsKey, notice: Notice) {
+        match (notice, key) {
+            (Notice::Nothing, _) => return,
+            (Notice::Fact(subject, value), _)
+                if lock(&self.echoes).has(key.clone(), subject.clone(), value) =>
+            {
+                return;
+            }
+            (Notice::Link(name), NetnsKey::Network(vni)) => {
+                lock(&self.doubts).links.entry(*vni).or_default().insert(name)
+            }
+            _ => lock(&self.doubts).namespaces.insert(key.clone()),
+        };
+        self.wake.send_replace(());
+    }
+
+    /// Links, addresses and routes of the host are of interest whosever they are.
+    fn count(&self, key: &NetnsKey) {
+        if *key == NetnsKey::Host {
+            self.host.fetch_add(1, Ordering::Relaxed);
+            self.wake.send_replace(());
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Drop for Listeners {
+    fn drop(&mut self) {
+        let tasks = self.tasks.get_mut().unwrap_or_else(PoisonError::into_inner);
+        tasks.values().for_each(JoinHandle::abort);
+    }
+}
+
+impl Kernel {
+    /// Notices of changes in the host's namespace and every one mounted, made by anyone; by us, unless they are of single entries.
+    pub async fn notices(&self) -> Notices {
+        let notices = Notices(self.inner.listeners.changed.wake.subscribe());
+        self.listen().await;
+        notices
+    }
+
+    /// Where something happened since this was last asked.
+    pub(crate) fn noticed(&self) -> Doubts {
+        mem::take(&mut *lock(&self.inner.listeners.changed.doubts))
+    }
+
+    /// What our own steps will be heard as.
+    pub(crate) fn echoes(&self) -> MutexGuard<'_, Echoes> {
+        lock(&self.inner.listeners.changed.echoes)
+    }
+
+    /// How often links, addresses or routes of the host have changed: what was read of them is true until this is another number. `None` while
+    /// nobody listens there.
+    pub fn host_changes(&self) -> Option<u64> {
+        let listens =
+            self.tasks(|tasks| tasks.get(&NetnsKey::Host).is_some_and(|task| !task.is_finished()));
+        listens.then(|| self.inner.listeners.changed.host.load(Ordering::Relaxed))
+    }
+
+    /// Makes it seem that something happened everywhere.
+    pub fn doubt_all(&self) {
+        let mounted = self.mounts().list().unwrap_or_default();
+        self.doubt([NetnsKey::Host].into_iter().chain(mounted));
+    }
+
+    /// Makes it seem that something happened there.
+    pub(crate) fn doubt(&self, keys: impl IntoIterator<Item = NetnsKey>) {
+        for key in keys {
+            self.inner.listeners.changed.hear(&key, Notice::Change);
+        }
+    }
+
+    /// Makes it seem that something happened to one link.
+    pub(crate) fn doubt_link(&self, key: NetnsKey, name: String) {
+        self.inner.listeners.changed.hear(&key, Notice::Link(name));
+    }
+
+    /// Listens in every namespace that is there, and no longer in those that are gone.
+    pub async fn listen(&self) {
+        let mut keys = BTreeSet::from([NetnsKey::Host]);
+        keys.extend(self.mounts().list().unwrap_or_default());
+        let gone: Vec<NetnsKey> =
+            self.tasks(|tasks| tasks.keys().filter(|key| !keys.contains(key)).cloned().collect());
+        gone.iter().for_each(|key| self.ignore(key));
+        self.inner.writers.keep_only(&keys);
+        self.listen_in(keys).await;
+    }
+
+    /// Listens in these, as far as they are there and not left alone.
+    pub(crate) async fn listen_in(&self, keys: BTreeSet<NetnsKey>) {
+        for key in &keys - &self.resting() {
+            if self.tasks(|tasks| tasks.get(&key).is_some_and(|task| !task.is_finished())) {
+                continue;
+            }
+            // One that cannot be listened in is seen by the periodic pass.
+            let Ok(ns) = self.open(&key) else { continue };
+            match listener(&key, &ns, self.inner.listeners.changed.clone()).await {
+                Ok(task) => {
+                    // What happened before nobody heard.
+                    self.doubt([key.clone()]);
+                    self.tasks(|tasks| drop(tasks.insert(key, task)));
+                }
+                Err(error) => warn!(namespace = %key, %error, "cannot listen for kernel events"),
+            }
+        }
+    }
+
+    /// Closes the sockets in a namespace, which would keep it alive.
+    pub(crate) fn ignore(&self, key: &NetnsKey) {
+        self.inner.writers.close(key);
+        if let Some(task) = self.tasks(|tasks| tasks.remove(key)) {
+            task.abort();
+        }
+    }
+
+    fn tasks<T>(&self, f: impl FnOnce(&mut BTreeMap<NetnsKey, JoinHandle<()>>) -> T) -> T {
+        f(&mut lock(&self.inner.listeners.tasks))
+    }
+}
+
+/// Sockets in a namespace. To close one for rules waits for whoever changes rules there, in a sandbox as long as those inside like: not on the runtime.
+struct Ears(Vec<TokioSocket>);
+
+impl Drop for Ears {
+    fn drop(&mut self) {
+        close(mem::take(&mut self.0));
+    }
+}
+
+async fn listener(key: &NetnsKey, ns: &Netns, changed: Arc<Changed>) -> io::Result<JoinHandle<()>> {
+    let mut groups = vec![
+        libc::RTNLGRP_LINK,
+        libc::RTNLGRP_IPV4_IFADDR,
+        libc::RTNLGRP_IPV6_IFADDR,
+        libc::RTNLGRP_IPV4_ROUTE,
+        libc::RTNLGRP_IPV6_ROUTE,
+        libc::RTNLGRP_IPV4_RULE,
+        libc::RTNLGRP_IPV6_RULE,
+    ];
+    if matches!(key, NetnsKey::Network(_)) {
+        groups.push(libc::RTNLGRP_NEIGH);
+    }
+    let links = listen_to(ns, NETLINK_ROUTE, groups).await?;
+    let ears = Ears(vec![links, listen_to_rules(ns).await?]);
+    let key = key.clone();
+    changed.count(&key);
+    Ok(tokio::spawn(async move {
+        let [links, rules] = &ears.0[..] else { return };
+        let mut buffers = [(); 2].map(|()| Vec::with_capacity(BUFFER_BYTES));
+        loop {
+            let mut read = next(&key, &changed, links, rules, &mut buffers).await;
+            // And what came with it.
+            for left in (0..AT_ONCE).rev() {
+                // An error says that events were lost, if only one that says the namespace ended.
+                let goes_on = goes_on(&read);
+                changed.hear(&key, read.unwrap_or(Notice::Change));
+                if !goes_on {
+                    return;
+                }
+                let more = (left > 0).then(|| next(&key, &changed, links, rules, &mut buffers));
+                match more.and_then(|more| more.now_or_never()) {
+                    Some(more) => read = more,
+                    None => break,
+                }
+            }
+            if matches!(key, NetnsKey::Sandbox(_)) {
+                // What others do in their sandbox, however often, is not to keep the host busy: meanwhile its sockets are full, and lose the rest.
+                sleep(PAUSE).await;
+            }
+        }
+    }))
+}
+
+/// The next notice of either socket. Cancel-safe: one that was not taken stays in its socket.
+async fn next(
+    key: &NetnsKey,
+    changed: &Changed,
+    links: &TokioSocket,
+    rules: &TokioSocket,
+    [of_links, of_rules]: &mut [Vec<u8>; 2],
+) -> io::Result<Notice> {
+    of_links.clear();
+    of_rules.clear();
+    tokio::select! {
+        read = links.recv(of_links) => {
+            changed.count(key);
+            read.map(|()| classify::of_routing(key, of_links))
+        }
+        read = rules.recv(of_rules) => read.map(|()| classify::of_rules(of_rules)),
+    }
+}
+
+/// Between two notices of one sandbox.
+const PAUSE: Duration = Duration::from_secs(1);
+/// More notices than a socket holds.
+const AT_ONCE: usize = 1_000;
+/// Notices are at most this long (`linux/netlink.h` NLMSG_GOODSIZE).
+const BUFFER_BYTES: usize = 8 << 10;

@@ -1,0 +1,195 @@
+//! Notices of changes in tables of nftables, which say whose they are. Those for who looks after other firewalls are of the host's namespace, and
+//! our own changes are none.
+//!
+//! `iptables-legacy` keeps its rules elsewhere and tells nobody.
+
+use std::io;
+
+use netlink_sys::constants::NETLINK_NETFILTER;
+use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
+use nft::TABLE;
+use nix::libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
+use socket2::{SockFilter, SockRef};
+use tracing::warn;
+
+use crate::kernel::Kernel;
+use crate::kernel::netlink::netfilter::OUR_PORTS;
+use crate::kernel::netns::Netns;
+use crate::state::NetnsKey;
+
+/// Wakes when somebody else may have changed a ruleset.
+#[derive(Debug)]
+pub struct RulesetNotices {
+    socket: Option<Socket>,
+    buffer: Vec<u8>,
+}
+
+struct Socket(TokioSocket);
+
+impl std::fmt::Debug for Socket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Socket")
+    }
+}
+
+impl RulesetNotices {
+    /// Waits for the next change; for ever if the kernel tells of none. Cancel-safe.
+    pub async fn changed(&mut self) {
+        let Some(Socket(socket)) = &self.socket else { return std::future::pending().await };
+        loop {
+            self.buffer.clear();
+            match socket.recv(&mut self.buffer).await {
+                Ok(()) if tells_of(&self.buffer, Whose::Others) => return,
+                Ok(()) => {}
+                // something has changed, whatever it was
+                read @ Err(_) if goes_on(&read) => return,
+                Err(error) => {
+                    warn!(%error, "no more notices of rules");
+                    self.socket = None;
+                    return;
+                }
+            }
+        }
+    }
+}
+
+impl Kernel {
+    /// Notices of changes that others make to rules in the host's namespace.
+    pub async fn ruleset_notices(&self) -> RulesetNotices {
+        let socket = match self.open(&NetnsKey::Host) {
+            Ok(host) => listen_to_rules(&host).await,
+            Err(error) => Err(io::Error::other(error)),
+        };
+        let socket = socket.inspect_err(|error| warn!(%error, "cannot listen for rules")).ok();
+        RulesetNotices { socket: socket.map(Socket), buffer: Vec::with_capacity(BUFFER_BYTES) }
+    }
+}
+
+/// A socket that gets all that changes in the tables of a namespace, but by our own sockets. The kernel keeps those from it: they would wake us once for
+/// each sandbox, and many at once would fill the socket, which says that anything may have happened.
+pub(crate) async fn listen_to_rules(ns: &Netns) -> io::Result<TokioSocket> {
+    let step = |code: u32, skip_unless, value| SockFilter::new(code as u16, 0, skip_unless, value);
+    // Classic BPF (`linux/filter.h`), which reads numbers as they are on the wire.
+    let filter = [
+        step(BPF_LD | BPF_W | BPF_ABS, 0, PORT_ID as u32),
+        step(BPF_ALU | BPF_AND | BPF_K, 0, 0xffff_0000_u32.to_be()),
+        step(BPF_JMP | BPF_JEQ | BPF_K, 1, OUR_PORTS.to_be()),
+        step(BPF_RET | BPF_K, 0, 0),
+        step(BPF_RET | BPF_K, 0, u32::MAX),
+    ];
+    let socket = listen_to(ns, NETLINK_NETFILTER, vec![NFTABLES_GROUP]).await?;
+    SockRef::from(socket.socket_ref()).attach_filter(&filter)?;
+    Ok(socket)
+}
+
+/// A socket that gets the notices of some groups in a namespace.
+pub(crate) async fn listen_to(
+    ns: &Netns,
+    protocol: isize,
+    groups: Vec<u32>,
+) -> io::Result<TokioSocket> {
+    let runtime = tokio::runtime::Handle::current();
+    ns.spawn(move || {
+        let _guard = runtime.enter();
+        let mut socket = TokioSocket::new(protocol)?;
+        socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
+        for group in groups {
+            socket.socket_mut().add_membership(group)?;
+        }
+        Ok(socket)
+    })
+    .await?
+}
+
+/// Whether a socket that gets notices is still of use: it has only lost some if there were too many for its buffer.
+pub(crate) fn goes_on<T>(read: &io::Result<T>) -> bool {
+    read.as_ref().err().is_none_or(|error| error.raw_os_error() == Some(nix::libc::ENOBUFS))
+}
+
+/// Whose tables a notice is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Whose {
+    Ours,
+    Others,
+}
+
+/// Whether a datagram tells of a table of theirs. One that does not read as it should tells of anything.
+pub(crate) fn tells_of(datagram: &[u8], whose: Whose) -> bool {
+    let is_wanted = |attributes: &[u8]| is_ours(attributes) == (whose == Whose::Ours);
+    let mut rest = datagram;
+    while let Some((head, _)) = rest.split_at_checked(HEADERS_BYTES) {
+        let len = u32::from_ne_bytes([head[0], head[1], head[2], head[3]]) as usize;
+        let kind = u16::from_ne_bytes([head[4], head[5]]);
+        let Some(message) = rest.get(..len).filter(|message| message.len() >= HEADERS_BYTES) else {
+            return true;
+        };
+        // each transaction ends with the number of the new generation, which is about no table
+        if kind != NEW_GENERATION && is_wanted(&message[HEADERS_BYTES..]) {
+            return true;
+        }
+        rest = rest.get(len.next_multiple_of(4)..).unwrap_or_default();
+    }
+    false
+}
+
+/// Whether the attributes are of an object of our table: in each kind of object the first kind of attribute is the table's name
+/// (`linux/netfilter/nf_tables.h` NFTA_TABLE_NAME, NFTA_CHAIN_TABLE, NFTA_RULE_TABLE, …).
+fn is_ours(attributes: &[u8]) -> bool {
+    let mut rest = attributes;
+    while let Some((head, _)) = rest.split_at_checked(4) {
+        let len = usize::from(u16::from_ne_bytes([head[0], head[1]]));
+        let kind = u16::from_ne_bytes([head[2], head[3]]);
+        let Some(value) = rest.get(4..len) else { return false };
+        if kind == TABLE_NAME {
+            return value.strip_suffix(&[0]) == Some(TABLE.as_bytes());
+        }
+        rest = rest.get(len.next_multiple_of(4)..).unwrap_or_default();
+    }
+    false
+}
+
+/// `linux/netfilter/nfnetlink.h` NFNLGRP_NFTABLES
+const NFTABLES_GROUP: u32 = 7;
+/// NFNL_SUBSYS_NFTABLES (10) with NFT_MSG_NEWGEN (15).
+const NEW_GENERATION: u16 = 10 << 8 | 15;
+const TABLE_NAME: u16 = 1;
+/// Where `nlmsg_pid` is.
+pub(crate) const PORT_ID: usize = 12;
+/// `nlmsghdr` and `nfgenmsg`.
+const HEADERS_BYTES: usize = 20;
+/// Notices are at most this long (`linux/netlink.h` NLMSG_GOODSIZE).
+const BUFFER_BYTES: usize = 32 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(kind: u16, table: &str) -> Vec<u8> {
+        let value = [table.as_bytes(), &[0]].concat();
+        let mut attribute = u16::try_from(value.len() + 4).expect("short").to_ne_bytes().to_vec();
+        attribute.extend(TABLE_NAME.to_ne_bytes());
+        attribute.extend(value);
+        attribute.resize(attribute.len().next_multiple_of(4), 0);
+        let len = u32::try_from(HEADERS_BYTES + attribute.len()).expect("short");
+        let mut message = len.to_ne_bytes().to_vec();
+        message.extend(kind.to_ne_bytes());
+        message.resize(HEADERS_BYTES, 0);
+        message.extend(attribute);
+        message
+    }
+
+    #[test]
+    fn notices_tell_whose_tables_changed() {
+        let rule = 10 << 8 | 6;
+        let (ours, theirs) = (message(rule, "overlayd"), message(rule, "filter"));
+        let generation = message(NEW_GENERATION, "");
+        let told =
+            |datagram: &[u8]| (tells_of(datagram, Whose::Ours), tells_of(datagram, Whose::Others));
+        assert_eq!(told(&[ours.clone(), generation.clone()].concat()), (true, false));
+        assert_eq!(told(&[theirs.clone(), generation.clone()].concat()), (false, true));
+        assert_eq!(told(&[theirs, ours.clone(), generation].concat()), (true, true));
+        assert_eq!(told(&message(rule, "overlayd-user")), (false, true));
+        assert_eq!(told(&ours[..ours.len() - 1]), (true, true), "what is cut may be anything");
+        assert_eq!(told(&[]), (false, false));
+    }
+}

@@ -1,0 +1,190 @@
+//! One route netlink socket in one namespace.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::StreamExt;
+use netlink_packet_core::{ErrorMessage, NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{LinkAttribute, LinkMessage};
+use netlink_sys::AsyncSocket;
+use rtnetlink::Handle;
+use tokio::task::JoinHandle;
+
+use super::decode::{self, RawLink};
+use crate::kernel::error::NetlinkError;
+use crate::kernel::netns::Netns;
+
+/// `errno(3)` numbers that are told apart.
+pub(crate) mod errno {
+    use nix::errno::Errno;
+    pub(crate) const EPERM: i32 = Errno::EPERM as i32;
+    pub(crate) const EEXIST: i32 = Errno::EEXIST as i32;
+    pub(crate) const ENOENT: i32 = Errno::ENOENT as i32;
+    pub(crate) const EINTR: i32 = Errno::EINTR as i32;
+    pub(crate) const ENODEV: i32 = Errno::ENODEV as i32;
+    /// What the kernel answers when what is to be removed is not there.
+    pub(crate) const GONE: [i32; 4] =
+        [ENODEV, ENOENT, Errno::ESRCH as i32, Errno::EADDRNOTAVAIL as i32];
+    pub(crate) const EADDRINUSE: i32 = Errno::EADDRINUSE as i32;
+    pub(crate) const EOPNOTSUPP: i32 = Errno::EOPNOTSUPP as i32;
+    /// What a kernel without IPv6 answers to what is about it.
+    pub(crate) const NO_FAMILY: [i32; 2] = [EOPNOTSUPP, Errno::EAFNOSUPPORT as i32];
+}
+
+/// Whether the kernel has IPv6; it may be off since it started (`ipv6.disable=1`). Once it is there it stays, and the look for it costs more the
+/// more namespaces there are.
+pub(crate) fn has_ipv6() -> bool {
+    static THERE: AtomicBool = AtomicBool::new(false);
+    if !THERE.load(Ordering::Relaxed) {
+        let found = std::path::Path::new("/proc/sys/net/ipv6/conf").exists();
+        THERE.store(found, Ordering::Relaxed);
+    }
+    THERE.load(Ordering::Relaxed)
+}
+
+/// A socket in a namespace. Dropping it closes it.
+#[derive(Debug)]
+pub(crate) struct Client {
+    handle: Handle,
+    task: JoinHandle<()>,
+    indexes: BTreeMap<String, u32>,
+}
+
+impl Client {
+    /// Opens a socket in a namespace.
+    pub(crate) async fn open(ns: &Netns) -> io::Result<Self> {
+        let runtime = tokio::runtime::Handle::current();
+        let (connection, handle) = ns
+            .spawn(move || {
+                let _guard = runtime.enter();
+                let (mut connection, handle, _messages) = rtnetlink::new_connection()?;
+                let socket = connection.socket_mut().socket_mut();
+                socket.set_ext_ack(true)?;
+                Ok::<_, io::Error>((connection, handle))
+            })
+            .await??;
+        let task = tokio::spawn(connection);
+        Ok(Self { handle, task, indexes: BTreeMap::new() })
+    }
+
+    /// Makes a request, and waits for the kernel's word on it.
+    pub(crate) async fn request(
+        &mut self,
+        message: RouteNetlinkMessage,
+        flags: u16,
+    ) -> Result<(), NetlinkError> {
+        let mut request = NetlinkMessage::from(message);
+        request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
+        self.talk(request).await.map(drop)
+    }
+
+    async fn talk(
+        &mut self,
+        request: NetlinkMessage<RouteNetlinkMessage>,
+    ) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
+        let no_answer = NetlinkError { errno: 0, message: None };
+        let mut answers = self.handle.request(request).map_err(|_| no_answer)?;
+        let mut list = Vec::new();
+        while let Some(answer) = answers.next().await {
+            match answer.payload {
+                NetlinkPayload::InnerMessage(message) => list.push(message),
+                NetlinkPayload::Error(error) if error.code.is_some() => {
+                    return Err(refusal(&error));
+                }
+                _ => {}
+            }
+        }
+        Ok(list)
+    }
+
+    /// Index of the link of that name.
+    pub(crate) async fn index(&mut self, name: &str) -> Result<u32, NetlinkError> {
+        if let Some(index) = self.indexes.get(name) {
+            return Ok(*index);
+        }
+        let mut message = LinkMessage::default();
+        message.attributes.push(LinkAttribute::IfName(name.into()));
+        let index = self.look_up(message, name).await?.header.index;
+        self.indexes.insert(name.into(), index);
+        Ok(index)
+    }
+
+    /// What stands at an index.
+    pub(crate) async fn link(&mut self, index: u32) -> Result<RawLink, NetlinkError> {
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        let link = self.look_up(message, &index.to_string()).await?;
+        Ok(decode::link(&link))
+    }
+
+    async fn look_up(
+        &mut self,
+        which: LinkMessage,
+        name: &str,
+    ) -> Result<LinkMessage, NetlinkError> {
+        let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetLink(which));
+        request.header.flags = NLM_F_REQUEST;
+        let missing = || Some(format!("link {name} cannot be looked up"));
+        let answers = self
+            .talk(request)
+            .await
+            .map_err(|e| NetlinkError { errno: e.errno, message: e.message.or_else(missing) })?;
+        let link = answers.into_iter().find_map(|answer| match answer {
+            RouteNetlinkMessage::NewLink(link) => Some(link),
+            _ => None,
+        });
+        link.ok_or_else(|| NetlinkError { errno: errno::ENODEV, message: missing() })
+    }
+
+    /// A link of that name was made or removed.
+    pub(crate) fn forget(&mut self, name: &str) {
+        self.indexes.remove(name);
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// The kernel's reason lies after the echoed request: attribute 1 of the extended acknowledgement (`linux/netlink.h` NLMSGERR_ATTR_MSG).
+pub(crate) fn refusal(error: &ErrorMessage) -> NetlinkError {
+    NetlinkError { errno: error.raw_code().abs(), message: reason(&error.header) }
+}
+
+fn reason(echo: &[u8]) -> Option<String> {
+    let aligned = |n: usize| n.div_ceil(4) * 4;
+    let length = u32::from_ne_bytes(echo.get(..4)?.try_into().ok()?) as usize;
+    let mut rest = echo.get(aligned(length)..)?;
+    while rest.len() >= 4 {
+        let length = usize::from(u16::from_ne_bytes([rest[0], rest[1]]));
+        let kind = u16::from_ne_bytes([rest[2], rest[3]]) & 0x3fff;
+        let value = rest.get(4..length)?;
+        if kind == 1 {
+            let text = value.strip_suffix(&[0]).unwrap_or(value);
+            return Some(String::from_utf8_lossy(text).into_owned());
+        }
+        rest = rest.get(aligned(length)..)?;
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reason_lies_after_the_echoed_request() {
+        let mut echo = vec![0_u8; 18];
+        echo[..4].copy_from_slice(&18_u32.to_ne_bytes());
+        echo.extend([0, 0]);
+        echo.extend([8, 0, 2, 0, 9, 9, 9, 9]);
+        echo.extend([7, 0, 1, 0, b'n', b'o', 0, 0]);
+        assert_eq!(reason(&echo), Some("no".into()));
+        assert_eq!(reason(&echo[..20]), None);
+        assert_eq!(reason(&[]), None);
+    }
+}

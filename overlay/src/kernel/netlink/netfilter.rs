@@ -1,0 +1,388 @@
+//! One netfilter socket in one namespace, and the messages that go over it.
+//!
+//! ```text
+//! nlmsghdr (16 bytes)   length, type (subsystem << 8 | request), flags, sequence, port
+//! nfgenmsg  (4 bytes)   family, version 0, resource
+//! attributes            length, type, value, padding to 4 bytes; a value may be attributes again
+//! ```
+//!
+//! The kernel works inside `send(2)`: when it returns, all answers to a request are there to be read, so nothing here waits.
+
+use std::io;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use netlink_sys::constants::NETLINK_NETFILTER;
+use netlink_sys::{Socket, SocketAddr};
+use nix::libc::MSG_DONTWAIT;
+use nix::sys::socket::{setsockopt, sockopt};
+
+use super::blocking::Allowance;
+use super::client::errno;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::netns::Netns;
+
+/// The upper half of the port ids of our sockets, which notices name as their sender. The kernel chooses none such: it takes process ids, and negative
+/// numbers.
+pub(crate) const OUR_PORTS: u32 = 0x6f76_0000;
+
+/// `linux/netfilter/nfnetlink.h` NFNL_MSG_BATCH_BEGIN and its end.
+const BATCH_BEGIN: u16 = 0x10;
+const BATCH_END: u16 = 0x11;
+/// NFNL_BATCH_GENID.
+const BATCH_GENERATION: u16 = 1;
+
+/// `linux/netlink.h`
+const ERROR: u16 = 2;
+const DONE: u16 = 3;
+const REQUEST: u16 = 1;
+const ACK: u16 = 4;
+const DUMP: u16 = 0x300;
+const DUMP_INTERRUPTED: u16 = 0x10;
+pub(crate) const CREATE: u16 = 0x400;
+/// The answer has the header of the request only; attributes follow.
+const CAPPED: u16 = 0x100;
+const EXPLAINED: u16 = 0x200;
+/// The extended acknowledgement's text.
+const MESSAGE: u16 = 1;
+
+const HEADER_BYTES: usize = 16;
+const GENERIC_BYTES: usize = 4;
+/// An answer is at most 32 KiB (`linux/netlink.h` NLMSG_GOODSIZE and what `recv(2)` is given).
+const ANSWER_BYTES: usize = 64 << 10;
+/// Room for the errors of a batch.
+const RECEIVE_BYTES: usize = 4 << 20;
+
+/// A request without its headers.
+#[derive(Clone, Debug)]
+pub(crate) struct Message {
+    /// Subsystem and request.
+    pub(crate) kind: u16,
+    /// Beside those that every request has.
+    pub(crate) flags: u16,
+    /// `linux/netfilter.h` NFPROTO.
+    pub(crate) family: u8,
+    pub(crate) body: Attributes,
+}
+
+/// What the kernel refused in a batch, by the message's place in it; `None` if it is about the batch as a whole.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Refusal {
+    pub(crate) message: Option<usize>,
+    pub(crate) error: NetlinkError,
+}
+
+/// A socket in a namespace.
+#[derive(Debug)]
+pub(crate) struct Netfilter {
+    socket: Socket,
+    sequence: u32,
+    allowance: Allowance,
+}
+
+impl Netfilter {
+    /// Opens a socket in a namespace.
+    pub(crate) async fn open(ns: &Netns) -> io::Result<Self> {
+        ns.spawn(Self::open_here).await?
+    }
+
+    /// Opens a socket in the namespace of the calling thread.
+    pub(crate) fn open_here() -> io::Result<Self> {
+        let mut socket = Socket::new(NETLINK_NETFILTER)?;
+        static OPENED: AtomicU16 = AtomicU16::new(0);
+        let port = OUR_PORTS | u32::from(OPENED.fetch_add(1, Ordering::Relaxed));
+        if socket.bind(&SocketAddr::new(port, 0)).is_err() {
+            // Then what it changes is heard of like anybody's, which costs a look.
+            socket.bind_auto()?;
+        }
+        socket.set_ext_ack(true)?;
+        socket.set_cap_ack(true)?;
+        // A namespace of a container may not allow it; the ordinary size does for fewer errors at once.
+        let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BYTES);
+        Ok(Self { socket, sequence: 0, allowance: Allowance::ALL })
+    }
+
+    /// From now on no more answers than this are read. A socket with a list that was too long is of no more use.
+    pub(crate) fn allow(&mut self, allowance: Allowance) {
+        self.allowance = allowance;
+    }
+
+    /// Makes a request and returns its answers, each from its attributes on.
+    pub(crate) fn request(&mut self, message: &Message) -> Result<Vec<Vec<u8>>, NetlinkError> {
+        let mut bytes = Vec::new();
+        let sequence = self.write(&mut bytes, message, ACK, 0);
+        self.socket.send(&bytes, 0).map_err(|e| failed(&e))?;
+        self.answers(sequence)
+    }
+
+    /// Lists everything of a sort, each from its attributes on. A list that changes while it is read is read again: on the host others
+    /// may make many transactions in a row.
+    pub(crate) fn dump(&mut self, message: &Message) -> Result<Vec<Vec<u8>>, NetlinkError> {
+        let mut tries = 50;
+        loop {
+            let mut bytes = Vec::new();
+            let sequence = self.write(&mut bytes, message, DUMP, 0);
+            self.socket.send(&bytes, 0).map_err(|e| failed(&e))?;
+            tries -= 1;
+            match self.answers(sequence) {
+                Err(e) if e.errno == errno::EINTR && tries > 0 => {}
+                answers => return answers,
+            }
+        }
+    }
+
+    /// Makes requests of one subsystem in one transaction: all are done, or none. With a `generation`, none are if it is another by now
+    /// (`ERESTART`).
+    pub(crate) fn batch(
+        &mut self,
+        subsystem: u8,
+        messages: &[Message],
+        generation: Option<u32>,
+    ) -> Result<(), Vec<Refusal>> {
+        let whole = |error| vec![Refusal { message: None, error }];
+        let Some(last) = messages.len().checked_sub(1) else { return Ok(()) };
+        let bound = |kind, body| Message { kind, flags: 0, family: 0, body };
+        let held = Attributes::default();
+        let held = match generation {
+            Some(generation) => held.put(BATCH_GENERATION, &generation.to_be_bytes()),
+            None => held,
+        };
+        let mut bytes = Vec::new();
+        let resource = u16::from(subsystem);
+        self.write(&mut bytes, &bound(BATCH_BEGIN, held), 0, resource);
+        let first = self.sequence + 1;
+        for (n, message) in messages.iter().enumerate() {
+            self.write(&mut bytes, message, if n == last { ACK } else { 0 }, 0);
+        }
+        self.write(&mut bytes, &bound(BATCH_END, Attributes::default()), 0, resource);
+        self.socket.send(&bytes, 0).map_err(|e| whole(failed(&e)))?;
+
+        let (mut refusals, mut heard) = (Vec::new(), false);
+        while let Some(answer) = self.receive().map_err(|e| whole(failed(&e)))? {
+            for Answer { kind, flags, sequence, payload } in split(&answer) {
+                if kind != ERROR {
+                    continue;
+                }
+                let place = sequence.checked_sub(first).map(|n| n as usize);
+                let message = place.filter(|n| *n <= last);
+                match verdict(payload, flags) {
+                    None => heard |= message == Some(last),
+                    Some(error) => refusals.push(Refusal { message, error }),
+                }
+            }
+        }
+        match (refusals.is_empty(), heard) {
+            (true, true) => Ok(()),
+            (true, false) => Err(whole(NetlinkError { errno: 0, message: None })),
+            (false, _) => Err(refusals),
+        }
+    }
+
+    /// Appends a message; returns its sequence number.
+    fn write(&mut self, out: &mut Vec<u8>, message: &Message, flags: u16, resource: u16) -> u32 {
+        // Numbers of one batch are in order: the counter starts anew long before it is full.
+        self.sequence = if self.sequence > u32::MAX / 2 { 1 } else { self.sequence + 1 };
+        let length = HEADER_BYTES + GENERIC_BYTES + message.body.0.len();
+        out.extend((length as u32).to_ne_bytes());
+        out.extend(message.kind.to_ne_bytes());
+        out.extend((message.flags | flags | REQUEST).to_ne_bytes());
+        out.extend(self.sequence.to_ne_bytes());
+        out.extend([0; 4]);
+        out.extend([message.family, 0]);
+        out.extend(resource.to_be_bytes());
+        out.extend(&message.body.0);
+        self.sequence
+    }
+
+    fn answers(&mut self, wanted: u32) -> Result<Vec<Vec<u8>>, NetlinkError> {
+        let (mut list, mut interrupted) = (Vec::new(), false);
+        // An answer to an earlier request that nobody read to its end is passed over.
+        while let Some(answer) = self.receive().map_err(|e| failed(&e))? {
+            self.allowance.take(answer.len())?;
+            for Answer { kind, flags, sequence, payload } in split(&answer) {
+                if sequence != wanted {
+                    continue;
+                }
+                if flags & DUMP_INTERRUPTED != 0 && kind != ERROR {
+                    interrupted = true;
+                }
+                match kind {
+                    ERROR => return verdict(payload, flags).map_or(Ok(list), Err),
+                    DONE if interrupted => {
+                        return Err(NetlinkError { errno: errno::EINTR, message: None });
+                    }
+                    DONE => return Ok(list),
+                    _ => list.push(payload.get(GENERIC_BYTES..).unwrap_or_default().to_vec()),
+                }
+            }
+        }
+        Err(NetlinkError { errno: 0, message: None })
+    }
+
+    fn receive(&self) -> io::Result<Option<Vec<u8>>> {
+        let mut buffer = Vec::with_capacity(ANSWER_BYTES);
+        match self.socket.recv(&mut buffer, MSG_DONTWAIT) {
+            Ok(_) => Ok(Some(buffer)),
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+}
+
+/// A message from the kernel.
+struct Answer<'a> {
+    kind: u16,
+    flags: u16,
+    sequence: u32,
+    payload: &'a [u8],
+}
+
+fn split(mut bytes: &[u8]) -> Vec<Answer<'_>> {
+    let mut answers = Vec::new();
+    while bytes.len() >= HEADER_BYTES {
+        let length = u32_at(bytes, 0) as usize;
+        let Some(payload) = bytes.get(HEADER_BYTES..length) else { break };
+        let (kind, flags) = (u16_at(bytes, 4), u16_at(bytes, 6));
+        answers.push(Answer { kind, flags, sequence: u32_at(bytes, 8), payload });
+        bytes = bytes.get(aligned(length)..).unwrap_or_default();
+    }
+    answers
+}
+
+/// What an acknowledgement says: error number, header of the request, attributes.
+fn verdict(payload: &[u8], flags: u16) -> Option<NetlinkError> {
+    let errno = payload.get(..4).map_or(0, |_| u32_at(payload, 0) as i32).wrapping_neg();
+    if errno == 0 {
+        return None;
+    }
+    let request = payload.get(4..8).map_or(0, |b| u32_at(b, 0)) as usize;
+    let echo = if flags & CAPPED != 0 { HEADER_BYTES } else { aligned(request) };
+    let explained = if flags & EXPLAINED != 0 { payload.get(4 + echo..) } else { None };
+    let message = attributes(explained.unwrap_or_default()).find(|(kind, _)| *kind == MESSAGE);
+    let message = message.map(|(_, text)| text_of(text));
+    Some(NetlinkError { errno, message })
+}
+
+fn failed(error: &io::Error) -> NetlinkError {
+    NetlinkError { errno: error.raw_os_error().unwrap_or_default(), message: None }
+}
+
+/// Attributes that are being written.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Attributes(Vec<u8>);
+
+impl Attributes {
+    /// One more. Values are far shorter than the 65,531 bytes there is room for; a longer one is cut, and refused by the kernel.
+    pub(crate) fn put(mut self, kind: u16, value: &[u8]) -> Self {
+        let value = &value[..value.len().min(usize::from(u16::MAX) - 4)];
+        self.0.extend((value.len() as u16 + 4).to_ne_bytes());
+        self.0.extend(kind.to_ne_bytes());
+        self.0.extend(value);
+        self.0.resize(aligned(self.0.len()), 0);
+        self
+    }
+
+    /// One more, with a zero at its end.
+    pub(crate) fn text(self, kind: u16, value: &str) -> Self {
+        self.put(kind, &[value.as_bytes(), &[0]].concat())
+    }
+
+    /// One more, of attributes.
+    pub(crate) fn nest(self, kind: u16, inner: &Self) -> Self {
+        self.put(kind | NESTED, &inner.0)
+    }
+
+    /// One more, of attributes as they were read.
+    pub(crate) fn copy_nested(self, kind: u16, inner: &[u8]) -> Self {
+        self.put(kind | NESTED, inner)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// `linux/netlink.h` NLA_F_NESTED; the two highest bits are not part of the type.
+const NESTED: u16 = 0x8000;
+const TYPE_BITS: u16 = 0x3fff;
+
+/// The attributes in a value: their types and values. Ends where they make no sense.
+pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        let header = bytes.get(..4)?;
+        let (length, kind) = (usize::from(u16_at(header, 0)), u16_at(header, 2) & TYPE_BITS);
+        let value = bytes.get(4..length)?;
+        bytes = bytes.get(aligned(length)..).unwrap_or_default();
+        Some((kind, value))
+    })
+}
+
+/// The attribute of that type.
+pub(crate) fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+}
+
+/// A value that is a number in network order.
+pub(crate) fn be32(value: &[u8]) -> Option<u32> {
+    Some(u32::from_be_bytes(value.try_into().ok()?))
+}
+
+/// A value that is text, with or without the zero at its end.
+pub(crate) fn text_of(value: &[u8]) -> String {
+    let text = value.split(|b| *b == 0).next().unwrap_or_default();
+    String::from_utf8_lossy(text).into_owned()
+}
+
+fn aligned(n: usize) -> usize {
+    n.div_ceil(4) * 4
+}
+
+fn u16_at(bytes: &[u8], at: usize) -> u16 {
+    u16::from_ne_bytes([bytes[at], bytes[at + 1]])
+}
+
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    u32::from_ne_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn attributes_are_read_as_they_are_written() {
+        let inner = Attributes::default().text(1, "web");
+        let outer = Attributes::default().put(7, &[1, 2, 3, 4, 5]).nest(2, &inner);
+        let read: Vec<_> = attributes(outer.bytes()).collect();
+        assert_eq!(read, [(7, &[1, 2, 3, 4, 5][..]), (2, inner.bytes())]);
+        assert_eq!(attribute(inner.bytes(), 1).map(text_of), Some("web".into()));
+        assert_eq!(outer.0.len(), 12 + 4 + inner.0.len());
+    }
+
+    #[test]
+    fn a_refusal_says_why() {
+        let mut payload = (-17_i32).to_ne_bytes().to_vec();
+        payload.extend([0; 16]);
+        payload.extend(Attributes::default().put(2, &[0; 4]).text(1, "no").bytes());
+        let error = verdict(&payload, CAPPED | EXPLAINED).expect("an error");
+        assert_eq!((error.errno, error.message.as_deref()), (17, Some("no")));
+        assert_eq!(verdict(&[0; 20], CAPPED), None);
+        assert_eq!(verdict(&[], EXPLAINED), None);
+    }
+
+    proptest! {
+        #[test]
+        fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+            for answer in split(&bytes) {
+                verdict(answer.payload, answer.flags);
+            }
+            verdict(&bytes, CAPPED | EXPLAINED);
+            verdict(&bytes, EXPLAINED);
+            for (_, value) in attributes(&bytes) {
+                let _ = (be32(value), text_of(value));
+            }
+        }
+    }
+}

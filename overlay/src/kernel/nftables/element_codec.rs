@@ -1,0 +1,174 @@
+//! The bytes of elements.
+//!
+//! A value knows its own. Where several are joined, each is padded to 4 bytes. To read them it takes what the kernel says of their set: key and
+//! data type are `nft`'s numbers of types, 6 bits for each part. A part of type *integer* is as long as the others leave it, and by that we know
+//! which of ours it is.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+use nft::{Element, Value};
+use words::MacAddr;
+
+use super::constants::{ELEMENT_DATA, ELEMENT_KEY, ELEMENT_KEY_END, SET_FLAGS, VALUE};
+use crate::kernel::netlink::netfilter::{Attributes, attribute, be32, text_of};
+
+/// `linux/netfilter/nf_tables.h` NFTA_SET: type and length.
+const SET_KEY: [u16; 2] = [4, 5];
+const SET_DATA: [u16; 2] = [6, 7];
+/// NFT_SET.
+const INTERVAL: u32 = 4;
+const MAP: u32 = 8;
+/// NFT_DATA_VERDICT, NFTA_DATA_VERDICT, NFTA_VERDICT and NFT_GOTO.
+const VERDICT_TYPE: u32 = 0xffff_ff00;
+const VERDICT: u16 = 2;
+const VERDICT_CODE: u16 = 1;
+const VERDICT_CHAIN: u16 = 2;
+const GOTO: [u8; 4] = (-4_i32).to_be_bytes();
+/// IFNAMSIZ, with its zero.
+const IFNAME_BYTES: usize = 16;
+/// `nft`'s number of the type *integer*.
+const INTEGER: u32 = 4;
+
+/// The attributes of an element (`NFTA_SET_ELEM`); of its key alone if the value is empty.
+pub(crate) fn attributes(key: &[Value], value: &[Value]) -> Attributes {
+    let data = |parts, end| Attributes::default().put(VALUE, &encode(parts, end));
+    let mut element = Attributes::default().nest(ELEMENT_KEY, &data(key, IpNet::network));
+    if key.iter().any(|part| matches!(part, Value::Prefix(_))) {
+        element = element.nest(ELEMENT_KEY_END, &data(key, IpNet::broadcast));
+    }
+    match value {
+        [] => element,
+        [Value::Goto(chain)] => {
+            let goto = Attributes::default().put(VERDICT_CODE, &GOTO).text(VERDICT_CHAIN, chain);
+            element.nest(ELEMENT_DATA, &Attributes::default().nest(VERDICT, &goto))
+        }
+        _ => element.nest(ELEMENT_DATA, &data(value, IpNet::network)),
+    }
+}
+
+/// With that `end` of each prefix.
+fn encode(parts: &[Value], end: fn(&IpNet) -> IpAddr) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(16 * parts.len());
+    for part in parts {
+        let mut address = |address| match address {
+            IpAddr::V4(address) => bytes.extend(address.octets()),
+            IpAddr::V6(address) => bytes.extend(address.octets()),
+        };
+        match part {
+            Value::Address(one) => address(*one),
+            Value::RawAddress(one) => address((*one).into()),
+            Value::Prefix(net) => address(end(net)),
+            Value::Mac(mac) | Value::RawMac(mac) => bytes.extend(mac.0),
+            Value::Name(name) => {
+                bytes.extend(name.bytes().chain([0; IFNAME_BYTES]).take(IFNAME_BYTES));
+            }
+            Value::Protocol(number) => bytes.push(*number),
+            Value::Port(port) => bytes.extend(port.to_be_bytes()),
+            Value::Number(number) => bytes.extend(number.to_ne_bytes()),
+            Value::Zone(zone) => bytes.extend(zone.to_ne_bytes()),
+            Value::Goto(_) => {}
+        }
+        if parts.len() > 1 {
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
+        }
+    }
+    bytes
+}
+
+/// How the elements of one set or map are read.
+#[derive(Debug)]
+pub(crate) struct Layout {
+    key: Vec<Part>,
+    /// `None` for verdicts.
+    value: Option<Vec<Part>>,
+    /// Addresses in keys are prefixes.
+    ranges: bool,
+}
+
+/// So many bytes with their padding, and what they are.
+type Part = (usize, fn(&[u8]) -> Option<Value>);
+
+impl Layout {
+    /// From the kernel's description of a set; `None` if we make none like it.
+    pub(crate) fn read(set: &[u8]) -> Option<Self> {
+        let number = |kind| attribute(set, kind).and_then(be32);
+        let side = |[kind, length]: [u16; 2]| parts(number(kind)?, number(length)? as usize);
+        let flags = number(SET_FLAGS).unwrap_or_default();
+        let value = match number(SET_DATA[0]) {
+            _ if flags & MAP == 0 => Some(Vec::new()),
+            Some(VERDICT_TYPE) => None,
+            _ => Some(side(SET_DATA)?),
+        };
+        let (key, ranges) = (side(SET_KEY)?, flags & INTERVAL != 0);
+        // Ranges of one part alone are kept as two elements each.
+        (!ranges || key.len() > 1).then_some(Self { key, value, ranges })
+    }
+
+    /// From its attributes; `None` if we make none like it.
+    pub(crate) fn element(&self, element: &[u8]) -> Option<Element> {
+        let bytes = |kind| attribute(attribute(element, kind)?, VALUE);
+        let first = bytes(ELEMENT_KEY)?;
+        let last = bytes(ELEMENT_KEY_END).unwrap_or(first);
+        let mut key = decode(&self.key, first)?;
+        if self.ranges {
+            let ends = key.into_iter().zip(decode(&self.key, last)?);
+            key = ends.map(|(first, last)| range(first, last)).collect::<Option<_>>()?;
+        }
+        let value = match &self.value {
+            Some(parts) => decode(parts, bytes(ELEMENT_DATA).unwrap_or_default())?,
+            None => {
+                let verdict = attribute(attribute(element, ELEMENT_DATA)?, VERDICT)?;
+                attribute(verdict, VERDICT_CODE).filter(|code| **code == GOTO)?;
+                vec![Value::Goto(text_of(attribute(verdict, VERDICT_CHAIN)?).into())]
+            }
+        };
+        // Or we could not remove it.
+        let is_all =
+            encode(&key, IpNet::network) == first && encode(&key, IpNet::broadcast) == last;
+        Some(Element::new(&key, &value)).filter(|element| is_all && element.is_plain())
+    }
+}
+
+/// The parts of a type that is so many bytes long.
+fn parts(kind: u32, length: usize) -> Option<Vec<Part>> {
+    let kinds = (0..5).rev().map(|n| kind >> (6 * n) & 0x3f).skip_while(|kind| *kind == 0);
+    let others: usize = kinds.clone().filter_map(|kind| Some(part(kind, 0)?.0)).sum();
+    kinds.map(|kind| part(kind, length.saturating_sub(others))).collect()
+}
+
+/// By `nft`'s number of a type, and the bytes that are left for an integer.
+fn part(kind: u32, left: usize) -> Option<Part> {
+    Some(match (kind, left) {
+        (7, _) => (4, |b| Some(Value::Address(Ipv4Addr::from(*b.first_chunk()?).into()))),
+        (8, _) => (16, |b| Some(Value::Address(Ipv6Addr::from(*b.first_chunk::<16>()?).into()))),
+        (9, _) => (8, |b| Some(Value::Mac(MacAddr(*b.first_chunk()?)))),
+        (12, _) => (4, |b| Some(Value::Protocol(*b.first()?))),
+        (13, _) => (4, |b| Some(Value::Port(u16::from_be_bytes(*b.first_chunk()?)))),
+        (41, _) => (16, |b| Some(Value::Name(text_of(b.get(..IFNAME_BYTES)?).into()))),
+        (19, _) | (INTEGER, 4) => (4, |b| Some(u32::from_ne_bytes(*b.first_chunk()?).into())),
+        (INTEGER, 2) => (4, |b| Some(Value::Zone(u16::from_ne_bytes(*b.first_chunk()?)))),
+        (INTEGER, 8) => (8, |b| Some(Value::RawMac(MacAddr(*b.first_chunk()?)))),
+        (INTEGER, 16) => (16, |b| Some(Value::RawAddress((*b.first_chunk::<16>()?).into()))),
+        _ => return None,
+    })
+}
+
+fn decode(parts: &[Part], mut bytes: &[u8]) -> Option<Vec<Value>> {
+    let next = |(length, read): &Part| {
+        let value = read(bytes);
+        bytes = bytes.get(*length..).unwrap_or_default();
+        value
+    };
+    parts.iter().map(next).collect()
+}
+
+/// The prefix from one address to another, if that is one. Other parts are no ranges.
+fn range(first: Value, last: Value) -> Option<Value> {
+    let (Value::Address(from), Value::Address(to)) = (&first, last) else { return Some(first) };
+    let mut around = std::iter::successors(Some(IpNet::from(*from)), IpNet::supernet);
+    around.find(|net| net.contains(&to)).map(Value::Prefix)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,293 @@
+//! Our tables as they stand, read from the kernel without the `nft` program.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use nft::{Element, Elements, Family, Shape, TABLE, Table};
+
+use super::constants::{
+    ELEMENT_KEY, GETSET, GETSETELEM, IN_TABLE, LIST_ELEMENTS, LIST_SET, LIST_TABLE, SET_FLAGS,
+    SET_NAME, SUBSYSTEM, VALUE, number,
+};
+use super::element_codec::Layout;
+use crate::kernel::error::NetlinkError;
+use crate::kernel::netlink::client::errno;
+use crate::kernel::netlink::netfilter::{
+    Attributes, Message, Netfilter, attribute, attributes, be32, text_of,
+};
+
+/// `linux/netfilter/nf_tables.h` NFT_MSG.
+const GETGEN: u16 = (SUBSYSTEM as u16) << 8 | 16;
+const GETTABLE: u16 = (SUBSYSTEM as u16) << 8 | 1;
+const GETCHAIN: u16 = (SUBSYSTEM as u16) << 8 | 4;
+const GETRULE: u16 = (SUBSYSTEM as u16) << 8 | 7;
+const GETOBJ: u16 = (SUBSYSTEM as u16) << 8 | 19;
+const CHAIN_NAME: u16 = 3;
+const RULE_CHAIN: u16 = 2;
+const OBJECT_NAME: u16 = 2;
+const OBJECT_TYPE: u16 = 3;
+const OBJECT_DATA: u16 = 4;
+/// NFT_OBJECT_COUNTER, and NFTA_COUNTER.
+const COUNTER: u32 = 1;
+const COUNTER_BYTES: u16 = 1;
+const COUNTER_PACKETS: u16 = 2;
+/// NFTA_SET_ELEM and NFTA_EXPR.
+const ELEMENT_EXPRESSION: u16 = 7;
+const EXPRESSION_NAME: u16 = 1;
+const EXPRESSION_DATA: u16 = 2;
+/// NFTA_GEN_ID.
+const GENERATION: u16 = 1;
+/// NFT_SET_ANONYMOUS: part of a rule.
+const ANONYMOUS: u32 = 1;
+/// NFT_SET_EVAL: packets add elements.
+const DYNAMIC: u32 = 0x20;
+
+/// Packets that rules found an element for, since the element was added.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Count {
+    /// Packets.
+    pub packets: u64,
+    /// Their bytes, from the network layer on.
+    pub bytes: u64,
+}
+
+/// A table as listed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Listed {
+    /// Number of rules, by chain.
+    pub(crate) chains: BTreeMap<String, usize>,
+    /// Elements of sets and maps.
+    pub(crate) elements: Elements,
+    /// It has sets that are not wanted, or elements that we would not write: those were not read.
+    pub(crate) has_others: bool,
+}
+
+impl Listed {
+    /// As a table of that shape, if it is of that shape. Rules are counted, not read: ours are written whole, so this sees whatever is
+    /// flushed, added or removed by hand. Of another shape nothing is told: names and elements may be anybody's.
+    pub(crate) fn as_table(&self, wanted: Option<&Shape>) -> Table {
+        let Some(shape) = wanted.filter(|wanted| self.is(wanted)) else {
+            return Table { shape: Shape::Unknown, elements: Elements::new() };
+        };
+        let mut elements = self.elements.clone();
+        elements.retain(|_, of| !of.is_empty());
+        Table { shape: shape.clone(), elements }
+    }
+
+    fn is(&self, wanted: &Shape) -> bool {
+        let Shape::Rules(rules) = wanted else { return false };
+        let mut chains: BTreeMap<String, usize> =
+            rules.chains.iter().map(|(name, c)| (name.clone(), c.rules.len())).collect();
+        chains.insert(rules.mark(), 0);
+        !self.has_others && chains == self.chains && rules.sets.keys().eq(self.elements.keys())
+    }
+}
+
+/// Names of the sets that are wanted, by family.
+pub(crate) type Wanted = BTreeMap<Family, BTreeSet<String>>;
+
+/// Our tables in the socket's namespace, without counters and, but for tests, sets that are not `wanted`.
+pub(crate) fn read(
+    socket: &mut Netfilter,
+    wanted: Option<&Wanted>,
+) -> Result<BTreeMap<Family, Listed>, NetlinkError> {
+    let mut tables = BTreeMap::new();
+    for family in [Family::Inet, Family::Bridge] {
+        match socket.request(&message(GETTABLE, family)) {
+            Ok(_) => _ = tables.insert(family, table(socket, family, wanted)?),
+            Err(e) if e.errno == errno::ENOENT => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(tables)
+}
+
+/// The generation of all rules in the socket's namespace: every transaction makes another one, whoever's it is.
+pub(crate) fn generation(socket: &mut Netfilter) -> Result<u32, NetlinkError> {
+    let body = Attributes::default();
+    let answers = socket.request(&Message { kind: GETGEN, flags: 0, family: 0, body })?;
+    let generation = answers.first().and_then(|answer| be32(attribute(answer, GENERATION)?));
+    generation.ok_or(NetlinkError { errno: 0, message: None })
+}
+
+/// Packets by named counter, of all our tables in the socket's namespace.
+pub(crate) fn counters(socket: &mut Netfilter) -> Result<Vec<(String, u64)>, NetlinkError> {
+    let mut counters = Vec::new();
+    for family in [Family::Inet, Family::Bridge] {
+        for object in socket.dump(&message(GETOBJ, family))?.iter().filter(|e| ours(e)) {
+            if attribute(object, OBJECT_TYPE).and_then(be32) != Some(COUNTER) {
+                continue;
+            }
+            let data = attribute(object, OBJECT_DATA).unwrap_or_default();
+            let packets = attribute(data, COUNTER_PACKETS).and_then(|n| n.try_into().ok());
+            let packets = packets.map(u64::from_be_bytes).unwrap_or_default();
+            counters.push((name(object, OBJECT_NAME), packets));
+        }
+    }
+    Ok(counters)
+}
+
+fn ours(entry: &[u8]) -> bool {
+    attribute(entry, IN_TABLE).map(text_of).as_deref() == Some(TABLE)
+}
+
+fn name(entry: &[u8], kind: u16) -> String {
+    attribute(entry, kind).map(text_of).unwrap_or_default()
+}
+
+fn table(
+    socket: &mut Netfilter,
+    family: Family,
+    wanted: Option<&Wanted>,
+) -> Result<Listed, NetlinkError> {
+    let mut listed = Listed::default();
+    for chain in socket.dump(&message(GETCHAIN, family))?.iter().filter(|e| ours(e)) {
+        listed.chains.entry(name(chain, CHAIN_NAME)).or_default();
+    }
+    for rule in socket.dump(&message(GETRULE, family))?.iter().filter(|e| ours(e)) {
+        *listed.chains.entry(name(rule, RULE_CHAIN)).or_default() += 1;
+    }
+    for set in socket.dump(&message(GETSET, family))?.iter().filter(|e| ours(e)) {
+        let flags = attribute(set, SET_FLAGS).and_then(be32).unwrap_or_default();
+        if flags & ANONYMOUS != 0 {
+            continue;
+        }
+        let name = name(set, SET_NAME);
+        if wanted.is_some_and(|all| !all.get(&family).is_some_and(|sets| sets.contains(&name))) {
+            listed.has_others = true;
+            continue;
+        }
+        let elements = match Layout::read(set) {
+            _ if flags & DYNAMIC != 0 => Some(BTreeSet::new()),
+            Some(layout) => {
+                each(&dump_elements(socket, family, &name)?).map(|e| layout.element(e)).collect()
+            }
+            None => None,
+        };
+        listed.has_others |= elements.is_none();
+        listed.elements.extend(elements.map(|elements| (name, elements)));
+    }
+    Ok(listed)
+}
+
+/// Elements of a set with what its counters say. Those without a counter are left out, and those that we would not write.
+pub(crate) fn counted(
+    socket: &mut Netfilter,
+    family: Family,
+    set: &str,
+) -> Result<BTreeMap<Element, Count>, NetlinkError> {
+    let body = Attributes::default().text(IN_TABLE, TABLE).text(SET_NAME, set);
+    let described = socket.request(&Message { body, ..message(GETSET, family) })?;
+    let layout = described.first().and_then(|set| Layout::read(set));
+    let counted = |element| Some((layout.as_ref()?.element(element)?, count(element)?));
+    Ok(each(&dump_elements(socket, family, set)?).filter_map(counted).collect())
+}
+
+/// The keys of a set, as the kernel has them.
+pub(crate) fn keys(
+    socket: &mut Netfilter,
+    family: Family,
+    set: &str,
+) -> Result<Vec<Vec<u8>>, NetlinkError> {
+    let key = |element| Some(attribute(attribute(element, ELEMENT_KEY)?, VALUE)?.to_vec());
+    Ok(each(&dump_elements(socket, family, set)?).filter_map(key).collect())
+}
+
+fn dump_elements(
+    socket: &mut Netfilter,
+    family: Family,
+    set: &str,
+) -> Result<Vec<Vec<u8>>, NetlinkError> {
+    let body = Attributes::default().text(LIST_TABLE, TABLE).text(LIST_SET, set);
+    socket.dump(&Message { kind: GETSETELEM, flags: 0, family: number(family), body })
+}
+
+fn each(answers: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> {
+    answers.iter().flat_map(|answer| {
+        attributes(attribute(answer, LIST_ELEMENTS).unwrap_or_default()).map(|(_, e)| e)
+    })
+}
+
+fn count(element: &[u8]) -> Option<Count> {
+    let expression = attribute(element, ELEMENT_EXPRESSION)?;
+    if attribute(expression, EXPRESSION_NAME).map(text_of).as_deref() != Some("counter") {
+        return None;
+    }
+    let data = attribute(expression, EXPRESSION_DATA)?;
+    let number = |kind| Some(u64::from_be_bytes(attribute(data, kind)?.try_into().ok()?));
+    Some(Count { packets: number(COUNTER_PACKETS)?, bytes: number(COUNTER_BYTES)? })
+}
+
+fn message(kind: u16, family: Family) -> Message {
+    let body = Attributes::default().text(IN_TABLE, TABLE);
+    Message { kind, flags: 0, family: number(family), body }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::build::rules::{guards, host};
+    use crate::intent::{Ports, Underlay};
+    use crate::kernel::netns::Mounts;
+    use crate::kernel::nftables::nft_program;
+    use crate::state::NetnsKey;
+    use nft::{Chain, Rules, Set, Value, element, table_script};
+    use std::net::IpAddr;
+
+    fn services() -> Rules {
+        let mut rules = Rules::default();
+        let slots = Set::map("typeof ip daddr . numgen inc mod 16 : ip daddr");
+        rules.ruleset.sets.insert("slots".into(), slots);
+        rules.ruleset.sets.insert("kind".into(), Set::map("type ipv4_addr : verdict"));
+        rules.ruleset.sets.insert("seen".into(), Set::of("type ipv4_addr; flags dynamic"));
+        rules.ruleset.sets.insert("counted".into(), Set::of("type ipv6_addr; counter"));
+        let pick = Chain::jumped_to(["tcp dport { 80, 443 } accept", "counter"]);
+        rules.ruleset.chains.insert("pick".into(), pick);
+        // More than one answer takes.
+        let ip = |n: u32| IpAddr::from(n.to_be_bytes());
+        (0..3000).for_each(|n| rules.element("slots", element![ip(n), n % 16 => ip(1)]));
+        rules.element("kind", element![ip(1) => Value::Goto("pick".into())]);
+        rules.element("counted", element![IpAddr::from([0xfd_u8; 16])]);
+        rules
+    }
+
+    #[tokio::test]
+    async fn tables_are_read_as_nft_has_written_them() {
+        if !nix::unistd::geteuid().is_root() {
+            eprintln!("skipped: needs root");
+            return;
+        }
+        let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
+        let mounts = Mounts::new(dir.path()).expect("a directory for mounts");
+        let key = NetnsKey::Network(1);
+        let ns = mounts.create(&key).expect("a namespace");
+        // It lives on as long as it is open.
+        mounts.unmount(&key).expect("unmounted");
+
+        let underlay = Underlay {
+            address: [192, 0, 2, 1].into(),
+            gossip: 7947,
+            ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
+        };
+        let run = async |script: &str| nft_program::run(&ns, script.into()).await.expect("written");
+        run("table inet theirs { chain a { counter; }; }").await;
+        let mut socket = Netfilter::open(&ns).await.expect("a socket");
+        for (family, ours) in [(Family::Inet, host(&underlay)), (Family::Bridge, guards())] {
+            let mut table = Table { shape: Shape::Rules(ours), elements: Elements::new() };
+            table.merge(&services());
+            let mut seen =
+                || read(&mut socket, None).expect("read")[&family].as_table(Some(&table.shape));
+            for (verb, what) in [
+                ("add set", "blocks { type ipv4_addr; flags interval; }"),
+                ("add element", "kind { 10.0.0.2 : drop }"),
+            ] {
+                run(&table_script(family, &table)).await;
+                assert_eq!(seen(), table);
+                run(&format!("{verb} {} overlayd {what}", family.as_str())).await;
+                assert_eq!(seen(), Table { shape: Shape::Unknown, elements: Elements::new() });
+            }
+        }
+        assert!(counters(&mut socket).expect("read").contains(&("source_mac".into(), 0)));
+        let read = read(&mut socket, Some(&Wanted::new())).expect("read");
+        assert!(read.values().all(|table| table.has_others && table.elements.is_empty()));
+    }
+}

@@ -1,0 +1,82 @@
+//! What packets came by the elements of a set.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+use nft::{Element, Family};
+use tokio::task::spawn_blocking;
+
+use super::reader::{self, Count};
+use super::writer::close;
+use crate::kernel::Kernel;
+use crate::kernel::error::ObserveError;
+use crate::kernel::netlink::blocking::Allowance;
+use crate::state::NetnsKey;
+
+impl Kernel {
+    /// Whether a set of ours whose keys end in an address may have one of these there. It takes some microseconds, and says yes where it would take long
+    /// to tell, or cannot be told.
+    pub fn may_have(
+        &self,
+        ns: &NetnsKey,
+        family: Family,
+        set: &str,
+        addresses: &BTreeSet<IpAddr>,
+    ) -> bool {
+        let keys = self.inner.writers.ask(ns, |socket| {
+            socket.allow(Allowance::SHORT);
+            reader::keys(socket, family, set)
+        });
+        let has = |key: &Vec<u8>| {
+            let v4 = key.last_chunk::<4>().copied().map(IpAddr::from);
+            let v6 = key.last_chunk::<16>().copied().map(IpAddr::from);
+            v4.iter().chain(&v6).any(|address| addresses.contains(address))
+        };
+        match keys {
+            Some(Ok(keys)) => keys.iter().any(has),
+            Some(Err(error)) if error.errno == 0 => {
+                // There is more to be read.
+                self.inner.writers.close(ns);
+                true
+            }
+            Some(Err(_)) | None => true,
+        }
+    }
+
+    /// Reads the counters of a set or map of ours that is declared with `counter`, by element, dynamic ones included.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such namespace or set.
+    pub async fn counters(
+        &self,
+        ns: &NetnsKey,
+        family: Family,
+        set: &str,
+    ) -> Result<BTreeMap<Element, Count>, ObserveError> {
+        let name = ns.to_string();
+        let open = self.open(ns);
+        let open = open.map_err(|source| ObserveError::Open { ns: name.clone(), source })?;
+        let enter = |source| ObserveError::Enter { ns: name.clone(), source };
+        let mut writer = self.inner.writers.take(ns, &open).await.map_err(enter)?;
+        let (set, allowance) = (set.to_owned(), Allowance::of(ns, COUNTERS_BYTES));
+        // Many elements take their time: not on the runtime.
+        let counted = spawn_blocking(move || (writer.counted(family, &set, allowance), writer));
+        let (counted, writer) = counted.await.map_err(|e| enter(io::Error::other(e)))?;
+        if matches!(&counted, Err(e) if e.errno == 0) {
+            // There is more to be read.
+            close([writer]);
+        } else {
+            self.inner.writers.give_back(ns.clone(), writer);
+        }
+        counted.map_err(|source| ObserveError::Netlink {
+            ns: name,
+            what: "the counters of a set",
+            source,
+        })
+    }
+}
+
+/// Room for the counters of a sandbox's table: sets that packets add to have up to 65,535 elements.
+const COUNTERS_BYTES: usize = 16 << 20;

@@ -1,0 +1,246 @@
+//! Changes elements of sets and maps without the `nft` program: batches over one netfilter socket per namespace.
+//!
+//! ```text
+//! us                                  kernel
+//!  | begin                              |
+//!  | DELSETELEM  table, set, key        |  an old value goes before the new one comes, in the same transaction
+//!  | NEWSETELEM  table, set, key, data  |  the last asks for an acknowledgement
+//!  | end                                |
+//!  | ---------------------------------> |  all of it or nothing
+//! ```
+//!
+//! What was read is kept with the generation of the rules that it was read at, and follows our own changes: as long as nobody else makes a
+//! transaction in the namespace, nothing is read again.
+//!
+//! A change that is larger than a batch is made in several. One that is refused is tried again with a message for each element, so that what the kernel
+//! refuses is known by its place.
+
+mod batches;
+mod cache;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+
+pub(crate) use batches::Batches;
+use batches::Change;
+use cache::Known;
+
+use nft::{Element, Family, TABLE};
+
+use super::constants::{DELTABLE, IN_TABLE, SUBSYSTEM, number};
+use super::reader::{self, Count, Listed, Wanted};
+use crate::kernel::error::{ElementsError, NetlinkError};
+use crate::kernel::netlink::blocking::Allowance;
+use crate::kernel::netlink::client::errno;
+use crate::kernel::netlink::netfilter::{Attributes, Message, Netfilter, Refusal};
+use crate::kernel::netns::{Netns, NetnsId};
+use crate::state::NetnsKey;
+
+/// Our tables in a namespace.
+pub(crate) type Tables = Arc<BTreeMap<Family, Listed>>;
+
+/// Changes elements in one namespace.
+#[derive(Debug)]
+pub(crate) struct Writer {
+    socket: Netfilter,
+    /// Where the socket is.
+    ns: NetnsId,
+    known: Option<Known>,
+}
+
+/// The writers between passes. A socket that is closed soon after something was removed waits for the kernel to be done with that, about 16 ms:
+/// that, and not its start, is what an `nft` process takes. So sockets stay open, and are closed on a thread of their own.
+#[derive(Debug, Default)]
+pub(crate) struct Writers(Mutex<BTreeMap<NetnsKey, Writer>>);
+
+impl Writers {
+    /// The writer in a namespace, to be given back.
+    pub(crate) async fn take(&self, key: &NetnsKey, ns: &Netns) -> io::Result<Writer> {
+        match self.take_kept(key) {
+            Some(writer) if writer.ns == ns.id()? => Ok(writer),
+            // Another namespace has taken the name.
+            kept => {
+                close(kept);
+                Writer::open(ns).await
+            }
+        }
+    }
+
+    /// The one that was last in a namespace, without a look at which has that name now: who gives it to another has it looked at.
+    pub(crate) fn take_kept(&self, key: &NetnsKey) -> Option<Writer> {
+        self.all().remove(key)
+    }
+
+    /// Lets a writer know its tables by those of another that has the same: most sandboxes do, and they may be large.
+    pub(crate) fn share(&self, writer: &mut Writer) {
+        let Some(Known { tables, .. }) = &mut writer.known else { return };
+        let known = |other: &Writer| other.known.as_ref().map(|known| known.tables.clone());
+        let mut others: Vec<_> = self.all().values().filter_map(known).collect();
+        others.sort_by_key(Arc::as_ptr);
+        others.dedup_by_key(|other| Arc::as_ptr(other));
+        if let Some(same) = others.into_iter().find(|other| other == tables) {
+            *tables = same;
+        }
+    }
+
+    /// Of two in one namespace the one that knows what stands is kept.
+    pub(crate) fn give_back(&self, key: NetnsKey, writer: Writer) {
+        let mut all = self.all();
+        let spare = match all.get(&key) {
+            Some(kept)
+                if kept.ns == writer.ns && kept.known.is_some() && writer.known.is_none() =>
+            {
+                Some(writer)
+            }
+            _ => all.insert(key, writer),
+        };
+        close(spare);
+    }
+
+    /// Asks something short by the socket that is open in a namespace, if one is.
+    pub(crate) fn ask<T>(
+        &self,
+        key: &NetnsKey,
+        ask: impl FnOnce(&mut Netfilter) -> T,
+    ) -> Option<T> {
+        let mut all = self.all();
+        let socket = &mut all.get_mut(key)?.socket;
+        socket.allow(Allowance::ALL);
+        Some(ask(socket))
+    }
+
+    /// Closes the socket in a namespace, which would keep it alive.
+    pub(crate) fn close(&self, key: &NetnsKey) {
+        close(self.all().remove(key));
+    }
+
+    /// Closes those in namespaces that are gone.
+    pub(crate) fn keep_only(&self, keys: &BTreeSet<NetnsKey>) {
+        let gone = self.all().extract_if(.., |key, _| !keys.contains(key)).collect::<Vec<_>>();
+        close(gone);
+    }
+
+    fn all(&self) -> MutexGuard<'_, BTreeMap<NetnsKey, Writer>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Closes sockets where nobody waits for it.
+pub(crate) fn close(writers: impl IntoIterator<Item = impl Send + 'static>) {
+    let writers: Vec<_> = writers.into_iter().collect();
+    if !writers.is_empty() {
+        // Without a thread they are closed here.
+        let _ = thread::Builder::new().name("close".into()).spawn(move || drop(writers));
+    }
+}
+
+impl Writer {
+    /// Opens a socket in a namespace.
+    pub(crate) async fn open(ns: &Netns) -> io::Result<Self> {
+        let (ns, socket) = (ns.id()?, Netfilter::open(ns).await?);
+        Ok(Self { socket, ns, known: None })
+    }
+
+    /// Removes our table of a family, with all that is in it.
+    pub(crate) fn remove_table(&mut self, family: Family) -> Result<(), NetlinkError> {
+        let body = Attributes::default().text(IN_TABLE, TABLE);
+        let message = Message { kind: DELTABLE, flags: 0, family: number(family), body };
+        self.known = None;
+        let removed = self.socket.batch(SUBSYSTEM, &[message], None);
+        removed.map_err(|refusals| refusals.into_iter().next().expect("one at least").error)
+    }
+
+    /// Removes and adds elements. An element that is to be removed and is not there is fine.
+    ///
+    /// # Errors
+    ///
+    /// Of the first batch that the kernel refuses; those before it were done. What stands must be observed anew.
+    pub(crate) async fn change(&mut self, change: &mut Batches) -> Result<(), ElementsError> {
+        let mut known = self.known.take().and_then(|Known { generation, tables }| {
+            Some(Known { generation, tables: change.follow(tables)? })
+        });
+        for (n, batch) in change.batches.iter().enumerate() {
+            if n > 0 {
+                tokio::task::yield_now().await;
+            }
+            let generation = known.as_ref().map(|known| known.generation);
+            if self.socket.batch(SUBSYSTEM, &batch.packed, generation).is_ok() {
+                known = known.map(Known::next);
+            } else {
+                // Another hand was here.
+                known = None;
+                self.one_by_one(change.family, &batch.changes)?;
+            }
+        }
+        self.known = known;
+        Ok(())
+    }
+
+    /// In one transaction.
+    fn one_by_one(&mut self, family: Family, changes: &[Change]) -> Result<(), ElementsError> {
+        let mut missing = BTreeSet::new();
+        loop {
+            let mut places = batches::in_order(changes);
+            places.retain(|(n, adds)| *adds || !missing.contains(n));
+            let alone =
+                |(n, adds): &(usize, bool)| batches::message(family, *adds, &[&changes[*n]]);
+            let messages: Vec<_> = places.iter().map(alone).collect();
+            let Err(refusals) = self.socket.batch(SUBSYSTEM, &messages, None) else {
+                return Ok(());
+            };
+            let place = |refusal: &Refusal| places.get(refusal.message?).copied();
+            let gone = |refusal: &Refusal| match place(refusal) {
+                Some((n, false)) if refusal.error.errno == errno::ENOENT => Some(n),
+                _ => None,
+            };
+            let Some(refusal) = refusals.iter().find(|r| gone(r).is_none()) else {
+                // All that is wrong is that some went by another hand: the others are tried without them. Each time there are fewer.
+                missing.extend(refusals.iter().filter_map(gone));
+                continue;
+            };
+            let change = place(refusal).and_then(|(n, _)| changes.get(n));
+            return Err(ElementsError {
+                set: change.or(changes.first()).map_or("", |change| &change.set).into(),
+                element: change.map(|change| change.element.to_string()),
+                source: refusal.error.clone(),
+            });
+        }
+    }
+
+    /// Elements of a set with their counters.
+    pub(crate) fn counted(
+        &mut self,
+        family: Family,
+        set: &str,
+        allowance: Allowance,
+    ) -> Result<BTreeMap<Element, Count>, NetlinkError> {
+        self.socket.allow(allowance);
+        reader::counted(&mut self.socket, family, set)
+    }
+
+    /// Packets by named counter.
+    pub(crate) fn counters(&mut self) -> Result<Vec<(String, u64)>, NetlinkError> {
+        reader::counters(&mut self.socket)
+    }
+
+    /// Our tables as they stand.
+    pub(crate) fn tables(
+        &mut self,
+        wanted: Option<&Wanted>,
+        allowance: Allowance,
+    ) -> Result<Tables, NetlinkError> {
+        self.socket.allow(allowance);
+        let generation = reader::generation(&mut self.socket)?;
+        if let Some(known) = self.known.as_ref().filter(|k| k.generation == generation) {
+            return Ok(known.tables.clone());
+        }
+        self.known = None;
+        let tables = Arc::new(reader::read(&mut self.socket, wanted)?);
+        if reader::generation(&mut self.socket)? == generation {
+            self.known = Some(Known { generation, tables: tables.clone() });
+        }
+        Ok(tables)
+    }
+}

@@ -1,0 +1,178 @@
+//! A change of elements as the kernel is told it: made once, for all namespaces that it is for.
+//!
+//! Packets pass between two batches, so their order matters: a verdict sends packets to a chain that looks them up in another map, and is there only
+//! while the elements of that are.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use nft::{Element, Family, TABLE, Value};
+
+use super::Tables;
+use crate::kernel::netlink::netfilter::{Attributes, CREATE, Message};
+use crate::kernel::nftables::constants::{
+    DELSETELEM, LIST_ELEMENT, LIST_ELEMENTS, LIST_SET, LIST_TABLE, NEWSETELEM, number,
+};
+use crate::kernel::nftables::element_codec;
+use crate::plan::ElementsChange;
+
+/// So many changes take some 100 KiB at most: a batch must fit the socket's send buffer, 208 KiB by default.
+const BATCH: usize = 256;
+
+/// The transactions of a change, in order.
+#[derive(Debug)]
+pub(crate) struct Batches {
+    pub(super) family: Family,
+    pub(super) batches: Vec<Batch>,
+    /// Tables that several namespaces have, and what the change makes of them.
+    followed: Vec<(Tables, Option<Tables>)>,
+}
+
+/// One transaction.
+#[derive(Debug)]
+pub(super) struct Batch {
+    pub(super) changes: Vec<Change>,
+    /// All of them in few messages.
+    pub(super) packed: Vec<Message>,
+}
+
+/// What happens to one key.
+#[derive(Clone, Debug)]
+pub(super) struct Change {
+    pub(super) set: String,
+    pub(super) element: Element,
+    pub(super) remove: bool,
+    pub(super) add: bool,
+}
+
+impl Batches {
+    pub(crate) fn new(family: Family, change: &ElementsChange) -> Self {
+        // By set and key, so that what happens to a key happens at once.
+        let mut changes = BTreeMap::new();
+        for (sets, add) in [(&change.remove, false), (&change.add, true)] {
+            for (set, element) in sets.iter().flat_map(|(set, of)| of.iter().map(move |e| (set, e)))
+            {
+                let at = (set, element.key());
+                let remove = !add || changes.contains_key(&at);
+                let (set, element) = (set.clone(), element.clone());
+                changes.insert(at, Change { set, element, remove, add });
+            }
+        }
+        let mut changes: Vec<_> = changes.into_values().collect();
+        changes.sort_by_key(Change::turn);
+        let batches = changes.chunks(BATCH).map(|changes| Batch::new(family, changes)).collect();
+        Self { family, batches, followed: Vec::new() }
+    }
+
+    /// What stands afterwards where these tables stood; `None` if the change was not made for them.
+    pub(super) fn follow(&mut self, tables: Tables) -> Option<Tables> {
+        if let Some((_, then)) = self.followed.iter().find(|(of, _)| Arc::ptr_eq(of, &tables)) {
+            return then.clone();
+        }
+        let shared = (Arc::strong_count(&tables) > 1).then(|| tables.clone());
+        let then = self.applied(tables);
+        self.followed.extend(shared.map(|of| (of, then.clone())));
+        then
+    }
+
+    fn applied(&self, mut tables: Tables) -> Option<Tables> {
+        let table = Arc::make_mut(&mut tables).get_mut(&self.family)?;
+        for change in self.batches.iter().flat_map(|batch| &batch.changes) {
+            let elements = table.elements.get_mut(&change.set)?;
+            match (change.element.rival_in(elements).cloned(), change.remove) {
+                (Some(held), true) => _ = elements.remove(&held),
+                (None, false) => {}
+                _ => return None,
+            }
+            elements.extend(change.add.then(|| change.element.clone()));
+        }
+        Some(tables)
+    }
+}
+
+impl Batch {
+    fn new(family: Family, changes: &[Change]) -> Self {
+        let places = in_order(changes);
+        let alike = places.chunk_by(|a, b| a.1 == b.1 && changes[a.0].set == changes[b.0].set);
+        let pack = |alike: &[(usize, bool)]| {
+            let these: Vec<_> = alike.iter().map(|(n, _)| &changes[*n]).collect();
+            message(family, alike[0].1, &these)
+        };
+        let packed = alike.map(pack).collect();
+        Self { changes: changes.to_vec(), packed }
+    }
+}
+
+impl Change {
+    fn turn(&self) -> u8 {
+        let is_range = self.element.key().iter().any(|part| matches!(part, Value::Prefix(_)));
+        match (self.add, self.element.value()) {
+            // one that comes may overlap it
+            (false, _) if is_range => 0,
+            (_, [Value::Goto(_)]) => 2,
+            (true, _) => 1,
+            (false, _) => 3,
+        }
+    }
+}
+
+/// What a transaction does, each as the place of its change and whether it adds: an old value goes before the new one comes.
+pub(super) fn in_order(changes: &[Change]) -> Vec<(usize, bool)> {
+    let removals = changes.iter().enumerate().filter(|(_, change)| change.remove);
+    let additions = changes.iter().enumerate().filter(|(_, change)| change.add);
+    removals.map(|(n, _)| (n, false)).chain(additions.map(|(n, _)| (n, true))).collect()
+}
+
+/// Adds or removes elements of one set, at least one.
+pub(super) fn message(family: Family, adds: bool, changes: &[&Change]) -> Message {
+    let list = changes.iter().fold(Attributes::default(), |list, Change { element, .. }| {
+        let value = if adds { element.value() } else { &[] };
+        list.nest(LIST_ELEMENT, &element_codec::attributes(element.key(), value))
+    });
+    let body = Attributes::default()
+        .text(LIST_TABLE, TABLE)
+        .text(LIST_SET, &changes[0].set)
+        .nest(LIST_ELEMENTS, &list);
+    let (kind, flags) = if adds { (NEWSETELEM, CREATE) } else { (DELSETELEM, 0) };
+    Message { kind, flags, family: number(family), body }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use nft::{Elements, add_element, element};
+
+    use super::*;
+
+    /// A service of so many slots, as `loadbalancer` names its maps.
+    fn service(slots: u32) -> Elements {
+        let (mut elements, vip) = (Elements::new(), IpAddr::from([10, 0, 0, 1]));
+        for slot in 0..slots {
+            add_element(&mut elements, "vip_slot", element![vip, slot => slots]);
+            let pick = Value::Goto(slots.to_string().into());
+            add_element(&mut elements, "vip_pick", element![vip => pick]);
+        }
+        elements
+    }
+
+    #[test]
+    fn between_two_batches_no_verdict_leads_to_a_slot_that_is_not_there() {
+        for (before, after) in [(256, 1024), (1024, 256), (0, 1024), (1024, 0)] {
+            let change = ElementsChange::between(&service(before), &service(after));
+            let Batches { batches, .. } = Batches::new(Family::Inet, &change);
+            assert!(batches.len() > 1);
+            let (mut picked, mut slots) = (before, before);
+            for batch in batches {
+                for change in batch.changes {
+                    match &*change.set {
+                        "vip_pick" => picked = after,
+                        _ => slots = slots + u32::from(change.add) - u32::from(change.remove),
+                    }
+                }
+                assert!(picked <= slots, "from {before} to {after}: {slots} of {picked}");
+            }
+            assert_eq!((picked, slots), (after, after));
+        }
+    }
+}

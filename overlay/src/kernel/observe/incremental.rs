@@ -1,0 +1,263 @@
+//! Where a pass looks. What the last one left is taken for what stands, but where that is in doubt; and what neither changes nor is in doubt is
+//! not even thought of.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::namespace::{Read, namespace, some_links};
+use super::veth_pairs::{RawLinks, join_pairs};
+use crate::intent::Intent;
+use crate::kernel::Kernel;
+use crate::kernel::error::ObserveError;
+use crate::kernel::monitor::listeners::Doubts;
+use crate::kernel::netns::NetnsError;
+use crate::names::port_mac;
+use crate::plan::forget_port;
+use crate::scope::Scope;
+use crate::state::{Link, LinkKind, Namespace, NetnsKey, NodeState};
+
+/// What a pass need not look at.
+#[derive(Clone, Debug)]
+pub struct Known<'a> {
+    /// What stood after the last pass.
+    pub intent: &'a Intent,
+    /// Where that may be otherwise by now.
+    pub doubted: BTreeSet<NetnsKey>,
+}
+
+/// What a pass has to do with. The same is left out of both states: see [`Scope`].
+#[derive(Debug)]
+pub struct Look {
+    /// What should stand.
+    pub desired: NodeState,
+    /// What does. A sandbox that cannot be read, or is left alone, is taken for what it should be: those in it can see to it that it cannot be read.
+    pub observed: NodeState,
+    /// The namespaces that were read.
+    pub read: BTreeSet<NetnsKey>,
+    /// Sandboxes that could not be, and why.
+    pub unseen: BTreeMap<NetnsKey, ObserveError>,
+}
+
+impl Kernel {
+    /// Lists all that is ours in the host's namespace and in every one mounted. `desired` says which switches are looked at, and which
+    /// shapes the tables are held against.
+    ///
+    /// # Errors
+    ///
+    /// If a list cannot be had: a plan made from half of what stands would be wrong.
+    pub async fn observe(&self, desired: &NodeState) -> Result<NodeState, ObserveError> {
+        let Look { observed, unseen, .. } = self.observe_most(desired.clone()).await?;
+        unseen.into_values().next().map_or(Ok(observed), Err)
+    }
+
+    /// As [`observe`](Self::observe), but a sandbox that cannot be read is no error.
+    ///
+    /// # Errors
+    ///
+    /// If the list of another namespace cannot be had.
+    pub async fn observe_most(&self, desired: NodeState) -> Result<Look, ObserveError> {
+        let mut due = BTreeSet::from([NetnsKey::Host]);
+        due.extend(self.mounts().list().map_err(ObserveError::List)?);
+        self.read(desired, NodeState::default(), &due).await
+    }
+
+    /// As [`observe_most`](Self::observe_most), but only of what differs from what is `known`, is doubted there, or was told of by the kernel
+    /// since the last time. Of everything if nothing is known.
+    ///
+    /// # Errors
+    ///
+    /// As [`observe_most`](Self::observe_most); then nothing is known any more.
+    pub async fn observe_changed(
+        &self,
+        intent: &Intent,
+        known: Option<Known<'_>>,
+    ) -> Result<Look, ObserveError> {
+        let Doubts { namespaces: mut due, links } = self.noticed();
+        let filters = Path::new("/proc/sys/net/bridge").exists();
+        let as_before = self.inner.filters_bridges.swap(filters, Ordering::Relaxed) == filters;
+        let Some(known) = known.filter(|_| as_before) else {
+            return self.observe_most(NodeState::from_intent(intent)).await;
+        };
+        due.extend(known.doubted);
+        let mut scope = Scope::between(known.intent, intent);
+        for (vni, names) in &links {
+            scope.add_stations(*vni, names.iter().filter_map(|name| port_mac(name)));
+        }
+        // Again only with more that is due, so it ends.
+        loop {
+            due.iter().for_each(|ns| scope.add(ns.clone()));
+            let (mut stood, desired) = states(&mut scope, known.intent, intent);
+            let unknown = desired.namespaces.iter().filter(|(ns, wanted)| {
+                stood.namespaces.get(ns).is_none_or(|stands| !covers(ns, stands, wanted))
+            });
+            due.extend(unknown.map(|(ns, _)| ns.clone()));
+            due.extend(stood.namespaces.keys().filter(|ns| !self.is_there(ns)).cloned());
+            for (vni, names) in &links {
+                let ns = NetnsKey::Network(*vni);
+                if !due.contains(&ns) && self.refresh(&mut stood, &ns, names).await.is_none() {
+                    due.insert(ns);
+                }
+            }
+            if !due.iter().all(|ns| scope.is_whole(ns)) {
+                continue;
+            }
+            let look = self.read(desired, stood, &due).await?;
+            let count = due.len();
+            due.extend(lost_ends(&look).cloned());
+            if due.len() == count {
+                return Ok(look);
+            }
+        }
+    }
+
+    fn is_there(&self, ns: &NetnsKey) -> bool {
+        *ns == NetnsKey::Host || self.mounts().path(ns).is_ok_and(|path| path.exists())
+    }
+
+    /// Reads some links of a network again. `None` if there is more to it than they say.
+    async fn refresh(
+        &self,
+        stood: &mut NodeState,
+        key: &NetnsKey,
+        names: &BTreeSet<String>,
+    ) -> Option<()> {
+        let stands = stood.namespaces.get_mut(key)?;
+        let mut seen = some_links(key, &self.open(key).ok()?, stands.clone(), names).await?;
+        for name in names {
+            let (before, mut now) = match (stands.links.get(name), seen.remove(name)) {
+                (Some(before), Some(now)) => (before, now),
+                (None, None) => continue,
+                _ => return None,
+            };
+            if let (LinkKind::Veth { .. }, LinkKind::Veth { .. }) = (&before.kind, &now.kind) {
+                now.kind = before.kind.clone();
+            }
+            // An engine's port is made beside the passes, on no bridge.
+            let is_loose = now.master != before.master;
+            if now.kind != before.kind || (is_loose && port_mac(name).is_none()) {
+                return None;
+            }
+            let stands = Arc::make_mut(stands);
+            stands.links.insert(name.clone(), now);
+            if is_loose {
+                forget_port(stands, name);
+            }
+        }
+        Some(())
+    }
+
+    /// Reads the namespaces that are `due`, and takes the others for what they were.
+    async fn read(
+        &self,
+        desired: NodeState,
+        mut unread: NodeState,
+        due: &BTreeSet<NetnsKey>,
+    ) -> Result<Look, ObserveError> {
+        let resting = self.resting();
+        unread.namespaces.retain(|key, _| !due.contains(key) && !resting.contains(key));
+        let (mut observed, mut links) = (NodeState::default(), RawLinks::new());
+        let mut unseen = BTreeMap::new();
+        for key in due.difference(&resting) {
+            let ns = match self.open(key) {
+                Ok(ns) => ns,
+                // It is made anew, and our sockets must not keep the old one alive.
+                Err(error) if is_missing(&error) => {
+                    self.ignore(key);
+                    continue;
+                }
+                Err(source) => return Err(ObserveError::Open { ns: key.to_string(), source }),
+            };
+            let wanted = desired.namespaces.get(key).cloned();
+            match namespace(key, &ns, wanted, &self.inner.writers).await {
+                Ok(Read { seen, raw, neighbours }) => {
+                    match neighbours {
+                        Some(neighbours) => self.remembered().saw(neighbours),
+                        None => self.remembered().could_not_see(),
+                    }
+                    observed.namespaces.insert(key.clone(), Arc::new(seen));
+                    links.insert(key.clone(), raw);
+                }
+                Err(error) if matches!(key, NetnsKey::Sandbox(_)) => {
+                    unseen.insert(key.clone(), error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if !unseen.is_empty() || !due.is_disjoint(&resting) {
+            self.remembered().could_not_see();
+        }
+        let as_wanted = |key: &NetnsKey| Some((key.clone(), desired.namespaces.get(key)?.clone()));
+        unread.namespaces.extend(resting.iter().chain(unseen.keys()).filter_map(as_wanted));
+        join_pairs(&mut observed, &links, &desired, &unread);
+        observed = observed.sharing(&desired);
+        observed.namespaces.append(&mut unread.namespaces);
+        Ok(Look { desired, observed, read: links.into_keys().collect(), unseen })
+    }
+}
+
+/// A file without a mount is as good as nothing.
+fn is_missing(error: &NetnsError) -> bool {
+    match error {
+        NetnsError::Open { source, .. } => source.kind() == io::ErrorKind::NotFound,
+        error => matches!(error, NetnsError::NotANamespace { .. } | NetnsError::Name(_)),
+    }
+}
+
+/// What stood and what should, within a scope.
+fn states(scope: &mut Scope, before: &Intent, now: &Intent) -> (NodeState, NodeState) {
+    let [before, now] = scope.narrow([before, now]);
+    let desired = NodeState::from_intent(&now);
+    match before == now {
+        true => (desired.clone(), desired),
+        false => (NodeState::from_intent(&before).sharing(&desired), desired),
+    }
+}
+
+/// Whether what `stands` says all of a namespace that has to do with what is wanted there. Of switches it knows those that were wanted before. What
+/// can be done in a sandbox depends on what others have there, but for our own sets. A VLAN that is no longer wanted may be somebody's own, which only
+/// a look tells. And a table of another shape is written whole.
+fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> bool {
+    if Arc::ptr_eq(stands, wanted) {
+        return true;
+    }
+    let shapes = [stands, wanted].map(|ns| ns.tables.iter().map(|(of, table)| (of, &table.shape)));
+    let [stood, shapes] = shapes;
+    let is_wanted = |(name, link): (&String, &Link)| {
+        !matches!(link.kind, LinkKind::Tagged(_)) || wanted.links.contains_key(name)
+    };
+    let [before, now] =
+        [stands, wanted].map(|ns| (&ns.links, &ns.addresses, &ns.routes, &ns.rules));
+    stood.eq(shapes)
+        && wanted.sysctls.keys().all(|path| stands.sysctls.contains_key(path))
+        && stands.links.iter().all(is_wanted)
+        && (!matches!(key, NetnsKey::Sandbox(_)) || before == now)
+}
+
+/// An end of a veth that is gone took the other one along: where those are that are still taken to stand.
+fn lost_ends(look: &Look) -> impl Iterator<Item = &NetnsKey> {
+    let wanted = look.read.iter().filter_map(|ns| Some((ns, look.desired.namespaces.get(ns)?)));
+    let missing = wanted.flat_map(|(ns, wanted)| {
+        wanted.links.iter().filter(|(name, _)| look.observed.link(ns, name).is_none())
+    });
+    let ends = missing.filter_map(|(_, link)| link.far_end());
+    ends.filter(|(far, name)| look.observed.link(far, name).is_some()).map(|(far, _)| far)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sharing::{Parent, Tagged};
+
+    #[test]
+    fn a_vlan_that_is_no_longer_wanted_is_looked_at_before_it_goes() {
+        let parent = Parent { index: 2, below: 2, name: "eth0".into() };
+        let mut host = Namespace::default();
+        host.links.insert("eth0.40".into(), Link::tagged(&Tagged { parent, id: 40 }));
+        let stands = Arc::new(host.clone());
+        assert!(covers(&NetnsKey::Host, &stands, &Arc::new(host)));
+        assert!(!covers(&NetnsKey::Host, &stands, &Arc::default()));
+    }
+}

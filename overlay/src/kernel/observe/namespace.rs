@@ -1,0 +1,439 @@
+//! What stands: every object of ours, in one namespace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use netlink_packet_route::address::AddressMessage;
+use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
+use netlink_packet_route::neighbour::NeighbourMessage;
+use netlink_packet_route::route::RouteMessage;
+use netlink_packet_route::rule::RuleMessage;
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use nft::{Elements, Shape, Table};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use words::MacAddr;
+
+use crate::kernel::error::{NetlinkError, ObserveError};
+use crate::kernel::host::sysctls;
+use crate::kernel::netlink::blocking::{Allowance, Lists};
+use crate::kernel::netlink::client::{errno, has_ipv6};
+use crate::kernel::netlink::decode::{self, RawLink};
+use crate::kernel::netlink::encode::ROUTE_PROTOCOL;
+use crate::kernel::netns::Netns;
+use crate::kernel::nftables::reader::Wanted;
+use crate::kernel::nftables::writer::{Tables, Writers, close};
+use crate::kernel::wireguard;
+use crate::names::{BRIDGE, LEAVING_GROUP, LINK_GROUP, bridge_port_of, is_for_engine};
+use crate::plan::sysctl_device;
+use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey};
+
+/// How long it may take to look through a sandbox, but for its tables.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// So many more things than are wanted are put right in a sandbox. Whoever makes more is left alone.
+const MOST_STRAYS: usize = 256;
+/// At most what the kernel lists of one element.
+const ELEMENT_BYTES: usize = 256;
+
+/// What was found in a namespace.
+pub(crate) struct Read {
+    /// All that is ours.
+    pub(crate) seen: Namespace,
+    /// Its links as the kernel has them.
+    pub(crate) raw: Vec<RawLink>,
+    /// Addresses of the neighbours of a network or a sandbox; `None` if they are too many.
+    pub(crate) neighbours: Option<Vec<IpAddr>>,
+}
+
+/// Reads a namespace.
+pub(crate) async fn namespace(
+    key: &NetnsKey,
+    ns: &Netns,
+    desired: Option<Arc<Namespace>>,
+    writers: &Writers,
+) -> Result<Read, ObserveError> {
+    let (inside, wanted, desired) = (key.clone(), desired.clone(), desired.as_deref());
+    let listed = ns.spawn(move || lists(&inside, wanted.as_deref()));
+    let listed = match key {
+        NetnsKey::Sandbox(_) => timeout(PATIENCE, listed)
+            .await
+            .map_err(|_| ObserveError::Late { ns: key.to_string(), patience: PATIENCE })?,
+        NetnsKey::Host | NetnsKey::Tunnels | NetnsKey::Network(_) => listed.await,
+    };
+    let Read { mut seen, raw, neighbours } = listed.map_err(|source| enter(key, source))??;
+    let elements = |table: &Table| table.elements.values().map(BTreeSet::len).sum::<usize>();
+    let listed = tables(key, ns, desired, writers).await?;
+    for (family, listed) in &*listed {
+        let wanted = desired.and_then(|desired| desired.tables.get(family));
+        let mut table = listed.as_table(wanted.map(|wanted| &wanted.shape));
+        let is_crowded = elements(&table) > 2 * wanted.map_or(0, elements) + MOST_STRAYS;
+        if is_crowded && matches!(key, NetnsKey::Sandbox(_)) {
+            // Writing it anew is less work.
+            table = Table { shape: Shape::Unknown, elements: Elements::new() };
+        }
+        seen.tables.insert(*family, table);
+    }
+    if let Some(desired) = desired.filter(|_| !has_ipv6()) {
+        assume_ipv6(&mut seen, desired);
+    }
+    Ok(Read { seen, raw, neighbours })
+}
+
+/// Those links of these names that there are in a network's namespace, and its bridge; `None` if they cannot be read.
+pub(crate) async fn some_links(
+    key: &NetnsKey,
+    ns: &Netns,
+    desired: Arc<Namespace>,
+    names: &BTreeSet<String>,
+) -> Option<BTreeMap<String, Link>> {
+    let (key, mut names) = (key.clone(), names.clone());
+    names.insert(BRIDGE.into());
+    let read = move || {
+        let (mut lists, mut answers) = (Lists::open_here(Allowance::ALL).ok()?, Vec::new());
+        for name in names {
+            match lists.request(get_link(Some(name))) {
+                Err(error) if error.errno == errno::ENODEV => {}
+                answer => answers.extend(answer.ok()?),
+            }
+        }
+        let mut seen = Namespace::default();
+        links(&key, &answers, &mut seen, Some(&desired)).ok()?;
+        Some(seen.links)
+    };
+    ns.spawn(read).await.ok()?
+}
+
+/// Asks for a link, or for all.
+fn get_link(name: Option<String>) -> RouteNetlinkMessage {
+    let mut message = LinkMessage::default();
+    // Counters are most of what the kernel would say of a link.
+    message.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    message.attributes.extend(name.map(LinkAttribute::IfName));
+    RouteNetlinkMessage::GetLink(message)
+}
+
+/// All but the tables, on the calling thread, so in its namespace.
+fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<Read, ObserveError> {
+    let mut lists = Lists::open_here(Allowance::of(key, 0)).map_err(|e| enter(key, e))?;
+    let mut seen = Namespace::default();
+    let listed = list(key, &mut lists, "links", get_link(None))?;
+    let (raw, all) = links(key, &listed, &mut seen, desired)?;
+    let names: BTreeMap<u32, String> = raw.iter().map(|l| (l.index, l.name.clone())).collect();
+    // In a sandbox our routes may go by links of an engine's.
+    let ways = if matches!(key, NetnsKey::Sandbox(_)) { &all } else { &names };
+    addresses(key, &mut lists, &mut seen, (&names, ways))?;
+    if matches!(key, NetnsKey::Network(_)) {
+        neighbours(key, &mut lists, &mut seen, &names)?;
+    }
+    if let Some(desired) = desired {
+        seen.sysctls = sysctls::read_here(&desired.sysctls);
+    }
+    if let NetnsKey::Sandbox(_) = key {
+        let nothing = Namespace::default();
+        let desired = desired.unwrap_or(&nothing);
+        let things =
+            |ns: &Namespace| ns.links.len() + ns.addresses.len() + ns.routes.len() + ns.rules.len();
+        if things(&seen) > things(desired) + MOST_STRAYS {
+            let (what, source) = ("interfaces, addresses and routes", NetlinkError::too_much());
+            return Err(ObserveError::Netlink { ns: key.to_string(), what, source });
+        }
+        assume_taken(&mut seen, desired, &all);
+    }
+    let neighbours = match key {
+        NetnsKey::Sandbox(_) if all.values().any(|name| name != "lo") => learnt(),
+        _ => Some(seen.neighbours.keys().map(|(_, address)| *address).collect()),
+    };
+    Ok(Read { seen, raw, neighbours })
+}
+
+/// Those that the kernel of the calling thread's namespace has looked for, found or not.
+fn learnt() -> Option<Vec<IpAddr>> {
+    let all = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    let listed = Lists::open_here(Allowance::SHORT).ok()?.dump(all).ok()?;
+    let address = |answer: &RouteNetlinkMessage| match answer {
+        RouteNetlinkMessage::NewNeighbour(m) => Some(decode::neighbour(m)?.1),
+        _ => None,
+    };
+    Some(listed.iter().filter_map(address).collect())
+}
+
+fn enter(key: &NetnsKey, source: io::Error) -> ObserveError {
+    match source.kind() {
+        io::ErrorKind::PermissionDenied => ObserveError::NotPermitted,
+        _ => ObserveError::Enter { ns: key.to_string(), source },
+    }
+}
+
+/// An engine takes its links away when it likes, and what went by them with them; one that it has just brought takes no route until it is
+/// up. Then there is nothing to do about that.
+fn assume_taken(seen: &mut Namespace, desired: &Namespace, all: &BTreeMap<u32, String>) {
+    let is_taken = |device: &str| {
+        !desired.links.contains_key(device) && all.values().all(|name| name != device)
+    };
+    let routes = desired.routes.iter().filter(|(_, hop)| is_taken(&hop.device));
+    seen.routes.extend(routes.map(|(key, hop)| (*key, hop.clone())));
+    let switches = desired.sysctls.iter();
+    let switches = switches.filter(|(path, _)| sysctl_device(path).is_some_and(is_taken));
+    seen.sysctls.extend(switches.map(|(path, value)| (path.clone(), value.clone())));
+}
+
+/// Where the kernel has no IPv6 there is nothing to do about it: IPv4 goes on.
+fn assume_ipv6(seen: &mut Namespace, desired: &Namespace) {
+    let addresses = desired.addresses.iter().filter(|(_, address)| address.addr().is_ipv6());
+    seen.addresses.extend(addresses.cloned());
+    let is_ipv6 = |key: &RouteKey, hop: &Hop| {
+        key.destination.addr().is_ipv6() || hop.gateway.is_some_and(|via| via.is_ipv6())
+    };
+    let routes = desired.routes.iter().filter(|(key, hop)| is_ipv6(key, hop));
+    seen.routes.extend(routes.map(|(key, hop)| (*key, hop.clone())));
+    seen.rules.extend(desired.rules.iter().filter(|rule| rule.ipv6));
+    let neighbours = desired.neighbours.iter().filter(|((_, address), _)| address.is_ipv6());
+    seen.neighbours.extend(neighbours.map(|(key, mac)| (key.clone(), *mac)));
+}
+
+/// Our tables.
+async fn tables(
+    key: &NetnsKey,
+    ns: &Netns,
+    desired: Option<&Namespace>,
+    writers: &Writers,
+) -> Result<Tables, ObserveError> {
+    let (mut wanted, mut elements) = (Wanted::new(), 0);
+    for (family, table) in desired.into_iter().flat_map(|desired| &desired.tables) {
+        if let Shape::Rules(rules) = &table.shape {
+            wanted.insert(*family, rules.sets.keys().cloned().collect());
+        }
+        elements += table.elements.values().map(BTreeSet::len).sum::<usize>();
+    }
+    let allowance = Allowance::of(key, elements * ELEMENT_BYTES);
+    let mut writer = writers.take(key, ns).await.map_err(|e| enter(key, e))?;
+    // Many elements take their time: not on the runtime.
+    let read = spawn_blocking(move || (writer.tables(Some(&wanted), allowance), writer)).await;
+    let (tables, mut writer) = read.map_err(|e| enter(key, io::Error::other(e)))?;
+    if matches!(key, NetnsKey::Sandbox(_)) {
+        writers.share(&mut writer);
+    }
+    match tables {
+        Ok(_) => writers.give_back(key.clone(), writer),
+        // There may be more to be read.
+        Err(_) => close([writer]),
+    }
+    let (ns, what) = (key.to_string(), "the nft tables");
+    tables.map_err(|source| ObserveError::Netlink { ns, what, source })
+}
+
+fn list(
+    key: &NetnsKey,
+    lists: &mut Lists,
+    what: &'static str,
+    message: RouteNetlinkMessage,
+) -> Result<Vec<RouteNetlinkMessage>, ObserveError> {
+    let failed = |source| ObserveError::Netlink { ns: key.to_string(), what, source };
+    lists.dump(message).map_err(failed)
+}
+
+/// Links that are ours: by their mark, or, in a hidden namespace, by a name that is wanted. And the names of all that are up.
+fn links(
+    key: &NetnsKey,
+    listed: &[RouteNetlinkMessage],
+    seen: &mut Namespace,
+    desired: Option<&Namespace>,
+) -> Result<(Vec<RawLink>, BTreeMap<u32, String>), ObserveError> {
+    let all: Vec<RawLink> = listed
+        .iter()
+        .filter_map(|m| match m {
+            RouteNetlinkMessage::NewLink(m) => Some(decode::link(m)),
+            _ => None,
+        })
+        .collect();
+    let names: BTreeMap<u32, String> = all.iter().map(|l| (l.index, l.name.clone())).collect();
+    let up = all.iter().filter(|l| l.link.up).map(|l| (l.index, l.name.clone())).collect();
+    let mut ours = Vec::new();
+    for mut raw in all {
+        let wanted = desired.and_then(|desired| desired.links.get(&raw.name));
+        let is_ours = match key {
+            NetnsKey::Host => {
+                let is_tagged = matches!(raw.link.kind, LinkKind::Tagged(_));
+                let is_marked = raw.group == LINK_GROUP;
+                let serves = wanted.filter(|_| !is_marked && is_tagged);
+                if let Some(wanted) = serves {
+                    // somebody's own, which is good as it is
+                    raw.link = wanted.clone();
+                }
+                let is_named = raw.name.starts_with("ov-") || bridge_port_of(&raw.name).is_some();
+                let is_made = is_marked && (is_tagged || is_named);
+                is_made || serves.is_some() || is_for_engine(&raw.name, &raw.link.kind)
+            }
+            NetnsKey::Network(_) | NetnsKey::Tunnels => {
+                [LINK_GROUP, LEAVING_GROUP].contains(&raw.group) || wanted.is_some()
+            }
+            NetnsKey::Sandbox(_) => raw.group == LINK_GROUP,
+        };
+        if is_ours {
+            complete(key, &mut raw, wanted.map(|wanted| &wanted.kind))?;
+        }
+        if is_ours || (raw.link.kind == LinkKind::Loopback && *key != NetnsKey::Host) {
+            raw.link.master = raw.master.and_then(|index| names.get(&index).cloned());
+            seen.links.insert(raw.name.clone(), raw.link.clone());
+            ours.push(raw);
+        }
+    }
+    Ok((ours, up))
+}
+
+/// Adds what the list of links does not say of one.
+fn complete(
+    key: &NetnsKey,
+    raw: &mut RawLink,
+    wanted: Option<&LinkKind>,
+) -> Result<(), ObserveError> {
+    match (&mut raw.link.kind, wanted) {
+        // one of the two namespaces has no VXLAN on that port
+        (LinkKind::Vxlan(now), Some(LinkKind::Vxlan(wanted))) => {
+            now.sealed = wanted.sealed && now.port == wanted.port;
+            // the kernel does not tell of a source that is for its routes to say
+            now.local = now.local.or(wanted.local.filter(IpAddr::is_unspecified));
+        }
+        (LinkKind::Shared { parent, .. }, Some(LinkKind::Shared { parent: wanted, .. }))
+            if parent.below == wanted.below =>
+        {
+            parent.clone_from(wanted);
+        }
+        (LinkKind::Tagged(now), Some(LinkKind::Tagged(wanted)))
+            if now.parent.below == wanted.parent.index =>
+        {
+            now.parent.clone_from(&wanted.parent);
+        }
+        (LinkKind::Wireguard(now), wanted) => {
+            let what = "the peers of WireGuard";
+            let failed = |source| ObserveError::Netlink { ns: key.to_string(), what, source };
+            (*now, _) = wireguard::read_here(&raw.name).map_err(failed)?;
+            if let Some(LinkKind::Wireguard(wanted)) = wanted {
+                // the device goes by where each was heard from last
+                for (peer, now) in &mut now.peers {
+                    now.endpoint = wanted.peers.get(peer).and_then(|wanted| wanted.endpoint);
+                }
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Addresses of our links, routes and policy rules of our protocol. Takes the names of our links, and of those that our routes go by.
+fn addresses(
+    key: &NetnsKey,
+    lists: &mut Lists,
+    seen: &mut Namespace,
+    (names, ways): (&BTreeMap<u32, String>, &BTreeMap<u32, String>),
+) -> Result<(), ObserveError> {
+    let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+    for answer in list(key, lists, "addresses", message)? {
+        let RouteNetlinkMessage::NewAddress(m) = answer else { continue };
+        let Some((index, address)) = decode::address(&m) else { continue };
+        match names.get(&index) {
+            Some(name) if seen.links[name].kind != LinkKind::Loopback => {
+                seen.addresses.insert((name.clone(), address));
+            }
+            _ => {}
+        }
+    }
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let mut message = RouteMessage::default();
+        message.header.address_family = family;
+        // A host or a sandbox may have a million routes of others.
+        message.header.protocol = ROUTE_PROTOCOL.into();
+        for answer in list(key, lists, "routes", RouteNetlinkMessage::GetRoute(message))? {
+            if let RouteNetlinkMessage::NewRoute(m) = answer {
+                seen.routes.extend(decode::route(&m, ways));
+            }
+        }
+    }
+    // Of every family that the kernel has: one that is named and missing would be an error.
+    let message = RouteNetlinkMessage::GetRule(RuleMessage::default());
+    for answer in list(key, lists, "policy rules", message)? {
+        if let RouteNetlinkMessage::NewRule(m) = answer {
+            seen.rules.extend(decode::rule(&m));
+        }
+    }
+    Ok(())
+}
+
+/// The FDB of the ports, and the permanent neighbours of the bridge.
+fn neighbours(
+    key: &NetnsKey,
+    lists: &mut Lists,
+    seen: &mut Namespace,
+    names: &BTreeMap<u32, String>,
+) -> Result<(), ObserveError> {
+    let request = |family| {
+        let mut message = NeighbourMessage::default();
+        message.header.family = family;
+        RouteNetlinkMessage::GetNeighbour(message)
+    };
+    for answer in list(key, lists, "the FDB", request(AddressFamily::Bridge))? {
+        let RouteNetlinkMessage::NewNeighbour(m) = answer else { continue };
+        let Some((index, mac, row)) = decode::fdb(&m) else { continue };
+        let Some(name) = names.get(&index) else { continue };
+        if let (MacAddr([0, 0, 0, 0, 0, 0]), Some(vtep)) = (mac, row.vtep) {
+            seen.floods.insert((name.clone(), vtep));
+            continue;
+        }
+        let entry =
+            seen.fdb.entry((name.clone(), mac)).or_insert(FdbEntry { vtep: None, bridge: false });
+        entry.vtep = entry.vtep.or(row.vtep);
+        entry.bridge |= row.bridge;
+    }
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        for answer in list(key, lists, "neighbours", request(family))? {
+            let RouteNetlinkMessage::NewNeighbour(m) = answer else { continue };
+            let Some((index, address, Some(mac))) = decode::neighbour(&m) else { continue };
+            if let Some(name) = names.get(&index).filter(|name| *name == BRIDGE) {
+                seen.neighbours.insert((name.clone(), address), mac);
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn without_ipv6_only_ipv4_is_missed() {
+        let mut desired = Namespace::default();
+        for (net, via) in [("10.0.0.1/24", "10.0.0.9"), ("fd00::1/64", "fe80::9")] {
+            let (net, via): (ipnet::IpNet, _) = (net.parse().expect("a net"), via.parse());
+            let via = via.expect("an address");
+            desired.addresses.insert(("eth0".into(), net));
+            desired.routes.insert(RouteKey::main(net.trunc()), Hop::via("eth0", via));
+            desired.neighbours.insert(("eth0".into(), via), MacAddr([2, 0, 0, 0, 0, 1]));
+        }
+        let mut seen = Namespace::default();
+        assume_ipv6(&mut seen, &desired);
+        assert!(seen.addresses.iter().all(|(_, net)| net.addr().is_ipv6()));
+        let found = (seen.addresses.len(), seen.routes.len(), seen.neighbours.len());
+        assert_eq!(found, (1, 1, 1));
+    }
+
+    #[test]
+    fn what_went_by_a_link_that_an_engine_took_is_not_missed() {
+        let mut desired = Namespace::default();
+        desired.links.insert("lo".into(), Link::loopback());
+        for (table, device) in [(1, "eth0"), (2, "eth1")] {
+            let key = RouteKey::new(table, "0.0.0.0/0".parse().expect("a subnet"));
+            desired.routes.insert(key, Hop::via(device, [10, 0, 0, 1].into()));
+            let switch = format!("net/ipv4/conf/{device}/rp_filter");
+            desired.sysctls.insert(switch, "2".into());
+        }
+        let mut seen = Namespace::default();
+        let there = BTreeMap::from([(1, "lo".into()), (7, "eth0".into())]);
+        assume_taken(&mut seen, &desired, &there);
+        assert_eq!(seen.routes.values().map(|hop| &hop.device).collect::<Vec<_>>(), ["eth1"]);
+        assert_eq!(seen.sysctls.keys().collect::<Vec<_>>(), ["net/ipv4/conf/eth1/rp_filter"]);
+    }
+}

@@ -1,0 +1,78 @@
+//! The interfaces in a sandbox, whoever made them.
+
+use std::io;
+
+use ipnet::IpNet;
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::AddressMessage;
+use netlink_packet_route::link::LinkMessage;
+use words::MacAddr;
+
+use crate::kernel::Kernel;
+use crate::kernel::netlink::blocking::{Allowance, Lists};
+use crate::kernel::netlink::decode;
+use crate::kernel::netlink::encode;
+use crate::plan::LinkChange;
+use crate::state::NetnsKey;
+
+/// An interface as those in its sandbox have made it, name and all.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interface {
+    /// Its name.
+    pub name: String,
+    /// Its MAC, if it has one.
+    pub mac: Option<MacAddr>,
+    /// Its addresses, but for those that the kernel makes.
+    pub addresses: Vec<IpNet>,
+}
+
+impl Kernel {
+    /// Lists the interfaces in a sandbox.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such sandbox, or it has more of them than is read.
+    pub async fn interfaces(&self, sandbox: &str) -> io::Result<Vec<Interface>> {
+        let key = NetnsKey::Sandbox(sandbox.into());
+        let ns = self.open(&key).map_err(io::Error::other)?;
+        ns.spawn(move || here(Allowance::of(&key, 0))).await?
+    }
+}
+
+/// Brings up the loopback device of the calling thread's namespace, which is down in a new one.
+///
+/// # Errors
+///
+/// Only its administrator may.
+pub fn raise_loopback() -> io::Result<()> {
+    let mut lists = Lists::open_here(Allowance::ALL)?;
+    let up = LinkChange { up: Some(true), ..LinkChange::default() };
+    let message = RouteNetlinkMessage::SetLink(encode::set_link(LOOPBACK, &up, None));
+    lists.request(message).map(drop).map_err(io::Error::other)
+}
+
+/// Those of the calling thread's namespace.
+fn here(allowance: Allowance) -> io::Result<Vec<Interface>> {
+    let mut lists = Lists::open_here(allowance)?;
+    let mut list = |message| lists.dump(message).map_err(io::Error::other);
+    let addresses = list(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
+    let addresses: Vec<_> = addresses
+        .iter()
+        .filter_map(|message| match message {
+            RouteNetlinkMessage::NewAddress(message) => decode::address(message),
+            _ => None,
+        })
+        .collect();
+    let links = list(RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
+    let interface = |message: &RouteNetlinkMessage| {
+        let RouteNetlinkMessage::NewLink(message) = message else { return None };
+        let raw = decode::link(message);
+        let its = addresses.iter().filter(|(index, _)| *index == raw.index);
+        let addresses = its.map(|(_, address)| *address).collect();
+        Some(Interface { name: raw.name, mac: raw.link.mac, addresses })
+    };
+    Ok(links.iter().filter_map(interface).collect())
+}
+
+/// Index of the loopback device in every namespace (`LOOPBACK_IFINDEX` of `net/net_namespace.h`).
+const LOOPBACK: u32 = 1;
