@@ -42,7 +42,7 @@ pub use wireguard::{Tunnel, has_wireguard};
 
 use crate::state::NetnsKey;
 use monitor::listeners::Listeners;
-use neighbours::recent_addresses::Remembered;
+use neighbours::recent_addresses::RecentAddresses;
 use netns::{Mounts, Netns, NetnsError, NetnsId};
 use nftables::writer::Writers;
 
@@ -60,9 +60,9 @@ struct Inner {
     writers: Writers,
     /// Which namespace each sandbox is, as far as that was asked.
     mounted: Mutex<BTreeMap<String, NetnsId>>,
-    remembered: Mutex<Remembered>,
+    recent_addresses: Mutex<RecentAddresses>,
     /// Sandboxes that are left alone.
-    resting: Mutex<BTreeSet<NetnsKey>>,
+    quarantined: Mutex<BTreeSet<NetnsKey>>,
     /// Whether `br_netfilter` was there at the last look: it brings switches to every namespace.
     filters_bridges: AtomicBool,
 }
@@ -80,8 +80,8 @@ impl Kernel {
             listeners: Listeners::default(),
             writers: Writers::default(),
             mounted: Mutex::default(),
-            remembered: Mutex::default(),
-            resting: Mutex::default(),
+            recent_addresses: Mutex::default(),
+            quarantined: Mutex::default(),
             filters_bridges: AtomicBool::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -115,7 +115,7 @@ impl Kernel {
         let ns = NetnsKey::Sandbox(name.into());
         let replaced = by(&ns);
         self.mounted().remove(name);
-        self.doubt([ns]);
+        self.mark_dirty([ns]);
         replaced
     }
 
@@ -161,17 +161,17 @@ impl Kernel {
 
     /// From now on these sandboxes, and no others, are left alone: nothing is read or changed there, and what happens there wakes nobody.
     pub async fn leave_alone(&self, sandboxes: BTreeSet<NetnsKey>) {
-        let resting = || self.inner.resting.lock().unwrap_or_else(PoisonError::into_inner);
-        if *resting() == sandboxes {
+        let quarantined = || self.inner.quarantined.lock().unwrap_or_else(PoisonError::into_inner);
+        if *quarantined() == sandboxes {
             return;
         }
         sandboxes.iter().for_each(|sandbox| self.ignore(sandbox));
-        *resting() = sandboxes;
+        *quarantined() = sandboxes;
         self.listen().await;
     }
 
-    fn resting(&self) -> BTreeSet<NetnsKey> {
-        self.inner.resting.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn quarantined(&self) -> BTreeSet<NetnsKey> {
+        self.inner.quarantined.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn open(&self, ns: &NetnsKey) -> Result<Netns, NetnsError> {

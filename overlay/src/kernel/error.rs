@@ -20,7 +20,7 @@ pub struct NetlinkError {
 
 impl NetlinkError {
     /// A list is longer than is read.
-    pub(crate) fn too_much() -> Self {
+    pub(crate) fn too_many_entries() -> Self {
         Self { errno: 0, message: Some("there are more than are looked through".into()) }
     }
 }
@@ -53,7 +53,7 @@ pub enum NftError {
     Refused(String),
     /// It was ended.
     #[error("`nft` was not done within {0:?}")]
-    Late(Duration),
+    Timeout(Duration),
 }
 
 /// The kernel refused to change elements. The transaction that they belong to was not made.
@@ -86,8 +86,8 @@ pub enum ObserveError {
     #[error("cannot open namespace {ns}")]
     Open { ns: String, source: NetnsError },
     /// A sandbox takes too long.
-    #[error("namespace {ns} could not be looked through within {patience:?}")]
-    Late { ns: String, patience: Duration },
+    #[error("namespace {ns} could not be looked through within {limit:?}")]
+    Timeout { ns: String, limit: Duration },
     /// The kernel refused to list something.
     #[error("cannot list {what} in namespace {ns}")]
     Netlink { ns: String, what: &'static str, source: NetlinkError },

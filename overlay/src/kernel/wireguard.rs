@@ -17,7 +17,7 @@ use netlink_sys::constants::NETLINK_GENERIC;
 
 use super::Kernel;
 use super::error::{NetlinkError, ObserveError};
-use super::netlink::blocking::{Allowance, Lists};
+use super::netlink::blocking::{BlockingSocket, ReadBudget};
 use super::netlink::client::has_ipv6;
 use super::netns::NetnsError;
 use crate::names::WIREGUARD;
@@ -162,13 +162,13 @@ fn told(key: PublicKey, peer: Option<&WireguardPeer>) -> Peer {
 
 /// The kernel numbers generic families as they come.
 struct Family {
-    socket: Lists,
+    socket: BlockingSocket,
     number: u16,
 }
 
 impl Family {
     fn open_here() -> Result<Self, NetlinkError> {
-        let mut socket = Lists::open_for(NETLINK_GENERIC, Allowance::ALL)
+        let mut socket = BlockingSocket::open_for(NETLINK_GENERIC, ReadBudget::ALL)
             .map_err(|e| NetlinkError { errno: e.raw_os_error().unwrap_or(0), message: None })?;
         let nlas = vec![GenlCtrlAttrs::FamilyName("wireguard".into())];
         let request = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas });

@@ -333,15 +333,15 @@ impl fmt::Display for Step {
             Self::DelLink { name, .. } => write!(f, "remove link {name}"),
             Self::AddAddress { device, address, .. } => write!(f, "add {address} on {device}"),
             Self::DelAddress { device, address, .. } => write!(f, "remove {address} from {device}"),
-            Self::AddRoute { key, hop, .. } => write!(f, "add route {}", Way(key, hop)),
-            Self::DelRoute { key, hop, .. } => write!(f, "remove route {}", Way(key, hop)),
+            Self::AddRoute { key, hop, .. } => write!(f, "add route {}", RouteText(key, hop)),
+            Self::DelRoute { key, hop, .. } => write!(f, "remove route {}", RouteText(key, hop)),
             Self::AddRule { rule, .. } => write!(f, "add {rule}"),
             Self::DelRule { rule, .. } => write!(f, "remove {rule}"),
             Self::SetFdb { device, mac, entry, .. } => {
-                write!(f, "set fdb {mac} on {device}{}", At(entry))
+                write!(f, "set fdb {mac} on {device}{}", FdbText(entry))
             }
             Self::DelFdb { device, mac, entry, .. } => {
-                write!(f, "remove fdb {mac} from {device}{}", At(entry))
+                write!(f, "remove fdb {mac} from {device}{}", FdbText(entry))
             }
             Self::AddFlood { device, vtep, .. } => write!(f, "flood {device} to {vtep}"),
             Self::DelFlood { device, vtep, .. } => write!(f, "no longer flood {device} to {vtep}"),
@@ -429,9 +429,9 @@ impl fmt::Display for LinkChange {
     }
 }
 
-struct Way<'a>(&'a RouteKey, &'a Hop);
+struct RouteText<'a>(&'a RouteKey, &'a Hop);
 
-impl fmt::Display for Way<'_> {
+impl fmt::Display for RouteText<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(key, hop) = self;
         write!(f, "{}{}", if hop.local { "local " } else { "" }, key.destination)?;
@@ -457,9 +457,9 @@ impl fmt::Display for PolicyRule {
     }
 }
 
-struct At<'a>(&'a FdbEntry);
+struct FdbText<'a>(&'a FdbEntry);
 
-impl fmt::Display for At<'_> {
+impl fmt::Display for FdbText<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(vtep) = self.0.vtep {
             write!(f, " to {vtep}")?;

@@ -6,12 +6,12 @@ use std::iter;
 use std::net::Ipv6Addr;
 
 use crate::checksum::{finish, is_right, sum};
+use crate::coalesce::Coalescer;
 use crate::envelope::{self, Envelope};
 use crate::frame::testing::{frame, seal};
 use crate::frame::{IP, Layout, Transport, Version};
-use crate::join::Joined;
 use crate::offload::{self, Offload, Split};
-use crate::split::{Frames, PSH};
+use crate::segment::{Frames, PSH};
 
 /// For TCP and UDP over both IP versions: a long frame from the TAP device, and its segments from a peer.
 pub fn seeds() -> Vec<Vec<Vec<u8>>> {
@@ -97,7 +97,7 @@ fn from_tap(bytes: &[u8]) -> Option<()> {
 
 /// Coalesces the frames as the worker does. Segmenting the result must give the same frames.
 fn coalesce(frames: &[Vec<u8>]) {
-    let (mut buffer, mut joined) = (frames.concat(), Joined::default());
+    let (mut buffer, mut joined) = (frames.concat(), Coalescer::default());
     let mut ranges = frames
         .iter()
         .scan(0, |end, frame| Some(std::mem::replace(end, *end + frame.len())..*end))

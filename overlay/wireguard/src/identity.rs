@@ -5,7 +5,7 @@ use std::sync::Arc;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::x25519::PublicKey;
 
-use crate::order::Own;
+use crate::command::Own;
 
 /// This node's side, with what follows from its key.
 pub(crate) struct Identity {

@@ -1,21 +1,21 @@
 #![doc = include_str!("../README.md")]
 
 mod checksum;
+mod coalesce;
+mod command;
 mod engine;
 mod envelope;
 mod frame;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod identity;
-mod join;
 mod offload;
-mod order;
 mod outbox;
 mod peer;
 mod peers;
-mod split;
+mod segment;
 mod worker;
 
 pub use boringtun::x25519::{PublicKey, StaticSecret};
+pub use command::{Drops, Id, Mac, Own, Peer, Status, Tunnel};
 pub use engine::Engine;
-pub use order::{Drops, Id, Mac, Own, Peer, Status, Tunnel};

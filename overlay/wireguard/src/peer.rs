@@ -5,23 +5,23 @@ use std::net::SocketAddr;
 use boringtun::noise::{Tunn, TunnResult};
 use boringtun::x25519::PublicKey;
 
+use crate::command::{Peer, Tunnel};
 use crate::identity::Identity;
-use crate::order::{Peer, Tunnel};
 use crate::outbox::{Outbox, Socket};
 
 /// A peer, and the tunnel to it.
-pub(crate) struct Known {
+pub(crate) struct PeerTunnel {
     pub(crate) peer: Peer,
     /// This node's key.
-    pub(crate) by: PublicKey,
+    pub(crate) local_key: PublicKey,
     pub(crate) endpoint: Option<SocketAddr>,
     tunnel: Tunn,
     /// Packets wait in it for a handshake.
-    waits: bool,
+    has_queued: bool,
 }
 
 /// What a datagram was.
-pub(crate) enum Opened {
+pub(crate) enum Decrypted {
     /// So many bytes of a packet, at the beginning of the buffer.
     Packet(usize),
     /// The tunnel's own affair.
@@ -30,13 +30,13 @@ pub(crate) enum Opened {
     Refused,
 }
 
-impl Known {
+impl PeerTunnel {
     /// `number` is what datagrams to us carry.
     pub(crate) fn new(peer: Peer, identity: &Identity, number: u32) -> Self {
         let (secret, limiter) = (identity.own.secret.clone(), identity.limiter.clone());
         let tunnel = Tunn::new(secret, peer.key, None, Some(KEEPALIVE), number, Some(limiter));
         let endpoint = peer.endpoints.first().copied();
-        Self { endpoint, peer, by: identity.public, tunnel, waits: false }
+        Self { endpoint, peer, local_key: identity.public, tunnel, has_queued: false }
     }
 
     /// Takes over what is said of the node now.
@@ -105,9 +105,9 @@ impl Known {
             TunnResult::WriteToNetwork(handshake) => {
                 let len = handshake.len();
                 out.send_alone(socket, len);
-                self.waits = true;
+                self.has_queued = true;
             }
-            _ => self.waits = true,
+            _ => self.has_queued = true,
         }
     }
 
@@ -119,25 +119,25 @@ impl Known {
         to: &mut [u8],
         out: &mut Outbox,
         socket: &Socket,
-    ) -> Opened {
+    ) -> Decrypted {
         let opened = match self.tunnel.decapsulate(Some(from.ip()), datagram, to) {
-            TunnResult::Err(_) => return Opened::Refused,
-            TunnResult::WriteToTunnelV6(packet, _) => Opened::Packet(packet.len()),
+            TunnResult::Err(_) => return Decrypted::Refused,
+            TunnResult::WriteToTunnelV6(packet, _) => Decrypted::Packet(packet.len()),
             // whoever knows a node's public key can make one
-            TunnResult::Done if is_cookie(datagram) => return Opened::Nothing,
-            TunnResult::WriteToTunnelV4(..) | TunnResult::Done => Opened::Nothing,
+            TunnResult::Done if is_cookie(datagram) => return Decrypted::Nothing,
+            TunnResult::WriteToTunnelV4(..) | TunnResult::Done => Decrypted::Nothing,
             TunnResult::WriteToNetwork(answer) => {
                 out.send_now(socket, from, answer);
                 if is_cookie(answer) {
                     // to one who has yet to show that he hears it
-                    return Opened::Nothing;
+                    return Decrypted::Nothing;
                 }
-                Opened::Nothing
+                Decrypted::Nothing
             }
         };
         // only the peer can have sealed it
         self.endpoint = Some(from);
-        if self.waits {
+        if self.has_queued {
             self.send_waiting(from, out, socket);
         }
         opened
@@ -156,7 +156,7 @@ impl Known {
                     }
                 }
                 _ => {
-                    self.waits = false;
+                    self.has_queued = false;
                     return;
                 }
             }
@@ -194,7 +194,7 @@ mod tests {
     use boringtun::x25519::StaticSecret;
 
     use super::*;
-    use crate::order::Own;
+    use crate::command::Own;
 
     /// A stranger who knows both public keys and has heard the first message answers it in the peer's stead.
     #[test]
@@ -211,7 +211,7 @@ mod tests {
         };
         let address = "fd00::1".parse().expect("an address");
         let identity = Identity::new(Own { secret: own, address, port: 7950 });
-        let mut known = Known::new(of, &identity, 1);
+        let mut known = PeerTunnel::new(of, &identity, 1);
         let mut begun = [0; 200];
         let TunnResult::WriteToNetwork(begun) =
             known.tunnel.format_handshake_initiation(&mut begun, false)
@@ -225,7 +225,7 @@ mod tests {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port is free");
         let (socket, mut out) = (Socket::new(socket).expect("a socket"), Outbox::new());
         let opened = known.open(stranger, cookie, &mut [0; 200], &mut out, &socket);
-        assert!(matches!(opened, Opened::Nothing), "it is understood");
+        assert!(matches!(opened, Decrypted::Nothing), "it is understood");
         assert_eq!(known.endpoint, Some(peer));
     }
 }

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use boringtun::x25519::PublicKey;
 
+use crate::command::{Id, Peer, Tunnel};
 use crate::identity::Identity;
-use crate::order::{Id, Peer, Tunnel};
 use crate::outbox::{Outbox, Socket};
-use crate::peer::Known;
+use crate::peer::PeerTunnel;
 
 #[derive(Default)]
 pub(crate) struct Peers {
@@ -22,7 +22,7 @@ pub(crate) struct Peers {
 }
 
 struct Slot {
-    known: Known,
+    known: PeerTunnel,
     /// Since when another tunnel takes its place.
     retired: Option<Instant>,
     /// The tunnel whose place it takes.
@@ -57,7 +57,7 @@ impl Peers {
             let Slot { known, retired, .. } = slot;
             let id = known.peer.id;
             if retired.is_none()
-                && known.by == identity.public
+                && known.local_key == identity.public
                 && let Some(peer) = missing.remove(&known.peer.key)
             {
                 known.set(peer);
@@ -73,7 +73,8 @@ impl Peers {
             let before = before.get(&peer.id).copied();
             // where the other end was heard from
             let endpoint = before.and_then(|before| self.known(before)?.endpoint);
-            let mut known = Known::new(peer, identity, u32::try_from(free).unwrap_or(u32::MAX));
+            let mut known =
+                PeerTunnel::new(peer, identity, u32::try_from(free).unwrap_or(u32::MAX));
             known.endpoint = endpoint.or(known.endpoint);
             known.begin(out, socket);
             let slot = Some(Slot { known, retired: None, before });
@@ -92,16 +93,16 @@ impl Peers {
         self.nodes.iter().filter_map(place).collect()
     }
 
-    pub(crate) fn known(&self, number: usize) -> Option<&Known> {
+    pub(crate) fn known(&self, number: usize) -> Option<&PeerTunnel> {
         Some(&self.slots.get(number)?.as_ref()?.known)
     }
 
-    pub(crate) fn known_mut(&mut self, number: usize) -> Option<&mut Known> {
+    pub(crate) fn known_mut(&mut self, number: usize) -> Option<&mut PeerTunnel> {
         Some(&mut self.slots.get_mut(number)?.as_mut()?.known)
     }
 
     /// The tunnels that no other has taken the place of.
-    pub(crate) fn current(&self) -> impl Iterator<Item = (usize, &Known)> {
+    pub(crate) fn current(&self) -> impl Iterator<Item = (usize, &PeerTunnel)> {
         let slots = self
             .slots
             .iter()
@@ -112,7 +113,7 @@ impl Peers {
 
     /// The tunnel that carries frames for this one now: itself, unless only one of before is up.
     pub(crate) fn carrying(&self, number: usize) -> usize {
-        let is_up = |at: &usize| self.known(*at).is_some_and(Known::is_up);
+        let is_up = |at: &usize| self.known(*at).is_some_and(PeerTunnel::is_up);
         match self.slots.get(number) {
             Some(Some(Slot { before: Some(_), .. })) => {
                 self.line(number).find(is_up).unwrap_or(number)
@@ -128,7 +129,7 @@ impl Peers {
 
     /// How the tunnels go, by key.
     pub(crate) fn status(&self) -> HashMap<PublicKey, Tunnel> {
-        let tunnel = |(number, known): (usize, &Known)| {
+        let tunnel = |(number, known): (usize, &PeerTunnel)| {
             Some((known.peer.key, self.known(self.carrying(number))?.status()))
         };
         self.current().filter_map(tunnel).collect()

@@ -20,20 +20,20 @@ use rustix::io::Errno;
 use rustix::net::sockopt;
 use tracing::info;
 
+use crate::coalesce::Coalescer;
+use crate::command::{Command, Drops, Id, Mac, Own, Status};
 use crate::envelope::{self, Envelope};
 use crate::identity::Identity;
-use crate::join::Joined;
 use crate::offload::{self, Offload};
-use crate::order::{Drops, Id, Mac, Order, Own, Status};
 use crate::outbox::{Outbox, Socket};
-use crate::peer::{Opened, is_data};
+use crate::peer::{Decrypted, is_data};
 use crate::peers::Peers;
-use crate::split::Frames;
+use crate::segment::Frames;
 
 pub(crate) struct Worker {
     identity: Identity,
     socket: Socket,
-    orders: Receiver<Order>,
+    commands: Receiver<Command>,
     wake: Arc<OwnedFd>,
     epoll: OwnedFd,
     peers: Peers,
@@ -48,7 +48,7 @@ pub(crate) struct Worker {
     /// Packets that were opened, one after the other.
     opened: Vec<u8>,
     /// Frames in there that go on together, and into which network.
-    joined: Joined,
+    joined: Coalescer,
     joined_to: Option<u32>,
 }
 
@@ -75,7 +75,7 @@ impl Worker {
     pub(crate) fn new(
         own: Own,
         socket: UdpSocket,
-        orders: Receiver<Order>,
+        commands: Receiver<Command>,
         wake: Arc<OwnedFd>,
     ) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
@@ -94,7 +94,7 @@ impl Worker {
         Ok(Self {
             identity: Identity::new(own),
             socket,
-            orders,
+            commands,
             wake,
             epoll,
             peers: Peers::default(),
@@ -105,7 +105,7 @@ impl Worker {
             packet: vec![0; envelope::LEN + ROOM],
             inbox: vec![vec![0; ROOM]; BUFFERS],
             opened: vec![0; (BUFFERS + 1) * ROOM],
-            joined: Joined::default(),
+            joined: Coalescer::default(),
             joined_to: None,
         })
     }
@@ -148,32 +148,32 @@ impl Worker {
     /// Does what was ordered; says whether to go on.
     fn obey(&mut self) -> io::Result<bool> {
         let _ = rustix::io::read(&self.wake, &mut [0; 8]);
-        while let Ok(order) = self.orders.try_recv() {
-            match order {
-                Order::Own(own) => {
+        while let Ok(command) = self.commands.try_recv() {
+            match command {
+                Command::Own(own) => {
                     self.identity = Identity::new(own);
                     self.peers.renew(&self.identity, &mut self.out, &self.socket);
                     self.find();
                 }
-                Order::Peers(peers) => {
+                Command::Peers(peers) => {
                     self.peers.set(&self.identity, peers, &mut self.out, &self.socket);
                     self.find();
                 }
-                Order::Network { vni, tap } => {
+                Command::Network { vni, tap } => {
                     let source = epoll::EventData::new_u64(vni.into());
                     epoll::add(&self.epoll, &tap, source, epoll::EventFlags::IN)?;
                     let (stations, wanted) = (HashMap::new(), HashMap::new());
                     self.networks.insert(vni, Network { tap, stations, all: Vec::new(), wanted });
                 }
-                Order::Stations { vni, stations } => {
+                Command::Stations { vni, stations } => {
                     if let Some(network) = self.networks.get_mut(&vni) {
                         network.wanted = stations;
                         network.find(&self.peers.places());
                     }
                 }
-                Order::Remove { vni } => self.remove(vni),
-                Order::Status(reply) => _ = reply.send(self.status()),
-                Order::Stop => return Ok(false),
+                Command::Remove { vni } => self.remove(vni),
+                Command::Status(reply) => _ = reply.send(self.status()),
+                Command::Stop => return Ok(false),
             }
         }
         Ok(true)
@@ -271,16 +271,16 @@ impl Worker {
     fn open(&mut self, from: SocketAddr, datagram: &[u8], at: usize) -> usize {
         let index = self.peer_of(from, datagram);
         let known = index.and_then(|index| self.peers.known_mut(index));
-        let opened = known.map_or(Opened::Refused, |known| {
+        let opened = known.map_or(Decrypted::Refused, |known| {
             let to = &mut self.opened[at..];
             known.open(from, datagram, to, &mut self.out, &self.socket)
         });
         match (opened, index) {
-            (Opened::Packet(len), Some(index)) => {
+            (Decrypted::Packet(len), Some(index)) => {
                 self.take(index, at..at + len);
                 len
             }
-            (Opened::Nothing, _) => 0,
+            (Decrypted::Nothing, _) => 0,
             _ => {
                 self.drops.unsealed += 1;
                 0

@@ -56,7 +56,7 @@ impl Kernel {
             encode::new_engine_pair(near, (&far, &veth(Some(mac), mtu)), host.as_raw_fd());
         client.request(Message::NewLink(message), NLM_F_CREATE | NLM_F_EXCL).await?;
         // The next pass need not wait for the kernel to tell.
-        self.doubt_link(key, near.0.into());
+        self.mark_link_dirty(key, near.0.into());
         Ok(far)
     }
 
@@ -88,7 +88,7 @@ impl Kernel {
         let index = client.index(&name).await?;
         let change = LinkChange { alias: Some(own.alias), ..LinkChange::default() };
         client.request(Message::SetLink(encode::set_link(index, &change, None)), 0).await?;
-        self.doubt([NetnsKey::Host]);
+        self.mark_dirty([NetnsKey::Host]);
         Ok(name)
     }
 }

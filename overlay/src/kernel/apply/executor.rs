@@ -41,7 +41,7 @@ pub struct ApplyReport {
 impl Kernel {
     /// Takes the steps in order. One that fails is recorded, and those that rest on it are left out; the others are taken.
     pub async fn apply(&self, plan: &Plan) -> ApplyReport {
-        self.echoes().forget_old();
+        self.expected().forget_old();
         let mut pass = Pass {
             kernel: self,
             open: BTreeMap::new(),
@@ -50,7 +50,7 @@ impl Kernel {
         };
         let mut report = ApplyReport::default();
         let mut missing: BTreeSet<Object> =
-            self.resting().into_iter().map(Object::Namespace).collect();
+            self.quarantined().into_iter().map(Object::Namespace).collect();
         let mut together = 0;
         for (n, step) in plan.steps.iter().enumerate() {
             if n >= together {
@@ -81,7 +81,7 @@ impl Kernel {
             Step::SetNeighbour { address, .. } => Some(*address),
             _ => None,
         });
-        self.remembered().saw(standing);
+        self.recent_addresses().saw(standing);
         close(mem::take(&mut pass.announcers));
         drop(pass);
         self.listen_in(plan.steps.iter().flat_map(Step::namespaces).collect()).await;
@@ -133,7 +133,7 @@ impl Pass<'_> {
             for name in &ports {
                 client.forget(name);
                 let _ = client.request(Message::SetLink(encode::leaving(Some(name))), 0).await;
-                kernel.echoes().expect(
+                kernel.expected().expect(
                     network.clone(),
                     Subject::Link((*name).clone()),
                     Value::Gone,
@@ -201,13 +201,14 @@ impl Pass<'_> {
             Step::AddPair { near, far } => self.add_pair(near, far).await?,
             Step::SetLink { ns, name, change } => self.set_link(ns, name, change).await?,
             Step::DelLink { ns, name } => {
-                self.kernel.echoes().expect(ns.clone(), Subject::Link(name.clone()), Value::Gone);
+                self.kernel.expected().expect(ns.clone(), Subject::Link(name.clone()), Value::Gone);
                 let (_, client) = self.socket(ns).await?;
                 let index = client.index(name).await?;
                 client.forget(name);
                 client.request(Message::DelLink(encode::link_at(index)), 0).await?;
             }
-            Step::Announce { address, .. } if !self.kernel.remembered().may_have(*address) => {}
+            Step::Announce { address, .. }
+                if !self.kernel.recent_addresses().may_have(*address) => {}
             Step::Announce { ns, device, address, mac } => {
                 let index = self.socket(ns).await?.1.index(device).await?;
                 if !self.announcers.contains_key(ns) {
@@ -216,15 +217,15 @@ impl Pass<'_> {
                 }
                 self.announcers[ns].send(index, &announce::frame(*address, *mac))?;
             }
-            _ => self.hang_on(step).await?,
+            _ => self.request_on_link(step).await?,
         }
         Ok(())
     }
 
     /// Steps about what hangs on a link, and about policy rules.
-    async fn hang_on(&mut self, step: &Step) -> Result<(), ApplyError> {
+    async fn request_on_link(&mut self, step: &Step) -> Result<(), ApplyError> {
         let kernel = self.kernel;
-        let expect = |subject, value| kernel.echoes().expect(step.ns().clone(), subject, value);
+        let expect = |subject, value| kernel.expected().expect(step.ns().clone(), subject, value);
         let (_, client) = self.socket(step.ns()).await?;
         let create = NLM_F_CREATE | NLM_F_EXCL;
         let replace = NLM_F_CREATE | NLM_F_REPLACE;
@@ -311,7 +312,7 @@ impl Pass<'_> {
         let netns = netns.try_clone()?;
         // Older kernels refuse a name that the host has too, as it has `eth0`.
         let is_shared = matches!(link.kind, LinkKind::Shared { .. });
-        let made_as = if is_shared { ON_ITS_WAY } else { name };
+        let made_as = if is_shared { TEMPORARY_NAME } else { name };
         let message = encode::new_link(made_as, link, Some(netns.as_raw_fd()));
         let (_, client) = self.socket(&from).await?;
         let made = client.request(Message::NewLink(message), flags).await;
@@ -328,8 +329,8 @@ impl Pass<'_> {
         })?;
         if is_shared {
             let (_, client) = self.socket(ns).await?;
-            let index = client.index(ON_ITS_WAY).await?;
-            client.forget(ON_ITS_WAY);
+            let index = client.index(TEMPORARY_NAME).await?;
+            client.forget(TEMPORARY_NAME);
             let renamed = client.request(Message::SetLink(encode::rename(index, name)), 0).await;
             return renamed.map_err(|error| name_taken(error, name));
         }
@@ -412,7 +413,7 @@ pub(crate) fn no_namespace(ns: &NetnsKey, source: NetnsError) -> ApplyError {
 }
 
 /// Name of a link that is made from the host's namespace, until it is where it belongs. One that stays there is marked as ours, and wanted nowhere.
-const ON_ITS_WAY: &str = "ov-new";
+const TEMPORARY_NAME: &str = "ov-new";
 
 /// Why a link that is to share another one was not made.
 pub(crate) fn not_shared(source: NetlinkError, name: &str, kind: &LinkKind) -> ApplyError {

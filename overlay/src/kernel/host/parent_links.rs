@@ -6,7 +6,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use words::MacAddr;
 
-use crate::kernel::netlink::blocking::{Allowance, Lists};
+use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::decode;
 use crate::sharing::Parent;
 use crate::state::{Link, LinkKind};
@@ -28,7 +28,7 @@ pub struct HostLink {
 
 /// Those of these names that the calling thread's namespace has.
 pub fn host_links<'a>(names: impl IntoIterator<Item = &'a str>) -> BTreeMap<String, HostLink> {
-    let Ok(mut lists) = Lists::open_here(Allowance::ALL) else { return BTreeMap::new() };
+    let Ok(mut lists) = BlockingSocket::open_here(ReadBudget::ALL) else { return BTreeMap::new() };
     let mut link = |name: &str| {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::IfName(name.to_owned()));

@@ -41,7 +41,7 @@ pub fn port_owners(
     let found = of.iter().filter_map(|wanted| {
         let (transport, at) = wanted;
         let on_port = sockets.get(&(*transport, at.port()))?;
-        let in_the_way = on_port.iter().filter(|socket| socket.is_in_the_way_of(at.ip()));
+        let in_the_way = on_port.iter().filter(|socket| socket.conflicts_with(at.ip()));
         // of its own family before those of both, listening ones before connections
         Some((*wanted, in_the_way.min_by_key(|s| (s.at.is_ipv4() != at.is_ipv4(), !s.listens))?))
     });
@@ -90,7 +90,7 @@ struct Socket {
 impl Socket {
     /// Whether one that serves `address` alone, or every address of its family, could not be bound beside it. An IPv6 socket for
     /// every address may serve IPv4 too; whether it does is not listed.
-    fn is_in_the_way_of(&self, address: IpAddr) -> bool {
+    fn conflicts_with(&self, address: IpAddr) -> bool {
         let at = self.at.to_canonical();
         if self.at.is_ipv6() && self.at.is_unspecified() {
             return true;

@@ -6,7 +6,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::LinkMessage;
 
-use crate::kernel::netlink::blocking::{Allowance, Lists};
+use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::decode;
 use crate::kernel::{Kernel, ObserveError};
 use crate::state::NetnsKey;
@@ -24,7 +24,7 @@ impl Kernel {
         let enter = |source| ObserveError::Enter { ns: ns(), source };
         let list = |what| move |source| ObserveError::Netlink { ns: ns(), what, source };
         let listed = netns.spawn(|| {
-            let mut lists = Lists::open_here(Allowance::ALL)?;
+            let mut lists = BlockingSocket::open_here(ReadBudget::ALL)?;
             let addresses = RouteNetlinkMessage::GetAddress(AddressMessage::default());
             let links = RouteNetlinkMessage::GetLink(LinkMessage::default());
             Ok((lists.dump(addresses), lists.dump(links)))

@@ -12,7 +12,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use nix::libc;
 use words::MacAddr;
 
-use super::rulesets::{PORT_ID, Whose, tells_of};
+use super::rulesets::{PORT_ID, TableOwner, concerns};
 use crate::kernel::netlink::decode;
 use crate::kernel::netlink::encode::ROUTE_PROTOCOL;
 use crate::kernel::netlink::netfilter::{attribute, text_of};
@@ -21,7 +21,7 @@ use crate::state::NetnsKey;
 
 /// What the kernel tells of.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Notice {
+pub(crate) enum Notification {
     /// Nothing of ours.
     Nothing,
     /// The link of that name may be otherwise, and nothing else by that.
@@ -54,33 +54,35 @@ pub(crate) enum Value {
 
 /// What we wrote lately.
 #[derive(Debug, Default)]
-pub(crate) struct Echoes(BTreeMap<(NetnsKey, Subject), (Value, Instant)>);
+pub(crate) struct ExpectedNotifications(BTreeMap<(NetnsKey, Subject), (Value, Instant)>);
 
-impl Echoes {
+impl ExpectedNotifications {
     /// A step is about to make it so.
     pub(crate) fn expect(&mut self, ns: NetnsKey, subject: Subject, value: Value) {
         self.0.insert((ns, subject), (value, Instant::now()));
     }
 
     pub(crate) fn has(&self, ns: NetnsKey, subject: Subject, value: Value) -> bool {
-        self.0.get(&(ns, subject)).is_some_and(|(ours, at)| *ours == value && at.elapsed() < ECHO)
+        self.0
+            .get(&(ns, subject))
+            .is_some_and(|(ours, at)| *ours == value && at.elapsed() < EXPECTATION_TTL)
     }
 
     pub(crate) fn forget_old(&mut self) {
-        self.0.retain(|_, (_, at)| at.elapsed() < ECHO);
+        self.0.retain(|_, (_, at)| at.elapsed() < EXPECTATION_TTL);
     }
 }
 
 /// A datagram of nftables: one transaction, or a part of one.
-pub(crate) fn of_rules(datagram: &[u8]) -> Notice {
+pub(crate) fn of_rules(datagram: &[u8]) -> Notification {
     // Others may change theirs many times a second.
-    if tells_of(datagram, Whose::Ours) { Notice::Change } else { Notice::Nothing }
+    if concerns(datagram, TableOwner::Ours) { Notification::Change } else { Notification::Nothing }
 }
 
 /// A message of rtnetlink(7): `nlmsghdr`, then at byte 16 `ifinfomsg`, `ndmsg`, `ifaddrmsg` or `rtmsg`. What the kernel does by itself is not our
 /// business: neighbours that it resolves, addresses of a link that it makes, and routes to them.
-pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notice {
-    let change = |matters| Some(if matters { Notice::Change } else { Notice::Nothing });
+pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notification {
+    let change = |matters| Some(if matters { Notification::Change } else { Notification::Nothing });
     let kind = message.get(4..6).map(|kind| u16::from_ne_bytes([kind[0], kind[1]]));
     let notice = match kind {
         Some(libc::RTM_NEWLINK) => of_link(ns, message, false),
@@ -98,7 +100,7 @@ pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notice {
         }
         _ => None,
     };
-    notice.unwrap_or(Notice::Change)
+    notice.unwrap_or(Notification::Change)
 }
 
 fn replaces(message: &[u8]) -> bool {
@@ -106,23 +108,23 @@ fn replaces(message: &[u8]) -> bool {
     flags.is_some_and(|flags| flags & netlink_packet_core::NLM_F_REPLACE != 0)
 }
 
-fn of_link(ns: &NetnsKey, message: &[u8], is_gone: bool) -> Option<Notice> {
+fn of_link(ns: &NetnsKey, message: &[u8], is_gone: bool) -> Option<Notification> {
     let attributes = message.get(LINK_ATTRIBUTES..)?;
     let name = text_of(attribute(attributes, libc::IFLA_IFNAME)?);
     let group = attribute(attributes, libc::IFLA_GROUP).and_then(|group| word(group, 0));
     Some(match ns {
         // An engine makes one for each container.
-        NetnsKey::Host if group != Some(LINK_GROUP) && !may_be_ours(&name) => Notice::Nothing,
-        NetnsKey::Network(_) if is_gone => Notice::Fact(Subject::Link(name), Value::Gone),
+        NetnsKey::Host if group != Some(LINK_GROUP) && !may_be_ours(&name) => Notification::Nothing,
+        NetnsKey::Network(_) if is_gone => Notification::Fact(Subject::Link(name), Value::Gone),
         // Any other link that goes down takes its routes along, without a word.
         NetnsKey::Network(_) if port_mac(&name).is_some() || word(message, CHANGED_FLAGS)? == 0 => {
-            Notice::Link(name)
+            Notification::Link(name)
         }
-        _ => Notice::Change,
+        _ => Notification::Change,
     })
 }
 
-fn of_neighbour(bytes: &[u8]) -> Option<Notice> {
+fn of_neighbour(bytes: &[u8]) -> Option<Notification> {
     let (message, is_gone) = match NetlinkMessage::deserialize(bytes).ok()?.payload {
         NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbour(m)) => (m, false),
         NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelNeighbour(m)) => (m, true),
@@ -139,8 +141,8 @@ fn of_neighbour(bytes: &[u8]) -> Option<Notice> {
         let matters = mac.is_some() || word(bytes, PORT_ID)? != 0;
         matters.then(|| (Subject::Neighbour(index, address), mac.map_or(Value::Gone, Value::Mac)))
     };
-    let Some((subject, value)) = fact else { return Some(Notice::Nothing) };
-    Some(Notice::Fact(subject, if is_gone { Value::Gone } else { value }))
+    let Some((subject, value)) = fact else { return Some(Notification::Nothing) };
+    Some(Notification::Fact(subject, if is_gone { Value::Gone } else { value }))
 }
 
 fn word(bytes: &[u8], at: usize) -> Option<u32> {
@@ -154,4 +156,4 @@ const LINK_ATTRIBUTES: usize = 32;
 /// `AF_INET6`, as a message has it.
 const INET6: u8 = libc::AF_INET6 as u8;
 /// How long after a step its notice is known for ours. A later one costs a look.
-const ECHO: Duration = Duration::from_secs(5);
+const EXPECTATION_TTL: Duration = Duration::from_secs(5);

@@ -16,8 +16,8 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::classify::{self, Echoes, Notice};
-use super::rulesets::{goes_on, listen_to, listen_to_rules};
+use super::classify::{self, ExpectedNotifications, Notification};
+use super::rulesets::{is_usable, listen_to, listen_to_rules};
 use crate::kernel::Kernel;
 use crate::kernel::netns::Netns;
 use crate::kernel::nftables::writer::close;
@@ -40,13 +40,13 @@ impl Notices {
 /// One task per namespace, with its sockets.
 #[derive(Debug, Default)]
 pub(crate) struct Listeners {
-    changed: Arc<Changed>,
+    changed: Arc<ChangeTracker>,
     tasks: Mutex<BTreeMap<NetnsKey, JoinHandle<()>>>,
 }
 
 /// What may be otherwise than it was left.
 #[derive(Debug, Default)]
-pub(crate) struct Doubts {
+pub(crate) struct DirtySet {
     pub(crate) namespaces: BTreeSet<NetnsKey>,
     /// Single links in the namespaces of networks, by VNI.
     pub(crate) links: BTreeMap<u32, BTreeSet<String>>,
@@ -54,27 +54,27 @@ pub(crate) struct Doubts {
 
 /// What was heard since it was last looked at.
 #[derive(Debug, Default)]
-struct Changed {
+struct ChangeTracker {
     wake: watch::Sender<()>,
-    doubts: Mutex<Doubts>,
+    dirty: Mutex<DirtySet>,
     /// How often anything happened to links, addresses or routes in the host's namespace.
     host: AtomicU64,
-    echoes: Mutex<Echoes>,
+    expected: Mutex<ExpectedNotifications>,
 }
 
-impl Changed {
-    fn hear(&self, key: &NetnsKey, notice: Notice) {
+impl ChangeTracker {
+    fn record(&self, key: &NetnsKey, notice: Notification) {
         match (notice, key) {
-            (Notice::Nothing, _) => return,
-            (Notice::Fact(subject, value), _)
-                if lock(&self.echoes).has(key.clone(), subject.clone(), value) =>
+            (Notification::Nothing, _) => return,
+            (Notification::Fact(subject, value), _)
+                if lock(&self.expected).has(key.clone(), subject.clone(), value) =>
             {
                 return;
             }
-            (Notice::Link(name), NetnsKey::Network(vni)) => {
-                lock(&self.doubts).links.entry(*vni).or_default().insert(name)
+            (Notification::Link(name), NetnsKey::Network(vni)) => {
+                lock(&self.dirty).links.entry(*vni).or_default().insert(name)
             }
-            _ => lock(&self.doubts).namespaces.insert(key.clone()),
+            _ => lock(&self.dirty).namespaces.insert(key.clone()),
         };
         self.wake.send_replace(());
     }
@@ -108,13 +108,13 @@ impl Kernel {
     }
 
     /// Where something happened since this was last asked.
-    pub(crate) fn noticed(&self) -> Doubts {
-        mem::take(&mut *lock(&self.inner.listeners.changed.doubts))
+    pub(crate) fn take_dirty(&self) -> DirtySet {
+        mem::take(&mut *lock(&self.inner.listeners.changed.dirty))
     }
 
     /// What our own steps will be heard as.
-    pub(crate) fn echoes(&self) -> MutexGuard<'_, Echoes> {
-        lock(&self.inner.listeners.changed.echoes)
+    pub(crate) fn expected(&self) -> MutexGuard<'_, ExpectedNotifications> {
+        lock(&self.inner.listeners.changed.expected)
     }
 
     /// How often links, addresses or routes of the host have changed: what was read of them is true until this is another number. `None` while
@@ -128,19 +128,19 @@ impl Kernel {
     /// Makes it seem that something happened everywhere.
     pub fn doubt_all(&self) {
         let mounted = self.mounts().list().unwrap_or_default();
-        self.doubt([NetnsKey::Host].into_iter().chain(mounted));
+        self.mark_dirty([NetnsKey::Host].into_iter().chain(mounted));
     }
 
     /// Makes it seem that something happened there.
-    pub(crate) fn doubt(&self, keys: impl IntoIterator<Item = NetnsKey>) {
+    pub(crate) fn mark_dirty(&self, keys: impl IntoIterator<Item = NetnsKey>) {
         for key in keys {
-            self.inner.listeners.changed.hear(&key, Notice::Change);
+            self.inner.listeners.changed.record(&key, Notification::Change);
         }
     }
 
     /// Makes it seem that something happened to one link.
-    pub(crate) fn doubt_link(&self, key: NetnsKey, name: String) {
-        self.inner.listeners.changed.hear(&key, Notice::Link(name));
+    pub(crate) fn mark_link_dirty(&self, key: NetnsKey, name: String) {
+        self.inner.listeners.changed.record(&key, Notification::Link(name));
     }
 
     /// Listens in every namespace that is there, and no longer in those that are gone.
@@ -156,7 +156,7 @@ impl Kernel {
 
     /// Listens in these, as far as they are there and not left alone.
     pub(crate) async fn listen_in(&self, keys: BTreeSet<NetnsKey>) {
-        for key in &keys - &self.resting() {
+        for key in &keys - &self.quarantined() {
             if self.tasks(|tasks| tasks.get(&key).is_some_and(|task| !task.is_finished())) {
                 continue;
             }
@@ -165,7 +165,7 @@ impl Kernel {
             match listener(&key, &ns, self.inner.listeners.changed.clone()).await {
                 Ok(task) => {
                     // What happened before nobody heard.
-                    self.doubt([key.clone()]);
+                    self.mark_dirty([key.clone()]);
                     self.tasks(|tasks| drop(tasks.insert(key, task)));
                 }
                 Err(error) => warn!(namespace = %key, %error, "cannot listen for kernel events"),
@@ -187,15 +187,19 @@ impl Kernel {
 }
 
 /// Sockets in a namespace. To close one for rules waits for whoever changes rules there, in a sandbox as long as those inside like: not on the runtime.
-struct Ears(Vec<TokioSocket>);
+struct NotificationSockets(Vec<TokioSocket>);
 
-impl Drop for Ears {
+impl Drop for NotificationSockets {
     fn drop(&mut self) {
         close(mem::take(&mut self.0));
     }
 }
 
-async fn listener(key: &NetnsKey, ns: &Netns, changed: Arc<Changed>) -> io::Result<JoinHandle<()>> {
+async fn listener(
+    key: &NetnsKey,
+    ns: &Netns,
+    changed: Arc<ChangeTracker>,
+) -> io::Result<JoinHandle<()>> {
     let mut groups = vec![
         libc::RTNLGRP_LINK,
         libc::RTNLGRP_IPV4_IFADDR,
@@ -209,20 +213,20 @@ async fn listener(key: &NetnsKey, ns: &Netns, changed: Arc<Changed>) -> io::Resu
         groups.push(libc::RTNLGRP_NEIGH);
     }
     let links = listen_to(ns, NETLINK_ROUTE, groups).await?;
-    let ears = Ears(vec![links, listen_to_rules(ns).await?]);
+    let sockets = NotificationSockets(vec![links, listen_to_rules(ns).await?]);
     let key = key.clone();
     changed.count(&key);
     Ok(tokio::spawn(async move {
-        let [links, rules] = &ears.0[..] else { return };
+        let [links, rules] = &sockets.0[..] else { return };
         let mut buffers = [(); 2].map(|()| Vec::with_capacity(BUFFER_BYTES));
         loop {
             let mut read = next(&key, &changed, links, rules, &mut buffers).await;
             // And what came with it.
             for left in (0..AT_ONCE).rev() {
                 // An error says that events were lost, if only one that says the namespace ended.
-                let goes_on = goes_on(&read);
-                changed.hear(&key, read.unwrap_or(Notice::Change));
-                if !goes_on {
+                let is_usable = is_usable(&read);
+                changed.record(&key, read.unwrap_or(Notification::Change));
+                if !is_usable {
                     return;
                 }
                 let more = (left > 0).then(|| next(&key, &changed, links, rules, &mut buffers));
@@ -242,11 +246,11 @@ async fn listener(key: &NetnsKey, ns: &Netns, changed: Arc<Changed>) -> io::Resu
 /// The next notice of either socket. Cancel-safe: one that was not taken stays in its socket.
 async fn next(
     key: &NetnsKey,
-    changed: &Changed,
+    changed: &ChangeTracker,
     links: &TokioSocket,
     rules: &TokioSocket,
     [of_links, of_rules]: &mut [Vec<u8>; 2],
-) -> io::Result<Notice> {
+) -> io::Result<Notification> {
     of_links.clear();
     of_rules.clear();
     tokio::select! {

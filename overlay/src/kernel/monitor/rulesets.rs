@@ -39,10 +39,10 @@ impl RulesetNotices {
         loop {
             self.buffer.clear();
             match socket.recv(&mut self.buffer).await {
-                Ok(()) if tells_of(&self.buffer, Whose::Others) => return,
+                Ok(()) if concerns(&self.buffer, TableOwner::Others) => return,
                 Ok(()) => {}
                 // something has changed, whatever it was
-                read @ Err(_) if goes_on(&read) => return,
+                read @ Err(_) if is_usable(&read) => return,
                 Err(error) => {
                     warn!(%error, "no more notices of rules");
                     self.socket = None;
@@ -102,20 +102,20 @@ pub(crate) async fn listen_to(
 }
 
 /// Whether a socket that gets notices is still of use: it has only lost some if there were too many for its buffer.
-pub(crate) fn goes_on<T>(read: &io::Result<T>) -> bool {
+pub(crate) fn is_usable<T>(read: &io::Result<T>) -> bool {
     read.as_ref().err().is_none_or(|error| error.raw_os_error() == Some(nix::libc::ENOBUFS))
 }
 
 /// Whose tables a notice is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Whose {
+pub(crate) enum TableOwner {
     Ours,
     Others,
 }
 
 /// Whether a datagram tells of a table of theirs. One that does not read as it should tells of anything.
-pub(crate) fn tells_of(datagram: &[u8], whose: Whose) -> bool {
-    let is_wanted = |attributes: &[u8]| is_ours(attributes) == (whose == Whose::Ours);
+pub(crate) fn concerns(datagram: &[u8], owner: TableOwner) -> bool {
+    let is_wanted = |attributes: &[u8]| is_ours(attributes) == (owner == TableOwner::Ours);
     let mut rest = datagram;
     while let Some((head, _)) = rest.split_at_checked(HEADERS_BYTES) {
         let len = u32::from_ne_bytes([head[0], head[1], head[2], head[3]]) as usize;
@@ -183,8 +183,9 @@ mod tests {
         let rule = 10 << 8 | 6;
         let (ours, theirs) = (message(rule, "overlayd"), message(rule, "filter"));
         let generation = message(NEW_GENERATION, "");
-        let told =
-            |datagram: &[u8]| (tells_of(datagram, Whose::Ours), tells_of(datagram, Whose::Others));
+        let told = |datagram: &[u8]| {
+            (concerns(datagram, TableOwner::Ours), concerns(datagram, TableOwner::Others))
+        };
         assert_eq!(told(&[ours.clone(), generation.clone()].concat()), (true, false));
         assert_eq!(told(&[theirs.clone(), generation.clone()].concat()), (false, true));
         assert_eq!(told(&[theirs, ours.clone(), generation].concat()), (true, true));

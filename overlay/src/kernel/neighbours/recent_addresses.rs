@@ -11,24 +11,24 @@ use crate::kernel::Kernel;
 
 /// Addresses of all networks, each with the last turn in which it was seen.
 #[derive(Debug, Default)]
-pub(crate) struct Remembered {
+pub(crate) struct RecentAddresses {
     turn: u64,
     seen: BTreeMap<IpAddr, u64>,
     /// The last turn in which there were more than can be kept, or than could be read.
     unknown: Option<u64>,
 }
 
-impl Remembered {
+impl RecentAddresses {
     /// These stand in a network, or a sandbox has them among its neighbours.
     pub(crate) fn saw(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
         self.seen.extend(addresses.into_iter().map(|address| (address, self.turn)));
-        if self.seen.len() > MOST {
-            self.could_not_see();
+        if self.seen.len() > MAX_ADDRESSES {
+            self.mark_incomplete();
         }
     }
 
     /// A sandbox may have any address among its neighbours.
-    pub(crate) fn could_not_see(&mut self) {
+    pub(crate) fn mark_incomplete(&mut self) {
         (self.seen, self.unknown) = (BTreeMap::new(), Some(self.turn));
     }
 
@@ -47,16 +47,16 @@ impl Remembered {
 impl Kernel {
     /// Says that every namespace was read since this was last called, and will be again before it is called next. What was seen long before is forgotten.
     pub fn next_turn(&self) {
-        self.remembered().next_turn();
+        self.recent_addresses().next_turn();
     }
 
-    pub(crate) fn remembered(&self) -> MutexGuard<'_, Remembered> {
-        self.inner.remembered.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn recent_addresses(&self) -> MutexGuard<'_, RecentAddresses> {
+        self.inner.recent_addresses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Of 25 bytes each, and what a tree adds.
-const MOST: usize = 1 << 18;
+const MAX_ADDRESSES: usize = 1 << 18;
 
 #[cfg(test)]
 mod tests {
@@ -65,18 +65,18 @@ mod tests {
     #[test]
     fn what_was_seen_counts_for_two_more_turns_and_so_does_what_could_not_be() {
         let ip = |n: u32| IpAddr::from(n.to_be_bytes());
-        let too_many = Some((2..).take(MOST + 1).map(ip).collect());
+        let too_many = Some((2..).take(MAX_ADDRESSES + 1).map(ip).collect());
         for (saw, any) in [(Some(vec![ip(1)]), false), (None, true), (too_many, true)] {
-            let mut remembered = Remembered::default();
+            let mut recent_addresses = RecentAddresses::default();
             match saw {
-                Some(addresses) => remembered.saw(addresses),
-                None => remembered.could_not_see(),
+                Some(addresses) => recent_addresses.saw(addresses),
+                None => recent_addresses.mark_incomplete(),
             }
             for _ in 0..3 {
-                assert_eq!([1, 0].map(|n| remembered.may_have(ip(n))), [true, any]);
-                remembered.next_turn();
+                assert_eq!([1, 0].map(|n| recent_addresses.may_have(ip(n))), [true, any]);
+                recent_addresses.next_turn();
             }
-            assert!(!remembered.may_have(ip(1)));
+            assert!(!recent_addresses.may_have(ip(1)));
         }
     }
 }

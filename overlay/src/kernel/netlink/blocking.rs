@@ -18,9 +18,9 @@ use crate::state::NetnsKey;
 
 /// Bytes that may still be read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allowance(usize);
+pub(crate) struct ReadBudget(usize);
 
-impl Allowance {
+impl ReadBudget {
     pub(crate) const ALL: Self = Self(usize::MAX);
 
     /// What is not worth a wait: a longer list is given up.
@@ -35,33 +35,33 @@ impl Allowance {
     }
 
     pub(crate) fn take(&mut self, bytes: usize) -> Result<(), NetlinkError> {
-        self.0 = self.0.checked_sub(bytes).ok_or_else(NetlinkError::too_much)?;
+        self.0 = self.0.checked_sub(bytes).ok_or_else(NetlinkError::too_many_entries)?;
         Ok(())
     }
 }
 
 /// A netlink socket that lists.
-pub(crate) struct Lists {
+pub(crate) struct BlockingSocket {
     socket: Socket,
     sequence: u32,
-    allowance: Allowance,
+    budget: ReadBudget,
     buffer: Vec<u8>,
 }
 
-impl Lists {
+impl BlockingSocket {
     /// Opens a socket in the namespace of the calling thread, for links, addresses, routes and neighbours.
-    pub(crate) fn open_here(allowance: Allowance) -> io::Result<Self> {
-        Self::open_for(NETLINK_ROUTE, allowance)
+    pub(crate) fn open_here(budget: ReadBudget) -> io::Result<Self> {
+        Self::open_for(NETLINK_ROUTE, budget)
     }
 
     /// Opens a socket of another protocol.
-    pub(crate) fn open_for(protocol: isize, allowance: Allowance) -> io::Result<Self> {
+    pub(crate) fn open_for(protocol: isize, budget: ReadBudget) -> io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         socket.set_ext_ack(true)?;
         // Then a list has only what is asked for; kernels before 4.20 list all.
         let _ = socket.set_netlink_get_strict_chk(true);
-        Ok(Self { socket, sequence: 0, allowance, buffer: Vec::with_capacity(ANSWER_BYTES) })
+        Ok(Self { socket, sequence: 0, budget, buffer: Vec::with_capacity(ANSWER_BYTES) })
     }
 
     /// Lists everything of a sort. After an error this is of no more use.
@@ -103,7 +103,7 @@ impl Lists {
         loop {
             self.buffer.clear();
             self.socket.recv(&mut self.buffer, MSG_DONTWAIT).map_err(failed)?;
-            self.allowance.take(self.buffer.len())?;
+            self.budget.take(self.buffer.len())?;
             let mut rest = &self.buffer[..];
             while let Some(length) = rest.first_chunk().map(|length| u32::from_ne_bytes(*length)) {
                 let length = length as usize;

@@ -16,7 +16,7 @@ use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_DONTWAIT;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::blocking::Allowance;
+use super::blocking::ReadBudget;
 use super::client::errno;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::netns::Netns;
@@ -76,7 +76,7 @@ pub(crate) struct Refusal {
 pub(crate) struct Netfilter {
     socket: Socket,
     sequence: u32,
-    allowance: Allowance,
+    budget: ReadBudget,
 }
 
 impl Netfilter {
@@ -98,12 +98,12 @@ impl Netfilter {
         socket.set_cap_ack(true)?;
         // A namespace of a container may not allow it; the ordinary size does for fewer errors at once.
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BYTES);
-        Ok(Self { socket, sequence: 0, allowance: Allowance::ALL })
+        Ok(Self { socket, sequence: 0, budget: ReadBudget::ALL })
     }
 
     /// From now on no more answers than this are read. A socket with a list that was too long is of no more use.
-    pub(crate) fn allow(&mut self, allowance: Allowance) {
-        self.allowance = allowance;
+    pub(crate) fn allow(&mut self, budget: ReadBudget) {
+        self.budget = budget;
     }
 
     /// Makes a request and returns its answers, each from its attributes on.
@@ -158,7 +158,7 @@ impl Netfilter {
 
         let (mut refusals, mut heard) = (Vec::new(), false);
         while let Some(answer) = self.receive().map_err(|e| whole(failed(&e)))? {
-            for Answer { kind, flags, sequence, payload } in split(&answer) {
+            for Reply { kind, flags, sequence, payload } in split(&answer) {
                 if kind != ERROR {
                     continue;
                 }
@@ -197,8 +197,8 @@ impl Netfilter {
         let (mut list, mut interrupted) = (Vec::new(), false);
         // An answer to an earlier request that nobody read to its end is passed over.
         while let Some(answer) = self.receive().map_err(|e| failed(&e))? {
-            self.allowance.take(answer.len())?;
-            for Answer { kind, flags, sequence, payload } in split(&answer) {
+            self.budget.take(answer.len())?;
+            for Reply { kind, flags, sequence, payload } in split(&answer) {
                 if sequence != wanted {
                     continue;
                 }
@@ -229,20 +229,20 @@ impl Netfilter {
 }
 
 /// A message from the kernel.
-struct Answer<'a> {
+struct Reply<'a> {
     kind: u16,
     flags: u16,
     sequence: u32,
     payload: &'a [u8],
 }
 
-fn split(mut bytes: &[u8]) -> Vec<Answer<'_>> {
+fn split(mut bytes: &[u8]) -> Vec<Reply<'_>> {
     let mut answers = Vec::new();
     while bytes.len() >= HEADER_BYTES {
         let length = u32_at(bytes, 0) as usize;
         let Some(payload) = bytes.get(HEADER_BYTES..length) else { break };
         let (kind, flags) = (u16_at(bytes, 4), u16_at(bytes, 6));
-        answers.push(Answer { kind, flags, sequence: u32_at(bytes, 8), payload });
+        answers.push(Reply { kind, flags, sequence: u32_at(bytes, 8), payload });
         bytes = bytes.get(aligned(length)..).unwrap_or_default();
     }
     answers

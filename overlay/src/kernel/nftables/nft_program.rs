@@ -28,9 +28,9 @@ pub(crate) async fn run(ns: &Netns, input: String) -> Result<(), NftError> {
         io::ErrorKind::NotFound => NftError::Missing,
         _ => NftError::Run(e),
     })?;
-    let patience = PATIENCE + PER_BYTE * u32::try_from(input.len()).unwrap_or(u32::MAX);
-    let output = timeout(patience, child.wait_with_output()).await;
-    let output = output.map_err(|_| NftError::Late(patience))?.map_err(NftError::Run)?;
+    let limit = TIMEOUT + PER_BYTE * u32::try_from(input.len()).unwrap_or(u32::MAX);
+    let output = timeout(limit, child.wait_with_output()).await;
+    let output = output.map_err(|_| NftError::Timeout(limit))?.map_err(NftError::Run)?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
         let lines: Vec<&str> = said.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
@@ -48,7 +48,7 @@ fn file_of(text: &str) -> io::Result<File> {
 }
 
 /// A small script takes 20 ms, one of 180,000 elements (6 MB) some 4 s.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const PER_BYTE: Duration = Duration::from_micros(10);
 
 #[cfg(test)]
@@ -72,7 +72,7 @@ mod tests {
             eprintln!("skipped: a newer nft cannot be made to hang so");
             return;
         }
-        assert!(matches!(ran, Err(NftError::Late(_))), "{ran:?}");
+        assert!(matches!(ran, Err(NftError::Timeout(_))), "{ran:?}");
         let is_read = || {
             let flags = nix::libc::O_NONBLOCK;
             std::fs::OpenOptions::new().write(true).custom_flags(flags).open(&fifo).is_ok()

@@ -52,7 +52,7 @@ pub struct Count {
 
 /// A table as listed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Listed {
+pub(crate) struct TableDump {
     /// Number of rules, by chain.
     pub(crate) chains: BTreeMap<String, usize>,
     /// Elements of sets and maps.
@@ -61,7 +61,7 @@ pub(crate) struct Listed {
     pub(crate) has_others: bool,
 }
 
-impl Listed {
+impl TableDump {
     /// As a table of that shape, if it is of that shape. Rules are counted, not read: ours are written whole, so this sees whatever is
     /// flushed, added or removed by hand. Of another shape nothing is told: names and elements may be anybody's.
     pub(crate) fn as_table(&self, wanted: Option<&Shape>) -> Table {
@@ -83,13 +83,13 @@ impl Listed {
 }
 
 /// Names of the sets that are wanted, by family.
-pub(crate) type Wanted = BTreeMap<Family, BTreeSet<String>>;
+pub(crate) type WantedSets = BTreeMap<Family, BTreeSet<String>>;
 
 /// Our tables in the socket's namespace, without counters and, but for tests, sets that are not `wanted`.
 pub(crate) fn read(
     socket: &mut Netfilter,
-    wanted: Option<&Wanted>,
-) -> Result<BTreeMap<Family, Listed>, NetlinkError> {
+    wanted: Option<&WantedSets>,
+) -> Result<BTreeMap<Family, TableDump>, NetlinkError> {
     let mut tables = BTreeMap::new();
     for family in [Family::Inet, Family::Bridge] {
         match socket.request(&message(GETTABLE, family)) {
@@ -137,9 +137,9 @@ fn name(entry: &[u8], kind: u16) -> String {
 fn table(
     socket: &mut Netfilter,
     family: Family,
-    wanted: Option<&Wanted>,
-) -> Result<Listed, NetlinkError> {
-    let mut listed = Listed::default();
+    wanted: Option<&WantedSets>,
+) -> Result<TableDump, NetlinkError> {
+    let mut listed = TableDump::default();
     for chain in socket.dump(&message(GETCHAIN, family))?.iter().filter(|e| ours(e)) {
         listed.chains.entry(name(chain, CHAIN_NAME)).or_default();
     }
@@ -287,7 +287,7 @@ mod tests {
             }
         }
         assert!(counters(&mut socket).expect("read").contains(&("source_mac".into(), 0)));
-        let read = read(&mut socket, Some(&Wanted::new())).expect("read");
+        let read = read(&mut socket, Some(&WantedSets::new())).expect("read");
         assert!(read.values().all(|table| table.has_others && table.elements.is_empty()));
     }
 }

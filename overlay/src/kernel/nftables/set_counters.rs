@@ -11,7 +11,7 @@ use super::reader::{self, Count};
 use super::writer::close;
 use crate::kernel::Kernel;
 use crate::kernel::error::ObserveError;
-use crate::kernel::netlink::blocking::Allowance;
+use crate::kernel::netlink::blocking::ReadBudget;
 use crate::state::NetnsKey;
 
 impl Kernel {
@@ -25,7 +25,7 @@ impl Kernel {
         addresses: &BTreeSet<IpAddr>,
     ) -> bool {
         let keys = self.inner.writers.ask(ns, |socket| {
-            socket.allow(Allowance::SHORT);
+            socket.allow(ReadBudget::SHORT);
             reader::keys(socket, family, set)
         });
         let has = |key: &Vec<u8>| {
@@ -60,9 +60,9 @@ impl Kernel {
         let open = open.map_err(|source| ObserveError::Open { ns: name.clone(), source })?;
         let enter = |source| ObserveError::Enter { ns: name.clone(), source };
         let mut writer = self.inner.writers.take(ns, &open).await.map_err(enter)?;
-        let (set, allowance) = (set.to_owned(), Allowance::of(ns, COUNTERS_BYTES));
+        let (set, budget) = (set.to_owned(), ReadBudget::of(ns, COUNTERS_BYTES));
         // Many elements take their time: not on the runtime.
-        let counted = spawn_blocking(move || (writer.counted(family, &set, allowance), writer));
+        let counted = spawn_blocking(move || (writer.counted(family, &set, budget), writer));
         let (counted, writer) = counted.await.map_err(|e| enter(io::Error::other(e)))?;
         if matches!(&counted, Err(e) if e.errno == 0) {
             // There is more to be read.

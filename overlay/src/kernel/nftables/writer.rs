@@ -25,21 +25,21 @@ use std::thread;
 
 pub(crate) use batches::Batches;
 use batches::Change;
-use cache::Known;
+use cache::TableCache;
 
 use nft::{Element, Family, TABLE};
 
 use super::constants::{DELTABLE, IN_TABLE, SUBSYSTEM, number};
-use super::reader::{self, Count, Listed, Wanted};
+use super::reader::{self, Count, TableDump, WantedSets};
 use crate::kernel::error::{ElementsError, NetlinkError};
-use crate::kernel::netlink::blocking::Allowance;
+use crate::kernel::netlink::blocking::ReadBudget;
 use crate::kernel::netlink::client::errno;
 use crate::kernel::netlink::netfilter::{Attributes, Message, Netfilter, Refusal};
 use crate::kernel::netns::{Netns, NetnsId};
 use crate::state::NetnsKey;
 
 /// Our tables in a namespace.
-pub(crate) type Tables = Arc<BTreeMap<Family, Listed>>;
+pub(crate) type Tables = Arc<BTreeMap<Family, TableDump>>;
 
 /// Changes elements in one namespace.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(crate) struct Writer {
     socket: Netfilter,
     /// Where the socket is.
     ns: NetnsId,
-    known: Option<Known>,
+    cache: Option<TableCache>,
 }
 
 /// The writers between passes. A socket that is closed soon after something was removed waits for the kernel to be done with that, about 16 ms:
@@ -75,9 +75,9 @@ impl Writers {
 
     /// Lets a writer know its tables by those of another that has the same: most sandboxes do, and they may be large.
     pub(crate) fn share(&self, writer: &mut Writer) {
-        let Some(Known { tables, .. }) = &mut writer.known else { return };
-        let known = |other: &Writer| other.known.as_ref().map(|known| known.tables.clone());
-        let mut others: Vec<_> = self.all().values().filter_map(known).collect();
+        let Some(TableCache { tables, .. }) = &mut writer.cache else { return };
+        let cache = |other: &Writer| other.cache.as_ref().map(|cache| cache.tables.clone());
+        let mut others: Vec<_> = self.all().values().filter_map(cache).collect();
         others.sort_by_key(Arc::as_ptr);
         others.dedup_by_key(|other| Arc::as_ptr(other));
         if let Some(same) = others.into_iter().find(|other| other == tables) {
@@ -90,7 +90,7 @@ impl Writers {
         let mut all = self.all();
         let spare = match all.get(&key) {
             Some(kept)
-                if kept.ns == writer.ns && kept.known.is_some() && writer.known.is_none() =>
+                if kept.ns == writer.ns && kept.cache.is_some() && writer.cache.is_none() =>
             {
                 Some(writer)
             }
@@ -107,7 +107,7 @@ impl Writers {
     ) -> Option<T> {
         let mut all = self.all();
         let socket = &mut all.get_mut(key)?.socket;
-        socket.allow(Allowance::ALL);
+        socket.allow(ReadBudget::ALL);
         Some(ask(socket))
     }
 
@@ -140,14 +140,14 @@ impl Writer {
     /// Opens a socket in a namespace.
     pub(crate) async fn open(ns: &Netns) -> io::Result<Self> {
         let (ns, socket) = (ns.id()?, Netfilter::open(ns).await?);
-        Ok(Self { socket, ns, known: None })
+        Ok(Self { socket, ns, cache: None })
     }
 
     /// Removes our table of a family, with all that is in it.
     pub(crate) fn remove_table(&mut self, family: Family) -> Result<(), NetlinkError> {
         let body = Attributes::default().text(IN_TABLE, TABLE);
         let message = Message { kind: DELTABLE, flags: 0, family: number(family), body };
-        self.known = None;
+        self.cache = None;
         let removed = self.socket.batch(SUBSYSTEM, &[message], None);
         removed.map_err(|refusals| refusals.into_iter().next().expect("one at least").error)
     }
@@ -158,23 +158,23 @@ impl Writer {
     ///
     /// Of the first batch that the kernel refuses; those before it were done. What stands must be observed anew.
     pub(crate) async fn change(&mut self, change: &mut Batches) -> Result<(), ElementsError> {
-        let mut known = self.known.take().and_then(|Known { generation, tables }| {
-            Some(Known { generation, tables: change.follow(tables)? })
+        let mut cache = self.cache.take().and_then(|TableCache { generation, tables }| {
+            Some(TableCache { generation, tables: change.follow(tables)? })
         });
         for (n, batch) in change.batches.iter().enumerate() {
             if n > 0 {
                 tokio::task::yield_now().await;
             }
-            let generation = known.as_ref().map(|known| known.generation);
+            let generation = cache.as_ref().map(|cache| cache.generation);
             if self.socket.batch(SUBSYSTEM, &batch.packed, generation).is_ok() {
-                known = known.map(Known::next);
+                cache = cache.map(TableCache::next);
             } else {
                 // Another hand was here.
-                known = None;
+                cache = None;
                 self.one_by_one(change.family, &batch.changes)?;
             }
         }
-        self.known = known;
+        self.cache = cache;
         Ok(())
     }
 
@@ -214,9 +214,9 @@ impl Writer {
         &mut self,
         family: Family,
         set: &str,
-        allowance: Allowance,
+        budget: ReadBudget,
     ) -> Result<BTreeMap<Element, Count>, NetlinkError> {
-        self.socket.allow(allowance);
+        self.socket.allow(budget);
         reader::counted(&mut self.socket, family, set)
     }
 
@@ -228,18 +228,18 @@ impl Writer {
     /// Our tables as they stand.
     pub(crate) fn tables(
         &mut self,
-        wanted: Option<&Wanted>,
-        allowance: Allowance,
+        wanted: Option<&WantedSets>,
+        budget: ReadBudget,
     ) -> Result<Tables, NetlinkError> {
-        self.socket.allow(allowance);
+        self.socket.allow(budget);
         let generation = reader::generation(&mut self.socket)?;
-        if let Some(known) = self.known.as_ref().filter(|k| k.generation == generation) {
-            return Ok(known.tables.clone());
+        if let Some(cache) = self.cache.as_ref().filter(|k| k.generation == generation) {
+            return Ok(cache.tables.clone());
         }
-        self.known = None;
+        self.cache = None;
         let tables = Arc::new(reader::read(&mut self.socket, wanted)?);
         if reader::generation(&mut self.socket)? == generation {
-            self.known = Some(Known { generation, tables: tables.clone() });
+            self.cache = Some(TableCache { generation, tables: tables.clone() });
         }
         Ok(tables)
     }

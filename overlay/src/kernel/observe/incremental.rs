@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::namespace::{Read, namespace, some_links};
+use super::namespace::{NamespaceDump, namespace, some_links};
 use super::veth_pairs::{RawLinks, join_pairs};
 use crate::intent::Intent;
 use crate::kernel::Kernel;
 use crate::kernel::error::ObserveError;
-use crate::kernel::monitor::listeners::Doubts;
+use crate::kernel::monitor::listeners::DirtySet;
 use crate::kernel::netns::NetnsError;
 use crate::names::port_mac;
 use crate::plan::forget_port;
@@ -75,7 +75,7 @@ impl Kernel {
         intent: &Intent,
         known: Option<Known<'_>>,
     ) -> Result<Look, ObserveError> {
-        let Doubts { namespaces: mut due, links } = self.noticed();
+        let DirtySet { namespaces: mut due, links } = self.take_dirty();
         let filters = Path::new("/proc/sys/net/bridge").exists();
         let as_before = self.inner.filters_bridges.swap(filters, Ordering::Relaxed) == filters;
         let Some(known) = known.filter(|_| as_before) else {
@@ -156,11 +156,11 @@ impl Kernel {
         mut unread: NodeState,
         due: &BTreeSet<NetnsKey>,
     ) -> Result<Look, ObserveError> {
-        let resting = self.resting();
-        unread.namespaces.retain(|key, _| !due.contains(key) && !resting.contains(key));
+        let quarantined = self.quarantined();
+        unread.namespaces.retain(|key, _| !due.contains(key) && !quarantined.contains(key));
         let (mut observed, mut links) = (NodeState::default(), RawLinks::new());
         let mut unseen = BTreeMap::new();
-        for key in due.difference(&resting) {
+        for key in due.difference(&quarantined) {
             let ns = match self.open(key) {
                 Ok(ns) => ns,
                 // It is made anew, and our sockets must not keep the old one alive.
@@ -172,10 +172,10 @@ impl Kernel {
             };
             let wanted = desired.namespaces.get(key).cloned();
             match namespace(key, &ns, wanted, &self.inner.writers).await {
-                Ok(Read { seen, raw, neighbours }) => {
+                Ok(NamespaceDump { seen, raw, neighbours }) => {
                     match neighbours {
-                        Some(neighbours) => self.remembered().saw(neighbours),
-                        None => self.remembered().could_not_see(),
+                        Some(neighbours) => self.recent_addresses().saw(neighbours),
+                        None => self.recent_addresses().mark_incomplete(),
                     }
                     observed.namespaces.insert(key.clone(), Arc::new(seen));
                     links.insert(key.clone(), raw);
@@ -186,11 +186,11 @@ impl Kernel {
                 Err(error) => return Err(error),
             }
         }
-        if !unseen.is_empty() || !due.is_disjoint(&resting) {
-            self.remembered().could_not_see();
+        if !unseen.is_empty() || !due.is_disjoint(&quarantined) {
+            self.recent_addresses().mark_incomplete();
         }
         let as_wanted = |key: &NetnsKey| Some((key.clone(), desired.namespaces.get(key)?.clone()));
-        unread.namespaces.extend(resting.iter().chain(unseen.keys()).filter_map(as_wanted));
+        unread.namespaces.extend(quarantined.iter().chain(unseen.keys()).filter_map(as_wanted));
         join_pairs(&mut observed, &links, &desired, &unread);
         observed = observed.sharing(&desired);
         observed.namespaces.append(&mut unread.namespaces);

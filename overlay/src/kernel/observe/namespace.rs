@@ -19,12 +19,12 @@ use words::MacAddr;
 
 use crate::kernel::error::{NetlinkError, ObserveError};
 use crate::kernel::host::sysctls;
-use crate::kernel::netlink::blocking::{Allowance, Lists};
+use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::client::{errno, has_ipv6};
 use crate::kernel::netlink::decode::{self, RawLink};
 use crate::kernel::netlink::encode::ROUTE_PROTOCOL;
 use crate::kernel::netns::Netns;
-use crate::kernel::nftables::reader::Wanted;
+use crate::kernel::nftables::reader::WantedSets;
 use crate::kernel::nftables::writer::{Tables, Writers, close};
 use crate::kernel::wireguard;
 use crate::names::{BRIDGE, LEAVING_GROUP, LINK_GROUP, bridge_port_of, is_for_engine};
@@ -32,14 +32,14 @@ use crate::plan::sysctl_device;
 use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey};
 
 /// How long it may take to look through a sandbox, but for its tables.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// So many more things than are wanted are put right in a sandbox. Whoever makes more is left alone.
-const MOST_STRAYS: usize = 256;
+const MAX_EXTRA_OBJECTS: usize = 256;
 /// At most what the kernel lists of one element.
 const ELEMENT_BYTES: usize = 256;
 
 /// What was found in a namespace.
-pub(crate) struct Read {
+pub(crate) struct NamespaceDump {
     /// All that is ours.
     pub(crate) seen: Namespace,
     /// Its links as the kernel has them.
@@ -54,22 +54,23 @@ pub(crate) async fn namespace(
     ns: &Netns,
     desired: Option<Arc<Namespace>>,
     writers: &Writers,
-) -> Result<Read, ObserveError> {
+) -> Result<NamespaceDump, ObserveError> {
     let (inside, wanted, desired) = (key.clone(), desired.clone(), desired.as_deref());
     let listed = ns.spawn(move || lists(&inside, wanted.as_deref()));
     let listed = match key {
-        NetnsKey::Sandbox(_) => timeout(PATIENCE, listed)
+        NetnsKey::Sandbox(_) => timeout(TIMEOUT, listed)
             .await
-            .map_err(|_| ObserveError::Late { ns: key.to_string(), patience: PATIENCE })?,
+            .map_err(|_| ObserveError::Timeout { ns: key.to_string(), limit: TIMEOUT })?,
         NetnsKey::Host | NetnsKey::Tunnels | NetnsKey::Network(_) => listed.await,
     };
-    let Read { mut seen, raw, neighbours } = listed.map_err(|source| enter(key, source))??;
+    let NamespaceDump { mut seen, raw, neighbours } =
+        listed.map_err(|source| enter(key, source))??;
     let elements = |table: &Table| table.elements.values().map(BTreeSet::len).sum::<usize>();
     let listed = tables(key, ns, desired, writers).await?;
     for (family, listed) in &*listed {
         let wanted = desired.and_then(|desired| desired.tables.get(family));
         let mut table = listed.as_table(wanted.map(|wanted| &wanted.shape));
-        let is_crowded = elements(&table) > 2 * wanted.map_or(0, elements) + MOST_STRAYS;
+        let is_crowded = elements(&table) > 2 * wanted.map_or(0, elements) + MAX_EXTRA_OBJECTS;
         if is_crowded && matches!(key, NetnsKey::Sandbox(_)) {
             // Writing it anew is less work.
             table = Table { shape: Shape::Unknown, elements: Elements::new() };
@@ -79,7 +80,7 @@ pub(crate) async fn namespace(
     if let Some(desired) = desired.filter(|_| !has_ipv6()) {
         assume_ipv6(&mut seen, desired);
     }
-    Ok(Read { seen, raw, neighbours })
+    Ok(NamespaceDump { seen, raw, neighbours })
 }
 
 /// Those links of these names that there are in a network's namespace, and its bridge; `None` if they cannot be read.
@@ -92,7 +93,8 @@ pub(crate) async fn some_links(
     let (key, mut names) = (key.clone(), names.clone());
     names.insert(BRIDGE.into());
     let read = move || {
-        let (mut lists, mut answers) = (Lists::open_here(Allowance::ALL).ok()?, Vec::new());
+        let (mut lists, mut answers) =
+            (BlockingSocket::open_here(ReadBudget::ALL).ok()?, Vec::new());
         for name in names {
             match lists.request(get_link(Some(name))) {
                 Err(error) if error.errno == errno::ENODEV => {}
@@ -116,8 +118,8 @@ fn get_link(name: Option<String>) -> RouteNetlinkMessage {
 }
 
 /// All but the tables, on the calling thread, so in its namespace.
-fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<Read, ObserveError> {
-    let mut lists = Lists::open_here(Allowance::of(key, 0)).map_err(|e| enter(key, e))?;
+fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, ObserveError> {
+    let mut lists = BlockingSocket::open_here(ReadBudget::of(key, 0)).map_err(|e| enter(key, e))?;
     let mut seen = Namespace::default();
     let listed = list(key, &mut lists, "links", get_link(None))?;
     let (raw, all) = links(key, &listed, &mut seen, desired)?;
@@ -136,8 +138,9 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<Read, ObserveErr
         let desired = desired.unwrap_or(&nothing);
         let things =
             |ns: &Namespace| ns.links.len() + ns.addresses.len() + ns.routes.len() + ns.rules.len();
-        if things(&seen) > things(desired) + MOST_STRAYS {
-            let (what, source) = ("interfaces, addresses and routes", NetlinkError::too_much());
+        if things(&seen) > things(desired) + MAX_EXTRA_OBJECTS {
+            let (what, source) =
+                ("interfaces, addresses and routes", NetlinkError::too_many_entries());
             return Err(ObserveError::Netlink { ns: key.to_string(), what, source });
         }
         assume_taken(&mut seen, desired, &all);
@@ -146,13 +149,13 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<Read, ObserveErr
         NetnsKey::Sandbox(_) if all.values().any(|name| name != "lo") => learnt(),
         _ => Some(seen.neighbours.keys().map(|(_, address)| *address).collect()),
     };
-    Ok(Read { seen, raw, neighbours })
+    Ok(NamespaceDump { seen, raw, neighbours })
 }
 
 /// Those that the kernel of the calling thread's namespace has looked for, found or not.
 fn learnt() -> Option<Vec<IpAddr>> {
     let all = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-    let listed = Lists::open_here(Allowance::SHORT).ok()?.dump(all).ok()?;
+    let listed = BlockingSocket::open_here(ReadBudget::SHORT).ok()?.dump(all).ok()?;
     let address = |answer: &RouteNetlinkMessage| match answer {
         RouteNetlinkMessage::NewNeighbour(m) => Some(decode::neighbour(m)?.1),
         _ => None,
@@ -201,17 +204,17 @@ async fn tables(
     desired: Option<&Namespace>,
     writers: &Writers,
 ) -> Result<Tables, ObserveError> {
-    let (mut wanted, mut elements) = (Wanted::new(), 0);
+    let (mut wanted, mut elements) = (WantedSets::new(), 0);
     for (family, table) in desired.into_iter().flat_map(|desired| &desired.tables) {
         if let Shape::Rules(rules) = &table.shape {
             wanted.insert(*family, rules.sets.keys().cloned().collect());
         }
         elements += table.elements.values().map(BTreeSet::len).sum::<usize>();
     }
-    let allowance = Allowance::of(key, elements * ELEMENT_BYTES);
+    let budget = ReadBudget::of(key, elements * ELEMENT_BYTES);
     let mut writer = writers.take(key, ns).await.map_err(|e| enter(key, e))?;
     // Many elements take their time: not on the runtime.
-    let read = spawn_blocking(move || (writer.tables(Some(&wanted), allowance), writer)).await;
+    let read = spawn_blocking(move || (writer.tables(Some(&wanted), budget), writer)).await;
     let (tables, mut writer) = read.map_err(|e| enter(key, io::Error::other(e)))?;
     if matches!(key, NetnsKey::Sandbox(_)) {
         writers.share(&mut writer);
@@ -227,7 +230,7 @@ async fn tables(
 
 fn list(
     key: &NetnsKey,
-    lists: &mut Lists,
+    lists: &mut BlockingSocket,
     what: &'static str,
     message: RouteNetlinkMessage,
 ) -> Result<Vec<RouteNetlinkMessage>, ObserveError> {
@@ -326,7 +329,7 @@ fn complete(
 /// Addresses of our links, routes and policy rules of our protocol. Takes the names of our links, and of those that our routes go by.
 fn addresses(
     key: &NetnsKey,
-    lists: &mut Lists,
+    lists: &mut BlockingSocket,
     seen: &mut Namespace,
     (names, ways): (&BTreeMap<u32, String>, &BTreeMap<u32, String>),
 ) -> Result<(), ObserveError> {
@@ -365,7 +368,7 @@ fn addresses(
 /// The FDB of the ports, and the permanent neighbours of the bridge.
 fn neighbours(
     key: &NetnsKey,
-    lists: &mut Lists,
+    lists: &mut BlockingSocket,
     seen: &mut Namespace,
     names: &BTreeMap<u32, String>,
 ) -> Result<(), ObserveError> {

@@ -9,7 +9,7 @@ use netlink_packet_route::link::LinkMessage;
 use words::MacAddr;
 
 use crate::kernel::Kernel;
-use crate::kernel::netlink::blocking::{Allowance, Lists};
+use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::decode;
 use crate::kernel::netlink::encode;
 use crate::plan::LinkChange;
@@ -35,7 +35,7 @@ impl Kernel {
     pub async fn interfaces(&self, sandbox: &str) -> io::Result<Vec<Interface>> {
         let key = NetnsKey::Sandbox(sandbox.into());
         let ns = self.open(&key).map_err(io::Error::other)?;
-        ns.spawn(move || here(Allowance::of(&key, 0))).await?
+        ns.spawn(move || here(ReadBudget::of(&key, 0))).await?
     }
 }
 
@@ -45,15 +45,15 @@ impl Kernel {
 ///
 /// Only its administrator may.
 pub fn raise_loopback() -> io::Result<()> {
-    let mut lists = Lists::open_here(Allowance::ALL)?;
+    let mut lists = BlockingSocket::open_here(ReadBudget::ALL)?;
     let up = LinkChange { up: Some(true), ..LinkChange::default() };
     let message = RouteNetlinkMessage::SetLink(encode::set_link(LOOPBACK, &up, None));
     lists.request(message).map(drop).map_err(io::Error::other)
 }
 
 /// Those of the calling thread's namespace.
-fn here(allowance: Allowance) -> io::Result<Vec<Interface>> {
-    let mut lists = Lists::open_here(allowance)?;
+fn here(budget: ReadBudget) -> io::Result<Vec<Interface>> {
+    let mut lists = BlockingSocket::open_here(budget)?;
     let mut list = |message| lists.dump(message).map_err(io::Error::other);
     let addresses = list(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
     let addresses: Vec<_> = addresses

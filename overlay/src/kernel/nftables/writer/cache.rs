@@ -7,12 +7,12 @@ use super::Tables;
 
 /// Our tables at a generation of the rules.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct TableCache {
     pub(super) generation: u32,
     pub(super) tables: Tables,
 }
 
-impl Known {
+impl TableCache {
     /// After a transaction of ours. 0 is no generation.
     pub(super) fn next(self) -> Self {
         Self { generation: self.generation.checked_add(1).unwrap_or(1), ..self }
@@ -22,7 +22,7 @@ impl Known {
 #[cfg(test)]
 mod tests {
     use super::super::{Batches, Writer, Writers};
-    use crate::kernel::netlink::blocking::Allowance;
+    use crate::kernel::netlink::blocking::ReadBudget;
     use crate::kernel::netlink::netfilter::Netfilter;
     use crate::kernel::netns::{Mounts, Netns};
     use crate::kernel::nftables::nft_program;
@@ -45,8 +45,8 @@ mod tests {
     /// What the writer says is what another socket reads; whether it knew without reading.
     fn agree(writer: &mut Writer, other: &mut Netfilter, after: &str) -> bool {
         let generation = reader::generation(other).expect("a generation");
-        let knew = writer.known.as_ref().is_some_and(|k| k.generation == generation);
-        let said = writer.tables(None, Allowance::ALL).expect("tables");
+        let knew = writer.cache.as_ref().is_some_and(|k| k.generation == generation);
+        let said = writer.tables(None, ReadBudget::ALL).expect("tables");
         let read = reader::read(other, None).expect("tables");
         assert_eq!(*said, read, "after {after}");
         knew
@@ -86,11 +86,11 @@ mod tests {
         let none = Elements::new();
         let many: Vec<_> = (0..3000_u32).map(|n| element![ip(2), n => ip(1)]).collect();
         let net: ipnet::IpNet = "10.0.1.7/24".parse().expect("a subnet");
-        let mut ours = async |add: &Elements, remove: &Elements, known: bool| {
+        let mut ours = async |add: &Elements, remove: &Elements, cache: bool| {
             let after = format!("+{add:?} -{remove:?}");
             let change = ElementsChange { add: add.clone(), remove: remove.clone() };
             let _ = writer.change(&mut Batches::new(Family::Inet, &change)).await;
-            assert_eq!(agree(&mut writer, &mut other, &after), known, "after {after}");
+            assert_eq!(agree(&mut writer, &mut other, &after), cache, "after {after}");
         };
         ours(
             &of("slots", &[element![ip(1), 1_u32 => ip(9)], element![ip(1), 2_u32 => ip(9)]]),
@@ -146,20 +146,20 @@ mod tests {
             let (ns, key) = (namespace(), NetnsKey::Network(vni));
             by_hand(&ns, &format!("table inet overlayd {{ {set} }}")).await;
             let mut writer = Writer::open(&ns).await.expect("a writer");
-            writer.tables(None, Allowance::ALL).expect("tables");
+            writer.tables(None, ReadBudget::ALL).expect("tables");
             writers.share(&mut writer);
             writers.give_back(key.clone(), writer);
             all.push((key, ns));
         }
         let add = of("hosts", &[element![ip(9)]]);
         let mut change = Batches::new(Family::Inet, &ElementsChange { add, ..Default::default() });
-        let mut known = Vec::new();
+        let mut cache = Vec::new();
         for (key, ns) in all {
             let mut writer = writers.take_kept(&key).expect("given back");
             writer.change(&mut change).await.expect("changed");
             assert!(agree(&mut writer, &mut Netfilter::open(&ns).await.expect("a socket"), "it"));
-            known.push(writer.tables(None, Allowance::ALL).expect("tables"));
+            cache.push(writer.tables(None, ReadBudget::ALL).expect("tables"));
         }
-        assert!(Arc::ptr_eq(&known[0], &known[2]) && known[0] != known[1]);
+        assert!(Arc::ptr_eq(&cache[0], &cache[2]) && cache[0] != cache[1]);
     }
 }

@@ -10,13 +10,13 @@ use crate::offload::{Offload, Split};
 #[derive(Debug)]
 pub(crate) struct Frames<'a> {
     frame: &'a [u8],
-    work: Work,
+    work: Operation,
     /// What was not yet written.
     rest: Range<usize>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Work {
+enum Operation {
     /// It goes as it is.
     None,
     Checksum {
@@ -37,14 +37,14 @@ impl<'a> Frames<'a> {
         }
         let Some((split, size)) = offload.split else {
             let work = match offload.checksum {
-                None => Work::None,
+                None => Operation::None,
                 Some((start, offset)) => {
                     let start = usize::from(start);
                     let field = start + usize::from(offset);
                     if start < IP || field + 2 > frame.len() {
                         return None;
                     }
-                    Work::Checksum { start, field }
+                    Operation::Checksum { start, field }
                 }
             };
             return Some(Self { frame, work, rest: 0..frame.len() });
@@ -57,7 +57,7 @@ impl<'a> Frames<'a> {
             Split::Udp => true,
         };
         let rest = layout.payload..frame.len();
-        let work = Work::Split { layout, size: size.into() };
+        let work = Operation::Split { layout, size: size.into() };
         (fits && size > 0 && !rest.is_empty()).then_some(Self { frame, work, rest })
     }
 
@@ -67,12 +67,12 @@ impl<'a> Frames<'a> {
             return None;
         }
         match self.work {
-            Work::Split { layout, size } => self.write_part(layout, size, to),
-            Work::None | Work::Checksum { .. } => {
+            Operation::Split { layout, size } => self.write_part(layout, size, to),
+            Operation::None | Operation::Checksum { .. } => {
                 self.rest = 0..0;
                 let to = to.get_mut(..self.frame.len())?;
                 to.copy_from_slice(self.frame);
-                if let Work::Checksum { start, field } = self.work {
+                if let Operation::Checksum { start, field } = self.work {
                     let checksum = finish(sum(&to[start..]));
                     to[field..field + 2].copy_from_slice(&checksum);
                 }

@@ -1,4 +1,4 @@
-//! Makes one long frame of many that follow each other, so that the kernel takes them in one piece: what [`split`](crate::split) does,
+//! Makes one long frame of many that follow each other, so that the kernel takes them in one piece: what [`split`](crate::segment) does,
 //! backwards.
 //!
 //! A frame joins only if the long one, split again, gives exactly the same frames. Its checksum is verified before, since the kernel trusts that
@@ -9,11 +9,11 @@ use std::ops::Range;
 use crate::checksum::{fold, is_right, sum};
 use crate::frame::{IP, Layout, Transport, Version};
 use crate::offload::{Offload, Split};
-use crate::split::{ACK, PSH};
+use crate::segment::{ACK, PSH};
 
 /// Frames in a buffer that go as one.
 #[derive(Debug, Default)]
-pub(crate) struct Joined {
+pub(crate) struct Coalescer {
     /// The first, whole; then the payloads of the others.
     pub(crate) parts: Vec<Range<usize>>,
     run: Option<Run>,
@@ -31,7 +31,7 @@ struct Run {
     is_over: bool,
 }
 
-impl Joined {
+impl Coalescer {
     /// Begins with a frame.
     pub(crate) fn begin(&mut self, buffer: &[u8], frame: Range<usize>) {
         self.parts.clear();
@@ -166,13 +166,13 @@ mod tests {
 
     use super::*;
     use crate::frame::testing::{frame, seal};
-    use crate::split::Frames;
+    use crate::segment::Frames;
 
     /// Joins frames as far as they go, and returns what the kernel would get.
     fn join(frames: &[Vec<u8>]) -> Vec<(Offload, Vec<u8>)> {
         let mut buffer = frames.concat();
-        let (mut written, mut joined, mut at) = (Vec::new(), Joined::default(), 0);
-        let mut flush = |joined: &mut Joined, buffer: &mut Vec<u8>| {
+        let (mut written, mut joined, mut at) = (Vec::new(), Coalescer::default(), 0);
+        let mut flush = |joined: &mut Coalescer, buffer: &mut Vec<u8>| {
             if joined.parts.is_empty() {
                 return;
             }

@@ -77,7 +77,7 @@ pub struct Drops {
     pub refused: u64,
 }
 
-pub(crate) enum Order {
+pub(crate) enum Command {
     Own(Own),
     Peers(Vec<Peer>),
     Network { vni: u32, tap: File },
