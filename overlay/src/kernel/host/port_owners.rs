@@ -2,8 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::fs;
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use procfs_core::net::{TcpNetEntries, TcpState, UdpNetEntries};
+use procfs_core::{ExplicitSystemInfo, FromBufReadSI as _};
 
 /// A transport protocol whose sockets the kernel lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -107,9 +111,9 @@ fn sockets(ports: &BTreeSet<(Transport, u16)>) -> BTreeMap<(Transport, u16), Vec
         if !ports.iter().any(|(wanted, _)| *wanted == transport) {
             continue;
         }
-        let table = format!("/proc/thread-self/net/{table}");
-        for line in fs::read_to_string(table).unwrap_or_default().lines().skip(1) {
-            let Some((port, socket)) = line_of(line) else { continue };
+        let Ok(table) = File::open(format!("/proc/thread-self/net/{table}")) else { continue };
+        for line in BufReader::new(table).lines().map_while(Result::ok).skip(1) {
+            let Some((port, socket)) = parse_line(transport, &line) else { continue };
             // TCP's without a file are what is left of connections
             let is_left_over = transport == Transport::Tcp && socket.inode == 0;
             if ports.contains(&(transport, port)) && !is_left_over {
@@ -120,25 +124,24 @@ fn sockets(ports: &BTreeSet<(Transport, u16)>) -> BTreeMap<(Transport, u16), Vec
     sockets
 }
 
-/// A line of `/proc/net/{tcp,tcp6,udp,udp6}`: number, local address, remote address, state, and the inode as the tenth field.
-/// An address is printed as words in the byte order of the host.
-fn line_of(line: &str) -> Option<(u16, Socket)> {
-    let mut fields = line.split_ascii_whitespace();
-    let (address, port) = fields.nth(1)?.rsplit_once(':')?;
-    let listens = fields.nth(1)? == LISTENS;
-    let inode = fields.nth(5)?.parse().ok()?;
-    let word = |at: usize| {
-        let word = address.get(at * 8..at * 8 + 8)?;
-        Some(u32::from_str_radix(word, 16).ok()?.to_ne_bytes())
-    };
-    let at = match address.len() {
-        8 => IpAddr::from(word(0)?),
-        _ => {
-            let words = [word(0)?, word(1)?, word(2)?, word(3)?];
-            IpAddr::from(<[u8; 16]>::try_from(words.as_flattened()).ok()?)
+/// Parses one row of `/proc/net/{tcp,tcp6,udp,udp6}`.
+///
+/// `procfs-core` collects a whole table and rejects it for one bad row. Parsing row by row keeps memory independent of the
+/// number of sockets, and skips only a row that it does not understand.
+fn parse_line(transport: Transport, line: &str) -> Option<(u16, Socket)> {
+    // The parser skips the first line as the heading.
+    let table = b"\n".chain(line.as_bytes());
+    let (local, listens, inode) = match transport {
+        Transport::Tcp => {
+            let entry = TcpNetEntries::from_buf_read(table, &SYSTEM).ok()?.0.pop()?;
+            (entry.local_address, entry.state == TcpState::Listen, entry.inode)
+        }
+        Transport::Udp => {
+            let entry = UdpNetEntries::from_buf_read(table, &SYSTEM).ok()?.0.pop()?;
+            (entry.local_address, false, entry.inode)
         }
     };
-    Some((u16::from_str_radix(port, 16).ok()?, Socket { at, listens, inode }))
+    Some((local.port(), Socket { at: local.ip(), listens, inode }))
 }
 
 /// The processes that have sockets with these inodes open.
@@ -179,8 +182,13 @@ const TABLES: [(Transport, &str); 4] = [
     (Transport::Udp, "udp"),
     (Transport::Udp, "udp6"),
 ];
-/// TCP_LISTEN of `linux/tcp_states.h`, as it is printed.
-const LISTENS: &str = "0A";
+/// The socket table parsers use only the byte order.
+const SYSTEM: ExplicitSystemInfo = ExplicitSystemInfo {
+    boot_time_secs: 0,
+    ticks_per_second: 0,
+    page_size: 0,
+    is_little_endian: cfg!(target_endian = "little"),
+};
 
 #[cfg(test)]
 mod tests {
@@ -246,15 +254,15 @@ mod tests {
     #[test]
     fn lines_of_the_kernels_tables_are_read() {
         let line = "  1: 00000000000000000000000001000000:0050 00000000000000000000000000000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4242 1 0000000000000000 100 0 0 10 0";
-        let (port, socket) = line_of(line).expect("a line");
+        let (port, socket) = parse_line(Transport::Tcp, line).expect("a line");
         assert_eq!((port, socket.inode, socket.listens), (80, 4242, true));
         if cfg!(target_endian = "little") {
             assert_eq!(socket.at, IpAddr::from(Ipv6Addr::LOCALHOST));
         }
         for cut in 0..line.len() - 40 {
             // never panics
-            let _ = line_of(&line[..cut]);
+            let _ = parse_line(Transport::Tcp, &line[..cut]);
         }
-        assert!(line_of("  sl  local_address rem_address   st").is_none());
+        assert!(parse_line(Transport::Tcp, "  sl  local_address rem_address   st").is_none());
     }
 }
