@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod changed;
+pub mod checksum;
 mod id;
 mod mac;
 mod size;

@@ -6,7 +6,8 @@
 
 use std::ops::Range;
 
-use crate::checksum::{fold, is_right, sum};
+use words::checksum::{fold, is_valid, sum};
+
 use crate::frame::{IP, Layout, Transport, Version};
 use crate::offload::{Offload, Split};
 use crate::segment::{ACK, PSH};
@@ -114,9 +115,9 @@ fn is_whole(layout: &Layout, frame: &[u8]) -> bool {
     // A UDP checksum of zero means that there is none.
     let is_valid_udp = || udp_field(4) == transport.len() && udp_field(6) != 0;
     layout.packet_len(frame) == frame.len() - IP
-        && (layout.version == Version::V6 || is_right(sum(&frame[IP..layout.header])))
+        && (layout.version == Version::V6 || is_valid(sum(&frame[IP..layout.header])))
         && (layout.transport == Transport::Tcp || is_valid_udp())
-        && is_right(layout.pseudo(frame, transport.len()) + sum(transport))
+        && is_valid(layout.pseudo(frame, transport.len()) + sum(transport))
 }
 
 /// Whether the headers are those that the `number`th frame of the long one has.

@@ -1,6 +1,6 @@
 //! Ethernet frames with TCP or UDP in them: where their parts are.
 
-use crate::checksum::{finish, sum, word};
+use words::checksum::{finish, sum, word};
 
 /// Where the parts of a frame begin. All of it lies inside the frame that it was made of, or of one that begins the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,8 @@
 use std::iter;
 use std::net::Ipv6Addr;
 
-use crate::checksum::{finish, is_right, sum};
+use words::checksum::{finish, is_valid, sum};
+
 use crate::coalesce::Coalescer;
 use crate::envelope::{self, Envelope};
 use crate::frame::testing::{frame, seal};
@@ -90,7 +91,7 @@ fn from_tap(bytes: &[u8]) -> Option<()> {
     for segment in &segments {
         let transport = &segment[layout.header..];
         assert_eq!(layout.packet_len(segment), segment.len() - IP);
-        assert!(is_right(layout.pseudo(segment, transport.len()) + sum(transport)));
+        assert!(is_valid(layout.pseudo(segment, transport.len()) + sum(transport)));
     }
     Some(())
 }
@@ -127,8 +128,8 @@ fn normalized(frame: &[u8]) -> (Vec<u8>, [bool; 2]) {
     let layout = Layout::of(frame).expect("only TCP and UDP are coalesced");
     let (ip, transport) = (&frame[IP..layout.header], &frame[layout.header..]);
     let are_valid = [
-        layout.version == Version::V6 || is_right(sum(ip)),
-        is_right(layout.pseudo(frame, transport.len()) + sum(transport)),
+        layout.version == Version::V6 || is_valid(sum(ip)),
+        is_valid(layout.pseudo(frame, transport.len()) + sum(transport)),
     ];
     let mut frame = frame.to_vec();
     frame[layout.header + layout.checksum()..][..2].fill(0);

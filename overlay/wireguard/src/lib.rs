@@ -1,6 +1,5 @@
 #![doc = include_str!("../README.md")]
 
-mod checksum;
 mod coalesce;
 mod command;
 mod engine;

@@ -321,10 +321,10 @@ impl Worker {
         let frame = packet.start + envelope::LEN..packet.end;
         let vni = Envelope::read(&self.opened[packet]).and_then(|envelope| {
             let own = &self.identity.own;
-            let is_right = envelope.to == own.address && envelope.port == own.port;
+            let is_valid = envelope.to == own.address && envelope.port == own.port;
             let station = self.opened[frame.clone()].get(6..12)?;
             let station: &Mac = station.try_into().ok()?;
-            let network = self.networks.get(&envelope.vni).filter(|_| is_right)?;
+            let network = self.networks.get(&envelope.vni).filter(|_| is_valid)?;
             let (behind, at) = *network.stations.get(station)?;
             (envelope.from == at && self.peers.is_of(behind, peer)).then_some(envelope.vni)
         });

@@ -11,7 +11,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::libc;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
-use words::MacAddr;
+use words::{MacAddr, checksum};
 
 /// The frame that announces an address.
 pub(crate) fn frame(address: IpAddr, mac: MacAddr) -> Vec<u8> {
@@ -53,7 +53,7 @@ fn advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
     pseudo.extend(ALL_NODES.octets());
     pseudo.extend([0, 0, 0, length, 0, 0, 0, 58]);
     pseudo.extend(&icmp);
-    icmp[2..4].copy_from_slice(&checksum(&pseudo).to_be_bytes());
+    icmp[2..4].copy_from_slice(&checksum::finish(checksum::sum(&pseudo)));
     let mut frame = vec![0x33, 0x33, 0, 0, 0, 1];
     frame.extend(mac.0);
     frame.extend([0x86, 0xdd, 0x60, 0, 0, 0, 0, length, 58, 255]);
@@ -61,16 +61,6 @@ fn advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
     frame.extend(ALL_NODES.octets());
     frame.extend(icmp);
     frame
-}
-
-/// RFC 1071. The data has an even length.
-fn checksum(data: &[u8]) -> u16 {
-    let words = data.chunks_exact(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]])));
-    let mut sum: u32 = words.sum();
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !u16::try_from(sum).expect("it was folded to 16 bits")
 }
 
 /// A packet socket of a namespace, kept for a whole pass: closing one waits for every CPU to let go of it, which takes some 20 ms.
@@ -136,6 +126,6 @@ mod tests {
         pseudo.extend([0, 0, 0, 32, 0, 0, 0, 58]);
         pseudo.extend(&frame[54..]);
         assert_eq!(frame.len(), 86);
-        assert_eq!(checksum(&pseudo), 0);
+        assert!(checksum::is_valid(checksum::sum(&pseudo)));
     }
 }
