@@ -7,11 +7,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use nix::libc;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sched::{CloneFlags, setns, unshare};
-use nix::sys::stat::fstat;
-use nix::sys::statfs::{FsType, fstatfs};
+use rustix::fs::{FsWord, fstat, fstatfs};
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, mount_bind, unmount};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::oneshot;
 
 use crate::state::NetnsKey;
@@ -20,7 +19,7 @@ use crate::state::NetnsKey;
 const OWN: &str = "/proc/thread-self/ns/net";
 
 /// `linux/magic.h` NSFS_MAGIC.
-const NSFS_MAGIC: FsType = FsType(0x6e73_6673);
+const NSFS_MAGIC: FsWord = 0x6e73_6673;
 
 /// `linux/sockios.h` SIOCGSKNS.
 const SIOCGSKNS: libc::Ioctl = 0x894c;
@@ -91,7 +90,7 @@ impl Netns {
         let place = place.map_err(failed)?;
         // A mount that was lost leaves the plain file that it stood on.
         let fs = fstatfs(&place).map_err(|e| failed(e.into()))?;
-        if fs.filesystem_type() != NSFS_MAGIC {
+        if fs.f_type != NSFS_MAGIC {
             return Err(NetnsError::NotANamespace { path: path.into() });
         }
         let ns = Self(File::open(at(&place)).map_err(failed)?.into());
@@ -152,7 +151,7 @@ impl Netns {
     pub fn run<T: Send>(&self, f: impl FnOnce() -> T + Send) -> io::Result<T> {
         thread::scope(|scope| {
             let inside = || {
-                setns(&self.0, CloneFlags::CLONE_NEWNET)?;
+                enter(&self.0)?;
                 Ok(f())
             };
             scope.spawn(inside).join().unwrap_or_else(|_| Err(panicked()))
@@ -172,7 +171,7 @@ impl Netns {
         let (done, result) = oneshot::channel();
         thread::Builder::new().name("netns".into()).spawn(move || {
             let inside = || {
-                setns(&fd, CloneFlags::CLONE_NEWNET)?;
+                enter(&fd)?;
                 Ok(f())
             };
             // Nobody waits any more if the caller was cancelled.
@@ -196,6 +195,16 @@ impl AsRawFd for Netns {
     fn as_raw_fd(&self) -> RawFd {
         self.0.as_raw_fd()
     }
+}
+
+/// Moves the calling thread into a network namespace.
+fn enter(ns: &OwnedFd) -> io::Result<()> {
+    Ok(move_into_link_name_space(ns.as_fd(), Some(LinkNameSpaceType::Network))?)
+}
+
+/// Moves the calling thread into a new network namespace. This uses `nix`, because `rustix` has no safe `unshare(2)`.
+pub(super) fn enter_new() -> io::Result<()> {
+    Ok(nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?)
 }
 
 fn at(fd: &impl AsRawFd) -> PathBuf {
@@ -273,8 +282,7 @@ impl Mounts {
         let path = self.path(ns)?;
         thread::scope(|scope| {
             let make = || {
-                unshare(CloneFlags::CLONE_NEWNET)
-                    .map_err(|e| NetnsError::Mount { path: path.clone(), source: e.into() })?;
+                enter_new().map_err(|source| NetnsError::Mount { path: path.clone(), source })?;
                 self.mount_at(Path::new(OWN), &path)
             };
             scope.spawn(make).join().unwrap_or_else(|_| {
@@ -305,10 +313,10 @@ impl Mounts {
         let path = self.path(ns)?;
         let failed = |source| NetnsError::Unmount { path: path.clone(), source };
         loop {
-            match umount2(&path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+            match unmount(&path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
                 // One may be mounted over another.
                 Ok(()) => {}
-                Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOENT) => break,
+                Err(Errno::INVAL | Errno::NOENT) => break,
                 Err(e) => return Err(failed(e.into())),
             }
         }
@@ -333,7 +341,7 @@ impl Mounts {
             Err(NetnsError::NotANamespace { .. }) => {}
             Err(_) => drop(File::create_new(path).map_err(failed)?),
         }
-        mount(Some(from), path, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(|e| {
+        mount_bind(from, path).map_err(|e| {
             let _ = fs::remove_file(path);
             failed(e.into())
         })

@@ -5,8 +5,8 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
-use nix::libc;
-use nix::net::if_::if_nametoindex;
+use rustix::net::netdevice::name_to_index;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
 /// Makes a TAP in the calling thread's network namespace. It stays when nobody has it open, and carries nothing then.
 ///
@@ -25,7 +25,11 @@ pub fn make(name: &str) -> io::Result<()> {
 /// # Errors
 /// There is none of that name, another file has it open, or this process may not.
 pub fn open(name: &str) -> io::Result<File> {
-    if_nametoindex(name)?;
+    // Attaching would create a missing TAP. Any socket of this namespace can look the name up.
+    name_to_index(
+        socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?,
+        name,
+    )?;
     let file = attach(name)?;
     let mut request = Request { name: [0; 16], flags: 0, _rest: [0; 22] };
     #[expect(unsafe_code, reason = "no safe crate among ours has this request")]

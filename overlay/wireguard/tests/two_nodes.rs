@@ -5,14 +5,15 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsFd as _;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::sched::{CloneFlags, setns};
 use overlay::kernel::tap;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use socket2::{Domain, Protocol, Socket, Type};
 use wireguard::{Engine, Id, Mac, Own, Peer, PublicKey, StaticSecret};
 
@@ -21,7 +22,7 @@ struct Hosts([String; 2]);
 
 impl Hosts {
     fn new(name: &str) -> Option<Self> {
-        if !nix::unistd::Uid::effective().is_root() {
+        if !rustix::process::geteuid().is_root() {
             eprintln!("not run: needs root to make network namespaces");
             return None;
         }
@@ -47,7 +48,7 @@ impl Hosts {
     ) -> thread::JoinHandle<T> {
         let netns = File::open(format!("/run/netns/{}", self.0[host])).unwrap();
         thread::spawn(move || {
-            setns(netns, CloneFlags::CLONE_NEWNET).unwrap();
+            move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
             work()
         })
     }

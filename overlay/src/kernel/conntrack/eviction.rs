@@ -219,7 +219,6 @@ mod tests {
     use std::process::Command;
     use std::thread;
 
-    use nix::sched::{CloneFlags, unshare};
     use proptest::prelude::*;
 
     use super::*;
@@ -233,7 +232,7 @@ mod tests {
         };
         let said = thread::spawn(move || {
             // Takes root.
-            unshare(CloneFlags::CLONE_NEWNET).ok()?;
+            crate::kernel::netns::enter_new().ok()?;
             let mut socket = Netfilter::open_here().expect("a socket");
             let before = has_none(&mut socket);
             run("ip", "link set lo up");

@@ -6,14 +6,13 @@ use std::thread;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
-use nix::sched::{CloneFlags, unshare};
 
 use super::port_owners::{PortOwner, udp_owner};
 use crate::kernel::Kernel;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::netlink::client::{Client, errno};
 use crate::kernel::netlink::encode;
-use crate::kernel::netns::Netns;
+use crate::kernel::netns::{Netns, enter_new};
 use crate::state::{Link, LinkKind, NetnsKey, Vxlan};
 
 /// What a host lacks.
@@ -71,7 +70,7 @@ impl Kernel {
 fn trial_namespace() -> io::Result<Netns> {
     thread::scope(|scope| {
         let make = || {
-            unshare(CloneFlags::CLONE_NEWNET)?;
+            enter_new()?;
             Netns::current()
         };
         let thread = scope.spawn(make);

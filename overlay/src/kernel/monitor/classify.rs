@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use nix::libc;
 use words::MacAddr;
 
 use super::rulesets::{PORT_ID, TableOwner, concerns};

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use netlink_sys::constants::NETLINK_ROUTE;
 use netlink_sys::{AsyncSocketExt as _, TokioSocket};
-use nix::libc;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;

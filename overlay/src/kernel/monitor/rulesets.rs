@@ -5,10 +5,10 @@
 
 use std::io;
 
+use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
 use netlink_sys::constants::NETLINK_NETFILTER;
 use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use nft::TABLE;
-use nix::libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W};
 use socket2::{SockFilter, SockRef};
 use tracing::warn;
 
@@ -103,7 +103,7 @@ pub(crate) async fn listen_to(
 
 /// Whether a socket that gets notices is still of use: it has only lost some if there were too many for its buffer.
 pub(crate) fn is_usable<T>(read: &io::Result<T>) -> bool {
-    read.as_ref().err().is_none_or(|error| error.raw_os_error() == Some(nix::libc::ENOBUFS))
+    read.as_ref().err().is_none_or(|error| error.raw_os_error() == Some(libc::ENOBUFS))
 }
 
 /// Whose tables a notice is about.

@@ -4,7 +4,6 @@ use std::io::{self, Read as _};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use nix::libc;
 use socket2::{Domain, Protocol, Socket, Type};
 use words::MacAddr;
 

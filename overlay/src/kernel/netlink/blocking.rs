@@ -4,13 +4,13 @@
 
 use std::io;
 
+use libc::MSG_DONTWAIT;
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
     NetlinkSerializable,
 };
 use netlink_sys::Socket;
 use netlink_sys::constants::NETLINK_ROUTE;
-use nix::libc::MSG_DONTWAIT;
 
 use super::client::refusal;
 use crate::kernel::error::NetlinkError;

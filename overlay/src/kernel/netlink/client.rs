@@ -18,19 +18,12 @@ use crate::kernel::netns::Netns;
 
 /// `errno(3)` numbers that are told apart.
 pub(crate) mod errno {
-    use nix::errno::Errno;
-    pub(crate) const EPERM: i32 = Errno::EPERM as i32;
-    pub(crate) const EEXIST: i32 = Errno::EEXIST as i32;
-    pub(crate) const ENOENT: i32 = Errno::ENOENT as i32;
-    pub(crate) const EINTR: i32 = Errno::EINTR as i32;
-    pub(crate) const ENODEV: i32 = Errno::ENODEV as i32;
-    /// What the kernel answers when what is to be removed is not there.
-    pub(crate) const GONE: [i32; 4] =
-        [ENODEV, ENOENT, Errno::ESRCH as i32, Errno::EADDRNOTAVAIL as i32];
-    pub(crate) const EADDRINUSE: i32 = Errno::EADDRINUSE as i32;
-    pub(crate) const EOPNOTSUPP: i32 = Errno::EOPNOTSUPP as i32;
-    /// What a kernel without IPv6 answers to what is about it.
-    pub(crate) const NO_FAMILY: [i32; 2] = [EOPNOTSUPP, Errno::EAFNOSUPPORT as i32];
+    pub(crate) use libc::{EADDRINUSE, EEXIST, EINTR, ENODEV, ENOENT, EOPNOTSUPP, EPERM};
+
+    /// The object to remove does not exist.
+    pub(crate) const GONE: [i32; 4] = [ENODEV, ENOENT, libc::ESRCH, libc::EADDRNOTAVAIL];
+    /// An IPv6 request went to a kernel without IPv6.
+    pub(crate) const NO_FAMILY: [i32; 2] = [EOPNOTSUPP, libc::EAFNOSUPPORT];
 }
 
 /// Whether the kernel has IPv6; it may be off since it started (`ipv6.disable=1`). Once it is there it stays, and the look for it costs more the

@@ -11,10 +11,10 @@
 use std::io;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use libc::MSG_DONTWAIT;
 use netlink_sys::constants::NETLINK_NETFILTER;
 use netlink_sys::{Socket, SocketAddr};
-use nix::libc::MSG_DONTWAIT;
-use nix::sys::socket::{setsockopt, sockopt};
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::blocking::ReadBudget;
 use super::client::errno;
@@ -97,7 +97,7 @@ impl Netfilter {
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
         // A namespace of a container may not allow it; the ordinary size does for fewer errors at once.
-        let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BYTES);
+        let _ = set_socket_recv_buffer_size_force(&socket, RECEIVE_BYTES);
         Ok(Self { socket, sequence: 0, budget: ReadBudget::ALL })
     }
 

@@ -5,7 +5,7 @@ use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;
 use std::time::Duration;
 
-use nix::sys::memfd::{MFdFlags, memfd_create};
+use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -41,7 +41,7 @@ pub(crate) async fn run(ns: &Netns, input: String) -> Result<(), NftError> {
 
 /// A file in memory, to be read from its beginning.
 fn file_of(text: &str) -> io::Result<File> {
-    let mut file = File::from(memfd_create("nft", MFdFlags::MFD_CLOEXEC)?);
+    let mut file = File::from(memfd_create("nft", MemfdFlags::CLOEXEC)?);
     file.write_all(text.as_bytes())?;
     file.rewind()?;
     Ok(file)
@@ -74,7 +74,7 @@ mod tests {
         }
         assert!(matches!(ran, Err(NftError::Timeout(_))), "{ran:?}");
         let is_read = || {
-            let flags = nix::libc::O_NONBLOCK;
+            let flags = libc::O_NONBLOCK;
             std::fs::OpenOptions::new().write(true).custom_flags(flags).open(&fifo).is_ok()
         };
         let deadline = std::time::Instant::now() + Duration::from_secs(5);

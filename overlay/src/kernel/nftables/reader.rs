@@ -252,7 +252,7 @@ mod tests {
 
     #[tokio::test]
     async fn tables_are_read_as_nft_has_written_them() {
-        if !nix::unistd::geteuid().is_root() {
+        if !rustix::process::geteuid().is_root() {
             eprintln!("skipped: needs root");
             return;
         }

@@ -39,7 +39,7 @@ pub(crate) struct Host {
 
 /// `None`, with the reason printed, where this cannot run.
 pub(crate) fn lab() -> Option<Lab> {
-    if !nix::unistd::geteuid().is_root() {
+    if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: needs root");
         return None;
     }

@@ -67,7 +67,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_known_without_reading_is_what_stands() {
-        if !nix::unistd::geteuid().is_root() {
+        if !rustix::process::geteuid().is_root() {
             eprintln!("skipped: needs root");
             return;
         }
@@ -136,7 +136,7 @@ mod tests {
 
     #[tokio::test]
     async fn tables_that_are_alike_are_known_once_also_after_a_change() {
-        if !nix::unistd::geteuid().is_root() {
+        if !rustix::process::geteuid().is_root() {
             eprintln!("skipped: needs root");
             return;
         }
