@@ -23,7 +23,7 @@ const MAP: &str = "slots4";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let host = &mut lab.hosts[0];
     host.attach(APP, SANDBOX, 5);
     println!("services | write table | 1 element: nft | alone | in a row | observe: first | again");

@@ -16,7 +16,7 @@ use overlay::{MacAddr, NetworkIntent, NodeState, Uplink};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let host = &mut lab.hosts[0];
     println!(
         "networks | compute | observe | compare | make one | a peer, looking everywhere | where it changes | of that"

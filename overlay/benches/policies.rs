@@ -19,7 +19,7 @@ type Figures = [f64; 3];
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [a, b] = &mut lab.hosts;
     a.attach(APP, "c", 5);
     a.know(APP, 9);

@@ -58,8 +58,8 @@ async fn point_to(host: &mut Host, backend: u8) {
 }
 
 /// A sandbox with two backends of its own on its loopback device.
-async fn scene() -> Option<(Lab, Netns)> {
-    let mut lab = lab()?;
+async fn scene() -> (Lab, Netns) {
+    let mut lab = lab();
     let host = &mut lab.hosts[0];
     host.attach(APP, WEB, 5);
     point_to(host, 1).await;
@@ -68,7 +68,7 @@ async fn scene() -> Option<(Lab, Netns)> {
         let nodad = if address.contains(':') { "nodad" } else { "" };
         sh(&web, &format!("ip addr add {address} dev lo {nodad}"));
     }
-    Some((lab, web))
+    (lab, web)
 }
 
 /// A client of a VIP, and the two backends that may hear it.
@@ -109,8 +109,9 @@ impl Udp {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn only_the_flows_that_fit_are_forgotten() {
-    let Some((mut lab, web)) = scene().await else { return };
+    let (mut lab, web) = scene().await;
     // One port for each VIP: they share the backends' addresses.
     let flows: Vec<Udp> = (PORT..).zip(VIPS).map(|(port, vip)| Udp::new(&web, vip, port)).collect();
     let heard = || flows.iter().map(Udp::heard_by).collect::<Vec<_>>();
@@ -171,8 +172,9 @@ async fn only_the_flows_that_fit_are_forgotten() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_connection_to_a_backend_that_left_is_reset() {
-    let Some((mut lab, web)) = scene().await else { return };
+    let (mut lab, web) = scene().await;
     let connect = || {
         let listener = TcpListener::bind((ip("10.9.0.1"), PORT))?;
         let ends = [VIPS[0], VIPS[1]].map(|vip| {

@@ -15,8 +15,8 @@ s.bind(("eth0", 0))
 s.send(bytes.fromhex("024200000106" + "024200000105" + "81000001" + "0800") + bytes(60))'"#;
 
 /// Sandbox `c` on the first host and `e` on the second, both on one network; `o` beside `c` on another.
-async fn three() -> Option<Lab> {
-    let mut lab = lab()?;
+async fn three() -> Lab {
+    let mut lab = lab();
     let [a, b] = &mut lab.hosts;
     a.attach(APP, "c", 5);
     a.attach(APP, "d", 6);
@@ -29,12 +29,13 @@ async fn three() -> Option<Lab> {
     b.settle().await;
     let c = lab.hosts[0].sandbox("c");
     eventually("ping", || pings(&c, "10.128.1.9") && pings(&c, "fd00:0:0:1::9")).await;
-    Some(lab)
+    lab
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_port_speaks_only_for_itself() {
-    let Some(lab) = three().await else { return };
+    let lab = three().await;
     let [a, _] = &lab.hosts;
     let (c, app) = (a.sandbox("c"), NetnsKey::Network(APP));
     assert!(pings(&c, "10.128.1.6"), "a neighbour on the same host");
@@ -64,8 +65,9 @@ async fn a_port_speaks_only_for_itself() {
 
 /// With hundreds of ports that is more work than all else that a new sandbox makes.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn what_is_for_routers_is_not_copied_to_other_sandboxes() {
-    let Some(lab) = three().await else { return };
+    let lab = three().await;
     let [c, d] = ["c", "d"].map(|name| lab.hosts[0].sandbox(name));
     // a report, a solicitation, and an echo that comes after them
     let kinds = ["mld2-listener-report", "nd-router-solicit", "echo-request"];
@@ -92,8 +94,9 @@ for kind in 143, 133, 128: s.sendto(bytes([kind]) + bytes(7), ("ff02::1", 0, 0, 
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn two_networks_cannot_reach_each_other() {
-    let Some(lab) = three().await else { return };
+    let lab = three().await;
     let [a, _] = &lab.hosts;
     for address in ["10.128.2.5", "fd00:0:0:2::5"] {
         let before = a.drops(NetnsKey::Host, "between_networks").await;
@@ -108,8 +111,9 @@ async fn two_networks_cannot_reach_each_other() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn nobody_outside_comes_in_by_a_route_of_his_own() {
-    let Some(lab) = three().await else { return };
+    let lab = three().await;
     let [a, b] = &lab.hosts;
     assert!(pings(&a.sandbox("c"), "192.0.2.2"), "the way out");
     for (address, via) in [("10.128.1.5", "192.0.2.1"), ("fd00:0:0:1::5", "fd99::1")] {
@@ -124,8 +128,9 @@ async fn nobody_outside_comes_in_by_a_route_of_his_own() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn only_members_are_heard_and_only_with_their_own_macs() {
-    let Some(mut lab) = three().await else { return };
+    let mut lab = three().await;
     let [a, b] = &mut lab.hosts;
     let e = b.sandbox("e");
     let remote = std::mem::take(&mut a.network(APP).remotes).into_iter().next().expect("a remote");
@@ -145,8 +150,9 @@ async fn only_members_are_heard_and_only_with_their_own_macs() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn nobody_else_speaks_as_this_host() {
-    let Some(lab) = three().await else { return };
+    let lab = three().await;
     let [a, b] = &lab.hosts;
     let send = |port: u16| {
         format!(
@@ -175,8 +181,9 @@ async fn nobody_else_speaks_as_this_host() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn nothing_is_flooded_to_other_hosts() {
-    let Some(lab) = three().await else { return };
+    let lab = three().await;
     let [a, b] = &lab.hosts;
     let counts = "ip -s link show vx0 | awk '/RX:/ { getline; print $2 }'";
     let received = || sh(&b.netns(&NetnsKey::Network(APP)), counts);
@@ -195,8 +202,9 @@ async fn nothing_is_flooded_to_other_hosts() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn vxlan_is_not_tracked() {
-    let Some(lab) = three().await else { return };
+    let lab = three().await;
     let [a, _] = &lab.hosts;
     assert!(pings(&a.sandbox("c"), "10.128.1.9"));
     let tracked =
@@ -205,8 +213,9 @@ async fn vxlan_is_not_tracked() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_sandbox_does_not_get_what_is_sent_to_a_server_of_its_host() {
-    let Some(lab) = three().await else { return };
+    let lab = three().await;
     let [a, b] = &lab.hosts;
     a.sh("ip addr replace fd99::1/64 dev eth0 nodad");
     b.sh("ip addr replace fd99::2/64 dev eth0 nodad");
@@ -276,8 +285,9 @@ fn udp(source: u16, destination: u16) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn no_sandbox_is_a_router_or_gives_out_addresses_even_in_fragments() {
-    let Some(lab) = three().await else { return };
+    let lab = three().await;
     let [a, _] = &lab.hosts;
     let c = a.sandbox("c");
     let (options, icmp) = (60, 58);

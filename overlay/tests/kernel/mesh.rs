@@ -9,8 +9,8 @@ use overlay::kernel::netns::Netns;
 use overlay::{Fwmark, NetnsKey};
 
 /// Backend `c` on the first host at port 8081, `e` on the second at 8080, `o` beside `c` on another network, and a client outside.
-async fn published() -> Option<(Lab, Netns, [Server; 2])> {
-    let mut lab = lab()?;
+async fn published() -> (Lab, Netns, [Server; 2]) {
+    let mut lab = lab();
     let client = lab.outside();
     let [a, b] = &mut lab.hosts;
     a.attach(APP, "c", 5);
@@ -21,12 +21,13 @@ async fn published() -> Option<(Lab, Netns, [Server; 2])> {
     lab.publish(&[service("e", 8080, 9), service("c", 8081, 5)]).await;
     let [a, b] = &lab.hosts;
     let servers = [serve(&a.sandbox("c"), "c"), serve(&b.sandbox("e"), "e")];
-    Some((lab, client, servers))
+    (lab, client, servers)
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_client_outside_is_seen_as_itself_behind_every_host() {
-    let Some((lab, client, _servers)) = published().await else { return };
+    let (lab, client, _servers) = published().await;
     let [a, b] = &lab.hosts;
     // Only the first host has a way to the client, so answers of `e` go back by it.
     assert!(!pings(&b.ns, "198.51.100.9"));
@@ -49,8 +50,9 @@ async fn a_client_outside_is_seen_as_itself_behind_every_host() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_host_itself_and_localhost_reach_a_published_port() {
-    let Some((lab, _client, _servers)) = published().await else { return };
+    let (lab, _client, _servers) = published().await;
     let [a, _] = &lab.hosts;
     for (port, server) in [(8080, "e"), (8081, "c")] {
         let seen = ["192.0.2.1", "2001:db8::1"].map(|source| format!("{server} {source}"));
@@ -71,8 +73,9 @@ async fn the_host_itself_and_localhost_reach_a_published_port() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn another_network_reaches_a_published_port_and_nothing_else() {
-    let Some((lab, _client, _servers)) = published().await else { return };
+    let (lab, _client, _servers) = published().await;
     let [a, _] = &lab.hosts;
     let o = a.sandbox("o");
     for (port, server) in [(8080, "e"), (8081, "c")] {
@@ -89,8 +92,9 @@ async fn another_network_reaches_a_published_port_and_nothing_else() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_internal_network_answers_and_begins_nothing() {
-    let Some((mut lab, client, _servers)) = published().await else { return };
+    let (mut lab, client, _servers) = published().await;
     for host in &mut lab.hosts {
         host.network(APP).internal = true;
         host.settle().await;
@@ -115,8 +119,9 @@ async fn an_internal_network_answers_and_begins_nothing() {
 
 /// `e` is on two networks, and its default routes are on the other one.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_backend_on_two_networks_answers_by_the_leg_it_was_asked_on() {
-    let Some((mut lab, client, _servers)) = published().await else { return };
+    let (mut lab, client, _servers) = published().await;
     let b = &mut lab.hosts[1];
     let e = b.sandbox("e");
     sh(&e, "sysctl -qw net.ipv4.conf.all.rp_filter=1");
@@ -156,8 +161,9 @@ async fn a_backend_on_two_networks_answers_by_the_leg_it_was_asked_on() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn what_published_ports_take_is_noticed_and_repaired() {
-    let Some((lab, client, _servers)) = published().await else { return };
+    let (lab, client, _servers) = published().await;
     let [a, b] = &lab.hosts;
     let answers = [("192.0.2.1", "e 198.51.100.9"), ("2001:db8::1", "e 2001:db8:1::9")];
     // The answers' way is at the backend's end.
@@ -198,8 +204,9 @@ async fn what_published_ports_take_is_noticed_and_repaired() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_last_published_port_and_a_teardown_leave_nothing() {
-    let Some((mut lab, _client, _servers)) = published().await else { return };
+    let (mut lab, _client, _servers) = published().await;
     let list = "ip rule; ip -6 rule; ip route show table all; ip -6 route show table all";
     let a = &mut lab.hosts[0];
     let (host, inside) = (a.sh(list), sh(&a.netns(&NetnsKey::Network(APP)), list));
@@ -230,8 +237,9 @@ async fn the_last_published_port_and_a_teardown_leave_nothing() {
 
 /// While the kernel doubts its link-local address, it asks for nobody's MAC on behalf of what it forwards.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn no_address_of_ours_is_ever_in_doubt() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let a = &mut lab.hosts[0];
     a.attach(APP, "c", 5);
     a.settle().await;

@@ -10,8 +10,9 @@ use overlay::{Engine, Intent, NetnsKey, port_name};
 use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn rules_of_others_wake_and_ours_do_not() {
-    let Some(lab) = common::lab() else { return };
+    let lab = common::lab();
     let [host, _] = &lab.hosts;
     let mut notices = host.kernel.ruleset_notices().await;
 
@@ -33,8 +34,9 @@ async fn rules_of_others_wake_and_ours_do_not() {
 
 /// `nft flush ruleset` is the first line of many hosts' own rules.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn rules_of_ours_that_are_gone_wake_a_pass() {
-    let Some(mut lab) = common::lab() else { return };
+    let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
     host.settle().await;
@@ -55,8 +57,9 @@ async fn rules_of_ours_that_are_gone_wake_a_pass() {
 
 /// A container engine, or whoever else changes rules of its own all day, sets off no pass.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn rules_of_others_wake_no_pass() {
-    let Some(mut lab) = common::lab() else { return };
+    let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
     host.settle().await;
@@ -88,8 +91,9 @@ async fn rules_of_others_wake_no_pass() {
 
 /// Nobody has to look for what he has just done himself.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn our_own_steps_wake_no_pass() {
-    let Some(mut lab) = common::lab() else { return };
+    let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
     host.settle().await;
@@ -146,8 +150,9 @@ async fn follow(host: &common::Host, before: &Intent) -> [BTreeSet<NetnsKey>; 2]
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn an_endpoint_comes_and_goes_without_a_look_at_its_network_or_at_others() {
-    let Some(mut lab) = common::lab() else { return };
+    let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
     host.know(common::APP, 20);
@@ -176,8 +181,9 @@ async fn an_endpoint_comes_and_goes_without_a_look_at_its_network_or_at_others()
 
 /// Also right after our own steps, whose notices are no news.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn what_is_broken_is_found_by_looking_where_something_happened() {
-    let Some(mut lab) = common::lab() else { return };
+    let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
     host.attach(common::APP, "b", 11);
@@ -219,8 +225,9 @@ async fn what_is_broken_is_found_by_looking_where_something_happened() {
 
 /// One after the other, hundreds would hold up every other change for many seconds.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn ports_that_end_together_go_in_one_request() {
-    let Some(mut lab) = common::lab() else { return };
+    let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "stays", 10);
     let without = host.intent.clone();

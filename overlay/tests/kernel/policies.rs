@@ -14,8 +14,8 @@ const CLIENT: &str = include_str!("../../../loadbalancer/tests/common/client.py"
 const E: [&str; 2] = ["10.128.1.9", "fd00:0:0:1::9"];
 
 /// `c` and `d` on the first host, `e` and `f` on the second, and servers on port 80 of `d`, `e` and `f`.
-async fn four() -> Option<(Lab, [Server; 3])> {
-    let mut lab = lab()?;
+async fn four() -> (Lab, [Server; 3]) {
+    let mut lab = lab();
     let [a, b] = &mut lab.hosts;
     for (sandbox, n) in [("c", 5), ("d", 6)] {
         a.attach(APP, sandbox, n);
@@ -33,7 +33,7 @@ async fn four() -> Option<(Lab, [Server; 3])> {
     for to in E {
         eventually("all stands", || ask(&a.sandbox("c"), "tcp", to).starts_with("e ")).await;
     }
-    Some((lab, servers))
+    (lab, servers)
 }
 
 impl Lab {
@@ -69,8 +69,9 @@ fn ask(client: &Netns, protocol: &str, address: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_closed_endpoint_is_reached_as_allowed_and_in_no_other_way() {
-    let Some((mut lab, _servers)) = four().await else { return };
+    let (mut lab, _servers) = four().await;
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
     let (c, d, e, f) = (a.sandbox("c"), a.sandbox("d"), b.sandbox("e"), b.sandbox("f"));
@@ -129,8 +130,9 @@ async fn a_closed_endpoint_is_reached_as_allowed_and_in_no_other_way() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn open_connections_end_with_what_allowed_them() {
-    let Some((mut lab, _servers)) = four().await else { return };
+    let (mut lab, _servers) = four().await;
     let hold = |lab: &Lab, client: &str, to: &str| Flows::open(&lab.hosts[0].sandbox(client), to);
     let mut flows = [("c", E[0]), ("c", E[1]), ("d", E[0]), ("d", E[1])]
         .map(|(client, to)| (client, hold(&lab, client, to)));
@@ -155,8 +157,9 @@ async fn open_connections_end_with_what_allowed_them() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn who_speaks_first_and_by_which_ports_saves_no_connection() {
-    let Some((mut lab, _servers)) = four().await else { return };
+    let (mut lab, _servers) = four().await;
     let [a, b] = &lab.hosts;
     // Only the server speaks, at a port like those of clients.
     let _server = Child::run(&b.sandbox("e"), PUSH, &["50000"]);
@@ -173,8 +176,9 @@ async fn who_speaks_first_and_by_which_ports_saves_no_connection() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_client_at_a_port_that_all_may_reach_is_taken_for_no_server() {
-    let Some((mut lab, _servers)) = four().await else { return };
+    let (mut lab, _servers) = four().await;
     let [a, b] = &lab.hosts;
     let _server = Child::run(&b.sandbox("e"), PUSH, &["5432"]);
     let mut held = Child::run(&a.sandbox("c"), PULL, &["80", "5432"]);
@@ -188,8 +192,9 @@ async fn a_client_at_a_port_that_all_may_reach_is_taken_for_no_server() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn errors_are_taken_from_the_other_end_alone() {
-    let Some((mut lab, _servers)) = four().await else { return };
+    let (mut lab, _servers) = four().await;
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
     for (from, told) in [(b.sandbox("f"), "nothing"), (a.sandbox("d"), "refused")] {
@@ -200,8 +205,9 @@ async fn errors_are_taken_from_the_other_end_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn there_is_no_way_around() {
-    let Some((mut lab, _servers)) = four().await else { return };
+    let (mut lab, _servers) = four().await;
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
     let (c, d, e, f) = (a.sandbox("c"), a.sandbox("d"), b.sandbox("e"), b.sandbox("f"));
@@ -255,8 +261,9 @@ async fn there_is_no_way_around() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_published_port_stays_open_to_all_and_no_other() {
-    let Some((mut lab, _servers)) = four().await else { return };
+    let (mut lab, _servers) = four().await;
     let client = lab.outside();
     lab.publish(&[service("e", 8080, 9)]).await;
     let open = |lab: &Lab| {

@@ -100,8 +100,9 @@ fn put(host: &mut Host, rules: Rules) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn every_type_of_element_is_found_as_it_was_written() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     put(host, rules(false));
@@ -144,8 +145,9 @@ fn as_nft_lists_them(host: &Host) -> [Vec<String>; 12] {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_sandbox_keeps_no_rules_that_nobody_wants_and_others_keep_theirs() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     let web = host.sandbox(WEB);
@@ -164,8 +166,9 @@ async fn a_sandbox_keeps_no_rules_that_nobody_wants_and_others_keep_theirs() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn what_is_changed_by_hand_in_a_map_is_put_right() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     put(host, rules(false));
@@ -202,8 +205,9 @@ fn change(set: &str, add: &[Element], remove: &[Element]) -> Plan {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_refused_element_is_named_and_leaves_the_others_of_its_transaction() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     put(host, rules(false));
@@ -238,8 +242,9 @@ async fn a_refused_element_is_named_and_leaves_the_others_of_its_transaction() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_change_larger_than_a_batch_is_made_whole() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     let services = |backend: u8| {
@@ -260,8 +265,9 @@ async fn a_change_larger_than_a_batch_is_made_whole() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_sandbox_that_comes_back_is_not_changed_where_it_was() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     put(host, rules(false));
@@ -282,8 +288,9 @@ async fn a_sandbox_that_comes_back_is_not_changed_where_it_was() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn no_socket_of_ours_keeps_a_sandbox() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     put(host, rules(false));
@@ -299,8 +306,9 @@ async fn no_socket_of_ours_keeps_a_sandbox() {
 
 /// A map, a set that packets fill, and a set that an element comes to by our own batch.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn elements_count_what_they_were_found_for() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     let counted = |ports: &[Element]| {
@@ -352,8 +360,9 @@ async fn elements_count_what_they_were_found_for() {
 
 /// They would be more than its socket holds, and what is lost there may be anything.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn however_many_elements_we_change_we_do_not_hear_of_them() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     put(host, rules(false));
@@ -378,8 +387,9 @@ async fn however_many_elements_we_change_we_do_not_hear_of_them() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_set_is_asked_for_the_addresses_that_its_keys_end_in() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
     let with = |count: u32| {

@@ -7,8 +7,8 @@ use overlay::NetnsKey;
 use overlay::kernel::ApplyError;
 
 /// Sandbox `c` on the first host and `e` on the second, both on one network.
-async fn pair() -> Option<Lab> {
-    let mut lab = lab()?;
+async fn pair() -> Lab {
+    let mut lab = lab();
     let [a, b] = &mut lab.hosts;
     a.attach(APP, "c", 5);
     a.know(APP, 9);
@@ -16,12 +16,13 @@ async fn pair() -> Option<Lab> {
     b.know(APP, 5);
     a.settle().await;
     b.settle().await;
-    Some(lab)
+    lab
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn sandboxes_on_two_hosts_reach_each_other_and_nothing_is_left_to_do() {
-    let Some(lab) = pair().await else { return };
+    let lab = pair().await;
     let [a, b] = &lab.hosts;
     let c = a.sandbox("c");
     eventually("ping over IPv4", || pings(&c, "10.128.1.9")).await;
@@ -34,8 +35,9 @@ async fn sandboxes_on_two_hosts_reach_each_other_and_nothing_is_left_to_do() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_sandbox_reaches_the_world_as_its_host() {
-    let Some(lab) = pair().await else { return };
+    let lab = pair().await;
     let [a, b] = &lab.hosts;
     eventually("ping from the sandbox to the other host", || pings(&a.sandbox("c"), "192.0.2.2"))
         .await;
@@ -44,8 +46,9 @@ async fn a_sandbox_reaches_the_world_as_its_host() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn what_is_broken_by_hand_is_repaired() {
-    let Some(lab) = pair().await else { return };
+    let lab = pair().await;
     let [a, _] = &lab.hosts;
     let (c, hidden) = (a.sandbox("c"), a.netns(&NetnsKey::Network(APP)));
     for breakage in [
@@ -86,8 +89,9 @@ async fn what_is_broken_by_hand_is_repaired() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_group_is_heard_on_both_hosts_where_that_is_wanted() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let hears = |lab: &Lab, to: &str| {
         let [a, b] = &lab.hosts;
         let e = b.sandbox("e");
@@ -152,8 +156,9 @@ for _ in range(10):
 "#;
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_change_by_hand_wakes_whoever_waits() {
-    let Some(lab) = pair().await else { return };
+    let lab = pair().await;
     let [a, _] = &lab.hosts;
     let mut notices = a.kernel.notices().await;
     for (ns, change) in [
@@ -170,8 +175,9 @@ async fn a_change_by_hand_wakes_whoever_waits() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_endpoint_that_goes_takes_only_its_own_along() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let [a, b] = &mut lab.hosts;
     a.attach(APP, "d", 6);
     a.settle().await;
@@ -187,8 +193,9 @@ async fn an_endpoint_that_goes_takes_only_its_own_along() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_sandbox_that_is_not_there_fails_alone() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let [a, b] = &mut lab.hosts;
     b.know(APP, 7);
     b.settle().await;
@@ -201,8 +208,9 @@ async fn a_sandbox_that_is_not_there_fails_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_address_with_a_new_mac_is_told_to_the_sandboxes() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let [a, _] = &mut lab.hosts;
     let c = a.sandbox("c");
     eventually("ping", || pings(&c, "10.128.1.9") && pings(&c, "fd00:0:0:1::9")).await;
@@ -217,8 +225,9 @@ async fn an_address_with_a_new_mac_is_told_to_the_sandboxes() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn so_is_one_that_comes_back_however_late_but_none_that_nobody_has_heard_of() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let [a, _] = &mut lab.hosts;
     let c = a.sandbox("c");
     eventually("ping", || pings(&c, "10.128.1.9") && pings(&c, "fd00:0:0:1::9")).await;
@@ -245,8 +254,9 @@ async fn so_is_one_that_comes_back_however_late_but_none_that_nobody_has_heard_o
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_underlay_address_moves_in_place() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let [a, b] = &mut lab.hosts;
     a.sh("ip addr add 192.0.2.11/24 dev eth0");
     a.intent.underlay.address = "192.0.2.11".parse().expect("an address");
@@ -273,16 +283,18 @@ async fn the_underlay_address_moves_in_place() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_new_agent_finds_everything_in_place() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let [a, _] = &mut lab.hosts;
     a.restart();
     assert_eq!(a.plan().await.to_string(), "");
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_sandbox_that_comes_back_gets_a_new_link() {
-    let Some(lab) = pair().await else { return };
+    let lab = pair().await;
     let [a, _] = &lab.hosts;
     // Something still holds the namespace that went, with our link in it.
     let old = a.sandbox("c");
@@ -295,8 +307,9 @@ async fn a_sandbox_that_comes_back_gets_a_new_link() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_sandbox_may_be_on_two_networks() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let [a, b] = &mut lab.hosts;
     let second = |host: &mut Host, n: u8, sandbox: &str| {
         let mut endpoint = host.endpoint(OTHER, sandbox, n);
@@ -317,8 +330,9 @@ async fn a_sandbox_may_be_on_two_networks() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_underlay_may_be_ipv6() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let address = |n: usize| format!("fd99::{}", n + 1).parse().expect("an address");
     for (n, host) in lab.hosts.iter_mut().enumerate() {
         host.sh(&format!("ip addr add fd99::{}/64 dev eth0 nodad", n + 1));
@@ -343,8 +357,9 @@ async fn the_underlay_may_be_ipv6() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_vni_that_is_taken_is_named() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [a, _] = &mut lab.hosts;
     a.sh("ip link add vxother type vxlan id 1048577 dstport 7948 local 192.0.2.1");
     a.attach(APP, "c", 5);
@@ -354,8 +369,9 @@ async fn a_vni_that_is_taken_is_named() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_port_that_is_taken_is_named() {
-    let Some(mut lab) = lab() else { return };
+    let mut lab = lab();
     let [a, _] = &mut lab.hosts;
     let bind = || std::net::UdpSocket::bind("0.0.0.0:7948");
     let _socket = a.ns.run(bind).expect("entered").expect("bound");
@@ -375,8 +391,9 @@ async fn a_port_that_is_taken_is_named() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn probes_at_once_do_not_take_the_port_from_each_other() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let [a, _] = &lab.hosts;
     let probes = (0..100).map(|_| a.kernel.probe(a.intent.underlay.ports.vxlan));
     for lacks in futures_util::future::join_all(probes).await {
@@ -385,8 +402,9 @@ async fn probes_at_once_do_not_take_the_port_from_each_other() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn teardown_leaves_nothing_and_needs_no_state() {
-    let Some(lab) = pair().await else { return };
+    let lab = pair().await;
     let [a, _] = &lab.hosts;
     let report = a.kernel.teardown().await.expect("observed");
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
@@ -400,8 +418,9 @@ async fn teardown_leaves_nothing_and_needs_no_state() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn networks_that_are_no_longer_wanted_go() {
-    let Some(mut lab) = pair().await else { return };
+    let mut lab = pair().await;
     let [a, _] = &mut lab.hosts;
     a.intent.networks.remove(&OTHER);
     a.settle().await;

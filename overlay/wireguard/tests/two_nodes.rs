@@ -21,11 +21,8 @@ use wireguard::{Engine, Id, Mac, Own, Peer, PublicKey, StaticSecret};
 struct Hosts([String; 2]);
 
 impl Hosts {
-    fn new(name: &str) -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("not run: needs root to make network namespaces");
-            return None;
-        }
+    fn new(name: &str) -> Self {
+        assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
         let hosts =
             Self(["a", "b"].map(|end| format!("ovt-wg-{name}-{}-{end}", std::process::id())));
         let [a, b] = &hosts.0;
@@ -37,7 +34,7 @@ impl Hosts {
             ip(&["-n", host, "addr", "add", &format!("192.0.2.{}/24", n + 1), "dev", "wire"]);
             ip(&["-n", host, "link", "set", "wire", "up"]);
         }
-        Some(hosts)
+        hosts
     }
 
     /// Runs `work` in one of them, on a thread of its own.
@@ -207,8 +204,9 @@ fn stream(hosts: &Hosts, to: &str, bytes: usize) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn streams_and_datagrams_arrive_whole_in_both_versions_of_ip() {
-    let Some(hosts) = Hosts::new("whole") else { return };
+    let hosts = Hosts::new("whole");
     let engines = hosts.engines();
     let wire = hosts.inside(1, Wire::open).join().unwrap();
     for to in ["10.0.0.2:7", "[fd00:1::2]:7"] {
@@ -242,8 +240,9 @@ fn streams_and_datagrams_arrive_whole_in_both_versions_of_ip() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_no_peer_has_sealed_and_what_is_not_behind_it_is_dropped() {
-    let Some(hosts) = Hosts::new("guard") else { return };
+    let hosts = Hosts::new("guard");
     let [_first, second] = hosts.engines();
     assert!(hosts.pings());
     let before = second.status().unwrap().drops;
@@ -279,8 +278,9 @@ fn what_no_peer_has_sealed_and_what_is_not_behind_it_is_dropped() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_moves_and_one_that_starts_anew_are_found() {
-    let Some(hosts) = Hosts::new("moves") else { return };
+    let hosts = Hosts::new("moves");
     let taps = [0, 1].map(|n| hosts.tap(n));
     let [first, second] = [0, 1].map(|n| hosts.engine(n, taps[n].try_clone().unwrap()));
     assert!(hosts.pings());
@@ -307,8 +307,9 @@ fn a_node_that_moves_and_one_that_starts_anew_are_found() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn keys_change_and_no_packet_is_lost() {
-    let Some(hosts) = Hosts::new("keys") else { return };
+    let hosts = Hosts::new("keys");
     let [first, second] = hosts.engines();
     assert!(hosts.pings());
     let ping = hosts.inside(0, || {
@@ -335,8 +336,9 @@ fn keys_change_and_no_packet_is_lost() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn who_says_that_anothers_key_is_his_stands_in_nobodys_way() {
-    let Some(hosts) = Hosts::new("claim") else { return };
+    let hosts = Hosts::new("claim");
     let [first, _second] = hosts.engines();
     let key = PublicKey::from(&StaticSecret::from([2; 32]));
     // nobody answers there
@@ -353,11 +355,8 @@ fn who_says_that_anothers_key_is_his_stands_in_nobodys_way() {
 struct Independent(std::process::Child);
 
 impl Independent {
-    fn start(hosts: &Hosts) -> Option<Self> {
-        if Command::new("wireguard-go").arg("--version").output().is_err() {
-            eprintln!("not run: there is no wireguard-go");
-            return None;
-        }
+    fn start(hosts: &Hosts) -> Self {
+        Command::new("wireguard-go").arg("--version").output().expect("wireguard-go is installed");
         let host = &hosts.0[1];
         // its control socket is the machine's
         let device = format!("ovt{}", std::process::id());
@@ -398,7 +397,7 @@ impl Independent {
         let neighbour =
             ["neigh", "replace", "10.0.0.1", "lladdr", "02:00:00:00:00:00", "dev", "vx"];
         ip(&[&["-n", host][..], &neighbour].concat());
-        Some(independent)
+        independent
     }
 }
 
@@ -411,9 +410,10 @@ impl Drop for Independent {
 }
 
 #[test]
+#[ignore = "needs root, wireguard-go and wg"]
 fn another_wireguard_with_the_kernels_vxlan_understands_it() {
-    let Some(hosts) = Hosts::new("other") else { return };
-    let Some(_other) = Independent::start(&hosts) else { return };
+    let hosts = Hosts::new("other");
+    let _other = Independent::start(&hosts);
     let engine = hosts.engine(0, hosts.tap(0));
     assert!(hosts.pings());
     stream(&hosts, "10.0.0.2:7", 16 << 20);

@@ -224,15 +224,15 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn a_namespace_without_flows_is_told_from_one_with_one() {
         let run = |program: &str, words: &str| {
             let mut command = Command::new(program);
             let status = command.args(words.split(' ')).status().expect("it is installed");
             assert!(status.success(), "{program} {words}");
         };
-        let said = thread::spawn(move || {
-            // Takes root.
-            crate::kernel::netns::enter_new().ok()?;
+        let is_empty = thread::spawn(move || {
+            crate::kernel::netns::enter_new().expect("needs root to create a network namespace");
             let mut socket = Netfilter::open_here().expect("a socket");
             let before = has_none(&mut socket);
             run("ip", "link set lo up");
@@ -243,10 +243,9 @@ mod tests {
             );
             let client = UdpSocket::bind("127.0.0.1:0").expect("bound");
             client.send_to(b"x", client.local_addr().expect("bound")).expect("sent");
-            Some((before, has_none(&mut socket)))
+            (before, has_none(&mut socket))
         });
-        let said = said.join().expect("no panic");
-        assert!(matches!(said, None | Some((true, false))), "{said:?}");
+        assert_eq!(is_empty.join().expect("no panic"), (true, false));
     }
 
     #[test]

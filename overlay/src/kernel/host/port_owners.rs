@@ -226,11 +226,17 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_listener_for_all_is_in_the_way_of_both_families() {
-        let Ok(listener) = TcpListener::bind("[::]:0") else {
-            eprintln!("not run: this host has no IPv6");
-            return;
-        };
+    fn ipv6_wildcard_conflicts_with_both_families() {
+        let socket = Socket { at: Ipv6Addr::UNSPECIFIED.into(), listens: true, inode: 1 };
+        for address in ["::", "::1", "0.0.0.0", "127.0.0.1"] {
+            assert!(socket.conflicts_with(address.parse().expect("an address")), "{address}");
+        }
+    }
+
+    #[test]
+    #[ignore = "needs a kernel with IPv6"]
+    fn ipv6_wildcard_listener_is_found_for_both_families() {
+        let listener = TcpListener::bind("[::]:0").expect("a kernel with IPv6");
         let port = listener.local_addr().expect("an address").port();
         for address in ["[::]", "[::1]", "0.0.0.0", "127.0.0.1"] {
             assert!(is_this_process(owner(Transport::Tcp, &format!("{address}:{port}"))));

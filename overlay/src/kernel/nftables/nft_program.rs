@@ -16,12 +16,17 @@ use crate::kernel::netns::Netns;
 /// Runs a script in a namespace, in one transaction, and ends `nft` when it takes too long. What it reads is there in whole before it starts: of a pipe whose
 /// writer is killed it would take the first half for everything.
 pub(crate) async fn run(ns: &Netns, input: String) -> Result<(), NftError> {
+    let mut command = Command::new("nft");
+    command.args(["-f", "-"]);
+    run_command(ns, command, input).await
+}
+
+async fn run_command(ns: &Netns, mut command: Command, input: String) -> Result<(), NftError> {
     let script = file_of(&input).map_err(NftError::Run)?;
     let runtime = Handle::current();
     let start = move || {
         let _guard = runtime.enter();
-        let mut command = Command::new("nft");
-        command.args(["-f", "-"]).kill_on_drop(true);
+        command.kill_on_drop(true);
         command.stdin(script).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
     };
     let child = ns.spawn(start).await.map_err(NftError::Run)?.map_err(|e| match e.kind() {
@@ -53,34 +58,29 @@ const PER_BYTE: Duration = Duration::from_micros(10);
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::OpenOptionsExt as _;
+    use std::fs;
+    use std::time::Instant;
 
     use super::*;
 
+    /// A shell stands in for `nft`, because no script makes every version of `nft` hang.
     #[tokio::test]
-    async fn one_that_hangs_is_ended() {
+    #[ignore = "needs root"]
+    async fn hung_process_is_killed_after_the_timeout() {
         let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
-        let fifo = dir.path().join("fifo");
-        nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).expect("a FIFO");
+        let mut shell = Command::new("sh");
+        shell.current_dir(dir.path());
         let ns = Netns::current().expect("a namespace");
-        let ran = run(&ns, format!("include \"{}\"\n", fifo.display())).await;
-        if let Err(NftError::Missing | NftError::Run(_)) = ran {
-            eprintln!("skipped: needs root and nft");
-            return;
-        }
-        if matches!(&ran, Err(NftError::Refused(why)) if why.contains("Not a regular file")) {
-            eprintln!("skipped: a newer nft cannot be made to hang so");
-            return;
-        }
-        assert!(matches!(ran, Err(NftError::Timeout(_))), "{ran:?}");
-        let is_read = || {
-            let flags = libc::O_NONBLOCK;
-            std::fs::OpenOptions::new().write(true).custom_flags(flags).open(&fifo).is_ok()
-        };
-        let deadline = std::time::Instant::now() + Duration::from_secs(5);
-        while is_read() {
-            assert!(std::time::Instant::now() < deadline, "it still reads");
-            tokio::task::yield_now().await;
+        let result = run_command(&ns, shell, "echo $$ > pid; exec sleep 60\n".into()).await;
+        assert!(matches!(result, Err(NftError::Timeout(_))), "{result:?}");
+
+        let pid = fs::read_to_string(dir.path().join("pid")).expect("the shell wrote its pid");
+        // A zombie has an empty command line.
+        let cmdline = format!("/proc/{}/cmdline", pid.trim());
+        let deadline = Instant::now() + Duration::from_secs(5);
+        while fs::read(&cmdline).is_ok_and(|line| !line.is_empty()) {
+            assert!(Instant::now() < deadline, "the process is still running");
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 }

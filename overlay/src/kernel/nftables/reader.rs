@@ -251,11 +251,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn tables_are_read_as_nft_has_written_them() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: needs root");
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
         let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
         let mounts = Mounts::new(dir.path()).expect("a directory for mounts");
         let key = NetnsKey::Network(1);

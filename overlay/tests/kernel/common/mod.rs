@@ -37,12 +37,9 @@ pub(crate) struct Host {
     run_dir: PathBuf,
 }
 
-/// `None`, with the reason printed, where this cannot run.
-pub(crate) fn lab() -> Option<Lab> {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: needs root");
-        return None;
-    }
+/// Creates the two hosts. Panics without root.
+pub(crate) fn lab() -> Lab {
+    assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
     let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
     let mounts = Mounts::new(dir.path()).expect("a directory for mounts");
     let host = |number: u8| {
@@ -55,7 +52,7 @@ pub(crate) fn lab() -> Option<Lab> {
     let hosts = [host(1), host(2)];
     let far = mounts.path(&NetnsKey::Sandbox("ovt-2".into())).expect("a path");
     wire(&hosts, &far);
-    Some(Lab { hosts, mounts, _dir: dir })
+    Lab { hosts, mounts, _dir: dir }
 }
 
 fn wire(hosts: &[Host; 2], far: &Path) {

@@ -66,11 +66,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn what_is_known_without_reading_is_what_stands() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: needs root");
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
         let ns = namespace();
         let mut ruleset = Ruleset::default();
         ruleset.sets.insert("slots".into(), Set::map("type ipv4_addr . mark : ipv4_addr"));
@@ -135,11 +133,9 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn tables_that_are_alike_are_known_once_also_after_a_change() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: needs root");
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
         let (writers, mut all) = (Writers::default(), Vec::new());
         for (vni, last) in [(1, 1), (2, 2), (3, 1)] {
             let set = format!("set hosts {{ type ipv4_addr; elements = {{ 10.0.0.{last} }}; }};");
