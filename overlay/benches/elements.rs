@@ -1,5 +1,5 @@
-//! What one change of a backend costs in one sandbox: an `nft` process against our own batch, beside services of 16 slots each. As root:
-//! `cargo bench -p overlay --bench elements`.
+//! The latency of changing one backend in one sandbox, with an `nft` process and with a netlink batch. Each service has 16
+//! slots. Run as root: `cargo bench -p overlay --bench elements`.
 
 #![allow(clippy::print_stdout, reason = "this is what it is for")]
 

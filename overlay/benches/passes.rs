@@ -1,5 +1,5 @@
-//! What a pass costs by the number of networks with a sandbox each: one that has nothing to do, and one that makes a new peer known, whether it
-//! looks at every namespace or only where something changes. As root: `cargo bench -p overlay --bench passes`.
+//! The latency of a reconcile pass by number of networks, each with one sandbox. It measures an idle pass, and adding a remote
+//! endpoint with a full and with an incremental read. Run as root: `cargo bench -p overlay --bench passes`.
 
 #![allow(clippy::print_stdout, reason = "this is what it is for")]
 

@@ -1,4 +1,5 @@
-//! What policies cost a connection between two hosts, by their number. As root: `cargo bench -p overlay --bench policies`.
+//! Connection rate, request rate and throughput between two hosts, by number of policies. Run as root: `cargo bench -p overlay
+//! --bench policies`.
 
 #![allow(clippy::print_stdout, reason = "this is what it is for")]
 
@@ -14,7 +15,7 @@ use common::{APP, Lab, eventually, lab, mac, pings};
 use overlay::policies::{Allowed, Policies};
 use words::spec::Protocol;
 
-/// What was measured in a round: new connections and requests in a second, and Gbit/s of a stream.
+/// One round's results: connections per second, requests per second, and TCP throughput in Gbit/s.
 type Figures = [f64; 3];
 
 #[tokio::main(flavor = "current_thread")]

@@ -1,4 +1,4 @@
-//! From an [`Intent`] to the [`NodeState`] that carries it.
+//! Computes the desired [`NodeState`] from an [`Intent`].
 
 mod egress;
 mod mesh;
@@ -20,19 +20,19 @@ use crate::state::{
     FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, NodeState, Port, RouteKey, Vxlan,
 };
 
-/// Metric of ways that others may have better ones for.
+/// The metric of fallback routes, so that a sandbox's own routes take precedence.
 const LAST: u32 = 1 << 16;
 
-/// How long a silent flow is remembered, in seconds, wherever something may be translated: what comes once its translation is forgotten ends it. A
-/// connection that one side has closed may wait for the other's answer for long (the kernel gives it a minute), and datagrams that are
-/// answered have five minutes (RFC 4787, section 4.3).
+/// Conntrack timeouts in seconds, for every namespace that may do NAT. A flow breaks if its entry expires while it is idle. A
+/// half-closed TCP connection may wait long for its reply (the kernel's default is a minute), and UDP flows with replies get
+/// five minutes (RFC 4787, section 4.3).
 const TIMES: [(&str, u32); 2] = [
     ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", 3600),
     ("net/netfilter/nf_conntrack_udp_timeout_stream", 300),
 ];
 
 impl NodeState {
-    /// What should stand in the kernel for an intent.
+    /// Computes the desired kernel state for an intent.
     pub fn from_intent(intent: &Intent) -> Self {
         let mut namespaces = BTreeMap::from([(NetnsKey::Host, host(intent))]);
         if let Some(tunnels) = &intent.tunnels {

@@ -1,4 +1,4 @@
-//! The crate's input: what this host should take part in, in the words of networks and endpoints.
+//! The crate's input: the networks and endpoints that this host should provide.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,34 +12,35 @@ use words::spec::Protocol;
 use crate::sharing::{Parent, Sharing, Tagged};
 use crate::state::{NetnsKey, Wireguard};
 
-/// Everything that this host's data plane should carry.
+/// Everything that this host's data plane should provide.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Intent {
-    /// This host's place in the underlay.
+    /// This host's underlay address and ports.
     pub underlay: Underlay,
-    /// Verified underlay addresses of the other members, of each at least the one that it is sent to: VXLAN from anyone else is dropped.
+    /// The verified underlay addresses of each other member, starting with the one that this host sends to. VXLAN from any
+    /// other source is dropped.
     pub members: BTreeSet<Vec<IpAddr>>,
-    /// The kernel's own WireGuard, if that carries encrypted networks. Otherwise their frames leave this host by the file of a TAP alone, and
-    /// whoever has that open carries them.
+    /// The kernel WireGuard device, if it is in use. Otherwise encrypted networks get a TAP, and the process that has the TAP
+    /// open encrypts their frames.
     pub tunnels: Option<Tunnels>,
-    /// The networks with a local endpoint, by VNI. Every other network of ours is removed.
+    /// The overlay networks that have a local endpoint, by VNI. Any other is removed from this host.
     pub networks: BTreeMap<u32, NetworkIntent>,
-    /// Physical networks with a local endpoint, by VNI, which is a number like another there.
+    /// The physical networks that have a local endpoint, by VNI.
     pub physical: BTreeMap<u32, PhysicalIntent>,
-    /// VLANs that physical networks are on here, by name of the interface. One that is there already stays as it is, and stays.
+    /// The VLAN interfaces that physical networks need, by name. One that overlayd did not create is never changed or removed.
     pub tagged: BTreeMap<String, Tagged>,
-    /// Sandboxes that are served names, also if nothing else of ours is there: then their loopback device alone is up.
+    /// The sandboxes that get DNS. Their loopback device is brought up even if they have no endpoint.
     pub sandboxes: OrdSet<String>,
-    /// Rules beside our own, for the tables of this host, its networks and its sandboxes. Those for another namespace are left out.
+    /// Additional nftables rules for the host, its networks and its sandboxes. Rules for any other namespace are ignored.
     pub rules: OrdMap<NetnsKey, Tables>,
 }
 
-/// This host's place in the underlay.
+/// This host's underlay address and ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Underlay {
-    /// Source of this host's VXLAN; unspecified where its routes say by which link each host is reached.
+    /// The source address of VXLAN packets. If it is unspecified, the routing table chooses one per peer.
     pub address: IpAddr,
-    /// UDP port where this host's agent listens to the others.
+    /// The UDP port of this host's agent.
     pub gossip: u16,
     /// UDP ports, the same on every host of the cluster.
     pub ports: Ports,
@@ -52,65 +53,66 @@ pub struct Ports {
     pub vxlan: u16,
     /// WireGuard.
     pub wireguard: u16,
-    /// VXLAN inside WireGuard: never on the wire.
+    /// VXLAN inside WireGuard. This port never appears on the underlay.
     pub encrypted: u16,
 }
 
-/// This host's WireGuard device, which carries all its encrypted networks.
+/// The kernel WireGuard device that all encrypted networks of this host share.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tunnels {
-    /// Its key, and those of others.
+    /// The device's key, port and peers.
     pub wireguard: Wireguard,
-    /// This host's address inside, and the subnet that all hosts have theirs in.
+    /// This host's address inside the tunnels, with the prefix that all hosts share.
     pub address: Ipv6Net,
-    /// Bytes of MTU inside.
+    /// The MTU inside the tunnels, in bytes.
     pub mtu: u32,
 }
 
-/// One network on this host.
+/// One overlay network on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkIntent {
-    /// For people: goes into link aliases.
+    /// The network's name, used in link aliases.
     pub name: String,
-    /// Bytes of MTU inside.
+    /// The MTU of its endpoints, in bytes.
     pub mtu: u32,
-    /// Its frames leave this host inside WireGuard or not at all.
+    /// Whether frames may leave this host only inside WireGuard.
     pub encrypted: bool,
     /// The anycast gateway in each family, with the subnet's prefix length.
     pub gateways: Vec<IpNet>,
     /// MAC of this node's bridge.
     pub router_mac: MacAddr,
-    /// Nothing that a sandbox begins leaves by the uplink, and the host does not route into the network: only answers pass.
+    /// Whether the network is cut off from the outside: only replies leave through the uplink, and the host has no route into
+    /// it.
     pub internal: bool,
-    /// Whether multicast and broadcast go to all hosts that take part, and not only to the sandboxes here.
+    /// Whether multicast and broadcast reach the other hosts of the network.
     pub multicast: bool,
-    /// The way to the host. An internal network has one only while it publishes a port.
+    /// The veth pair to the host. An internal network has one only while it publishes a port.
     pub uplink: Option<Uplink>,
-    /// Ranges beyond it that an endpoint leads to, by that endpoint's address; nothing leads there while that is not known.
+    /// Prefixes that are routed through an endpoint, with its address. While that is `None`, the prefix is unreachable.
     pub routes: BTreeMap<IpNet, Option<IpAddr>>,
-    /// The router by which leaves what its endpoints begin with the outside, if that is another host's.
+    /// The router of the egress host, if outbound connections leave through another host.
     pub egress: Option<MacAddr>,
-    /// What its published ports take, while it has any.
+    /// Routing mesh parameters, while the network has published ports.
     pub mesh: Option<Mesh>,
-    /// Who may reach whom, unless everybody may reach everybody.
+    /// The network policies; `None` allows all traffic.
     pub policies: Option<Policies>,
     /// Endpoints on this host, by a key that is stable for the endpoint's life.
     pub endpoints: OrdMap<String, LocalEndpoint>,
     /// Endpoints on other hosts, by MAC.
     pub remotes: OrdMap<MacAddr, RemoteEndpoint>,
-    /// The other members that take part, by their router's MAC.
+    /// The other hosts of the network, by the MAC of their router.
     pub routers: BTreeMap<MacAddr, RemoteRouter>,
 }
 
-/// What the rules of published ports take besides themselves: answers of connections that came in by another node are marked, and go by one
-/// neighbour, whose MAC the rules replace by that of the node's router.
+/// Routing parameters of the routing mesh. Replies on connections that arrived through another node are marked and routed to a
+/// placeholder neighbour. The rules then replace its MAC with that of the node's router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mesh {
     /// The bit that every such mark has.
     pub mark: u32,
-    /// The neighbour: a link-local address that nobody has.
+    /// The placeholder neighbour's link-local address, which no interface has.
     pub neighbour: Ipv6Addr,
-    /// Its MAC, which nobody has either.
+    /// The placeholder neighbour's MAC, which no interface has.
     pub mac: MacAddr,
 }
 
@@ -134,35 +136,37 @@ pub struct LocalEndpoint {
     pub mac: MacAddr,
     /// Its addresses, with the subnet's prefix length.
     pub addresses: Vec<IpNet>,
-    /// Whether the sandbox's default routes go by this network's gateways.
+    /// Whether the sandbox's default routes use this network's gateways.
     pub default_route: bool,
-    /// On an interface without the default routes: which packets go by this network's gateways all the same.
+    /// On an interface without the default routes: the mark of packets that use this network's gateways anyway.
     pub fwmark: Option<Fwmark>,
-    /// The container engine that has the end in the sandbox, if one has.
+    /// Set if a container engine manages the sandbox's end of the link.
     pub engine: Option<Engine>,
 }
 
-/// A container engine that takes an interface, moves it into its sandbox, names it and gives it addresses and routes. Then the bridge's end
-/// alone is ours: the kernel driver's `make_engine_pair` makes both on the engine's demand, and neither is made anew.
+/// A container engine that moves an interface into its sandbox, names it, and configures its addresses and routes.
+///
+/// overlayd manages only the bridge's end. `Kernel::make_engine_pair` creates both ends on request, and neither is ever
+/// recreated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Engine {
-    /// Its sandbox is mounted, so that there can be tables in it.
+    /// Whether the sandbox's namespace is mounted, so that nftables tables can be written in it.
     pub sandbox_mounted: bool,
 }
 
-/// Packets with this mark under this mask are answers of connections that came in by an interface.
+/// The firewall mark of replies on connections that arrived through one interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fwmark {
     /// The mark.
     pub mark: u32,
-    /// Its bits that count.
+    /// The bits of the mark that are compared.
     pub mask: u32,
 }
 
 /// An endpoint on another host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteEndpoint {
-    /// Where its host takes VXLAN: its underlay address, or the one inside its tunnels if the network is encrypted.
+    /// The VTEP of its host: the underlay address, or the tunnel address if the network is encrypted.
     pub vtep: IpAddr,
     /// Its addresses.
     pub addresses: Vec<IpAddr>,
@@ -171,51 +175,54 @@ pub struct RemoteEndpoint {
 /// Another member that takes part in a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteRouter {
-    /// Where it takes VXLAN, as for [`RemoteEndpoint`].
+    /// The member's VTEP, as for [`RemoteEndpoint`].
     pub vtep: IpAddr,
 }
 
 /// A physical network on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PhysicalIntent {
-    /// For people: goes into link aliases.
+    /// The network's name, used in link aliases.
     pub name: String,
-    /// VNI, which is a number like another there.
+    /// Identifies the network. It is not sent on the wire.
     pub vni: u32,
-    /// Bytes of MTU, the parent's at most; `None` leaves what stands.
+    /// The MTU of endpoints in bytes, at most the parent's. `None` leaves it unchanged.
     pub mtu: Option<u32>,
-    /// The interface of the host that is on it.
+    /// The host interface that is connected to the network.
     pub parent: Parent,
-    /// Bytes of MTU that ports on the parent have, if that is a bridge. `None` while it is missing or unfit: then they wait for it, since an engine
-    /// never gets its ends again.
+    /// The MTU of ports on the parent, in bytes, if the parent is a bridge.
+    ///
+    /// `None` while the bridge is missing or unusable. The ports then stay detached instead of being deleted, because a
+    /// container engine never takes a replacement interface.
     pub ports: Option<u32>,
-    /// How the sandboxes' links share that.
+    /// How sandboxes attach to the parent.
     pub sharing: Sharing,
-    /// The routers there, one of each family at most, with the subnet's prefix length.
+    /// The network's routers, at most one per family, with the subnet's prefix length.
     pub gateways: Vec<IpNet>,
     /// Endpoints on this host, by a key that is stable for the endpoint's life.
     pub endpoints: OrdMap<String, LocalEndpoint>,
 }
 
-/// Who may reach the closed endpoints of a network.
+/// The network policies of one network, resolved to addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policies {
-    /// Endpoints that are reached only as allowed, on whatever host, by their MAC. Those that the same may reach share a number, from 1 to 2³¹ - 1.
+    /// The isolated (default deny) endpoints on all hosts, by MAC. Endpoints with the same allow rules share a group number,
+    /// from 1 to 2³¹ - 1.
     pub closed: OrdMap<MacAddr, u32>,
-    /// What reaches them; answers pass.
+    /// The allow rules. Replies always pass.
     pub allowed: BTreeSet<Allowed>,
-    /// Whether it is written down who connects to whom: see [`SEEN`](crate::policies::SEEN).
+    /// Whether connections are recorded: see [`SEEN`](crate::policies::SEEN).
     pub watched: bool,
 }
 
-/// Something that reaches closed endpoints.
+/// Allows traffic to a group of isolated endpoints. The first field is the group number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Allowed {
-    /// Everything that an endpoint with this address sends to those of this number.
+    /// All traffic from the endpoint with this address.
     Host(u32, IpAddr),
-    /// What an endpoint with this address sends to a port of theirs.
+    /// Traffic from the endpoint with this address to one port.
     Port(u32, IpAddr, ProtocolPort),
-    /// What anybody sends to a port of theirs, also from outside the network, if it is published.
+    /// Traffic from any source to one port, also from outside the network if the port is published.
     Anybody(u32, ProtocolPort),
 }
 

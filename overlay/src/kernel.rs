@@ -1,8 +1,8 @@
-//! The driver: observes a host's kernel, and takes a plan's steps in it.
+//! The Linux driver: observes kernel state and applies plans.
 //!
-//! A netlink socket belongs to the namespace of the thread that opens it, so sockets are opened on short-lived threads inside each namespace. An open
-//! socket keeps its namespace alive: those that stay open, for notices and for elements, are closed before a namespace is unmounted, the others after the
-//! pass. The host's namespace is the one of the process.
+//! A netlink socket belongs to the namespace of the thread that opens it, so sockets are opened on short-lived threads inside
+//! each namespace. An open socket keeps its namespace alive. The long-lived sockets (notifications, nftables elements) are
+//! therefore closed before a namespace is unmounted, and all others at the end of a reconcile pass.
 
 mod apply;
 mod conntrack;
@@ -46,7 +46,7 @@ use neighbours::recent_addresses::RecentAddresses;
 use netns::{Mounts, Netns, NetnsError, NetnsId};
 use nftables::writer::Writers;
 
-/// A host's kernel, seen from the namespace of the thread that made this. Clones are the same one.
+/// A handle to the kernel of a host. The host namespace is that of the thread that created the handle. Clones share state.
 #[derive(Clone, Debug)]
 pub struct Kernel {
     inner: Arc<Inner>,
@@ -58,21 +58,21 @@ struct Inner {
     mounts: Mounts,
     listeners: Listeners,
     writers: Writers,
-    /// Which namespace each sandbox is, as far as that was asked.
+    /// The identity of each sandbox's namespace, cached on first use.
     mounted: Mutex<BTreeMap<String, NetnsId>>,
     recent_addresses: Mutex<RecentAddresses>,
-    /// Sandboxes that are left alone.
+    /// Sandboxes that are neither read nor changed.
     quarantined: Mutex<BTreeSet<NetnsKey>>,
-    /// Whether `br_netfilter` was there at the last look: it brings switches to every namespace.
+    /// Whether `br_netfilter` was loaded at the last observation. Loading it adds sysctls to every namespace.
     filters_bridges: AtomicBool,
 }
 
 impl Kernel {
-    /// Opens the host's namespace. Namespaces of networks and sandboxes are mounted in `<run-dir>/netns`.
+    /// Opens the host namespace. Network and sandbox namespaces are mounted in `<run-dir>/netns`.
     ///
     /// # Errors
     ///
-    /// If the thread's namespace cannot be opened, or the directory cannot be made.
+    /// The thread's namespace cannot be opened, or the directory cannot be created.
     pub fn new(run_dir: &Path) -> io::Result<Self> {
         let inner = Inner {
             host: Netns::current()?,
@@ -92,7 +92,7 @@ impl Kernel {
         &self.inner.mounts
     }
 
-    /// Makes a sandbox's namespace and mounts it.
+    /// Creates a sandbox's namespace and mounts it.
     ///
     /// # Errors
     ///
@@ -110,7 +110,7 @@ impl Kernel {
         self.replaced(name, |ns| self.mounts().mount(ns, from))
     }
 
-    /// Of what was there under that name nothing is known any more.
+    /// Replaces or removes a sandbox's namespace, and drops what is cached about it.
     fn replaced<T>(&self, name: &str, by: impl FnOnce(&NetnsKey) -> T) -> T {
         let ns = NetnsKey::Sandbox(name.into());
         let replaced = by(&ns);
@@ -119,7 +119,8 @@ impl Kernel {
         replaced
     }
 
-    /// Unmounts a sandbox's namespace, which ends it unless a process or the keeper is in it. Fine if it is not there.
+    /// Unmounts a sandbox's namespace, which destroys it unless a process or the keeper holds it. A missing mount is not an
+    /// error.
     ///
     /// # Errors
     ///
@@ -132,11 +133,11 @@ impl Kernel {
         })
     }
 
-    /// Which of these sandboxes a namespace is mounted as, if any.
+    /// Finds the sandbox, among those given, whose mount is this namespace.
     ///
     /// # Errors
     ///
-    /// Of `fstat(2)`.
+    /// `fstat(2)` failed.
     pub fn sandbox_of<'a>(
         &self,
         netns: &Netns,
@@ -159,7 +160,7 @@ impl Kernel {
         self.inner.mounted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on these sandboxes, and no others, are left alone: nothing is read or changed there, and what happens there wakes nobody.
+    /// Sets the quarantined sandboxes. They are neither read nor changed, and their notifications are ignored.
     pub async fn leave_alone(&self, sandboxes: BTreeSet<NetnsKey>) {
         let quarantined = || self.inner.quarantined.lock().unwrap_or_else(PoisonError::into_inner);
         if *quarantined() == sandboxes {

@@ -1,17 +1,11 @@
-//! The data plane of one host: what should stand in the kernel, what does, and the steps between.
+//! The data plane of one host: desired state, observed state, and the plan that turns one into the other.
 //!
-//! [`Intent`] says which networks and endpoints this host takes part in; the pure core turns it into a [`NodeState`]
-//! (links, addresses, routes, FDB, neighbours, nft tables, sysctls, per namespace), and diffs two of those into a plan. The driver is
-//! `kernel` (feature `kernel`): it observes and applies.
+//! [`Intent`] lists the networks and endpoints of this host. The pure core turns it into a [`NodeState`] (links, addresses,
+//! routes, FDB entries, neighbours, nftables tables and sysctls, per namespace), and diffs two states into a [`plan`]. The
+//! `kernel` module (feature `kernel`) observes the real state and applies plans.
 //!
-//! Which endpoint has which address is decided elsewhere, and so are the rules of services: they come as [`Rules`] and stand beside ours in
-//! the one table of a namespace and family.
-//!
-//! A change of one backend in one sandbox (`benches/elements.rs`, two busy cores, no optimisation) takes 16 ms by an `nft` process, which for the
-//! most part waits for the kernel when it closes its socket; 80 us by [`plan`] and `kernel` in a pass of its own, and 13 us in a pass with
-//! others. None of them depends on the number of services (1 to 10,000, of 16 slots each). To observe a sandbox takes 3 to 13 ms with one
-//! service, and 1 to 2.6 s with 160,000 elements; 0.2 s as long as nobody else changes rules there: then they are
-//! known without reading.
+//! Other crates assign addresses and build the rules of services. Those rules arrive as [`Rules`], and share one table per
+//! namespace and family with this crate's own.
 //!
 //! ```
 //! use std::collections::{BTreeMap, BTreeSet};

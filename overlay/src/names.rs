@@ -1,4 +1,4 @@
-//! What links are called, and whose one is by its name.
+//! Interface names: how they derive from VNIs and MAC addresses, and how to recognise them.
 
 use std::iter;
 
@@ -10,7 +10,7 @@ use crate::state::LinkKind;
 
 /// The bridge of a network, in its hidden namespace.
 pub(crate) const BRIDGE: &str = "br0";
-/// The way of a network to other hosts, in its hidden namespace: a VXLAN device, or a TAP if it is encrypted by another process.
+/// The link to other hosts in a network's namespace: a VXLAN device, or a TAP with userspace WireGuard.
 pub const TUNNEL: &str = "vx0";
 /// The WireGuard device, in a hidden namespace of its own.
 pub(crate) const WIREGUARD: &str = "wg0";
@@ -21,7 +21,7 @@ const ENGINE_LINK: &str = "ovs";
 /// First letters of ports on the host's bridge.
 const BRIDGE_PORT: &str = "ovb";
 
-/// Group of every link of ours, set when it is made: the mark that rules and observation go by.
+/// The link group that marks overlayd's links. Rules and observation match on it.
 pub const LINK_GROUP: u32 = 0x6f76;
 /// Group of ports that are about to be removed together.
 #[cfg(feature = "kernel")]
@@ -44,7 +44,7 @@ pub fn port_name(mac: MacAddr) -> String {
     iter::once('p').chain(digits).collect()
 }
 
-/// Whose port that is; `None` if it is no endpoint's.
+/// The MAC of the endpoint that a bridge port belongs to; `None` if the name is not that of an endpoint's port.
 pub fn port_mac(port: &str) -> Option<MacAddr> {
     let digits = port.strip_prefix('p').filter(|digits| digits.len() == 12)?;
     let is_hex = digits.bytes().all(|digit| digit.is_ascii_hexdigit());

@@ -1,7 +1,7 @@
-//! The steps from what stands to what should stand.
+//! Plans: the steps from the observed state to the desired state.
 //!
-//! Steps go in this order: namespaces, switches, rules, links, what hangs on them, links up, routes; then removals, leaves first.
-//! So rules stand before the first frame can pass them, and a link comes up when all is said that it goes by.
+//! Steps are ordered: namespaces, sysctls, nftables rules, links, addresses and entries on links, links up, routes, and then
+//! removals, dependents first. So rules are in place before the first frame can pass, and a link comes up fully configured.
 
 mod diff;
 #[cfg(test)]
@@ -21,7 +21,7 @@ pub(crate) use step::{is_conntrack, sysctl_device};
 /// An ordered list of steps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// In the order in which they are to be taken.
+    /// The steps, in execution order.
     pub steps: Vec<Step>,
 }
 

@@ -1,18 +1,20 @@
-//! Who may reach whom inside a network where not everybody may reach everybody.
+//! Enforces network policies with nftables.
 //!
-//! The bridge knows no connections, so what goes to a closed endpoint, or comes from one, is taken up to the network's router, as if it were for
-//! that, and checked there. Then it goes on its way, and leaves this host as it came: with its sender's MAC. Both hosts of a connection do so,
-//! each by itself.
+//! A bridge has no connection tracking. Traffic to or from an isolated endpoint is therefore redirected ("lifted") to the
+//! network's router and filtered there. It then leaves the host with its original source MAC. Both hosts of a connection do
+//! this independently.
 //!
 //! ```text
 //!   client's host                                  closed endpoint's host
 //!   port -- lifted -- router, checked -- vx0 ~~~~> vx0 -- lifted -- router, checked -- port
 //! ```
 //!
-//! Every packet is held against what is allowed now, in either direction: what is not allowed any more ends at once. What it costs is a few
-//! lookups, however many policies there are. Of a connection that began before its server was closed nobody knows who began it; it goes on if a
-//! policy allows it one way or the other. Who sends something chooses the port that it comes from: so only ports that clients get from their
-//! kernels are taken for a client's. Else connections lived on that no policy allows, or came back.
+//! Every packet, in both directions, is checked against the current policies, so a revoked connection stops at once. The cost
+//! is a few set lookups, regardless of the number of policies.
+//!
+//! The direction of a connection that started before its server was isolated is unknown. It continues if a policy allows either
+//! direction. Only ephemeral ports count as client ports there, because a sender chooses its source port and could otherwise
+//! keep or revive a connection that no policy allows.
 
 use std::net::IpAddr;
 
@@ -30,11 +32,12 @@ const TURNED: u32 = 1;
 /// The first port that Linux gives to clients (`ip_local_port_range`).
 const CLIENTS: u16 = 32_768;
 
-/// Names of the sets that say who was refused, IPv4 and IPv6: `CLIENT . SERVER . PROTOCOL . PORT`, and how many packets. Packets add to them.
+/// The dynamic sets (IPv4, IPv6) that count denied packets by `CLIENT . SERVER . PROTOCOL . PORT`.
 pub const REFUSED: [&str; 2] = ["policy_refused4", "policy_refused6"];
 
-/// Names of the sets of the bridge's table that say which ports of which endpoints this host's endpoints were seen to connect to, as [`REFUSED`].
-/// What is sent between two high ports, or two low ones, without a connection may be either's question: both are there.
+/// The sets in the bridge table that record the connections of local endpoints, with the same key as [`REFUSED`].
+///
+/// For connectionless traffic between two high ports or two low ports the client is unknown, so both directions are recorded.
 pub const SEEN: [&str; 2] = ["policy_seen4", "policy_seen6"];
 
 /// Asks for an echo, as type and code are read where others have their source port: type 8, and 128 for IPv6.

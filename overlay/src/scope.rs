@@ -1,11 +1,11 @@
-//! The part of an intent that a pass has to do with.
+//! Narrows two intents to the part that a reconcile pass must handle.
 //!
-//! What two intents have in common adds the same to both of their states, and so nothing to the plan between them. It can be left out of both
-//! before either state is built: an endpoint that comes is then planned as if it were the only one. `plan::laws` holds that plan against the
-//! one between the whole states.
+//! What two intents have in common adds the same objects to both states, and so nothing to the plan. It is removed before
+//! either state is built, so a new endpoint is planned as if it were the only one. `plan::laws` checks this against the plan
+//! between the full states.
 //!
-//! A namespace of which something is left out must not be read, since all the rest there would look like strays; nor may a table be written
-//! anew in it.
+//! A namespace that is only partly in scope must not be read, because everything omitted would look like leftovers. Its tables
+//! must not be rewritten either.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use words::{Diff, MacAddr, side_by_side};
 use crate::intent::{Allowed, Intent, LocalEndpoint, NetworkIntent, PhysicalIntent, Policies};
 use crate::state::NetnsKey;
 
-/// What is kept of intents.
+/// The namespaces, endpoints and addresses that a reconcile pass handles.
 #[derive(Clone, Debug, Default)]
 pub struct Scope {
     /// Namespaces of which nothing is left out.
@@ -37,7 +37,7 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// All in which two intents differ.
+    /// The scope that covers every difference between two intents.
     pub fn between(before: &Intent, now: &Intent) -> Self {
         let mut scope = Self::default();
         if std::ptr::eq(before, now) {
@@ -96,7 +96,7 @@ impl Scope {
         scope
     }
 
-    /// Keeps all of a namespace.
+    /// Adds a whole namespace.
     pub fn add(&mut self, ns: NetnsKey) {
         if let NetnsKey::Sandbox(name) = &ns {
             self.sandboxes.insert(name.clone());
@@ -104,18 +104,18 @@ impl Scope {
         self.whole.insert(ns);
     }
 
-    /// Keeps what a network has whatever its endpoints, and the endpoints with these MACs.
+    /// Adds a network's own objects, and the endpoints with these MACs.
     pub fn add_stations(&mut self, vni: u32, macs: impl IntoIterator<Item = MacAddr>) {
         self.networks.insert(vni);
         self.stations.extend(macs);
     }
 
-    /// Whether nothing of a namespace is left out.
+    /// Whether the whole namespace is in scope.
     pub fn is_whole(&self, ns: &NetnsKey) -> bool {
         self.whole.contains(ns)
     }
 
-    /// The intents with what is kept alone. The scope grows by what belongs to that: both ends of a veth, and the networks of endpoints.
+    /// Reduces both intents to the scope. The scope first grows to include both ends of each veth, and each endpoint's network.
     pub fn narrow(&mut self, intents: [&Intent; 2]) -> [Intent; 2] {
         intents.iter().for_each(|intent| self.add_sandboxes(intent));
         intents.iter().for_each(|intent| self.add_networks(intent));

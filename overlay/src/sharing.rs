@@ -1,32 +1,33 @@
-//! How links of sandboxes share one of the host's.
+//! How sandboxes attach to a host interface on a physical network: bridge, macvlan or ipvlan, optionally on a VLAN.
 
 use std::fmt;
 
-/// The driver whose parent is a bridge of the host's.
+/// The name of the driver whose parent is an existing bridge on the host.
 pub const BRIDGE: &str = "bridge";
 
-/// An interface of the host's.
+/// A host interface that other links are stacked on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parent {
-    /// Its index: one that was made anew has another.
+    /// Its ifindex, which changes if the interface is recreated.
     pub index: u32,
-    /// The index that the kernel says of what shares it: of the lowest one, where it shares another itself.
+    /// The ifindex that the kernel reports as the parent of stacked links. If this is a macvlan or ipvlan, that is its own
+    /// parent.
     pub below: u32,
-    /// Its name, for people.
+    /// Its name, for messages.
     pub name: String,
 }
 
-/// A VLAN on an interface of the host's.
+/// An 802.1Q VLAN on a host interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tagged {
-    /// That interface.
+    /// The interface that the tagged frames use.
     pub parent: Parent,
-    /// Its number, 1 to 4094.
+    /// The VLAN ID, 1 to 4094.
     pub id: u16,
 }
 
 impl Tagged {
-    /// What the name of an interface says by custom, as `eth0.10` does: an interface, and the number of a VLAN on it.
+    /// Splits a conventional name such as `eth0.10` into the parent's name and the VLAN ID.
     pub fn named(name: &str) -> Option<(&str, u16)> {
         let (parent, id) = name.rsplit_once('.')?;
         let id = id.parse().ok().filter(|id| (1..=4094).contains(id))?;
@@ -34,29 +35,29 @@ impl Tagged {
     }
 }
 
-/// Kind and mode of a link that shares its parent, as `ip-link(8)` has them.
+/// The driver and mode that attach a sandbox to the parent interface, as in `ip-link(8)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sharing {
-    /// The parent is a bridge, and each has a port there. The host reaches them.
+    /// The parent is a bridge with one port per endpoint. The host can reach the endpoints.
     Bridged,
-    /// Each has a MAC of its own, and those of one parent reach each other.
+    /// Each endpoint has its own MAC, and endpoints on one parent can reach each other.
     MacvlanBridge,
-    /// They do not reach each other.
+    /// Endpoints on one parent cannot reach each other.
     MacvlanPrivate,
-    /// They reach each other by a switch that sends frames back where they came from.
+    /// Endpoints on one parent reach each other through a switch with hairpin mode.
     MacvlanVepa,
-    /// One has the parent for itself.
+    /// One endpoint has exclusive use of the parent.
     MacvlanPassthru,
-    /// All have the parent's MAC; frames are told apart by their addresses.
+    /// Endpoints share the parent's MAC, and frames are demultiplexed by IP address.
     IpvlanL2,
-    /// The parent routes, and nobody hears broadcast.
+    /// The parent routes, and endpoints receive no broadcast.
     IpvlanL3,
     /// As [`IpvlanL3`](Self::IpvlanL3), and the host's rules apply.
     IpvlanL3s,
 }
 
 impl Sharing {
-    /// All there are, with driver and mode; the first of a driver is its usual one.
+    /// Every variant with its driver and mode. A driver's first entry is its default.
     pub const ALL: [(Self, &str, &str); 8] = [
         (Self::Bridged, BRIDGE, ""),
         (Self::MacvlanBridge, "macvlan", "bridge"),
@@ -68,7 +69,7 @@ impl Sharing {
         (Self::IpvlanL3s, "ipvlan", "l3s"),
     ];
 
-    /// By a driver's name and its mode, or its usual one if none is named.
+    /// Looks up a driver and mode. An empty mode selects the driver's default.
     pub fn named(driver: &str, mode: &str) -> Option<Self> {
         let all = Self::ALL.into_iter().filter(|(_, kind, _)| *kind == driver);
         let mut fitting = all.filter(|(_, _, name)| mode.is_empty() || *name == mode);

@@ -1,4 +1,4 @@
-//! One type for what should stand in the kernel and for what does stand there.
+//! [`NodeState`], the one type for both desired and observed kernel state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,11 +15,11 @@ use crate::sharing::{Parent, Sharing, Tagged};
 /// A network namespace that this crate works in.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NetnsKey {
-    /// The one that the agent runs in.
+    /// The namespace that the agent runs in.
     Host,
-    /// The hidden one of the WireGuard device: what VXLAN sends from there has no other way.
+    /// The hidden namespace of the WireGuard device. VXLAN sent from there has no other route.
     Tunnels,
-    /// The hidden one of a network, by VNI.
+    /// The hidden namespace of a network, by VNI.
     Network(u32),
     /// A sandbox, by name.
     Sandbox(String),
@@ -36,11 +36,11 @@ impl fmt::Display for NetnsKey {
     }
 }
 
-/// All that is ours in the kernel of one host, desired or observed.
+/// All kernel objects that overlayd manages on one host, desired or observed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeState {
-    /// By namespace. A network's namespace is ours to make and remove; a sandbox's is not. Shared between states: what is the same in two
-    /// of them costs nothing to compare.
+    /// The objects by namespace. overlayd creates and removes network namespaces, but not sandboxes. States share equal
+    /// namespaces, so comparing them is cheap.
     pub namespaces: BTreeMap<NetnsKey, Arc<Namespace>>,
 }
 
@@ -50,7 +50,7 @@ impl NodeState {
         self.namespaces.get(ns)?.links.get(name)
     }
 
-    /// The same state, with what is equal in `other` shared with that: to compare the two costs little then.
+    /// Shares every namespace that is equal in `other`, which makes later comparisons cheap.
     #[must_use]
     pub fn sharing(mut self, other: &Self) -> Self {
         for (key, namespace) in &mut self.namespaces {
@@ -62,16 +62,16 @@ impl NodeState {
         self
     }
 
-    /// A namespace to be changed; it is empty if there was none.
+    /// Returns a namespace for modification, and inserts an empty one if it is missing.
     pub fn namespace_mut(&mut self, ns: NetnsKey) -> &mut Namespace {
         Arc::make_mut(self.namespaces.entry(ns).or_default())
     }
 }
 
-/// All that is ours in one namespace.
+/// All kernel objects that overlayd manages in one namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Namespace {
-    /// By name.
+    /// Links, by name.
     pub links: BTreeMap<String, Link>,
     /// By device, with prefix length. Link-local addresses that the kernel makes are not listed.
     pub addresses: BTreeSet<(String, IpNet)>,
@@ -81,11 +81,11 @@ pub struct Namespace {
     pub rules: BTreeSet<PolicyRule>,
     /// Forwarding entries, by device and MAC.
     pub fdb: BTreeMap<(String, MacAddr), FdbEntry>,
-    /// Where frames for a group go beside the local ports: by device, the underlay addresses that each is sent to.
+    /// The VTEPs that multicast and broadcast are copied to, by device.
     pub floods: BTreeSet<(String, IpAddr)>,
     /// Permanent neighbours, by device and address.
     pub neighbours: BTreeMap<(String, IpAddr), MacAddr>,
-    /// By path below `/proc/sys`. Those nobody asked for are not observed.
+    /// Sysctls, by path below `/proc/sys`. Only the desired ones are observed.
     pub sysctls: BTreeMap<String, String>,
     /// The tables named `overlayd`, by family.
     pub tables: BTreeMap<Family, Table>,
@@ -94,7 +94,7 @@ pub struct Namespace {
 /// A network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// What it is.
+    /// The link type and its parameters.
     pub kind: LinkKind,
     /// Its MAC; `None` in a desired link leaves the choice to the kernel.
     pub mac: Option<MacAddr>,
@@ -104,9 +104,9 @@ pub struct Link {
     pub up: bool,
     /// The bridge it is a port of.
     pub master: Option<String>,
-    /// How it behaves as a port.
+    /// Its bridge port flags.
     pub port: Option<Port>,
-    /// Its alias: says whose it is to people.
+    /// Its alias, which shows operators what it belongs to.
     pub alias: String,
 }
 
@@ -139,30 +139,30 @@ impl Link {
     }
 }
 
-/// What a link is. A link of another kind is replaced, not changed.
+/// The type of a link. A link of the wrong type is replaced, not changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkKind {
     /// A bridge.
     Bridge,
     /// A VXLAN device (RFC 7348).
     Vxlan(Vxlan),
-    /// A TAP: another process has its other end, or none.
+    /// A TAP device, which another process may have open.
     Tap,
     /// A WireGuard device.
     Wireguard(Wireguard),
     /// One end of a veth pair.
     Veth {
-        /// Namespace and name of the other end; `None` if it is not where we look.
+        /// The namespace and name of the other end; `None` if that is outside the observed namespaces.
         peer: Option<(NetnsKey, String)>,
     },
-    /// One that shares an interface of the host's: macvlan or ipvlan.
+    /// A macvlan or ipvlan link.
     Shared {
-        /// That interface.
+        /// The host interface that it is stacked on.
         parent: Parent,
-        /// How.
+        /// The driver and mode.
         sharing: Sharing,
     },
-    /// One whose frames travel on another one, with a tag (IEEE 802.1Q).
+    /// An IEEE 802.1Q VLAN interface.
     Tagged(Tagged),
     /// The loopback device, which every namespace has.
     Loopback,
@@ -175,24 +175,24 @@ pub enum LinkKind {
 pub struct Vxlan {
     /// Network identifier.
     pub vni: u32,
-    /// Source of what it sends; `None` if not set. Can be changed in place within its family.
+    /// The source address, if set. It can be changed in place within its address family.
     pub local: Option<IpAddr>,
-    /// UDP port, ours and theirs.
+    /// The UDP port, both local and remote.
     pub port: u16,
-    /// Whether it learns from what it receives: never, for ours.
+    /// Whether MAC learning is on. overlayd always turns it off.
     pub learning: bool,
     /// Whether its socket is in the namespace of the WireGuard device, and not in the host's.
     pub sealed: bool,
 }
 
-/// What a WireGuard device has been told.
+/// The configuration of a WireGuard device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wireguard {
     /// This host's key, [clamped](Secret::clamped).
     pub secret: Secret,
     /// UDP port where it listens, on every address of the host.
     pub port: u16,
-    /// The others, by their public keys.
+    /// The peers, by public key.
     pub peers: BTreeMap<PublicKey, WireguardPeer>,
 }
 
@@ -204,7 +204,7 @@ pub type PublicKey = [u8; 32];
 pub struct Secret(pub [u8; 32]);
 
 impl Secret {
-    /// The same key as the kernel keeps it: without the bits that say nothing (RFC 7748, section 5).
+    /// The key with X25519 clamping applied (RFC 7748, section 5), as the kernel stores it.
     #[must_use]
     pub fn clamped(&self) -> Self {
         let mut bytes = self.0;
@@ -220,12 +220,12 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Another host, as a WireGuard device knows it.
+/// A peer of a WireGuard device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WireguardPeer {
-    /// Where it listens. The device goes by where it was heard from last, which is not observed.
+    /// The configured endpoint. The device follows a peer that roams, which is not reported as a difference.
     pub endpoint: Option<SocketAddr>,
-    /// What it may send from, and what is sent to it.
+    /// Its allowed IPs.
     pub addresses: BTreeSet<Ipv6Addr>,
 }
 
@@ -245,7 +245,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// What the kernel gives a new port.
+    /// The kernel's defaults for a new port.
     pub const FRESH: Self = Self {
         neigh_suppress: false,
         learning: true,
@@ -253,7 +253,7 @@ impl Port {
         broadcast_flood: true,
         multicast_flood: true,
     };
-    /// The tunnel's: nothing goes out but what is known to be there.
+    /// For the tunnel port: no flooding and no learning.
     pub const TUNNEL: Self = Self {
         neigh_suppress: true,
         learning: false,
@@ -261,28 +261,28 @@ impl Port {
         broadcast_flood: false,
         multicast_flood: false,
     };
-    /// The tunnel's where frames for a group go to all hosts. What is asked of neighbours is answered here all the same.
+    /// For the tunnel port of a multicast network. ARP and neighbour discovery are still answered locally.
     pub const MULTICAST_TUNNEL: Self =
         Self { broadcast_flood: true, multicast_flood: true, ..Self::TUNNEL };
-    /// A sandbox's: it hears its neighbours on this host ask.
+    /// For a sandbox's port, which receives local broadcast and multicast.
     pub const SANDBOX: Self = Self { learning: false, unicast_flood: false, ..Self::FRESH };
 }
 
-/// Which route: a table has one of ours for a destination and a metric.
+/// Identifies a route. overlayd has at most one per table, destination and metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteKey {
     /// The table's number.
     pub table: u32,
-    /// Where packets are bound for.
+    /// The destination prefix.
     pub destination: IpNet,
-    /// Of several routes the one with the least is taken.
+    /// The route with the lowest metric wins.
     pub metric: u32,
 }
 
 impl RouteKey {
-    /// The table of all that no rule says otherwise about (`linux/rtnetlink.h` RT_TABLE_MAIN).
+    /// The main routing table (`linux/rtnetlink.h` RT_TABLE_MAIN).
     pub const MAIN: u32 = 254;
-    /// The table of what is for this namespace itself (RT_TABLE_LOCAL).
+    /// The local routing table (RT_TABLE_LOCAL).
     pub const LOCAL: u32 = 255;
 
     /// With the metric that the kernel gives a route that names none: 0, or 1024 for IPv6 (`linux/ipv6_route.h` IP6_RT_PRIO_USER).
@@ -297,14 +297,14 @@ impl RouteKey {
     }
 }
 
-/// Where a route goes.
+/// The next hop of a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hop {
-    /// By this device.
+    /// The output device.
     pub device: String,
-    /// To this neighbour, if not straight to the destination. An IPv4 route may have an IPv6 neighbour (RFC 5549).
+    /// The gateway, unless the destination is on-link. An IPv4 route may have an IPv6 gateway (RFC 5549).
     pub gateway: Option<IpAddr>,
-    /// Nowhere: it is for this namespace itself.
+    /// Whether this is a local route, which delivers to the namespace itself.
     pub local: bool,
 }
 
@@ -315,16 +315,16 @@ impl Hop {
     }
 }
 
-/// Leads packets with a mark to a table.
+/// A policy routing rule that selects a table by firewall mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyRule {
-    /// Whether it is for IPv6; it is for one protocol.
+    /// Whether the rule is for IPv6 rather than IPv4.
     pub ipv6: bool,
-    /// Rules are gone through by it, the least first.
+    /// Rules are evaluated in ascending order of priority.
     pub priority: u32,
     /// The mark.
     pub mark: u32,
-    /// Its bits that count.
+    /// The bits of the mark that are compared.
     pub mask: u32,
     /// The table's number.
     pub table: u32,
@@ -335,7 +335,7 @@ impl PolicyRule {
     pub const PRIORITY: u32 = 1110;
 }
 
-/// What is known of a MAC on a device.
+/// The forwarding database entries for one MAC on one device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FdbEntry {
     /// In the device's own table: the underlay address that frames are sent to.

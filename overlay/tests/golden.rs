@@ -1,4 +1,4 @@
-//! What people and the kernel read: scripts and plans.
+//! Snapshot tests of `nft` scripts and plans.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;

@@ -16,7 +16,7 @@ pub type Elements = BTreeMap<String, BTreeSet<Element>>;
 #[derive(Clone)]
 pub struct Element {
     parts: Arc<[Value]>,
-    /// So many of them are the key: the same in all of a set.
+    /// The number of parts that form the key. It is the same for all elements of a set.
     key: usize,
 }
 
@@ -29,27 +29,27 @@ macro_rules! element {
 }
 
 impl Element {
-    /// Of a set if `value` is empty.
+    /// Creates a map element, or a set element if `value` is empty.
     pub fn new(key: &[Value], value: &[Value]) -> Self {
         Self { parts: key.iter().chain(value).cloned().collect(), key: key.len() }
     }
 
-    /// What packets are looked up by.
+    /// The lookup key.
     pub fn key(&self) -> &[Value] {
         &self.parts[..self.key]
     }
 
-    /// What that maps to; nothing in a set.
+    /// The mapped value; empty for a set element.
     pub fn value(&self) -> &[Value] {
         &self.parts[self.key..]
     }
 
-    /// Whether it may be part of a script.
+    /// Whether the element is safe to include in an `nft` script.
     pub fn is_plain(&self) -> bool {
         self.parts.iter().all(Value::is_plain)
     }
 
-    /// The one that has the same key in a set.
+    /// The element of `set` that has the same key.
     pub fn rival_in<'a>(&self, set: &'a BTreeSet<Self>) -> Option<&'a Self> {
         let mut from = set.range::<[Value], _>((Bound::Included(self.key()), Bound::Unbounded));
         from.next().filter(|next| next.key() == self.key())
@@ -98,7 +98,7 @@ impl fmt::Debug for Element {
     }
 }
 
-/// Adds an element. Of two with one key the first stands: the kernel would refuse the whole transaction.
+/// Adds an element, unless its key already has a value. The kernel would reject a transaction with both.
 pub fn add_element(elements: &mut Elements, set: impl Into<String>, element: Element) {
     let set = elements.entry(set.into()).or_default();
     if element.value().is_empty() || element.rival_in(set).is_none() {
@@ -113,7 +113,7 @@ pub fn elements_diff(desired: &Elements, current: &Elements) -> Elements {
     missing.filter(|(_, of)| !of.is_empty()).map(|(set, of)| (set.clone(), of)).collect()
 }
 
-/// As scripts and plans have them, in the order of the alphabet.
+/// The elements in `nft` syntax, sorted alphabetically.
 pub fn texts<'a>(elements: impl IntoIterator<Item = &'a Element>) -> Vec<String> {
     let mut texts: Vec<_> = elements.into_iter().map(ToString::to_string).collect();
     texts.sort();

@@ -38,32 +38,33 @@ impl Family {
 /// An nft table: its rules, and the elements of its sets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
-    /// Sets, maps, counters, chains and rules; written whole.
+    /// Sets, maps, counters, chains and rules, which are always written together.
     pub shape: Shape,
-    /// By set or map; changed one by one.
+    /// Elements by set or map, which are changed individually.
     pub elements: Elements,
 }
 
 impl Table {
-    /// One that says nothing.
+    /// A table without rules or elements.
     pub fn empty() -> Self {
         Self { shape: Shape::Rules(Ruleset::default()), elements: Elements::new() }
     }
 }
 
-/// Rules of others that go into one of our tables, such as those of services.
+/// Rules and elements to merge into a table, such as those of services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// What is declared. Names that we use ourselves are shared: see [`Ruleset::merge`].
+    /// The declarations. See [`Ruleset::merge`] for names that the table already has.
     pub ruleset: Ruleset,
     /// By set or map. A key has one value.
     pub elements: Elements,
-    /// Elements that several tables have in common, in parts that change one by one. No key has a value in two of them.
+    /// Elements that several tables share, in parts that change independently. No key has a value in two parts.
     pub shared: Vec<Arc<Elements>>,
 }
 
 impl Rules {
-    /// Of each of two the elements that the other lacks, with as much of the shape as it takes to change them: which sets have ranges.
+    /// For each of the two, the elements that the other lacks. Only the declarations of interval sets are kept, because
+    /// changing elements needs no others.
     pub fn differences(both: [&Self; 2]) -> [Self; 2] {
         let mut ruleset = Ruleset { sets: both[0].ruleset.sets.clone(), ..Ruleset::default() };
         ruleset.sets.retain(|_, set| set.is_interval());
@@ -132,17 +133,17 @@ impl Rules {
     }
 }
 
-/// The rules of others for one namespace. Shared: most sandboxes have the same.
+/// Additional rules for one namespace, by family. Most sandboxes share one value.
 pub type Tables = Arc<BTreeMap<Family, Rules>>;
 
-/// What a table says, without its elements.
+/// The declarations of a table, without its elements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruleset {
     /// Sets and maps, by name. Elements that packets add to those with `flags dynamic` are left alone.
     pub sets: BTreeMap<String, Set>,
-    /// Named counters. Each counts drops, and its name is the reason: they are shown as such.
+    /// Named counters. Each counts dropped packets, and its name is reported as the reason.
     pub counters: BTreeSet<String>,
-    /// By name.
+    /// Chains, by name.
     pub chains: BTreeMap<String, Chain>,
 }
 
@@ -151,7 +152,7 @@ pub struct Ruleset {
 pub struct Set {
     /// Whether its keys have values.
     pub map: bool,
-    /// What stands between the braces, such as `type ipv4_addr` or `typeof ip daddr . numgen inc mod 16 : ip daddr`.
+    /// The text between the braces, such as `type ipv4_addr` or `typeof ip daddr . numgen inc mod 16 : ip daddr`.
     pub spec: String,
 }
 
@@ -160,16 +161,16 @@ pub struct Set {
 pub struct Chain {
     /// Type, hook and priority, such as `type nat hook output priority -110`; `None` for one that is jumped to. The policy is accept.
     pub hook: Option<String>,
-    /// In order.
+    /// The rules, in order.
     pub rules: Vec<String>,
 }
 
-/// Which rules a table has.
+/// The rules of a table, as far as they are known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// These.
+    /// Exactly this ruleset.
     Rules(Ruleset),
-    /// Something else: another version's, or changed by hand.
+    /// An unrecognised ruleset, written by another version or changed manually.
     Unknown,
 }
 
@@ -190,7 +191,7 @@ impl Set {
 }
 
 impl Chain {
-    /// A chain that packets come to by themselves.
+    /// A base chain, attached to a netfilter hook.
     pub fn base<R: Into<String>>(
         hook: impl Into<String>,
         rules: impl IntoIterator<Item = R>,
@@ -198,15 +199,15 @@ impl Chain {
         Self { hook: Some(hook.into()), ..Self::jumped_to(rules) }
     }
 
-    /// A chain that rules and verdict maps send packets to.
+    /// A regular chain, the target of jumps and verdict maps.
     pub fn jumped_to<R: Into<String>>(rules: impl IntoIterator<Item = R>) -> Self {
         Self { hook: None, rules: rules.into_iter().map(Into::into).collect() }
     }
 }
 
 impl Ruleset {
-    /// Adds another's declarations. Where a name is taken, what stands goes first: a set keeps its types, a chain its hook, and the other's rules
-    /// come after its own.
+    /// Adds the declarations of `other`. On a name clash, a set keeps its type, and a chain keeps its hook and gets the other's
+    /// rules appended.
     pub fn merge(&mut self, other: &Self) {
         for (name, set) in &other.sets {
             self.sets.entry(name.clone()).or_insert_with(|| set.clone());
@@ -220,7 +221,7 @@ impl Ruleset {
         }
     }
 
-    /// The name of the empty chain that says which shape stands: FNV-1a (64 bits) of the rules' text.
+    /// The name of the empty chain that identifies this ruleset in the kernel. It contains the 64-bit FNV-1a hash of the text.
     pub fn mark(&self) -> String {
         let mut text = String::new();
         self.write(&mut text, &Elements::new());
@@ -256,7 +257,7 @@ impl Ruleset {
 }
 
 impl Table {
-    /// What must go so that elements can come: the old value of a key, and whatever an interval may overlap.
+    /// The elements to remove before `add` can be added: old values of the same keys, and intervals that may overlap.
     pub fn displaced(&self, add: &Elements, current: &Elements) -> Elements {
         let is_interval = |set| matches!(&self.shape, Shape::Rules(rules) if rules.sets.get(set).is_some_and(Set::is_interval));
         let mut gone = Elements::new();
@@ -271,7 +272,7 @@ impl Table {
         gone
     }
 
-    /// Adds the rules and elements of others, but for elements with an odd name of an interface.
+    /// Adds rules and elements. Elements whose interface name is unsafe in a script are skipped.
     pub fn merge(&mut self, rules: &Rules) {
         match &mut self.shape {
             Shape::Rules(ours) => ours.merge(&rules.ruleset),

@@ -1,4 +1,4 @@
-//! What keys and values are made of.
+//! The typed parts of keys and values, and their `nft` syntax.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,7 +12,7 @@ use words::spec::Protocol;
 pub enum Value {
     /// `ipv4_addr` or `ipv6_addr`.
     Address(IpAddr),
-    /// The same in a set with `flags interval`, also if it is one address.
+    /// An address or a prefix in a set with `flags interval`.
     Prefix(IpNet),
     /// `ether_addr`.
     Mac(MacAddr),
@@ -35,7 +35,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// Whether it says no more to `nft` than a word. Names in a container are chosen by those inside.
+    /// Whether `nft` parses it as a single word. Interface names in a container are untrusted.
     pub(crate) fn is_plain(&self) -> bool {
         let (Self::Name(name) | Self::Goto(name)) = self else { return true };
         !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b))

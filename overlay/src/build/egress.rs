@@ -1,7 +1,7 @@
-//! A network that speaks to the outside by one host's address: elsewhere, what its endpoints begin goes to that host's router.
+//! Egress through one host: the other hosts route outbound connections of the network to that host's router.
 //!
-//! Answers to whoever came in by this host leave by it, so the way is chosen by connection, not by destination alone. What another host hands on
-//! leaves by this one: that host does not reach the other.
+//! Replies must leave through the host where their connection arrived, so routing is per connection, not per destination.
+//! Traffic that another host's router forwards here leaves through this host, because that router cannot reach the egress host.
 
 use nft::{Chain, Elements, Rules, Ruleset, Set, element};
 use words::{MacAddr, link_local};
@@ -11,7 +11,7 @@ use crate::intent::NetworkIntent;
 use crate::names::{BRIDGE, UPLINK};
 use crate::state::{Hop, Namespace, PolicyRule, RouteKey};
 
-/// Adds the way, and returns the rules that lead to it.
+/// Adds the policy routes, and returns the rules that mark packets for them.
 pub(super) fn lead(
     ns: &mut Namespace,
     vni: u32,

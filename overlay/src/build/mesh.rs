@@ -1,4 +1,4 @@
-//! What published ports take beside their rules: ways for marked packets, and for `localhost`.
+//! Routing for published ports: policy routes for marked replies, and routes for connections to `localhost`.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -1,5 +1,5 @@
-//! Physical networks: what a sandbox has there is a link that shares one of the host's, its parent, or one to a port of the host's own bridge.
-//! There is no tunnel and no gateway of ours.
+//! Physical networks. A sandbox gets a macvlan or ipvlan link on a parent interface, or a veth to a bridge that the host
+//! already has. There is no tunnel, and overlayd provides no gateway.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Rules of our own: guards of the tunnel, of the sandboxes' ports, and what leaves the host.
+//! The built-in nftables rules: anti-spoofing for tunnels and sandbox ports, network isolation, masquerading, and the multicast
+//! rate limit.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -183,7 +184,7 @@ pub(crate) fn beyond(routes: &BTreeMap<IpNet, Option<IpAddr>>) -> Ruleset {
     ruleset(&[], &[], [("beyond", chain)])
 }
 
-/// Port guards: a sandbox is held to its own MAC, addresses, ARP and ND.
+/// Anti-spoofing rules: a sandbox may use only its own MAC and IP addresses, also in ARP and neighbour discovery.
 pub(crate) fn guards() -> Ruleset {
     ruleset(
         &[
@@ -285,7 +286,7 @@ pub(crate) fn guards() -> Ruleset {
     )
 }
 
-/// What of frames for all goes to the other hosts, and comes from them. Each goes out once for every host: so nobody may send without measure.
+/// Filters multicast and broadcast to and from other hosts. Each frame is sent once per host, so each sender is rate-limited.
 pub(crate) fn multicast() -> Ruleset {
     const TO_ONE: &str = "ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00";
     // Who is where every host knows, and which groups are heard nobody asks.

@@ -1,4 +1,4 @@
-//! What goes wrong between us and the kernel.
+//! The errors of observing and changing kernel state.
 
 use std::fmt;
 use std::io;
@@ -14,12 +14,12 @@ use crate::state::NetnsKey;
 pub struct NetlinkError {
     /// `errno(3)`; 0 if the kernel gave none.
     pub errno: i32,
-    /// What the kernel says about it, if it does.
+    /// The kernel's extended ACK message, if any.
     pub message: Option<String>,
 }
 
 impl NetlinkError {
-    /// A list is longer than is read.
+    /// A dump exceeded its read budget.
     pub(crate) fn too_many_entries() -> Self {
         Self { errno: 0, message: Some("there are more than are looked through".into()) }
     }
@@ -42,34 +42,34 @@ impl fmt::Display for NetlinkError {
 /// The `nft` program failed. A script is one transaction: nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
-    /// It is not installed.
+    /// `nft` is not installed.
     #[error("no `nft` program: install nftables")]
     Missing,
-    /// It could not be run.
+    /// `nft` could not be started.
     #[error("cannot run `nft`")]
     Run(#[source] io::Error),
-    /// It refused.
+    /// `nft` rejected the script, with this message.
     #[error("nft: {0}")]
     Refused(String),
-    /// It was ended.
+    /// `nft` was killed after this time.
     #[error("`nft` was not done within {0:?}")]
     Timeout(Duration),
 }
 
-/// The kernel refused to change elements. The transaction that they belong to was not made.
+/// The kernel rejected a change of elements. Its transaction was rolled back.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot change {}", match element { Some(element) => format!("{element} in {set}"), None => set.clone() })]
 pub struct ElementsError {
     /// The set or map.
     pub set: String,
-    /// As far as it is about one.
+    /// The rejected element, if the error concerns one.
     pub element: Option<String>,
-    /// Why.
+    /// The kernel's error.
     #[source]
     pub source: NetlinkError,
 }
 
-/// A pass cannot see what stands.
+/// Kernel state could not be read.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "fields named by what they are")]
 pub enum ObserveError {
@@ -85,7 +85,7 @@ pub enum ObserveError {
     /// A namespace cannot be opened.
     #[error("cannot open namespace {ns}")]
     Open { ns: String, source: NetnsError },
-    /// A sandbox takes too long.
+    /// Reading a sandbox timed out.
     #[error("namespace {ns} could not be looked through within {limit:?}")]
     Timeout { ns: String, limit: Duration },
     /// The kernel refused to list something.
@@ -93,7 +93,7 @@ pub enum ObserveError {
     Netlink { ns: String, what: &'static str, source: NetlinkError },
 }
 
-/// Why a step was not taken.
+/// Why a step failed.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "fields named by what they are")]
 pub enum ApplyError {
@@ -103,18 +103,18 @@ pub enum ApplyError {
     /// The kernel has no VXLAN.
     #[error("this kernel has no VXLAN: load the module `vxlan`")]
     NoVxlan(#[source] NetlinkError),
-    /// The kernel has no WireGuard any more.
+    /// WireGuard is no longer available in the kernel.
     #[error(
         "this kernel has no WireGuard: load the module `wireguard`, or start the agent with --wireguard=userspace"
     )]
     NoWireguard(#[source] NetlinkError),
-    /// The kernel has no links that share another one.
+    /// The kernel lacks the macvlan, ipvlan or VLAN driver.
     #[error("this kernel has no {driver}: load the module `{driver}`")]
     NoSharing { driver: &'static str, source: NetlinkError },
-    /// A link cannot share its parent.
+    /// A link cannot be created on its parent.
     #[error("the host's interface {parent} cannot be shared by {sharing}")]
     Parent { parent: String, sharing: Sharing, source: NetlinkError },
-    /// The kernel gives no TAP.
+    /// A TAP device cannot be created.
     #[error("cannot make a TAP: an encrypted network needs /dev/net/tun (module `tun`)")]
     NoTap(#[source] io::Error),
     /// A VNI and port exist once per underlay namespace, whoever made the device.
@@ -140,26 +140,26 @@ pub enum ApplyError {
     /// The namespace is not there, or cannot be made or removed.
     #[error("no namespace {ns}")]
     Netns { ns: NetnsKey, source: NetnsError },
-    /// A file below `/proc/sys`, or a thread.
+    /// Writing a sysctl, opening a socket or starting a thread failed.
     #[error("the system refused")]
     Io(#[from] io::Error),
-    /// What it rests on was not made, for a reason given elsewhere.
+    /// An object that the step depends on failed. That failure is reported separately.
     #[error("left out, because {0} failed")]
     Blocked(String),
 }
 
-/// A step that was not taken. The others were, unless they rest on it.
+/// A step that failed or was skipped.
 #[derive(Debug, thiserror::Error)]
 #[error("{step}")]
 pub struct StepError {
     /// The step.
     pub step: Step,
-    /// Why.
+    /// The cause.
     #[source]
     pub source: ApplyError,
 }
 
-/// As people read it: "link eth0 in sb-web".
+/// Describes an object for messages: "link eth0 in sb-web".
 pub(crate) fn name(object: &Object) -> String {
     match object {
         Object::Namespace(ns) => format!("namespace {ns}"),

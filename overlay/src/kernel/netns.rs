@@ -1,4 +1,4 @@
-//! Network namespaces: made, mounted, entered on short-lived threads.
+//! Creates and mounts network namespaces, and runs code inside them on short-lived threads.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -26,40 +26,40 @@ const SIOCGSKNS: libc::Ioctl = 0x894c;
 /// `linux/nsfs.h` NS_GET_NSTYPE.
 const NS_GET_NSTYPE: libc::Ioctl = 0xb703;
 
-/// Why a namespace could not be had.
+/// Why a namespace could not be opened, mounted or unmounted.
 #[derive(Debug, thiserror::Error)]
 pub enum NetnsError {
     /// The host's namespace has no mount, and a sandbox's name is one path component.
     #[error("{0:?} is no name for a namespace")]
     Name(String),
-    /// It is not there, or may not be opened.
+    /// The path does not exist, or access is denied.
     #[error("cannot open namespace {path}")]
     Open {
-        /// Where.
+        /// The path that was opened.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// There is a file of that name, but no network namespace is mounted on it.
     #[error("{path} is not a network namespace")]
     NotANamespace {
-        /// Where.
+        /// The path that was opened.
         path: PathBuf,
     },
     /// A mount failed. Nothing is left behind.
     #[error("cannot mount a namespace at {path}")]
     Mount {
-        /// Where.
+        /// The mount point.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// An unmount failed.
     #[error("cannot unmount namespace {path}")]
     Unmount {
-        /// Where.
+        /// The mount point.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
 }
@@ -69,7 +69,7 @@ pub enum NetnsError {
 pub struct Netns(OwnedFd);
 
 impl Netns {
-    /// The calling thread's.
+    /// Opens the calling thread's namespace.
     ///
     /// # Errors
     ///
@@ -78,12 +78,12 @@ impl Netns {
         Ok(Self(File::open(OWN)?.into()))
     }
 
-    /// The one at a path, such as a mount or `/proc/PID/ns/net`. Anything else is not opened: a FIFO would wait for its other end, and a device may
-    /// do something.
+    /// Opens the namespace at a path, such as a mount or `/proc/PID/ns/net`. Other kinds of file are not opened, because a FIFO
+    /// would block and a device might have side effects.
     ///
     /// # Errors
     ///
-    /// If nothing is there, or something else.
+    /// The path does not exist, or is not a network namespace.
     pub fn open(path: &Path) -> Result<Self, NetnsError> {
         let failed = |source| NetnsError::Open { path: path.into(), source };
         let place = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(path);
@@ -107,16 +107,16 @@ impl Netns {
         unsafe { libc::ioctl(self.0.as_raw_fd(), NS_GET_NSTYPE) == libc::CLONE_NEWNET }
     }
 
-    /// A path that leads to this very namespace as long as this value lives, in this process.
+    /// A path to this namespace that is valid in this process for as long as this value lives.
     pub fn place(&self) -> PathBuf {
         at(&self.0)
     }
 
-    /// The one that a socket lives in.
+    /// Opens the namespace that a socket belongs to.
     ///
     /// # Errors
     ///
-    /// Of `ioctl(2)`: it takes the rights of the namespace's administrator.
+    /// `ioctl(2)` failed. It needs `CAP_NET_ADMIN` in that namespace.
     #[expect(unsafe_code, reason = "no safe crate among ours has this request")]
     pub fn of_socket(socket: impl AsFd) -> io::Result<Self> {
         // SAFETY: the descriptor is open, and the request takes no argument.
@@ -137,7 +137,7 @@ impl Netns {
         Ok(Self(self.0.try_clone()?))
     }
 
-    /// Which one it is.
+    /// The namespace's identity.
     pub(crate) fn id(&self) -> io::Result<NetnsId> {
         let stat = fstat(&self.0)?;
         Ok(NetnsId(stat.st_dev, stat.st_ino))
@@ -215,7 +215,7 @@ fn panicked() -> io::Error {
     io::Error::other("the thread inside the namespace panicked")
 }
 
-/// The directory that namespaces are mounted in: they outlive the process that made them.
+/// The directory where namespaces are bind-mounted, so that they outlive the process.
 #[derive(Clone, Debug)]
 pub struct Mounts {
     dir: PathBuf,
@@ -249,7 +249,7 @@ impl Mounts {
         }
     }
 
-    /// What is mounted here, by name.
+    /// Lists the namespaces in the directory, in sorted order.
     ///
     /// # Errors
     ///
@@ -273,7 +273,7 @@ impl Mounts {
         Ok(keys)
     }
 
-    /// Makes a new namespace and mounts it.
+    /// Creates a namespace and mounts it.
     ///
     /// # Errors
     ///
@@ -304,7 +304,7 @@ impl Mounts {
         Netns::open(&path)
     }
 
-    /// Unmounts a namespace, which ends it unless something else holds it. Fine if it is not there.
+    /// Unmounts a namespace, which destroys it unless something else holds it. A missing mount is not an error.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! TAP devices (`Documentation/networking/tuntap.rst`) that take and give frames of up to 64 KiB.
+//! Creates and opens TAP devices (`Documentation/networking/tuntap.rst`) with offloads for frames of up to 64 KiB.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -8,10 +8,11 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use rustix::net::netdevice::name_to_index;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
-/// Makes a TAP in the calling thread's network namespace. It stays when nobody has it open, and carries nothing then.
+/// Creates a persistent TAP in the calling thread's network namespace. It drops all frames while no process has it open.
 ///
 /// # Errors
-/// The kernel has none, the name is taken, or this process may not.
+///
+/// The kernel has no TUN/TAP support, the name is in use, or the process lacks permission.
 pub fn make(name: &str) -> io::Result<()> {
     let file = attach(name)?;
     #[expect(unsafe_code, reason = "no safe crate among ours has this request")]
@@ -20,10 +21,11 @@ pub fn make(name: &str) -> io::Result<()> {
     if kept < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Opens a TAP that was made in the calling thread's network namespace.
+/// Opens an existing TAP in the calling thread's network namespace.
 ///
 /// # Errors
-/// There is none of that name, another file has it open, or this process may not.
+///
+/// The TAP does not exist or is already open, or the process lacks permission.
 pub fn open(name: &str) -> io::Result<File> {
     // Attaching would create a missing TAP. Any socket of this namespace can look the name up.
     name_to_index(

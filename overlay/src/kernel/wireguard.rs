@@ -1,4 +1,4 @@
-//! WireGuard devices (`linux/wireguard.h`), over generic netlink, on a thread in their namespace.
+//! Configures and reads kernel WireGuard devices (`linux/wireguard.h`) over generic netlink.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,26 +24,26 @@ use crate::names::WIREGUARD;
 use crate::plan::WireguardChange;
 use crate::state::{NetnsKey, PublicKey, Secret, Wireguard, WireguardPeer};
 
-/// One tunnel of the kernel's WireGuard.
+/// The status of one kernel WireGuard peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tunnel {
-    /// Where the other host was heard from last.
+    /// The peer's most recent endpoint.
     pub endpoint: Option<SocketAddr>,
-    /// Since the last handshake; `None` without one, or if its keys are used up.
+    /// The time since the last handshake; `None` if there was none or its session has expired.
     pub handshake: Option<Duration>,
 }
 
-/// Whether this kernel has WireGuard, and IPv6, which is spoken inside. Loads the module, if there is one.
+/// Whether the kernel has WireGuard, and IPv6, which the tunnels use inside. Loads the module if necessary.
 pub fn has_wireguard() -> bool {
     has_ipv6() && Family::open_here().is_ok()
 }
 
 impl Kernel {
-    /// The tunnels that carry encrypted networks, by key; `None` if the kernel carries none.
+    /// The status of each peer, by public key; `None` if kernel WireGuard is not in use.
     ///
     /// # Errors
     ///
-    /// If they cannot be listed.
+    /// The device cannot be read.
     pub async fn tunnels(&self) -> Result<Option<BTreeMap<PublicKey, Tunnel>>, ObserveError> {
         let ns = || NetnsKey::Tunnels.to_string();
         let netns = match self.open(&NetnsKey::Tunnels) {
@@ -195,8 +195,8 @@ impl Family {
 
 /// How long the keys of a handshake carry anything (REJECT_AFTER_TIME in WireGuard's protocol paper, section 6.1).
 const SESSION: Duration = Duration::from_secs(180);
-/// Seconds of silence before something is sent, for firewalls and address translators in between: they remember for 30 (RFC 4787, section 4.3,
-/// asks for more).
+/// The persistent keepalive in seconds. Firewalls and NAT often keep a mapping for only 30 s, although RFC 4787 (section 4.3)
+/// asks for more.
 const KEEPALIVE: u16 = 25;
 /// So many fit into one request: its list of peers has at most 65,535 bytes, and one takes some 150.
 const PEERS: usize = 256;

@@ -1,4 +1,4 @@
-//! The difference of two states.
+//! Computes the plan between two states.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! The laws of the diff, on the model: nothing to do between equals, and the steps lead where they should.
+//! Property tests of the diff against the model: equal states give an empty plan, and applying a plan yields the desired state.
 
 mod scope;
 

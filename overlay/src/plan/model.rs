@@ -1,4 +1,4 @@
-//! What a step does to a state, as far as this crate counts on it. The diff goes by it to know what a removal takes along.
+//! A model of each step's effect on a state. The diff uses it to know what the kernel deletes along with an object.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What a plan is made of.
+//! The steps of a plan, their dependencies, and their one-line text form.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,7 +18,7 @@ use crate::state::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields say what the variants' names do")]
 pub enum Step {
-    /// Make a network's namespace and mount it.
+    /// Create a network's namespace and mount it.
     AddNamespace { ns: NetnsKey },
     /// Unmount a network's namespace.
     DelNamespace { ns: NetnsKey },
@@ -30,77 +30,77 @@ pub enum Step {
     ChangeElements { ns: NetnsKey, family: Family, change: Arc<ElementsChange> },
     /// Remove a table.
     DelTable { ns: NetnsKey, family: Family },
-    /// Make a link that is not a veth.
+    /// Create a link that is not a veth.
     AddLink { ns: NetnsKey, name: String, link: Link },
-    /// Make a veth pair.
+    /// Create a veth pair.
     AddPair { near: End, far: End },
-    /// Change what can be changed on a link.
+    /// Change a link's attributes.
     SetLink { ns: NetnsKey, name: String, change: LinkChange },
     /// Set the flags of a bridge port.
     SetPort { ns: NetnsKey, name: String, port: Port },
     /// Remove a link, and the other end of a veth pair with it.
     DelLink { ns: NetnsKey, name: String },
-    /// Give a link an address.
+    /// Add an address to a link.
     AddAddress { ns: NetnsKey, device: String, address: IpNet },
-    /// Take an address from a link.
+    /// Remove an address from a link.
     DelAddress { ns: NetnsKey, device: String, address: IpNet },
     /// Add a route.
     AddRoute { ns: NetnsKey, key: RouteKey, hop: Hop },
     /// Remove a route.
     DelRoute { ns: NetnsKey, key: RouteKey, hop: Hop },
-    /// Lead marked packets to a table.
+    /// Add a policy routing rule.
     AddRule { ns: NetnsKey, rule: PolicyRule },
-    /// Lead them there no longer.
+    /// Remove a policy routing rule.
     DelRule { ns: NetnsKey, rule: PolicyRule },
-    /// Say where frames for a MAC go.
+    /// Add or replace an FDB entry.
     SetFdb { ns: NetnsKey, device: String, mac: MacAddr, entry: FdbEntry },
-    /// Forget where frames for a MAC go.
+    /// Remove an FDB entry.
     DelFdb { ns: NetnsKey, device: String, mac: MacAddr, entry: FdbEntry },
-    /// Send frames for a group there too.
+    /// Add a VTEP to the flood list for multicast and broadcast.
     AddFlood { ns: NetnsKey, device: String, vtep: IpAddr },
-    /// Send them there no longer.
+    /// Remove a VTEP from the flood list.
     DelFlood { ns: NetnsKey, device: String, vtep: IpAddr },
-    /// Say which MAC an address has.
+    /// Add or replace a permanent neighbour entry.
     SetNeighbour { ns: NetnsKey, device: String, address: IpAddr, mac: MacAddr },
-    /// Forget which MAC an address has.
+    /// Remove a permanent neighbour entry.
     DelNeighbour { ns: NetnsKey, device: String, address: IpAddr },
-    /// Tell the local sandboxes which MAC an address has now, if any of them may remember another.
+    /// Send a gratuitous ARP or an unsolicited neighbour advertisement, if a local sandbox may have cached another MAC.
     Announce { ns: NetnsKey, device: String, address: IpAddr, mac: MacAddr },
 }
 
 /// One end of a veth pair that is to be made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct End {
-    /// Where it goes.
+    /// The namespace to create it in.
     pub ns: NetnsKey,
     /// Its name.
     pub name: String,
-    /// What it is.
+    /// Its attributes.
     pub link: Link,
 }
 
-/// Elements that come and go. A key that is in both gets another value.
+/// Elements to add and to remove. A key that is in both gets a new value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ElementsChange {
-    /// Those that come.
+    /// The elements to add.
     pub add: Elements,
-    /// Those that go.
+    /// The elements to remove.
     pub remove: Elements,
 }
 
 impl ElementsChange {
-    /// What leads from one to the other.
+    /// The change that turns `now` into `want`.
     pub fn between(now: &Elements, want: &Elements) -> Self {
         Self { add: elements_diff(want, now), remove: elements_diff(now, want) }
     }
 
-    /// How many elements come or go.
+    /// The number of elements added or removed.
     pub fn count(&self) -> usize {
         self.add.values().chain(self.remove.values()).map(BTreeSet::len).sum()
     }
 }
 
-/// What can be changed on a link; `None` leaves it.
+/// New attributes for a link. `None` leaves an attribute unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the same as in `Link` and `Vxlan`")]
 pub struct LinkChange {
@@ -114,7 +114,7 @@ pub struct LinkChange {
     pub up: Option<bool>,
 }
 
-/// What can be changed on a WireGuard device; `None` leaves it.
+/// New settings for a WireGuard device. `None` leaves a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the same as in `Wireguard`")]
 pub struct WireguardChange {
@@ -125,7 +125,7 @@ pub struct WireguardChange {
 }
 
 impl WireguardChange {
-    /// What leads from one to the other.
+    /// The change that turns `now` into `want`.
     pub fn between(now: &Wireguard, want: &Wireguard) -> Self {
         let gone = now.peers.keys().filter(|key| !want.peers.contains_key(*key));
         let new = want.peers.iter().filter(|(key, peer)| now.peers.get(*key) != Some(peer));
@@ -140,7 +140,7 @@ impl WireguardChange {
     }
 }
 
-/// Something that steps make, and that later ones rest on.
+/// A kernel object that one step creates and later steps depend on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "named by their variants")]
 pub enum Object {
@@ -150,7 +150,7 @@ pub enum Object {
 }
 
 impl Step {
-    /// What is missing if this step fails.
+    /// The objects that are missing if this step fails.
     pub fn makes(&self) -> Vec<Object> {
         match self {
             Self::AddNamespace { ns } => vec![Object::Namespace(ns.clone())],
@@ -168,7 +168,7 @@ impl Step {
         }
     }
 
-    /// What must have been made for this step to make sense. A link that frames come in by needs the rules that guard it.
+    /// The objects that this step depends on. A link that receives frames depends on its anti-spoofing rules.
     pub fn needs(&self) -> Vec<Object> {
         if matches!(self, Self::AddNamespace { .. }) {
             return Vec::new();
@@ -220,7 +220,7 @@ impl Step {
         needs
     }
 
-    /// The namespaces that it has to do with.
+    /// The namespaces that the step touches.
     pub fn namespaces(&self) -> BTreeSet<NetnsKey> {
         let objects = self.makes().into_iter().chain(self.needs());
         let of = objects.map(|object| match object {
@@ -229,7 +229,7 @@ impl Step {
         of.chain([self.ns().clone()]).collect()
     }
 
-    /// Whether the step is done when what it is about is not there.
+    /// Whether the step is a removal, and so succeeds if its object is already gone.
     pub fn removes(&self) -> bool {
         matches!(
             self,
@@ -276,7 +276,7 @@ impl Step {
     }
 }
 
-/// The device whose switch a path is; `None` if it is a namespace's.
+/// The device that a sysctl belongs to; `None` if it applies to the whole namespace.
 pub(crate) fn sysctl_device(path: &str) -> Option<&str> {
     let rest =
         path.strip_prefix("net/ipv4/conf/").or_else(|| path.strip_prefix("net/ipv6/conf/"))?;
@@ -284,7 +284,7 @@ pub(crate) fn sysctl_device(path: &str) -> Option<&str> {
     (device != "all" && device != "default").then_some(device)
 }
 
-/// Whether a path is a time of connection tracking. Someone may have set a longer one, which stands.
+/// Whether a sysctl belongs to conntrack. An operator's higher value is kept.
 pub(crate) fn is_conntrack(path: &str) -> bool {
     path.starts_with("net/netfilter/nf_conntrack_")
 }

@@ -1,4 +1,4 @@
-//! Flows end exactly where they are told to, in the real kernel: a VIP's flows go on to the backend they began with until they are forgotten.
+//! Conntrack eviction: a flow to a VIP keeps its backend until its entry is deleted, and no other flow is affected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read, Write};

@@ -1,4 +1,4 @@
-//! What the guards drop, in the real kernel.
+//! Anti-spoofing and isolation rules.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;

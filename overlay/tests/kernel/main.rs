@@ -1,4 +1,4 @@
-//! Against the real kernel: `common::lab` says why a test is skipped.
+//! Tests against the real kernel. They need root, and run with `--run-ignored all`.
 
 mod common;
 mod flows;

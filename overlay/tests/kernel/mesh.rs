@@ -1,4 +1,4 @@
-//! Published ports over the data plane of two hosts, in the real kernel: our guards beside the rules of services.
+//! Published ports on two hosts: the rules of services together with the anti-spoofing rules.
 
 use std::time::Duration;
 

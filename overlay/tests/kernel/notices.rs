@@ -1,4 +1,4 @@
-//! Notices of what others change, and passes that go by them.
+//! Kernel notifications, and the incremental reconcile passes that use them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Who reaches closed endpoints, in the real kernel.
+//! Network policies: which traffic reaches isolated endpoints.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};

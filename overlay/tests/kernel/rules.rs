@@ -1,4 +1,4 @@
-//! Rules of others in our tables: every type of element, in the real kernel.
+//! Additional rules in overlayd's tables: every element type, batches, and repair.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};

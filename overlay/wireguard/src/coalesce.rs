@@ -1,8 +1,8 @@
-//! Makes one long frame of many that follow each other, so that the kernel takes them in one piece: what [`split`](crate::segment) does,
-//! backwards.
+//! Receive offload (GRO): merges consecutive segments into one large frame, which the kernel takes in one write. It is the
+//! inverse of [`segment`](crate::segment).
 //!
-//! A frame joins only if the long one, split again, gives exactly the same frames. Its checksum is verified before, since the kernel trusts that
-//! of a long frame.
+//! A frame is merged only if segmenting the result gives back exactly the same frames. Its checksum is verified first, because
+//! the kernel trusts the checksum of a merged frame.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! What the thread is told, and what it tells.
+//! The engine's configuration and status types, and the commands that its thread receives.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -9,71 +9,72 @@ use std::time::Duration;
 
 use boringtun::x25519::{PublicKey, StaticSecret};
 
-/// This node's own side of all tunnels.
+/// The local node's configuration, common to all tunnels.
 pub struct Own {
-    /// Its key.
+    /// The private key.
     pub secret: StaticSecret,
-    /// Its address inside.
+    /// The node's address inside the tunnels.
     pub address: Ipv6Addr,
-    /// The UDP port of VXLAN inside.
+    /// The VXLAN UDP port inside the tunnels.
     pub port: u16,
 }
 
-/// What stands for a node, as the caller likes.
+/// An opaque node identifier, chosen by the caller.
 pub type Id = [u8; 16];
 
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Tells it from others, whatever keys it has.
+    /// Identifies the node across key changes.
     pub id: Id,
-    /// Its key. Anybody can say of a key that it is his: of nodes that say the same the tunnel leads to the one that has it.
+    /// Its public key. If several nodes claim one key, the tunnel reaches the node that has the private key.
     pub key: PublicKey,
-    /// Its address inside.
+    /// Its address inside the tunnels.
     pub address: Ipv6Addr,
-    /// Where it may be reached, in the order in which that is tried; then wherever it was last heard from. Without any it has to speak first.
+    /// The endpoints to try, in order. After a handshake the tunnel follows the peer's source address. If this is empty, the
+    /// peer must initiate.
     pub endpoints: Vec<SocketAddr>,
 }
 
 /// A hardware address.
 pub type Mac = [u8; 6];
 
-/// How it goes.
+/// A snapshot of the engine's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
     /// The tunnels, by key.
     pub tunnels: HashMap<PublicKey, Tunnel>,
-    /// The networks whose TAPs are there.
+    /// The VNIs whose TAP is open.
     pub networks: BTreeSet<u32>,
-    /// What was not carried.
+    /// Counters of dropped traffic.
     pub drops: Drops,
 }
 
-/// One tunnel.
+/// The status of one tunnel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tunnel {
-    /// Where the other node was heard from last.
+    /// The peer's most recent endpoint.
     pub endpoint: Option<SocketAddr>,
-    /// Since the last handshake; `None` without one, or if its keys are used up.
+    /// The time since the last handshake; `None` if there was none or its session has expired.
     pub handshake: Option<Duration>,
-    /// Bytes of packets that were sealed.
+    /// Plaintext bytes sent.
     pub sent: u64,
-    /// Bytes of packets that were opened.
+    /// Plaintext bytes received.
     pub received: u64,
 }
 
-/// Frames and datagrams that were not carried, by reason.
+/// Dropped frames and datagrams, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Drops {
-    /// For a station that is behind no tunnel, or for all.
+    /// The destination MAC belongs to no peer, or the frame is a broadcast that was not forwarded.
     pub unknown: u64,
-    /// From a TAP, and not what its header says.
+    /// A frame from a TAP did not match its offload header.
     pub malformed: u64,
-    /// Not sealed by a peer for us.
+    /// A datagram could not be authenticated and decrypted.
     pub unsealed: u64,
-    /// Sealed, but for no network of ours, or from a station that is not behind that peer.
+    /// A decrypted frame had an unknown VNI, or a source MAC that does not belong to its peer.
     pub foreign: u64,
-    /// Refused by the kernel.
+    /// The kernel rejected the write.
     pub refused: u64,
 }
 

@@ -1,4 +1,4 @@
-//! What others see of the thread that carries frames between TAPs and tunnels.
+//! [`Engine`], the handle to the thread that forwards frames between TAPs and tunnels.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -14,7 +14,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use crate::command::{Command, Id, Mac, Own, Peer, Status};
 use crate::worker::Worker;
 
-/// Runs until dropped.
+/// A userspace WireGuard data path. Its thread runs until this handle is dropped.
 #[derive(Debug)]
 pub struct Engine {
     commands: Sender<Command>,
@@ -23,10 +23,11 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Starts it on a UDP socket of its own.
+    /// Starts the thread, which takes over the UDP socket.
     ///
     /// # Errors
-    /// The kernel refuses a descriptor or a thread.
+    ///
+    /// A file descriptor or the thread cannot be created.
     pub fn start(own: Own, socket: UdpSocket) -> io::Result<Self> {
         let (commands, taken) = channel();
         let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
@@ -40,24 +41,24 @@ impl Engine {
         Ok(Self { commands, wake, thread: Some(thread) })
     }
 
-    /// Gives this node's side another key. What is under way arrives.
+    /// Replaces the local configuration, for key rotation. Packets in flight still arrive.
     pub fn set_own(&self, own: Own) {
         self.command(Command::Own(own));
     }
 
-    /// Sets the nodes that there are tunnels to. Those that are there already keep theirs; one that has another key than before gets a new one, and
-    /// what is under way arrives.
+    /// Sets the peers. Existing peers keep their tunnels. A peer with a new key gets a new tunnel, and packets in flight still
+    /// arrive.
     pub fn set_peers(&self, peers: Vec<Peer>) {
         self.command(Command::Peers(peers));
     }
 
-    /// Carries the frames of a network that come out of a TAP, and brings others there.
+    /// Starts forwarding a network's frames to and from its TAP.
     pub fn add_network(&self, vni: u32, tap: File) {
         self.command(Command::Network { vni, tap });
     }
 
-    /// Says behind which peer each station of a network is, also while that changes its key. No other may send there, and nothing is sent to
-    /// others.
+    /// Sets which peer each remote MAC of a network belongs to. Frames to or from any other MAC are dropped. The mapping
+    /// survives key changes.
     pub fn set_stations(&self, vni: u32, stations: HashMap<Mac, Id>) {
         self.command(Command::Stations { vni, stations });
     }
@@ -67,7 +68,7 @@ impl Engine {
         self.command(Command::Remove { vni });
     }
 
-    /// How it goes; `None` if the thread has ended.
+    /// Returns the current status; `None` if the thread has exited.
     pub fn status(&self) -> Option<Status> {
         let (reply, status) = channel();
         self.command(Command::Status(reply));

@@ -1,7 +1,7 @@
-//! What a frame travels in inside the tunnel: IPv6, UDP and VXLAN (RFC 7348), as the kernel's own VXLAN device on a WireGuard device writes
-//! and reads them.
+//! Encapsulates frames inside the tunnel in IPv6, UDP and VXLAN (RFC 7348), exactly as a kernel VXLAN device on a WireGuard
+//! device does.
 //!
-//! The UDP checksum is zero (RFC 6935): whatever comes out of the tunnel was authenticated.
+//! The UDP checksum is zero (RFC 6935), because WireGuard already authenticates each packet.
 
 use std::net::Ipv6Addr;
 

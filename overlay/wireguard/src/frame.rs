@@ -1,4 +1,4 @@
-//! Ethernet frames with TCP or UDP in them: where their parts are.
+//! Locates the IP and transport headers in Ethernet frames that contain TCP or UDP.
 
 use words::checksum::{finish, sum, word};
 

@@ -1,4 +1,4 @@
-//! Fuzz target: the tunnel's envelope, segmentation (`split`) and coalescing (`join`). `fuzz/README.md` describes the interface.
+//! Fuzz target: the tunnel's envelope, segmentation and coalescing. `fuzz/README.md` describes the interface.
 //!
 //! A message is a type (one byte) and its content. All frames from peers in one input are coalesced as one batch.
 

@@ -1,4 +1,4 @@
-//! Who this node is to its peers.
+//! The local key pair and its handshake rate limiter.
 
 use std::sync::Arc;
 
@@ -21,5 +21,5 @@ impl Identity {
     }
 }
 
-/// Handshakes a second from which on whoever begins one has to show that he hears the answer. Each is counted twice.
+/// The handshake rate, per second, above which initiators must answer a cookie challenge. Each handshake is counted twice.
 const HANDSHAKES: u64 = 200;

@@ -1,6 +1,6 @@
-//! What the kernel and a TAP tell each other before each frame: `struct virtio_net_hdr` (`linux/virtio_net.h`), 10 bytes, little endian.
+//! The offload header before each frame on a TAP: `struct virtio_net_hdr` (`linux/virtio_net.h`), 10 bytes, little endian.
 //!
-//! By it a frame may be as long as 64 KiB and stand for many that are sent in its stead.
+//! It lets one frame of up to 64 KiB represent many segments.
 
 /// Bytes of it.
 pub(crate) const LEN: usize = 10;

@@ -1,5 +1,5 @@
-//! Sealed datagrams on their way out: as many at once as the kernel takes (`UDP_SEGMENT`, udp(7)), if they go to the same address and but for
-//! the last have one length.
+//! Batches encrypted datagrams into one system call with UDP GSO (`UDP_SEGMENT`, udp(7)). A batch has one destination, and all
+//! its datagrams but the last have the same length.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};

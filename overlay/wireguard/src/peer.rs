@@ -1,4 +1,4 @@
-//! One tunnel, with where its other end was heard from.
+//! One WireGuard tunnel: handshakes, encryption, decryption and endpoint roaming.
 
 use std::net::SocketAddr;
 
@@ -20,13 +20,13 @@ pub(crate) struct PeerTunnel {
     has_queued: bool,
 }
 
-/// What a datagram was.
+/// The result of decrypting a datagram.
 pub(crate) enum Decrypted {
     /// So many bytes of a packet, at the beginning of the buffer.
     Packet(usize),
-    /// The tunnel's own affair.
+    /// A handshake, cookie or keepalive message.
     Nothing,
-    /// Not from this peer, or not for now.
+    /// The datagram is not authentic, or is a replay or has expired.
     Refused,
 }
 
@@ -179,7 +179,7 @@ fn is_cookie(datagram: &[u8]) -> bool {
     datagram.first() == Some(&3)
 }
 
-/// Seconds of silence before something is sent: firewalls and address translators in between remember a way for 30 s at least.
+/// The persistent keepalive in seconds. Firewalls and NAT keep a mapping for at least 30 s.
 const KEEPALIVE: u16 = 25;
 /// Bytes by which a sealed packet is longer.
 const SEAL: usize = 32;

@@ -1,7 +1,7 @@
-//! All tunnels, by the number that datagrams to us carry.
+//! The table of tunnels, indexed by the receiver index in incoming datagrams.
 //!
-//! A node has one, and one more after each change of its key or ours: sessions outlive the keys that began them, so the old tunnel carries
-//! what there is until the new one is up, and is forgotten when its session must end anyway.
+//! Each peer has one tunnel, and gets another when its key or the local key changes. A session outlives the static keys that
+//! created it, so the old tunnel forwards traffic until the new one is up. It is dropped when its session expires.
 
 use std::collections::{HashMap, HashSet};
 use std::net::Ipv6Addr;

@@ -1,4 +1,4 @@
-//! Makes the frames that a long one stands for, and finishes their checksums.
+//! Segmentation offload (GSO): splits a large frame from a TAP into segments, and completes their checksums.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! The thread itself: what can be read is read, sealed or opened, and written, without a queue of its own in between.
+//! The engine's event loop. It reads, encrypts or decrypts, and writes on one thread, with no queue in between.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;

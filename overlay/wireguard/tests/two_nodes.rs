@@ -1,4 +1,5 @@
-//! Two engines with a wire between them: what a kernel gives to one TAP comes whole out of the other, and the wire shows none of it.
+//! Two engines in connected namespaces: frames written to one TAP arrive intact at the other, and only ciphertext crosses the
+//! link.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::HashMap;

@@ -1,4 +1,4 @@
-//! Interfaces that container engines take: made here, moved and named by the engine.
+//! Creates interfaces for container engines, which move them into a sandbox and rename them.
 
 use std::os::fd::AsRawFd;
 
@@ -19,11 +19,12 @@ use crate::sharing::Sharing;
 use crate::state::{Link, LinkKind, NetnsKey};
 
 impl Kernel {
-    /// Makes the veth of an endpoint that an engine asks for, and returns the name of the engine's end, which is in the host's namespace. What
-    /// is left of an earlier one goes. The bridge's end becomes a port by the next pass.
+    /// Creates an endpoint's veth pair, and returns the name of the engine's end, which is in the host namespace. It replaces a
+    /// leftover pair. The next reconcile pass attaches the other end to the bridge.
     ///
     /// # Errors
-    /// The network's namespace is not there yet, or the kernel refuses.
+    ///
+    /// The network's namespace does not exist yet, or the kernel rejects the request.
     pub async fn make_engine_pair(
         &self,
         vni: u32,
@@ -60,11 +61,12 @@ impl Kernel {
         Ok(far)
     }
 
-    /// Makes the link of an endpoint on a physical network that an engine asks for, and returns its name in the host's namespace. What is left
-    /// of an earlier one goes.
+    /// Creates an endpoint's link on a physical network, and returns its name in the host namespace. It replaces a leftover
+    /// link.
     ///
     /// # Errors
-    /// The kernel refuses.
+    ///
+    /// The kernel rejects the request.
     pub async fn make_engine_link(
         &self,
         network: &PhysicalIntent,

@@ -1,4 +1,4 @@
-//! Takes a plan's steps.
+//! Executes the steps of a plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -28,18 +28,18 @@ use crate::names::port_mac;
 use crate::plan::{End, LinkChange, Object, Plan, Step, WireguardChange};
 use crate::state::{Link, LinkKind, NetnsKey, Wireguard};
 
-/// What came of a plan.
+/// The result of applying a plan.
 #[derive(Debug, Default)]
 #[must_use]
 pub struct ApplyReport {
-    /// Steps taken.
+    /// The number of steps that succeeded.
     pub done: usize,
-    /// Steps not taken.
+    /// The steps that failed or were skipped.
     pub failed: Vec<StepError>,
 }
 
 impl Kernel {
-    /// Takes the steps in order. One that fails is recorded, and those that rest on it are left out; the others are taken.
+    /// Executes the steps in order. A failure is recorded, and only the steps that depend on it are skipped.
     pub async fn apply(&self, plan: &Plan) -> ApplyReport {
         self.expected().forget_old();
         let mut pass = Pass {
@@ -108,7 +108,7 @@ impl Pass<'_> {
         Ok(self.open.get_mut(key).expect("it was just opened"))
     }
 
-    /// To be given back.
+    /// Takes a namespace's writer, which the caller must give back.
     async fn writer(&self, key: &NetnsKey) -> Result<Writer, ApplyError> {
         match self.kernel.inner.writers.take_kept(key) {
             Some(writer) => Ok(writer),
@@ -118,8 +118,10 @@ impl Pass<'_> {
         }
     }
 
-    /// Where steps begin with the removal of several ports of a network, has those go in one request, and says how many. To remove a link waits for other
-    /// processors, some 20 ms, and so long for all of a group. The steps are taken all the same: they find nothing to do, or say what is wrong.
+    /// Deletes the bridge ports at the start of `steps` in one request, and returns their number.
+    ///
+    /// Deleting a link waits about 20 ms for an RCU grace period, and a whole link group waits only once. The individual steps
+    /// still run afterwards: they find nothing to do, or report the error.
     async fn remove_ports(&mut self, steps: &[Step]) -> usize {
         let Some(network @ NetnsKey::Network(_)) = steps.first().map(Step::ns) else { return 0 };
         let ports = steps.iter().map_while(|step| match step {
@@ -222,7 +224,7 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Steps about what hangs on a link, and about policy rules.
+    /// Executes the steps for addresses, routes, FDB entries, neighbours, port flags and policy rules.
     async fn request_on_link(&mut self, step: &Step) -> Result<(), ApplyError> {
         let kernel = self.kernel;
         let expect = |subject, value| kernel.expected().expect(step.ns().clone(), subject, value);
@@ -412,7 +414,8 @@ pub(crate) fn no_namespace(ns: &NetnsKey, source: NetnsError) -> ApplyError {
     ApplyError::Netns { ns: ns.clone(), source }
 }
 
-/// Name of a link that is made from the host's namespace, until it is where it belongs. One that stays there is marked as ours, and wanted nowhere.
+/// The name of a link created from the host namespace, until it is renamed in its own. A leftover has overlayd's mark and is in
+/// no desired state, so it gets removed.
 const TEMPORARY_NAME: &str = "ov-new";
 
 /// Why a link that is to share another one was not made.

@@ -1,4 +1,4 @@
-//! Removes everything of ours, going by mounts and marks alone.
+//! Removes everything that overlayd created, identified only by mounts and marks.
 
 use super::executor::no_namespace;
 use crate::kernel::error::{ObserveError, StepError};
@@ -7,12 +7,12 @@ use crate::plan::{Step, diff};
 use crate::state::NodeState;
 
 impl Kernel {
-    /// Removes what is ours in the host's namespace, the namespaces of networks, our links in sandboxes, and the mounts of both. Needs no state.
-    /// Switches that were set on the host stay.
+    /// Removes overlayd's objects in the host namespace, the network namespaces, its links in sandboxes, and all mounts. It
+    /// needs no stored state. Host sysctls keep their values.
     ///
     /// # Errors
     ///
-    /// If what stands outside of sandboxes cannot be listed. What cannot be removed is in the report.
+    /// The state outside sandboxes cannot be read. Objects that cannot be removed are listed in the report instead.
     pub async fn teardown(&self) -> Result<ApplyReport, ObserveError> {
         let nothing = NodeState::default();
         // What is in a sandbox that cannot be read goes with its network.

@@ -1,13 +1,13 @@
-//! Ends flows that connection tracking still sends to where they began, such as those to a backend that has left.
+//! Deletes conntrack entries, such as those that still send flows to a removed backend.
 //!
-//! All entries are listed, and then each that is to end is deleted by its original tuple, copied as the kernel gave it, with its zone and number, so
-//! that no other goes with it. A delete without a tuple would empty the whole namespace.
+//! All entries are listed first. Each selected entry is then deleted by its original tuple, zone and ID, exactly as the kernel
+//! reported them, so that no other entry matches. A delete without a tuple would flush the whole namespace.
 //!
-//! Connections that are over are left: there are thousands of them after many short ones, a client may take the port of any of them for a new
-//! connection before it is deleted, and the kernel may give that the number of the old one.
+//! Closed TCP connections are skipped. There can be thousands, a client may reuse the port of one before it is deleted, and the
+//! kernel may give the new entry the same ID.
 //!
-//! The kernel has one table for all namespaces, and walks the whole of it for each list: that is done once for both families, and not at all where
-//! a namespace has no entries.
+//! The kernel has one table for all namespaces and walks all of it for each dump. So one dump covers both address families, and
+//! a namespace without entries is not dumped.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -57,37 +57,37 @@ const ANY: u8 = 0;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
 
-/// A flow as connection tracking has it.
+/// A conntrack entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
-    /// Where the client sent it: a VIP, or a node.
+    /// The original destination address: a VIP or a node.
     pub destination: IpAddr,
-    /// Who answers it: a backend.
+    /// The source address of replies: the backend.
     pub answers: IpAddr,
     /// IP protocol number.
     pub protocol: u8,
-    /// The port that the client sent it to; ICMP has none.
+    /// The original destination port; `None` for ICMP.
     pub port: Option<u16>,
-    /// The port that it is answered from.
+    /// The source port of replies.
     pub answering: Option<u16>,
-    /// Whether its destination was translated.
+    /// Whether destination NAT was applied.
     pub translated: bool,
-    /// Whether an answer was seen.
+    /// Whether a reply was seen.
     pub answered: bool,
 }
 
-/// Why flows were not ended. Those ended before stay so.
+/// Why conntrack entries could not be deleted. Earlier deletions remain in effect.
 #[derive(Debug, thiserror::Error)]
 pub enum FlowsError {
     /// There is no such namespace.
     #[error("cannot open namespace {ns}")]
     Open {
-        /// Which.
+        /// The namespace.
         ns: NetnsKey,
-        /// Why.
+        /// The cause.
         source: NetnsError,
     },
-    /// It cannot be entered.
+    /// The namespace cannot be entered.
     #[error("cannot enter the namespace")]
     Enter(#[from] io::Error),
     /// The kernel refused to list or delete.
@@ -96,12 +96,14 @@ pub enum FlowsError {
 }
 
 impl Kernel {
-    /// Ends the flows in a namespace that are to end, and returns how many. All are listed before the first is judged: what `ends` looks up then is no
-    /// older than any of them. It is called on a thread of its own, in that namespace. A flow that begins meanwhile may be missed.
+    /// Deletes the conntrack entries of a namespace that `ends` selects, and returns their number.
+    ///
+    /// All entries are listed before `ends` is first called, so any state that it reads is at least as new as they are. It runs
+    /// on a separate thread inside the namespace. A flow that starts meanwhile may be missed.
     ///
     /// # Errors
     ///
-    /// If the kernel refuses.
+    /// The namespace cannot be entered, or the kernel rejects a request.
     pub async fn forget_flows(
         &self,
         ns: &NetnsKey,

@@ -1,4 +1,4 @@
-//! How full the kernel's table of connections is.
+//! Reports how full the conntrack table is.
 
 use std::{fs, io};
 
@@ -6,11 +6,11 @@ use crate::kernel::Kernel;
 use crate::state::NetnsKey;
 
 impl Kernel {
-    /// How many connections are tracked in a network's namespace, and how many may be: one more is refused.
+    /// The number of conntrack entries in a network's namespace, and the limit above which new connections are dropped.
     ///
     /// # Errors
     ///
-    /// There is no such namespace, or nothing is tracked there.
+    /// The namespace does not exist, or conntrack is not loaded.
     pub async fn tracked(&self, vni: u32) -> io::Result<(u64, u64)> {
         let ns = self.open(&NetnsKey::Network(vni)).map_err(io::Error::other)?;
         let read = |what: &str| {

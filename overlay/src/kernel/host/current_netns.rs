@@ -1,4 +1,4 @@
-//! What the calling thread's network namespace has, whoever made it: addresses and routes.
+//! Lists all addresses and routes of the calling thread's network namespace, including those that overlayd did not create.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
@@ -26,7 +26,7 @@ pub fn addresses() -> io::Result<Vec<(String, IpNet)>> {
     Ok(getifaddrs()?.filter_map(address).collect())
 }
 
-/// The MAC of an interface, if there is such.
+/// The MAC of an interface, if the interface exists and has one.
 ///
 /// # Errors
 /// Of `getifaddrs(3)`.
@@ -35,31 +35,31 @@ pub fn mac(link: &str) -> io::Result<Option<MacAddr>> {
     Ok(entries.find_map(|entry| entry.address?.as_link_addr()?.addr()).map(MacAddr))
 }
 
-/// A route, as `proc_pid_net(5)` has it: of IPv4 those of the main table.
+/// A route from `/proc/net` (`proc_pid_net(5)`). For IPv4, only the main table is listed there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
-    /// Where to.
+    /// The destination prefix.
     pub destination: IpNet,
-    /// Unspecified for what is on the link.
+    /// The gateway; unspecified for an on-link route.
     pub gateway: IpAddr,
-    /// The lowest wins.
+    /// The route with the lowest metric wins.
     pub metric: u32,
-    /// By which interface.
+    /// The output interface.
     pub link: String,
 }
 
-/// Routes to somewhere in particular, but for ours, link-local ones and multicast. Half of all addresses is a default route too: tunnels override
-/// the real one that way.
+/// All routes except overlayd's own and default, link-local and multicast routes. A `/1` counts as a default route, because
+/// VPNs use two of them to override the real one.
 pub fn foreign_routes() -> impl Iterator<Item = Route> {
     routes(u64::MAX).filter(Route::is_foreign)
 }
 
-/// Those of IPv4 first. Only the beginning of each table is read, where they are: in a sandbox there may be millions of others.
+/// The default routes, IPv4 first. Only the first MiB of each table is read, because a sandbox may have millions of routes.
 pub fn default_routes() -> impl Iterator<Item = Route> {
     routes(1 << 20).filter(|route| route.destination.prefix_len() == 0)
 }
 
-/// By which link the IPv4 default route goes, but for ours of last resort.
+/// The interface of the IPv4 default route, ignoring overlayd's fallback routes.
 pub fn default_link() -> Option<String> {
     let routes = default_routes().filter(|r| r.gateway.is_ipv4() && r.metric < LAST_RESORT);
     routes.min_by_key(|route| route.metric).map(|route| route.link)

@@ -1,4 +1,4 @@
-//! The host's own interfaces, as far as links are to share them.
+//! Looks up the host interfaces that physical networks use as parents.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +11,22 @@ use crate::kernel::netlink::decode;
 use crate::sharing::Parent;
 use crate::state::{Link, LinkKind};
 
-/// An interface of the host's, as it is now.
+/// The current state of a host interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostLink {
-    /// What shares it names it so.
+    /// Its identity as the parent of other links.
     pub parent: Parent,
     /// Its MAC, if it has one.
     pub mac: Option<MacAddr>,
     /// Whether it is up.
     pub up: bool,
-    /// Bytes of MTU: what shares it has no more.
+    /// Its MTU in bytes, which is the maximum for links stacked on it.
     pub mtu: u32,
     /// Whether it is a bridge, which can have ports.
     pub is_bridge: bool,
 }
 
-/// Those of these names that the calling thread's namespace has.
+/// Looks up interfaces by name in the calling thread's namespace. Missing ones are omitted.
 pub fn host_links<'a>(names: impl IntoIterator<Item = &'a str>) -> BTreeMap<String, HostLink> {
     let Ok(mut lists) = BlockingSocket::open_here(ReadBudget::ALL) else { return BTreeMap::new() };
     let mut link = |name: &str| {

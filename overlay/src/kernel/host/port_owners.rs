@@ -1,4 +1,4 @@
-//! Whose the ports of the host are: sockets as `/proc/net` lists them, and the processes that have them open (`proc_pid_fd(5)`).
+//! Finds the process that holds a TCP or UDP port, from `/proc/net` and `proc_pid_fd(5)`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,7 +18,7 @@ pub enum Transport {
     Udp,
 }
 
-/// Who has a port.
+/// The holder of a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PortOwner {
     /// A process; of several that share the socket, the one with the lowest pid.
@@ -28,15 +28,16 @@ pub enum PortOwner {
         /// Its pid.
         pid: u32,
     },
-    /// A socket of the kernel's own.
+    /// A kernel socket, such as a VXLAN device's.
     Kernel,
-    /// A process of which nothing can be seen.
+    /// A process that is not visible in `/proc`.
     Unseen,
 }
 
-/// Who is in the way of binding each of these, as the calling thread's namespace has it. Those that nobody visible is in the
-/// way of are left out: a TCP connection that has ended keeps its port for a minute (TIME_WAIT) and belongs to nobody, and
-/// before Linux 6.8 the kernel does not list a TCP socket that is bound and neither listens nor is connected.
+/// Finds what prevents binding each address in the calling thread's namespace.
+///
+/// Addresses without a visible conflict are omitted. A TCP connection in TIME_WAIT holds its port for a minute but has no
+/// owner. Before Linux 6.8 the kernel does not list a TCP socket that is bound but neither listening nor connected.
 pub fn port_owners(
     of: &BTreeSet<(Transport, SocketAddr)>,
 ) -> BTreeMap<(Transport, SocketAddr), PortOwner> {
@@ -59,13 +60,12 @@ pub fn port_owners(
     found.into_iter().map(|(wanted, socket)| (wanted, owner(socket))).collect()
 }
 
-/// Who has a UDP port of the calling thread's namespace on any address, as well as can be named.
+/// Describes the holder of a UDP port, on any address of the calling thread's namespace.
 pub fn port_owner(port: u16) -> String {
     udp_owner(port).unwrap_or(PortOwner::Unseen).to_string()
 }
 
-/// Who has a UDP port of the calling thread's namespace on any address. It is looked up, not tried: two that try at once would
-/// be in each other's way.
+/// Finds the holder of a UDP port on any address. It does not try to bind, because two concurrent attempts would conflict.
 pub(crate) fn udp_owner(port: u16) -> Option<PortOwner> {
     let any = [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)];
     let any = any.map(|address| (Transport::Udp, SocketAddr::new(address, port)));
@@ -92,8 +92,8 @@ struct Socket {
 }
 
 impl Socket {
-    /// Whether one that serves `address` alone, or every address of its family, could not be bound beside it. An IPv6 socket for
-    /// every address may serve IPv4 too; whether it does is not listed.
+    /// Whether this socket prevents binding `address`. An IPv6 wildcard socket is assumed to cover IPv4 too, because
+    /// `/proc/net` does not show `IPV6_V6ONLY`.
     fn conflicts_with(&self, address: IpAddr) -> bool {
         let at = self.at.to_canonical();
         if self.at.is_ipv6() && self.at.is_unspecified() {

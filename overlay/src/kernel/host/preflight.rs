@@ -1,4 +1,4 @@
-//! What this crate needs of a host, asked before anything is built.
+//! Checks that the host meets the data plane's requirements, before anything is created.
 
 use std::io;
 use std::process::{Command, Stdio};
@@ -15,7 +15,7 @@ use crate::kernel::netlink::encode;
 use crate::kernel::netns::{Netns, enter_new};
 use crate::state::{Link, LinkKind, NetnsKey, Vxlan};
 
-/// What a host lacks.
+/// A requirement that the host does not meet.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
     /// No `CAP_NET_ADMIN` or `CAP_SYS_ADMIN`.
@@ -32,7 +32,7 @@ pub enum ProbeError {
     PortTaken {
         /// The port.
         port: u16,
-        /// Whoever can be named.
+        /// A description of the port's holder.
         owner: String,
     },
     /// A namespace cannot be made.
@@ -44,8 +44,8 @@ pub enum ProbeError {
 }
 
 impl Kernel {
-    /// Asks for all that the data plane needs, with the UDP port of VXLAN; returns all that lacks. Leaves nothing behind. Once a network stands,
-    /// the port is ours.
+    /// Checks privileges, `nft`, VXLAN support and the VXLAN UDP port, and returns every failure. It leaves nothing behind. The
+    /// port is not checked once a network exists, because overlayd then holds it.
     pub async fn probe(&self, port: u16) -> Vec<ProbeError> {
         let mut lacks = Vec::new();
         let mut nft = Command::new("nft");

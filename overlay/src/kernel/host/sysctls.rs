@@ -1,4 +1,4 @@
-//! Files below `/proc/sys`, of the calling thread's namespace.
+//! Reads and writes sysctls in the calling thread's network namespace.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The host's link to the underlay.
+//! Finds the MTU of the host's underlay interface.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,7 @@ use crate::kernel::{Kernel, ObserveError};
 use crate::state::NetnsKey;
 
 impl Kernel {
-    /// Bytes of MTU of the host's link that has `address`; `None` if none has.
+    /// The MTU, in bytes, of the host interface that has `address`; `None` if no interface has it.
     ///
     /// # Errors
     ///

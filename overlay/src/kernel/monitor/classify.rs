@@ -1,7 +1,8 @@
-//! What a notice of the kernel is about, and whether it only repeats what we have just done.
+//! Classifies netlink notifications, and recognises those that overlayd's own steps caused.
 //!
-//! The kernel does not say whose doing a link or a forwarding entry is. But it says what stands now, and a notice that agrees with what we wrote
-//! last is no news, whoever caused it. A link has too many sides for that, and passes through several states while it is made: it is read again.
+//! A notification about a link or an FDB entry does not say which process made the change, but it has the new value. One that
+//! matches the last value written is ignored. A link has too many attributes for that, and passes through several states while
+//! it is created, so it is read again instead.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,16 +19,16 @@ use crate::kernel::netlink::netfilter::{attribute, text_of};
 use crate::names::{LINK_GROUP, may_be_ours, port_mac};
 use crate::state::NetnsKey;
 
-/// What the kernel tells of.
+/// What a netlink notification means for the observed state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Notification {
-    /// Nothing of ours.
+    /// It concerns no managed object.
     Nothing,
-    /// The link of that name may be otherwise, and nothing else by that.
+    /// Only the link with this name may have changed.
     Link(String),
-    /// This is so now.
+    /// An object now has this value.
     Fact(Subject, Value),
-    /// Anything may be otherwise in the namespace.
+    /// Anything in the namespace may have changed.
     Change,
 }
 
@@ -51,7 +52,7 @@ pub(crate) enum Value {
     Mac(MacAddr),
 }
 
-/// What we wrote lately.
+/// The values that recent steps wrote.
 #[derive(Debug, Default)]
 pub(crate) struct ExpectedNotifications(BTreeMap<(NetnsKey, Subject), (Value, Instant)>);
 
@@ -154,5 +155,5 @@ const CHANGED_FLAGS: usize = 28;
 const LINK_ATTRIBUTES: usize = 32;
 /// `AF_INET6`, as a message has it.
 const INET6: u8 = libc::AF_INET6 as u8;
-/// How long after a step its notice is known for ours. A later one costs a look.
+/// How long after a step its notification is recognised. A later one causes a redundant read.
 const EXPECTATION_TTL: Duration = Duration::from_secs(5);

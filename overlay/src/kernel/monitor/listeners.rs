@@ -1,4 +1,6 @@
-//! A notice that something changed in the kernel. It says where at most: a pass looks for itself.
+//! Runs one listener task per namespace, which marks namespaces and links as dirty and wakes the reconciler.
+//!
+//! A notification only says where to look. The reconcile pass reads the state itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,12 +24,12 @@ use crate::kernel::netns::Netns;
 use crate::kernel::nftables::writer::close;
 use crate::state::NetnsKey;
 
-/// Wakes when something may have changed in a namespace of ours.
+/// Signals that kernel state may have changed in a managed namespace.
 #[derive(Clone, Debug)]
 pub struct Notices(watch::Receiver<()>);
 
 impl Notices {
-    /// Waits for the next change. Cancel-safe: a change that nobody waited for is told at the next call.
+    /// Waits for the next change. Cancel-safe: a change that happened between calls completes the next one.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             // The kernel handle is gone, so no more is to come.
@@ -43,7 +45,7 @@ pub(crate) struct Listeners {
     tasks: Mutex<BTreeMap<NetnsKey, JoinHandle<()>>>,
 }
 
-/// What may be otherwise than it was left.
+/// The namespaces and links that must be read again.
 #[derive(Debug, Default)]
 pub(crate) struct DirtySet {
     pub(crate) namespaces: BTreeSet<NetnsKey>,
@@ -51,7 +53,7 @@ pub(crate) struct DirtySet {
     pub(crate) links: BTreeMap<u32, BTreeSet<String>>,
 }
 
-/// What was heard since it was last looked at.
+/// State shared by all listener tasks.
 #[derive(Debug, Default)]
 struct ChangeTracker {
     wake: watch::Sender<()>,
@@ -99,50 +101,51 @@ impl Drop for Listeners {
 }
 
 impl Kernel {
-    /// Notices of changes in the host's namespace and every one mounted, made by anyone; by us, unless they are of single entries.
+    /// Subscribes to changes in the host namespace and all mounted ones. overlayd's own changes count too, except those of
+    /// single entries.
     pub async fn notices(&self) -> Notices {
         let notices = Notices(self.inner.listeners.changed.wake.subscribe());
         self.listen().await;
         notices
     }
 
-    /// Where something happened since this was last asked.
+    /// Returns and clears the dirty set.
     pub(crate) fn take_dirty(&self) -> DirtySet {
         mem::take(&mut *lock(&self.inner.listeners.changed.dirty))
     }
 
-    /// What our own steps will be heard as.
+    /// The notifications that recent steps will cause.
     pub(crate) fn expected(&self) -> MutexGuard<'_, ExpectedNotifications> {
         lock(&self.inner.listeners.changed.expected)
     }
 
-    /// How often links, addresses or routes of the host have changed: what was read of them is true until this is another number. `None` while
-    /// nobody listens there.
+    /// A counter of changes to the host's links, addresses and routes. Cached values are valid until it changes. `None` while
+    /// no listener runs in the host namespace.
     pub fn host_changes(&self) -> Option<u64> {
         let listens =
             self.tasks(|tasks| tasks.get(&NetnsKey::Host).is_some_and(|task| !task.is_finished()));
         listens.then(|| self.inner.listeners.changed.host.load(Ordering::Relaxed))
     }
 
-    /// Makes it seem that something happened everywhere.
+    /// Marks every namespace as dirty.
     pub fn doubt_all(&self) {
         let mounted = self.mounts().list().unwrap_or_default();
         self.mark_dirty([NetnsKey::Host].into_iter().chain(mounted));
     }
 
-    /// Makes it seem that something happened there.
+    /// Marks namespaces as dirty.
     pub(crate) fn mark_dirty(&self, keys: impl IntoIterator<Item = NetnsKey>) {
         for key in keys {
             self.inner.listeners.changed.record(&key, Notification::Change);
         }
     }
 
-    /// Makes it seem that something happened to one link.
+    /// Marks one link as dirty.
     pub(crate) fn mark_link_dirty(&self, key: NetnsKey, name: String) {
         self.inner.listeners.changed.record(&key, Notification::Link(name));
     }
 
-    /// Listens in every namespace that is there, and no longer in those that are gone.
+    /// Starts a listener in every mounted namespace, and stops those whose namespace is gone.
     pub async fn listen(&self) {
         let mut keys = BTreeSet::from([NetnsKey::Host]);
         keys.extend(self.mounts().list().unwrap_or_default());
@@ -185,7 +188,8 @@ impl Kernel {
     }
 }
 
-/// Sockets in a namespace. To close one for rules waits for whoever changes rules there, in a sandbox as long as those inside like: not on the runtime.
+/// A namespace's notification sockets. Closing the nftables one waits for any running transaction, which a sandbox can prolong
+/// at will, so they are closed on a separate thread.
 struct NotificationSockets(Vec<TokioSocket>);
 
 impl Drop for NotificationSockets {

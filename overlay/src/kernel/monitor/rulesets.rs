@@ -1,7 +1,7 @@
-//! Notices of changes in tables of nftables, which say whose they are. Those for who looks after other firewalls are of the host's namespace, and
-//! our own changes are none.
+//! Receives nftables notifications, and tells overlayd's tables from those of other programs.
 //!
-//! `iptables-legacy` keeps its rules elsewhere and tells nobody.
+//! [`RulesetNotices`] reports changes that other firewalls make in the host namespace. `iptables-legacy` does not use nftables
+//! and sends no notifications.
 
 use std::io;
 
@@ -17,7 +17,7 @@ use crate::kernel::netlink::netfilter::OUR_PORTS;
 use crate::kernel::netns::Netns;
 use crate::state::NetnsKey;
 
-/// Wakes when somebody else may have changed a ruleset.
+/// Signals that another program may have changed the host's nftables ruleset.
 #[derive(Debug)]
 pub struct RulesetNotices {
     socket: Option<Socket>,
@@ -33,7 +33,7 @@ impl std::fmt::Debug for Socket {
 }
 
 impl RulesetNotices {
-    /// Waits for the next change; for ever if the kernel tells of none. Cancel-safe.
+    /// Waits for the next change, or forever if notifications are unavailable. Cancel-safe.
     pub async fn changed(&mut self) {
         let Some(Socket(socket)) = &self.socket else { return std::future::pending().await };
         loop {
@@ -54,7 +54,7 @@ impl RulesetNotices {
 }
 
 impl Kernel {
-    /// Notices of changes that others make to rules in the host's namespace.
+    /// Subscribes to changes that other programs make to the host's nftables ruleset.
     pub async fn ruleset_notices(&self) -> RulesetNotices {
         let socket = match self.open(&NetnsKey::Host) {
             Ok(host) => listen_to_rules(&host).await,
@@ -101,19 +101,19 @@ pub(crate) async fn listen_to(
     .await?
 }
 
-/// Whether a socket that gets notices is still of use: it has only lost some if there were too many for its buffer.
+/// Whether a notification socket is still usable after a read. `ENOBUFS` only means that notifications were lost.
 pub(crate) fn is_usable<T>(read: &io::Result<T>) -> bool {
     read.as_ref().err().is_none_or(|error| error.raw_os_error() == Some(libc::ENOBUFS))
 }
 
-/// Whose tables a notice is about.
+/// Which program a table belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TableOwner {
     Ours,
     Others,
 }
 
-/// Whether a datagram tells of a table of theirs. One that does not read as it should tells of anything.
+/// Whether a datagram concerns a table of that owner. A malformed datagram is assumed to.
 pub(crate) fn concerns(datagram: &[u8], owner: TableOwner) -> bool {
     let is_wanted = |attributes: &[u8]| is_ours(attributes) == (owner == TableOwner::Ours);
     let mut rest = datagram;

@@ -1,4 +1,4 @@
-//! Tells local sandboxes that an address has another MAC now.
+//! Sends gratuitous ARP and unsolicited neighbour advertisements, so that local sandboxes learn an address's new MAC.
 //!
 //! ```text
 //! IPv4, gratuitous ARP reply (RFC 826, RFC 5227):   broadcast | mac | 0806 | 0001 0800 6 4 0002 | mac | ip | mac | ip
@@ -21,7 +21,7 @@ pub(crate) fn frame(address: IpAddr, mac: MacAddr) -> Vec<u8> {
     }
 }
 
-/// Asks everybody by ARP who has an address, as somebody who has none: a probe (RFC 5227, section 2.1).
+/// Builds an ARP probe (RFC 5227, section 2.1): a broadcast request without a sender address.
 pub(crate) fn probe(own: MacAddr, address: Ipv4Addr) -> Vec<u8> {
     arp(REQUEST, (own, Ipv4Addr::UNSPECIFIED), (MacAddr([0; 6]), address))
 }

@@ -1,4 +1,4 @@
-//! Whether a machine on a physical network has an address already: an ARP probe (RFC 5227, section 2.1).
+//! Detects IPv4 address conflicts on a physical network with ARP probes (RFC 5227, section 2.1).
 
 use std::io::{self, Read as _};
 use std::net::Ipv4Addr;
@@ -10,10 +10,12 @@ use words::MacAddr;
 use super::announce::{Announcer, probe};
 use crate::kernel::host::parent_links::HostLink;
 
-/// Asks by an interface of this host's who has an address, for a third of a second. To be called in the host's namespace, where it may wait.
+/// Probes for an address on a host interface, and returns the MAC of the machine that uses it. Call it in the host namespace.
+/// It blocks for up to 300 ms.
 ///
 /// # Errors
-/// Not root, or the interface is gone.
+///
+/// The process is not root, or the interface no longer exists.
 pub fn holder(link: &HostLink, address: Ipv4Addr) -> io::Result<Option<MacAddr>> {
     let Some(own) = link.mac else { return Ok(None) };
     let arp = i32::from((libc::ETH_P_ARP as u16).to_be());

@@ -1,7 +1,9 @@
-//! Which addresses the sandboxes of this host may remember a MAC of. No other needs to be announced, and an announcement is copied to every port.
+//! Tracks which addresses may be in a local sandbox's neighbour cache. Only those need an announcement, which is flooded to
+//! every port.
 //!
-//! A sandbox keeps a neighbour for as long as its kernel likes. But each namespace is read once in every turn, and what a sandbox has now it either had
-//! when it was read last, or has learnt since, of an address that its network had then. So it is among those that were seen in this turn and the two before.
+//! A sandbox can keep a neighbour entry indefinitely, but every namespace is read once per round ("turn") of the periodic
+//! check. An entry either existed at the last read, or was learned since then for an address that the network had. So every
+//! cached address was seen in the current round or the two before it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -45,7 +47,7 @@ impl RecentAddresses {
 }
 
 impl Kernel {
-    /// Says that every namespace was read since this was last called, and will be again before it is called next. What was seen long before is forgotten.
+    /// Starts the next round of the periodic check, and forgets old addresses. Every namespace must be read between two calls.
     pub fn next_turn(&self) {
         self.recent_addresses().next_turn();
     }

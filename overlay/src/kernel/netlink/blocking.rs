@@ -1,6 +1,7 @@
-//! Lists of one namespace, read on a thread that is in it. A list in a sandbox is as long as those inside make it, so it is read up to a bound.
+//! A synchronous netlink socket for dumps and requests, used on a thread inside the namespace.
 //!
-//! The kernel works inside `send(2)` and `recv(2)`: there is always something to be read, up to the end, and nothing here waits.
+//! A sandbox controls the length of its own dumps, so every read counts against a budget. The kernel does its work inside
+//! `send(2)` and `recv(2)`, so a reply is always ready and no call waits.
 
 use std::io;
 
@@ -40,7 +41,7 @@ impl ReadBudget {
     }
 }
 
-/// A netlink socket that lists.
+/// A synchronous netlink socket with a read budget.
 pub(crate) struct BlockingSocket {
     socket: Socket,
     sequence: u32,

@@ -1,4 +1,4 @@
-//! One route netlink socket in one namespace.
+//! An asynchronous rtnetlink socket in one namespace, with a cache of interface indexes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +16,7 @@ use super::decode::{self, RawLink};
 use crate::kernel::error::NetlinkError;
 use crate::kernel::netns::Netns;
 
-/// `errno(3)` numbers that are told apart.
+/// The `errno(3)` values that callers handle.
 pub(crate) mod errno {
     pub(crate) use libc::{EADDRINUSE, EEXIST, EINTR, ENODEV, ENOENT, EOPNOTSUPP, EPERM};
 

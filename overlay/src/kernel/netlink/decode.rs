@@ -1,4 +1,4 @@
-//! What the kernel's lists say, in our words.
+//! Decodes rtnetlink messages into the crate's state types.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

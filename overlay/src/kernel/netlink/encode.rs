@@ -1,4 +1,4 @@
-//! Netlink messages about links, addresses, routes, FDB and neighbours, as we send them.
+//! Builds rtnetlink requests for links, addresses, routes, rules, FDB entries and neighbours.
 
 use std::net::IpAddr;
 use std::os::fd::RawFd;

@@ -1,4 +1,4 @@
-//! One netfilter socket in one namespace, and the messages that go over it.
+//! An nfnetlink socket in one namespace, and its message format. nftables and conntrack both use it.
 //!
 //! ```text
 //! nlmsghdr (16 bytes)   length, type (subsystem << 8 | request), flags, sequence, port
@@ -6,7 +6,7 @@
 //! attributes            length, type, value, padding to 4 bytes; a value may be attributes again
 //! ```
 //!
-//! The kernel works inside `send(2)`: when it returns, all answers to a request are there to be read, so nothing here waits.
+//! The kernel does its work inside `send(2)`. All replies are ready when that returns, so no call waits.
 
 use std::io;
 use std::sync::atomic::{AtomicU16, Ordering};

@@ -1,4 +1,4 @@
-//! Numbers of the kernel's nf_tables, as its headers have them.
+//! Message types and attribute numbers from the kernel's nf_tables headers.
 
 use nft::Family;
 

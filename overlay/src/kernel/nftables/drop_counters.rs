@@ -1,4 +1,4 @@
-//! How many frames the guards dropped, and why.
+//! Reads the named counters of dropped packets.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::state::NetnsKey;
 pub type Drops = BTreeMap<(NetnsKey, String), u64>;
 
 impl Kernel {
-    /// Reads the counters of the guards.
+    /// Reads the drop counters of the host and of all hidden namespaces.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
-//! The bytes of elements.
+//! Encodes and decodes set elements for netlink.
 //!
-//! A value knows its own. Where several are joined, each is padded to 4 bytes. To read them it takes what the kernel says of their set: key and
-//! data type are `nft`'s numbers of types, 6 bits for each part. A part of type *integer* is as long as the others leave it, and by that we know
-//! which of ours it is.
+//! Each part of a concatenation is padded to 4 bytes. Decoding needs the kernel's description of the set, where key and data
+//! types are `nft`'s type numbers, 6 bits per part. A part of type *integer* takes the remaining bytes, and that length
+//! identifies its `Value` variant.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,4 @@
-//! The `nft` program, which writes whole tables.
+//! Runs the `nft` program to write whole tables.
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
@@ -13,8 +13,9 @@ use tokio::time::timeout;
 use crate::kernel::error::NftError;
 use crate::kernel::netns::Netns;
 
-/// Runs a script in a namespace, in one transaction, and ends `nft` when it takes too long. What it reads is there in whole before it starts: of a pipe whose
-/// writer is killed it would take the first half for everything.
+/// Runs a script in a namespace as one transaction, and kills `nft` on timeout.
+///
+/// The script is passed as a complete file. With a pipe, `nft` would apply a truncated script if this process were killed.
 pub(crate) async fn run(ns: &Netns, input: String) -> Result<(), NftError> {
     let mut command = Command::new("nft");
     command.args(["-f", "-"]);

@@ -1,4 +1,4 @@
-//! Our tables as they stand, read from the kernel without the `nft` program.
+//! Reads overlayd's nftables tables, elements and counters over netlink.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,7 @@ const ANONYMOUS: u32 = 1;
 /// NFT_SET_EVAL: packets add elements.
 const DYNAMIC: u32 = 0x20;
 
-/// Packets that rules found an element for, since the element was added.
+/// The packets that have matched an element since it was added.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Count {
     /// Packets.

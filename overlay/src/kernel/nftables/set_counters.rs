@@ -1,4 +1,4 @@
-//! What packets came by the elements of a set.
+//! Reads the keys and per-element counters of a set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,8 +15,8 @@ use crate::kernel::netlink::blocking::ReadBudget;
 use crate::state::NetnsKey;
 
 impl Kernel {
-    /// Whether a set of ours whose keys end in an address may have one of these there. It takes some microseconds, and says yes where it would take long
-    /// to tell, or cannot be told.
+    /// Whether a set may contain a key that ends in one of these addresses. It takes microseconds, and returns true if the set
+    /// is large or cannot be read.
     pub fn may_have(
         &self,
         ns: &NetnsKey,
@@ -44,7 +44,7 @@ impl Kernel {
         }
     }
 
-    /// Reads the counters of a set or map of ours that is declared with `counter`, by element, dynamic ones included.
+    /// Reads the per-element counters of a set or map declared with `counter`, including dynamic ones.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! Changes elements of sets and maps without the `nft` program: batches over one netfilter socket per namespace.
+//! Changes set and map elements in batches, over one nfnetlink socket per namespace.
 //!
 //! ```text
 //! us                                  kernel
@@ -9,11 +9,11 @@
 //!  | ---------------------------------> |  all of it or nothing
 //! ```
 //!
-//! What was read is kept with the generation of the rules that it was read at, and follows our own changes: as long as nobody else makes a
-//! transaction in the namespace, nothing is read again.
+//! Tables are cached with their ruleset generation, and each write updates the cache. They are read again only after another
+//! program commits a transaction in the namespace.
 //!
-//! A change that is larger than a batch is made in several. One that is refused is tried again with a message for each element, so that what the kernel
-//! refuses is known by its place.
+//! A large change takes several batches. A rejected batch is retried with one message per element, which identifies the element
+//! that the kernel rejects.
 
 mod batches;
 mod cache;
@@ -50,8 +50,8 @@ pub(crate) struct Writer {
     cache: Option<TableCache>,
 }
 
-/// The writers between passes. A socket that is closed soon after something was removed waits for the kernel to be done with that, about 16 ms:
-/// that, and not its start, is what an `nft` process takes. So sockets stay open, and are closed on a thread of their own.
+/// Keeps writers open between reconcile passes. Closing a socket soon after a deletion blocks for about 16 ms, which is also
+/// most of the cost of an `nft` process. Sockets therefore stay open, and are closed on a separate thread.
 #[derive(Debug, Default)]
 pub(crate) struct Writers(Mutex<BTreeMap<NetnsKey, Writer>>);
 
@@ -111,7 +111,7 @@ impl Writers {
         Some(ask(socket))
     }
 
-    /// Closes the socket in a namespace, which would keep it alive.
+    /// Closes sockets on a separate thread, because closing may block.
     pub(crate) fn close(&self, key: &NetnsKey) {
         close(self.all().remove(key));
     }

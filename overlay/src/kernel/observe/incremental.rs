@@ -1,5 +1,7 @@
-//! Where a pass looks. What the last one left is taken for what stands, but where that is in doubt; and what neither changes nor is in doubt is
-//! not even thought of.
+//! Decides which namespaces a reconcile pass reads.
+//!
+//! The result of the previous pass is trusted except where it is dirty. State that is neither changed nor dirty is not even
+//! computed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,57 +21,58 @@ use crate::plan::forget_port;
 use crate::scope::Scope;
 use crate::state::{Link, LinkKind, Namespace, NetnsKey, NodeState};
 
-/// What a pass need not look at.
+/// The result of the previous reconcile pass, which need not be read again.
 #[derive(Clone, Debug)]
 pub struct Known<'a> {
-    /// What stood after the last pass.
+    /// The intent that the previous pass applied.
     pub intent: &'a Intent,
-    /// Where that may be otherwise by now.
+    /// The namespaces that may differ from it.
     pub doubted: BTreeSet<NetnsKey>,
 }
 
-/// What a pass has to do with. The same is left out of both states: see [`Scope`].
+/// The desired and observed state for one reconcile pass. Both omit the same parts: see [`Scope`].
 #[derive(Debug)]
 pub struct Look {
-    /// What should stand.
+    /// The state that this host should converge to.
     pub desired: NodeState,
-    /// What does. A sandbox that cannot be read, or is left alone, is taken for what it should be: those in it can see to it that it cannot be read.
+    /// The current state. An unreadable or quarantined sandbox is assumed to match the desired state, because its processes can
+    /// make it unreadable at will.
     pub observed: NodeState,
     /// The namespaces that were read.
     pub read: BTreeSet<NetnsKey>,
-    /// Sandboxes that could not be, and why.
+    /// The sandboxes that could not be read, with the error.
     pub unseen: BTreeMap<NetnsKey, ObserveError>,
 }
 
 impl Kernel {
-    /// Lists all that is ours in the host's namespace and in every one mounted. `desired` says which switches are looked at, and which
-    /// shapes the tables are held against.
+    /// Reads all managed objects in the host namespace and every mounted one. `desired` selects the sysctls to read, and the
+    /// shapes that tables are compared with.
     ///
     /// # Errors
     ///
-    /// If a list cannot be had: a plan made from half of what stands would be wrong.
+    /// Any dump fails. A plan computed from partial state would be wrong.
     pub async fn observe(&self, desired: &NodeState) -> Result<NodeState, ObserveError> {
         let Look { observed, unseen, .. } = self.observe_most(desired.clone()).await?;
         unseen.into_values().next().map_or(Ok(observed), Err)
     }
 
-    /// As [`observe`](Self::observe), but a sandbox that cannot be read is no error.
+    /// Like [`observe`](Self::observe), but an unreadable sandbox is not an error.
     ///
     /// # Errors
     ///
-    /// If the list of another namespace cannot be had.
+    /// A namespace that is not a sandbox cannot be read.
     pub async fn observe_most(&self, desired: NodeState) -> Result<Look, ObserveError> {
         let mut due = BTreeSet::from([NetnsKey::Host]);
         due.extend(self.mounts().list().map_err(ObserveError::List)?);
         self.read(desired, NodeState::default(), &due).await
     }
 
-    /// As [`observe_most`](Self::observe_most), but only of what differs from what is `known`, is doubted there, or was told of by the kernel
-    /// since the last time. Of everything if nothing is known.
+    /// Like [`observe_most`](Self::observe_most), but covers only what differs from `known`, is dirty in it, or had a
+    /// notification since the last call. Without `known` it reads everything.
     ///
     /// # Errors
     ///
-    /// As [`observe_most`](Self::observe_most); then nothing is known any more.
+    /// As [`observe_most`](Self::observe_most). The next call must then pass no `known`.
     pub async fn observe_changed(
         &self,
         intent: &Intent,

@@ -1,4 +1,4 @@
-//! What stands: every object of ours, in one namespace.
+//! Reads all managed objects of one namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,9 +31,9 @@ use crate::names::{BRIDGE, LEAVING_GROUP, LINK_GROUP, bridge_port_of, is_for_eng
 use crate::plan::sysctl_device;
 use crate::state::{FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, RouteKey};
 
-/// How long it may take to look through a sandbox, but for its tables.
+/// The time limit for reading a sandbox, excluding its tables.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// So many more things than are wanted are put right in a sandbox. Whoever makes more is left alone.
+/// How many unwanted objects are cleaned up in a sandbox. With more, the sandbox is treated as unreadable.
 const MAX_EXTRA_OBJECTS: usize = 256;
 /// At most what the kernel lists of one element.
 const ELEMENT_BYTES: usize = 256;

@@ -1,4 +1,4 @@
-//! The interfaces in a sandbox, whoever made them.
+//! Lists all interfaces of a sandbox, including those that overlayd did not create, and brings up loopback.
 
 use std::io;
 
@@ -15,14 +15,14 @@ use crate::kernel::netlink::encode;
 use crate::plan::LinkChange;
 use crate::state::NetnsKey;
 
-/// An interface as those in its sandbox have made it, name and all.
+/// An interface in a sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
     /// Its name.
     pub name: String,
     /// Its MAC, if it has one.
     pub mac: Option<MacAddr>,
-    /// Its addresses, but for those that the kernel makes.
+    /// Its addresses, except IPv6 link-local ones.
     pub addresses: Vec<IpNet>,
 }
 
@@ -31,7 +31,7 @@ impl Kernel {
     ///
     /// # Errors
     ///
-    /// If there is no such sandbox, or it has more of them than is read.
+    /// The sandbox does not exist, or its dumps exceed the read budget.
     pub async fn interfaces(&self, sandbox: &str) -> io::Result<Vec<Interface>> {
         let key = NetnsKey::Sandbox(sandbox.into());
         let ns = self.open(&key).map_err(io::Error::other)?;
@@ -43,7 +43,7 @@ impl Kernel {
 ///
 /// # Errors
 ///
-/// Only its administrator may.
+/// The caller lacks `CAP_NET_ADMIN` in the namespace.
 pub fn raise_loopback() -> io::Result<()> {
     let mut lists = BlockingSocket::open_here(ReadBudget::ALL)?;
     let up = LinkChange { up: Some(true), ..LinkChange::default() };

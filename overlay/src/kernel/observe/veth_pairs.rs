@@ -1,4 +1,4 @@
-//! Which ends of veths belong together, over all namespaces that were looked at.
+//! Matches the two ends of each veth pair across the observed namespaces.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};

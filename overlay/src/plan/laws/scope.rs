@@ -1,4 +1,4 @@
-//! A plan that is made within a scope does to the whole what one does that is made of the whole.
+//! Property tests of scoping: a plan computed within a scope has the same effect as one computed from the full states.
 
 use super::*;
 use crate::scope::Scope;

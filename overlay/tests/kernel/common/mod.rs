@@ -1,4 +1,4 @@
-//! Two hosts on one wire, as namespaces named `ovt-…` in a directory of their own. All ends with the value, failed test or not.
+//! A lab of two connected hosts, as namespaces named `ovt-…` in a temporary directory. Dropping the lab removes them.
 
 #![allow(dead_code, reason = "each test uses its part")]
 

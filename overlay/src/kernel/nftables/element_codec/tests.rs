@@ -1,4 +1,4 @@
-//! Against what the kernel said of sets that `nft` declared.
+//! Tests the codec against descriptions that the kernel gave for sets declared with `nft`.
 
 use nft::element;
 use proptest::prelude::*;

@@ -1,7 +1,7 @@
-//! A change of elements as the kernel is told it: made once, for all namespaces that it is for.
+//! Encodes a change of elements into netlink batches, once for all namespaces that it applies to.
 //!
-//! Packets pass between two batches, so their order matters: a verdict sends packets to a chain that looks them up in another map, and is there only
-//! while the elements of that are.
+//! Packets flow between batches, so order matters. A verdict sends packets to a chain that looks them up in another map, and
+//! must exist only while that map's elements do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

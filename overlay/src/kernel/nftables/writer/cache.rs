@@ -1,7 +1,8 @@
-//! What stands in our tables without reading it again.
+//! Caches a namespace's tables by ruleset generation.
 //!
-//! The kernel numbers the generations of a namespace's rules, one for each transaction that changed something. A batch of ours names the generation
-//! that it was made for, and is refused if it is another: so after it, what stands is what stood and our changes, at the next generation.
+//! The kernel increments the generation for each transaction that changes something. A batch names the generation that it
+//! expects, and is rejected if that differs. After a successful batch, the tables are therefore the cached ones plus the
+//! change, at the next generation.
 
 use super::Tables;
 
