@@ -1,7 +1,7 @@
 //! The latency of changing one backend in one sandbox, with an `nft` process and with a netlink batch. Each service has 16
 //! slots. Run as root: `cargo bench -p overlay --bench elements`.
 
-#![allow(clippy::print_stdout, reason = "this is what it is for")]
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 #[path = "../tests/kernel/common/mod.rs"]
 mod common;
@@ -26,7 +26,12 @@ async fn main() {
     let mut lab = lab();
     let host = &mut lab.hosts[0];
     host.attach(APP, SANDBOX, 5);
-    println!("services | write table | 1 element: nft | alone | in a row | observe: first | again");
+    println!(
+        "latency by number of services (one element: nft and own pass are medians, batched is a mean)"
+    );
+    println!(
+        "services | write table | 1 element: nft | own pass |  batched | observe: cold | cached"
+    );
     for services in [1, 100, 1_000, 10_000] {
         row(host, services).await;
     }
@@ -72,7 +77,7 @@ async fn row(host: &mut Host, services: u32) {
         plan = overlay::plan::diff(&desired, &seen);
     });
     let first = observed.await;
-    assert!(plan.is_empty(), "as it was: {plan}");
+    assert!(plan.is_empty(), "expected an empty plan: {plan}");
     // After a change of our own.
     let (old, new) = changes();
     apply(host, vec![step(&key, (old.clone(), new.clone())), step(&key, (new, old))]).await;
@@ -81,9 +86,9 @@ async fn row(host: &mut Host, services: u32) {
         plan = overlay::plan::diff(&desired, &seen);
     });
     let again = again.await;
-    assert!(plan.is_empty(), "as it was: {plan}");
+    assert!(plan.is_empty(), "expected an empty plan: {plan}");
     println!(
-        "{services:>8} | {written:>11.1?} | {process:>14.1?} | {alone:>7.0?} | {in_a_row:>8.1?} | {first:>14.1?} | {again:>7.1?}"
+        "{services:>8} | {written:>11.1?} | {process:>14.1?} | {alone:>8.0?} | {in_a_row:>8.1?} | {first:>13.1?} | {again:>7.1?}"
     );
 }
 

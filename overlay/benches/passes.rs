@@ -1,7 +1,7 @@
 //! The latency of a reconcile pass by number of networks, each with one sandbox. It measures an idle pass, and adding a remote
 //! endpoint with a full and with an incremental read. Run as root: `cargo bench -p overlay --bench passes`.
 
-#![allow(clippy::print_stdout, reason = "this is what it is for")]
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 #[path = "../tests/kernel/common/mod.rs"]
 mod common;
@@ -19,7 +19,7 @@ async fn main() {
     let mut lab = lab();
     let host = &mut lab.hosts[0];
     println!(
-        "networks | compute | observe | compare | make one | a peer, looking everywhere | where it changes | of that"
+        "networks | compute | observe |    diff | create 1 | add remote, p50: full read | incremental read | ratio"
     );
     for networks in [1, 10, 50, 120] {
         row(host, networks).await;

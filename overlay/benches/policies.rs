@@ -1,7 +1,7 @@
 //! Connection rate, request rate and throughput between two hosts, by number of policies. Run as root: `cargo bench -p overlay
 //! --bench policies`.
 
-#![allow(clippy::print_stdout, reason = "this is what it is for")]
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 #[path = "../tests/kernel/common/mod.rs"]
 mod common;
@@ -16,7 +16,7 @@ use overlay::policies::{Allowed, Policies};
 use words::spec::Protocol;
 
 /// One round's results: connections per second, requests per second, and TCP throughput in Gbit/s.
-type Figures = [f64; 3];
+type Metrics = [f64; 3];
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
@@ -36,28 +36,28 @@ async fn main() {
     });
 
     let counts = [None, Some(1), Some(100), Some(10_000)];
-    let mut rounds: Vec<[Figures; 4]> = Vec::new();
+    let mut rounds: Vec<[Metrics; 4]> = Vec::new();
     // In turns, so that whatever else the machine does is in all; the first is not counted.
     for _ in 0..=ROUNDS {
         let mut round = [[0.0; 3]; 4];
-        for (count, figures) in counts.iter().zip(&mut round) {
+        for (count, metrics) in counts.iter().zip(&mut round) {
             for host in &mut lab.hosts {
                 host.network(APP).policies = count.map(policies);
             }
             settle(&lab).await;
-            *figures = client.run(measure).expect("entered");
+            *metrics = client.run(measure).expect("entered");
         }
         rounds.push(round);
     }
     println!(
-        "policies | connections, 1/s | of open | requests, 1/s | of open | stream, Gbit/s | of open"
+        "policies |      connections/s | vs none |         requests/s | vs none | throughput, Gbit/s | vs none"
     );
     for (n, count) in counts.iter().enumerate() {
         print!("{:>8}", count.map_or("none".into(), |count| count.to_string()));
-        for figure in 0..3 {
-            let value = median(rounds[1..].iter().map(|round| round[n][figure]));
-            let ratio = median(rounds[1..].iter().map(|round| round[n][figure] / round[0][figure]));
-            print!(" | {value:>14.1} | {ratio:>7.2}");
+        for metric in 0..3 {
+            let value = median(rounds[1..].iter().map(|round| round[n][metric]));
+            let ratio = median(rounds[1..].iter().map(|round| round[n][metric] / round[0][metric]));
+            print!(" | {value:>18.1} | {ratio:>7.2}");
         }
         println!();
     }
@@ -89,7 +89,7 @@ fn serve(mut stream: TcpStream) {
     }
 }
 
-fn measure() -> Figures {
+fn measure() -> Metrics {
     let ask = |stream: &mut TcpStream, byte: u8| {
         stream.write_all(&[byte]).expect("sent");
         stream.read_exact(&mut [0]).expect("answered");

@@ -21,7 +21,7 @@ pub struct NetlinkError {
 impl NetlinkError {
     /// A dump exceeded its read budget.
     pub(crate) fn too_many_entries() -> Self {
-        Self { errno: 0, message: Some("there are more than are looked through".into()) }
+        Self { errno: 0, message: Some("too many entries to read".into()) }
     }
 }
 
@@ -29,7 +29,7 @@ impl fmt::Display for NetlinkError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.errno == 0 {
             return f
-                .write_str(self.message.as_deref().unwrap_or("the netlink socket gave no answer"));
+                .write_str(self.message.as_deref().unwrap_or("no reply on the netlink socket"));
         }
         let error = io::Error::from_raw_os_error(self.errno);
         match &self.message {
@@ -52,7 +52,7 @@ pub enum NftError {
     #[error("nft: {0}")]
     Refused(String),
     /// `nft` was killed after this time.
-    #[error("`nft` was not done within {0:?}")]
+    #[error("`nft` timed out after {0:?} and was killed")]
     Timeout(Duration),
 }
 
@@ -71,10 +71,10 @@ pub struct ElementsError {
 
 /// Kernel state could not be read.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "fields named by what they are")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ObserveError {
     /// The mounts cannot be listed.
-    #[error("cannot list the namespaces")]
+    #[error("cannot list the mounted namespaces")]
     List(#[source] io::Error),
     /// We lack `CAP_SYS_ADMIN`.
     #[error("not permitted: overlayd needs root (CAP_NET_ADMIN and CAP_SYS_ADMIN)")]
@@ -86,7 +86,7 @@ pub enum ObserveError {
     #[error("cannot open namespace {ns}")]
     Open { ns: String, source: NetnsError },
     /// Reading a sandbox timed out.
-    #[error("namespace {ns} could not be looked through within {limit:?}")]
+    #[error("reading namespace {ns} timed out after {limit:?}")]
     Timeout { ns: String, limit: Duration },
     /// The kernel refused to list something.
     #[error("cannot list {what} in namespace {ns}")]
@@ -95,7 +95,7 @@ pub enum ObserveError {
 
 /// Why a step failed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "fields named by what they are")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ApplyError {
     /// We lack `CAP_NET_ADMIN` or `CAP_SYS_ADMIN`.
     #[error("not permitted: overlayd needs root (CAP_NET_ADMIN and CAP_SYS_ADMIN)")]
@@ -112,10 +112,10 @@ pub enum ApplyError {
     #[error("this kernel has no {driver}: load the module `{driver}`")]
     NoSharing { driver: &'static str, source: NetlinkError },
     /// A link cannot be created on its parent.
-    #[error("the host's interface {parent} cannot be shared by {sharing}")]
+    #[error("cannot create a {sharing} link on host interface {parent}")]
     Parent { parent: String, sharing: Sharing, source: NetlinkError },
     /// A TAP device cannot be created.
-    #[error("cannot make a TAP: an encrypted network needs /dev/net/tun (module `tun`)")]
+    #[error("cannot create a TAP device: an encrypted network needs /dev/net/tun (module `tun`)")]
     NoTap(#[source] io::Error),
     /// A VNI and port exist once per underlay namespace, whoever made the device.
     #[error(
@@ -126,25 +126,25 @@ pub enum ApplyError {
     #[error("UDP port {port} is taken by {owner}")]
     PortTaken { port: u16, owner: String },
     /// Another link has the name.
-    #[error("there is another link named {name}")]
+    #[error("a link named {name} already exists")]
     NameTaken { name: String },
     /// The kernel refused.
-    #[error("the kernel refused")]
+    #[error("the kernel rejected the request")]
     Netlink(#[from] NetlinkError),
     /// The rules were refused.
-    #[error("the rules were not written")]
+    #[error("cannot write the nftables rules")]
     Nft(#[from] NftError),
     /// Elements were refused.
-    #[error("the elements were not changed")]
+    #[error("cannot update the nftables set elements")]
     Elements(#[from] ElementsError),
     /// The namespace is not there, or cannot be made or removed.
-    #[error("no namespace {ns}")]
+    #[error("namespace {ns} is unavailable")]
     Netns { ns: NetnsKey, source: NetnsError },
     /// Writing a sysctl, opening a socket or starting a thread failed.
-    #[error("the system refused")]
+    #[error("a system call failed")]
     Io(#[from] io::Error),
     /// An object that the step depends on failed. That failure is reported separately.
-    #[error("left out, because {0} failed")]
+    #[error("skipped because {0} failed")]
     Blocked(String),
 }
 

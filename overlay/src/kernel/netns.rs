@@ -30,7 +30,7 @@ const NS_GET_NSTYPE: libc::Ioctl = 0xb703;
 #[derive(Debug, thiserror::Error)]
 pub enum NetnsError {
     /// The host's namespace has no mount, and a sandbox's name is one path component.
-    #[error("{0:?} is no name for a namespace")]
+    #[error("{0:?} is not a valid namespace name")]
     Name(String),
     /// The path does not exist, or access is denied.
     #[error("cannot open namespace {path}")]
@@ -101,7 +101,7 @@ impl Netns {
     }
 
     /// Whether it is one of the network, and not of mounts or processes.
-    #[expect(unsafe_code, reason = "no safe crate among ours has this request")]
+    #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
     fn is_of_networks(&self) -> bool {
         // SAFETY: the descriptor is open, and the request takes no argument.
         unsafe { libc::ioctl(self.0.as_raw_fd(), NS_GET_NSTYPE) == libc::CLONE_NEWNET }
@@ -117,7 +117,7 @@ impl Netns {
     /// # Errors
     ///
     /// `ioctl(2)` failed. It needs `CAP_NET_ADMIN` in that namespace.
-    #[expect(unsafe_code, reason = "no safe crate among ours has this request")]
+    #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
     pub fn of_socket(socket: impl AsFd) -> io::Result<Self> {
         // SAFETY: the descriptor is open, and the request takes no argument.
         let fd = unsafe { libc::ioctl(socket.as_fd().as_raw_fd(), SIOCGSKNS) };

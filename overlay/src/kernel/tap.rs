@@ -15,7 +15,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 /// The kernel has no TUN/TAP support, the name is in use, or the process lacks permission.
 pub fn make(name: &str) -> io::Result<()> {
     let file = attach(name)?;
-    #[expect(unsafe_code, reason = "no safe crate among ours has this request")]
+    #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
     // SAFETY: the descriptor is open, and the request takes a number.
     let kept = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETPERSIST, 1) };
     if kept < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -34,7 +34,7 @@ pub fn open(name: &str) -> io::Result<File> {
     )?;
     let file = attach(name)?;
     let mut request = Request { name: [0; 16], flags: 0, _rest: [0; 22] };
-    #[expect(unsafe_code, reason = "no safe crate among ours has this request")]
+    #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
     // SAFETY: the descriptor is open, and the request writes a `struct ifreq`, which is as long as ours.
     let known = unsafe { libc::ioctl(file.as_raw_fd(), TUNGETIFF, &raw mut request) };
     match known {
@@ -55,10 +55,10 @@ fn attach(name: &str) -> io::Result<File> {
     let mut request =
         Request { name: [0; 16], flags: IFF_TAP | IFF_NO_PI | IFF_VNET_HDR, _rest: [0; 22] };
     if name.len() >= request.name.len() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the name is too long"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the interface name is too long"));
     }
     request.name[..name.len()].copy_from_slice(name.as_bytes());
-    #[expect(unsafe_code, reason = "no safe crate among ours has this request")]
+    #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
     // SAFETY: the descriptor is open, and the request reads and writes a `struct ifreq`, which is as long as ours.
     let made = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw mut request) };
     if made < 0 {
@@ -67,7 +67,7 @@ fn attach(name: &str) -> io::Result<File> {
     // before Linux 6.2 no UDP
     let offers = [ALL, ALL & !(TUN_F_USO4 | TUN_F_USO6)];
     let taken = offers.into_iter().any(|offer| {
-        #[expect(unsafe_code, reason = "no safe crate among ours has this request")]
+        #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
         // SAFETY: the descriptor is open, and the request takes a number.
         let taken = unsafe { libc::ioctl(file.as_raw_fd(), TUNSETOFFLOAD, offer) };
         taken == 0

@@ -56,7 +56,7 @@ impl Kernel {
         };
         let read = netns.spawn(|| read_here(WIREGUARD)).await;
         let read = read.map_err(|source| ObserveError::Enter { ns: ns(), source })?;
-        let what = "the tunnels";
+        let what = "the WireGuard tunnels";
         let (_, tunnels) =
             read.map_err(|source| ObserveError::Netlink { ns: ns(), what, source })?;
         Ok(Some(tunnels))

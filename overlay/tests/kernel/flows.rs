@@ -102,7 +102,7 @@ impl Udp {
             if let Some(backend) = self.backends.iter().position(hears) {
                 return backend + 1;
             }
-            assert!(Instant::now() < deadline, "nobody hears it");
+            assert!(Instant::now() < deadline, "the packet is not received");
             thread::yield_now();
         }
     }
@@ -118,7 +118,7 @@ async fn only_the_flows_that_fit_are_forgotten() {
     assert_eq!(heard(), [1; 5]);
     let host = &mut lab.hosts[0];
     point_to(host, 2).await;
-    assert_eq!(heard(), [1; 5], "flows go on");
+    assert_eq!(heard(), [1; 5], "existing flows keep their backend");
 
     let kernel = host.kernel.clone();
     let forget = async |like: Flow| {
@@ -192,7 +192,7 @@ async fn a_connection_to_a_backend_that_left_is_reset() {
     let drained_one = |flow: &Flow| flow.protocol == TCP && flow.destination == ip(VIPS[0]);
     assert_eq!(host.kernel.forget_flows(&key(), drained_one).await.expect("listed"), 1);
     drained.write_all(b"x").expect("queued");
-    let end = drained.read(&mut [0; 9]).expect_err("nobody knows it any more");
+    let end = drained.read(&mut [0; 9]).expect_err("no neighbour cache has it any more");
     assert_eq!(end.kind(), ErrorKind::ConnectionReset);
     kept.write_all(b"x").expect("sent");
     assert_eq!(server.read(&mut [0; 9]).expect("heard"), 1);

@@ -234,9 +234,9 @@ async fn a_sandbox_does_not_get_what_is_sent_to_a_server_of_its_host() {
             let (server, peer) = (bind(&a.ns, at(here)), bind(&b.ns, at(there)));
             let thief = bind(&a.sandbox("c"), at(any));
             thief.send_to(b"x", at(there)).expect("sent");
-            let from = heard(&peer).expect("it has a way out");
+            let from = heard(&peer).expect("the sandbox has outbound connectivity");
             peer.send_to(b"x", at(here)).expect("sent");
-            let sender = heard(&server).expect("what is sent to the server comes to it");
+            let sender = heard(&server).expect("the host server receives its traffic");
             assert_eq!(sender, SocketAddr::from(at(there)));
             peer.send_to(b"x", from).expect("sent");
             heard(&thief).expect("an answer comes back");
@@ -325,7 +325,7 @@ for frame in sys.argv[1:]: s.send(bytes.fromhex(frame))";
         &c,
         "echo 1 > /proc/sys/net/ipv6/conf/eth0/accept_dad; ip addr add fd00:0:0:1::6/64 dev eth0",
     );
-    eventually("who has it is not told that another tries it", || {
+    eventually("the address's owner must not see the forged duplicate address probe", || {
         !sh(&a.netns(&NetnsKey::Network(APP)), "nft list counter bridge overlayd nd_target")
             .contains("packets 0")
     })

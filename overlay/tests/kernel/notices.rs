@@ -18,7 +18,7 @@ async fn rules_of_others_wake_and_ours_do_not() {
 
     host.sh("nft add table inet overlayd; nft add chain inet overlayd c; nft delete table inet overlayd");
     let ours = timeout(Duration::from_millis(500), notices.changed()).await;
-    assert!(ours.is_err(), "our own table is no news");
+    assert!(ours.is_err(), "our own table causes no wakeup");
 
     for change in [
         "nft add table inet theirs",
@@ -28,7 +28,7 @@ async fn rules_of_others_wake_and_ours_do_not() {
     ] {
         host.sh(change);
         let theirs = timeout(Duration::from_secs(5), notices.changed()).await;
-        assert!(theirs.is_ok(), "nobody tells of: {change}");
+        assert!(theirs.is_ok(), "no notification for: {change}");
     }
 }
 
@@ -49,8 +49,8 @@ async fn rules_of_ours_that_are_gone_wake_a_pass() {
             _ => common::sh(&host.netns(&ns), "nft flush ruleset"),
         };
         let told = timeout(Duration::from_secs(5), notices.changed()).await;
-        assert!(told.is_ok(), "nobody tells that the rules in {ns} are gone");
-        assert!(!host.plan().await.is_empty(), "what is gone in {ns} has to be made again");
+        assert!(told.is_ok(), "no notification for the deleted rules in {ns}");
+        assert!(!host.plan().await.is_empty(), "the deleted rules in {ns} must be recreated");
         host.settle().await;
     }
 }
@@ -82,11 +82,11 @@ async fn rules_of_others_wake_no_pass() {
             break;
         }
     }
-    assert!(!told, "rules of others are no news");
+    assert!(!told, "foreign rules cause no wakeup");
     // in one transaction with theirs
     host.sh("echo 'add table inet theirs; delete table inet overlayd' | nft -f -");
     let told = timeout(Duration::from_secs(5), notices.changed()).await;
-    assert!(told.is_ok(), "nobody tells that ours are gone");
+    assert!(told.is_ok(), "no notification for our deleted rules");
 }
 
 /// Nobody has to look for what he has just done himself.
@@ -109,13 +109,13 @@ async fn our_own_steps_wake_no_pass() {
             break;
         }
     }
-    assert!(!told, "its neighbours and forwarding entries are no news");
+    assert!(!told, "our own neighbour and FDB entries cause no wakeup");
     let app = host.netns(&NetnsKey::Network(common::APP));
     common::sh(&app, "ip neigh replace 192.0.2.99 lladdr 02:00:00:00:00:99 dev br0 nud permanent");
     assert!(!quiet(&mut notices).await, "what others do there is");
     while !quiet(&mut notices).await {}
     host.sh("ip route add 203.0.113.0/24 via 192.0.2.2");
-    assert!(!quiet(&mut notices).await, "and so is where the host has a way to");
+    assert!(!quiet(&mut notices).await, "a change of host routes is reported too");
 }
 
 /// Whether no notice comes: a sandbox is heard once a second.

@@ -31,7 +31,8 @@ async fn four() -> (Lab, [Server; 3]) {
     let servers =
         [serve(&a.sandbox("d"), "d"), serve(&b.sandbox("e"), "e"), serve(&b.sandbox("f"), "f")];
     for to in E {
-        eventually("all stands", || ask(&a.sandbox("c"), "tcp", to).starts_with("e ")).await;
+        eventually("the state has converged", || ask(&a.sandbox("c"), "tcp", to).starts_with("e "))
+            .await;
     }
     (lab, servers)
 }
@@ -77,7 +78,7 @@ async fn a_closed_endpoint_is_reached_as_allowed_and_in_no_other_way() {
     let (c, d, e, f) = (a.sandbox("c"), a.sandbox("d"), b.sandbox("e"), b.sandbox("f"));
     for (to, own) in E.iter().zip(["10.128.1.5", "fd00:0:0:1::5"]) {
         assert_eq!(ask(&c, "tcp", to), format!("e {own}"));
-        assert!(pings(&c, to), "who may connect may ask whether it is there");
+        assert!(pings(&c, to), "an allowed client may also ping");
         sh(&c, &format!("ping -c1 -W1 -s 20000 {to}"));
         for (client, protocol) in [(&c, "udp"), (&d, "tcp"), (&d, "udp"), (&f, "tcp"), (&f, "udp")]
         {

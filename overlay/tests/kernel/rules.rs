@@ -301,7 +301,7 @@ async fn no_socket_of_ours_keeps_a_sandbox() {
     let links = || sh(&host.netns(&NetnsKey::Network(APP)), "ip -br link");
     assert!(links().contains("p024200000105"));
     host.kernel.unmount_sandbox(WEB).expect("unmounted");
-    eventually("the sandbox ends", || !links().contains("p024200000105")).await;
+    eventually("the sandbox is destroyed", || !links().contains("p024200000105")).await;
 }
 
 /// A map, a set that packets fill, and a set that an element comes to by our own batch.
@@ -381,7 +381,7 @@ async fn however_many_elements_we_change_we_do_not_hear_of_them() {
             break;
         }
     }
-    assert!(!told, "our own elements are no news");
+    assert!(!told, "our own elements cause no wakeup");
     sh(&host.sandbox(WEB), "nft flush map inet overlayd zones");
     assert!(!quiet(&mut notices).await, "what others do to them is");
 }

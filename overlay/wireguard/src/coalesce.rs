@@ -194,7 +194,7 @@ mod tests {
     }
 
     fn split(offload: Offload, long: &[u8]) -> Vec<Vec<u8>> {
-        let mut frames = Frames::of(offload, long).expect("one of ours");
+        let mut frames = Frames::of(offload, long).expect("a valid frame");
         let mut buffer = vec![0; 70_000];
         std::iter::from_fn(|| frames.write_next(&mut buffer).map(|len| buffer[..len].to_vec()))
             .collect()
@@ -206,7 +206,7 @@ mod tests {
         let next = |(n, length): (usize, &usize)| {
             let payload: Vec<u8> = (0..*length).map(|b| (b * 7 + n) as u8).collect();
             let mut frame = frame(version, transport, &payload);
-            let header = Layout::of(&frame).expect("one of ours").header;
+            let header = Layout::of(&frame).expect("a valid frame").header;
             if version == Version::V4 {
                 frame[IP + 5] = frame[IP + 5].wrapping_add(n as u8);
             }
@@ -231,7 +231,7 @@ mod tests {
                 let mut again: Vec<_> = again.collect();
                 if transport == Transport::Tcp {
                     // after a pause the reader is woken
-                    let header = Layout::of(&again[3]).expect("one of ours").header;
+                    let header = Layout::of(&again[3]).expect("a valid frame").header;
                     again[3][header + 13] &= !PSH;
                     seal(&mut again[3], transport, header);
                 }

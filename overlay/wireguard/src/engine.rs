@@ -34,7 +34,7 @@ impl Engine {
         let mut worker = Worker::new(own, socket, taken, wake.clone())?;
         let run = move || {
             if let Err(error) = worker.run() {
-                tracing::error!(%error, "encrypted networks are cut off");
+                tracing::error!(%error, "the WireGuard thread failed; encrypted networks cannot reach other hosts");
             }
         };
         let thread = std::thread::Builder::new().name("wireguard".into()).spawn(run)?;

@@ -154,7 +154,7 @@ pub(crate) mod testing {
 
     /// Writes lengths and checksums.
     pub(crate) fn seal(frame: &mut [u8], transport: Transport, header: usize) {
-        let layout = Layout::at(frame, transport, header).expect("one of ours");
+        let layout = Layout::at(frame, transport, header).expect("a valid frame");
         let len = frame.len();
         layout.set_len(frame, len);
         let at = header + layout.checksum();

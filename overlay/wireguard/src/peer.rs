@@ -216,16 +216,18 @@ mod tests {
         let TunnResult::WriteToNetwork(begun) =
             known.tunnel.format_handshake_initiation(&mut begun, false)
         else {
-            panic!("it begins")
+            panic!("expected a handshake initiation")
         };
         let (busy, mut cookie) = (RateLimiter::new(&keys[1], 0), [0; 64]);
         let refused = busy.verify_packet(Some(peer.ip()), begun, &mut cookie);
-        let Err(TunnResult::WriteToNetwork(cookie)) = refused else { panic!("it is busy") };
+        let Err(TunnResult::WriteToNetwork(cookie)) = refused else {
+            panic!("expected a cookie reply")
+        };
 
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port is free");
         let (socket, mut out) = (Socket::new(socket).expect("a socket"), Outbox::new());
         let opened = known.open(stranger, cookie, &mut [0; 200], &mut out, &socket);
-        assert!(matches!(opened, Decrypted::Nothing), "it is understood");
+        assert!(matches!(opened, Decrypted::Nothing), "the cookie is accepted");
         assert_eq!(known.endpoint, Some(peer));
     }
 }

@@ -127,7 +127,7 @@ mod tests {
     use crate::frame::testing::{frame, seal};
 
     fn all(offload: Offload, long: &[u8]) -> Vec<Vec<u8>> {
-        let mut frames = Frames::of(offload, long).expect("one of ours");
+        let mut frames = Frames::of(offload, long).expect("a valid frame");
         let mut buffer = vec![0; 70_000];
         std::iter::from_fn(|| frames.write_next(&mut buffer).map(|len| buffer[..len].to_vec()))
             .collect()
@@ -139,7 +139,7 @@ mod tests {
         for version in [Version::V4, Version::V6] {
             for transport in [Transport::Tcp, Transport::Udp] {
                 let mut long = frame(version, transport, &payload);
-                let layout = Layout::of(&long).expect("one of ours");
+                let layout = Layout::of(&long).expect("a valid frame");
                 if transport == Transport::Tcp {
                     long[layout.header + 13] = ACK | PSH | CWR;
                 }
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn a_checksum_is_finished() {
         let whole = frame(Version::V4, Transport::Udp, b"hello");
-        let layout = Layout::of(&whole).expect("one of ours");
+        let layout = Layout::of(&whole).expect("a valid frame");
         let mut begun = whole.clone();
         let pseudo = words::checksum::fold(layout.pseudo(&whole, whole.len() - 34));
         begun[40..42].copy_from_slice(&pseudo);

@@ -208,7 +208,7 @@ impl Worker {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => {
                     // somebody has removed it, and the kernel would say so for ever
-                    info!(vni, %error, "the TAP of an encrypted network is gone");
+                    info!(vni, %error, "the TAP device of an encrypted network was removed");
                     self.remove(vni);
                     break;
                 }

@@ -232,7 +232,7 @@ fn streams_and_datagrams_arrive_whole_in_both_versions_of_ip() {
         let len = receiver.recv(&mut buffer).unwrap();
         assert_eq!(buffer[..len], vec![length as u8; length]);
     }
-    assert!(wire.seen() > 0, "it saw nothing at all");
+    assert!(wire.seen() > 0, "nothing was captured");
     for engine in engines {
         let status = engine.status().unwrap();
         assert!(status.tunnels.values().all(|tunnel| tunnel.handshake.is_some()));
@@ -302,7 +302,7 @@ fn a_node_that_moves_and_one_that_starts_anew_are_found() {
     ip(&["-n", a, "link", "del", "tap"]);
     let deadline = Instant::now() + Duration::from_secs(10);
     while !first.status().unwrap().networks.is_empty() {
-        assert!(Instant::now() < deadline, "it does not notice that its TAP is gone");
+        assert!(Instant::now() < deadline, "the engine did not detect the removed TAP");
         thread::sleep(Duration::from_millis(5));
     }
 }

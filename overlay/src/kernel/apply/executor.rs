@@ -63,7 +63,7 @@ impl Kernel {
             };
             match result {
                 Ok(()) => {
-                    debug!(%step, "step taken");
+                    debug!(%step, "step applied");
                     report.done += 1;
                 }
                 Err(source) => {
@@ -284,7 +284,7 @@ impl Pass<'_> {
                 expect(Subject::Neighbour(index, *address), Value::Gone);
                 (Message::DelNeighbour(encode::neighbour(index, *address, None)), 0)
             }
-            _ => unreachable!("the other steps are taken by `request`"),
+            _ => unreachable!("the other steps are handled by `request`"),
         };
         Ok(client.request(message, flags).await?)
     }

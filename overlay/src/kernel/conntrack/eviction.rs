@@ -91,7 +91,7 @@ pub enum FlowsError {
     #[error("cannot enter the namespace")]
     Enter(#[from] io::Error),
     /// The kernel refused to list or delete.
-    #[error("connection tracking refused")]
+    #[error("the kernel rejected a conntrack request")]
     Netlink(#[from] NetlinkError),
 }
 

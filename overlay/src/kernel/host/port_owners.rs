@@ -77,9 +77,9 @@ impl fmt::Display for PortOwner {
         match self {
             Self::Process { name, pid } => write!(f, "{name} (pid {pid})"),
             Self::Kernel => {
-                f.write_str("a device of the kernel: another VXLAN, perhaps of another overlay")
+                f.write_str("a kernel socket, probably the VXLAN device of another overlay network")
             }
-            Self::Unseen => f.write_str("a process that cannot be seen from here"),
+            Self::Unseen => f.write_str("a process that is not visible to overlayd"),
         }
     }
 }

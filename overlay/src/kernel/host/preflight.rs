@@ -36,10 +36,10 @@ pub enum ProbeError {
         owner: String,
     },
     /// A namespace cannot be made.
-    #[error("cannot make a network namespace")]
+    #[error("cannot create a network namespace")]
     Namespace(#[source] io::Error),
     /// The kernel refused a trial VXLAN device for another reason.
-    #[error("the kernel refused a trial VXLAN device")]
+    #[error("cannot create a test VXLAN device")]
     Refused(#[source] NetlinkError),
 }
 

@@ -44,7 +44,7 @@ impl RulesetNotices {
                 // something has changed, whatever it was
                 read @ Err(_) if is_usable(&read) => return,
                 Err(error) => {
-                    warn!(%error, "no more notices of rules");
+                    warn!(%error, "stopped receiving nftables notifications");
                     self.socket = None;
                     return;
                 }
@@ -60,7 +60,9 @@ impl Kernel {
             Ok(host) => listen_to_rules(&host).await,
             Err(error) => Err(io::Error::other(error)),
         };
-        let socket = socket.inspect_err(|error| warn!(%error, "cannot listen for rules")).ok();
+        let socket = socket
+            .inspect_err(|error| warn!(%error, "cannot subscribe to nftables notifications"))
+            .ok();
         RulesetNotices { socket: socket.map(Socket), buffer: Vec::with_capacity(BUFFER_BYTES) }
     }
 }

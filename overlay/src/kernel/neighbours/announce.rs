@@ -74,7 +74,7 @@ impl Announcer {
     }
 
     /// Sends a frame out of a link.
-    #[expect(unsafe_code, reason = "no safe crate among ours makes a packet socket's address")]
+    #[expect(unsafe_code, reason = "no dependency builds a `sockaddr_ll` safely")]
     pub(crate) fn send(&self, index: u32, frame: &[u8]) -> io::Result<()> {
         let to = libc::sockaddr_ll {
             sll_family: libc::AF_PACKET as u16,

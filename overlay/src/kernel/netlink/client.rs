@@ -119,7 +119,7 @@ impl Client {
     ) -> Result<LinkMessage, NetlinkError> {
         let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetLink(which));
         request.header.flags = NLM_F_REQUEST;
-        let missing = || Some(format!("link {name} cannot be looked up"));
+        let missing = || Some(format!("cannot look up link {name}"));
         let answers = self
             .talk(request)
             .await

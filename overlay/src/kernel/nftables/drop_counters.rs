@@ -34,7 +34,7 @@ impl Kernel {
             self.inner.writers.give_back(key.clone(), writer);
             let counters = counters.map_err(|source| ObserveError::Netlink {
                 ns: name.clone(),
-                what: "the counters of the guards",
+                what: "the drop counters",
                 source,
             })?;
             for (reason, packets) in counters {

@@ -149,7 +149,9 @@ impl Writer {
         let message = Message { kind: DELTABLE, flags: 0, family: number(family), body };
         self.cache = None;
         let removed = self.socket.batch(SUBSYSTEM, &[message], None);
-        removed.map_err(|refusals| refusals.into_iter().next().expect("one at least").error)
+        removed.map_err(|refusals| {
+            refusals.into_iter().next().expect("a failed batch has at least one error").error
+        })
     }
 
     /// Removes and adds elements. An element that is to be removed and is not there is fine.

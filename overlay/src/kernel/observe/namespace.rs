@@ -224,7 +224,7 @@ async fn tables(
         // There may be more to be read.
         Err(_) => close([writer]),
     }
-    let (ns, what) = (key.to_string(), "the nft tables");
+    let (ns, what) = (key.to_string(), "the nftables tables");
     tables.map_err(|source| ObserveError::Netlink { ns, what, source })
 }
 
@@ -311,7 +311,7 @@ fn complete(
             now.parent.clone_from(&wanted.parent);
         }
         (LinkKind::Wireguard(now), wanted) => {
-            let what = "the peers of WireGuard";
+            let what = "the WireGuard peers";
             let failed = |source| ObserveError::Netlink { ns: key.to_string(), what, source };
             (*now, _) = wireguard::read_here(&raw.name).map_err(failed)?;
             if let Some(LinkKind::Wireguard(wanted)) = wanted {
