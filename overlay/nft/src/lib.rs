@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_part_in_common_has_too_is_no_difference() {
+    fn elements_in_a_shared_part_are_not_differences() {
         let part = |numbers: &[u32]| {
             Arc::new(Elements::from([("s".into(), numbers.iter().map(|n| element![*n]).collect())]))
         };

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_more_to_nft_than_a_word_is_not_plain() {
+    fn names_with_nft_syntax_are_not_plain() {
         assert!(Value::from("ov-1_a.b").is_plain());
         for odd in ["a\ninclude", "a;b", "a}", "\"a", "$a", "@a", "#a", "a,b", "a\\", "é", "a*", ""]
         {

@@ -266,7 +266,7 @@ fn damage(state: &mut NodeState, what: u8, n: usize) {
 }
 
 #[test]
-fn a_port_says_whose_it_is() {
+fn port_name_encodes_the_mac() {
     let own = MacAddr([0, 0xff, 1, 2, 3, 0xfe]);
     assert_eq!(port_mac(&port_name(own)), Some(own));
     for other in ["up0", "p1", "p+0ff010203fe", "q00ff010203fe", "p00ff010203fe0", "pé0ff010203fe"]
@@ -277,7 +277,7 @@ fn a_port_says_whose_it_is() {
 
 /// The engine makes them, moves them, and takes them away with their sandboxes.
 #[test]
-fn an_interface_of_an_engine_is_waited_for_and_then_a_port_that_is_ours() {
+fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
     let mac = mac(5);
     let endpoint = |sandbox_mounted| LocalEndpoint {
         sandbox: "c".into(),
@@ -353,13 +353,13 @@ fn an_interface_of_an_engine_is_waited_for_and_then_a_port_that_is_ours() {
 
 proptest! {
     #[test]
-    fn nothing_to_do_between_equals(intent in intent()) {
+    fn equal_states_give_an_empty_plan(intent in intent()) {
         let state = NodeState::from_intent(&intent);
         prop_assert!(diff(&state, &state).is_empty());
     }
 
     #[test]
-    fn the_steps_lead_to_the_desired_state(
+    fn plan_reaches_the_desired_state(
         before in intent(),
         after in intent(),
         damages in prop::collection::vec((0_u8..9, any::<usize>()), 0..4),
@@ -373,7 +373,7 @@ proptest! {
     }
 
     #[test]
-    fn what_a_step_needs_was_made_before_it(after in intent()) {
+    fn dependencies_precede_each_step(after in intent()) {
         let desired = NodeState::from_intent(&after);
         let steps = diff(&desired, &NodeState::default()).steps;
         let mut made = BTreeSet::from([Object::Namespace(NetnsKey::Host)]);
@@ -391,7 +391,7 @@ proptest! {
     }
 
     #[test]
-    fn an_endpoint_that_comes_costs_a_handful_whatever_else_there_is(
+    fn adding_an_endpoint_takes_a_constant_number_of_steps(
         before in intent(),
         network in network(1),
     ) {

@@ -110,7 +110,7 @@ impl Udp {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn only_the_flows_that_fit_are_forgotten() {
+async fn only_matching_flows_are_evicted() {
     let (mut lab, web) = scene().await;
     // One port for each VIP: they share the backends' addresses.
     let flows: Vec<Udp> = (PORT..).zip(VIPS).map(|(port, vip)| Udp::new(&web, vip, port)).collect();

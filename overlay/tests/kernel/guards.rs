@@ -34,7 +34,7 @@ async fn three() -> Lab {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_port_speaks_only_for_itself() {
+async fn sandbox_cannot_spoof_addresses() {
     let lab = three().await;
     let [a, _] = &lab.hosts;
     let (c, app) = (a.sandbox("c"), NetnsKey::Network(APP));
@@ -66,7 +66,7 @@ async fn a_port_speaks_only_for_itself() {
 /// With hundreds of ports that is more work than all else that a new sandbox makes.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn what_is_for_routers_is_not_copied_to_other_sandboxes() {
+async fn router_solicitations_and_listener_reports_are_not_flooded() {
     let lab = three().await;
     let [c, d] = ["c", "d"].map(|name| lab.hosts[0].sandbox(name));
     // a report, a solicitation, and an echo that comes after them
@@ -112,7 +112,7 @@ async fn two_networks_cannot_reach_each_other() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn nobody_outside_comes_in_by_a_route_of_his_own() {
+async fn outside_host_cannot_route_into_a_network() {
     let lab = three().await;
     let [a, b] = &lab.hosts;
     assert!(pings(&a.sandbox("c"), "192.0.2.2"), "the way out");
@@ -129,7 +129,7 @@ async fn nobody_outside_comes_in_by_a_route_of_his_own() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn only_members_are_heard_and_only_with_their_own_macs() {
+async fn vxlan_is_accepted_only_from_members_with_their_own_macs() {
     let mut lab = three().await;
     let [a, b] = &mut lab.hosts;
     let e = b.sandbox("e");
@@ -151,7 +151,7 @@ async fn only_members_are_heard_and_only_with_their_own_macs() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn nobody_else_speaks_as_this_host() {
+async fn local_processes_and_sandboxes_cannot_forge_vxlan() {
     let lab = three().await;
     let [a, b] = &lab.hosts;
     let send = |port: u16| {
@@ -286,7 +286,7 @@ fn udp(source: u16, destination: u16) -> Vec<u8> {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn no_sandbox_is_a_router_or_gives_out_addresses_even_in_fragments() {
+async fn sandbox_cannot_act_as_router_or_dhcp_server_even_in_fragments() {
     let lab = three().await;
     let [a, _] = &lab.hosts;
     let c = a.sandbox("c");

@@ -26,7 +26,7 @@ async fn published() -> (Lab, Netns, [Server; 2]) {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_client_outside_is_seen_as_itself_behind_every_host() {
+async fn client_address_is_preserved_through_every_host() {
     let (lab, client, _servers) = published().await;
     let [a, b] = &lab.hosts;
     // Only the first host has a way to the client, so answers of `e` go back by it.
@@ -93,7 +93,7 @@ async fn another_network_reaches_a_published_port_and_nothing_else() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_internal_network_answers_and_begins_nothing() {
+async fn internal_network_replies_but_cannot_connect_out() {
     let (mut lab, client, _servers) = published().await;
     for host in &mut lab.hosts {
         host.network(APP).internal = true;
@@ -120,7 +120,7 @@ async fn an_internal_network_answers_and_begins_nothing() {
 /// `e` is on two networks, and its default routes are on the other one.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_backend_on_two_networks_answers_by_the_leg_it_was_asked_on() {
+async fn backend_on_two_networks_replies_on_the_incoming_interface() {
     let (mut lab, client, _servers) = published().await;
     let b = &mut lab.hosts[1];
     let e = b.sandbox("e");
@@ -162,7 +162,7 @@ async fn a_backend_on_two_networks_answers_by_the_leg_it_was_asked_on() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn what_published_ports_take_is_noticed_and_repaired() {
+async fn routing_state_of_published_ports_is_repaired() {
     let (lab, client, _servers) = published().await;
     let [a, b] = &lab.hosts;
     let answers = [("192.0.2.1", "e 198.51.100.9"), ("2001:db8::1", "e 2001:db8:1::9")];
@@ -238,7 +238,7 @@ async fn the_last_published_port_and_a_teardown_leave_nothing() {
 /// While the kernel doubts its link-local address, it asks for nobody's MAC on behalf of what it forwards.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn no_address_of_ours_is_ever_in_doubt() {
+async fn ipv6_addresses_are_never_tentative() {
     let mut lab = lab();
     let a = &mut lab.hosts[0];
     a.attach(APP, "c", 5);

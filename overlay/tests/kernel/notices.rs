@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn rules_of_others_wake_and_ours_do_not() {
+async fn only_foreign_rules_trigger_ruleset_notifications() {
     let lab = common::lab();
     let [host, _] = &lab.hosts;
     let mut notices = host.kernel.ruleset_notices().await;
@@ -35,7 +35,7 @@ async fn rules_of_others_wake_and_ours_do_not() {
 /// `nft flush ruleset` is the first line of many hosts' own rules.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn rules_of_ours_that_are_gone_wake_a_pass() {
+async fn deleting_our_rules_triggers_a_pass() {
     let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
@@ -58,7 +58,7 @@ async fn rules_of_ours_that_are_gone_wake_a_pass() {
 /// A container engine, or whoever else changes rules of its own all day, sets off no pass.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn rules_of_others_wake_no_pass() {
+async fn foreign_rules_trigger_no_pass() {
     let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
@@ -92,7 +92,7 @@ async fn rules_of_others_wake_no_pass() {
 /// Nobody has to look for what he has just done himself.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn our_own_steps_wake_no_pass() {
+async fn our_own_steps_trigger_no_pass() {
     let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
@@ -151,7 +151,7 @@ async fn follow(host: &common::Host, before: &Intent) -> [BTreeSet<NetnsKey>; 2]
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn an_endpoint_comes_and_goes_without_a_look_at_its_network_or_at_others() {
+async fn adding_or_removing_an_endpoint_reads_no_other_namespace() {
     let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
@@ -182,7 +182,7 @@ async fn an_endpoint_comes_and_goes_without_a_look_at_its_network_or_at_others()
 /// Also right after our own steps, whose notices are no news.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn what_is_broken_is_found_by_looking_where_something_happened() {
+async fn incremental_observation_finds_external_changes() {
     let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "a", 10);
@@ -226,7 +226,7 @@ async fn what_is_broken_is_found_by_looking_where_something_happened() {
 /// One after the other, hundreds would hold up every other change for many seconds.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn ports_that_end_together_go_in_one_request() {
+async fn ports_removed_together_take_one_request() {
     let mut lab = common::lab();
     let [host, _] = &mut lab.hosts;
     host.attach(common::APP, "stays", 10);

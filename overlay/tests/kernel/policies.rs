@@ -71,7 +71,7 @@ fn ask(client: &Netns, protocol: &str, address: &str) -> String {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_closed_endpoint_is_reached_as_allowed_and_in_no_other_way() {
+async fn isolated_endpoint_accepts_only_allowed_traffic() {
     let (mut lab, _servers) = four().await;
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
@@ -132,7 +132,7 @@ async fn a_closed_endpoint_is_reached_as_allowed_and_in_no_other_way() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn open_connections_end_with_what_allowed_them() {
+async fn removing_a_policy_cuts_its_open_connections() {
     let (mut lab, _servers) = four().await;
     let hold = |lab: &Lab, client: &str, to: &str| Flows::open(&lab.hosts[0].sandbox(client), to);
     let mut flows = [("c", E[0]), ("c", E[1]), ("d", E[0]), ("d", E[1])]
@@ -159,7 +159,7 @@ async fn open_connections_end_with_what_allowed_them() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn who_speaks_first_and_by_which_ports_saves_no_connection() {
+async fn denied_connection_is_cut_regardless_of_direction_and_ports() {
     let (mut lab, _servers) = four().await;
     let [a, b] = &lab.hosts;
     // Only the server speaks, at a port like those of clients.
@@ -178,7 +178,7 @@ async fn who_speaks_first_and_by_which_ports_saves_no_connection() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_client_at_a_port_that_all_may_reach_is_taken_for_no_server() {
+async fn client_using_an_open_port_as_source_is_not_treated_as_a_server() {
     let (mut lab, _servers) = four().await;
     let [a, b] = &lab.hosts;
     let _server = Child::run(&b.sandbox("e"), PUSH, &["5432"]);
@@ -194,7 +194,7 @@ async fn a_client_at_a_port_that_all_may_reach_is_taken_for_no_server() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn errors_are_taken_from_the_other_end_alone() {
+async fn icmp_errors_are_accepted_only_from_the_peer() {
     let (mut lab, _servers) = four().await;
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;
@@ -207,7 +207,7 @@ async fn errors_are_taken_from_the_other_end_alone() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn there_is_no_way_around() {
+async fn policies_cannot_be_bypassed() {
     let (mut lab, _servers) = four().await;
     lab.close(&may(5, Protocol::Tcp)).await;
     let [a, b] = &lab.hosts;

@@ -146,7 +146,7 @@ fn as_nft_lists_them(host: &Host) -> [Vec<String>; 12] {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_sandbox_keeps_no_rules_that_nobody_wants_and_others_keep_theirs() {
+async fn unwanted_rules_are_removed_and_foreign_tables_are_kept() {
     let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
@@ -167,7 +167,7 @@ async fn a_sandbox_keeps_no_rules_that_nobody_wants_and_others_keep_theirs() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn what_is_changed_by_hand_in_a_map_is_put_right() {
+async fn manual_changes_to_a_map_are_repaired() {
     let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
@@ -206,7 +206,7 @@ fn change(set: &str, add: &[Element], remove: &[Element]) -> Plan {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_refused_element_is_named_and_leaves_the_others_of_its_transaction() {
+async fn rejected_element_is_named_and_rolls_back_its_transaction() {
     let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
@@ -243,7 +243,7 @@ async fn a_refused_element_is_named_and_leaves_the_others_of_its_transaction() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_change_larger_than_a_batch_is_made_whole() {
+async fn change_larger_than_a_batch_is_fully_applied() {
     let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
@@ -266,7 +266,7 @@ async fn a_change_larger_than_a_batch_is_made_whole() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_sandbox_that_comes_back_is_not_changed_where_it_was() {
+async fn recreated_sandbox_is_not_written_through_a_stale_socket() {
     let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
@@ -289,7 +289,7 @@ async fn a_sandbox_that_comes_back_is_not_changed_where_it_was() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn no_socket_of_ours_keeps_a_sandbox() {
+async fn our_sockets_do_not_keep_a_sandbox_alive() {
     let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
@@ -307,7 +307,7 @@ async fn no_socket_of_ours_keeps_a_sandbox() {
 /// A map, a set that packets fill, and a set that an element comes to by our own batch.
 #[tokio::test]
 #[ignore = "needs root"]
-async fn elements_count_what_they_were_found_for() {
+async fn element_counters_count_matching_packets() {
     let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
@@ -361,7 +361,7 @@ async fn elements_count_what_they_were_found_for() {
 /// They would be more than its socket holds, and what is lost there may be anything.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn however_many_elements_we_change_we_do_not_hear_of_them() {
+async fn our_own_element_changes_cause_no_notification() {
     let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);
@@ -388,7 +388,7 @@ async fn however_many_elements_we_change_we_do_not_hear_of_them() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_set_is_asked_for_the_addresses_that_its_keys_end_in() {
+async fn set_lookup_matches_the_last_address_of_each_key() {
     let mut lab = lab();
     let [host, _] = &mut lab.hosts;
     host.attach(APP, WEB, 5);

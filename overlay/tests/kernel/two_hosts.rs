@@ -36,7 +36,7 @@ async fn sandboxes_on_two_hosts_reach_each_other_and_nothing_is_left_to_do() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_sandbox_reaches_the_world_as_its_host() {
+async fn outbound_traffic_is_masqueraded() {
     let lab = pair().await;
     let [a, b] = &lab.hosts;
     eventually("ping from the sandbox to the other host", || pings(&a.sandbox("c"), "192.0.2.2"))
@@ -47,7 +47,7 @@ async fn a_sandbox_reaches_the_world_as_its_host() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn what_is_broken_by_hand_is_repaired() {
+async fn manual_changes_are_repaired() {
     let lab = pair().await;
     let [a, _] = &lab.hosts;
     let (c, hidden) = (a.sandbox("c"), a.netns(&NetnsKey::Network(APP)));
@@ -90,7 +90,7 @@ async fn what_is_broken_by_hand_is_repaired() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_group_is_heard_on_both_hosts_where_that_is_wanted() {
+async fn multicast_crosses_hosts_only_when_enabled() {
     let mut lab = pair().await;
     let hears = |lab: &Lab, to: &str| {
         let [a, b] = &lab.hosts;
@@ -157,7 +157,7 @@ for _ in range(10):
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_change_by_hand_wakes_whoever_waits() {
+async fn manual_change_wakes_subscribers() {
     let lab = pair().await;
     let [a, _] = &lab.hosts;
     let mut notices = a.kernel.notices().await;
@@ -176,7 +176,7 @@ async fn a_change_by_hand_wakes_whoever_waits() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_endpoint_that_goes_takes_only_its_own_along() {
+async fn removing_an_endpoint_removes_only_its_objects() {
     let mut lab = pair().await;
     let [a, b] = &mut lab.hosts;
     a.attach(APP, "d", 6);
@@ -209,7 +209,7 @@ async fn a_sandbox_that_is_not_there_fails_alone() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn an_address_with_a_new_mac_is_told_to_the_sandboxes() {
+async fn new_mac_is_announced_to_sandboxes() {
     let mut lab = pair().await;
     let [a, _] = &mut lab.hosts;
     let c = a.sandbox("c");
@@ -226,7 +226,7 @@ async fn an_address_with_a_new_mac_is_told_to_the_sandboxes() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn so_is_one_that_comes_back_however_late_but_none_that_nobody_has_heard_of() {
+async fn returning_address_is_announced_only_if_it_may_be_cached() {
     let mut lab = pair().await;
     let [a, _] = &mut lab.hosts;
     let c = a.sandbox("c");
@@ -419,7 +419,7 @@ async fn teardown_leaves_nothing_and_needs_no_state() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn networks_that_are_no_longer_wanted_go() {
+async fn unwanted_networks_are_removed() {
     let mut lab = pair().await;
     let [a, _] = &mut lab.hosts;
     a.intent.networks.remove(&OTHER);

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_is_joined_and_split_again_it_is_the_same() {
+    fn coalescing_then_segmenting_round_trips() {
         for version in [Version::V4, Version::V6] {
             for transport in [Transport::Tcp, Transport::Udp] {
                 let frames = stream(version, transport, &[1_000, 1_000, 1_000, 300, 1_000]);
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_checksum_stays_alone_and_wrong() {
+    fn frame_with_a_wrong_checksum_is_passed_on_unchanged() {
         let mut frames = stream(Version::V4, Transport::Tcp, &[1_000; 4]);
         frames[1][500] ^= 1;
         let joined = join(&frames);
@@ -278,7 +278,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_what_can_be_told_apart_again_is_joined(
+        fn coalescing_is_always_reversible(
             lengths in prop::collection::vec(1..60usize, 1..8),
             changed in prop::option::of((0..8usize, 0..90usize, any::<u8>())),
             v6 in any::<bool>(),

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_read_as_written() {
+    fn round_trips() {
         let envelope = Envelope {
             from: "fd00::1".parse().expect("an address"),
             to: "fd00::2".parse().expect("an address"),

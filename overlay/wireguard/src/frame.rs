@@ -188,7 +188,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_comes_lies_inside(
+        fn parsed_offsets_are_within_the_frame(
             mut bytes in prop::collection::vec(any::<u8>(), 0..80),
             version in prop::sample::select(vec![0x45, 0x46, 0x60]),
         ) {

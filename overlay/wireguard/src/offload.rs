@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_read_as_written() {
+    fn round_trips() {
         for offload in [
             Offload::default(),
             Offload { checksum: Some((34, 16)), ..Offload::default() },

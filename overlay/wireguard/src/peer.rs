@@ -198,7 +198,7 @@ mod tests {
 
     /// A stranger who knows both public keys and has heard the first message answers it in the peer's stead.
     #[test]
-    fn a_cookie_moves_no_tunnel() {
+    fn cookie_reply_does_not_change_the_endpoint() {
         let [own, other] = [1, 2].map(|seed| StaticSecret::from([seed; 32]));
         let keys = [&own, &other].map(PublicKey::from);
         let [peer, stranger] = ["192.0.2.1:7949", "192.0.2.66:7949"]

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_frame_becomes_those_it_stands_for() {
+    fn large_frame_is_segmented() {
         let payload: Vec<u8> = (0..=255).cycle().take(2_500).collect();
         for version in [Version::V4, Version::V6] {
             for transport in [Transport::Tcp, Transport::Udp] {
@@ -191,7 +191,7 @@ mod tests {
     proptest! {
         /// A container may send whatever it likes, and say anything about it.
         #[test]
-        fn any_frame_is_survived(
+        fn arbitrary_frames_do_not_panic(
             mut bytes in prop::collection::vec(any::<u8>(), 0..300),
             header in prop::array::uniform10(any::<u8>()),
             is_ip in any::<bool>(),

@@ -242,7 +242,7 @@ fn streams_and_datagrams_arrive_whole_in_both_versions_of_ip() {
 
 #[test]
 #[ignore = "needs root"]
-fn what_no_peer_has_sealed_and_what_is_not_behind_it_is_dropped() {
+fn unauthenticated_and_spoofed_frames_are_dropped() {
     let hosts = Hosts::new("guard");
     let [_first, second] = hosts.engines();
     assert!(hosts.pings());
@@ -280,7 +280,7 @@ fn what_no_peer_has_sealed_and_what_is_not_behind_it_is_dropped() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_that_moves_and_one_that_starts_anew_are_found() {
+fn tunnel_recovers_after_roaming_and_restart() {
     let hosts = Hosts::new("moves");
     let taps = [0, 1].map(|n| hosts.tap(n));
     let [first, second] = [0, 1].map(|n| hosts.engine(n, taps[n].try_clone().unwrap()));
@@ -338,7 +338,7 @@ fn keys_change_and_no_packet_is_lost() {
 
 #[test]
 #[ignore = "needs root"]
-fn who_says_that_anothers_key_is_his_stands_in_nobodys_way() {
+fn peer_claiming_another_key_cannot_disrupt_its_owner() {
     let hosts = Hosts::new("claim");
     let [first, _second] = hosts.engines();
     let key = PublicKey::from(&StaticSecret::from([2; 32]));
@@ -412,7 +412,7 @@ impl Drop for Independent {
 
 #[test]
 #[ignore = "needs root, wireguard-go and wg"]
-fn another_wireguard_with_the_kernels_vxlan_understands_it() {
+fn interoperates_with_wireguard_go_and_kernel_vxlan() {
     let hosts = Hosts::new("other");
     let _other = Independent::start(&hosts);
     let engine = hosts.engine(0, hosts.tap(0));

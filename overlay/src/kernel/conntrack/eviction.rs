@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_namespace_without_flows_is_told_from_one_with_one() {
+    fn empty_conntrack_table_is_detected() {
         let run = |program: &str, words: &str| {
             let mut command = Command::new(program);
             let status = command.args(words.split(' ')).status().expect("it is installed");

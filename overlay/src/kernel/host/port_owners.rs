@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listener_is_in_the_way_of_its_address_and_of_every_address() {
+    fn listener_conflicts_with_its_address_and_the_wildcard() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = listener.local_addr().expect("an address").port();
         for address in ["127.0.0.1", "0.0.0.0"] {
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_has_its_port_and_what_is_left_of_one_belongs_to_nobody() {
+    fn connection_owns_its_port_but_time_wait_does_not() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let at = listener.local_addr().expect("an address");
         let client = TcpStream::connect(at).expect("it listens");

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn notices_tell_whose_tables_changed() {
+    fn notifications_identify_the_table_owner() {
         let rule = 10 << 8 | 6;
         let (ours, theirs) = (message(rule, "overlayd"), message(rule, "filter"));
         let generation = message(NEW_GENERATION, "");

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_speaks_as_an_address_has_it_and_who_asks_for_it_has_not() {
+    fn arp_sender_holds_the_address_and_a_prober_does_not() {
         let (mac, ip) = (MacAddr([2, 0, 0, 0, 0, 9]), Ipv4Addr::new(192, 0, 2, 9));
         let asked = probe(mac, ip);
         assert_eq!((asked.len(), sender(&asked, ip)), (42, None));

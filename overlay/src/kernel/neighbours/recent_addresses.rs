@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_seen_counts_for_two_more_turns_and_so_does_what_could_not_be() {
+    fn addresses_and_incomplete_reads_expire_after_two_more_rounds() {
         let ip = |n: u32| IpAddr::from(n.to_be_bytes());
         let too_many = Some((2..).take(MAX_ADDRESSES + 1).map(ip).collect());
         for (saw, any) in [(Some(vec![ip(1)]), false), (None, true), (too_many, true)] {

@@ -255,7 +255,7 @@ mod tests {
     use crate::sharing::{Parent, Tagged};
 
     #[test]
-    fn a_vlan_that_is_no_longer_wanted_is_looked_at_before_it_goes() {
+    fn unwanted_vlan_is_read_before_removal() {
         let parent = Parent { index: 2, below: 2, name: "eth0".into() };
         let mut host = Namespace::default();
         host.links.insert("eth0.40".into(), Link::tagged(&Tagged { parent, id: 40 }));

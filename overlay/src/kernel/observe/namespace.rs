@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn what_went_by_a_link_that_an_engine_took_is_not_missed() {
+    fn routes_of_a_link_removed_by_the_engine_are_not_restored() {
         let mut desired = Namespace::default();
         desired.links.insert("lo".into(), Link::loopback());
         for (table, device) in [(1, "eth0"), (2, "eth1")] {

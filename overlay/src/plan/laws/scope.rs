@@ -64,7 +64,7 @@ fn sound(mut intent: Intent) -> Intent {
 
 proptest! {
     #[test]
-    fn the_steps_lead_to_the_whole_desired_state(
+    fn scoped_plan_reaches_the_full_desired_state(
         before in intent(),
         other in intent(),
         takes in prop::collection::vec(prop::bool::weighted(0.15), 101),

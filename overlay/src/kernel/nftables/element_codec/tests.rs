@@ -28,7 +28,7 @@ fn from_to(first: &[u8], last: &[u8]) -> Attributes {
 const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 1, 100));
 
 #[test]
-fn a_slot_is_in_the_hosts_order_and_a_payload_in_the_networks() {
+fn slots_use_host_byte_order_and_payloads_network_byte_order() {
     // typeof ip daddr . numgen inc mod 16 : ip daddr
     let slot = element![VIP, 3_u32 => VIP];
     assert_eq!(encode(slot.key(), IpNet::network), [[10, 0, 1, 100], 3_u32.to_ne_bytes()].concat());
@@ -57,7 +57,7 @@ fn ranges_have_two_ends() {
 }
 
 #[test]
-fn what_we_do_not_make_is_not_read() {
+fn unsupported_sets_and_elements_are_not_decoded() {
     // Ranges of one part, an integer of another length, another type.
     for (flags, key) in [(INTERVAL, [7, 4]), (0, [0x1c4, 16]), (0, [30, 4])] {
         assert!(layout(flags, key, None).is_none(), "{key:?}");

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn between_two_batches_no_verdict_leads_to_a_slot_that_is_not_there() {
+    fn no_verdict_points_to_a_missing_slot_between_batches() {
         for (before, after) in [(256, 1024), (1024, 256), (0, 1024), (1024, 0)] {
             let change = ElementsChange::between(&service(before), &service(after));
             let Batches { batches, .. } = Batches::new(Family::Inet, &change);

@@ -68,7 +68,7 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root"]
-    async fn what_is_known_without_reading_is_what_stands() {
+    async fn cached_tables_match_the_kernel() {
         assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
         let ns = namespace();
         let mut ruleset = Ruleset::default();
@@ -135,7 +135,7 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root"]
-    async fn tables_that_are_alike_are_known_once_also_after_a_change() {
+    async fn equal_tables_share_one_cache_entry_after_a_change() {
         assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
         let (writers, mut all) = (Writers::default(), Vec::new());
         for (vni, last) in [(1, 1), (2, 2), (3, 1)] {
