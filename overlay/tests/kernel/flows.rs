@@ -192,7 +192,7 @@ async fn a_connection_to_a_backend_that_left_is_reset() {
     let drained_one = |flow: &Flow| flow.protocol == TCP && flow.destination == ip(VIPS[0]);
     assert_eq!(host.kernel.forget_flows(&key(), drained_one).await.expect("listed"), 1);
     drained.write_all(b"x").expect("queued");
-    let end = drained.read(&mut [0; 9]).expect_err("no neighbour cache has it any more");
+    let end = drained.read(&mut [0; 9]).expect_err("the evicted connection is reset");
     assert_eq!(end.kind(), ErrorKind::ConnectionReset);
     kept.write_all(b"x").expect("sent");
     assert_eq!(server.read(&mut [0; 9]).expect("heard"), 1);

@@ -112,7 +112,7 @@ async fn our_own_steps_trigger_no_pass() {
     assert!(!told, "our own neighbour and FDB entries cause no wakeup");
     let app = host.netns(&NetnsKey::Network(common::APP));
     common::sh(&app, "ip neigh replace 192.0.2.99 lladdr 02:00:00:00:00:99 dev br0 nud permanent");
-    assert!(!quiet(&mut notices).await, "what others do there is");
+    assert!(!quiet(&mut notices).await, "a foreign neighbour entry causes a wakeup");
     while !quiet(&mut notices).await {}
     host.sh("ip route add 203.0.113.0/24 via 192.0.2.2");
     assert!(!quiet(&mut notices).await, "a change of host routes is reported too");

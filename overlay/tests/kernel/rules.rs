@@ -383,7 +383,7 @@ async fn our_own_element_changes_cause_no_notification() {
     }
     assert!(!told, "our own elements cause no wakeup");
     sh(&host.sandbox(WEB), "nft flush map inet overlayd zones");
-    assert!(!quiet(&mut notices).await, "what others do to them is");
+    assert!(!quiet(&mut notices).await, "a foreign change of elements causes a wakeup");
 }
 
 #[tokio::test]

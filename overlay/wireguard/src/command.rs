@@ -66,7 +66,7 @@ pub struct Tunnel {
 /// Dropped frames and datagrams, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Drops {
-    /// The destination MAC belongs to no peer, or the frame is a broadcast that was not forwarded.
+    /// The destination MAC belongs to no peer, or a multicast frame has no peer to go to.
     pub unknown: u64,
     /// A frame from a TAP did not match its offload header.
     pub malformed: u64,
