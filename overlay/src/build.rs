@@ -212,7 +212,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         ns.addresses.insert((BRIDGE.into(), *gateway));
     }
     for (range, via) in &network.routes {
-        // Without anybody who leads there, neighbours are asked for it, and there are none: it does not leave by the uplink instead.
+        // Without a gateway the prefix is on-link and unreachable. It must not fall back to the uplink.
         let hop = Hop { device: BRIDGE.into(), gateway: *via, local: false };
         ns.routes.insert(RouteKey::main(*range), hop);
     }
@@ -348,12 +348,13 @@ fn guards_table(network: &NetworkIntent) -> Table {
     Table { shape: Shape::Rules(rules::guards()), elements }
 }
 
-/// Leads to what is beyond a network by its gateway, where the default routes go elsewhere; not from whoever leads there.
+/// Routes a network's routed prefixes through its gateway, in a sandbox whose default routes use another network. The endpoint
+/// that is the prefix's gateway gets no such route.
 fn beyond(ns: &mut Namespace, network: &NetworkIntent, own: &LocalEndpoint) {
     let is_own = |ip: &IpAddr| own.addresses.iter().any(|own| own.addr() == *ip);
     for (range, _) in network.routes.iter().filter(|(_, via)| !via.as_ref().is_some_and(is_own)) {
         if let Some(gateway) = same_family(&network.gateways, range.addr()) {
-            // whatever those inside lead there themselves comes first
+            // The sandbox's own routes take precedence.
             let key = RouteKey { metric: LAST, ..RouteKey::main(*range) };
             ns.routes.entry(key).or_insert(Hop::via(&own.ifname, gateway));
         }
@@ -402,7 +403,7 @@ fn sandbox(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEnd
     answers(ns, vni, gateways, endpoint);
 }
 
-/// Leads what is `like` an address of a device, and bound for nobody else, out by that.
+/// Adds an on-link default route through a device, for the address family of `like`.
 pub(crate) fn default_by_device(ns: &mut Namespace, device: &str, like: IpAddr) {
     let hop = Hop { device: device.into(), gateway: None, local: false };
     ns.routes.entry(RouteKey::main(default_destination(like))).or_insert(hop);
@@ -417,8 +418,8 @@ fn answers(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEnd
     }
 }
 
-/// The switch of duplicate address detection. Addresses come from one owner; while the link-local one is still in doubt, for a second or two,
-/// the kernel asks for nobody's MAC on behalf of what it forwards.
+/// The sysctl for duplicate address detection, which is unnecessary because one allocator assigns all addresses. While the
+/// link-local address is tentative, for a second or two, the kernel resolves no neighbours for forwarded packets.
 fn accept_dad(device: &str) -> String {
     format!("net/ipv6/conf/{device}/accept_dad")
 }

@@ -148,7 +148,7 @@ impl Kernel {
             if mounted.get(*name).is_some_and(|known| *known != wanted) {
                 return false;
             }
-            // Also if it is known to be that: somebody may have unmounted it, and its number be another's by now.
+            // Check even on a cache hit: the namespace may have been unmounted and its inode number reused.
             let there = self.open(&NetnsKey::Sandbox((*name).clone())).ok();
             let there = there.and_then(|there| there.id().ok());
             mounted.extend(there.map(|id| ((*name).clone(), id)));

@@ -50,7 +50,7 @@ const FAMILIES: [(&str, &str, &str); 2] = [("ip", "ipv4_addr", "4"), ("ip6", "ip
 pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
     let mut rules = Rules { ruleset: checks(network), ..Rules::default() };
     for (mac, group) in &policies.closed {
-        // Its link-local address is nobody's to reach: policies are about the others.
+        // No policy allows the link-local address, so it is always isolated.
         for address in addresses(network, *mac).into_iter().chain([link_local(*mac).into()]) {
             rules.element(format!("policy_group{}", digit(address)), element![address => *group]);
         }
@@ -147,7 +147,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         "counter name refused_by_policy drop".into(),
     ];
     chain("policy_way", Chain::jumped_to(errors_first.into_iter().chain(outside).chain(way)));
-    // One that began before: nobody knows which end did. What a policy allows one way or the other goes on, and nothing else.
+    // The connection predates tracking, so its direction is unknown. It continues only if a policy allows either direction.
     let mut begun = mark("daddr");
     begun.push(format!("tcp sport >= {CLIENTS} jump policy_begun_ask"));
     begun.extend(mark("saddr"));
@@ -193,7 +193,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
     chain("policy_answer", Chain::jumped_to(answer));
     let mut refuse = vec!["counter name refused_by_policy".to_string()];
     for ((ip, _, digit), (ping, _)) in FAMILIES.iter().zip(PINGS) {
-        // Whoever tries all ports does not keep others from being named.
+        // The per-source limit keeps a port scan from filling the set.
         refuse.push(format!(
             "update @policy_told{digit} {{ {ip} saddr limit rate over 60/minute burst 600 packets }} goto policy_reject"
         ));
@@ -315,7 +315,7 @@ fn watch(network: &NetworkIntent) -> Ruleset {
     for (ip, address, digit) in FAMILIES {
         let flow = format!("{ip} saddr . {ip} daddr . meta l4proto . th dport");
         watch.push(format!("{flow} @policy_seen{digit} accept"));
-        // Whoever tries all ports does not keep others from being seen.
+        // The per-source limit keeps a port scan from filling the set.
         watch.push(format!(
             "update @policy_news{digit} {{ {ip} saddr limit rate over 60/minute burst 600 packets }} accept"
         ));

@@ -240,7 +240,7 @@ const FEW: usize = 4;
 
 type Endpoints = OrdMap<String, LocalEndpoint>;
 
-/// A network without anybody on it: a change of this may concern everybody.
+/// A network's settings without its endpoints. A change here may affect all of them.
 fn frame(network: &NetworkIntent) -> NetworkIntent {
     let watched = |of: &Policies| Policies { watched: of.watched, ..Policies::default() };
     NetworkIntent {

@@ -77,7 +77,7 @@ pub(crate) fn endpoint(
         // where an address was before, it may have had another MAC
         ("ipv4", "arp_notify", "1"),
         ("ipv6", "ndisc_notify", "1"),
-        // addresses and routes are given, and none are taken from whoever offers some
+        // Addresses and routes are static, so router advertisements are ignored.
         ("ipv6", "accept_ra", "0"),
     ] {
         ns.sysctls.insert(format!("net/{family}/conf/{name}/{switch}"), value.into());

@@ -10,7 +10,7 @@ use nft::{Chain, Ruleset, Set};
 use crate::intent::{Ports, Underlay};
 use crate::names::LINK_GROUP;
 
-/// What leaves a host for workloads comes from these: clients' ports, where nobody expects a server.
+/// Masquerading uses only ephemeral source ports, so it cannot take the port of a server on the host.
 const FREE_PORTS: &str = "32768-65535";
 
 /// Guards of the VXLAN sockets. Those of the encrypted port go by port: a match on the VNI is evaded by IPv6 fragments. What is sealed comes and
@@ -41,7 +41,7 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     "type filter hook input priority -500",
                     [
                         format!("udp dport {encrypted} counter name encrypted_in_clear drop"),
-                        // whoever leads a network to others may have any source
+                        // An endpoint that routes prefixes may use any source address.
                         format!("iifgroup {g} udp dport {vxlan} counter name forged_tunnel drop"),
                         format!(
                             "udp dport {vxlan} ip saddr != @members4 counter name not_a_member drop"
@@ -63,8 +63,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 Chain::base(
                     "type filter hook output priority -500",
                     [
-                        // Answers to a host behind an address translator, which may give it any port, these too. Nobody but root has those that they
-                        // come from.
+                        // NAT may map a peer to any port, including the ones blocked below. Only root can send from these
+                        // source ports.
                         format!("udp sport {{ {gossip}, {wireguard} }} meta skuid 0 accept"),
                         format!(
                             "udp dport {encrypted} udp sport != {wireguard} counter name encrypted_in_clear drop"
@@ -99,7 +99,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                     "type filter hook prerouting priority raw",
                     [
                         format!("iifgroup != {g} udp dport {{ {vxlan}, {encrypted} }} notrack"),
-                        // Whoever is masqueraded from this port would get what its peers send. What is forwarded, to a cluster behind this host, is.
+                        // A workload masqueraded to this port would otherwise receive the peers' traffic. Traffic forwarded to
+                        // a cluster behind this host is still tracked.
                         format!(
                             "iifgroup != {g} udp dport {{ {gossip}, {wireguard} }} fib daddr type local notrack"
                         ),
@@ -133,8 +134,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
     )
 }
 
-/// Guards of the VXLAN sockets of encrypted networks, in the namespace that only the WireGuard device leads to. That has each host's packets come
-/// from its own address, and with them only its own stations may speak. Of what is in fragments only the first one shows whose it is.
+/// Anti-spoofing rules for encrypted VXLAN, in the WireGuard namespace. WireGuard ties each source address to a host, and these
+/// rules tie inner MACs to that address. Of a fragmented packet, only the first fragment shows the MAC.
 pub(crate) fn sealed(ports: &Ports) -> Ruleset {
     let port = ports.encrypted;
     let input = Chain::base(
@@ -168,7 +169,8 @@ pub(crate) fn network(internal: bool) -> Ruleset {
     rules
 }
 
-/// What an endpoint leads to is reached by it alone: answers to whoever is there do not leave by the host, and nothing comes back to who sent it on.
+/// Confines routed prefixes to their gateway endpoint: their traffic does not leave through the uplink, and does not loop back
+/// to that endpoint.
 pub(crate) fn beyond(routes: &BTreeMap<IpNet, Option<IpAddr>>) -> Ruleset {
     let rules = routes.iter().flat_map(|(range, via)| {
         let family = if range.addr().is_ipv4() { "ip" } else { "ip6" };
@@ -191,7 +193,7 @@ pub(crate) fn guards() -> Ruleset {
             ("port_mac", "type ifname . ether_addr"),
             ("port_ip4", "type ifname . ipv4_addr"),
             ("port_ip6", "type ifname . ipv6_addr"),
-            // What an endpoint leads to that is a router for others: answers come from there.
+            // The prefixes that an endpoint routes, and may therefore use as sources.
             ("port_net4", "type ifname . ipv4_addr; flags interval"),
             ("port_net6", "type ifname . ipv6_addr; flags interval"),
             // ND target: ICMPv6 header 4, reserved or flags 4, then 16 bytes.
@@ -209,7 +211,7 @@ pub(crate) fn guards() -> Ruleset {
             "hidden_header",
         ],
         [
-            // No endpoint is a router or gives out addresses, whoever's host it is on.
+            // No endpoint, local or remote, may act as a router or DHCP server.
             (
                 "ip4_roles",
                 Chain::jumped_to([
@@ -289,7 +291,7 @@ pub(crate) fn guards() -> Ruleset {
 /// Filters multicast and broadcast to and from other hosts. Each frame is sent once per host, so each sender is rate-limited.
 pub(crate) fn multicast() -> Ruleset {
     const TO_ONE: &str = "ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00";
-    // Who is where every host knows, and which groups are heard nobody asks.
+    // Every host already knows all neighbours, and group membership is not tracked.
     let known = [
         "ether type != { ip, ip6 } drop",
         "meta l4proto igmp drop",

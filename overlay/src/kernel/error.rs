@@ -117,7 +117,7 @@ pub enum ApplyError {
     /// A TAP device cannot be created.
     #[error("cannot create a TAP device: an encrypted network needs /dev/net/tun (module `tun`)")]
     NoTap(#[source] io::Error),
-    /// A VNI and port exist once per underlay namespace, whoever made the device.
+    /// Another VXLAN device in the underlay namespace has the same VNI and port.
     #[error(
         "VNI {vni} on UDP port {port} is taken by another VXLAN device in this host's namespace"
     )]

@@ -39,7 +39,7 @@ pub fn diff(desired: &NodeState, observed: &NodeState) -> Plan {
     Plan { steps: pass.steps }
 }
 
-/// The state that the steps so far lead to is kept beside them, so that what a step takes along is seen.
+/// Builds a plan. It tracks the state after the steps so far, to see what each step deletes implicitly.
 struct Pass<'a> {
     desired: &'a NodeState,
     observed: &'a NodeState,
@@ -459,7 +459,7 @@ fn without<'a, K: Ord, V>(
     differing(of, other, |_, _| true)
 }
 
-/// Whether a link of one kind can be made into another without making it anew.
+/// Whether a link can be changed from one kind to the other in place.
 fn changeable(now: &LinkKind, want: &LinkKind) -> bool {
     match (now, want) {
         (LinkKind::Vxlan(now), LinkKind::Vxlan(want)) => {

@@ -325,7 +325,7 @@ for frame in sys.argv[1:]: s.send(bytes.fromhex(frame))";
         &c,
         "echo 1 > /proc/sys/net/ipv6/conf/eth0/accept_dad; ip addr add fd00:0:0:1::6/64 dev eth0",
     );
-    eventually("the address's owner must not see the forged duplicate address probe", || {
+    eventually("the duplicate address probe for a foreign address is dropped", || {
         !sh(&a.netns(&NetnsKey::Network(APP)), "nft list counter bridge overlayd nd_target")
             .contains("packets 0")
     })

@@ -55,7 +55,7 @@ async fn deleting_our_rules_triggers_a_pass() {
     }
 }
 
-/// A container engine, or whoever else changes rules of its own all day, sets off no pass.
+/// Frequent changes to foreign rules, such as a container engine's, trigger no reconcile pass.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn foreign_rules_trigger_no_pass() {
@@ -89,7 +89,7 @@ async fn foreign_rules_trigger_no_pass() {
     assert!(told.is_ok(), "no notification for our deleted rules");
 }
 
-/// Nobody has to look for what he has just done himself.
+/// Changes made by a plan need no further pass.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn our_own_steps_trigger_no_pass() {

@@ -413,5 +413,5 @@ async fn set_lookup_matches_the_last_address_of_each_key() {
     put(host, with(20_000));
     host.settle().await;
     assert!(may_have(host, "pairs4", "10.0.0.1"), "it would take long");
-    assert_eq!(host.plan().await.to_string(), "", "what was left unread is in nobody's way");
+    assert_eq!(host.plan().await.to_string(), "", "unread replies do not disturb later requests");
 }

@@ -52,7 +52,7 @@ impl PeerTunnel {
         self.tunnel.time_since_last_handshake().is_some()
     }
 
-    /// Begins a handshake: the other end may have keys of an earlier tunnel, by which nobody here can open anything.
+    /// Initiates a handshake, because the peer may still use a session that this node has lost.
     pub(crate) fn begin(&mut self, out: &mut Outbox, socket: &Socket) {
         self.say(|tunnel, room| tunnel.format_handshake_initiation(room, false), out, socket);
     }
@@ -123,7 +123,7 @@ impl PeerTunnel {
         let opened = match self.tunnel.decapsulate(Some(from.ip()), datagram, to) {
             TunnResult::Err(_) => return Decrypted::Refused,
             TunnResult::WriteToTunnelV6(packet, _) => Decrypted::Packet(packet.len()),
-            // whoever knows a node's public key can make one
+            // A cookie reply needs only public keys, so it must not move the endpoint.
             TunnResult::Done if is_cookie(datagram) => return Decrypted::Nothing,
             TunnResult::WriteToTunnelV4(..) | TunnResult::Done => Decrypted::Nothing,
             TunnResult::WriteToNetwork(answer) => {
@@ -196,12 +196,12 @@ mod tests {
     use super::*;
     use crate::command::Own;
 
-    /// A stranger who knows both public keys and has heard the first message answers it in the peer's stead.
+    /// A third party that knows both public keys and saw the initiation can forge a cookie reply.
     #[test]
     fn cookie_reply_does_not_change_the_endpoint() {
         let [own, other] = [1, 2].map(|seed| StaticSecret::from([seed; 32]));
         let keys = [&own, &other].map(PublicKey::from);
-        let [peer, stranger] = ["192.0.2.1:7949", "192.0.2.66:7949"]
+        let [peer, forger] = ["192.0.2.1:7949", "192.0.2.66:7949"]
             .map(|address| address.parse().expect("an address"));
         let of = Peer {
             id: [2; 16],
@@ -226,7 +226,7 @@ mod tests {
 
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port is free");
         let (socket, mut out) = (Socket::new(socket).expect("a socket"), Outbox::new());
-        let opened = known.open(stranger, cookie, &mut [0; 200], &mut out, &socket);
+        let opened = known.open(forger, cookie, &mut [0; 200], &mut out, &socket);
         assert!(matches!(opened, Decrypted::Nothing), "the cookie is accepted");
         assert_eq!(known.endpoint, Some(peer));
     }

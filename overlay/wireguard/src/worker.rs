@@ -207,7 +207,7 @@ impl Worker {
                 Ok(len) => len,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => {
-                    // somebody has removed it, and the kernel would say so for ever
+                    // The device was removed, and polling would report this error forever.
                     info!(vni, %error, "the TAP device of an encrypted network was removed");
                     self.remove(vni);
                     break;

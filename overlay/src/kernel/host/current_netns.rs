@@ -86,7 +86,7 @@ impl Route {
                 let metric = metric.parse::<i64>().ok()? as u32;
                 (IpNet::with_netmask(v4(to)?, v4(mask)?), v4(via)?, metric, link)
             }
-            // by `lo` goes what leads nowhere
+            // Unreachable routes are listed with `lo`.
             [to, length, _, _, via, metric, _, _, _, link] if link != "lo" => {
                 (IpNet::new(v6(to)?, hex(length)?.try_into().ok()?), v6(via)?, hex(metric)?, link)
             }

@@ -164,7 +164,7 @@ fn processes(inodes: &BTreeSet<u64>) -> BTreeMap<u64, PortOwner> {
             let Some(inode) = inode.filter(|inode| inodes.contains(inode)) else { continue };
             owners.entry(inode).or_insert_with(|| {
                 let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-                // Anybody may call his process as he likes.
+                // A process name can contain any character.
                 let name = name.trim().escape_debug().to_string();
                 PortOwner::Process { name, pid }
             });
@@ -251,7 +251,7 @@ mod tests {
         let (accepted, _) = listener.accept().expect("it connected");
         drop(listener);
         assert!(is_this_process(owner(Transport::Tcp, &at.to_string())));
-        // whoever closes first is left with TIME_WAIT
+        // The side that closes first enters TIME_WAIT.
         drop(accepted);
         drop(client);
         assert_eq!(owner(Transport::Tcp, &at.to_string()), None);

@@ -166,7 +166,7 @@ impl Kernel {
             let Ok(ns) = self.open(&key) else { continue };
             match listener(&key, &ns, self.inner.listeners.changed.clone()).await {
                 Ok(task) => {
-                    // What happened before nobody heard.
+                    // Changes before the listener started were missed.
                     self.mark_dirty([key.clone()]);
                     self.tasks(|tasks| drop(tasks.insert(key, task)));
                 }

@@ -26,7 +26,7 @@ pub(crate) fn probe(own: MacAddr, address: Ipv4Addr) -> Vec<u8> {
     arp(REQUEST, (own, Ipv4Addr::UNSPECIFIED), (MacAddr([0; 6]), address))
 }
 
-/// An ARP packet to everybody.
+/// Builds a broadcast ARP frame.
 fn arp(operation: u8, sender: (MacAddr, Ipv4Addr), target: (MacAddr, Ipv4Addr)) -> Vec<u8> {
     let mut frame = Vec::with_capacity(42);
     frame.extend([0xff; 6]);

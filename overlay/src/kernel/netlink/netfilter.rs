@@ -91,7 +91,7 @@ impl Netfilter {
         static OPENED: AtomicU16 = AtomicU16::new(0);
         let port = OUR_PORTS | u32::from(OPENED.fetch_add(1, Ordering::Relaxed));
         if socket.bind(&SocketAddr::new(port, 0)).is_err() {
-            // Then what it changes is heard of like anybody's, which costs a look.
+            // The notification filter will not recognise this socket, which causes redundant reads.
             socket.bind_auto()?;
         }
         socket.set_ext_ack(true)?;
@@ -179,7 +179,7 @@ impl Netfilter {
 
     /// Appends a message; returns its sequence number.
     fn write(&mut self, out: &mut Vec<u8>, message: &Message, flags: u16, resource: u16) -> u32 {
-        // Numbers of one batch are in order: the counter starts anew long before it is full.
+        // Sequence numbers must increase within a batch, so the counter restarts long before it overflows.
         self.sequence = if self.sequence > u32::MAX / 2 { 1 } else { self.sequence + 1 };
         let length = HEADER_BYTES + GENERIC_BYTES + message.body.0.len();
         out.extend((length as u32).to_ne_bytes());
@@ -195,7 +195,7 @@ impl Netfilter {
 
     fn answers(&mut self, wanted: u32) -> Result<Vec<Vec<u8>>, NetlinkError> {
         let (mut list, mut interrupted) = (Vec::new(), false);
-        // An answer to an earlier request that nobody read to its end is passed over.
+        // Unread replies to earlier requests are skipped.
         while let Some(answer) = self.receive().map_err(|e| failed(&e))? {
             self.budget.take(answer.len())?;
             for Reply { kind, flags, sequence, payload } in split(&answer) {

@@ -62,8 +62,8 @@ pub(crate) struct TableDump {
 }
 
 impl TableDump {
-    /// As a table of that shape, if it is of that shape. Rules are counted, not read: ours are written whole, so this sees whatever is
-    /// flushed, added or removed by hand. Of another shape nothing is told: names and elements may be anybody's.
+    /// Converts the dump to a table, if it has the wanted shape. Rules are only counted, which detects flushed, added and
+    /// removed ones. For any other shape nothing is returned, because its names and elements are untrusted.
     pub(crate) fn as_table(&self, wanted: Option<&Shape>) -> Table {
         let Some(shape) = wanted.filter(|wanted| self.is(wanted)) else {
             return Table { shape: Shape::Unknown, elements: Elements::new() };
@@ -101,7 +101,7 @@ pub(crate) fn read(
     Ok(tables)
 }
 
-/// The generation of all rules in the socket's namespace: every transaction makes another one, whoever's it is.
+/// The ruleset generation of the socket's namespace. Every transaction by any program increments it.
 pub(crate) fn generation(socket: &mut Netfilter) -> Result<u32, NetlinkError> {
     let body = Attributes::default();
     let answers = socket.request(&Message { kind: GETGEN, flags: 0, family: 0, body })?;

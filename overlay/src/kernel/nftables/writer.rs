@@ -111,7 +111,7 @@ impl Writers {
         Some(ask(socket))
     }
 
-    /// Closes sockets on a separate thread, because closing may block.
+    /// Closes a namespace's socket, which would keep the namespace alive.
     pub(crate) fn close(&self, key: &NetnsKey) {
         close(self.all().remove(key));
     }
@@ -127,7 +127,7 @@ impl Writers {
     }
 }
 
-/// Closes sockets where nobody waits for it.
+/// Closes sockets on a separate thread, because closing may block.
 pub(crate) fn close(writers: impl IntoIterator<Item = impl Send + 'static>) {
     let writers: Vec<_> = writers.into_iter().collect();
     if !writers.is_empty() {
@@ -158,7 +158,7 @@ impl Writer {
     ///
     /// # Errors
     ///
-    /// Of the first batch that the kernel refuses; those before it were done. What stands must be observed anew.
+    /// The kernel rejected a batch. Earlier batches remain applied, so the tables must be read again.
     pub(crate) async fn change(&mut self, change: &mut Batches) -> Result<(), ElementsError> {
         let mut cache = self.cache.take().and_then(|TableCache { generation, tables }| {
             Some(TableCache { generation, tables: change.follow(tables)? })

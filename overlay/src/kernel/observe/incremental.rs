@@ -166,7 +166,7 @@ impl Kernel {
         for key in due.difference(&quarantined) {
             let ns = match self.open(key) {
                 Ok(ns) => ns,
-                // It is made anew, and our sockets must not keep the old one alive.
+                // It will be recreated, and open sockets must not keep the old one alive.
                 Err(error) if is_missing(&error) => {
                     self.ignore(key);
                     continue;
@@ -219,9 +219,9 @@ fn states(scope: &mut Scope, before: &Intent, now: &Intent) -> (NodeState, NodeS
     }
 }
 
-/// Whether what `stands` says all of a namespace that has to do with what is wanted there. Of switches it knows those that were wanted before. What
-/// can be done in a sandbox depends on what others have there, but for our own sets. A VLAN that is no longer wanted may be somebody's own, which only
-/// a look tells. And a table of another shape is written whole.
+/// Whether the previous state of a namespace is enough to plan from, without reading it. It is not if a new sysctl is wanted, a
+/// table's shape changes, a VLAN is no longer wanted (it may be the operator's), or anything but elements changes in a sandbox
+/// (where foreign objects may conflict).
 fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> bool {
     if Arc::ptr_eq(stands, wanted) {
         return true;

@@ -72,7 +72,7 @@ pub(crate) async fn namespace(
         let mut table = listed.as_table(wanted.map(|wanted| &wanted.shape));
         let is_crowded = elements(&table) > 2 * wanted.map_or(0, elements) + MAX_EXTRA_OBJECTS;
         if is_crowded && matches!(key, NetnsKey::Sandbox(_)) {
-            // Writing it anew is less work.
+            // Rewriting the table is cheaper.
             table = Table { shape: Shape::Unknown, elements: Elements::new() };
         }
         seen.tables.insert(*family, table);
@@ -263,7 +263,7 @@ fn links(
                 let is_marked = raw.group == LINK_GROUP;
                 let serves = wanted.filter(|_| !is_marked && is_tagged);
                 if let Some(wanted) = serves {
-                    // somebody's own, which is good as it is
+                    // An existing VLAN that overlayd did not create is used unchanged.
                     raw.link = wanted.clone();
                 }
                 let is_named = raw.name.starts_with("ov-") || bridge_port_of(&raw.name).is_some();
