@@ -36,6 +36,9 @@ pub enum Reaction {
 /// Reacts to a message that came from inside `sandbox`.
 pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) -> Reaction {
     let Some(head) = Head::read(packet) else { return Reaction::Ignore };
+    if let Some(reply) = reject_compressed_question(packet) {
+        return Reaction::Reply(reply);
+    }
     let mut request = match Request::read(&head, packet, transport) {
         Ok(request) => request,
         Err(code) => return Reaction::Reply(head.reply(code)),
@@ -61,6 +64,27 @@ pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) 
             Answer::Elsewhere => return Reaction::Forward(request),
         };
     Reaction::Reply(request.reply(outcome))
+}
+
+/// Returns a FORMERR reply, without a question section, if `packet` is a query with a compression pointer in a question.
+///
+/// Only the header precedes the first question, so a pointer there makes the name depend on the ID, flags and counts. The name
+/// changes or becomes undecodable wherever its bytes are copied behind another header: hickory-server echoes them in its reply,
+/// and a query that is forwarded to a container engine gets a new ID. Neither server supports more than one question.
+pub(crate) fn reject_compressed_question(packet: &[u8]) -> Option<Vec<u8>> {
+    let head = Head::read(packet)?;
+    let (mut offset, mut questions) = (HEADER_LEN_BYTES, head.questions);
+    while questions > 0 {
+        match *packet.get(offset)? {
+            0 => {
+                offset += 5; // the root label, the type and the class
+                questions -= 1;
+            }
+            0xc0.. => return Some(head.reply(ResponseCode::FormErr)),
+            label_len => offset += 1 + usize::from(label_len),
+        }
+    }
+    None
 }
 
 /// A well-formed query.

@@ -282,6 +282,21 @@ async fn what_is_not_ours_is_the_engines_to_answer_by_the_same_transport() {
 }
 
 #[tokio::test]
+async fn question_that_points_at_its_id_is_not_forwarded_under_another_id() {
+    let (engine, host) = (upstream(address).await, upstream(address).await);
+    let served = serve_before(&with_engine(host.at, true), Forwarder::new(), |_| engine.at);
+    // The ID is the label `x`, so the name is `www.x.` under this ID only.
+    let packet = b"\x01x\0\0\0\x01\0\0\0\0\0\0\x03www\xc0\0\0\x01\0\x01";
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    socket.send_to(packet, served.at).await.unwrap();
+    let mut buffer = [0; 512];
+    let len = timeout(Duration::from_secs(10), socket.recv(&mut buffer)).await.unwrap().unwrap();
+    let reply = Message::from_vec(&buffer[..len]).unwrap();
+    assert_eq!(reply.metadata.response_code, ResponseCode::FormErr);
+    assert_eq!(engine.asked.load(Ordering::SeqCst) + host.asked.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
 async fn a_question_that_comes_back_or_finds_nobody_goes_to_the_hosts_upstreams() {
     let host = upstream(address).await;
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();

@@ -162,3 +162,46 @@ mod mutate;
 fn mutated_queries_get_well_formed_replies() {
     mutate::check(seeds(), run, 1_000);
 }
+
+#[test]
+fn question_that_points_into_the_header_gets_formerr_from_both_servers() {
+    let found_by_fuzzing = data_encoding::HEXLOWER.decode(
+        b"014e00000001000000000000046d000000c00000000000000008617070076f76656170700708696e7465726e616c0000010001",
+    );
+    let packet = |flags: u8, questions: &[&[u8]]| {
+        let count = u8::try_from(questions.len()).unwrap();
+        [&[1, b'x', flags, 0, 0, count, 0, 0, 0, 0, 0, 0], &questions.concat()[..]].concat()
+    };
+    for packet in [
+        found_by_fuzzing.unwrap(),
+        // The pointer ends the name with a zero byte of the flags or counts.
+        packet(0, &[b"\x07overlay\x08internal\xc0\x02\0\xfc\0\x01"]), // AXFR
+        packet(0, &[b"\x07overlay\x08internal\xc0\x07\0\x06\0\x01"]), // SOA
+        packet(5 << 3, &[b"\x07overlay\x08internal\xc0\x03\0\x06\0\x01"]), // UPDATE
+        packet(0, &[b"\x03web\0\0\x01\0\x01", b"\xc0\0\0\x01\0\x01"]), // in a second question
+    ] {
+        assert!(Message::from_vec(&packet).is_ok(), "hickory accepts {packet:02x?}");
+        let (runtime, handler) = &*HOST;
+        let from = SocketAddr::from((Ipv4Addr::LOCALHOST, 5353));
+        for (protocol, transport) in
+            [(Protocol::Udp, Transport::Udp), (Protocol::Tcp, Transport::Tcp)]
+        {
+            let host = runtime.block_on(handler.answer(packet.clone(), from, protocol));
+            assert_eq!(host.len(), 1);
+            let host = decode_reply(&packet, &host[0], PLAIN_LIMIT);
+            for reply in [host, ask_sandbox(&packet, transport, PLAIN_LIMIT).unwrap()] {
+                assert_eq!(reply.metadata.response_code, ResponseCode::FormErr, "{packet:02x?}");
+                assert!(reply.queries.is_empty(), "{packet:02x?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn pointer_bytes_outside_a_label_length_are_not_rejected() {
+    // 0xc0 occurs in a label, in the type, and as the owner name of an additional record.
+    let header = [0, 7, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1];
+    let question = b"\x02\xc0\x00\0\xc0\x00\0\x01";
+    let additional = b"\xc0\x0c\0\x01\0\x01\0\0\0\0\0\x04\x0a\0\0\x01";
+    assert!(run(&[[&header[..], question, additional].concat()]));
+}

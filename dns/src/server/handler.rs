@@ -19,7 +19,7 @@ use super::authority::Built;
 use super::notify::Copies;
 use super::shared::SharedDomain;
 use super::transfer;
-use crate::packet::{EDNS_LIMIT, PLAIN_LIMIT};
+use crate::packet::{EDNS_LIMIT, PLAIN_LIMIT, reject_compressed_question};
 
 /// What answers, from records that are made when somebody asks: most hosts' names change often and are asked for seldom.
 #[derive(Debug)]
@@ -45,6 +45,9 @@ impl Handler {
         from: SocketAddr,
         protocol: Protocol,
     ) -> Vec<Vec<u8>> {
+        if let Some(reply) = reject_compressed_question(&packet) {
+            return vec![reply];
+        }
         let replies = Replies { protocol, written: Arc::default() };
         if let Ok(request) = Request::from_bytes(packet, from, protocol)
             && request.metadata.message_type == MessageType::Query
