@@ -11,7 +11,7 @@ use crate::zone::{SandboxView, Served, Zone, Zones};
 
 /// What is answered to one question.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Resolution {
     /// The name is ours. Empty if it has nothing of the type asked for: a known name without that family is NOERROR.
     Found(Vec<RData>),
     /// NXDOMAIN: the name is not ours and this sandbox asks nobody else, or it is where a name of ours would have a port that
@@ -32,15 +32,15 @@ pub enum Answer {
 /// `<name>.<network>.overlay.internal`. Below the names of
 /// services are those of their ports, `_<port>._<protocol>`, by name or number (RFC 2782). ANY for a name of ours gets the
 /// single HINFO of RFC 8482 section 4.2.
-pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Answer {
+pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Resolution {
     let Some(view) = zones.sandboxes.get(sandbox) else {
-        return Answer::Unavailable;
+        return Resolution::Unavailable;
     };
     if matches!(
         kind,
         RecordType::AXFR | RecordType::IXFR | RecordType::OPT | RecordType::TSIG | RecordType::ZERO
     ) {
-        return Answer::Refused;
+        return Resolution::Refused;
     }
     let key = key(name);
     let found = if let Some(addresses) = key.as_deref().and_then(|key| find(zones, view, key)) {
@@ -49,28 +49,28 @@ pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> An
         match zone.services.get(below.name).and_then(|served| records(zone, served, &below)) {
             Some(records) if kind == RecordType::SRV => records,
             Some(_) => Vec::new(),
-            None => return Answer::Missing,
+            None => return Resolution::Missing,
         }
     } else if let Some(above) = key.as_deref().and_then(in_domain) {
         // only names below it
         if !above.is_empty() && !networks(zones, view).any(|zone| zone.name == above) {
-            return Answer::Missing;
+            return Resolution::Missing;
         }
         Vec::new()
     } else {
         match pointer(zones, view, name) {
             Some(target) if kind == RecordType::PTR => vec![RData::PTR(PTR(target))],
             Some(_) => Vec::new(),
-            None if !view.forward && !view.engine => return Answer::Missing,
-            None if kind == RecordType::ANY => return Answer::Refused,
-            None => return Answer::Elsewhere,
+            None if !view.forward && !view.engine => return Resolution::Missing,
+            None if kind == RecordType::ANY => return Resolution::Refused,
+            None => return Resolution::Elsewhere,
         }
     };
     if kind == RecordType::ANY {
         let minimal = HINFO::new("RFC8482".to_owned(), String::new());
-        return Answer::Found(vec![RData::HINFO(minimal)]);
+        return Resolution::Found(vec![RData::HINFO(minimal)]);
     }
-    Answer::Found(found)
+    Resolution::Found(found)
 }
 
 /// What `sandbox` will ask next, given what was `found`: the addresses of the targets of SRV records, each once.
@@ -87,7 +87,7 @@ pub fn additional(zones: &Zones, sandbox: &str, found: &[RData]) -> Vec<(Name, R
         let target = (*target).clone();
         let both = [RecordType::A, RecordType::AAAA].map(|kind| {
             match answer(zones, sandbox, &target, kind) {
-                Answer::Found(addresses) => addresses,
+                Resolution::Found(addresses) => addresses,
                 _ => Vec::new(),
             }
         });
@@ -130,7 +130,7 @@ fn in_domain(key: &str) -> Option<&str> {
 }
 
 /// A name below one of ours that RFC 2782 gives a meaning.
-struct Below<'k> {
+struct SrvName<'k> {
     /// `None`: the name of a protocol alone, which has nothing but names below it.
     port: Option<&'k str>,
     protocol: &'k str,
@@ -142,18 +142,18 @@ fn below<'a, 'k>(
     zones: &'a Zones,
     view: &'a SandboxView,
     key: &'k str,
-) -> Option<(&'a Zone, Below<'k>)> {
+) -> Option<(&'a Zone, SrvName<'k>)> {
     let (first, rest) = key.strip_prefix('_')?.split_once('.')?;
     let (port, protocol, name) = match rest.strip_prefix('_').and_then(|r| r.split_once('.')) {
         Some((protocol, name)) => (Some(first), protocol, name),
         None => (None, first, rest),
     };
     let (zone, name) = owner(zones, view, name)?;
-    Some((zone, Below { port, protocol, name }))
+    Some((zone, SrvName { port, protocol, name }))
 }
 
 /// The SRV records of a name below a service; `None` if the service has nothing there. A number is as people write it.
-fn records(zone: &Zone, served: &Served, below: &Below<'_>) -> Option<Vec<RData>> {
+fn records(zone: &Zone, served: &Served, below: &SrvName<'_>) -> Option<Vec<RData>> {
     let mut ports = served.ports.iter().filter(|ports| ports.protocol == below.protocol).peekable();
     ports.peek()?;
     let Some(port) = below.port else { return Some(Vec::new()) };
@@ -322,82 +322,85 @@ mod tests {
         }
     }
 
-    fn ask(sandbox: &str, text: &str, kind: RecordType) -> Answer {
+    fn ask(sandbox: &str, text: &str, kind: RecordType) -> Resolution {
         answer(&zones(), sandbox, &name(text), kind)
     }
 
     #[test]
     fn answers_each_family_whatever_the_case() {
-        assert_eq!(ask("s1", "web.", RecordType::A), Answer::Found(vec![a("10.128.0.2")]));
-        assert_eq!(ask("s1", "WEB.", RecordType::AAAA), Answer::Found(vec![aaaa("fd00::2")]));
-        let both = Answer::Found(vec![a("10.128.0.5"), a("10.128.0.6")]);
+        assert_eq!(ask("s1", "web.", RecordType::A), Resolution::Found(vec![a("10.128.0.2")]));
+        assert_eq!(ask("s1", "WEB.", RecordType::AAAA), Resolution::Found(vec![aaaa("fd00::2")]));
+        let both = Resolution::Found(vec![a("10.128.0.5"), a("10.128.0.6")]);
         assert_eq!(ask("s1", "many.", RecordType::A), both);
     }
 
     #[test]
     fn known_name_without_that_type_is_empty_not_missing() {
-        assert_eq!(ask("s1", "v4only.", RecordType::AAAA), Answer::Found(vec![]));
-        assert_eq!(ask("s1", "web.", RecordType::MX), Answer::Found(vec![]));
-        assert_eq!(ask("inside", "web.", RecordType::PTR), Answer::Found(vec![]));
+        assert_eq!(ask("s1", "v4only.", RecordType::AAAA), Resolution::Found(vec![]));
+        assert_eq!(ask("s1", "web.", RecordType::MX), Resolution::Found(vec![]));
+        assert_eq!(ask("inside", "web.", RecordType::PTR), Resolution::Found(vec![]));
     }
 
     #[test]
     fn first_network_of_the_sandbox_wins_and_the_others_are_reached_by_suffix() {
-        assert_eq!(ask("s1", "web.", RecordType::A), Answer::Found(vec![a("10.128.0.2")]));
-        assert_eq!(ask("s2", "web.", RecordType::A), Answer::Found(vec![a("10.129.0.2")]));
-        assert_eq!(ask("s1", "web.db.prod.", RecordType::A), Answer::Found(vec![a("10.129.0.2")]));
-        assert_eq!(ask("s2", "web.App.", RecordType::A), Answer::Found(vec![a("10.128.0.2")]));
+        assert_eq!(ask("s1", "web.", RecordType::A), Resolution::Found(vec![a("10.128.0.2")]));
+        assert_eq!(ask("s2", "web.", RecordType::A), Resolution::Found(vec![a("10.129.0.2")]));
+        assert_eq!(
+            ask("s1", "web.db.prod.", RecordType::A),
+            Resolution::Found(vec![a("10.129.0.2")])
+        );
+        assert_eq!(ask("s2", "web.App.", RecordType::A), Resolution::Found(vec![a("10.128.0.2")]));
     }
 
     #[test]
     fn dotted_names_are_found_whole_and_before_a_network() {
-        assert_eq!(ask("s1", "a.b.", RecordType::A), Answer::Found(vec![a("10.128.0.4")]));
-        assert_eq!(ask("s1", "a.b.app.", RecordType::A), Answer::Found(vec![a("10.128.0.4")]));
-        assert_eq!(ask("s1", "a.b.db.prod.", RecordType::A), Answer::Elsewhere);
-        assert_eq!(ask("s1", "app.", RecordType::A), Answer::Elsewhere);
+        assert_eq!(ask("s1", "a.b.", RecordType::A), Resolution::Found(vec![a("10.128.0.4")]));
+        assert_eq!(ask("s1", "a.b.app.", RecordType::A), Resolution::Found(vec![a("10.128.0.4")]));
+        assert_eq!(ask("s1", "a.b.db.prod.", RecordType::A), Resolution::Elsewhere);
+        assert_eq!(ask("s1", "app.", RecordType::A), Resolution::Elsewhere);
     }
 
     #[test]
     fn network_that_the_sandbox_is_not_on_stays_hidden() {
-        assert_eq!(ask("inside", "pg.", RecordType::A), Answer::Missing);
-        assert_eq!(ask("inside", "pg.db.prod.", RecordType::A), Answer::Missing);
+        assert_eq!(ask("inside", "pg.", RecordType::A), Resolution::Missing);
+        assert_eq!(ask("inside", "pg.db.prod.", RecordType::A), Resolution::Missing);
     }
 
     #[test]
-    fn names_mean_the_same_as_hosts_write_them() {
+    fn fully_qualified_names_resolve_in_sandboxes() {
         assert_eq!(
             ask("s1", "web.app.overlay.internal.", RecordType::A),
             ask("s1", "web.app.", RecordType::A)
         );
-        let empty = Answer::Found(Vec::new());
+        let empty = Resolution::Found(Vec::new());
         for above in ["overlay.internal.", "app.overlay.internal.", "db.prod.overlay.internal."] {
             assert_eq!(ask("s1", above, RecordType::A), empty, "{above}");
         }
         for missing in ["web.overlay.internal.", "nobody.app.overlay.internal."] {
-            assert_eq!(ask("s1", missing, RecordType::A), Answer::Missing, "{missing}");
+            assert_eq!(ask("s1", missing, RecordType::A), Resolution::Missing, "{missing}");
         }
         let hidden = ask("inside", "pg.db.prod.overlay.internal.", RecordType::A);
-        assert_eq!(hidden, Answer::Missing);
+        assert_eq!(hidden, Resolution::Missing);
     }
 
     #[test]
-    fn what_is_not_ours_is_forwarded_unless_the_sandbox_is_internal() {
-        assert_eq!(ask("s1", "example.com.", RecordType::A), Answer::Elsewhere);
-        assert_eq!(ask("inside", "example.com.", RecordType::A), Answer::Missing);
-        assert_eq!(ask("inside", "example.com.", RecordType::ANY), Answer::Missing);
-        assert_eq!(ask("s1", ".", RecordType::NS), Answer::Elsewhere);
+    fn external_name_is_forwarded_unless_the_sandbox_is_internal() {
+        assert_eq!(ask("s1", "example.com.", RecordType::A), Resolution::Elsewhere);
+        assert_eq!(ask("inside", "example.com.", RecordType::A), Resolution::Missing);
+        assert_eq!(ask("inside", "example.com.", RecordType::ANY), Resolution::Missing);
+        assert_eq!(ask("s1", ".", RecordType::NS), Resolution::Elsewhere);
     }
 
     #[test]
     fn pointers_name_the_endpoint_on_its_network() {
-        let web = Answer::Found(vec![RData::PTR(PTR(name("web.app.")))]);
+        let web = Resolution::Found(vec![RData::PTR(PTR(name("web.app.")))]);
         assert_eq!(ask("s1", "2.0.128.10.in-addr.arpa.", RecordType::PTR), web);
         let v6 = Name::from(ip("fd00::2"));
         assert_eq!(answer(&zones(), "s1", &v6, RecordType::PTR), web);
-        assert_eq!(ask("s1", "2.0.128.10.IN-ADDR.ARPA.", RecordType::A), Answer::Found(vec![]));
-        assert_eq!(ask("s1", "128.10.in-addr.arpa.", RecordType::PTR), Answer::Elsewhere);
-        assert_eq!(ask("s1", "9.9.9.9.in-addr.arpa.", RecordType::PTR), Answer::Elsewhere);
-        assert_eq!(ask("inside", "9.9.9.9.in-addr.arpa.", RecordType::PTR), Answer::Missing);
+        assert_eq!(ask("s1", "2.0.128.10.IN-ADDR.ARPA.", RecordType::A), Resolution::Found(vec![]));
+        assert_eq!(ask("s1", "128.10.in-addr.arpa.", RecordType::PTR), Resolution::Elsewhere);
+        assert_eq!(ask("s1", "9.9.9.9.in-addr.arpa.", RecordType::PTR), Resolution::Elsewhere);
+        assert_eq!(ask("inside", "9.9.9.9.in-addr.arpa.", RecordType::PTR), Resolution::Missing);
     }
 
     fn srv(weight: u16, port: u16, target: &str) -> RData {
@@ -406,17 +409,17 @@ mod tests {
 
     #[test]
     fn a_port_is_found_by_name_and_number_below_every_name_of_its_service() {
-        let http = Answer::Found(vec![srv(0, 80, "web.app.")]);
+        let http = Resolution::Found(vec![srv(0, 80, "web.app.")]);
         for asked in ["_http._tcp.web.", "_80._tcp.web.", "_HTTP._Tcp.Web.", "_http._tcp.web.App."]
         {
             assert_eq!(ask("s1", asked, RecordType::SRV), http, "{asked}");
             assert_eq!(ask("inside", asked, RecordType::SRV), http, "{asked}");
         }
-        let dns = Answer::Found(vec![srv(0, 53, "web.app.")]);
+        let dns = Resolution::Found(vec![srv(0, 53, "web.app.")]);
         assert_eq!(ask("s1", "_53._udp.web.", RecordType::SRV), dns);
         for (asked, port) in [("_8000", 8000), ("_8010", 8010), ("_data", 8000)] {
             let found = ask("s1", &format!("{asked}._tcp.web."), RecordType::SRV);
-            assert_eq!(found, Answer::Found(vec![srv(0, port, "web.app.")]), "{asked}");
+            assert_eq!(found, Resolution::Found(vec![srv(0, port, "web.app.")]), "{asked}");
         }
     }
 
@@ -424,7 +427,10 @@ mod tests {
     fn each_target_has_a_record_with_its_weight_and_its_addresses_beside_it() {
         let zones = zones();
         let found = vec![srv(3, 80, "v4only.app."), srv(1, 80, "a.b.app.")];
-        assert_eq!(ask("s1", "_http._tcp.many.", RecordType::SRV), Answer::Found(found.clone()));
+        assert_eq!(
+            ask("s1", "_http._tcp.many.", RecordType::SRV),
+            Resolution::Found(found.clone())
+        );
         let beside = additional(&zones, "s1", &found);
         let expected =
             [(name("v4only.app."), a("10.128.0.3")), (name("a.b.app."), a("10.128.0.4"))];
@@ -436,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_a_name_of_ours_does_not_have_is_missing_and_never_asked_elsewhere() {
+    fn unknown_srv_port_is_nxdomain_and_not_forwarded() {
         for asked in [
             "_https._tcp.web.",
             "_81._tcp.web.",
@@ -448,51 +454,53 @@ mod tests {
             "_http._tcp.v4only.",
             "_http._tcp.pg.",
         ] {
-            assert_eq!(ask("s1", asked, RecordType::SRV), Answer::Missing, "{asked}");
+            assert_eq!(ask("s1", asked, RecordType::SRV), Resolution::Missing, "{asked}");
         }
-        assert_eq!(ask("s1", "_http._tcp.example.com.", RecordType::SRV), Answer::Elsewhere);
-        assert_eq!(ask("s1", "_http._tcp.", RecordType::SRV), Answer::Elsewhere);
-        assert_eq!(ask("inside", "_http._tcp.pg.", RecordType::SRV), Answer::Missing);
+        assert_eq!(ask("s1", "_http._tcp.example.com.", RecordType::SRV), Resolution::Elsewhere);
+        assert_eq!(ask("s1", "_http._tcp.", RecordType::SRV), Resolution::Elsewhere);
+        assert_eq!(ask("inside", "_http._tcp.pg.", RecordType::SRV), Resolution::Missing);
     }
 
     #[test]
-    fn other_types_at_a_port_are_empty_and_so_is_the_protocol_alone() {
-        assert_eq!(ask("s1", "_http._tcp.web.", RecordType::A), Answer::Found(vec![]));
-        assert_eq!(ask("s1", "_tcp.web.", RecordType::SRV), Answer::Found(vec![]));
+    fn other_types_at_an_srv_name_and_the_protocol_label_are_empty() {
+        assert_eq!(ask("s1", "_http._tcp.web.", RecordType::A), Resolution::Found(vec![]));
+        assert_eq!(ask("s1", "_tcp.web.", RecordType::SRV), Resolution::Found(vec![]));
         let any = ask("s1", "_http._tcp.web.", RecordType::ANY);
-        assert!(matches!(any, Answer::Found(records) if matches!(records[..], [RData::HINFO(_)])));
+        assert!(
+            matches!(any, Resolution::Found(records) if matches!(records[..], [RData::HINFO(_)]))
+        );
     }
 
     #[test]
-    fn ports_are_of_whoever_the_name_alone_leads_to() {
+    fn srv_name_resolves_on_the_same_network_as_its_service() {
         // `s2` sees `web` of db.prod first, which is an endpoint without ports
-        assert_eq!(ask("s2", "_http._tcp.web.", RecordType::SRV), Answer::Missing);
-        let app = Answer::Found(vec![srv(0, 80, "web.app.")]);
+        assert_eq!(ask("s2", "_http._tcp.web.", RecordType::SRV), Resolution::Missing);
+        let app = Resolution::Found(vec![srv(0, 80, "web.app.")]);
         assert_eq!(ask("s2", "_http._tcp.web.app.", RecordType::SRV), app);
     }
 
     #[test]
     fn host_has_its_two_names_and_a_pointer() {
-        let host = Answer::Found(vec![a("169.254.240.0")]);
+        let host = Resolution::Found(vec![a("169.254.240.0")]);
         assert_eq!(ask("inside", "host.overlayd.internal.", RecordType::A), host);
         assert_eq!(ask("s1", "Host.Docker.internal.", RecordType::A), host);
-        let pointer = Answer::Found(vec![RData::PTR(PTR(name("host.overlayd.internal.")))]);
+        let pointer = Resolution::Found(vec![RData::PTR(PTR(name("host.overlayd.internal.")))]);
         assert_eq!(ask("s1", "0.240.254.169.in-addr.arpa.", RecordType::PTR), pointer);
     }
 
     #[test]
     fn any_gets_one_small_record_and_transfers_are_refused() {
-        let Answer::Found(records) = ask("s1", "web.", RecordType::ANY) else {
+        let Resolution::Found(records) = ask("s1", "web.", RecordType::ANY) else {
             panic!("web is ours")
         };
         assert!(matches!(records.as_slice(), [RData::HINFO(_)]));
-        assert_eq!(ask("s1", "example.com.", RecordType::ANY), Answer::Refused);
-        assert_eq!(ask("s1", "web.", RecordType::AXFR), Answer::Refused);
+        assert_eq!(ask("s1", "example.com.", RecordType::ANY), Resolution::Refused);
+        assert_eq!(ask("s1", "web.", RecordType::AXFR), Resolution::Refused);
     }
 
     #[test]
-    fn sandbox_without_a_view_is_asked_to_try_again() {
-        assert_eq!(ask("nobody", "web.", RecordType::A), Answer::Unavailable);
+    fn sandbox_without_a_view_gets_servfail() {
+        assert_eq!(ask("nobody", "web.", RecordType::A), Resolution::Unavailable);
     }
 
     proptest! {
@@ -512,7 +520,7 @@ mod tests {
             let name = Name::from_labels(labels.iter().map(Vec::as_slice)).unwrap();
             let answered = answer(&zones, "s1", &name, RecordType::from(kind));
             if labels.iter().flatten().any(|byte| !byte.is_ascii_graphic()) {
-                prop_assert!(!matches!(answered, Answer::Found(records) if !records.is_empty()));
+                prop_assert!(!matches!(answered, Resolution::Found(records) if !records.is_empty()));
             }
             let pointer: Name = ip("10.128.0.9").into();
             answer(&zones, "s1", &pointer, RecordType::PTR);

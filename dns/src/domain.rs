@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn names_above_others_are_known_and_empty() {
+    fn empty_non_terminals_exist() {
         for above in ["app", "b.app", "prod", "db.prod", "_tcp.web.app", "gone.app"] {
             let found = ask(&format!("{above}.overlay.internal"), RecordType::A);
             assert_eq!(found, Some(vec![]), "{above}");
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dotted_name_is_its_networks_and_not_another_networks() {
+    fn dotted_name_takes_precedence_over_dotted_network() {
         let zone = |network: &str, name: &str, address: &str| Zone {
             name: network.into(),
             names: vec![(name, vec![address.parse().unwrap()])].into(),

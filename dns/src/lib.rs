@@ -1,6 +1,6 @@
 //! Names inside sandboxes: zones, and what is answered to whom.
 //!
-//! The core is pure: [`Zones`] and a question in, an [`Answer`] out; [`ZonesChange`] keeps a copy of the zones current.
+//! The core is pure: [`Zones`] and a question in, an [`Resolution`] out; [`ZonesChange`] keeps a copy of the zones current.
 //! `server` (feature `server`) is the driver: it serves sockets that were opened inside sandboxes, and forwards what is
 //! not ours.
 //!
@@ -8,7 +8,7 @@
 //!
 //! ```
 //! use std::str::FromStr;
-//! use dns::{Answer, SandboxView, Zone, Zones};
+//! use dns::{Resolution, SandboxView, Zone, Zones};
 //! use hickory_proto::rr::{Name, RecordType};
 //!
 //! let mut zones = Zones { ttl: 5, ..Zones::default() };
@@ -18,7 +18,7 @@
 //! zones.sandboxes.insert("s1".into(), SandboxView { networks: vec!["app".into()], ..SandboxView::default() }.into());
 //!
 //! let name = Name::from_str("Web.app.").unwrap();
-//! assert!(matches!(dns::answer(&zones, "s1", &name, RecordType::A), Answer::Found(found) if found.len() == 1));
+//! assert!(matches!(dns::answer(&zones, "s1", &name, RecordType::A), Resolution::Found(found) if found.len() == 1));
 //! ```
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
@@ -33,7 +33,7 @@ mod packet;
 pub mod server;
 mod zone;
 
-pub use answer::{Answer, HOST_NAMES, additional, answer};
+pub use answer::{HOST_NAMES, Resolution, additional, answer};
 pub use change::{ZoneChange, ZonesChange};
 pub use domain::{DOMAIN, Domain, reverse_zones};
 pub use key::{Hmac, ParseKeyError, TransferKey};

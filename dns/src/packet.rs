@@ -10,7 +10,7 @@ use hickory_proto::op::{
 use hickory_proto::rr::{DNSClass, Name, RData, Record};
 use hickory_proto::serialize::binary::BinEncoder;
 
-use crate::answer::{Answer, additional, answer};
+use crate::answer::{Resolution, additional, answer};
 use crate::zone::Zones;
 
 /// How a message came, which bounds the reply.
@@ -51,17 +51,17 @@ pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) 
     }
     let outcome =
         match answer(zones, sandbox, request.question.name(), request.question.query_type()) {
-            Answer::Found(mut found) => {
+            Resolution::Found(mut found) => {
                 // The first address gets most connections, so each of a shared name's takes its turn.
                 let turn = usize::from(request.id).checked_rem(found.len()).unwrap_or(0);
                 found.rotate_left(turn);
                 let beside = additional(zones, sandbox, &found);
                 request.ours(found, beside, zones.ttl)
             }
-            Answer::Missing => Outcome::code(ResponseCode::NXDomain),
-            Answer::Refused => Outcome::code(ResponseCode::Refused),
-            Answer::Unavailable => Outcome::code(ResponseCode::ServFail),
-            Answer::Elsewhere => return Reaction::Forward(request),
+            Resolution::Missing => Outcome::code(ResponseCode::NXDomain),
+            Resolution::Refused => Outcome::code(ResponseCode::Refused),
+            Resolution::Unavailable => Outcome::code(ResponseCode::ServFail),
+            Resolution::Elsewhere => return Reaction::Forward(request),
         };
     Reaction::Reply(request.reply(outcome))
 }
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_targets_that_do_not_fit_are_left_out_without_a_sign() {
+    fn additional_records_are_dropped_without_setting_tc() {
         let question = query("_http._tcp.rr.", RecordType::SRV);
         let packet = with_edns(question.clone(), 1232).to_vec().unwrap();
         let reply = reply_to(&packet, Transport::Udp);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_a_shared_name_take_turns() {
+    fn addresses_of_a_shared_name_are_rotated() {
         let first = |id: u16| {
             let mut message = query("many.", RecordType::A);
             message.metadata.id = id;
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_plain_query_is_turned_down_by_code() {
+    fn unsupported_query_gets_an_error_code() {
         let mut update = query("web.", RecordType::A);
         update.metadata.op_code = OpCode::Update;
         assert_eq!(code_of(&update.to_vec().unwrap()), ResponseCode::NotImp);
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn response_or_scrap_is_never_answered() {
+    fn response_or_short_packet_is_ignored() {
         let mut response = query("web.", RecordType::A);
         response.metadata.message_type = MessageType::Response;
         let response = response.to_vec().unwrap();

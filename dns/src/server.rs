@@ -38,7 +38,7 @@ mod upstream;
 
 pub use domain::{DomainServer, HOST_ADDRESS};
 use engine::Engine;
-pub use engine::{Open, Opening, Way};
+pub use engine::{Opening, SocketOpener, Way};
 use forward::DEADLINE;
 pub use forward::Forwarder;
 pub use shared::{DomainSettings, SharedDomain};
@@ -74,12 +74,12 @@ pub struct Server {
     sandbox: String,
     udp: UdpSocket,
     tcp: TcpListener,
-    shared: Shared,
+    responder: Responder,
 }
 
 /// What answers a question, apart from the socket.
 #[derive(Clone, Debug)]
-struct Shared {
+struct Responder {
     sandbox: Arc<str>,
     zones: SharedZones,
     forwarder: Arc<Forwarder>,
@@ -106,7 +106,7 @@ impl Server {
     ) -> io::Result<Self> {
         sockets.udp.set_nonblocking(true)?;
         sockets.tcp.set_nonblocking(true)?;
-        let shared = Shared {
+        let responder = Responder {
             sandbox: sandbox.as_str().into(),
             zones,
             forwarder,
@@ -117,13 +117,13 @@ impl Server {
         };
         let udp = UdpSocket::from_std(sockets.udp)?;
         let tcp = TcpListener::from_std(sockets.tcp)?;
-        Ok(Self { sandbox, udp, tcp, shared })
+        Ok(Self { sandbox, udp, tcp, responder })
     }
 
     /// Answers until cancelled; then the sockets are closed and questions in flight are dropped.
     pub async fn run(self, cancel: CancellationToken) {
-        let udp = serve_udp(Arc::new(self.udp), self.shared.clone());
-        let tcp = serve_tcp(self.tcp, self.shared);
+        let udp = serve_udp(Arc::new(self.udp), self.responder.clone());
+        let tcp = serve_tcp(self.tcp, self.responder);
         tokio::select! {
             () = cancel.cancelled() => {} // drops both loops with their tasks: that is what is wanted
             () = udp => {} // never ends
@@ -133,7 +133,7 @@ impl Server {
     }
 }
 
-async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared) {
+async fn serve_udp(socket: Arc<UdpSocket>, responder: Responder) {
     let mut tasks = JoinSet::new();
     let mut buffer = vec![0; DATAGRAM_LIMIT_BYTES];
     loop {
@@ -141,19 +141,19 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared) {
         let (len, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                shared.pause("cannot receive", &error).await;
+                responder.pause("cannot receive", &error).await;
                 continue;
             }
         };
-        match shared.react(&buffer[..len], Transport::Udp) {
+        match responder.react(&buffer[..len], Transport::Udp) {
             Reaction::Ignore => {}
             Reaction::Reply(reply) => send(&socket, &reply, from).await,
-            Reaction::Forward(request) => match shared.room(&request) {
+            Reaction::Forward(request) => match responder.room(&request) {
                 Ok(permit) => {
-                    let (socket, shared) = (socket.clone(), shared.clone());
+                    let (socket, responder) = (socket.clone(), responder.clone());
                     let packet = buffer[..len].to_vec();
                     tasks.spawn(async move {
-                        let reply = shared.forward(request, packet, Transport::Udp).await;
+                        let reply = responder.forward(request, packet, Transport::Udp).await;
                         send(&socket, &reply, from).await;
                         drop(permit);
                     });
@@ -174,7 +174,7 @@ async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, shared: Shared) {
+async fn serve_tcp(listener: TcpListener, responder: Responder) {
     let room = Arc::new(Semaphore::new(CONNECTIONS_PER_SANDBOX));
     let mut tasks = JoinSet::new();
     loop {
@@ -182,28 +182,28 @@ async fn serve_tcp(listener: TcpListener, shared: Shared) {
         let Ok(permit) = room.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, _)) => {
-                let shared = shared.clone();
+                let responder = responder.clone();
                 tasks.spawn(async move {
-                    if let Err(error) = serve_stream(stream, &shared).await {
-                        debug!(sandbox = %shared.sandbox, %error, "connection ended");
+                    if let Err(error) = serve_stream(stream, &responder).await {
+                        debug!(sandbox = %responder.sandbox, %error, "connection ended");
                     }
                     drop(permit);
                 });
             }
-            Err(error) => shared.pause("cannot accept", &error).await,
+            Err(error) => responder.pause("cannot accept", &error).await,
         }
     }
 }
 
 /// Answers one connection's questions in turn (RFC 7766), until it is quiet for [`STREAM_IDLE`].
-async fn serve_stream(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
+async fn serve_stream(mut stream: TcpStream, responder: &Responder) -> io::Result<()> {
     loop {
         let packet = read_message(&mut stream).await?;
-        let reply = match shared.react(&packet, Transport::Tcp) {
+        let reply = match responder.react(&packet, Transport::Tcp) {
             Reaction::Ignore => return Ok(()),
             Reaction::Reply(reply) => reply,
-            Reaction::Forward(request) => match shared.room(&request) {
-                Ok(_permit) => shared.forward(request, packet, Transport::Tcp).await,
+            Reaction::Forward(request) => match responder.room(&request) {
+                Ok(_permit) => responder.forward(request, packet, Transport::Tcp).await,
                 Err(_) => request.reply(Outcome::code(ResponseCode::ServFail)),
             },
         };
@@ -227,7 +227,7 @@ async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()>
     timeout(STREAM_IDLE, stream.write_all(&framed)).await?
 }
 
-impl Shared {
+impl Responder {
     fn react(&self, packet: &[u8], transport: Transport) -> Reaction {
         react(&self.zones.read(), &self.sandbox, packet, transport)
     }

@@ -89,7 +89,7 @@ async fn copy(at: SocketAddr, zone: &str, secret: Option<&[u8]>) -> Vec<Message>
 }
 
 #[tokio::test]
-async fn hosts_are_answered_with_what_is_known_now() {
+async fn host_server_answers_from_the_current_zones() {
     let (at, domain, _end) = serve(1).await;
     let found = ask(at, "Web-0.app.overlay.internal.").await;
     assert!(found.metadata.authoritative);
@@ -105,7 +105,7 @@ async fn hosts_are_answered_with_what_is_known_now() {
 }
 
 #[tokio::test]
-async fn the_domain_is_copied_by_those_who_have_a_key() {
+async fn zone_transfer_requires_a_tsig_key() {
     let (at, _domain, _end) = serve(2500).await;
     let secret = b"0123456789abcdef";
     let messages = copy(at, "overlay.internal.", Some(secret)).await;

@@ -22,13 +22,13 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// A server for sandbox `s` on loopback; ends when dropped.
-struct Served {
+struct TestServer {
     at: SocketAddr,
     zones: SharedZones,
     _end: DropGuard,
 }
 
-fn serve(zones: &Zones, forwarder: Forwarder) -> Served {
+fn serve(zones: &Zones, forwarder: Forwarder) -> TestServer {
     serve_before(zones, forwarder, |ours| ours)
 }
 
@@ -37,7 +37,7 @@ fn serve_before(
     zones: &Zones,
     forwarder: impl Into<Arc<Forwarder>>,
     engine: impl FnOnce(SocketAddr) -> SocketAddr,
-) -> Served {
+) -> TestServer {
     let (at, udp, tcp) = support::sockets();
     let shared = SharedZones::default();
     shared.apply(ZonesChange::whole(zones));
@@ -47,7 +47,7 @@ fn serve_before(
     let server = server.unwrap();
     let cancel = CancellationToken::new();
     tokio::spawn(server.run(cancel.clone()));
-    Served { at, zones: shared, _end: cancel.drop_guard() }
+    TestServer { at, zones: shared, _end: cancel.drop_guard() }
 }
 
 async fn open(transport: Transport) -> std::io::Result<OwnedFd> {
@@ -192,7 +192,7 @@ async fn own_names_are_answered_by_both_transports_and_follow_the_zones() {
 }
 
 #[tokio::test]
-async fn long_answer_is_cut_by_datagram_and_whole_by_stream() {
+async fn long_answer_is_truncated_over_udp_and_complete_over_tcp() {
     let served = serve(&zones(None), Forwarder::new());
     let mut many = query("many.", RecordType::A);
     let mut edns = Edns::new();
@@ -219,7 +219,7 @@ async fn foreign_name_goes_upstream_once_and_keeps_its_lifetime_and_case() {
 }
 
 #[tokio::test]
-async fn sandboxes_that_wait_for_much_leave_room_for_others() {
+async fn busy_sandboxes_leave_forwarding_capacity_for_others() {
     let upstream = upstream(|question, reply| {
         let is_slow = question.name().to_ascii().starts_with("slow");
         if is_slow { None } else { address(question, reply) }
@@ -242,7 +242,7 @@ async fn sandboxes_that_wait_for_much_leave_room_for_others() {
 }
 
 #[tokio::test]
-async fn reply_that_the_upstream_cuts_is_fetched_by_stream() {
+async fn truncated_upstream_reply_is_retried_over_tcp() {
     let upstream = upstream(|question, reply| {
         for n in 0..40 {
             let data = RData::A(A::new(192, 0, 2, n));
@@ -266,7 +266,7 @@ fn with_engine(upstream: SocketAddr, forward: bool) -> Zones {
 }
 
 #[tokio::test]
-async fn what_is_not_ours_is_the_engines_to_answer_by_the_same_transport() {
+async fn external_name_goes_to_the_engine_over_the_same_transport() {
     let (engine, host) = (upstream(address).await, upstream(|_, _| None).await);
     for forward in [true, false] {
         let served = serve_before(&with_engine(host.at, forward), Forwarder::new(), |_| engine.at);
@@ -297,7 +297,7 @@ async fn question_that_points_at_its_id_is_not_forwarded_under_another_id() {
 }
 
 #[tokio::test]
-async fn a_question_that_comes_back_or_finds_nobody_goes_to_the_hosts_upstreams() {
+async fn query_goes_upstream_if_the_engine_loops_or_is_absent() {
     let host = upstream(address).await;
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     for (forward, expected) in [(true, 1), (false, 0)] {
@@ -314,7 +314,7 @@ async fn a_question_that_comes_back_or_finds_nobody_goes_to_the_hosts_upstreams(
 }
 
 #[tokio::test]
-async fn missing_and_empty_upstream_names_stay_what_they_are() {
+async fn upstream_nxdomain_and_nodata_are_preserved() {
     let upstream = upstream(|question, reply| {
         let zone = Name::from_ascii("example.").unwrap();
         let soa = SOA::new(zone.clone(), zone.clone(), 1, 2, 3, 4, 60);
@@ -335,7 +335,7 @@ async fn missing_and_empty_upstream_names_stay_what_they_are() {
 }
 
 #[tokio::test]
-async fn a_family_that_no_server_speaks_of_is_not_one_without_addresses() {
+async fn failed_lookup_differs_from_an_empty_answer() {
     let upstream = upstream(|question, reply| {
         if question.query_type() == RecordType::AAAA {
             reply.metadata.response_code = ResponseCode::ServFail;
@@ -350,7 +350,7 @@ async fn a_family_that_no_server_speaks_of_is_not_one_without_addresses() {
 }
 
 /// `each` and `first` are known to the first name server, `each` and `second` to the second.
-async fn split_horizon(first: Script) -> (Served, [Upstream; 2]) {
+async fn split_horizon(first: Script) -> (TestServer, [Upstream; 2]) {
     let second = |question: &Query, reply: &mut Message| match question.name().to_ascii() {
         name if name.starts_with("first") => missing(question, reply),
         _ => address(question, reply),
@@ -367,7 +367,7 @@ fn missing(_: &Query, reply: &mut Message) -> Option<()> {
 }
 
 #[tokio::test]
-async fn the_first_upstreams_word_counts_each_time() {
+async fn first_upstream_always_takes_precedence() {
     let first = |question: &Query, reply: &mut Message| match question.name().to_ascii() {
         name if name.starts_with("second") => missing(question, reply),
         _ => address(question, reply),

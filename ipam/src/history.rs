@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
     quarantine_ms: u64,
-    freed: BTreeMap<u128, Freed>,
+    freed: BTreeMap<u128, FreedIndex>,
 }
 
 /// One freed index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Freed {
+struct FreedIndex {
     at_ms: u64,
     name: Option<String>,
 }
@@ -24,7 +24,7 @@ impl History {
 
     /// Notes that `index` was freed at `now_ms` by something called `name`.
     pub fn freed(&mut self, index: u128, name: Option<&str>, now_ms: u64) {
-        self.freed.insert(index, Freed { at_ms: now_ms, name: name.map(str::to_owned) });
+        self.freed.insert(index, FreedIndex { at_ms: now_ms, name: name.map(str::to_owned) });
         if self.freed.len() > MAX_REMEMBERED
             && let Some((oldest, freed)) = self.freed.iter().min_by_key(|(_, f)| f.at_ms)
             && freed.at_ms.saturating_add(self.quarantine_ms) <= now_ms
@@ -40,12 +40,12 @@ impl History {
     }
 
     /// Whether `index` was freed within the quarantine.
-    pub fn rests(&self, index: u128, now_ms: u64) -> bool {
+    pub fn is_quarantined(&self, index: u128, now_ms: u64) -> bool {
         self.freed.get(&index).is_some_and(|freed| self.ends_ms(freed) > now_ms)
     }
 
     /// The indices that rest, each with when it ends.
-    pub(crate) fn resting(&self, now_ms: u64) -> impl Iterator<Item = (u128, u64)> {
+    pub(crate) fn quarantined(&self, now_ms: u64) -> impl Iterator<Item = (u128, u64)> {
         let ends = self.freed.iter().map(|(index, freed)| (*index, self.ends_ms(freed)));
         ends.filter(move |(_, ends)| *ends > now_ms)
     }
@@ -69,7 +69,7 @@ impl History {
         self.freed.keys().copied()
     }
 
-    fn ends_ms(&self, freed: &Freed) -> u64 {
+    fn ends_ms(&self, freed: &FreedIndex) -> u64 {
         freed.at_ms.saturating_add(self.quarantine_ms)
     }
 }
@@ -82,22 +82,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_rests_until_its_quarantine_ends() {
+    fn freed_index_is_quarantined_until_the_deadline() {
         let mut history = History::new(1_000);
         history.freed(7, None, 5_000);
-        assert!(history.rests(7, 5_999));
-        assert!(!history.rests(7, 6_000));
+        assert!(history.is_quarantined(7, 5_999));
+        assert!(!history.is_quarantined(7, 6_000));
         history.taken(7);
-        assert!(!history.rests(7, 5_000));
+        assert!(!history.is_quarantined(7, 5_000));
     }
 
     #[test]
-    fn what_rests_is_never_forgotten() {
+    fn quarantined_index_is_never_evicted() {
         let mut history = History::new(1_000);
         for index in 0..=MAX_REMEMBERED as u128 {
             history.freed(index, None, 5_000);
         }
-        assert_eq!(history.resting(5_999).count(), MAX_REMEMBERED + 1);
+        assert_eq!(history.quarantined(5_999).count(), MAX_REMEMBERED + 1);
         history.freed(u128::MAX, None, 6_000);
         assert_eq!(history.indices().count(), MAX_REMEMBERED + 1);
     }

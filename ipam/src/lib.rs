@@ -22,13 +22,13 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod free_list;
 mod history;
 mod ring;
 mod span;
-mod stock;
 pub mod subnet;
 
+pub use free_list::{AllocateError, Piece, Stock};
 pub use history::History;
 pub use ring::{Contest, Deed, DeedId, Holder, Owner, Ring, Segment};
 pub use span::Span;
-pub use stock::{AllocateError, Piece, Stock};

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_the_chain_holds_even_after_a_range_came_back() {
+    fn last_recipient_owns_a_range_even_after_it_was_returned() {
         let there = deed(1, None, (128, 255), A, B);
         let on = deed(2, Some(1), (192, 255), B, C);
         let back = deed(3, Some(2), (200, 200), C, A);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deed_by_someone_who_does_not_hold_moves_nothing() {
+    fn grant_from_a_non_owner_is_ignored() {
         let stolen = deed(1, None, (0, 255), B, C);
         let unknown_parent = deed(2, Some(9), (0, 255), A, C);
         let ring = Ring::new(span(0, 255), A, [stolen, unknown_parent]);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deed_moves_no_more_than_its_parent_covers() {
+    fn grant_is_limited_to_the_range_of_its_parent() {
         let there = deed(1, None, (128, 255), A, B);
         let greedy = deed(2, Some(1), (0, 130), B, C);
         let ring = Ring::new(span(0, 255), A, [there, greedy]);
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_deeds_for_one_index_the_lower_holds_and_the_contest_shows() {
+    fn lower_of_two_conflicting_grants_wins_and_the_conflict_is_reported() {
         let first = deed(1, None, (10, 20), A, B);
         let second = deed(2, None, (15, 30), A, C);
 
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_loser_of_a_contest_passed_on_is_not_held() {
+    fn descendants_of_a_losing_grant_are_ignored() {
         let first = deed(1, None, (10, 20), A, B);
         let second = deed(2, None, (10, 20), A, C);
         let passed_on = deed(3, Some(2), (10, 20), C, A);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_of_a_hundred_thousand_deeds_is_walked() {
+    fn chain_of_a_hundred_thousand_grants_is_resolved() {
         let id = |n: u32| {
             let mut bytes = [0; 32];
             bytes[..4].copy_from_slice(&n.to_be_bytes());
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_donor_that_gives_everything_away_ten_thousand_times_holds_nobody_up() {
+    fn ten_thousand_conflicting_grants_are_resolved_quickly() {
         let id = |n: u32| {
             let mut bytes = [0; 32];
             bytes[..4].copy_from_slice(&n.to_be_bytes());
@@ -335,7 +335,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_index_has_one_holder_whatever_the_deeds(deeds in any_deeds()) {
+        fn every_index_has_one_holder_for_any_grants(deeds in any_deeds()) {
             let ring = Ring::new(span(0, 63), Holder([0; 16]), deeds);
             let mut next = 0;
             for segment in ring.segments() {
@@ -354,7 +354,7 @@ mod tests {
         }
 
         #[test]
-        fn a_deed_leaves_the_indices_outside_its_range_alone(deeds in any_deeds()) {
+        fn grant_does_not_affect_indices_outside_its_range(deeds in any_deeds()) {
             let root = Holder([0; 16]);
             let Some((last, others)) = deeds.split_last() else { return Ok(()) };
             let (with, without) = (

@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_hosts_cannot_have_is_no_subnet_and_neither_is_half_the_world() {
+    fn special_purpose_and_oversized_subnets_are_rejected() {
         for good in ["10.0.0.0/8", "203.0.113.0/24", "2001:db8::/64", "fd00::/64", "240.0.0.0/24"] {
             assert_eq!(check(net(good)), Ok(()), "{good}");
         }
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_heard_never_takes_more_than_three_quarters_of_a_pool() {
+    fn soft_exclusions_cover_at_most_three_quarters_of_a_pool() {
         let pool = net("10.128.0.0/9");
         let avoided = |never: &[&str], rather_not: &[&str]| {
             let nets = |texts: &[&str]| texts.iter().map(|text| net(text)).collect::<Vec<_>>();

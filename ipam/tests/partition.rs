@@ -165,7 +165,7 @@ proptest! {
 }
 
 #[test]
-fn a_donor_that_forgot_a_deed_and_gives_again_is_contested_and_one_holds() {
+fn range_granted_twice_is_contested_and_has_one_holder() {
     let mut cluster = Cluster::new(3, 31);
     let forgotten = cluster.nodes[0].deeds.clone();
     assert!(cluster.ask(1, 0, None));

@@ -58,7 +58,7 @@ pub enum AddressError {
         pool: IpNet,
     },
     /// Nobody has anything free.
-    #[error("{what} is full: {size} in all, {holders}{}", rests(.resting, .next_seconds))]
+    #[error("{what} is full: {size} in all, {holders}{}", quarantine_note(.quarantined, .next_seconds))]
     Full {
         /// The network with its subnet, or the pool.
         what: String,
@@ -67,7 +67,7 @@ pub enum AddressError {
         /// Who uses how many.
         holders: String,
         /// How many rest after use on this node.
-        resting: usize,
+        quarantined: usize,
         /// Seconds until the first of them may be used.
         next_seconds: Option<u64>,
     },
@@ -84,7 +84,7 @@ pub enum AddressError {
     NoManager,
     /// This node does not know yet all that it has given out.
     #[error("this node waits for a peer since its host was booted")]
-    Asking,
+    WaitingForPeer,
     /// Another machine gives out the same addresses.
     #[error(
         "two machines run with this node's identity: it takes no new addresses and gives none away"
@@ -107,7 +107,7 @@ impl AddressError {
             Self::Full { .. } => "no_space",
             Self::Unreachable { .. } => "owner_unreachable",
             Self::NoManager => "no_manager",
-            Self::Asking => "waiting_for_peer",
+            Self::WaitingForPeer => "waiting_for_peer",
             Self::Forked => "forked",
             Self::Write(_) => "disk",
         }
@@ -128,16 +128,18 @@ impl AddressError {
             }
             Self::NoManager => "overlayd node ls",
             Self::UnknownNetwork => "overlayd network ls",
-            Self::Asking => WAITING_HINT,
+            Self::WaitingForPeer => WAITING_HINT,
             Self::Forked => FORKED_HINT,
             Self::Write(_) => return None,
         })
     }
 }
 
-fn rests(resting: &usize, next_seconds: &Option<u64>) -> String {
+fn quarantine_note(quarantined: &usize, next_seconds: &Option<u64>) -> String {
     match next_seconds {
-        Some(seconds) => format!("; {resting} freed here rest, the first for another {seconds} s"),
+        Some(seconds) => {
+            format!("; {quarantined} freed here rest, the first for another {seconds} s")
+        }
         None => String::new(),
     }
 }

@@ -1,16 +1,16 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod ask;
-mod book;
-mod deeds;
+mod allocate;
 mod error;
-mod give;
+mod grants;
+mod pending;
 mod propose;
 mod reclaim;
-mod reserved;
+mod request;
+mod reservations;
 mod status;
-mod take;
+mod transfer;
 mod vips;
 
 use std::sync::Arc;
@@ -22,15 +22,15 @@ use gossip::{Body as _, ClusterState, NodeId, NodeKey, OwnLog, Role, SignedDeed}
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tracing::{debug, info, warn};
 
+pub use allocate::{Addresses, Avoid, Claim, NetworkAllocation, Wanted};
 pub use error::AddressError;
-pub use reserved::Reserved;
+pub use pending::Reserved;
 pub use status::ring_status;
-pub use take::{Addresses, Avoid, Claim, Numbers, Wanted};
 
 pub use propose::proposed;
 
-use book::Book;
-use reclaim::Reclaiming;
+use reclaim::ReclaimProgress;
+use reservations::Reservations;
 
 /// This node's part in every ring.
 #[derive(Debug)]
@@ -39,14 +39,14 @@ pub struct Allocator {
     key: NodeKey,
     started: Instant,
     /// Locked from choosing to the promise or the durable deed; never while another node is asked.
-    book: Arc<Mutex<Book>>,
+    reservations: Arc<Mutex<Reservations>>,
 }
 
 impl Allocator {
     /// The allocator of the node with this key.
     pub fn new(gossip: Handle, key: NodeKey) -> Self {
-        let book = Arc::new(Mutex::new(Book::new(key.id())));
-        Self { gossip, key, started: Instant::now(), book }
+        let reservations = Arc::new(Mutex::new(Reservations::new(key.id())));
+        Self { gossip, key, started: Instant::now(), reservations }
     }
 
     /// Keeps the book, copies deeds to this node into its own log, does its part in taking back what removed nodes held, and on a manager gets
@@ -54,13 +54,13 @@ impl Allocator {
     /// Runs for the life of a membership.
     pub async fn run(self: Arc<Self>) {
         let (mut states, mut own_log) = (self.gossip.state(), self.gossip.own_log());
-        let (mut failing, mut reclaiming) = (false, Reclaiming::default());
+        let (mut failing, mut reclaiming) = (false, ReclaimProgress::default());
         loop {
             let state = {
-                let mut book = self.book.lock().await;
+                let mut reservations = self.reservations.lock().await;
                 // not an older one than the last taker's
                 let state = states.borrow_and_update().clone();
-                book.observe(&state, self.now_ms());
+                reservations.observe(&state, self.now_ms());
                 state
             };
             let kept = self.keep_up(&state, &mut reclaiming).await;
@@ -86,7 +86,7 @@ impl Allocator {
     async fn keep_up(
         &self,
         state: &ClusterState,
-        reclaiming: &mut Reclaiming,
+        reclaiming: &mut ReclaimProgress,
     ) -> Result<(), AddressError> {
         if self.require_own_log().is_err() {
             // this is called again when that is over
@@ -113,8 +113,8 @@ impl Allocator {
     /// Copies the deeds by which this node has anything into its own log: only then may it use that. Says whether any was missing.
     async fn copy_deeds(&self) -> Result<bool, WriteError> {
         // this node promises nothing about removed donors meanwhile
-        let _book = self.book.lock().await;
-        let copies = deeds::to_copy(&self.state(), self.id());
+        let _reservations = self.reservations.lock().await;
+        let copies = grants::to_copy(&self.state(), self.id());
         if !copies.is_empty() {
             debug!(deeds = copies.len(), "copying deeds to this node");
             self.copy(&copies).await?;
@@ -126,7 +126,7 @@ impl Allocator {
     fn require_own_log(&self) -> Result<(), AddressError> {
         match *self.gossip.own_log().borrow() {
             OwnLog::Current => Ok(()),
-            OwnLog::Asking => Err(AddressError::Asking),
+            OwnLog::Asking => Err(AddressError::WaitingForPeer),
             OwnLog::Contested => Err(AddressError::Forked),
         }
     }
@@ -152,14 +152,14 @@ impl Allocator {
     /// from one parent for one index would be a fork.
     async fn give(
         &self,
-        book: OwnedMutexGuard<Book>,
+        reservations: OwnedMutexGuard<Reservations>,
         deeds: &[SignedDeed],
     ) -> Result<Arc<ClusterState>, WriteError> {
         let drafts = deeds.iter().map(SignedDeed::draft).collect();
         let gossip = self.gossip.clone();
         let write = tokio::spawn(async move {
             let written = gossip.write(drafts).await;
-            drop(book);
+            drop(reservations);
             written
         });
         match write.await {

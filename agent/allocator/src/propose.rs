@@ -50,7 +50,7 @@ mod tests {
     use desired::testing::Cluster;
 
     #[test]
-    fn a_free_subnet_of_the_nodes_own_is_proposed() {
+    fn proposed_subnet_is_free_and_owned_by_this_node() {
         let mut cluster = Cluster::new(2);
         cluster.network(0, "app", "10.128.0.0/24");
         let never = vec!["10.128.1.0/25".parse().expect("a subnet")];

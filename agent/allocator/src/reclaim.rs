@@ -35,12 +35,12 @@ use gossip::{
 use ipam::Span;
 use tracing::info;
 
-use super::give::without;
+use super::transfer::without;
 use super::{AddressError, Allocator};
 
 /// What this process has done about it.
 #[derive(Debug, Default)]
-pub(super) struct Reclaiming {
+pub(super) struct ReclaimProgress {
     promised: Option<ReclaimPromise>,
     /// For which removals and which services' addresses it has looked at what is left, and when.
     looked: Option<(Hash, VipsOfRemoved, Instant)>,
@@ -51,9 +51,9 @@ impl Allocator {
     ///
     /// # Errors
     /// The disk refuses.
-    pub(super) async fn reclaim(&self, done: &mut Reclaiming) -> Result<(), AddressError> {
+    pub(super) async fn reclaim(&self, done: &mut ReclaimProgress) -> Result<(), AddressError> {
         // nobody copies a deed meanwhile
-        let _book = self.book.lock().await;
+        let _reservations = self.reservations.lock().await;
         let state = self.state();
         let Some(promise) = promise(&state) else { return Ok(()) };
         let Some(node) = state.nodes.get(&self.id()) else { return Ok(()) };
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_removed_node_held_is_the_heirs_but_for_what_services_have() {
+    fn heir_reclaims_everything_except_vips() {
         let mut cluster = Cluster::new(4);
         let app = cluster.network(3, "app", "10.0.0.0/24");
         cluster.deed(3, 2, app, (128, 254));
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn no_deed_of_a_removed_key_counts_that_comes_too_late() {
+    fn late_grant_of_a_removed_key_is_rejected() {
         let mut cluster = Cluster::new(4);
         let app = cluster.network(3, "app", "10.0.0.0/24");
         cluster.remove(3);
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_taken_back_stays_so_when_all_are_removed_who_had_it_before() {
+    fn reclaimed_range_survives_removal_of_all_previous_owners() {
         let mut cluster = Cluster::new(6);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_keeps_its_address_when_all_are_removed_who_had_it() {
+    fn vip_survives_removal_of_all_previous_owners() {
         let mut cluster = Cluster::new(5);
         let app = cluster.network(2, "app", "10.0.0.0/24,fd00::/64");
         for ring in [RingId::Addresses4(app), RingId::Addresses6(app)] {

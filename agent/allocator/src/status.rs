@@ -56,7 +56,7 @@ mod tests {
     use desired::testing::Cluster;
 
     #[test]
-    fn each_ring_shows_its_owners_and_adjacent_deeds_as_one_range() {
+    fn status_lists_owners_and_merges_adjacent_ranges() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         cluster.deed(0, 1, app, (128, 191));

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use desired::addresses::vip_label;
 use gossip::NetworkId;
 
-use super::take::choose_all;
+use super::allocate::choose_all;
 use super::{AddressError, Addresses, Allocator, Claim};
 
 impl Allocator {
@@ -27,8 +27,8 @@ impl Allocator {
             claims.push(Claim { network, name: Some(name), wanted });
         }
         let short = AtomicUsize::new(0);
-        let taken = self.take(|state, book, now_ms| {
-            choose_all(state, book, &claims, |_| true, now_ms).map_err(|failed| {
+        let taken = self.take(|state, reservations, now_ms| {
+            choose_all(state, reservations, &claims, |_| true, now_ms).map_err(|failed| {
                 short.store(failed.0, Ordering::Relaxed);
                 failed.1
             })

@@ -243,7 +243,7 @@ async fn cluster() -> [Node; 4] {
 }
 
 #[tokio::test]
-async fn what_was_given_unasked_is_used_at_once() {
+async fn unsolicited_grant_is_used_immediately() {
     let nodes = cluster().await;
     // it is busy with something else
     nodes[1].keeps_up.abort();
@@ -287,7 +287,7 @@ async fn a_slash_29_is_filled_to_the_last_address_by_nodes_that_ask_each_other()
 }
 
 #[tokio::test]
-async fn takers_at_one_moment_get_different_addresses() {
+async fn concurrent_allocations_get_different_addresses() {
     let nodes = cluster().await;
     let app = nodes[0].network("app", "10.0.0.0/24").await;
     nodes[2].sees("the network", |state| state.networks.contains_key(&app)).await;
@@ -301,7 +301,7 @@ async fn takers_at_one_moment_get_different_addresses() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_repeated_gets_what_the_lost_answer_held() {
+async fn retried_request_gets_the_same_grants() {
     let [owner, _, asker, _] = cluster().await;
     let app = owner.network("app", "10.0.0.0/24").await;
     let ring = RingId::Addresses4(app);
@@ -321,7 +321,7 @@ async fn a_request_that_is_repeated_gets_what_the_lost_answer_held() {
 }
 
 #[tokio::test]
-async fn numbers_are_for_managers_and_nobody_gives_of_what_it_does_not_know() {
+async fn vni_request_from_a_worker_and_unknown_ring_are_refused() {
     let [owner, _, worker, _] = cluster().await;
     let ask = |ring| SpaceRequest { ring, want: None, known: vec![] };
     let answer = owner.addresses.answer(worker.id(), &ask(RingId::Vnis)).await;
@@ -357,7 +357,7 @@ async fn a_wanted_address_comes_from_its_owner_and_a_used_one_does_not() {
 }
 
 #[tokio::test]
-async fn what_an_owner_has_just_given_to_another_is_asked_from_that_one() {
+async fn request_follows_a_range_to_its_new_owner() {
     let [owner, _, other, asker] = cluster().await;
     let app = owner.network("app", "10.0.0.0/24").await;
     asker.sees("the network", |state| state.networks.contains_key(&app)).await;
@@ -372,7 +372,7 @@ async fn what_an_owner_has_just_given_to_another_is_asked_from_that_one() {
 }
 
 #[tokio::test]
-async fn what_a_node_had_can_be_asked_for_as_soon_as_it_is_removed() {
+async fn range_of_a_removed_node_can_be_requested_immediately() {
     let [first, second, _third, _fourth] = cluster().await;
     let app = second.network("app", "10.0.0.0/24").await;
     first.sees("its share", |_| first.owned(RingId::Addresses4(app)) > 0).await;
@@ -462,7 +462,7 @@ async fn a_new_manager_gets_numbers_and_uses_them_while_the_first_is_away() {
 }
 
 #[tokio::test]
-async fn without_its_owners_a_node_with_a_share_goes_on_and_another_fails_at_once() {
+async fn only_a_node_with_a_range_allocates_while_owners_are_unreachable() {
     let [first, second, with_share, without] = cluster().await;
     let app = first.network("app", "10.0.0.0/24").await;
     for node in [&with_share, &without] {
@@ -512,7 +512,7 @@ async fn a_node_that_leaves_gives_everything_to_a_manager() {
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[tokio::test]
-async fn a_node_that_two_machines_run_as_neither_takes_nor_gives() {
+async fn forked_node_neither_allocates_nor_grants() {
     let first = Node::first().await;
     let identity = identity();
     let key = identity.key.clone();

@@ -54,7 +54,7 @@ fn the_port_of_gossip_is_the_one_of_listen_else_of_ports() {
 }
 
 #[test]
-fn docker_is_served_by_the_agent_of_the_default_run_dir_unless_it_is_told_otherwise() {
+fn docker_integration_defaults_to_on_only_with_the_default_run_dir() {
     let plugin = |text: &str| {
         let (_dir, path) = file(text);
         let flags = Flags { config: Some(path), ..Flags::default() };

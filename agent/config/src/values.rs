@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_and_no_interface_is_refused() {
+    fn invalid_advertise_values_are_rejected() {
         for text in
             ["", "eth0:", "eth0:65536", "192.0.2", "192.0.2.300", "a b", "sixteen-bytes-nam"]
         {

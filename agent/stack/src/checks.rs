@@ -132,11 +132,11 @@ impl Claims {
         self.check_subnets(findings);
         self.check_addresses(networks, findings);
         self.check_ports(findings);
-        self.check_ways(networks, services, findings);
+        self.check_physical_ports(networks, services, findings);
     }
 
     /// Into a physical network no port leads: whoever is on it is reached at its own address.
-    fn check_ways(
+    fn check_physical_ports(
         &self,
         networks: &BTreeMap<String, Network>,
         services: &mut BTreeMap<String, ServiceRequest>,

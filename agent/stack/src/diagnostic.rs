@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_misspelt_word_gets_the_nearest_and_a_strange_one_none() {
+    fn only_a_similar_word_is_suggested() {
         let known = ["ports", "networks", "healthcheck"];
         assert_eq!(suggest("prots", known).as_deref(), Some("did you mean `ports`?"));
         assert_eq!(suggest("health-check", known).as_deref(), Some("did you mean `healthcheck`?"));

@@ -51,7 +51,7 @@ pub(super) fn read(
             match interpolate::substitute(&raw, &seen, &mut Vec::new()) {
                 Ok(resolved) => resolved,
                 Err(problem) => {
-                    let (message, hint) = interpolate::told(&problem, &raw);
+                    let (message, hint) = interpolate::describe(&problem, &raw);
                     findings.error(&value_at, message).maybe_hint(hint);
                     continue;
                 }

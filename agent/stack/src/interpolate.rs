@@ -102,7 +102,7 @@ pub(super) fn value(target: &mut Node, variables: &Variables, findings: &mut Fin
                     scalar.text = text;
                 }
                 Err(problem) => {
-                    let (message, hint) = told(&problem, &scalar.text);
+                    let (message, hint) = describe(&problem, &scalar.text);
                     findings.error(&target.place, message).maybe_hint(hint);
                     // Left out, so that it is not found wrong a second time.
                     target.mark = Mark::Reset;
@@ -118,7 +118,7 @@ pub(super) fn value(target: &mut Node, variables: &Variables, findings: &mut Fin
     }
 }
 
-pub(super) fn told(problem: &Problem, template: &str) -> (String, Option<String>) {
+pub(super) fn describe(problem: &Problem, template: &str) -> (String, Option<String>) {
     match problem {
         Problem::Stray => (
             format!("`{template}` has a `$` that begins no variable"),
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_variable_is_refused_with_its_reason() {
+    fn invalid_interpolation_is_rejected_with_its_reason() {
         assert_eq!(resolve("$(pwd)"), Err(Problem::Stray));
         assert_eq!(resolve("5$"), Err(Problem::Stray));
         assert_eq!(resolve("${SET"), Err(Problem::Open));
@@ -249,7 +249,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_template_is_too_strange(template in "[$a-zA-Z_{}:?+0-9 é-]{0,24}") {
+        fn interpolation_never_panics(template in "[$a-zA-Z_{}:?+0-9 é-]{0,24}") {
             let _ = resolve(&template);
         }
     }

@@ -36,7 +36,7 @@ use checks::Claims;
 use diagnostic::Findings;
 use interpolate::Variables;
 use merge::Failure;
-use network::Declared;
+use network::NetworkDeclaration;
 use node::{Map, Node, Value};
 
 /// What a stack is read from. Later files are laid over earlier ones.
@@ -67,7 +67,7 @@ pub struct Source {
 
 /// A good stack.
 #[derive(Clone, Debug)]
-pub struct Read {
+pub struct ParsedStack {
     /// The model.
     pub stack: Stack,
     /// What is not as it may seem.
@@ -93,7 +93,7 @@ impl std::error::Error for Problems {}
 ///
 /// # Errors
 /// All that is wrong with it.
-pub fn read(request: &Request) -> Result<Read, Problems> {
+pub fn read(request: &Request) -> Result<ParsedStack, Problems> {
     let mut findings = Findings::default();
     let stack = read_stack(request, &mut findings);
     let failed = findings.has_errors();
@@ -101,7 +101,7 @@ pub fn read(request: &Request) -> Result<Read, Problems> {
         request.env_files.iter().chain(&request.files).map(|source| &*source.name).collect();
     let found = findings.into_sorted(&order);
     match stack {
-        Some(stack) if !failed => Ok(Read { stack, notices: found }),
+        Some(stack) if !failed => Ok(ParsedStack { stack, notices: found }),
         _ => Err(Problems(found)),
     }
 }
@@ -180,11 +180,11 @@ fn model(
     let mut foreign = Vec::new();
     for entry in section(root, "networks", findings) {
         match network::read(&project, entry, findings) {
-            Some(Declared::Ours(network, subnets)) => {
+            Some(NetworkDeclaration::Ours(network, subnets)) => {
                 claims.network(&entry.key, &network.request.name, &entry.place, subnets);
                 networks.insert(entry.key.clone(), *network);
             }
-            Some(Declared::Foreign) => foreign.push(entry.key.clone()),
+            Some(NetworkDeclaration::Foreign) => foreign.push(entry.key.clone()),
             // Known, so that services on it are not told that it is unknown.
             None => {
                 networks.insert(entry.key.clone(), network::undeclared_default(&project));

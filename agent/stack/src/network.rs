@@ -15,7 +15,7 @@ use super::model::Network;
 use super::node::{Entry, Map, Node};
 
 /// A network of the files.
-pub(super) enum Declared {
+pub(super) enum NetworkDeclaration {
     /// One of overlayd's.
     Ours(Box<Network>, Vec<(IpNet, Place)>),
     /// Of another driver: services on it are none of overlayd's.
@@ -23,14 +23,18 @@ pub(super) enum Declared {
 }
 
 /// Reads a network; `None` if it says what cannot be.
-pub(super) fn read(project: &str, entry: &Entry, findings: &mut Findings) -> Option<Declared> {
+pub(super) fn read(
+    project: &str,
+    entry: &Entry,
+    findings: &mut Findings,
+) -> Option<NetworkDeclaration> {
     let what = format!("network `{}`", entry.key);
     let map = keys::NETWORK.check(&what, &entry.node, findings)?;
     let external = external(map, &what, findings);
     let driver = match driver(map, &what, findings) {
         Driver::Overlay => None,
         Driver::Physical(driver) => Some(driver),
-        Driver::Foreign => return Some(Declared::Foreign),
+        Driver::Foreign => return Some(NetworkDeclaration::Foreign),
     };
     let name = name(project, entry, map, external.as_ref(), findings);
     let external = external.is_some();
@@ -107,7 +111,7 @@ pub(super) fn read(project: &str, entry: &Entry, findings: &mut Findings) -> Opt
         findings
             .notice(&entry.place, format!("{what} is left to the container engine"))
             .hint(format!("for a {driver} network of all hosts it needs a subnet and a `parent`"));
-        return Some(Declared::Foreign);
+        return Some(NetworkDeclaration::Foreign);
     }
     let mut labels =
         map.get("labels").map(|node| fields::labels(&what, node, findings)).unwrap_or_default();
@@ -135,7 +139,7 @@ pub(super) fn read(project: &str, entry: &Entry, findings: &mut Findings) -> Opt
         labels,
     };
     let network = Network { external, request };
-    Some(Declared::Ours(Box::new(network), subnets))
+    Some(NetworkDeclaration::Ours(Box::new(network), subnets))
 }
 
 /// The network of services that name none, as if it were in a file without settings.

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_to_the_user_names_the_project() {
+    fn project_name_comes_from_flag_then_environment_then_file_then_directory() {
         let environment = |request: &mut Request| {
             request.environment.insert("COMPOSE_PROJECT_NAME".into(), "env".into());
         };
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_may_come_from_a_variable_and_is_one_for_the_rest() {
+    fn project_name_is_interpolated_and_available_as_a_variable() {
         let text = "name: ${N}-x\nservices: {web: {hostname: \"h-${COMPOSE_PROJECT_NAME}\"}}\n";
         let request = Request {
             files: vec![Source { name: "f".into(), text: text.into() }],
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_name_is_refused_with_a_good_one_beside_it() {
+    fn invalid_project_name_is_rejected_with_a_suggestion() {
         let flag = project("", |request| request.project = Some("My_App".into()));
         assert_eq!(flag, "error: -p: `My_App` cannot name a project\n  hint: `my_app` can");
         let nothing = project("", |request| request.directory = Some("/".into()));

@@ -49,7 +49,7 @@ fn the_schema_has_the_keys_that_are_read_and_no_others() {
 }
 
 #[test]
-fn every_mapping_of_the_schema_is_held_against_its_keys_and_every_reference_leads_somewhere() {
+fn every_schema_mapping_is_checked_and_every_reference_resolves() {
     let schema = schema();
     let definitions = schema["definitions"].as_object().expect("definitions");
     for (name, definition) in definitions {

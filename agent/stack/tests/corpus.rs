@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use stack::{Problems, Read, Request, Source, read};
+use stack::{ParsedStack, Problems, Request, Source, read};
 
 fn corpus(folder: &str) -> Vec<PathBuf> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/corpus").join(folder);
@@ -44,7 +44,7 @@ fn files(text: &str) -> Request {
     request
 }
 
-fn try_read(text: &str) -> Result<Read, Problems> {
+fn try_read(text: &str) -> Result<ParsedStack, Problems> {
     read(&files(text))
 }
 
@@ -93,7 +93,7 @@ fn bad_files_say_what_is_wrong() {
 }
 
 #[test]
-fn no_text_is_too_strange() {
+fn truncated_files_never_panic() {
     let all: Vec<String> = corpus("good")
         .into_iter()
         .chain(corpus("bad"))
@@ -109,7 +109,7 @@ fn no_text_is_too_strange() {
 
 /// Any value may stand anywhere: none of it panics.
 #[test]
-fn no_value_is_too_strange() {
+fn values_of_any_type_never_panic() {
     let values =
         ["", "~", "[]", "{}", "[[a]]", "{a: {b: c}}", "-1", "true", "\"\"", "!reset x", "$$", "*x"];
     for path in corpus("good").into_iter().chain(corpus("bad")) {

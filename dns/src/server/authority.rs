@@ -23,7 +23,7 @@ use crate::key::TransferKey;
 use crate::zone::Zones;
 
 /// The records of one state.
-pub(super) struct Built {
+pub(super) struct DomainSnapshot {
     pub(super) serial: u32,
     /// So long it is good enough, whatever changes.
     pub(super) until: Instant,
@@ -32,13 +32,13 @@ pub(super) struct Built {
     pub(super) catalog: Catalog,
 }
 
-impl fmt::Debug for Built {
+impl fmt::Debug for DomainSnapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Built").field("serial", &self.serial).finish_non_exhaustive()
     }
 }
 
-impl Built {
+impl DomainSnapshot {
     pub(super) fn new(
         zones: &Zones,
         settings: &DomainSettings,

@@ -47,7 +47,7 @@ impl DomainServer {
     pub async fn run(self, cancel: CancellationToken) {
         let Self { udp, tcp, handler } = self;
         let (address, changes) = (handler.address, handler.domain.serial.subscribe());
-        let telling = handler.copies.clone().follow(address, changes);
+        let telling = handler.secondaries.clone().follow(address, changes);
         let handler = Arc::new(handler);
         tokio::select! {
             () = cancel.cancelled() => {} // drops all with their tasks: that is what is wanted

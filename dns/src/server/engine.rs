@@ -29,11 +29,11 @@ pub struct Way {
     /// Where it is asked.
     pub address: SocketAddr,
     /// Opens a socket in its namespace, bound to the address that its rules let through, and connected to nobody.
-    pub open: Open,
+    pub open: SocketOpener,
 }
 
 /// Opens a socket for questions by a transport.
-pub type Open = Box<dyn Fn(Transport) -> Opening + Send + Sync>;
+pub type SocketOpener = Box<dyn Fn(Transport) -> Opening + Send + Sync>;
 /// A socket that is being opened.
 pub type Opening = Pin<Box<dyn Future<Output = io::Result<OwnedFd>> + Send>>;
 
@@ -65,7 +65,7 @@ impl Engine {
         transport: Transport,
         patience: Duration,
     ) -> Option<Vec<u8>> {
-        let asked = Asked::new(self, request.question());
+        let asked = PendingQuery::new(self, request.question());
         packet[..2].copy_from_slice(&asked.id.to_be_bytes());
         let asking = async {
             match transport {
@@ -129,12 +129,12 @@ impl fmt::Debug for Way {
 }
 
 /// A question in flight, under an id of ours: the asker's own may come again from the asker, who repeats what takes long.
-struct Asked<'a> {
+struct PendingQuery<'a> {
     engine: &'a Engine,
     id: u16,
 }
 
-impl<'a> Asked<'a> {
+impl<'a> PendingQuery<'a> {
     fn new(engine: &'a Engine, question: &Query) -> Self {
         let mut asked = lock(&engine.asked);
         let is_free = |id: &u16| asked.iter().all(|(taken, _)| taken != id);
@@ -144,7 +144,7 @@ impl<'a> Asked<'a> {
     }
 }
 
-impl Drop for Asked<'_> {
+impl Drop for PendingQuery<'_> {
     fn drop(&mut self) {
         lock(&self.engine.asked).retain(|(id, _)| *id != self.id);
     }

@@ -29,11 +29,11 @@ pub struct Forwarder {
     resolv_conf: PathBuf,
     room: Arc<Semaphore>,
     /// By what they were taken from; the one asked last is the last.
-    current: Mutex<Vec<Current>>,
+    current: Mutex<Vec<UpstreamSet>>,
 }
 
 /// The servers in use, and what they were taken from.
-struct Current {
+struct UpstreamSet {
     upstreams: Upstreams,
     stamp: Option<Stamp>,
     checked: Instant,
@@ -95,7 +95,7 @@ impl Forwarder {
             // The stamp is taken before the file is read: one that changes in between is read again.
             let stamp = self.stamp();
             let servers = self.build(upstreams).unwrap_or_default().into();
-            Current { upstreams: upstreams.clone(), stamp, checked: now, servers }
+            UpstreamSet { upstreams: upstreams.clone(), stamp, checked: now, servers }
         });
         let servers = held.servers.clone();
         known.push(held);
@@ -106,12 +106,12 @@ impl Forwarder {
     }
 
     /// The same, unless they were taken from the host's file and that is another now.
-    fn looked_at(&self, held: Current, now: Instant) -> Option<Current> {
+    fn looked_at(&self, held: UpstreamSet, now: Instant) -> Option<UpstreamSet> {
         let is_fixed = !held.upstreams.servers.is_empty();
         if is_fixed || now.duration_since(held.checked) < RECHECK {
             return Some(held);
         }
-        (held.stamp == self.stamp()).then_some(Current { checked: now, ..held })
+        (held.stamp == self.stamp()).then_some(UpstreamSet { checked: now, ..held })
     }
 
     fn stamp(&self) -> Option<Stamp> {
@@ -170,7 +170,7 @@ impl Default for Forwarder {
     }
 }
 
-impl std::fmt::Debug for Current {
+impl std::fmt::Debug for UpstreamSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { upstreams, stamp, .. } = self;
         f.debug_struct("Current").field("upstreams", upstreams).field("stamp", stamp).finish()
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hosts_file_is_read_again_when_it_changes_and_never_leads_to_ourselves() {
+    async fn resolv_conf_is_reloaded_and_our_own_address_is_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("resolv.conf");
         let forwarder = Forwarder::with_resolv_conf(file.clone());

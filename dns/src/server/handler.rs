@@ -15,8 +15,8 @@ use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseI
 use hickory_server::zone_handler::MessageResponse;
 use tokio::task::spawn_blocking;
 
-use super::authority::Built;
-use super::notify::Copies;
+use super::authority::DomainSnapshot;
+use super::notify::Secondaries;
 use super::shared::SharedDomain;
 use super::transfer;
 use crate::packet::{EDNS_LIMIT, PLAIN_LIMIT, reject_compressed_question};
@@ -26,16 +26,16 @@ use crate::packet::{EDNS_LIMIT, PLAIN_LIMIT, reject_compressed_question};
 pub(super) struct Handler {
     pub(super) address: IpAddr,
     pub(super) domain: SharedDomain,
-    built: Mutex<Option<Arc<Built>>>,
+    snapshot: Mutex<Option<Arc<DomainSnapshot>>>,
     /// Held by whoever makes the next.
     building: tokio::sync::Mutex<()>,
-    pub(super) copies: Copies,
+    pub(super) secondaries: Secondaries,
 }
 
 impl Handler {
     pub(super) fn new(address: IpAddr, domain: SharedDomain) -> Self {
-        let (built, building, copies) = Default::default();
-        Self { address, domain, built, building, copies }
+        let (snapshot, building, secondaries) = Default::default();
+        Self { address, domain, snapshot, building, secondaries }
     }
 
     /// The replies to a message, which is a question or nothing.
@@ -58,34 +58,36 @@ impl Handler {
     }
 
     /// What is true now, or was a moment ago. Made apart from the threads that answer sandboxes: of a large cluster it takes a while.
-    async fn built(&self) -> Arc<Built> {
-        if let Some(built) = self.current() {
-            return built;
+    async fn snapshot(&self) -> Arc<DomainSnapshot> {
+        if let Some(snapshot) = self.current() {
+            return snapshot;
         }
         let _building = self.building.lock().await;
-        if let Some(built) = self.current() {
-            return built; // by whoever was faster
+        if let Some(snapshot) = self.current() {
+            return snapshot; // by whoever was faster
         }
         let (zones, settings, serial) = {
             let state = self.domain.lock();
             (state.zones.clone(), state.settings.clone(), state.serial)
         };
         let address = self.address;
-        let built = spawn_blocking(move || Built::new(&zones, &settings, address, serial));
-        let built = Arc::new(built.await.expect("it does not panic"));
-        *self.last() = Some(built.clone());
-        built
+        let snapshot =
+            spawn_blocking(move || DomainSnapshot::new(&zones, &settings, address, serial));
+        let snapshot = Arc::new(snapshot.await.expect("it does not panic"));
+        *self.last() = Some(snapshot.clone());
+        snapshot
     }
 
-    fn current(&self) -> Option<Arc<Built>> {
+    fn current(&self) -> Option<Arc<DomainSnapshot>> {
         let serial = self.domain.lock().serial;
         let last = self.last();
         let last = last.as_ref();
-        last.filter(|built| built.serial == serial || Instant::now() < built.until).cloned()
+        last.filter(|snapshot| snapshot.serial == serial || Instant::now() < snapshot.until)
+            .cloned()
     }
 
-    fn last(&self) -> MutexGuard<'_, Option<Arc<Built>>> {
-        self.built.lock().unwrap_or_else(PoisonError::into_inner)
+    fn last(&self) -> MutexGuard<'_, Option<Arc<DomainSnapshot>>> {
+        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -96,17 +98,17 @@ impl RequestHandler for Handler {
         request: &Request,
         response: R,
     ) -> ResponseInfo {
-        let built = self.built().await;
-        let copies = request.request_info().is_ok_and(|info| {
+        let snapshot = self.snapshot().await;
+        let is_transfer = request.request_info().is_ok_and(|info| {
             let kind = info.query.query_type();
             info.metadata.op_code == OpCode::Query
                 && matches!(kind, RecordType::AXFR | RecordType::IXFR)
         });
-        if copies {
+        if is_transfer {
             let now = T::current_time();
-            return transfer::answer(&built, &self.copies, request, now, response).await;
+            return transfer::answer(&snapshot, &self.secondaries, request, now, response).await;
         }
-        built.catalog.handle_request::<R, T>(request, response).await
+        snapshot.catalog.handle_request::<R, T>(request, response).await
     }
 }
 

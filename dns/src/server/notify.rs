@@ -17,13 +17,13 @@ use tracing::debug;
 
 /// Who has copied what, by a key of ours.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Copies(Arc<Mutex<BTreeSet<(IpAddr, Name)>>>);
+pub(super) struct Secondaries(Arc<Mutex<BTreeSet<(IpAddr, Name)>>>);
 
-impl Copies {
+impl Secondaries {
     pub(super) fn remember(&self, who: IpAddr, zone: &Name) {
-        let mut copies = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if copies.len() < COPIES {
-            copies.insert((who, zone.clone()));
+        let mut secondaries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if secondaries.len() < MAX_SECONDARIES {
+            secondaries.insert((who, zone.clone()));
         }
     }
 
@@ -38,7 +38,7 @@ impl Copies {
             sleep(PAUSE).await;
             // One that is away must not hold up the others, and may be back at the next change.
             join_all(self.all().into_iter().map(|copy| async move {
-                if let Err(error) = tell(from, &copy).await {
+                if let Err(error) = notify(from, &copy).await {
                     debug!(to = %copy.0, zone = %copy.1, %error, "who copied it does not hear of a change");
                 }
             }))
@@ -48,7 +48,7 @@ impl Copies {
 }
 
 /// Returns once it is heard.
-async fn tell(from: IpAddr, (to, zone): &(IpAddr, Name)) -> io::Result<()> {
+async fn notify(from: IpAddr, (to, zone): &(IpAddr, Name)) -> io::Result<()> {
     let socket = UdpSocket::bind((from, 0)).await?;
     socket.connect(SocketAddr::new(*to, PORT)).await?;
     let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Notify);
@@ -58,7 +58,7 @@ async fn tell(from: IpAddr, (to, zone): &(IpAddr, Name)) -> io::Result<()> {
     let mut answer = [0; 512];
     for _ in 0..TIMES {
         socket.send(&message).await?;
-        if let Ok(heard) = timeout(PATIENCE, socket.recv(&mut answer)).await
+        if let Ok(heard) = timeout(REPLY_TIMEOUT, socket.recv(&mut answer)).await
             && answer[..heard?].starts_with(&message[..2])
         {
             return Ok(());
@@ -68,8 +68,8 @@ async fn tell(from: IpAddr, (to, zone): &(IpAddr, Name)) -> io::Result<()> {
 }
 
 /// Copies that are remembered.
-const COPIES: usize = 64;
+const MAX_SECONDARIES: usize = 64;
 const PORT: u16 = 53;
 const PAUSE: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const TIMES: usize = 3;

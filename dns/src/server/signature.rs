@@ -8,14 +8,14 @@ use hickory_server::server::Request;
 use crate::key::{Hmac, TransferKey};
 
 /// Why a request is refused, and what the answer is signed with all the same.
-type Refused = (ResponseCode, Option<TSigResponseContext>);
+type Rejection = (ResponseCode, Option<TSigResponseContext>);
 
 /// Looks whether a request is signed by a key that we know, now (RFC 8945, section 5.2); returns the key and the signature.
 pub(super) fn authorize(
     keys: &[TransferKey],
     request: &Request,
     now: u64,
-) -> Result<(TSigner, Vec<u8>), Refused> {
+) -> Result<(TSigner, Vec<u8>), Rejection> {
     let Some(tsig) = &request.signature else { return Err((ResponseCode::Refused, None)) };
     let id = request.metadata.id;
     let not_auth = |context| (ResponseCode::NotAuth, Some(context));
@@ -40,8 +40,8 @@ fn signer(key: &TransferKey) -> Option<TSigner> {
         Hmac::Sha384 => TsigAlgorithm::HmacSha384,
         Hmac::Sha512 => TsigAlgorithm::HmacSha512,
     };
-    TSigner::new(key.secret.clone(), algorithm, key.name.clone(), CLOCKS).ok()
+    TSigner::new(key.secret.clone(), algorithm, key.name.clone(), MAX_CLOCK_SKEW_S).ok()
 }
 
 /// Seconds that clocks may differ by.
-const CLOCKS: u16 = 300;
+const MAX_CLOCK_SKEW_S: u16 = 300;

@@ -13,29 +13,29 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use tokio::task::yield_now;
 use tracing::{debug, info};
 
-use super::authority::Built;
-use super::notify::Copies;
+use super::authority::DomainSnapshot;
+use super::notify::Secondaries;
 use super::signature::authorize;
 
 type Signature = Box<Record<TSIG>>;
 
 /// Answers with a zone, or with the reason why not.
 pub(super) async fn answer(
-    built: &Built,
-    copies: &Copies,
+    snapshot: &DomainSnapshot,
+    secondaries: &Secondaries,
     request: &Request,
     now: u64,
     mut response: impl ResponseHandler,
 ) -> ResponseInfo {
     let mut metadata = Metadata::response_from_request(&request.metadata);
     let mut sent = ResponseInfo::from(Header { metadata, counts: HeaderCounts::default() });
-    let (records, mut signer) = match authorize(&built.keys, request, now) {
+    let (records, mut signer) = match authorize(&snapshot.keys, request, now) {
         Ok((key, asked)) => {
-            let records = records(built, request);
+            let records = records(snapshot, request);
             match records.first() {
                 Some(soa) => {
                     metadata.authoritative = true;
-                    copies.remember(request.src().ip(), &soa.name);
+                    secondaries.remember(request.src().ip(), &soa.name);
                     info!(from = %request.src(), records = records.len(), "the domain is copied");
                 }
                 None => metadata.response_code = ResponseCode::NotAuth,
@@ -81,12 +81,12 @@ pub(super) async fn answer(
 }
 
 /// What is asked for. A datagram has the SOA alone, which says whether there is anything new: its sender may be somebody else.
-fn records(built: &Built, request: &Request) -> Vec<Record> {
+fn records(snapshot: &DomainSnapshot, request: &Request) -> Vec<Record> {
     let Ok(info) = request.request_info() else { return Vec::new() };
     let zone = info.query.name();
     let found = match request.protocol() {
-        Protocol::Udp => built.domain.soa(zone),
-        _ => built.domain.transfer(zone),
+        Protocol::Udp => snapshot.domain.soa(zone),
+        _ => snapshot.domain.transfer(zone),
     };
     found.unwrap_or_default()
 }

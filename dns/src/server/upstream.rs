@@ -2,7 +2,7 @@
 //!
 //! The first one's word counts, and so does its "no such name": where the servers know different names, a sandbox finds what its host finds,
 //! each time. The next is asked when those before it refuse or fail, and beside them when the last has been silent for [`HEAD_START`]. What it
-//! finds is taken then; its "no such name" waits while one before it may still answer. A server that is silent for [`PATIENCE`] has no head start
+//! finds is taken then; its "no such name" waits while one before it may still answer. A server that is silent for [`UNRESPONSIVE_AFTER`] has no head start
 //! until it answers again.
 
 use std::net::IpAddr;
@@ -31,12 +31,12 @@ pub(super) struct Upstream {
 }
 
 /// What a server has made of a question.
-enum Word {
-    Awaited,
+enum Attempt {
+    Pending,
     /// It may still answer, but nothing waits for that.
-    Silent,
+    Overdue,
     Failed,
-    Said(Outcome),
+    Answered(Outcome),
 }
 
 /// Asks. SERVFAIL if none of them has an answer; how long that may take is the caller's to say. `permit` is kept until nobody is asked any more.
@@ -47,48 +47,50 @@ pub(super) async fn ask(
 ) -> Outcome {
     let permit = Arc::new(permit);
     let (say, mut heard) = mpsc::unbounded_channel();
-    let mut words: Vec<Word> = Vec::new();
+    let mut attempts: Vec<Attempt> = Vec::new();
     let mut next_at = Instant::now();
     loop {
-        if let Some(outcome) = counting(&words) {
+        if let Some(outcome) = final_outcome(&attempts) {
             return outcome.clone();
         }
-        let is_answered = words.iter().any(|word| matches!(word, Word::Said(_)));
-        let next = servers.get(words.len()).filter(|_| !is_answered);
-        let none_is_awaited = words.iter().all(|word| !matches!(word, Word::Awaited));
+        let is_answered = attempts.iter().any(|attempt| matches!(attempt, Attempt::Answered(_)));
+        let next = servers.get(attempts.len()).filter(|_| !is_answered);
+        let none_is_awaited = attempts.iter().all(|attempt| !matches!(attempt, Attempt::Pending));
         match next {
             Some(server) if none_is_awaited || next_at <= Instant::now() => {
                 next_at = Instant::now() + server.head_start();
-                let (server, at) = (server.clone(), words.len());
+                let (server, at) = (server.clone(), attempts.len());
                 let (question, say, permit) = (question.clone(), say.clone(), permit.clone());
                 tokio::spawn(async move {
-                    server.ask(&question, |word| say.send((at, word)).is_ok()).await;
+                    server.ask(&question, |attempt| say.send((at, attempt)).is_ok()).await;
                     drop(permit);
                 });
-                words.push(Word::Awaited);
+                attempts.push(Attempt::Pending);
                 continue;
             }
-            None if words.iter().all(|word| matches!(word, Word::Failed)) => {
+            None if attempts.iter().all(|attempt| matches!(attempt, Attempt::Failed)) => {
                 return Outcome::code(ResponseCode::ServFail);
             }
             _ => {}
         }
         tokio::select! {
-            Some((at, word)) = heard.recv() => words[at] = word, // cancel-safe: a word stays until it is taken
+            Some((at, attempt)) = heard.recv() => attempts[at] = attempt, // cancel-safe: a word stays until it is taken
             () = sleep_until(next_at), if next.is_some() => {} // cancel-safe: the time stays the same
         }
     }
 }
 
 /// The outcome that counts, if that is known yet.
-fn counting(words: &[Word]) -> Option<&Outcome> {
+fn final_outcome(attempts: &[Attempt]) -> Option<&Outcome> {
     let mut may_be_overruled = false;
-    words.iter().find_map(|word| match word {
-        Word::Said(outcome) if !may_be_overruled || outcome.code != ResponseCode::NXDomain => {
+    attempts.iter().find_map(|attempt| match attempt {
+        Attempt::Answered(outcome)
+            if !may_be_overruled || outcome.code != ResponseCode::NXDomain =>
+        {
             Some(outcome)
         }
-        word => {
-            may_be_overruled |= matches!(word, Word::Awaited);
+        attempt => {
+            may_be_overruled |= matches!(attempt, Attempt::Pending);
             None
         }
     })
@@ -106,20 +108,21 @@ impl Upstream {
     }
 
     /// Asks it, and says what came of that: once, or first that it is silent, if somebody still listens then.
-    async fn ask(&self, question: &Query, say: impl Fn(Word) -> bool) {
+    async fn ask(&self, question: &Query, say: impl Fn(Attempt) -> bool) {
         let lookup = self.resolver.lookup(question.name().clone(), question.query_type());
         tokio::pin!(lookup);
         tokio::select! {
             biased;
             // What is there at once was kept, and tells nothing of the server.
             found = &mut lookup => {
-                say(word(question, found));
+                say(attempt(question, found));
                 return;
             }
             () = std::future::ready(()) => {}
         }
         let answers = self.answers.load(Ordering::Relaxed);
-        let patience = if self.silent.load(Ordering::Relaxed) { HEAD_START } else { PATIENCE };
+        let patience =
+            if self.silent.load(Ordering::Relaxed) { HEAD_START } else { UNRESPONSIVE_AFTER };
         let found = match timeout(patience, &mut lookup).await {
             Ok(found) => found,
             Err(_) => {
@@ -128,7 +131,7 @@ impl Upstream {
                 if is_silent && !self.silent.swap(true, Ordering::Relaxed) {
                     info!(server = %self.address, "name server is silent");
                 }
-                if !say(Word::Silent) {
+                if !say(Attempt::Overdue) {
                     return;
                 }
                 lookup.await
@@ -140,13 +143,13 @@ impl Upstream {
                 info!(server = %self.address, "name server answers again");
             }
         }
-        say(word(question, found));
+        say(attempt(question, found));
     }
 }
 
-fn word(question: &Query, found: Result<Lookup, NetError>) -> Word {
+fn attempt(question: &Query, found: Result<Lookup, NetError>) -> Attempt {
     match found {
-        Ok(found) => Word::Said(positive(question, &found)),
+        Ok(found) => Attempt::Answered(positive(question, &found)),
         // A server that knows only its own zones may say who else might know: that is no answer.
         Err(NetError::Dns(DnsError::NoRecordsFound(none)))
             if none.response_code == ResponseCode::NXDomain
@@ -156,11 +159,11 @@ fn word(question: &Query, found: Result<Lookup, NetError>) -> Word {
             // The SOA bounds the life of "there is none".
             let soa = none.soa.map(|soa| (*soa).into_record_of_rdata());
             let authorities: Vec<Record> = soa.into_iter().collect();
-            Word::Said(Outcome { authorities, ..Outcome::code(none.response_code) })
+            Attempt::Answered(Outcome { authorities, ..Outcome::code(none.response_code) })
         }
         Err(error) => {
             debug!(name = %question.name(), %error, "upstream failed");
-            Word::Failed
+            Attempt::Failed
         }
     }
 }
@@ -179,4 +182,4 @@ fn positive(question: &Query, found: &Lookup) -> Outcome {
 /// How long a server is asked alone.
 const HEAD_START: Duration = Duration::from_millis(400);
 /// How long it may think before it counts as silent.
-const PATIENCE: Duration = Duration::from_secs(2);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ use gossip::{
 };
 use ipam::Piece;
 
-use super::super::deeds;
+use super::super::grants;
 use super::{is_agreed, left, promise};
 
 /// What stands in a node's log.
@@ -212,7 +212,7 @@ impl World {
         if !state.nodes.contains_key(&id) {
             return;
         }
-        self.copy(n, deeds::to_copy(&state, id));
+        self.copy(n, grants::to_copy(&state, id));
         let Some(promise) = promise(&state) else { return };
         if state.nodes[&id].promise.as_ref() != Some(&promise) {
             self.append(n, Entry::Promise(promise.clone()));
@@ -251,8 +251,8 @@ impl World {
         let Some((_, piece)) = self.pick(&free) else { return };
         let key = &self.cluster.keys[a];
         let ring = RingId::Addresses4(self.app);
-        let given = deeds::cut(&state, key, &[(ring, piece)], self.id(b));
-        let ancestors = given.iter().flat_map(|deed| deeds::ancestors(&state, deed));
+        let given = grants::cut(&state, key, &[(ring, piece)], self.id(b));
+        let ancestors = given.iter().flat_map(|deed| grants::ancestors(&state, deed));
         let sent = ancestors.chain(given.clone()).collect();
         self.append(a, Entry::Deeds(given));
         self.sent.push((b, sent));
@@ -264,7 +264,7 @@ impl World {
     fn arrive(&mut self, at: usize) {
         let (n, sent) = self.sent.remove(at);
         if self.alive.contains(&n) {
-            let fresh = deeds::provable(&self.view(n), self.id(n), &sent);
+            let fresh = grants::provable(&self.view(n), self.id(n), &sent);
             self.copy(n, fresh);
             self.react(n);
         }
@@ -466,7 +466,7 @@ fn seeds() -> u64 {
 }
 
 #[test]
-fn who_uses_an_address_keeps_it_while_one_host_after_the_other_is_replaced() {
+fn address_in_use_survives_rolling_host_replacement() {
     for seed in 0..seeds() {
         let mut world = World::new(seed, true);
         while world.alive.len() > 1 {
@@ -488,7 +488,7 @@ fn no_address_has_two_holders_and_none_stays_with_the_removed() {
 }
 
 #[test]
-fn an_heir_that_does_not_wait_takes_what_others_have() {
+fn reclaiming_without_waiting_duplicates_addresses() {
     assert!(tell_stories(false, 60).0 > 0);
 }
 

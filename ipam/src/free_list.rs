@@ -64,14 +64,14 @@ pub enum AllocateError {
         holder: Holder,
     },
     /// Nothing is free in what the holder owns.
-    #[error("nothing is free: {owned} owned, {used} in use, {resting} resting")]
+    #[error("nothing is free: {owned} owned, {used} in use, {quarantined} quarantined")]
     Full {
         /// Indices owned, reserved ones left out.
         owned: u128,
         /// Indices in use.
         used: usize,
         /// Indices freed so recently that they rest.
-        resting: usize,
+        quarantined: usize,
         /// When the first of them may be used again, on the clock of the history.
         next_ms: Option<u64>,
     },
@@ -143,7 +143,7 @@ impl Stock<'_> {
         }
         let mut by_age = self.history.by_age();
         let is_free = |i: &u128| self.range.contains(*i) && self.check(*i).is_ok();
-        let rested = |i: &u128| !self.history.rests(*i, self.now_ms) && is_free(i);
+        let rested = |i: &u128| !self.history.is_quarantined(*i, self.now_ms) && is_free(i);
         by_age.find(rested).ok_or_else(|| self.full())
     }
 
@@ -151,13 +151,13 @@ impl Stock<'_> {
     /// aligned place so that what is left and given divides well again. Empty if nothing is free.
     pub fn give(&self, want: Option<Span>) -> Vec<Piece> {
         let Some(want) = want else {
-            let free = self.free_runs(self.range, self.resting());
+            let free = self.free_runs(self.range, self.quarantined());
             let largest = free.iter().rev().max_by_key(|(span, _)| span.count());
             let half =
                 |(span, parent): &(Span, _)| Piece { span: upper_half(*span), parent: *parent };
             return largest.map(half).into_iter().collect();
         };
-        let free = self.free_runs(want, self.resting().filter(|index| !want.contains(*index)));
+        let free = self.free_runs(want, self.quarantined().filter(|index| !want.contains(*index)));
         let wanted = free.iter().filter_map(|(span, parent)| {
             Some(Piece { span: span.intersection(&want)?, parent: *parent })
         });
@@ -199,18 +199,19 @@ impl Stock<'_> {
             self.range.contains(*index) && self.ring.owner(*index).is_some_and(is_own)
         };
         let reserved = self.reserved.iter().filter(|index| mine(index)).count();
-        let resting = self.history.resting(self.now_ms);
-        let resting: Vec<_> = resting.filter(|(index, _)| self.check(*index).is_ok()).collect();
+        let quarantined = self.history.quarantined(self.now_ms);
+        let quarantined: Vec<_> =
+            quarantined.filter(|(index, _)| self.check(*index).is_ok()).collect();
         AllocateError::Full {
             owned: owned - reserved as u128,
             used: self.used.iter().filter(|index| mine(index)).count(),
-            resting: resting.len(),
-            next_ms: resting.iter().map(|(_, ends)| *ends).min(),
+            quarantined: quarantined.len(),
+            next_ms: quarantined.iter().map(|(_, ends)| *ends).min(),
         }
     }
 
-    fn resting(&self) -> impl Iterator<Item = u128> {
-        self.history.resting(self.now_ms).map(|(index, _)| index)
+    fn quarantined(&self) -> impl Iterator<Item = u128> {
+        self.history.quarantined(self.now_ms).map(|(index, _)| index)
     }
 
     /// The holder's runs of indices `within` a range that are neither used, nor reserved, nor in `except`, in order.
@@ -305,14 +306,14 @@ mod tests {
     }
 
     #[test]
-    fn a_name_gets_its_old_index_back_and_others_do_not_while_it_rests() {
+    fn quarantined_index_returns_only_to_its_previous_name() {
         let mut shelf = Shelf::new(4);
         shelf.history.freed(2, Some("web"), 100);
 
         assert_eq!(shelf.at(200).pick(None, Some("web"), 0), Ok(2));
         assert_eq!(shelf.at(200).pick(None, Some("db"), 0), Ok(3));
         shelf.used.insert(3);
-        let full = AllocateError::Full { owned: 2, used: 1, resting: 1, next_ms: Some(1_100) };
+        let full = AllocateError::Full { owned: 2, used: 1, quarantined: 1, next_ms: Some(1_100) };
         assert_eq!(shelf.at(200).pick(None, Some("db"), 0), Err(full));
         assert_eq!(shelf.at(1_100).pick(None, Some("db"), 0), Ok(2));
     }
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn many_picked_in_one_go_are_what_they_were_one_by_one() {
+    fn pick_all_equals_repeated_pick() {
         let mut shelf = Shelf::new(9);
         shelf.history.freed(4, Some("web"), 100);
         shelf.used.insert(3);
@@ -374,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn outside_the_range_is_only_what_somebody_wants() {
+    fn index_outside_the_range_needs_an_explicit_request() {
         let mut shelf = Shelf::new(15);
         shelf.history.freed(3, None, 0);
         let ranged =
@@ -385,12 +386,12 @@ mod tests {
         assert_eq!(stock.give(None), [Piece { span: span(9, 9), parent: None }]);
         assert_eq!(stock.give(Some(span(2, 3))), [Piece { span: span(2, 3), parent: None }]);
         shelf.used.extend([8, 9, 5]);
-        let full = AllocateError::Full { owned: 2, used: 2, resting: 0, next_ms: None };
+        let full = AllocateError::Full { owned: 2, used: 2, quarantined: 0, next_ms: None };
         assert_eq!(ranged(&shelf), Err(full));
     }
 
     #[test]
-    fn what_rests_is_not_given_away_unasked() {
+    fn quarantined_index_is_granted_only_on_explicit_request() {
         let mut shelf = Shelf::new(3);
         shelf.history.freed(2, None, 0);
         assert_eq!(shelf.at(999).give(None), []);

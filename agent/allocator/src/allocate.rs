@@ -10,7 +10,7 @@ use gossip::{ClusterState, Network, NetworkId, RingId};
 use ipam::{AllocateError, Span, subnet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::book::{Book, Hold, Wish};
+use super::reservations::{IndexRequest, Reservation, Reservations};
 use super::{AddressError, Allocator};
 
 /// What an endpoint wants.
@@ -31,13 +31,13 @@ pub struct Addresses {
     pub ipv4: Option<Ipv4Addr>,
     /// IPv6, if the network has it.
     pub ipv6: Option<Ipv6Addr>,
-    promised: Vec<Hold>,
+    promised: Vec<Reservation>,
 }
 
 impl Addresses {
     /// Gives them back at once: nothing that uses them was written, or it has ended. Where that is not known, let them drop: then they rest.
     pub fn release(self) {
-        self.promised.into_iter().for_each(Hold::release);
+        self.promised.into_iter().for_each(Reservation::release);
     }
 }
 
@@ -72,19 +72,19 @@ impl Avoid {
 
 /// A network's numbers. Keep this until the network's record is written: dropping it ends the promise.
 #[derive(Debug)]
-pub struct Numbers {
+pub struct NetworkAllocation {
     /// The VNI.
     pub vni: u32,
     /// The IPv4 subnet, if one was wanted from the pool.
     pub subnet4: Option<Ipv4Net>,
     /// The IPv6 subnet, if one was wanted from the pool.
     pub subnet6: Option<Ipv6Net>,
-    _promised: Vec<Hold>,
+    _promised: Vec<Reservation>,
 }
 
 /// Why nothing was chosen.
 #[derive(Debug)]
-pub(super) enum Choice {
+pub(super) enum AllocationFailure {
     /// Someone else may have it.
     Short { ring: RingId, want: Option<Span>, here: AllocateError },
     /// Nobody can help.
@@ -98,7 +98,10 @@ impl Allocator {
     /// A wanted address cannot be had, the network is full, or whoever has free addresses does not answer.
     pub async fn take_addresses(&self, claim: &Claim<'_>) -> Result<Addresses, AddressError> {
         let all = |_: &Space| true;
-        self.take(|state, book, now_ms| choose_addresses(state, book, claim, all, now_ms)).await
+        self.take(|state, reservations, now_ms| {
+            choose_addresses(state, reservations, claim, all, now_ms)
+        })
+        .await
     }
 
     /// Takes an address of one family of a network that has it; asks other owners if need be.
@@ -112,54 +115,63 @@ impl Allocator {
     ) -> Result<Addresses, AddressError> {
         let of_it =
             move |space: &Space| space.subnet.is_some_and(|net| net.addr().is_ipv6() == is_v6);
-        self.take(|state, book, now_ms| choose_addresses(state, book, claim, of_it, now_ms)).await
+        self.take(|state, reservations, now_ms| {
+            choose_addresses(state, reservations, claim, of_it, now_ms)
+        })
+        .await
     }
 
     /// Takes numbers for a network that this node, a manager, is about to create; asks other owners if need be.
     ///
     /// # Errors
     /// A pool is used up, or whoever has something free does not answer.
-    pub async fn take_numbers(&self, wanted: &Wanted<'_>) -> Result<Numbers, AddressError> {
-        let taken = self.take(|state, book, now| choose_numbers(state, book, wanted, now)).await;
+    pub async fn take_numbers(
+        &self,
+        wanted: &Wanted<'_>,
+    ) -> Result<NetworkAllocation, AddressError> {
+        let taken = self
+            .take(|state, reservations, now| choose_numbers(state, reservations, wanted, now))
+            .await;
         let Some(avoid) = wanted.avoid.filter(|a| taken.is_err() && !a.rather_not.is_empty())
         else {
             return taken;
         };
         let avoid = Avoid { never: avoid.never.clone(), rather_not: Vec::new() };
         let wanted = Wanted { avoid: Some(&avoid), ..*wanted };
-        self.take(|state, book, now| choose_numbers(state, book, &wanted, now)).await
+        self.take(|state, reservations, now| choose_numbers(state, reservations, &wanted, now))
+            .await
     }
 
     pub(super) async fn take<T>(
         &self,
-        choose: impl Fn(&ClusterState, &Book, u64) -> Result<T, Choice>,
+        choose: impl Fn(&ClusterState, &Reservations, u64) -> Result<T, AllocationFailure>,
     ) -> Result<T, AddressError> {
         self.require_own_log()?;
         let mut tries = TRIES;
         loop {
             let (choice, state) = {
-                let mut book = self.book.lock().await;
+                let mut reservations = self.reservations.lock().await;
                 let state = self.state();
-                book.observe(&state, self.now_ms());
-                (choose(&state, &book, self.now_ms()), state)
+                reservations.observe(&state, self.now_ms());
+                (choose(&state, &reservations, self.now_ms()), state)
             };
             // what was gained may be gone again to another taker: then once more
             tries -= 1;
             match choice {
                 Ok(taken) => return Ok(taken),
-                Err(Choice::Failed(error)) => return Err(error),
-                Err(Choice::Short { ring, here, .. }) if tries == 0 => {
+                Err(AllocationFailure::Failed(error)) => return Err(error),
+                Err(AllocationFailure::Short { ring, here, .. }) if tries == 0 => {
                     return Err(self.full(ring, Some(&here)));
                 }
-                Err(Choice::Short { ring, want, here }) => {
+                Err(AllocationFailure::Short { ring, want, here }) => {
                     match self.ask(&state, ring, want, Some(&here)).await {
                         Ok(()) => {}
-                        Err(full @ AddressError::Full { resting: 1.., .. }) => {
+                        Err(full @ AddressError::Full { quarantined: 1.., .. }) => {
                             // Better one that was let go a moment ago than none: who still has it in mind meets another there for some seconds.
-                            let mut book = self.book.lock().await;
+                            let mut reservations = self.reservations.lock().await;
                             let state = self.state();
-                            book.observe(&state, self.now_ms());
-                            return choose(&state, &book, u64::MAX).map_err(|_| full);
+                            reservations.observe(&state, self.now_ms());
+                            return choose(&state, &reservations, u64::MAX).map_err(|_| full);
                         }
                         Err(error) => return Err(error),
                     }
@@ -171,12 +183,12 @@ impl Allocator {
 
 fn choose_addresses(
     state: &ClusterState,
-    book: &Book,
+    reservations: &Reservations,
     claim: &Claim<'_>,
     wants: impl Fn(&Space) -> bool,
     now_ms: u64,
-) -> Result<Addresses, Choice> {
-    let chosen = choose_all(state, book, std::slice::from_ref(claim), wants, now_ms);
+) -> Result<Addresses, AllocationFailure> {
+    let chosen = choose_all(state, reservations, std::slice::from_ref(claim), wants, now_ms);
     let mut chosen = chosen.map_err(|failed| failed.1)?;
     Ok(chosen.pop().expect("one for each claim"))
 }
@@ -184,21 +196,21 @@ fn choose_addresses(
 /// Addresses for claims of one network, in the order of these, or which of them gets none. Nothing is promised before everything is there.
 pub(super) fn choose_all(
     state: &ClusterState,
-    book: &Book,
+    reservations: &Reservations,
     claims: &[Claim<'_>],
     wants: impl Fn(&Space) -> bool,
     now_ms: u64,
-) -> Result<Vec<Addresses>, Box<(usize, Choice)>> {
+) -> Result<Vec<Addresses>, Box<(usize, AllocationFailure)>> {
     let failed = |n, choice| Box::new((n, choice));
-    let unknown = || failed(0, Choice::Failed(AddressError::UnknownNetwork));
+    let unknown = || failed(0, AllocationFailure::Failed(AddressError::UnknownNetwork));
     let Some(first) = claims.first() else { return Ok(Vec::new()) };
     let network = state.networks.get(&first.network).ok_or_else(unknown)?;
-    let mut spaces = Rings::usable(state, book.node()).of_network(network);
+    let mut spaces = Rings::usable(state, reservations.node()).of_network(network);
     spaces.retain(wants);
     for (n, claim) in claims.iter().enumerate() {
         for address in claim.wanted {
             if spaces.iter().all(|space| space.index(*address).is_none()) {
-                return Err(failed(n, Choice::Failed(not_in_subnet(network, *address))));
+                return Err(failed(n, AllocationFailure::Failed(not_in_subnet(network, *address))));
             }
         }
     }
@@ -207,11 +219,12 @@ pub(super) fn choose_all(
         let mut wishes = Vec::new();
         for claim in claims {
             let index = claim.wanted.iter().find_map(|address| space.index(*address));
-            wishes.push(Wish { index, name: claim.name, ..Wish::default() });
+            wishes.push(IndexRequest { index, name: claim.name, ..IndexRequest::default() });
         }
-        let picked = book.pick_all(state, space, &wishes, now_ms).map_err(|(n, error)| {
-            failed(n, explain(state, network, space, wishes[n].index, error))
-        })?;
+        let picked =
+            reservations.pick_all(state, space, &wishes, now_ms).map_err(|(n, error)| {
+                failed(n, explain(state, network, space, wishes[n].index, error))
+            })?;
         chosen.push((space, picked));
     }
     let addresses = |n: usize| {
@@ -222,7 +235,7 @@ pub(super) fn choose_all(
                 Some(IpAddr::V6(address)) => addresses.ipv6 = Some(address),
                 None => return Err(unknown()),
             }
-            addresses.promised.push(book.hold(space.id, picked[n]));
+            addresses.promised.push(reservations.hold(space.id, picked[n]));
         }
         Ok(addresses)
     };
@@ -230,8 +243,8 @@ pub(super) fn choose_all(
 }
 
 /// Promises all that was chosen. Nothing is promised before everything is there: what is let go rests for a while.
-fn hold(book: &Book, chosen: Vec<(RingId, u128)>) -> Vec<Hold> {
-    chosen.into_iter().map(|(ring, index)| book.hold(ring, index)).collect()
+fn hold(reservations: &Reservations, chosen: Vec<(RingId, u128)>) -> Vec<Reservation> {
+    chosen.into_iter().map(|(ring, index)| reservations.hold(ring, index)).collect()
 }
 
 fn explain(
@@ -240,11 +253,11 @@ fn explain(
     space: &Space,
     index: Option<u128>,
     error: AllocateError,
-) -> Choice {
+) -> AllocationFailure {
     let ring = space.id;
     let address = index.and_then(|i| subnet::address(space.subnet?, i));
     let (Some(index), Some(address)) = (index, address) else {
-        return Choice::Short { ring, want: None, here: error };
+        return AllocationFailure::Short { ring, want: None, here: error };
     };
     let name = network.settings.name.clone();
     let user = state
@@ -263,16 +276,20 @@ fn explain(
         (AllocateError::Reserved { .. }, _) => {
             let net = space.subnet.unwrap_or(address.into());
             let what = purpose(&network.body, net, address);
-            Choice::Failed(AddressError::Reserved { network: name, address, what })
+            AllocationFailure::Failed(AddressError::Reserved { network: name, address, what })
         }
-        (_, Some(by)) => Choice::Failed(AddressError::InUse { network: name, address, by }),
+        (_, Some(by)) => {
+            AllocationFailure::Failed(AddressError::InUse { network: name, address, by })
+        }
         (AllocateError::Taken { .. }, None) => {
             let by = "an endpoint that is being attached".into();
-            Choice::Failed(AddressError::InUse { network: name, address, by })
+            AllocationFailure::Failed(AddressError::InUse { network: name, address, by })
         }
-        (AllocateError::Outside { .. }, None) => Choice::Failed(not_in_subnet(network, address)),
+        (AllocateError::Outside { .. }, None) => {
+            AllocationFailure::Failed(not_in_subnet(network, address))
+        }
         (AllocateError::Elsewhere { .. } | AllocateError::Full { .. }, None) => {
-            Choice::Short { ring, want: Some(Span::one(index)), here: error }
+            AllocationFailure::Short { ring, want: Some(Span::one(index)), here: error }
         }
     }
 }
@@ -285,17 +302,18 @@ fn not_in_subnet(network: &Network, address: IpAddr) -> AddressError {
 
 fn choose_numbers(
     state: &ClusterState,
-    book: &Book,
+    reservations: &Reservations,
     wanted: &Wanted<'_>,
     now_ms: u64,
-) -> Result<Numbers, Choice> {
-    let rings = Rings::usable(state, book.node());
+) -> Result<NetworkAllocation, AllocationFailure> {
+    let rings = Rings::usable(state, reservations.node());
     let mut chosen = Vec::new();
     let mut pick = |ring: RingId, start: u128, avoid: BTreeSet<u128>| {
-        let space = rings.space(ring).ok_or(Choice::Failed(AddressError::UnknownNetwork))?;
-        let wish = Wish { start, avoid: Some(&avoid), ..Wish::default() };
-        let index = book.pick(state, &space, wish, now_ms);
-        let index = index.map_err(|here| short(state, book, &space, &avoid, here))?;
+        let space =
+            rings.space(ring).ok_or(AllocationFailure::Failed(AddressError::UnknownNetwork))?;
+        let wish = IndexRequest { start, avoid: Some(&avoid), ..IndexRequest::default() };
+        let index = reservations.pick(state, &space, wish, now_ms);
+        let index = index.map_err(|here| short(state, reservations, &space, &avoid, here))?;
         chosen.push((ring, index));
         Ok(index)
     };
@@ -316,45 +334,49 @@ fn choose_numbers(
         }
     }
     for (ring, pool, prefix) in pools {
-        let space = rings.space(ring).ok_or(Choice::Failed(AddressError::UnknownNetwork))?;
+        let space =
+            rings.space(ring).ok_or(AllocationFailure::Failed(AddressError::UnknownNetwork))?;
         for given in wanted.given {
             let Some(span) = subnet::covered(pool, prefix, *given) else { continue };
             if space.reserved.iter().any(|index| span.contains(*index)) {
-                return Err(Choice::Failed(AddressError::SubnetReserved { subnet: *given }));
+                return Err(AllocationFailure::Failed(AddressError::SubnetReserved {
+                    subnet: *given,
+                }));
             }
-            let foreign = space.ring.within(span).find(|s| to_node(s.holder) != book.node());
+            let foreign =
+                space.ring.within(span).find(|s| to_node(s.holder) != reservations.node());
             if let Some(foreign) = foreign {
                 let index = foreign.span.first();
                 let here = AllocateError::Elsewhere { index, holder: foreign.holder };
-                return Err(Choice::Short { ring, want: Some(span), here });
+                return Err(AllocationFailure::Short { ring, want: Some(span), here });
             }
             chosen.extend((span.first()..=span.last()).map(|index| (ring, index)));
         }
     }
     let v4 = |net: &IpNet| if let IpNet::V4(net) = net { Some(*net) } else { None };
     let v6 = |net: &IpNet| if let IpNet::V6(net) = net { Some(*net) } else { None };
-    Ok(Numbers {
+    Ok(NetworkAllocation {
         vni: u32::try_from(vni).expect("a VNI has 24 bits"),
         subnet4: subnets.iter().find_map(v4),
         subnet6: subnets.iter().find_map(v6),
-        _promised: hold(book, chosen),
+        _promised: hold(reservations, chosen),
     })
 }
 
 /// Of a number that this node has none of: what to ask others for. Where some are avoided it is one that is clear, and a few beside it.
 fn short(
     state: &ClusterState,
-    book: &Book,
+    reservations: &Reservations,
     space: &Space,
     avoid: &BTreeSet<u128>,
     here: AllocateError,
-) -> Choice {
+) -> AllocationFailure {
     let ring = space.id;
-    let is_own = |segment: &ipam::Segment| to_node(segment.holder) == book.node();
+    let is_own = |segment: &ipam::Segment| to_node(segment.holder) == reservations.node();
     if avoid.is_empty() || !space.ring.segments().any(|segment| is_own(&segment)) {
-        return Choice::Short { ring, want: None, here };
+        return AllocationFailure::Short { ring, want: None, here };
     }
-    let used = space.used(state, book.node());
+    let used = space.used(state, reservations.node());
     let is_clear = |index: &u128| {
         !used.contains(index) && !space.reserved.contains(index) && !avoid.contains(index)
     };
@@ -367,9 +389,9 @@ fn short(
     });
     match (clear.next(), ring) {
         (None, RingId::Subnets4) => {
-            Choice::Failed(AddressError::NoSubnet { pool: state.genesis.pool4.into() })
+            AllocationFailure::Failed(AddressError::NoSubnet { pool: state.genesis.pool4.into() })
         }
-        (want, _) => Choice::Short { ring, want, here },
+        (want, _) => AllocationFailure::Short { ring, want, here },
     }
 }
 
@@ -388,15 +410,21 @@ mod tests {
         n: usize,
         network: NetworkId,
         wanted: &[&str],
-    ) -> Result<Addresses, Choice> {
+    ) -> Result<Addresses, AllocationFailure> {
         let wanted: Vec<IpAddr> = wanted.iter().map(|a| a.parse().expect("an address")).collect();
         let claim = Claim { network, name: None, wanted: &wanted };
-        choose_addresses(&cluster.state, &Book::new(cluster.node(n)), &claim, |_: &Space| true, 0)
+        choose_addresses(
+            &cluster.state,
+            &Reservations::new(cluster.node(n)),
+            &claim,
+            |_: &Space| true,
+            0,
+        )
     }
 
-    fn failure(result: Result<Addresses, Choice>) -> String {
+    fn failure(result: Result<Addresses, AllocationFailure>) -> String {
         match result {
-            Err(Choice::Failed(error)) => error.to_string(),
+            Err(AllocationFailure::Failed(error)) => error.to_string(),
             other => panic!("{other:?}"),
         }
     }
@@ -413,16 +441,21 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_promised_while_the_other_family_has_none() {
+    fn nothing_is_reserved_while_one_family_is_full() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24,fd00::/64");
         cluster.deed(0, 1, app, (9, 9));
-        let (book, wanted) = (Book::new(cluster.node(1)), [IpAddr::from([10, 0, 0, 9])]);
+        let (reservations, wanted) =
+            (Reservations::new(cluster.node(1)), [IpAddr::from([10, 0, 0, 9])]);
         let claim = Claim { network: app, name: None, wanted: &wanted };
-        let choose =
-            |state: &ClusterState| choose_addresses(state, &book, &claim, |_: &Space| true, 0);
+        let choose = |state: &ClusterState| {
+            choose_addresses(state, &reservations, &claim, |_: &Space| true, 0)
+        };
         let (ring6, short) = (RingId::Addresses6(app), choose(&cluster.state));
-        assert!(matches!(short, Err(Choice::Short { ring, .. }) if ring == ring6), "{short:?}");
+        assert!(
+            matches!(short, Err(AllocationFailure::Short { ring, .. }) if ring == ring6),
+            "{short:?}"
+        );
         cluster.deed_of(ring6, 0, 1, (1 << 63, u64::MAX.into()), None);
         let taken = choose(&cluster.state).expect("both are there now");
         assert_eq!(taken.ipv4, Some([10, 0, 0, 9].into()));
@@ -432,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wanted_address_that_cannot_be_had_is_refused_with_the_reason() {
+    fn unavailable_address_is_refused_with_the_reason() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         cluster.deed(0, 1, app, (128, 254));
@@ -448,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn a_services_virtual_address_is_no_endpoints_and_the_other_way_round() {
+    fn vips_and_endpoint_addresses_exclude_each_other() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         cluster.endpoint(0, app, "web", "10.0.0.2");
@@ -468,26 +501,29 @@ mod tests {
     }
 
     #[test]
-    fn what_another_owns_is_asked_for() {
+    fn address_of_another_owner_is_requested() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring4 = RingId::Addresses4(app);
         assert!(matches!(
             choose(&cluster, 1, app, &[]),
-            Err(Choice::Short { ring, want: None, .. }) if ring == ring4
+            Err(AllocationFailure::Short { ring, want: None, .. }) if ring == ring4
         ));
         assert!(matches!(
             choose(&cluster, 1, app, &["10.0.0.9"]),
-            Err(Choice::Short { want: Some(want), .. }) if want == Span::one(9)
+            Err(AllocationFailure::Short { want: Some(want), .. }) if want == Span::one(9)
         ));
     }
 
-    fn numbers(cluster: &Cluster, wanted: &Wanted<'_>) -> Result<Numbers, Choice> {
-        choose_numbers(&cluster.state, &Book::new(cluster.node(0)), wanted, 0)
+    fn numbers(
+        cluster: &Cluster,
+        wanted: &Wanted<'_>,
+    ) -> Result<NetworkAllocation, AllocationFailure> {
+        choose_numbers(&cluster.state, &Reservations::new(cluster.node(0)), wanted, 0)
     }
 
     #[test]
-    fn a_network_gets_numbers_that_nobody_has_or_had() {
+    fn network_gets_a_vni_and_subnets_that_were_never_used() {
         let mut cluster = Cluster::new(1);
         let offset = cluster.state.genesis.vni_offset;
         cluster.state.vnis.insert(offset);
@@ -504,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_that_hides_nothing_is_asked_for_where_it_is() {
+    fn non_overlapping_subnet_is_requested_from_its_owner() {
         let mut cluster = Cluster::new(2);
         let ring = RingId::Subnets4;
         cluster.deed_of(ring, 0, 1, (16_384, 32_767), None);
@@ -517,11 +553,14 @@ mod tests {
         };
         let short = choose(&["10.128.0.0/10", "10.192.0.0/24"]);
         assert!(
-            matches!(short, Err(Choice::Short { want: Some(want), .. }) if want.first() == 16_385 && want.count() == 16),
+            matches!(short, Err(AllocationFailure::Short { want: Some(want), .. }) if want.first() == 16_385 && want.count() == 16),
             "{short:?}"
         );
         let none = choose(&["10.0.0.0/8"]);
-        assert!(matches!(none, Err(Choice::Failed(AddressError::NoSubnet { .. }))), "{none:?}");
+        assert!(
+            matches!(none, Err(AllocationFailure::Failed(AddressError::NoSubnet { .. }))),
+            "{none:?}"
+        );
     }
 
     #[test]
@@ -533,19 +572,19 @@ mod tests {
         cluster.deed_of(RingId::Subnets4, 0, 1, (6, 32_767), None);
         assert!(matches!(
             numbers(&cluster, &wanted),
-            Err(Choice::Short { ring: RingId::Subnets4, want: Some(want), .. })
+            Err(AllocationFailure::Short { ring: RingId::Subnets4, want: Some(want), .. })
                 if want.first() == 4 && want.last() == 7
         ));
     }
 
     #[test]
-    fn the_subnet_of_uplinks_is_nobodys() {
+    fn uplink_subnet_is_reserved() {
         let cluster = Cluster::new(1);
         let given = ["fd12:3456:789a:ffff::/64".parse().expect("a subnet")];
         let wanted = Wanted { given: &given, ..Wanted::default() };
         assert!(matches!(
             numbers(&cluster, &wanted),
-            Err(Choice::Failed(AddressError::SubnetReserved { .. }))
+            Err(AllocationFailure::Failed(AddressError::SubnetReserved { .. }))
         ));
     }
 }

@@ -10,8 +10,8 @@ use ipam::{Piece, Span};
 use tokio::time::timeout;
 use tracing::{debug, info};
 
-use super::deeds::is_known;
-use super::{AddressError, Allocator, deeds};
+use super::grants::is_known;
+use super::{AddressError, Allocator, grants};
 
 impl Allocator {
     /// Answers a node that asks for space. The deeds stand in this node's log, durably, before they are returned. A retry is
@@ -25,7 +25,7 @@ impl Allocator {
         request: &SpaceRequest,
     ) -> Result<Vec<SignedDeed>, SpaceRefusal> {
         self.hear(request).await;
-        let mut book = self.book.clone().lock_owned().await;
+        let mut reservations = self.reservations.clone().lock_owned().await;
         let mut state = self.state();
         if self.require_own_log().is_err() || state.forked.contains_key(&from) {
             return Err(SpaceRefusal::Fenced);
@@ -38,7 +38,7 @@ impl Allocator {
         let space = Rings::new(&state).space(request.ring).ok_or(SpaceRefusal::UnknownRing)?;
         let want = request.want.and_then(|(first, last)| Span::new(first, last));
         let known: BTreeSet<_> = request.known.iter().copied().collect();
-        let mut given = deeds::unknown_to(&state, request.ring, self.id(), from, &known);
+        let mut given = grants::unknown_to(&state, request.ring, self.id(), from, &known);
         let settled = match want {
             None => !given.is_empty(),
             Some(want) => {
@@ -49,11 +49,14 @@ impl Allocator {
             if has_enough(&state, &space, self.id(), from, want) {
                 return Err(SpaceRefusal::NothingFree);
             }
-            book.observe(&state, self.now_ms());
-            let pieces = book.give(&state, &space, want, self.now_ms());
-            let fresh = deeds::cut(&state, &self.key, &pieces, from);
+            reservations.observe(&state, self.now_ms());
+            let pieces = reservations.give(&state, &space, want, self.now_ms());
+            let fresh = grants::cut(&state, &self.key, &pieces, from);
             if !fresh.is_empty() {
-                state = self.give(book, &fresh).await.map_err(|_disk| SpaceRefusal::NotWritten)?;
+                state = self
+                    .give(reservations, &fresh)
+                    .await
+                    .map_err(|_disk| SpaceRefusal::NotWritten)?;
                 let to = state.node_name(from);
                 info!(ring = %label(&state, request.ring), %to, deeds = fresh.len(), "gave space");
             }
@@ -73,7 +76,7 @@ impl Allocator {
                 && request.known.iter().all(|deed| is_known(state, deed))
         });
         // either way what is known then decides
-        drop(timeout(HEARING, heard).await);
+        drop(timeout(GOSSIP_TIMEOUT, heard).await);
     }
 
     /// Gives another manager half of a network that this node has just created, so that two can hand out its addresses. Does
@@ -82,14 +85,16 @@ impl Allocator {
     /// # Errors
     /// The deed cannot be written.
     pub async fn share_new_network(&self, network: NetworkId) -> Result<(), AddressError> {
-        let book = self.book.clone().lock_owned().await;
+        let reservations = self.reservations.clone().lock_owned().await;
         let state = self.state();
         let known = state.networks.get(&network).ok_or(AddressError::UnknownNetwork)?;
         let Some(manager) = self.other_manager(&state) else { return Ok(()) };
         let spaces = Rings::new(&state).of_network(known);
-        let pieces: Vec<_> =
-            spaces.iter().flat_map(|space| book.give(&state, space, None, self.now_ms())).collect();
-        self.give(book, &deeds::cut(&state, &self.key, &pieces, manager)).await?;
+        let pieces: Vec<_> = spaces
+            .iter()
+            .flat_map(|space| reservations.give(&state, space, None, self.now_ms()))
+            .collect();
+        self.give(reservations, &grants::cut(&state, &self.key, &pieces, manager)).await?;
         debug!(network = %known.settings.name, to = %state.node_name(manager), "shared a new network");
         Ok(())
     }
@@ -100,7 +105,7 @@ impl Allocator {
     /// # Errors
     /// There is no other manager, or the deeds cannot be written.
     pub async fn give_everything_back(&self) -> Result<(), AddressError> {
-        let book = self.book.clone().lock_owned().await;
+        let reservations = self.reservations.clone().lock_owned().await;
         let state = self.state();
         self.require_own_log()?;
         let manager = self.other_manager(&state).ok_or(AddressError::NoManager)?;
@@ -116,7 +121,7 @@ impl Allocator {
                 pieces.extend(spans.map(|span| (space.id, Piece { span, parent: segment.tip })));
             }
         }
-        self.give(book, &deeds::cut(&state, &self.key, &pieces, manager)).await?;
+        self.give(reservations, &grants::cut(&state, &self.key, &pieces, manager)).await?;
         info!(to = %state.node_name(manager), deeds = pieces.len(), "gave all addresses back");
         Ok(())
     }
@@ -165,7 +170,7 @@ fn has_enough(
 }
 
 /// How long news may take that the asker has already.
-pub(super) const HEARING: Duration = Duration::from_secs(1);
+pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Addresses of a network that a node may leave idle whatever others have: some are being attached, or rest.
 const SPARE: u128 = 32;
 
@@ -187,7 +192,7 @@ fn with_ancestors(state: &ClusterState, given: Vec<SignedDeed>) -> Vec<SignedDee
     let mut seen: BTreeSet<_> = given.iter().map(SignedDeed::id).collect();
     let mut all = given.clone();
     for deed in &given {
-        let line = deeds::ancestors(state, deed).into_iter();
+        let line = grants::ancestors(state, deed).into_iter();
         all.extend(line.filter(|ancestor| seen.insert(ancestor.id())));
     }
     all
@@ -199,7 +204,7 @@ mod tests {
     use desired::testing::Cluster;
 
     #[test]
-    fn who_asks_in_a_loop_leaves_half_and_who_uses_what_it_has_gets_the_last() {
+    fn requester_gets_more_than_half_only_if_it_uses_its_addresses() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let (owner, asker) = (cluster.node(0), cluster.node(2));
@@ -227,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_falls_apart_at_what_is_kept() {
+    fn span_is_split_at_excluded_indices() {
         let span = |first, last| Span::new(first, last).expect("first <= last");
         let rest = |kept: &[u128]| without(span(2, 9), &kept.iter().copied().collect());
         assert_eq!(rest(&[]), [span(2, 9)]);

@@ -11,8 +11,8 @@ use ipam::{AllocateError, Span};
 use tokio::time::timeout;
 use tracing::info;
 
-use super::give::HEARING;
-use super::{AddressError, Allocator, deeds, reclaim};
+use super::transfer::GOSSIP_TIMEOUT;
+use super::{AddressError, Allocator, grants, reclaim};
 
 impl Allocator {
     /// Gets space in a ring, or what of `want` others have, from the owner with most, or else the next. `here` says why this
@@ -40,7 +40,7 @@ impl Allocator {
         let asked = self.candidates(&state, &space, want);
         for (owner, free) in asked.iter().copied() {
             match self.ask_one(&state, &space, want, owner).await? {
-                Answer::Deeds(sent) => {
+                SpaceReply::Grants(sent) => {
                     self.keep(&sent).await?;
                     let state = self.state();
                     let space =
@@ -51,15 +51,15 @@ impl Allocator {
                         return Ok(());
                     }
                 }
-                Answer::Nothing => refusers.push(owner),
-                Answer::Silence(reason) => {
+                SpaceReply::Refused => refusers.push(owner),
+                SpaceReply::Unavailable(reason) => {
                     let name = state.node_name(owner);
                     silent.push(format!("{name}, which has {} free, {reason}", amount(free)));
                 }
             }
         }
         // Who has nothing where this view shows something may have just given it away: to this node, or to one that is asked next.
-        self.hear_out(&refusers).await;
+        self.sync_with(&refusers).await;
         let state = self.state();
         let space = Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
         let is_new = |(owner, _): &(NodeId, u128)| asked.iter().all(|(one, _)| one != owner);
@@ -85,11 +85,11 @@ impl Allocator {
             let owners = Rings::new(state).space(ring).map(|it| self.candidates(state, &it, want));
             owners.iter().flatten().all(|(owner, _)| !state.removed.contains_key(owner))
         });
-        timeout(PATIENCE, taken).await.is_ok_and(|taken| taken.is_ok())
+        timeout(OWNER_TIMEOUT, taken).await.is_ok_and(|taken| taken.is_ok())
     }
 
     /// Waits a while until all is known here that these nodes know now.
-    async fn hear_out(&self, nodes: &[NodeId]) {
+    async fn sync_with(&self, nodes: &[NodeId]) {
         let since = Instant::now();
         let heard = async {
             for node in nodes {
@@ -97,15 +97,15 @@ impl Allocator {
             }
         };
         // either way what is known then decides
-        drop(timeout(PATIENCE, heard).await);
+        drop(timeout(OWNER_TIMEOUT, heard).await);
     }
 
     /// Copies deeds that others sent into this node's own log, if their signatures hold.
     async fn keep(&self, sent: &[SignedDeed]) -> Result<(), WriteError> {
         {
             // this node promises nothing about removed donors meanwhile
-            let _book = self.book.lock().await;
-            let fresh = deeds::provable(&self.state(), self.id(), sent);
+            let _reservations = self.reservations.lock().await;
+            let fresh = grants::provable(&self.state(), self.id(), sent);
             if !fresh.is_empty() {
                 self.copy(&fresh).await?;
             }
@@ -113,8 +113,8 @@ impl Allocator {
         // what the donor had reclaimed may be on its way yet
         let parents: Vec<_> = sent.iter().filter_map(|deed| deed.deed.parent).collect();
         let mut states = self.gossip.state();
-        let heard = states.wait_for(|state| parents.iter().all(|id| deeds::is_known(state, id)));
-        drop(timeout(HEARING, heard).await);
+        let heard = states.wait_for(|state| parents.iter().all(|id| grants::is_known(state, id)));
+        drop(timeout(GOSSIP_TIMEOUT, heard).await);
         Ok(())
     }
 
@@ -124,8 +124,8 @@ impl Allocator {
         let Some(space) = Rings::new(&state).space(ring) else {
             return AddressError::UnknownNetwork;
         };
-        let (resting, next_ms) = match here {
-            Some(AllocateError::Full { resting, next_ms, .. }) => (*resting, *next_ms),
+        let (quarantined, next_ms) = match here {
+            Some(AllocateError::Full { quarantined, next_ms, .. }) => (*quarantined, *next_ms),
             _ => (0, None),
         };
         let wait_ms = next_ms.map(|next| next.saturating_sub(self.now_ms()));
@@ -133,7 +133,7 @@ impl Allocator {
             what: what(&state, &space),
             size: space.capacity(),
             holders: holders(&state, &space),
-            resting,
+            quarantined,
             next_seconds: wait_ms.map(|ms| ms.div_ceil(1000)),
         }
     }
@@ -159,16 +159,18 @@ impl Allocator {
         space: &Space,
         want: Option<Span>,
         owner: NodeId,
-    ) -> Result<Answer, AddressError> {
+    ) -> Result<SpaceReply, AddressError> {
         let ring = space.id;
         if !state.nodes.contains_key(&owner) {
             let pending = reclaim::pending(state, &self.gossip.members().borrow());
-            return Ok(Answer::Silence(format!("was removed from the cluster: {pending}")));
+            return Ok(SpaceReply::Unavailable(format!("was removed from the cluster: {pending}")));
         }
         if state.forked.contains_key(&owner) {
-            return Ok(Answer::Silence("is fenced: two machines run with its identity".into()));
+            return Ok(SpaceReply::Unavailable(
+                "is fenced: two machines run with its identity".into(),
+            ));
         }
-        let mut known = deeds::known(state, ring, owner, self.id());
+        let mut known = grants::known(state, ring, owner, self.id());
         let theirs = space.ring.within(want.unwrap_or(space.ring.space()));
         let theirs = theirs.filter(|segment| to_node(segment.holder) == owner);
         known.extend(theirs.filter_map(|s| Some(Hash::from_bytes(s.tip?.0))).take(MAX_TIPS));
@@ -178,15 +180,15 @@ impl Allocator {
         let members = self.gossip.members().borrow().clone();
         let member = members.0.get(&owner);
         let alive = member.is_some_and(|member| member.state == MemberState::Alive);
-        let patience = if alive { PATIENCE } else { LITTLE_PATIENCE };
+        let patience = if alive { OWNER_TIMEOUT } else { UNREACHABLE_OWNER_TIMEOUT };
         Ok(match rpc::call(&self.gossip, owner, &request, patience).await {
-            Ok(Response::Space(Ok(sent))) => Answer::Deeds(sent),
+            Ok(Response::Space(Ok(sent))) => SpaceReply::Grants(sent),
             Ok(Response::Space(Err(refusal))) => {
                 info!(owner = %state.node_name(owner), ring = %label(state, ring), %refusal, "no space");
-                Answer::Nothing
+                SpaceReply::Refused
             }
-            Ok(_other) => Answer::Silence("does not understand the request".into()),
-            Err(error) => Answer::Silence(silence(&error, member)),
+            Ok(_other) => SpaceReply::Unavailable("does not understand the request".into()),
+            Err(error) => SpaceReply::Unavailable(silence(&error, member)),
         })
     }
 
@@ -200,10 +202,10 @@ impl Allocator {
 }
 
 /// What came of asking.
-enum Answer {
-    Deeds(Vec<SignedDeed>),
-    Nothing,
-    Silence(String),
+enum SpaceReply {
+    Grants(Vec<SignedDeed>),
+    Refused,
+    Unavailable(String),
 }
 
 fn silence(error: &rpc::RpcError, member: Option<&Member>) -> String {
@@ -250,8 +252,8 @@ fn holders(state: &ClusterState, space: &Space) -> String {
 }
 
 /// How long an owner that answers probes may take to write a deed.
-const PATIENCE: Duration = Duration::from_secs(3);
+const OWNER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long one may take of which nothing is heard.
-const LITTLE_PATIENCE: Duration = Duration::from_secs(1);
+const UNREACHABLE_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Deeds to an owner that it is told of, at most.
 const MAX_TIPS: usize = 64;

@@ -14,31 +14,31 @@ use words::Diff;
 
 /// One node's book. Times are milliseconds on any clock that only goes forward.
 #[derive(Debug)]
-pub(super) struct Book {
+pub(super) struct Reservations {
     node: NodeId,
-    rings: BTreeMap<RingId, Memory>,
-    held: Held,
+    rings: BTreeMap<RingId, RingUsage>,
+    held: ReservationMap,
     /// As they were observed last.
     endpoints: Endpoints,
     /// Likewise the virtual addresses that this node gave, with their users.
     vips: BTreeMap<(NetworkId, IpAddr), String>,
 }
 
-type Held = Arc<Mutex<BTreeMap<(RingId, u128), Promise>>>;
+type ReservationMap = Arc<Mutex<BTreeMap<(RingId, u128), ReservationState>>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Promise {
-    Kept,
+enum ReservationState {
+    Held,
     /// Kept, and a record uses it: from then on the view tells.
     Recorded,
     /// Let go, maybe while a record that uses it is still on its way to the disk.
-    LetGo,
+    Dropped,
     /// Let go, and free from this time on.
     FreeFrom(u64),
 }
 
 #[derive(Debug)]
-struct Memory {
+struct RingUsage {
     history: History,
     /// Indices in use, each with the name of its user.
     seen: BTreeMap<u128, Option<String>>,
@@ -47,15 +47,15 @@ struct Memory {
 /// An index promised to someone. Keep it until a record of this node uses the index: dropping it ends the promise, some time
 /// later if no such record was seen.
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct Reservation {
     ring: RingId,
     index: u128,
-    held: Held,
+    held: ReservationMap,
 }
 
 /// What to hand out of a ring.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Wish<'a> {
+pub(super) struct IndexRequest<'a> {
     /// This index and no other.
     pub(super) index: Option<u128>,
     /// By preference what this name had.
@@ -66,13 +66,13 @@ pub(super) struct Wish<'a> {
     pub(super) avoid: Option<&'a BTreeSet<u128>>,
 }
 
-impl Book {
+impl Reservations {
     /// An empty book.
     pub(super) fn new(node: NodeId) -> Self {
         Self {
             node,
             rings: BTreeMap::new(),
-            held: Held::default(),
+            held: ReservationMap::default(),
             endpoints: Endpoints::default(),
             vips: BTreeMap::new(),
         }
@@ -105,10 +105,10 @@ impl Book {
             let endpoint =
                 state.endpoints.with(Tag::Address(network, address)).filter(is_own).last();
             let service = vips.get(&(network, address)).cloned().map(Some);
-            let memory = self.rings.entry(ring).or_default();
+            let usage = self.rings.entry(ring).or_default();
             match service.or(endpoint.map(|endpoint| endpoint.body.name.clone())) {
-                Some(name) => memory.taken(index, name),
-                None => memory.freed(index, now_ms),
+                Some(name) => usage.taken(index, name),
+                None => usage.freed(index, now_ms),
             }
         }
         (self.endpoints, self.vips) = (state.endpoints.clone(), vips);
@@ -117,20 +117,22 @@ impl Book {
             RingId::Vnis | RingId::Subnets4 | RingId::Subnets6 => true,
         });
         let recorded = |(ring, index): &(RingId, u128)| {
-            self.rings.get(ring).is_some_and(|memory| memory.seen.contains_key(index))
+            self.rings.get(ring).is_some_and(|usage| usage.seen.contains_key(index))
         };
         self.promises().retain(|promised, promise| match promise {
-            Promise::Kept if recorded(promised) => {
-                *promise = Promise::Recorded;
+            ReservationState::Held if recorded(promised) => {
+                *promise = ReservationState::Recorded;
                 true
             }
-            Promise::Kept | Promise::Recorded => true,
-            Promise::LetGo | Promise::FreeFrom(_) if recorded(promised) => false,
-            Promise::LetGo => {
-                *promise = Promise::FreeFrom(now_ms + QUARANTINE_MS);
+            ReservationState::Held | ReservationState::Recorded => true,
+            ReservationState::Dropped | ReservationState::FreeFrom(_) if recorded(promised) => {
+                false
+            }
+            ReservationState::Dropped => {
+                *promise = ReservationState::FreeFrom(now_ms + QUARANTINE_MS);
                 true
             }
-            Promise::FreeFrom(at_ms) => *at_ms > now_ms,
+            ReservationState::FreeFrom(at_ms) => *at_ms > now_ms,
         });
     }
 
@@ -142,13 +144,13 @@ impl Book {
         &self,
         state: &ClusterState,
         space: &Space,
-        wish: Wish<'_>,
+        wish: IndexRequest<'_>,
         now_ms: u64,
     ) -> Result<u128, AllocateError> {
         let mut used = self.used(state, space);
         used.extend(wish.avoid.into_iter().flatten());
         let none = History::new(QUARANTINE_MS);
-        let history = self.rings.get(&space.id).map_or(&none, |memory| &memory.history);
+        let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
         let stock = space.stock(to_holder(self.node), &used, history, now_ms);
         stock.pick(wish.index, wish.name, wish.start)
     }
@@ -161,11 +163,11 @@ impl Book {
         &self,
         state: &ClusterState,
         space: &Space,
-        wishes: &[Wish<'_>],
+        wishes: &[IndexRequest<'_>],
         now_ms: u64,
     ) -> Result<Vec<u128>, (usize, AllocateError)> {
         let (used, none) = (self.used(state, space), History::new(QUARANTINE_MS));
-        let history = self.rings.get(&space.id).map_or(&none, |memory| &memory.history);
+        let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
         let stock = space.stock(to_holder(self.node), &used, history, now_ms);
         stock.pick_all(wishes.iter().map(|wish| (wish.index, wish.name)))
     }
@@ -180,15 +182,15 @@ impl Book {
     ) -> Vec<(RingId, Piece)> {
         let used = self.used(state, space);
         let none = History::new(QUARANTINE_MS);
-        let history = self.rings.get(&space.id).map_or(&none, |memory| &memory.history);
+        let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
         let pieces = space.stock(to_holder(self.node), &used, history, now_ms).give(want);
         pieces.into_iter().map(|piece| (space.id, piece)).collect()
     }
 
     /// Promises an index.
-    pub(super) fn hold(&self, ring: RingId, index: u128) -> Hold {
-        self.promises().insert((ring, index), Promise::Kept);
-        Hold { ring, index, held: self.held.clone() }
+    pub(super) fn hold(&self, ring: RingId, index: u128) -> Reservation {
+        self.promises().insert((ring, index), ReservationState::Held);
+        Reservation { ring, index, held: self.held.clone() }
     }
 
     fn used(&self, state: &ClusterState, space: &Space) -> BTreeSet<u128> {
@@ -200,29 +202,29 @@ impl Book {
         used
     }
 
-    fn promises(&self) -> MutexGuard<'_, BTreeMap<(RingId, u128), Promise>> {
+    fn promises(&self) -> MutexGuard<'_, BTreeMap<(RingId, u128), ReservationState>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Hold {
+impl Reservation {
     /// Ends the promise at once: whoever asked knows that no record that uses the index is on its way any more.
     pub(super) fn release(self) {
         self.held.lock().unwrap_or_else(PoisonError::into_inner).remove(&(self.ring, self.index));
     }
 }
 
-impl Drop for Hold {
+impl Drop for Reservation {
     fn drop(&mut self) {
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         match held.remove(&(self.ring, self.index)) {
-            Some(Promise::Recorded) | None => {}
-            _ => _ = held.insert((self.ring, self.index), Promise::LetGo),
+            Some(ReservationState::Recorded) | None => {}
+            _ => _ = held.insert((self.ring, self.index), ReservationState::Dropped),
         }
     }
 }
 
-impl Memory {
+impl RingUsage {
     fn taken(&mut self, index: u128, name: Option<String>) {
         self.history.taken(index);
         self.seen.insert(index, name);
@@ -235,7 +237,7 @@ impl Memory {
     }
 }
 
-impl Default for Memory {
+impl Default for RingUsage {
     fn default() -> Self {
         Self { history: History::new(QUARANTINE_MS), seen: BTreeMap::new() }
     }
@@ -255,67 +257,71 @@ mod tests {
     }
 
     #[test]
-    fn a_promised_index_is_nobody_elses_until_some_time_after_the_promise_ended() {
+    fn reserved_index_stays_unavailable_for_a_while_after_its_reservation_is_dropped() {
         let mut cluster = Cluster::new(1);
         let ring = RingId::Addresses4(cluster.network(0, "app", "10.0.0.0/29"));
-        let (mut book, space) = (Book::new(cluster.node(0)), space(&cluster, ring));
-        let pick = |book: &Book| {
-            let index = book.pick(&cluster.state, &space, Wish::default(), 0).expect("free");
-            (index, book.hold(ring, index))
+        let (mut reservations, space) = (Reservations::new(cluster.node(0)), space(&cluster, ring));
+        let pick = |reservations: &Reservations| {
+            let index = reservations
+                .pick(&cluster.state, &space, IndexRequest::default(), 0)
+                .expect("free");
+            (index, reservations.hold(ring, index))
         };
 
-        let ((two, first), (three, _second)) = (pick(&book), pick(&book));
+        let ((two, first), (three, _second)) = (pick(&reservations), pick(&reservations));
         assert_eq!((two, three), (2, 3));
-        let given = book.give(&cluster.state, &space, Some(Span::new(2, 4).expect("a span")), 0);
+        let given =
+            reservations.give(&cluster.state, &space, Some(Span::new(2, 4).expect("a span")), 0);
         assert_eq!(given.iter().map(|(_, p)| p.span).collect::<Vec<_>>(), [Span::one(4)]);
         drop(first);
-        book.observe(&cluster.state, 1_000);
-        let (four, fourth) = pick(&book);
+        reservations.observe(&cluster.state, 1_000);
+        let (four, fourth) = pick(&reservations);
         assert_eq!(four, 4, "a record may still be on its way to the disk");
         fourth.release();
-        assert_eq!(pick(&book).0, 4, "none is");
-        book.observe(&cluster.state, 1_000 + QUARANTINE_MS);
-        assert_eq!(pick(&book).0, 2);
+        assert_eq!(pick(&reservations).0, 4, "none is");
+        reservations.observe(&cluster.state, 1_000 + QUARANTINE_MS);
+        assert_eq!(pick(&reservations).0, 2);
     }
 
     #[test]
-    fn whoever_asks_for_an_address_by_itself_has_it_again_as_soon_as_its_record_is_gone() {
+    fn explicitly_requested_address_is_available_as_soon_as_its_record_is_gone() {
         for seen_before_let_go in [true, false] {
             let mut cluster = Cluster::new(1);
             let app = cluster.network(0, "app", "10.0.0.0/29");
             let ring = RingId::Addresses4(app);
-            let (mut book, space) = (Book::new(cluster.node(0)), space(&cluster, ring));
-            let wish = Wish { index: Some(2), ..Wish::default() };
-            let first = book.hold(ring, 2);
+            let (mut reservations, space) =
+                (Reservations::new(cluster.node(0)), space(&cluster, ring));
+            let wish = IndexRequest { index: Some(2), ..IndexRequest::default() };
+            let first = reservations.hold(ring, 2);
             let web = cluster.endpoint(0, app, "web", "10.0.0.2");
             if seen_before_let_go {
-                book.observe(&cluster.state, 0);
+                reservations.observe(&cluster.state, 0);
                 drop(first);
             } else {
                 drop(first);
-                book.observe(&cluster.state, 0);
+                reservations.observe(&cluster.state, 0);
             }
-            assert!(book.pick(&cluster.state, &space, wish, 1_000).is_err(), "web has it");
+            assert!(reservations.pick(&cluster.state, &space, wish, 1_000).is_err(), "web has it");
             cluster.state.endpoints.remove(&web);
-            book.observe(&cluster.state, 1_000);
-            assert!(book.pick(&cluster.state, &space, wish, 1_000).is_ok());
+            reservations.observe(&cluster.state, 1_000);
+            assert!(reservations.pick(&cluster.state, &space, wish, 1_000).is_ok());
         }
     }
 
     #[test]
-    fn a_freed_address_rests_and_returns_to_its_name() {
+    fn freed_address_is_quarantined_and_returns_to_the_same_name() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.0.0.0/29");
         let (ring, node) = (RingId::Addresses4(app), cluster.node(0));
         let web = cluster.endpoint(0, app, "web", "10.0.0.2");
-        let mut book = Book::new(node);
-        book.observe(&cluster.state, 1_000);
+        let mut reservations = Reservations::new(node);
+        reservations.observe(&cluster.state, 1_000);
         cluster.state.endpoints.remove(&web);
-        book.observe(&cluster.state, 2_000);
+        reservations.observe(&cluster.state, 2_000);
         let space = space(&cluster, ring);
         let pick = |name, now_ms| {
-            let wish = Wish { name, ..Wish::default() };
-            book.pick(&cluster.state, &space, wish, now_ms)
+            let wish = IndexRequest { name, ..IndexRequest::default() };
+            reservations.pick(&cluster.state, &space, wish, now_ms)
         };
 
         assert_eq!(pick(None, 3_000), Ok(3));
@@ -323,31 +329,32 @@ mod tests {
     }
 
     #[test]
-    fn a_freed_virtual_address_rests_and_returns_to_its_service_alone() {
+    fn freed_vip_is_quarantined_and_returns_only_to_its_service() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.0.0.0/29");
         let (ring, node) = (RingId::Addresses4(app), cluster.node(0));
         let web = cluster.service(0, app, "web", "10.0.0.2");
-        let mut book = Book::new(node);
-        book.observe(&cluster.state, 1_000);
+        let mut reservations = Reservations::new(node);
+        reservations.observe(&cluster.state, 1_000);
         cluster.state.services.remove(&web);
-        book.observe(&cluster.state, 2_000);
+        reservations.observe(&cluster.state, 2_000);
         let space = space(&cluster, ring);
         let pick = |name| {
-            let wish = Wish { name, ..Wish::default() };
-            book.pick(&cluster.state, &space, wish, 3_000)
+            let wish = IndexRequest { name, ..IndexRequest::default() };
+            reservations.pick(&cluster.state, &space, wish, 3_000)
         };
         assert_eq!(pick(Some("web")), Ok(3), "an endpoint of the same name");
         assert_eq!(pick(Some("service web")), Ok(2));
     }
 
     #[test]
-    fn what_the_host_cannot_use_is_avoided_and_may_still_be_given() {
+    fn avoided_index_is_not_allocated_but_can_be_granted() {
         let cluster = Cluster::new(1);
-        let (book, space) = (Book::new(cluster.node(0)), space(&cluster, RingId::Subnets4));
+        let (reservations, space) =
+            (Reservations::new(cluster.node(0)), space(&cluster, RingId::Subnets4));
         let avoid = BTreeSet::from([0, 1, 2]);
-        let wish = Wish { avoid: Some(&avoid), ..Wish::default() };
-        assert_eq!(book.pick(&cluster.state, &space, wish, 0), Ok(3));
-        assert_eq!(book.give(&cluster.state, &space, Some(Span::one(1)), 0).len(), 1);
+        let wish = IndexRequest { avoid: Some(&avoid), ..IndexRequest::default() };
+        assert_eq!(reservations.pick(&cluster.state, &space, wish, 0), Ok(3));
+        assert_eq!(reservations.give(&cluster.state, &space, Some(Span::one(1)), 0).len(), 1);
     }
 }

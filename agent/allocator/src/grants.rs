@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn deeds_are_signed_and_each_has_a_serial_after_all_before() {
+    fn grants_are_signed_and_have_increasing_serials() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn deeds_of_a_higher_epoch_come_after_all_that_were_lost() {
+    fn grants_of_a_higher_epoch_sort_after_lost_ones() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         cluster.deed(0, 1, app, (200, 254));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deed_to_this_node_is_copied_with_its_ancestors_once() {
+    fn grant_to_this_node_is_copied_once_with_its_ancestors() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn deeds_that_move_nothing_are_not_copied_and_others_leave_room() {
+    fn ineffective_grants_are_not_copied_and_copies_leave_record_quota() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_answer_is_given_again_and_a_known_deed_is_not() {
+    fn grant_is_resent_only_if_the_requester_lacks_it() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn of_what_was_sent_only_proved_deeds_to_this_node_and_their_ancestors_are_taken() {
+    fn only_verified_grants_to_this_node_and_their_ancestors_are_accepted() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
