@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use crate::values::{DnsListen, Upstream};
+use crate::values::{DnsListen, Seconds, Upstream};
 use crate::{Config, ConfigError, Token};
 
 /// Gives the value of a variable.
@@ -33,7 +33,7 @@ impl Environment<'_> {
         self.read("PORTS_VXLAN", &mut config.ports.vxlan, str::parse)?;
         self.read("PORTS_WIREGUARD", &mut config.ports.wireguard, str::parse)?;
         self.read("PORTS_ENCRYPTED", &mut config.ports.encrypted, str::parse)?;
-        self.read("DNS_TTL", &mut config.dns.ttl, str::parse)?;
+        self.read("DNS_TTL", &mut config.dns.ttl, |text| text.parse().map(|Seconds(ttl)| ttl))?;
         self.read("DNS_LISTEN", &mut config.dns.listen, |text| {
             text.parse().map(|DnsListen(at)| at)
         })?;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use dns::TransferKey;
 use serde::{Deserialize as _, Deserializer};
 
-use crate::values::{DnsListen, Upstream};
+use crate::values::{DnsListen, Seconds, Upstream};
 use crate::{Config, ConfigError, Firewall, LogFormat, Wireguard};
 
 impl Config {
@@ -50,7 +50,7 @@ or_default! {
     ports_vxlan: u16 = ports.vxlan;
     ports_wireguard: u16 = ports.wireguard;
     ports_encrypted: u16 = ports.encrypted;
-    dns_ttl: u32 = dns.ttl;
+    dns_ttl: u32 = dns.ttl, |Seconds(ttl)| ttl;
     dns_transfer_keys: Vec<TransferKey> = dns.transfer_keys;
     log_level: String = log.level;
     log_format: LogFormat = log.format;

@@ -159,7 +159,73 @@ fn a_variable_that_cannot_be_read_names_itself() {
         (name == "OVERLAYD_DNS_TTL").then(|| "soon".to_owned())
     })
     .expect_err("not a number");
-    assert_eq!(error.to_string(), "OVERLAYD_DNS_TTL=\"soon\": invalid digit found in string");
+    assert_eq!(
+        error.to_string(),
+        "OVERLAYD_DNS_TTL=\"soon\": \"soon\" is not a whole number of seconds below 2^32, such as 30, 30s or 1h30m"
+    );
+}
+
+#[test]
+fn ttl_is_a_number_of_seconds_or_a_duration() {
+    let (_dir, path) = file("");
+    let ttl = |text: &str| {
+        let flags = Flags { config: Some(path.clone()), ..Flags::default() };
+        let variable = |name: &str| (name == "OVERLAYD_DNS_TTL").then(|| text.to_owned());
+        let configs =
+            [Config::load_with(flags, variable).ok(), read(&format!("dns:\n  ttl: {text}")).ok()];
+        configs.map(|config| Some(config?.dns.ttl))
+    };
+    for (text, seconds) in [
+        ("0", 0),
+        ("30", 30),
+        ("+30", 30),
+        ("4294967295", u32::MAX),
+        ("30s", 30),
+        ("2000ms", 2),
+        ("1h30m", 5_400),
+        ("1.5h", 5_400),
+        ("1d 1s", 86_401),
+    ] {
+        assert_eq!(ttl(text), [Some(seconds); 2], "{text}");
+    }
+    for text in ["-1", "-1s", "1.5", "500ms", "1h30", "4294967296", "200y", "true", "[5]"] {
+        assert_eq!(ttl(text), [None; 2], "{text}");
+    }
+    let error = read("dns:\n  ttl: 500ms").expect_err("not whole seconds");
+    assert!(error.starts_with("c.yaml:2:") && error.contains("1h30m"), "{error}");
+}
+
+#[test]
+fn ttl_accepts_every_yaml_integer() {
+    let spellings = [
+        "16",
+        "+16",
+        "-0",
+        "00",
+        "016",
+        "019",
+        "0x10",
+        "0X10",
+        "0o20",
+        "0b10000",
+        "1_6",
+        "'16'",
+        "' 16 '",
+        "'016'",
+        "'0x10'",
+        "!!int 16",
+        "!!int '16'",
+        "!!str 16",
+    ];
+    for text in spellings {
+        if let Ok(integer) = serde_saphyr::from_str::<u32>(text) {
+            assert_eq!(
+                read(&format!("dns:\n  ttl: {text}")).map(|config| config.dns.ttl),
+                Ok(integer),
+                "{text}"
+            );
+        }
+    }
 }
 
 #[test]

@@ -201,6 +201,56 @@ impl FromStr for Upstream {
     }
 }
 
+/// A duration in whole seconds, written as a number of seconds or with units, such as `90s` or `1h30m`.
+pub(super) struct Seconds(pub(super) u32);
+
+impl Seconds {
+    const EXPECTED: &str = "a whole number of seconds below 2^32, such as 30, 30s or 1h30m";
+}
+
+impl FromStr for Seconds {
+    type Err = ParseValueError;
+
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        let with_units = || {
+            let duration = humantime::parse_duration(text).ok()?;
+            u32::try_from(duration.as_secs()).ok().filter(|_| duration.subsec_nanos() == 0)
+        };
+        let seconds = text.parse().ok().or_else(with_units);
+        seconds.map(Self).ok_or(ParseValueError { text: text.to_owned(), expected: Self::EXPECTED })
+    }
+}
+
+impl<'de> Deserialize<'de> for Seconds {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Visitor;
+
+        impl de::Visitor<'_> for Visitor {
+            type Value = Seconds;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(Seconds::EXPECTED)
+            }
+
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Seconds, E> {
+                self.visit_str(&number.to_string())
+            }
+
+            fn visit_i64<E: de::Error>(self, number: i64) -> Result<Seconds, E> {
+                self.visit_str(&number.to_string())
+            }
+
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Seconds, E> {
+                // Like every integer in the file, it may be quoted and use any YAML notation, such as "0x10".
+                let integer = serde_saphyr::from_str(text).map(Seconds);
+                integer.or_else(|_| text.parse()).map_err(E::custom)
+            }
+        }
+
+        deserializer.deserialize_any(Visitor)
+    }
+}
+
 macro_rules! deserialize_from_str {
     ($($name:ty),*) => {$(
         impl<'de> Deserialize<'de> for $name {

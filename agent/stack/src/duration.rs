@@ -1,4 +1,7 @@
-//! Compose's durations: `1h30m`, `10s`, `1.5s`, `500ms`, `20us`.
+//! Parses and formats durations as Compose writes them: `1h30m`, `10s`, `1.5s`, `500ms`, `20us`.
+//!
+//! The grammar is Go's without a sign, plus `d` and `w`. `humantime` has a different one. It rejects `.5s` and `1.s`, which are
+//! valid in Compose, and accepts `1h 30m`, `5min` and `1M`, which Compose rejects.
 
 use std::time::Duration;
 
