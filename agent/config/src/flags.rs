@@ -8,34 +8,35 @@ use crate::{Advertise, Config, Firewall, Listen, LogFormat, Wireguard};
 /// Settings from the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Flags {
-    /// Configuration file (YAML: these flags in snake_case, and more) [default: /etc/overlayd/config.yaml]
+    /// YAML configuration file; flags and OVERLAYD_* variables override it [default: /etc/overlayd/config.yaml]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Keys and records, which must outlive a reboot [default: /var/lib/overlayd]
+    /// Directory for keys and cluster state; must survive a reboot [default: /var/lib/overlayd]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// API socket and mounted namespaces [default: /run/overlayd]
+    /// Directory for sockets and mounted network namespaces [default: /run/overlayd]
     #[arg(long, value_name = "DIR")]
     pub run_dir: Option<PathBuf>,
-    /// What other nodes reach this one by; of several, with commas between them, each takes the first that leads here [default: from the routes]
+    /// Up to four addresses or interfaces to advertise to peers, comma-separated, in order of preference
+    /// [default: from the routing table]
     #[arg(long, value_name = "IP|IFACE[:PORT]")]
     pub advertise: Option<Advertise>,
-    /// Where gossip listens [default: every address, port 7947]
+    /// Listen address for gossip [default: all addresses, port 7947]
     #[arg(long, value_name = "IP[:PORT]")]
     pub listen: Option<Listen>,
-    /// Where to serve metrics for Prometheus, to whoever reaches that [default: on the API socket alone]
+    /// Also serve Prometheus metrics on this address, without authentication [default: only on the API socket]
     #[arg(long, value_name = "IP:PORT")]
     pub metrics_listen: Option<SocketAddr>,
-    /// This node's name [default: the host's name]
+    /// Name of this node [default: the host name]
     #[arg(long)]
     pub name: Option<String>,
-    /// Members to join, if this node is in no cluster yet
+    /// Members to join through if this node is not in a cluster, as comma-separated HOST[:PORT]
     #[arg(long, value_name = "PEERS", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
-    /// File with the token to join with (OVERLAYD_TOKEN holds one itself)
+    /// File that contains the join token; a token in OVERLAYD_TOKEN takes precedence
     #[arg(long, value_name = "FILE", requires = "join")]
     pub token_file: Option<PathBuf>,
-    /// Make a cluster of its own, if this node is in none yet
+    /// Create a new cluster if this node is not in one [default: false]
     #[arg(
         long,
         num_args = 0..=1,
@@ -46,22 +47,22 @@ pub struct Flags {
         conflicts_with = "join"
     )]
     pub init_if_alone: Option<bool>,
-    /// Log filter: error, warn, info, debug, trace, or such as info,gossip=debug [default: info]
+    /// Log level (error, warn, info, debug, trace) or a filter such as info,gossip=debug [default: info]
     #[arg(long, value_name = "FILTER")]
     pub log_level: Option<String>,
-    /// Log lines for people or for programs [default: text]
+    /// Log format [default: text]
     #[arg(long, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
-    /// Whether to add accepts for overlayd's traffic to firewalls that drop it [default: integrate]
+    /// Whether to add accept rules to host firewalls that drop overlayd's traffic [default: integrate]
     #[arg(long, value_name = "MODE")]
     pub firewall: Option<Firewall>,
-    /// What encrypts networks: the kernel's WireGuard, one of overlayd's own, or the first that there is [default: auto]
+    /// WireGuard implementation for encrypted networks [default: auto]
     #[arg(long, value_name = "BACKEND")]
     pub wireguard: Option<Wireguard>,
 }
 
 impl Flags {
-    /// Sets those that are given.
+    /// Overrides the settings whose flags are present.
     pub(crate) fn set(self, config: &mut Config) {
         fn set<T>(setting: &mut T, flag: Option<impl Into<T>>) {
             if let Some(flag) = flag {

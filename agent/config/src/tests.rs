@@ -1,3 +1,7 @@
+//! Tests of the configuration sources and their precedence.
+
+mod reference;
+
 use super::*;
 
 fn none(_: &str) -> Option<String> {

@@ -17,6 +17,8 @@ mod node;
 mod parse;
 mod ports;
 mod project;
+#[cfg(test)]
+mod reference;
 mod replicas;
 #[cfg(test)]
 mod schema;

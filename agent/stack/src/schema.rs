@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::keys::{self, Keys};
 
-const PLACES: [(&str, &Keys); 17] = [
+pub(super) const PLACES: [(&str, &Keys); 17] = [
     ("", &keys::FILE),
     ("/definitions/service", &keys::SERVICE),
     ("/definitions/deploy", &keys::DEPLOY),
