@@ -1,43 +1,49 @@
-# The agent's settings. Each line that begins with `#` and a key shows the default, or an example where there is none.
-# A flag of `overlayd agent` and an OVERLAYD_* variable stand above this file. `systemctl restart overlayd` reads it again;
-# traffic and names go on meanwhile.
+# Settings of the overlayd agent. Each commented-out key shows its default, or an example if it has none.
+# Flags of `overlayd agent` and OVERLAYD_* variables override this file.
+# Run `systemctl restart overlayd` after a change. Traffic and DNS are not interrupted.
 
-# What other nodes reach this one by, an address or an interface, or several with commas between them, the best first; from the routes by default.
+# Up to four addresses or interfaces to advertise to peers, comma-separated, in order of preference.
+# By default the address is taken from the routing table.
 #advertise: eth0
-# Where gossip listens; every address by default.
+# Listen address for gossip. The default is all addresses.
 #listen: 192.0.2.1
-# Where Prometheus may read metrics, and whoever else reaches that; without, they are on the API's socket alone.
+# Serve Prometheus metrics on this address, without authentication. By default they are only on the API socket.
 #metrics_listen: 192.0.2.1:9947
-# This node's name; the host's by default.
+# Name of this node. The default is the host name.
 #name: host1
 
-# A node that is in no cluster yet joins by itself: members to ask, and a file with the token (`overlayd token create`).
+# If this node is not in a cluster, join one through these members, with a token from `overlayd token create`.
 #join: [192.0.2.1, 192.0.2.2]
 #token_file: /etc/overlayd/token
-# Or it makes a cluster of its own. Not together with `join`.
+# If this node is not in a cluster, create one. Ignored if `join` is set.
 #init_if_alone: false
 
-# UDP ports. The first is this node's; the others are the cluster's, and read when it is made. `wireguard` must be open between hosts for
-# encrypted networks; `encrypted` is VXLAN's inside the tunnels, and never on the wire.
+# UDP ports. `gossip` applies to this node. The others apply to the cluster, and are read only when it is created.
+# Encrypted networks need the `wireguard` port open between hosts.
+# `encrypted` is the VXLAN port inside the WireGuard tunnels, and is never visible on the underlay.
 #ports: {gossip: 7947, vxlan: 7948, wireguard: 7949, encrypted: 7950}
 
-# Name servers for names that are not overlayd's (the host's by default), and seconds that an answer may be kept. Where this host's own
-# programs may ask for names of the cluster (`none`: nowhere), and keys of name servers that may copy them from there: `hmac-sha256:NAME:SECRET`, as `tsig-keygen NAME` makes them.
+# DNS settings:
+#   upstreams      servers for external names; the default is the host's servers
+#   ttl            TTL of overlayd's records, in seconds or as a duration such as 1m30s
+#   listen         address of the DNS server for programs on this host, or `none`
+#   transfer_keys  TSIG keys for zone transfers, as hmac-sha256:NAME:SECRET; `tsig-keygen NAME` generates a secret
 #dns: {upstreams: [192.0.2.53], ttl: 5, listen: 127.0.0.79, transfer_keys: []}
 
-# Where another firewall drops what networks need forwarded: add accepts where it documents them, or `leave` it alone.
+# `integrate` adds accept rules to host firewalls that drop overlayd's traffic. `leave` does not change them.
 #firewall: integrate
 
-# What encrypts networks: `kernel`, `userspace`, or `auto`, the kernel's WireGuard where there is one.
+# WireGuard implementation for encrypted networks: `kernel`, `userspace`, or `auto` to prefer the kernel.
 #wireguard: auto
 
-# Docker, where it runs, has every network; `enabled: false` leaves it alone. It looks for the plugin at this place.
-# `systemctl restart overlayd-keeper` reads this anew.
+# Docker integration, which makes every network available to Docker. Docker looks for the plugin at `plugin_socket`.
+# After changing these settings, also run `systemctl restart overlayd-keeper`.
 #docker: {enabled: true, plugin_socket: /run/docker/plugins/overlayd.sock, socket: /run/docker.sock}
 
-# error, warn, info, debug, trace, or such as info,gossip=debug; lines for people (text) or for programs (json).
+# The level is error, warn, info, debug, trace, or a filter such as info,gossip=debug. The format is text or json.
 #log: {level: info, format: text}
 
-# Keys and records, which must outlive a reboot; sockets and mounted namespaces, which need not.
+# Keys and cluster state. This directory must survive a reboot.
 #data_dir: /var/lib/overlayd
+# Sockets and mounted network namespaces.
 #run_dir: /run/overlayd

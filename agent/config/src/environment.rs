@@ -1,4 +1,4 @@
-//! The `OVERLAYD_*` variables.
+//! Reads settings from `OVERLAYD_*` environment variables.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -6,16 +6,16 @@ use std::str::FromStr;
 use crate::values::{DnsListen, Seconds, Upstream};
 use crate::{Config, ConfigError, Token};
 
-/// Gives the value of a variable.
+/// Looks up environment variables.
 pub(crate) struct Environment<'a>(pub(crate) &'a dyn Fn(&str) -> Option<String>);
 
 impl Environment<'_> {
-    /// By the part of its name after `OVERLAYD_`.
+    /// The value of `OVERLAYD_{name}`, unless it is unset or empty.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         self.0(&format!("OVERLAYD_{name}")).filter(|value| !value.is_empty())
     }
 
-    /// Sets those that are given.
+    /// Overrides the settings whose variables are set.
     pub(crate) fn set(&self, config: &mut Config) -> Result<(), ConfigError> {
         self.read("DATA_DIR", &mut config.data_dir, str::parse)?;
         self.read("RUN_DIR", &mut config.run_dir, str::parse)?;

@@ -1,4 +1,4 @@
-//! The configuration file. A key without a value is as good as none: templates leave such.
+//! Reads the YAML configuration file. A key without a value gets its default, because templates often leave such keys.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::values::{DnsListen, Seconds, Upstream};
 use crate::{Config, ConfigError, Firewall, LogFormat, Wireguard};
 
 impl Config {
-    /// `path` is for errors.
+    /// Parses the text of a file. `path` is only used in errors.
     pub(crate) fn from_yaml(text: &str, path: &Path) -> Result<Self, ConfigError> {
         if text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
             return Ok(Self::default());
@@ -22,7 +22,7 @@ impl Config {
     }
 }
 
-/// The parser's message without the place and the snippet, which we show in our own way.
+/// The parser's message without its location and source snippet.
 fn reason(error: &serde_saphyr::Error) -> String {
     let text = error.without_snippet().to_string();
     let first = text.lines().next().unwrap_or_default();
@@ -30,7 +30,8 @@ fn reason(error: &serde_saphyr::Error) -> String {
     place.trim_start_matches("error: ").trim().to_owned()
 }
 
-/// `function: type = setting`, and what makes that of the value, if it is not the value itself.
+/// Defines deserializers that map an empty value to the default. Each line is `function: type = setting`, optionally followed
+/// by a conversion from the deserialized value.
 macro_rules! or_default {
     ($($name:ident: $type:ty = $($setting:ident).+ $(, $make:expr)?;)*) => {$(
         pub(crate) fn $name<'de, D: Deserializer<'de>>(value: D) -> Result<$type, D::Error> {

@@ -22,26 +22,26 @@ pub use values::{
     Wireguard,
 };
 
-/// Everything the agent can be told at its start.
+/// The agent's settings, read at startup.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// The configuration file that was read, if there was one.
     #[serde(skip)]
     pub config: Option<PathBuf>,
-    /// What must outlive a reboot: keys, records, the local store.
+    /// Directory for state that must survive a reboot: keys, records and the local store.
     #[serde(deserialize_with = "file::data_dir")]
     pub data_dir: PathBuf,
-    /// Sockets, mounted namespaces, the keeper's log.
+    /// Directory for sockets, mounted network namespaces and the keeper's log.
     #[serde(deserialize_with = "file::run_dir")]
     pub run_dir: PathBuf,
-    /// Where gossip listens; the wildcard address of the cluster's family by default.
+    /// Listen address for gossip. The default is the wildcard address of the underlay's IP family.
     pub listen: Option<Listen>,
-    /// What other nodes reach this one by; worked out from the routes by default.
+    /// Addresses or interfaces to advertise to peers. The default comes from the routing table.
     pub advertise: Option<Advertise>,
-    /// Where metrics are served besides the API's socket, if they are.
+    /// Address on which metrics are served in addition to the API socket.
     pub metrics_listen: Option<SocketAddr>,
-    /// This node's name, a label; the host's name by default.
+    /// This node's name, a DNS label. The default is the host name.
     pub name: Option<String>,
     /// Members to join, `IP[:port]` or `name[:port]`; empty if the agent waits for `overlayd init` or `join`.
     #[serde(deserialize_with = "file::join")]
@@ -51,26 +51,26 @@ pub struct Config {
     pub token: Option<Token>,
     /// A file that holds the token to join with.
     pub token_file: Option<PathBuf>,
-    /// Whether a node without an identity makes a cluster of its own.
+    /// Whether to create a cluster if this node is not in one and `join` is empty.
     #[serde(deserialize_with = "file::init_if_alone")]
     pub init_if_alone: bool,
     /// UDP ports.
     pub ports: Ports,
-    /// Names.
+    /// DNS settings.
     pub dns: Dns,
-    /// The log.
+    /// Log settings.
     pub log: Log,
-    /// What to do about other firewalls.
+    /// Whether to add accept rules to host firewalls.
     #[serde(deserialize_with = "file::firewall")]
     pub firewall: Firewall,
-    /// What encrypts networks.
+    /// The WireGuard implementation.
     #[serde(deserialize_with = "file::wireguard")]
     pub wireguard: Wireguard,
-    /// How to work with Docker.
+    /// Docker integration.
     pub docker: Docker,
 }
 
-/// UDP ports. Gossip's is this node's; the others are the cluster's, and set at `init` only.
+/// UDP ports. The gossip port is per node. The others apply to the cluster and are only read by `init`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default = "ports")]
 pub struct Ports {
@@ -88,20 +88,20 @@ pub struct Ports {
     pub encrypted: u16,
 }
 
-/// Settings of names.
+/// DNS settings.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default = "dns")]
 pub struct Dns {
-    /// Name servers for what is not ours; empty means the host's.
+    /// DNS servers for external names. If empty, the host's servers are used.
     #[serde(deserialize_with = "file::dns_upstreams")]
     pub upstreams: Vec<SocketAddr>,
-    /// Seconds that an answer lives.
+    /// TTL of overlayd's records, in seconds.
     #[serde(deserialize_with = "file::dns_ttl")]
     pub ttl: u32,
-    /// Where this host's own programs are answered, if they are.
+    /// Address of the host's DNS server; `None` disables it.
     #[serde(deserialize_with = "file::dns_listen")]
     pub listen: Option<SocketAddr>,
-    /// Keys of name servers that may copy the domain from there.
+    /// TSIG keys that authorize zone transfers from that server.
     #[serde(deserialize_with = "file::dns_transfer_keys")]
     pub transfer_keys: Vec<TransferKey>,
 }
@@ -113,12 +113,12 @@ pub struct Docker {
     // both are read by `Config::docker_plugin`
     enabled: Option<bool>,
     plugin_socket: Option<PathBuf>,
-    /// Docker's own socket.
+    /// Docker's API socket.
     #[serde(deserialize_with = "file::docker_socket")]
     pub socket: PathBuf,
 }
 
-/// Settings of the log.
+/// Log settings.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default = "log")]
 pub struct Log {
@@ -140,18 +140,18 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Why there is no configuration. Nothing was changed.
+/// An error while loading the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file that was asked for cannot be read.
+    /// The configuration file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The file is not what it should be.
+    /// The file has a syntax error, an unknown key or an invalid value.
     #[error("{}:{line}:{column}: {reason}", path.display())]
     File {
         /// The file.
@@ -160,33 +160,33 @@ pub enum ConfigError {
         line: u64,
         /// From 1; 0 if unknown.
         column: u64,
-        /// What is wrong there.
+        /// The parser's message.
         reason: String,
     },
-    /// An environment variable is not what it should be.
+    /// An environment variable has an invalid value.
     #[error("{variable}={value:?}: {reason}")]
     Environment {
         /// The variable.
         variable: String,
-        /// Its value.
+        /// Its value, or a placeholder if that is secret.
         value: String,
         /// What is wrong with it.
         reason: String,
     },
     /// The token file cannot be read.
-    #[error("cannot read the token in {}", path.display())]
+    #[error("cannot read the token file {}", path.display())]
     TokenFile {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
 }
 
 impl Config {
-    /// Reads all sources: `flags`, the process's environment, and the file that they or the default name.
+    /// Loads the settings from `flags`, the process's environment and the configuration file.
     ///
-    /// The file at the default place may be missing; one that was asked for may not.
+    /// The default file may be missing. A file that is named explicitly must exist.
     ///
     /// # Errors
     /// A file or variable cannot be read, is malformed, or has an unknown key.
@@ -194,7 +194,7 @@ impl Config {
         Self::load_with(flags, |name| std::env::var(name).ok())
     }
 
-    /// As a keeper reads it, which works whatever becomes of the configuration file.
+    /// Loads the keeper's settings. Falls back to the defaults on any error, so that the keeper always starts.
     pub fn of_keeper(run_dir: &Path) -> Self {
         let given = Flags { run_dir: Some(run_dir.to_owned()), ..Flags::default() };
         Self::load(given)
@@ -220,8 +220,9 @@ impl Config {
         Ok(config)
     }
 
-    /// Where Docker's network and IPAM plugin is served; `None` if Docker is left alone. An agent with a run dir of its own may be one of several
-    /// on this host: unless it is told otherwise, Docker is the first one's.
+    /// The socket of the Docker network and IPAM plugin; `None` if Docker integration is disabled.
+    ///
+    /// It is disabled by default with a custom `run_dir`, because that agent may be one of several on the host.
     pub fn docker_plugin(&self) -> Option<PathBuf> {
         let Docker { enabled, plugin_socket, .. } = self.docker.clone();
         let is_meant = plugin_socket.is_some() || self.run_dir == Path::new(DEFAULT_RUN_DIR);
@@ -233,7 +234,7 @@ impl Config {
         self.run_dir.join(api::client::API_SOCKET)
     }
 
-    /// Where gossip listens in a cluster whose underlay is of the family of `underlay`.
+    /// The listen address for gossip, in a cluster whose underlay has the IP family of `underlay`.
     pub fn listen_address(&self, underlay: IpAddr) -> SocketAddr {
         let wildcard = match underlay {
             IpAddr::V4(_) => IpAddr::from([0; 4]),
@@ -243,7 +244,7 @@ impl Config {
         SocketAddr::new(ip, port.unwrap_or(self.ports.gossip))
     }
 
-    /// The token to join with: `OVERLAYD_TOKEN`, else the content of the token file, read anew each time.
+    /// The join token: `OVERLAYD_TOKEN`, or else the token file, which is read on every call.
     ///
     /// # Errors
     /// The token file cannot be read.
@@ -308,15 +309,15 @@ fn docker() -> Docker {
     Docker { enabled: None, plugin_socket: None, socket: DEFAULT_DOCKER_SOCKET.into() }
 }
 
-/// The configuration file unless another is named.
+/// The default configuration file.
 pub const DEFAULT_CONFIG: &str = "/etc/overlayd/config.yaml";
-/// The data directory unless another is named.
+/// The default data directory.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/overlayd";
-/// The run directory unless another is named.
+/// The default run directory.
 pub const DEFAULT_RUN_DIR: &str = "/run/overlayd";
 /// Where Docker looks for the plugin.
 pub const DOCKER_PLUGIN_SOCKET: &str = "/run/docker/plugins/overlayd.sock";
-/// Docker's socket unless another is named.
+/// The default path of Docker's API socket.
 pub const DEFAULT_DOCKER_SOCKET: &str = "/run/docker.sock";
 
 #[cfg(test)]

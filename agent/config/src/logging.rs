@@ -1,27 +1,27 @@
-//! The log of the agent and the keeper: text or JSON on stderr.
+//! Sets up logging to stderr, as text or JSON, for the agent and the keeper.
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 
 use crate::{Log, LogFormat};
 
-/// Why there is no log.
+/// An error in the log settings.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// `log.level` is neither a level nor a filter.
-    #[error("log level {level:?} is not understood")]
+    #[error("invalid log level or filter {level:?}")]
     Level {
-        /// What was given.
+        /// The configured level.
         level: String,
-        /// Why.
+        /// The parser's error.
         source: ParseError,
     },
 }
 
-/// Starts the log of this process. A second call changes nothing.
+/// Installs the global log subscriber. A second call has no effect.
 ///
 /// # Errors
-/// The level is not understood.
+/// The level or filter is invalid.
 pub fn start(log: &Log) -> Result<(), LogError> {
     let builder =
         tracing_subscriber::fmt().with_env_filter(filter(&log.level)?).with_writer(std::io::stderr);
@@ -39,8 +39,8 @@ pub fn start(log: &Log) -> Result<(), LogError> {
 
 fn filter(level: &str) -> Result<EnvFilter, LogError> {
     let malformed = |source| LogError::Level { level: level.to_owned(), source };
-    // The one speaks of an error for each handshake that fails, and `overlayd status` says whom tunnels do not reach; the other has lines for
-    // each question, whoever asks.
+    // boringtun logs an error for every failed handshake, which `overlayd status` reports instead. hickory-server logs every
+    // query.
     EnvFilter::try_new(format!("boringtun=off,hickory_server=off,{level}")).map_err(malformed)
 }
 

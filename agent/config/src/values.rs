@@ -1,4 +1,4 @@
-//! Settings that have a form of their own.
+//! Types and parsers for structured settings. The doc comments of `ValueEnum` variants are `--help` text.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +7,7 @@ use std::str::FromStr;
 use gossip::NodeFacts;
 use serde::{Deserialize, Deserializer, de};
 
-/// A setting that is not of its form.
+/// A value that does not have the expected syntax.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not {expected}")]
 pub struct ParseValueError {
@@ -40,7 +40,7 @@ impl fmt::Display for Listen {
     }
 }
 
-/// Where this host's own programs are answered names: `IP[:port]`, port 53 by default, or `none`.
+/// The address of the host's DNS server: `IP[:port]`, port 53 by default, or `none`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DnsListen(pub(super) Option<SocketAddr>);
 
@@ -58,7 +58,7 @@ impl FromStr for DnsListen {
     }
 }
 
-/// What other nodes reach this one by: `IP|IFACE[:port]`, or several of these with commas between them, the best first.
+/// The addresses to advertise to peers: a comma-separated list of `IP|IFACE[:port]`, in order of preference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertise(pub Vec<AdvertisedPlace>);
 
@@ -69,7 +69,10 @@ impl FromStr for Advertise {
         let places = text.split(',').map(|place| place.trim().parse());
         let places: Vec<AdvertisedPlace> = places.collect::<Result<_, _>>()?;
         match places.len() > 1 + NodeFacts::MAX_OTHERS {
-            true => Err(ParseValueError { text: text.to_owned(), expected: "four places at most" }),
+            true => Err(ParseValueError {
+                text: text.to_owned(),
+                expected: "a list of at most four addresses or interfaces",
+            }),
             false => Ok(Self(places)),
         }
     }
@@ -82,10 +85,10 @@ impl fmt::Display for Advertise {
     }
 }
 
-/// One of the places in an [`Advertise`]. An interface is looked up at each start.
+/// One entry of an [`Advertise`]. An interface's address is looked up at each start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdvertisedPlace {
-    /// The address, or where it is to be found.
+    /// The address or interface.
     pub host: AdvertiseHost,
     /// The port, if not the one that gossip listens on.
     pub port: Option<u16>,
@@ -134,38 +137,38 @@ impl fmt::Display for AdvertisedPlace {
     }
 }
 
-/// What the log looks like.
+/// The log format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// What to do about other tables that drop what overlayd forwards.
+/// How to treat host firewalls that drop overlayd's traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Firewall {
-    /// Add marked, removable accepts in the places that their owners document.
+    /// Add marked accept rules at the extension points that each firewall documents.
     #[default]
     Integrate,
-    /// Change nothing, and take back what was added; `status` names the chain that drops.
+    /// Add no rules and remove those added earlier; `overlayd status` names the chain that drops.
     Leave,
 }
 
-/// What encrypts networks. Both speak the same on the wire.
+/// The WireGuard implementation. Both are compatible on the wire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Wireguard {
-    /// The kernel if it can, else a process.
+    /// Use the kernel's WireGuard if it is available, otherwise the userspace one.
     #[default]
     Auto,
-    /// The kernel.
+    /// Use the kernel's WireGuard.
     Kernel,
-    /// The keeper.
+    /// Use overlayd's userspace WireGuard, which runs in the keeper process.
     Userspace,
 }
 
@@ -188,7 +191,7 @@ choices_from_str!(
     Wireguard: "auto, kernel or userspace",
 );
 
-/// A name server: `IP[:port]`, port 53 by default.
+/// An upstream DNS server: `IP[:port]`, port 53 by default.
 pub(super) struct Upstream(pub(super) SocketAddr);
 
 impl FromStr for Upstream {
