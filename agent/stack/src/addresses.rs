@@ -1,4 +1,4 @@
-//! `ipam`: the subnets of a network, and what their addresses are for.
+//! Parses a network's `ipam` block: subnets, gateways, IP ranges and auxiliary addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,16 +9,16 @@ use super::diagnostic::{Findings, Place};
 use super::node::{Entry, Node};
 use super::{fields, keys};
 
-/// What a file says of addresses.
+/// The address settings of one network.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// One of each family at most, each with its place.
+    /// At most one per IP family, each with its location.
     pub(super) subnets: Vec<(IpNet, Place)>,
-    /// Of those that are named.
+    /// The gateways that are set explicitly.
     pub(super) gateways: Vec<IpAddr>,
-    /// Where containers get theirs.
+    /// The ranges from which container addresses are allocated.
     pub(super) ip_ranges: Vec<IpNet>,
-    /// Those that no container gets, by who has them.
+    /// Addresses that are excluded from allocation, by name.
     pub(super) aux_addresses: BTreeMap<String, IpAddr>,
 }
 
@@ -29,14 +29,16 @@ pub(super) fn read(node: &Node, enabled: [Option<bool>; 2], findings: &mut Findi
     if let Some(node) = map.get("driver")
         && !matches!(node.scalar(), Some("" | "default" | "overlayd"))
     {
-        findings.notice(&node.place, "`driver` is not used").hint("overlayd gives out addresses");
+        findings
+            .notice(&node.place, "the IPAM `driver` is ignored")
+            .hint("overlayd allocates addresses itself");
     }
     let Some(config) = map.get("config") else { return plan };
     for block in fields::list("`config`", config, findings) {
         let Some(map) = keys::IPAM_CONFIG.check("`config`", block, findings) else { continue };
         let planned = |entry: &&Entry| keys::IPAM_CONFIG.used.contains(&entry.key.as_str());
         if let (None, Some(entry)) = (map.get("subnet"), map.entries.iter().find(planned)) {
-            let message = format!("`{}` is of no subnet: `subnet` says which", entry.key);
+            let message = format!("`{}` requires `subnet` in the same block", entry.key);
             findings.error(&entry.place, message);
         }
         let subnet = map.get("subnet").and_then(|node| subnet(node, enabled, findings));
@@ -46,8 +48,13 @@ pub(super) fn read(node: &Node, enabled: [Option<bool>; 2], findings: &mut Findi
             plan.subnets.iter().find(|(other, _)| is_v4(other) == is_v4(&subnet))
         {
             findings
-                .error(&place, format!("`{subnet}` is a second subnet of its family"))
-                .related(first, format!("{other} is the first"));
+                .error(
+                    &place,
+                    format!(
+                        "cannot add `{subnet}`: a network has at most one subnet per IP family"
+                    ),
+                )
+                .related(first, format!("{other} is defined here"));
             continue;
         }
         let within = |what: &str, address: IpAddr, node: &Node, findings: &mut Findings| {
@@ -108,16 +115,17 @@ fn subnet(
     let address = subnet.addr();
     if subnet.network() != address {
         findings
-            .error(&node.place, format!("`{subnet}` is an address in a subnet"))
-            .hint(format!("the subnet is {}", subnet.trunc()));
+            .error(&node.place, format!("subnet `{subnet}` has host bits set"))
+            .hint(format!("did you mean `{}`?", subnet.trunc()));
     } else if subnet.prefix_len() > longest {
         findings
-            .error(&node.place, format!("`{subnet}` has no room for endpoints"))
-            .hint(format!("a prefix of {longest} or shorter"));
+            .error(&node.place, format!("subnet `{subnet}` is too small for any endpoint"))
+            .hint(format!("use a prefix length of {longest} or less"));
     } else if let Err(error) = ipam::subnet::check(subnet) {
         findings.error(&node.place, error.to_string());
     } else if enabled == Some(false) {
-        let message = format!("`{subnet}` is of IPv{family}, and `enable_ipv{family}` is false");
+        let message =
+            format!("`{subnet}` is an IPv{family} subnet, but `enable_ipv{family}` is false");
         findings.error(&node.place, message);
     } else {
         return Some((subnet, node.place.clone()));

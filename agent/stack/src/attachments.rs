@@ -1,4 +1,4 @@
-//! A service on its networks: aliases, addresses, VIPs, links.
+//! Parses a service's network attachments: aliases, static addresses, VIPs and links.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,7 +13,7 @@ use super::node::{Entry, Map, Node};
 use super::service::Reader;
 
 impl Reader<'_> {
-    /// The service's networks that are overlayd's; the default one if it names none.
+    /// The service's overlayd networks, or the default network if it lists none.
     pub(super) fn attachments(
         &mut self,
         name: &str,
@@ -48,8 +48,8 @@ impl Reader<'_> {
             let Some(node) = map.get(key) else { continue };
             if node.scalar().is_some_and(|text| text.contains("{{")) {
                 self.findings
-                    .notice(&node.place, format!("{what} is no name here"))
-                    .hint("Swarm writes another into each container");
+                    .notice(&node.place, format!("{what} is a template, so it gets no DNS record"))
+                    .hint("Swarm expands it differently for each container");
                 continue;
             }
             further.extend(dns_name(what, node, self.findings).map(|name| (name, &node.place)));
@@ -65,7 +65,7 @@ impl Reader<'_> {
         attachments
     }
 
-    /// `links`, as further names of what they lead to.
+    /// Records `links` as aliases of the linked services.
     pub(super) fn links(&mut self, key: &str, map: &Map) {
         let Some(node) = map.get("links") else { return };
         for item in fields::list("`links`", node, self.findings) {
@@ -108,8 +108,8 @@ impl Reader<'_> {
                     Some(network) => wanted.push((network, address, place)),
                     None => {
                         self.findings
-                            .error(place, format!("`{address}` is in no subnet of service `{key}`"))
-                            .hint("`vip: {NETWORK: ADDRESS}` says which network is meant");
+                            .error(place, format!("`{address}` is not in a subnet of any network of service `{key}`"))
+                            .hint("name the network: `vip: {NETWORK: ADDRESS}`");
                     }
                 }
             }
@@ -117,7 +117,9 @@ impl Reader<'_> {
         for (network, address, place) in wanted {
             let Some(attachment) = attachments.get_mut(&network) else { continue };
             if attachment.vips.iter().any(|vip| vip.is_ipv4() == address.is_ipv4()) {
-                let message = format!("`{address}` is a second VIP of its family on `{network}`");
+                let message = format!(
+                    "cannot add `{address}`: a service has at most one VIP per IP family on network `{network}`"
+                );
                 self.findings.error(place, message);
                 continue;
             }
@@ -149,10 +151,8 @@ impl Reader<'_> {
         if !known {
             let others = self.networks.keys().filter(|key| *key != "default");
             let nearest = suggest(&network.key, others.map(String::as_str));
-            let message = format!(
-                "service `{service}` is on network `{}`, which is not declared",
-                network.key
-            );
+            let message =
+                format!("service `{service}` refers to undeclared network `{}`", network.key);
             self.findings
                 .error(&network.place, message)
                 .maybe_hint(nearest)

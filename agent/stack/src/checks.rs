@@ -1,4 +1,4 @@
-//! What only shows between networks and services: each name, address, subnet and port has one holder.
+//! Finds conflicts across networks and services: duplicate names, addresses and ports, and overlapping subnets.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use super::model::Network;
 use ipam::subnet::gateway as usual_gateway;
 use words::spec::PortsByNumber;
 
-/// What networks and services lay claim to, each with its place, in the order of the files.
+/// The names, addresses, subnets and ports in use, with their locations, in file order.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     networks: Vec<(String, Place)>,
@@ -23,12 +23,12 @@ pub(super) struct Claims {
     addresses: Vec<(String, IpAddr, AddressOf, Place)>,
     ports: Vec<PortClaim>,
     links: Vec<Link>,
-    /// Names that services let in.
+    /// Service names in `allow_from` lists.
     allowed: Vec<(String, Place)>,
     twice: Vec<(Place, String, Place)>,
 }
 
-/// Whose address it is.
+/// The user of a static address.
 #[derive(Clone, Debug)]
 pub(super) enum AddressOf {
     /// A service's containers.
@@ -81,7 +81,7 @@ impl Claims {
 
     pub(super) fn service(&mut self, short: &str, key: &str, place: &Place) {
         if let Some((other, first)) = self.services.get(short) {
-            let message = format!("services `{other}` and `{key}` have the same name in DNS");
+            let message = format!("services `{other}` and `{key}` have the same DNS name");
             self.twice.push((place.clone(), message, first.clone()));
         } else {
             self.services.insert(short.to_owned(), (key.to_owned(), place.clone()));
@@ -124,7 +124,7 @@ impl Claims {
         findings: &mut Findings,
     ) {
         for (place, message, first) in std::mem::take(&mut self.twice) {
-            findings.error(&place, message).related(&first, "the other one");
+            findings.error(&place, message).related(&first, "first defined here");
         }
         self.check_links(known, services, findings);
         self.check_allowed(findings);
@@ -135,7 +135,7 @@ impl Claims {
         self.check_physical_ports(networks, services, findings);
     }
 
-    /// Into a physical network no port leads: whoever is on it is reached at its own address.
+    /// Drops the published ports of services that are only on physical networks, where backends are reached directly.
     fn check_physical_ports(
         &self,
         networks: &BTreeMap<String, Network>,
@@ -152,7 +152,7 @@ impl Claims {
             if let Some(claim) = self.ports.iter().find(|claim| claim.service == *key) {
                 findings
                     .notice(&claim.place, format!("the ports of service `{key}` are not published"))
-                    .hint("it is on physical networks only, where it has addresses of its own");
+                    .hint("the service is only on physical networks; connect to its containers' addresses directly");
             }
         }
     }
@@ -161,10 +161,11 @@ impl Claims {
         for (name, place) in &self.allowed {
             if !self.services.contains_key(name) {
                 let nearest = suggest(name, self.services.keys().map(String::as_str));
-                let message = format!("`{name}` is let in, and no service of these files");
-                findings
-                    .notice(place, message)
-                    .hint(nearest.unwrap_or_else(|| "an endpoint of that name is meant".into()));
+                let message =
+                    format!("`allow_from` lists `{name}`, which is not a service in this project");
+                findings.notice(place, message).hint(
+                    nearest.unwrap_or_else(|| "it matches any endpoint with that name".into()),
+                );
             }
         }
     }
@@ -182,7 +183,10 @@ impl Claims {
             let Some(target) = services.get_mut(&link.to) else {
                 if !known.contains(&link.to.as_str()) {
                     findings
-                        .error(&link.place, format!("no service `{}` to link to", link.to))
+                        .error(
+                            &link.place,
+                            format!("`links` refers to unknown service `{}`", link.to),
+                        )
                         .maybe_hint(suggest(&link.to, known.iter().copied()));
                 }
                 continue;
@@ -206,12 +210,14 @@ impl Claims {
             if !shared {
                 let message =
                     format!("services `{}` and `{}` share no network", link.from, link.to);
-                findings.notice(&link.place, message).hint("the link leads nowhere");
+                findings
+                    .notice(&link.place, message)
+                    .hint("the link has no effect; attach both services to one network");
             }
         }
     }
 
-    /// Services may share an alias, as in Compose; the name of a service leads to it alone.
+    /// Services may share an alias, as in Compose, but an alias must not be the name of another service.
     fn check_names(&self, findings: &mut Findings) {
         let mut owners: BTreeMap<(&str, &str), &NameClaim> = BTreeMap::new();
         for claim in &self.names {
@@ -230,7 +236,7 @@ impl Claims {
                             "`{name}` cannot be an alias of service `{service}` on network `{network}`: a service has that name"
                         ),
                     )
-                    .related(&owner.place, "this one");
+                    .related(&owner.place, "that service is defined here");
             }
         }
     }
@@ -243,9 +249,9 @@ impl Claims {
                 findings
                     .error(
                         place,
-                        format!("`{subnet}` of network `{network}` overlaps {other} of `{owner}`"),
+                        format!("`{subnet}` of network `{network}` overlaps {other} of network `{owner}`"),
                     )
-                    .related(first, "the other one");
+                    .related(first, "the other subnet is defined here");
             }
         }
     }
@@ -258,12 +264,12 @@ impl Claims {
             }
             if let Some((owner, first)) = taken.get(&(key.as_str(), *address)) {
                 let owner = match owner {
-                    AddressOf::Container(service) => format!("service `{service}` has it"),
-                    AddressOf::Vip(service) => format!("it is the VIP of service `{service}`"),
+                    AddressOf::Container(service) => format!("service `{service}`"),
+                    AddressOf::Vip(service) => format!("the VIP of service `{service}`"),
                 };
                 findings
-                    .error(place, format!("`{address}` is taken: {owner}"))
-                    .related(first, "taken here");
+                    .error(place, format!("`{address}` is already used by {owner}"))
+                    .related(first, "first used here");
             } else {
                 taken.insert((key, *address), (of, place));
             }
@@ -288,10 +294,10 @@ impl Claims {
                 format!("port {ours}/{protocol} of service `{service}` is published twice")
             } else {
                 format!(
-                    "port {ours}/{protocol} of service `{service}` is taken by `{owner}` ({theirs}/{protocol})"
+                    "port {ours}/{protocol} of service `{service}` is already published by service `{owner}` ({theirs}/{protocol})"
                 )
             };
-            findings.error(place, message).related(first, "published here");
+            findings.error(place, message).related(first, "first published here");
         }
     }
 }
@@ -309,7 +315,7 @@ fn check_address(
             let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
             findings
                 .error(place, format!("`{address}` needs an {family} subnet on network `{key}`"))
-                .hint("give it one under `ipam`, so that the address is in it");
+                .hint("add a subnet that contains the address under the network's `ipam.config`");
         }
         return;
     };
@@ -319,11 +325,14 @@ fn check_address(
     if !subnet.contains(&address) {
         findings.error(place, format!("`{address}` is not in {subnet} of network `{key}`"));
     } else if let Some((other, _)) = others.find(|(_, has)| **has == address) {
-        findings.error(place, format!("`{address}` is that of `{other}` on network `{key}`"));
+        findings.error(
+            place,
+            format!("`{address}` is reserved for `{other}` in `aux_addresses` of network `{key}`"),
+        );
     } else if address == gateway.unwrap_or(usual_gateway(*subnet)) {
         findings.error(place, format!("`{address}` is the gateway of network `{key}`"));
     } else if address == subnet.network() || address == subnet.broadcast() && address.is_ipv4() {
-        findings.error(place, format!("`{address}` is no address of a host in {subnet}"));
+        findings.error(place, format!("`{address}` is not a usable host address in {subnet}"));
     }
 }
 
@@ -338,7 +347,7 @@ fn clash(one: &PortClaim, other: &PortClaim) -> bool {
     }
 }
 
-/// The ports of hosts that it certainly takes.
+/// The host ports, if they are fixed.
 fn fixed(port: &PortRequest) -> Option<PublishedPort> {
     match port.published {
         Published::Fixed(first) => Some(port.at(first)),

@@ -1,4 +1,4 @@
-//! What is wrong, or left aside, and where: every finding has a place, and all are reported.
+//! Errors and notices with source locations. They are collected, so that one run reports all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use api::error::harmless;
 
-/// A place in a file.
+/// A location in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// The file, as the caller names it.
     pub file: Arc<str>,
-    /// From 1.
+    /// The line, counted from 1.
     pub line: u32,
-    /// In characters, from 1.
+    /// The column in characters, counted from 1.
     pub column: u32,
 }
 
@@ -23,27 +23,27 @@ impl fmt::Display for Place {
     }
 }
 
-/// Whether a finding stops the stack from being used.
+/// The severity of a diagnostic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
-    /// It does.
+    /// The stack is invalid.
     Error,
-    /// It does not; something is not as it may seem.
+    /// The stack is valid, but a setting is ignored or may not do what the user expects.
     Notice,
 }
 
-/// One finding. Prints as `FILE:LINE:COLUMN: error: MESSAGE`, with indented lines for what belongs to it.
+/// An error or notice. Prints as `FILE:LINE:COLUMN: error: MESSAGE`, then the related location and the hint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
-    /// Whether it stops the stack from being used.
+    /// Whether this is an error or a notice.
     pub severity: Severity,
-    /// Where; a wrong `-p` has no place.
+    /// The location; `None` for a problem outside the files, such as an invalid `-p`.
     pub place: Option<Place>,
-    /// What.
+    /// The description of the problem.
     pub message: String,
-    /// Another place that has to do with it, and what is there.
+    /// A related location, with its description.
     pub related: Option<(Place, String)>,
-    /// What to do.
+    /// How to fix the problem.
     pub hint: Option<String>,
 }
 
@@ -92,22 +92,22 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    /// Something is wrong at a place.
+    /// Adds an error.
     pub(super) fn error(&mut self, place: &Place, message: impl Into<String>) -> &mut Diagnostic {
         self.add(Severity::Error, Some(place), message.into())
     }
 
-    /// Something is wrong that is in no file.
+    /// Adds an error without a location.
     pub(super) fn error_anywhere(&mut self, message: impl Into<String>) -> &mut Diagnostic {
         self.add(Severity::Error, None, message.into())
     }
 
-    /// Something is not as it may seem.
+    /// Adds a notice.
     pub(super) fn notice(&mut self, place: &Place, message: impl Into<String>) -> &mut Diagnostic {
         self.add(Severity::Notice, Some(place), message.into())
     }
 
-    /// A key that is the container engine's; one notice a file names them all.
+    /// Records a key that only the container engine uses. One notice per file lists them all.
     pub(super) fn unused(&mut self, place: &Place, key: &'static str) {
         let (first, keys) = self
             .unused
@@ -157,7 +157,7 @@ impl Findings {
     }
 }
 
-/// The known word nearest to a misspelt one, as a question.
+/// Returns a "did you mean" hint with the closest known word, if one is close enough.
 pub(super) fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
     let folded = word.to_lowercase().replace('-', "_");
     known

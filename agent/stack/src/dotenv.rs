@@ -1,4 +1,4 @@
-//! `.env` files: `NAME=value` a line, with comments, quotes, and variables in what is not in single quotes.
+//! Parses `.env` files: one `NAME=value` per line, with comments and quotes. Values are interpolated unless single-quoted.
 
 use std::sync::Arc;
 
@@ -28,19 +28,19 @@ pub(super) fn read(
         let Some((name, value)) = assignment.split_once(['=', ':']) else {
             // A name alone hands on what the environment has.
             if !is_name(assignment.trim_end()) {
-                findings.error(&at(assignment), "not of the form `NAME=value`");
+                findings.error(&at(assignment), "expected `NAME=value`");
             }
             continue;
         };
         let name = name.trim_end();
         if !is_name(name) {
-            findings.error(&at(assignment), format!("`{name}` cannot name a variable"));
+            findings.error(&at(assignment), format!("`{name}` is not a valid variable name"));
             continue;
         }
         let value = value.trim_start();
         let value_at = at(value);
         let Some((raw, literal)) = unquoted(value, &mut lines) else {
-            findings.error(&value_at, "a quote that is not closed");
+            findings.error(&value_at, "unterminated quoted value");
             continue;
         };
         let resolved = if literal {
@@ -61,7 +61,7 @@ pub(super) fn read(
     }
 }
 
-/// The value without quotes and comment, and whether it is taken as it stands. Quotes may hold several lines.
+/// Returns the value without quotes and comment, and whether it is literal. A quoted value may span lines.
 fn unquoted<'a>(
     value: &'a str,
     lines: &mut impl Iterator<Item = (&'a str, u32)>,
@@ -141,10 +141,10 @@ mod tests {
         assert_eq!(
             problems,
             [
-                ".env:1:1: error: not of the form `NAME=value`",
-                ".env:2:3: error: `1A` cannot name a variable",
-                ".env:3:3: error: `${` has a `${` without its `}`",
-                ".env:4:3: error: a quote that is not closed",
+                ".env:1:1: error: expected `NAME=value`",
+                ".env:2:3: error: `1A` is not a valid variable name",
+                ".env:3:3: error: missing closing `}` in `${`",
+                ".env:4:3: error: unterminated quoted value",
             ]
         );
     }

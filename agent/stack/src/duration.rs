@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// A duration from its text, if it is one; a bare `0` needs no unit.
+/// Parses a duration. Only `0` needs no unit.
 pub(super) fn parse(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);
@@ -35,15 +35,15 @@ pub(super) fn parse(text: &str) -> Option<Duration> {
     (!text.is_empty() && total < MOST).then_some(total)
 }
 
-/// A duration as an argument.
+/// Parses a duration in a command-line argument.
 ///
 /// # Errors
-/// It is none: says how one is written.
+/// The text is not a duration. The message gives examples.
 pub fn parse_argument(text: &str) -> Result<Duration, String> {
-    parse(text).ok_or_else(|| "that is no duration, as in 500ms or 10s".into())
+    parse(text).ok_or_else(|| "expected a duration such as 500ms, 10s or 1h30m".into())
 }
 
-/// The shortest text that reads back as this duration.
+/// Formats a duration so that it parses back to the same value.
 pub(super) fn shown(duration: Duration) -> String {
     let mut rest = duration.as_nanos();
     let mut text = String::new();
@@ -56,7 +56,7 @@ pub(super) fn shown(duration: Duration) -> String {
     if text.is_empty() { "0s".into() } else { text }
 }
 
-/// As the API has it.
+/// Converts to milliseconds, the API's unit.
 pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Values out of nodes, each with the message for what it is not.
+//! Reads typed values from YAML nodes, and reports a diagnostic for each value of the wrong type or range.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -10,13 +10,13 @@ use super::diagnostic::{Findings, Place};
 use super::duration;
 use super::node::{Kind, Node, Value};
 
-/// Text; a number or a boolean without quotes is none.
+/// A string. An unquoted number or boolean is rejected.
 pub(super) fn text(what: &str, node: &Node, findings: &mut Findings) -> Option<String> {
     match node.kind() {
         Kind::Text => node.scalar().map(str::to_owned),
         kind => {
-            let error =
-                findings.error(&node.place, format!("{what} must be text, not {}", kind.name()));
+            let error = findings
+                .error(&node.place, format!("{what} must be a string, not {}", kind.name()));
             if let (Kind::Number | Kind::Boolean, Some(scalar)) = (kind, node.scalar()) {
                 error.hint(format!("quote it: \"{scalar}\""));
             }
@@ -25,23 +25,23 @@ pub(super) fn text(what: &str, node: &Node, findings: &mut Findings) -> Option<S
     }
 }
 
-/// A text that is not empty.
+/// A non-empty string.
 pub(super) fn word(what: &str, node: &Node, findings: &mut Findings) -> Option<String> {
     let text = text(what, node, findings)?;
     if text.is_empty() {
-        findings.error(&node.place, format!("{what} is empty"));
+        findings.error(&node.place, format!("{what} must not be empty"));
         return None;
     }
     Some(text)
 }
 
-/// Whether a name can be answered for in DNS; what can be is what can name a network.
+/// Checks that `name` is a valid DNS name. The rules are those for network names.
 pub(super) fn is_dns_name(name: &str, place: &Place, findings: &mut Findings) -> bool {
     let good = check_name("a service", name).is_ok();
     if !good {
         findings
-            .error(place, format!("`{name}` is no name for DNS"))
-            .hint("letters, digits, - and _, with dots between labels of at most 63");
+            .error(place, format!("`{name}` is not a valid DNS name"))
+            .hint("use dot-separated labels of at most 63 lower-case letters, digits, `-` and `_`");
     }
     good
 }
@@ -53,14 +53,14 @@ pub(super) fn scalar(what: &str, node: &Node, findings: &mut Findings) -> Option
         kind => {
             findings.error(
                 &node.place,
-                format!("{what} must be text or a number, not {}", kind.name()),
+                format!("{what} must be a string or a number, not {}", kind.name()),
             );
             None
         }
     }
 }
 
-/// A boolean, as Compose takes it: quotes do no harm, since a variable may stand in them.
+/// A boolean in any of Compose's spellings. It may be quoted, because it may come from a variable.
 pub(super) fn boolean(what: &str, node: &Node, findings: &mut Findings) -> Option<bool> {
     match node.scalar().map(str::to_ascii_lowercase).as_deref() {
         Some("true" | "yes" | "on" | "y" | "1") => Some(true),
@@ -73,7 +73,7 @@ pub(super) fn boolean(what: &str, node: &Node, findings: &mut Findings) -> Optio
     }
 }
 
-/// A whole number in a range; quotes do no harm, since a variable may stand in them.
+/// An integer within `range`. It may be quoted, because it may come from a variable.
 pub(super) fn integer(
     what: &str,
     range: RangeInclusive<u32>,
@@ -86,7 +86,7 @@ pub(super) fn integer(
         let (first, last, shown) = (range.start(), range.end(), shown(node));
         findings.error(
             &node.place,
-            format!("{what} must be a whole number from {first} to {last}, not {shown}"),
+            format!("{what} must be an integer from {first} to {last}, not {shown}"),
         );
     }
     found
@@ -100,15 +100,15 @@ pub(super) fn duration(what: &str, node: &Node, findings: &mut Findings) -> Opti
             findings.error(&node.place, format!("{what} must be a duration, not {}", shown(node)));
         match node.kind() {
             Kind::Number => {
-                error.hint(format!("with a unit: \"{}s\"", node.scalar().unwrap_or_default()))
+                error.hint(format!("add a unit: \"{}s\"", node.scalar().unwrap_or_default()))
             }
-            _ => error.hint("such as 500ms, 10s or 1m30s"),
+            _ => error.hint("for example 500ms, 10s or 1m30s"),
         };
     }
     found
 }
 
-/// Says of a duration when it is shorter than `least_ms` milliseconds or longer than a day.
+/// Reports a duration that is shorter than `least_ms` milliseconds or longer than a day.
 pub(super) fn within(
     what: &str,
     value: Duration,
@@ -123,7 +123,7 @@ pub(super) fn within(
     }
 }
 
-/// Anything that can be read from text, such as an address; `a` says what it must be.
+/// A value of any `FromStr` type. `a` describes the expected value, such as "an IP address".
 pub(super) fn parsed<T: std::str::FromStr>(
     what: &str,
     a: &str,
@@ -161,7 +161,7 @@ pub(super) fn choice<T: Copy>(
     found
 }
 
-/// The items of a list; nothing counts as an empty one.
+/// The items of a list. Null is an empty list.
 pub(super) fn list<'a>(what: &str, node: &'a Node, findings: &mut Findings) -> &'a [Node] {
     match &node.value {
         Value::List(items) => items,
@@ -194,7 +194,7 @@ pub(super) fn labels(what: &str, node: &Node, findings: &mut Findings) -> BTreeM
         if !node.is_null() {
             findings.error(
                 &node.place,
-                format!("{what} must be a mapping or a list, not {}", node.kind().name()),
+                format!("{what} must be a mapping, not {}", node.kind().name()),
             );
         }
         return BTreeMap::new();
@@ -205,8 +205,11 @@ pub(super) fn labels(what: &str, node: &Node, findings: &mut Findings) -> BTreeM
             Kind::Null => Some(String::new()),
             Kind::Boolean | Kind::Number | Kind::Text => entry.node.scalar().map(str::to_owned),
             kind => {
-                let message =
-                    format!("label `{}` of {what} must be text, not {}", entry.key, kind.name());
+                let message = format!(
+                    "entry `{}` in {what} must be a string, not {}",
+                    entry.key,
+                    kind.name()
+                );
                 findings.error(&entry.node.place, message);
                 None
             }
@@ -216,7 +219,7 @@ pub(super) fn labels(what: &str, node: &Node, findings: &mut Findings) -> BTreeM
     labels
 }
 
-/// A value in a message.
+/// Formats a value for a diagnostic.
 pub(super) fn shown(node: &Node) -> String {
     match node.kind() {
         Kind::Boolean | Kind::Number | Kind::Text => {

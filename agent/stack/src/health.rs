@@ -1,4 +1,4 @@
-//! `healthcheck` of Compose, and `x-overlayd.healthcheck` with `tcp` and `http`.
+//! Parses Compose's `healthcheck` and `x-overlayd.healthcheck`, which adds TCP and HTTP probes.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::keys;
 use super::node::{Kind, Map, Node, Value};
 use super::ports;
 
-/// What both say: a probe of ours comes before `test`, a time of ours before Compose's.
+/// Combines both health checks. The probe and timings of `x-overlayd` override Compose's.
 pub(super) fn read(
     compose: Option<&Node>,
     ours: Option<&Node>,
@@ -32,13 +32,13 @@ pub(super) fn read(
             }
             (None, Some(node)) => http(node, findings),
             (Some(_), Some(http)) => {
-                findings.error(&http.place, "`tcp` and `http` are two probes; one is tried");
+                findings.error(&http.place, "a health check cannot have both `tcp` and `http`");
                 None
             }
             (None, None) => {
                 findings
                     .error(&node.place, "`x-overlayd.healthcheck` has no probe")
-                    .hint("`tcp: PORT` or `http: {port: PORT, path: /}`");
+                    .hint("add `tcp: PORT` or `http: {port: PORT, path: /}`");
                 None
             }
         };
@@ -76,7 +76,7 @@ fn exec(node: &Node, findings: &mut Findings) -> Option<Test> {
         (Some("CMD"), 1..) => Some(Test::Exec(rest)),
         (Some("CMD-SHELL"), 1) => rest.into_iter().next().map(shell),
         (Some("NONE"), _) => {
-            findings.error(&node.place, "`test` of NONE takes no command");
+            findings.error(&node.place, "`test` takes no command after NONE");
             None
         }
         (Some("CMD" | "CMD-SHELL"), 0) => {
@@ -85,18 +85,18 @@ fn exec(node: &Node, findings: &mut Findings) -> Option<Test> {
         }
         (Some("CMD-SHELL"), _) => {
             findings
-                .error(&node.place, "`test` of CMD-SHELL takes one command")
-                .hint("write it as one text, or begin the list with CMD");
+                .error(&node.place, "`test` takes exactly one string after CMD-SHELL")
+                .hint("write the command as one string, or begin the list with CMD");
             None
         }
         (first, _) => {
-            let first = first.map_or("nothing".into(), |first| format!("`{first}`"));
+            let first = first.map_or("an empty list".into(), |first| format!("`{first}`"));
             findings
                 .error(
                     &node.place,
-                    format!("`test` must begin with NONE, CMD or CMD-SHELL, not {first}"),
+                    format!("`test` must begin with NONE, CMD or CMD-SHELL; found {first}"),
                 )
-                .hint("a text alone is run by the shell");
+                .hint("to run the command in a shell, write `test` as a string");
             None
         }
     }
@@ -114,14 +114,14 @@ fn http(node: &Node, findings: &mut Findings) -> Option<Probe> {
         good.then_some(path)
     });
     let Some(port) = map.get("port") else {
-        findings.error(&node.place, format!("{what} has no `port`"));
+        findings.error(&node.place, format!("{what} requires `port`"));
         return None;
     };
     let port = ports::one("`port`", port, findings);
     Some(Probe::Http { port: port?, path: path?, host: None })
 }
 
-/// Compose's times and defaults, around a probe that is filled in later.
+/// The timings, with Compose's defaults. The caller replaces the placeholder probe.
 fn times(ours: Option<&Map>, compose: Option<&Map>, findings: &mut Findings) -> HealthCheck {
     let mut read = |key: &str, default: u64| {
         let node = ours.and_then(|m| m.get(key)).or_else(|| compose.and_then(|m| m.get(key)));

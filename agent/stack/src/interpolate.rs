@@ -1,6 +1,7 @@
-//! `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR-default}`, `${VAR:?message}`, `${VAR:+value}` and `$$` in values, as Compose has them.
+//! Compose variable interpolation: `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR-default}`, `${VAR:?message}`, `${VAR:+value}`
+//! and `$$`.
 //!
-//! Only what overlayd reads is interpolated: a `${PASSWORD:?}` under `environment` is the container engine's to refuse.
+//! Only values that overlayd reads are interpolated. The container engine checks a `${PASSWORD:?}` under `environment`.
 
 use std::collections::BTreeMap;
 
@@ -27,14 +28,14 @@ pub(super) fn document(root: &mut Node, variables: &Variables, findings: &mut Fi
     }
 }
 
-/// What became of a template.
+/// An interpolation error.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Problem {
-    /// A `$` that begins no variable.
+    /// A `$` without a variable name.
     Stray,
     /// `${` without `}`.
     Open,
-    /// Something in the braces that is no variable.
+    /// Invalid syntax between the braces.
     Malformed(String),
     /// `${VAR:?message}` of a variable that is not set.
     Required(String, String),
@@ -110,7 +111,10 @@ pub(super) fn value(target: &mut Node, variables: &Variables, findings: &mut Fin
             }
             for name in unset {
                 findings
-                    .notice(&target.place, format!("`{name}` is not set and counts as empty"))
+                    .notice(
+                        &target.place,
+                        format!("variable `{name}` is not set; using an empty string"),
+                    )
                     .maybe_hint(suggest(&name, variables.keys().map(String::as_str)));
             }
         }
@@ -121,18 +125,22 @@ pub(super) fn value(target: &mut Node, variables: &Variables, findings: &mut Fin
 pub(super) fn describe(problem: &Problem, template: &str) -> (String, Option<String>) {
     match problem {
         Problem::Stray => (
-            format!("`{template}` has a `$` that begins no variable"),
-            Some("`$$` stands for a `$`".into()),
+            format!("`{template}` has a `$` without a variable name"),
+            Some("write `$$` for a literal `$`".into()),
         ),
-        Problem::Open => (format!("`{template}` has a `${{` without its `}}`"), None),
+        Problem::Open => (format!("missing closing `}}` in `{template}`"), None),
         Problem::Malformed(inner) => (
-            format!("`${{{inner}}}` is no variable"),
-            Some("`${NAME}`, `${NAME:-default}`, `${NAME:?message}` or `${NAME:+value}`".into()),
+            format!("invalid interpolation `${{{inner}}}`"),
+            Some(
+                "use `${NAME}`, `${NAME:-default}`, `${NAME:?message}` or `${NAME:+value}`".into(),
+            ),
         ),
         Problem::Required(name, reason) if reason.is_empty() => {
-            (format!("`{name}` must be set"), None)
+            (format!("required variable `{name}` is not set"), None)
         }
-        Problem::Required(name, reason) => (format!("`{name}` must be set: {reason}"), None),
+        Problem::Required(name, reason) => {
+            (format!("required variable `{name}` is not set: {reason}"), None)
+        }
     }
 }
 

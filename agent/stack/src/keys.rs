@@ -1,4 +1,4 @@
-//! The keys of a Compose file, as its specification has them, and which of them overlayd uses.
+//! The keys of the Compose specification and of `x-overlayd`, and which of them overlayd uses.
 
 use super::diagnostic::{Findings, Place, suggest};
 use super::node::{Map, Node};
@@ -6,16 +6,16 @@ use super::node::{Map, Node};
 /// The keys of one kind of mapping.
 #[derive(Debug)]
 pub(super) struct Keys {
-    /// Those that overlayd reads.
+    /// Keys that overlayd reads.
     pub(super) used: &'static [&'static str],
-    /// Those that are the container engine's.
+    /// Keys that only the container engine uses.
     pub(super) unused: &'static [&'static str],
     /// Whether `x-…` is allowed.
     pub(super) extensions: bool,
 }
 
 impl Keys {
-    /// The mapping at `node`, its keys checked; `what` names it in messages. Nothing at all counts as an empty one.
+    /// Checks the keys of the mapping at `node` and returns it. `what` names it in messages. Null is an empty mapping.
     pub(super) fn check<'a>(
         &self,
         what: &str,
@@ -39,7 +39,7 @@ impl Keys {
                 leave(unused, &entry.place, findings);
             } else if !self.has(key) {
                 findings
-                    .error(&entry.place, format!("{what} has no key `{key}`"))
+                    .error(&entry.place, format!("unknown key `{key}` in {what}"))
                     .maybe_hint(self.hint(key));
             }
         }
@@ -53,43 +53,44 @@ impl Keys {
     fn hint(&self, key: &str) -> Option<String> {
         if key.starts_with("x-") {
             let ours = self.used.contains(&"x-overlayd");
-            let elsewhere = "`x-overlayd` is of a service, a network or a long port";
+            let elsewhere =
+                "`x-overlayd` is only allowed in a service, a network or a long-syntax port";
             return if ours { suggest(key, ["x-overlayd"]) } else { Some(elsewhere.into()) };
         }
         let all = self.used.iter().chain(self.unused).copied();
         let nearest = suggest(key, all);
         let exact = |keys: &Keys, parent: &str| {
             let here = self.used.contains(&parent) && keys.used.contains(&key);
-            here.then(|| format!("it belongs under `{parent}`"))
+            here.then(|| format!("move it under `{parent}`"))
         };
         exact(&X_SERVICE, "x-overlayd").or_else(|| exact(&DEPLOY, "deploy")).or(nearest)
     }
 }
 
-/// `x-…` of other programs; one that is nearly ours is taken for a slip.
+/// Whether `key` is another program's extension. A key that resembles `x-overlayd` is treated as a typo.
 fn is_foreign_extension(key: &str) -> bool {
     key.starts_with("x-") && (key.len() < 8 || suggest(key, ["x-overlayd"]).is_none())
 }
 
-/// Says of a key that touches the network why it has no effect; the others go into one notice.
+/// Reports an ignored key. Network-related keys get their own notice with a reason; the others share one.
 fn leave(key: &'static str, place: &Place, findings: &mut Findings) {
     let reason = match key {
         "dns" | "dns_opt" | "dns_search" | "domainname" => {
-            "what overlayd does not know is asked of the host's own resolvers"
+            "overlayd forwards queries for external names to the host's DNS servers"
         }
         "extra_hosts" => "the container engine writes it into the container's hosts file",
-        "external_links" => "overlayd knows no containers outside its networks",
-        "mac_address" | "link_local_ips" => "overlayd gives each endpoint a MAC address of its own",
+        "external_links" => "overlayd only resolves containers on its own networks",
+        "mac_address" | "link_local_ips" => "overlayd assigns each endpoint's MAC address itself",
         "gw_priority" | "priority" | "interface_name" => {
             "interfaces are named and ordered as they are attached"
         }
-        "include" => "name its files too, each with `-f`",
+        "include" => "pass each included file with `-f`",
         _ => {
             findings.unused(place, key);
             return;
         }
     };
-    findings.notice(place, format!("`{key}` is not used")).hint(reason);
+    findings.notice(place, format!("`{key}` is ignored by overlayd")).hint(reason);
 }
 
 /// The file itself.

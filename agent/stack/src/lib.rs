@@ -41,7 +41,7 @@ use merge::Failure;
 use network::NetworkDeclaration;
 use node::{Map, Node, Value};
 
-/// What a stack is read from. Later files are laid over earlier ones.
+/// The inputs of [`read`]. Later files override earlier ones.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
     /// Compose files.
@@ -58,25 +58,25 @@ pub struct Request {
     pub profiles: Vec<String>,
 }
 
-/// A file's text; `name` is what messages call it, `-` for standard input.
+/// An input file.
 #[derive(Clone, Debug)]
 pub struct Source {
-    /// As the user named it.
+    /// The name that diagnostics show; `-` for standard input.
     pub name: String,
-    /// All of it.
+    /// The file's content.
     pub text: String,
 }
 
-/// A good stack.
+/// A valid stack, with its notices.
 #[derive(Clone, Debug)]
 pub struct ParsedStack {
     /// The model.
     pub stack: Stack,
-    /// What is not as it may seem.
+    /// Settings that are ignored or may not do what the user expects.
     pub notices: Vec<Diagnostic>,
 }
 
-/// Everything found in files that make no stack, notices too, by place.
+/// All errors and notices of an invalid stack, sorted by location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problems(pub Vec<Diagnostic>);
 
@@ -91,10 +91,10 @@ impl fmt::Display for Problems {
 
 impl std::error::Error for Problems {}
 
-/// Reads a stack.
+/// Parses, merges and validates the files of a stack.
 ///
 /// # Errors
-/// All that is wrong with it.
+/// The stack is invalid. Every diagnostic is returned.
 pub fn read(request: &Request) -> Result<ParsedStack, Problems> {
     let mut findings = Findings::default();
     let stack = read_stack(request, &mut findings);
@@ -145,7 +145,7 @@ fn lay_over(documents: Vec<Node>, variables: &Variables, findings: &mut Findings
     }
     let Some(mut whole) = whole else {
         if !findings.has_errors() {
-            findings.error_anywhere("no Compose file, or only empty ones");
+            findings.error_anywhere("no Compose file was given, or all files are empty");
         }
         return None;
     };
@@ -156,18 +156,21 @@ fn lay_over(documents: Vec<Node>, variables: &Variables, findings: &mut Findings
         for (node, failure) in merge::extend(services) {
             match failure {
                 Failure::Circle(name) => {
-                    findings.error(&node.place, format!("`extends` comes back to `{name}`"));
+                    findings.error(
+                        &node.place,
+                        format!("`extends` forms a cycle through service `{name}`"),
+                    );
                 }
                 Failure::Unknown(name) => {
                     let known = services.entries.iter().map(|entry| entry.key.as_str());
                     findings
-                        .error(&node.place, format!("no service `{name}` to extend"))
+                        .error(&node.place, format!("`extends` refers to unknown service `{name}`"))
                         .maybe_hint(diagnostic::suggest(&name, known));
                 }
             }
         }
     }
-    keys::FILE.check("a Compose file", &whole, findings).cloned()
+    keys::FILE.check("the Compose file", &whole, findings).cloned()
 }
 
 fn model(
@@ -233,7 +236,7 @@ fn model(
     let is_empty =
         known.is_empty() && section(root, "networks", &mut Findings::default()).is_empty();
     if is_empty && !findings.has_errors() {
-        findings.error_anywhere("no services and no networks");
+        findings.error_anywhere("the Compose files define no services and no networks");
     }
     Some(Stack { project, networks, services, containers })
 }
@@ -259,7 +262,7 @@ fn is_compose(root: &Node, findings: &mut Findings) -> bool {
         Value::Map(_) => true,
         _ if root.is_null() => false,
         _ => {
-            let message = format!("a Compose file is a mapping, not {}", root.kind().name());
+            let message = format!("a Compose file must be a mapping, not {}", root.kind().name());
             findings.error(&root.place, message);
             false
         }

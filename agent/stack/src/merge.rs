@@ -1,8 +1,8 @@
-//! Several files as one, as Compose lays them over each other: mappings are merged, lists are joined, the rest is replaced.
+//! Merges Compose files and resolves `extends`. Mappings are merged, lists are concatenated, and other values are replaced.
 
 use super::node::{Entry, Map, Mark, Node, Value};
 
-/// Lays `over` on `base`; `path` is where both stand, keys from the root.
+/// Merges `over` into `base`. `path` holds the keys from the root to both.
 pub(super) fn lay(base: &mut Node, over: Node, path: &mut Vec<String>) {
     if over.mark == Mark::None {
         match (&mut base.value, over.value) {
@@ -54,7 +54,7 @@ pub(super) fn settle(node: &mut Node) {
 
 /// Follows `extends` of services in the same files; `file:` was named in a notice before.
 ///
-/// Returns the entries of `extends` that lead nowhere or in a circle.
+/// Returns the `extends` entries that refer to an unknown service or form a cycle.
 pub(super) fn extend(services: &mut Map) -> Vec<(Node, Failure)> {
     let mut failures = Vec::new();
     for at in 0..services.entries.len() {
@@ -92,7 +92,7 @@ pub(super) fn extend(services: &mut Map) -> Vec<(Node, Failure)> {
 pub(super) enum Failure {
     /// No such service.
     Unknown(String),
-    /// It comes back to this service.
+    /// The chain forms a cycle through this service.
     Circle(String),
 }
 
@@ -108,7 +108,7 @@ fn extended(service: &Node) -> Option<(String, Node)> {
     target.map(|target| (target, node.clone()))
 }
 
-/// Lists that a later file gives anew.
+/// Whether a later file replaces this list instead of extending it.
 fn is_replaced(path: &[String]) -> bool {
     path.first().is_some_and(|first| first == "services")
         && path.len() == 4
@@ -130,8 +130,8 @@ pub(super) fn list_to_map(
         let (key, value) = split(&text);
         if let Some(first) = map.entry(key) {
             findings
-                .error(&item.place, format!("`{key}` is given twice"))
-                .related(&first.place, "first here");
+                .error(&item.place, format!("duplicate entry `{key}`"))
+                .related(&first.place, "first defined here");
             continue;
         }
         let node = value.map_or_else(

@@ -1,4 +1,4 @@
-//! A stack as overlayd understands it: what the files say, checked, with every default filled in.
+//! The validated model of a stack, with all defaults applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,22 +8,22 @@ use serde::Serialize;
 /// Networks and services under one project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Stack {
-    /// The project; names of networks and services begin with it.
+    /// The project name, which prefixes the names of networks and services.
     pub project: String,
-    /// By their key in the files.
+    /// The networks, by Compose key.
     pub networks: BTreeMap<String, Network>,
-    /// By their key in the files; their networks are by name.
+    /// The services, by Compose key. They refer to networks by cluster-wide name.
     pub services: BTreeMap<String, ServiceRequest>,
     /// Keys of services that Compose can start, since they have an image.
     pub containers: BTreeSet<String>,
 }
 
-/// A network to be made, or, if external, to be found.
+/// A network that the stack creates or, if external, expects to exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Network {
-    /// It is not this stack's: it must exist, and stays.
+    /// Whether it is external: it must exist already, and is not removed with the stack.
     pub external: bool,
-    /// What it is to be, with its name in the cluster: `PROJECT_KEY`, unless the file names it.
+    /// The network's settings. Its name is `PROJECT_KEY`, unless the file sets `name`.
     #[serde(flatten)]
     pub request: NetworkRequest,
 }

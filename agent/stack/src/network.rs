@@ -1,4 +1,4 @@
-//! `networks`: which are made, which are expected, and which are left to the container engine.
+//! Parses `networks`. Each is created by overlayd, external, or left to the container engine.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +14,15 @@ use super::keys;
 use super::model::Network;
 use super::node::{Entry, Map, Node};
 
-/// A network of the files.
+/// A network that the Compose files declare.
 pub(super) enum NetworkDeclaration {
-    /// One of overlayd's.
+    /// An overlayd network, with the locations of its subnets.
     Ours(Box<Network>, Vec<(IpNet, Place)>),
-    /// Of another driver: services on it are none of overlayd's.
+    /// A network of another driver, which overlayd ignores.
     Foreign,
 }
 
-/// Reads a network; `None` if it says what cannot be.
+/// Parses a network; `None` if it is invalid.
 pub(super) fn read(
     project: &str,
     entry: &Entry,
@@ -47,7 +47,7 @@ pub(super) fn read(
                 let message = format!("{what} is external, so `{}` cannot be set", entry.key);
                 findings
                     .error(&entry.place, message)
-                    .hint("it exists already, with its own settings");
+                    .hint("an external network keeps its existing settings");
             }
         }
     }
@@ -59,11 +59,11 @@ pub(super) fn read(
     let attachable = flag("attachable");
     if let (Some(false), Some(node)) = (attachable, map.get("attachable")) {
         findings
-            .notice(&node.place, "`attachable: false` is not used")
-            .hint("whoever may use a node's overlayd may attach to every network");
+            .notice(&node.place, "`attachable: false` is ignored by overlayd")
+            .hint("any user with access to a node's overlayd can attach to every network");
     }
     if ipv4 == Some(false) && ipv6 == Some(false) {
-        findings.error(&entry.place, format!("{what} has neither IPv4 nor IPv6"));
+        findings.error(&entry.place, format!("{what} disables both IPv4 and IPv6"));
     }
     let plan = map.get("ipam").map(|node| addresses::read(node, [ipv4, ipv6], findings));
     let Plan { subnets, gateways, ip_ranges, aux_addresses } = plan.unwrap_or_default();
@@ -92,7 +92,10 @@ pub(super) fn read(
                 match range.parse() {
                     Ok(range) => _ = routes.insert(range, name),
                     Err(_) => {
-                        findings.error(&node.place, format!("`{range}` is no range"));
+                        findings.error(
+                            &node.place,
+                            format!("route destination `{range}` is not a valid CIDR"),
+                        );
                     }
                 }
             }
@@ -108,13 +111,17 @@ pub(super) fn read(
     if let (Some(driver), false) = (&driver, external)
         && (subnets.is_empty() || parent.is_none() && parents.is_empty())
     {
-        findings
-            .notice(&entry.place, format!("{what} is left to the container engine"))
-            .hint(format!("for a {driver} network of all hosts it needs a subnet and a `parent`"));
+        findings.notice(&entry.place, format!("{what} is left to the container engine")).hint(
+            format!(
+                "to make it a cluster-wide {driver} network, set a subnet and `driver_opts.parent`"
+            ),
+        );
         return Some(NetworkDeclaration::Foreign);
     }
-    let mut labels =
-        map.get("labels").map(|node| fields::labels(&what, node, findings)).unwrap_or_default();
+    let mut labels = map
+        .get("labels")
+        .map(|node| fields::labels(&format!("`labels` of {what}"), node, findings))
+        .unwrap_or_default();
     labels.insert(compose::NETWORK.into(), entry.key.clone());
     let request = NetworkRequest {
         name: name?,
@@ -179,10 +186,10 @@ fn name(
         let error = findings.error(place, refusal.to_string());
         let lower = name.to_lowercase();
         if check_name("a network", &lower).is_ok() {
-            error.hint(format!("`{lower}` can"));
+            error.hint(format!("use `{lower}`"));
         } else {
             error.hint(
-                "lower-case letters, digits, - and _, with dots between labels of at most 63",
+                "use dot-separated labels of at most 63 lower-case letters, digits, `-` and `_`",
             );
         }
         return None;
@@ -190,12 +197,12 @@ fn name(
     Some(name)
 }
 
-/// Whose network it is to be.
+/// The kind of network that `driver` selects.
 enum Driver {
     Overlay,
-    /// One that the hosts are on themselves.
+    /// A macvlan, ipvlan or bridge network on a host interface.
     Physical(String),
-    /// The container engine's.
+    /// A driver of the container engine.
     Foreign,
 }
 
@@ -210,8 +217,13 @@ fn driver(map: &Map, what: &str, findings: &mut Findings) -> Driver {
         "bridge" if names_parent(map) => Driver::Physical(driver),
         "bridge" => {
             findings
-                .notice(&node.place, format!("{what} becomes an overlay network, on every node"))
-                .hint("`driver: overlayd` says so");
+                .notice(
+                    &node.place,
+                    format!(
+                        "{what} has driver `bridge`, but becomes an overlay network on every node"
+                    ),
+                )
+                .hint("set `driver: overlayd` to make this explicit");
             Driver::Overlay
         }
         _ => {
@@ -224,7 +236,7 @@ fn driver(map: &Map, what: &str, findings: &mut Findings) -> Driver {
     }
 }
 
-/// Whether it says which bridge of the host's it is. Docker's own driver makes one.
+/// Whether the network names an existing host bridge. Docker's own bridge driver creates one instead.
 fn names_parent(map: &Map) -> bool {
     let has = |key, inner| map.get(key).and_then(Node::map).is_some_and(|m| m.get(inner).is_some());
     has("driver_opts", "parent") || has("x-overlayd", "parents")
@@ -267,8 +279,11 @@ impl Options {
                 }
                 _ => {
                     findings
-                        .notice(&entry.place, format!("{what} is not used"))
-                        .hint("it is an option of another driver");
+                        .notice(
+                            &entry.place,
+                            format!("driver option {what} is ignored by overlayd"),
+                        )
+                        .hint("the option belongs to another driver");
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! A YAML document as a tree in which each key and value knows its place.
+//! A YAML tree in which every key and value has a source location.
 
 use super::diagnostic::Place;
 
@@ -47,7 +47,7 @@ pub(super) struct Entry {
     pub(super) node: Node,
 }
 
-/// What a value is to a person.
+/// The type of a value, as diagnostics name it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Null,
@@ -61,10 +61,10 @@ pub(super) enum Kind {
 impl Kind {
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Null => "nothing",
+            Self::Null => "an empty value",
             Self::Boolean => "a boolean",
             Self::Number => "a number",
-            Self::Text => "text",
+            Self::Text => "a string",
             Self::List => "a list",
             Self::Map => "a mapping",
         }

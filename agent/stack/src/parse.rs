@@ -1,7 +1,7 @@
-//! YAML text into trees: anchors, aliases, merge keys, duplicate keys.
+//! Parses YAML into trees. Resolves anchors, aliases and merge keys, and reports duplicate keys.
 //!
-//! It reads the events of serde-saphyr's own parser and not through serde: serde stops at the first error, and shows
-//! neither quotes nor tags (`!reset`).
+//! It reads the events of serde-saphyr's parser directly, because serde stops at the first error and hides quoting and tags
+//! such as `!reset`.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -61,10 +61,11 @@ impl<'text> Reader<'_, 'text> {
             Stop::Syntax(error) => {
                 let marker = error.marker();
                 let place = place(self.file, marker.line(), marker.col());
-                self.findings.error(&place, format!("not YAML: {}", error.info()));
+                self.findings.error(&place, format!("invalid YAML: {}", error.info()));
             }
             Stop::TooLarge(place) => {
-                self.findings.error(&place, format!("more than {MOST_NODES} values"));
+                self.findings
+                    .error(&place, format!("the file expands to more than {MOST_NODES} values"));
             }
         }
         Vec::new()
@@ -84,7 +85,8 @@ impl<'text> Reader<'_, 'text> {
             Event::MappingStart(_, anchor, tag) => (self.mapping()?, anchor, tag),
             Event::Alias(anchor) => return self.alias(anchor, &place),
             Event::UnresolvedAlias(name) => {
-                self.findings.error(&place, format!("no anchor `&{name}` before this alias"));
+                self.findings
+                    .error(&place, format!("anchor `&{name}` is not defined before this alias"));
                 return Ok(Node::null(place));
             }
             _ => return Ok(Node::null(place)),
@@ -99,7 +101,7 @@ impl<'text> Reader<'_, 'text> {
 
     fn alias(&mut self, anchor: usize, place: &Place) -> Result<Node, Stop> {
         let Some((node, size)) = self.anchors.get(&anchor).cloned() else {
-            self.findings.error(place, "an alias inside what it stands for");
+            self.findings.error(place, "an alias cannot refer to a value that contains it");
             return Ok(Node::null(place.clone()));
         };
         self.count(size, place)?;
@@ -137,12 +139,12 @@ impl<'text> Reader<'_, 'text> {
                     }
                     btree_map::Entry::Occupied(first) => {
                         self.findings
-                            .error(&key.place, format!("`{text}` is given twice"))
-                            .related(first.get(), "first here");
+                            .error(&key.place, format!("duplicate key `{text}`"))
+                            .related(first.get(), "first defined here");
                     }
                 },
                 _ => {
-                    self.findings.error(&key.place, "a key must be text");
+                    self.findings.error(&key.place, "a key must be a string");
                 }
             }
         }
@@ -166,7 +168,7 @@ impl<'text> Reader<'_, 'text> {
                 _ => {
                     self.findings
                         .error(&source.place, "`<<` takes a mapping, or a list of mappings")
-                        .hint("`<<: *anchor`");
+                        .hint("for example `<<: *anchor`");
                 }
             }
         }
@@ -180,8 +182,8 @@ impl<'text> Reader<'_, 'text> {
             _ if tag.is_yaml_core_schema() => Mark::None,
             other => {
                 self.findings
-                    .error(place, format!("the tag `{other}` means nothing here"))
-                    .hint("Compose has `!reset` and `!override`");
+                    .error(place, format!("unsupported tag `{other}`"))
+                    .hint("Compose supports `!reset` and `!override`");
                 Mark::None
             }
         }
@@ -228,8 +230,8 @@ mod tests {
         assert_eq!(
             problems,
             [
-                "f:2:1: error: `a` is given twice\n  f:1:1: first here",
-                "f:3:11: error: `c` is given twice\n  f:3:5: first here",
+                "f:2:1: error: duplicate key `a`\n  f:1:1: first defined here",
+                "f:3:11: error: duplicate key `c`\n  f:3:5: first defined here",
             ]
         );
     }

@@ -1,4 +1,4 @@
-//! `ports` and `expose`: the short form (`[[IP:]PUBLISHED:]TARGET[/PROTOCOL]`), the long form, and ranges in both.
+//! Parses `ports` and `expose`: the short syntax (`[[IP:]PUBLISHED:]TARGET[/PROTOCOL]`), the long syntax, and port ranges.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,14 +11,14 @@ use super::fields;
 use super::keys;
 use super::node::{Kind, Node};
 
-/// What the service says of all its ports.
+/// The service's defaults for its ports.
 #[derive(Clone, Debug)]
 pub(super) struct Defaults<'a> {
     pub(super) interface: Option<String>,
     pub(super) source_ip: SourceIp,
-    /// Where ports of every node are published.
+    /// The nodes that publish routing mesh ports.
     pub(super) ingress: &'a BTreeSet<String>,
-    /// Where ports of hosts are published.
+    /// The nodes that publish `mode: host` ports.
     pub(super) nodes: &'a BTreeSet<String>,
 }
 
@@ -63,14 +63,18 @@ pub(super) fn read(
             Kind::Map => long(item, defaults, findings),
             Kind::Text | Kind::Number => short(item, defaults, findings),
             kind => {
-                let message = format!("a port must be text or a mapping, not {}", kind.name());
+                let message =
+                    format!("a port must be a string, a number or a mapping, not {}", kind.name());
                 findings.error(&item.place, message);
                 None
             }
         };
         let Some(port) = port else { continue };
         if let Some(ip) = port.host_ip.filter(is_of_no_host) {
-            findings.error(&item.place, format!("`{ip}` is no address of a host"));
+            findings.error(
+                &item.place,
+                format!("cannot publish a port on multicast or broadcast address `{ip}`"),
+            );
         }
         ports.push((port, item.place.clone()));
     }
@@ -89,8 +93,8 @@ pub(super) fn expose(what: &str, node: &Node, findings: &mut Findings) -> BTreeS
             }
             Err(reason) => {
                 findings
-                    .error(&item.place, format!("exposed port `{text}`: {reason}"))
-                    .hint("`PORT[-PORT][/PROTOCOL]`, such as 80 or 53/udp");
+                    .error(&item.place, format!("invalid exposed port `{text}`: {reason}"))
+                    .hint("use `PORT[-PORT][/PROTOCOL]`, such as 80 or 53/udp");
             }
         }
     }
@@ -108,18 +112,18 @@ fn short(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Optio
             ..port
         }),
         Err(reason) => {
-            findings.error(&item.place, format!("port `{text}`: {reason}")).hint(
-                "`[[IP:]PUBLISHED:]TARGET[/PROTOCOL]`, such as 8080:80 or 127.0.0.1:53:53/udp",
+            findings.error(&item.place, format!("invalid port `{text}`: {reason}")).hint(
+                "use `[[IP:]PUBLISHED:]TARGET[/PROTOCOL]`, such as 8080:80 or 127.0.0.1:53:53/udp",
             );
             None
         }
     }
 }
 
-/// Reads the short form.
+/// Parses a port in Compose's short syntax.
 ///
 /// # Errors
-/// It is none: says why.
+/// The text is not a valid port. The message says why.
 pub fn parse_port(text: &str) -> Result<PortRequest, String> {
     let (rest, protocol) = with_protocol(text)?;
     let (host, target) = rest.rsplit_once(':').map_or((None, rest), |(h, t)| (Some(h), t));
@@ -131,7 +135,7 @@ pub fn parse_port(text: &str) -> Result<PortRequest, String> {
     let host_ip = ip
         .map(|ip| {
             let bare = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip);
-            bare.parse::<IpAddr>().map_err(|_| format!("`{bare}` is no IP address"))
+            bare.parse::<IpAddr>().map_err(|_| format!("`{bare}` is not an IP address"))
         })
         .transpose()?;
     let published = if published.is_empty() && host_ip.is_some() {
@@ -171,7 +175,7 @@ fn long(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option
     let target = match map.get("target") {
         Some(node) => one("`target`", node, findings),
         None => {
-            findings.error(&item.place, "a port without `target`");
+            findings.error(&item.place, "a long-syntax port requires `target`");
             None
         }
     };
@@ -202,7 +206,7 @@ fn published(node: Option<&Node>, findings: &mut Findings) -> Option<Published> 
         Ok(Span { first, last }) if first == last => Some(Published::Fixed(first)),
         Ok(Span { first, last }) => Some(Published::OneOf(first, last)),
         Err(reason) => {
-            findings.error(&node.place, format!("`published`: {reason}"));
+            findings.error(&node.place, format!("invalid `published`: {reason}"));
             None
         }
     }
@@ -218,7 +222,7 @@ fn port_name(node: &Node, findings: &mut Findings) -> Option<String> {
     let name = fields::word("`name` of a port", node, findings)?;
     let good = !name.contains('.') && fields::is_dns_name(&name, &node.place, findings);
     if name.contains('.') {
-        findings.error(&node.place, format!("`{name}` has a dot, and the name of a port has none"));
+        findings.error(&node.place, format!("port name `{name}` must not contain a dot"));
     }
     good.then_some(name)
 }
@@ -230,8 +234,8 @@ pub(super) fn interface_name(node: &Node, findings: &mut Findings) -> Option<Str
     let good = name.len() <= 15 && name != "." && name != ".." && !name.contains(bad);
     if !good {
         findings
-            .error(&node.place, format!("`{name}` is no name of an interface"))
-            .hint("15 bytes at most, no space, slash or colon");
+            .error(&node.place, format!("`{name}` is not a valid interface name"))
+            .hint("use at most 15 bytes, without spaces, slashes or colons");
     }
     good.then_some(name)
 }
@@ -246,22 +250,25 @@ fn with_protocol(text: &str) -> Result<(&str, Protocol), String> {
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(protocol))
         .map(|(_, protocol)| (ports, *protocol))
-        .ok_or_else(|| format!("overlayd publishes tcp and udp, not `{protocol}`"))
+        .ok_or_else(|| format!("only tcp and udp are supported, not `{protocol}`"))
 }
 
 fn span(text: &str) -> Result<Span, String> {
     let port = |text: &str| {
-        let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+        if text.is_empty() {
+            return Err("a port number is missing".to_owned());
+        }
+        let digits = text.bytes().all(|b| b.is_ascii_digit());
         text.parse::<u16>()
             .ok()
             .filter(|port| digits && *port > 0)
-            .ok_or_else(|| format!("`{text}` is no port"))
+            .ok_or_else(|| format!("`{text}` is not a port number from 1 to 65535"))
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (port(first)?, port(last)?);
     match first <= last {
         true => Ok(Span { first, last }),
-        false => Err(format!("the range {first}-{last} runs backwards")),
+        false => Err(format!("the range {first}-{last} ends before it starts")),
     }
 }
 
@@ -276,7 +283,11 @@ fn paired(published: Span, target: Span) -> Result<Published, String> {
             1 => "1 port".to_owned(),
             count => format!("{count} ports"),
         };
-        Err(format!("{published} is {}, and {target} is {}", count(published), count(target)))
+        Err(format!(
+            "published {published} ({}) and target {target} ({}) must have the same length",
+            count(published),
+            count(target)
+        ))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The project's name: `-p`, `COMPOSE_PROJECT_NAME`, `name:` of the last file that has it, or the directory.
+//! Determines the project name: from `-p`, `COMPOSE_PROJECT_NAME`, the last file's `name`, or the directory, in that order.
 
 use super::Request;
 use super::diagnostic::Findings;
@@ -6,7 +6,7 @@ use super::fields;
 use super::interpolate::{self, Variables};
 use super::node::{Mark, Node};
 
-/// The name, if one is given and it is good.
+/// The project name; `None` if it is missing or invalid.
 pub(super) fn name(
     request: &Request,
     documents: &mut [Node],
@@ -32,14 +32,14 @@ pub(super) fn name(
             return Some(name.clone());
         }
         findings
-            .error_anywhere(format!("{origin}: `{name}` cannot name a project"))
+            .error_anywhere(format!("{origin}: `{name}` is not a valid project name"))
             .hint(hint(name));
         return None;
     }
     if let Some(node) = named {
         let name = fields::word("`name`", &node, findings)?;
         if !is_good(&name) {
-            let message = format!("`{name}` cannot name a project");
+            let message = format!("`{name}` is not a valid project name");
             findings.error(&node.place, message).hint(hint(&name));
             return None;
         }
@@ -49,7 +49,7 @@ pub(super) fn name(
     if name.is_empty() {
         findings
             .error_anywhere("the project has no name")
-            .hint("`-p NAME`, or `name: NAME` in the file");
+            .hint("pass `-p NAME`, or set `name: NAME` in the file");
         return None;
     }
     Some(name)
@@ -62,9 +62,10 @@ fn is_good(name: &str) -> bool {
 fn hint(name: &str) -> String {
     let near = normalised(name);
     if near.is_empty() || near.len() > 63 {
-        "lower-case letters, digits, - and _, 63 at most, a letter or digit first".into()
+        "use at most 63 lower-case letters, digits, `-` and `_`, starting with a letter or digit"
+            .into()
     } else {
-        format!("`{near}` can")
+        format!("use `{near}`")
     }
 }
 
@@ -124,7 +125,7 @@ mod tests {
     #[test]
     fn invalid_project_name_is_rejected_with_a_suggestion() {
         let flag = project("", |request| request.project = Some("My_App".into()));
-        assert_eq!(flag, "error: -p: `My_App` cannot name a project\n  hint: `my_app` can");
+        assert_eq!(flag, "error: -p: `My_App` is not a valid project name\n  hint: use `my_app`");
         let nothing = project("", |request| request.directory = Some("/".into()));
         assert!(nothing.starts_with("error: the project has no name"), "{nothing}");
     }

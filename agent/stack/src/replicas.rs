@@ -1,8 +1,8 @@
-//! Whether a service is to have one backend: then a second one, which another host starts by mistake, gets no traffic.
+//! Decides whether a service has a single replica. If so, a second backend that another host starts by mistake gets no traffic.
 
 use super::node::{Map, Node, Value};
 
-/// Whether `service` says that there is one, or keeps data in a volume that each host has of its own; `volumes` are the file's.
+/// Whether `service` declares one replica, or writes to a host-local volume. `volumes` is the file's top-level mapping.
 pub(super) fn is_one(service: &Map, deploy: Option<&Map>, volumes: Option<&Map>) -> bool {
     let deployed = |key: &str| deploy.and_then(|deploy| given(deploy, key));
     if deployed("mode").is_some_and(|mode| mode.scalar() != Some("replicated")) {

@@ -1,4 +1,4 @@
-//! Holds `deploy/overlayd.schema.json`, for editors, against the keys that are really read.
+//! Checks the JSON schema for editors, `deploy/overlayd.schema.json`, against the key tables that the parser uses.
 
 use std::collections::BTreeSet;
 

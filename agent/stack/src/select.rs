@@ -1,4 +1,4 @@
-//! Which endpoints are a service's backends, and their shares.
+//! Parses `x-overlayd.select` and `x-overlayd.weight`: a service's backends and their weights.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ pub(super) fn read(node: &Node, findings: &mut Findings) -> Option<Vec<Selector>
         (Some(names), None) => by_names(names, findings),
         (None, Some(labels)) => by_labels(labels, findings),
         (Some(_), Some(labels)) => {
-            findings.error(&labels.place, "`select` is by `name` or by `labels`, not by both");
+            findings.error(&labels.place, "`select` cannot have both `name` and `labels`");
             None
         }
         (None, None) => nothing(node, map, findings),
@@ -62,8 +62,8 @@ fn nothing(node: &Node, map: &Map, findings: &mut Findings) -> Option<Vec<Select
 
 fn selects_nothing(node: &Node, findings: &mut Findings) {
     findings
-        .error(&node.place, "`select` selects nothing")
-        .hint("`select: {name: web-1}` or `select: {labels: {role: web}}`");
+        .error(&node.place, "`select` must not be empty")
+        .hint("for example `select: {name: web-1}` or `select: {labels: {role: web}}`");
 }
 
 /// `weight`: one for all, or by name.

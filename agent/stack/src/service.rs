@@ -1,4 +1,4 @@
-//! `services`: one of them, from its mapping to the model.
+//! Parses one entry of `services` into a service request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,11 +20,11 @@ use super::ports::{self, Defaults};
 use super::replicas;
 use super::select;
 
-/// Reads services, with what they share.
+/// The context that all services of a stack are parsed in.
 pub(super) struct Reader<'a> {
     pub(super) project: &'a str,
     pub(super) networks: &'a BTreeMap<String, Network>,
-    /// Networks that are none of overlayd's.
+    /// Keys of networks that are left to the container engine.
     pub(super) foreign: &'a [String],
     /// Active profiles.
     pub(super) profiles: &'a [String],
@@ -35,7 +35,7 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// A service, its networks by their keys; `None` if it is left to the container engine, or cannot be.
+    /// Parses a service, with its networks by Compose key. `None` if it is invalid, inactive or left to the container engine.
     pub(super) fn read(&mut self, entry: &Entry) -> Option<ServiceRequest> {
         let key = &entry.key;
         let what = format!("service `{key}`");
@@ -63,7 +63,7 @@ impl Reader<'_> {
             // Else an unknown network was reported.
             if !self.foreign.is_empty() {
                 let message = format!(
-                    "{what} is left to the container engine: it is on no network of overlayd's"
+                    "{what} is left to the container engine: it is not on any overlayd network"
                 );
                 self.findings.notice(&entry.place, message);
             }
@@ -72,8 +72,10 @@ impl Reader<'_> {
         self.links(key, map);
         if let Some(node) = get_x("vip") {
             if mode == EndpointMode::Dnsrr {
-                self.findings
-                    .error(&node.place, format!("{what} has no VIP: its `endpoint_mode` is dnsrr"));
+                self.findings.error(
+                    &node.place,
+                    format!("{what} cannot have a `vip` with `endpoint_mode: dnsrr`"),
+                );
             }
             self.vips(key, node, &mut networks);
         }
@@ -94,7 +96,7 @@ impl Reader<'_> {
             let affinity = fields::choice("`affinity`", &choices, node, findings)?;
             if affinity == Affinity::ClientIp && mode == EndpointMode::Dnsrr {
                 let message =
-                    format!("{what} cannot keep its clients: its `endpoint_mode` is dnsrr");
+                    format!("{what} cannot have `affinity: client-ip` with `endpoint_mode: dnsrr`");
                 findings.error(&node.place, message);
             }
             Some(affinity)
@@ -127,7 +129,7 @@ impl Reader<'_> {
         })
     }
 
-    /// `external`: what serves it outside the cluster.
+    /// Parses `external`, the backends outside the cluster.
     fn external(
         &mut self,
         node: &Node,
@@ -140,7 +142,7 @@ impl Reader<'_> {
         if !ports.is_empty() {
             self.findings.error(&node.place, SpecError::ExternalPorts.to_string());
         }
-        let a = "an address or a name outside the cluster with its port, such as 192.0.2.1:5432";
+        let a = "`HOST:PORT` of a backend outside the cluster, such as 192.0.2.1:5432";
         let items = fields::one_or_list("`external`", node, self.findings);
         let parsed = items
             .iter()
@@ -148,7 +150,7 @@ impl Reader<'_> {
         parsed.map(|external| external.to_string()).collect()
     }
 
-    /// `allow_from`: who on its networks may connect.
+    /// Parses `allow_from`, the endpoints that may connect.
     fn allow_from(&mut self, node: &Node) -> BTreeSet<String> {
         let mut allowed = BTreeSet::new();
         for item in fields::one_or_list("`allow_from`", node, self.findings) {
@@ -168,7 +170,9 @@ impl Reader<'_> {
             return None;
         }
         if name.starts_with("tasks.") {
-            let message = format!("`{name}` cannot name a service: `tasks.` leads to its backends");
+            let message = format!(
+                "`{name}` is not a valid service name: the prefix `tasks.` is reserved for the DNS records of backends"
+            );
             self.findings.error(&entry.place, message);
             return None;
         }
@@ -183,10 +187,10 @@ impl Reader<'_> {
         let Some(extends) = keys::EXTENDS.check("`extends`", node, self.findings) else { return };
         if let Some(file) = extends.get("file") {
             self.findings
-                .notice(&file.place, "`extends` of another file is not followed")
-                .hint("give that file too, with `-f`");
+                .notice(&file.place, "`extends` with `file` is ignored by overlayd")
+                .hint("pass that file with `-f` as well");
         } else if extends.get("service").is_none() {
-            self.findings.error(&node.place, "`extends` has no `service`");
+            self.findings.error(&node.place, "`extends` requires `service`");
         }
     }
 
@@ -202,7 +206,11 @@ impl Reader<'_> {
         if !active {
             self.findings.notice(
                 &entry.place,
-                format!("service `{}` is left out: profile {}", entry.key, profiles.join(", ")),
+                format!(
+                    "service `{}` is skipped: none of its profiles is active ({})",
+                    entry.key,
+                    profiles.join(", ")
+                ),
             );
         }
         active
@@ -220,8 +228,11 @@ impl Reader<'_> {
         }
         if let Some(networks) = map.entry("networks") {
             self.findings
-                .error(&entry.place, format!("{what} has both `network_mode` and `networks`"))
-                .related(&networks.place, "its networks");
+                .error(
+                    &entry.place,
+                    format!("{what} cannot have both `network_mode` and `networks`"),
+                )
+                .related(&networks.place, "`networks` is set here");
         }
         self.findings.notice(
             &entry.place,
@@ -250,10 +261,11 @@ impl Reader<'_> {
         let ports = ports::read(&format!("service `{key}`"), node, &defaults, self.findings);
         for (port, place) in &ports {
             if endpoint_mode == EndpointMode::Dnsrr && port.mode == PublishMode::Ingress {
-                let message =
-                    format!("service `{key}` is dnsrr, and a port of it cannot be ingress");
+                let message = format!(
+                    "service `{key}` cannot publish an ingress port with `endpoint_mode: dnsrr`"
+                );
                 self.findings.error(place, message).hint(
-                    "`mode: host` publishes it where its backends run; or `endpoint_mode: vip`",
+                    "set `mode: host` to publish the port on the backends' hosts, or use `endpoint_mode: vip`",
                 );
             }
         }
@@ -272,7 +284,7 @@ impl Reader<'_> {
         if kept.len() > MOST_ENTRIES || sum > MOST_PORTS {
             let message =
                 format!("service `{key}` publishes {sum} ports in {} entries", kept.len());
-            let most = format!("{MOST_PORTS} in {MOST_ENTRIES} at most");
+            let most = format!("the limit is {MOST_PORTS} ports in {MOST_ENTRIES} entries");
             self.findings.error(&node.place, message).hint(most);
         }
         for (port, place) in &kept {
@@ -282,7 +294,7 @@ impl Reader<'_> {
     }
 }
 
-/// What tells a published port from others.
+/// Whether two entries describe the same published port.
 fn is_same_port(a: &PortRequest, b: &PortRequest) -> bool {
     let place = |p: &PortRequest| (p.host_ip, p.target, p.count, p.published, p.protocol);
     place(a) == place(b)
@@ -305,8 +317,9 @@ fn labels(
     deploy: Option<&Map>,
     findings: &mut Findings,
 ) -> BTreeMap<String, String> {
+    let what = format!("`labels` of {what}");
     let nodes = [map.get("labels"), deploy.and_then(|deploy| deploy.get("labels"))];
-    nodes.into_iter().flatten().flat_map(|node| fields::labels(what, node, findings)).collect()
+    nodes.into_iter().flatten().flat_map(|node| fields::labels(&what, node, findings)).collect()
 }
 
 /// Most entries under `ports`, and ports in them; records hold no more.

@@ -1,4 +1,4 @@
-//! Compose files of the corpus: good ones against their models, bad ones against their messages.
+//! Snapshot tests on a corpus of Compose files: the models of valid files and the diagnostics of invalid ones.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -58,7 +58,7 @@ fn good_files_become_their_models() {
         let read = try_read(&text).unwrap_or_else(|problems| panic!("{name}:\n{problems}"));
         let mut shown = String::new();
         for notice in &read.notices {
-            writeln!(shown, "{notice}").expect("a string takes all");
+            writeln!(shown, "{notice}").expect("writing to a string cannot fail");
         }
         shown += &serde_json::to_string_pretty(&read.stack).expect("a stack is JSON");
         insta::with_settings!({ snapshot_path => "corpus/models", prepend_module_to_snapshot => false, omit_expression => true }, {
@@ -79,9 +79,8 @@ fn bad_files_say_what_is_wrong() {
             let (title, body) = case.trim_start_matches("### ").split_once('\n').expect("a title");
             match try_read(body) {
                 Ok(read) => panic!("{name}: {title}: good: {:?}", read.stack),
-                Err(problems) => {
-                    writeln!(shown, "### {title}\n{problems}\n").expect("a string takes all")
-                }
+                Err(problems) => writeln!(shown, "### {title}\n{problems}\n")
+                    .expect("writing to a string cannot fail"),
             }
             cases += 1;
         }
@@ -162,11 +161,11 @@ fn a_file_of_thousands_of_services_is_read_at_once() {
     for n in 1..=2_000 {
         let port = 20_000 + n;
         writeln!(text, "  s{n}: {{networks: [net], ports: ['{port}:80']}}")
-            .expect("a string takes all");
+            .expect("writing to a string cannot fail");
     }
     let begun = Instant::now();
     let read = try_read(&text).unwrap_or_else(|problems| panic!("{problems}"));
     assert_eq!(read.stack.services.len(), 2_000);
-    // It took a minute while each name was compared with all others.
+    // Comparing every name with every other would take about a minute.
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
 }
