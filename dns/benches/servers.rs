@@ -1,6 +1,6 @@
-//! Answers a second of our own name server, as sandboxes have it, and of hickory-server, as it comes, with the same names.
+//! Compares the throughput of the sandbox DNS server and of an unmodified hickory-server, with the same records.
 //!
-//! `cargo bench --package dns` prints a table; each figure is the median of several turns, taken in turn.
+//! `cargo bench --package dns` prints a table. Each value is the median of several interleaved runs.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 #[path = "../tests/support/mod.rs"]
@@ -22,9 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 fn main() {
     let (ours, hickory) = (serving(sandbox), serving(library));
-    println!(
-        "| names asked at a time | ours, /s | hickory-server, /s | ours of hickory-server's |"
-    );
+    println!("| Clients | Sandbox server, answers/s | hickory-server, answers/s | Ratio |");
     println!("|---|---|---|---|");
     for clients in [1, 8] {
         let mut turns = [Vec::new(), Vec::new()];

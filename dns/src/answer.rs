@@ -1,4 +1,4 @@
-//! What a sandbox is told about a name.
+//! Resolves a name for a sandbox against the zones of its networks.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,29 +9,27 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use crate::domain::DOMAIN;
 use crate::zone::{SandboxView, Served, Zone, Zones};
 
-/// What is answered to one question.
+/// The result of resolving one question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// The name is ours. Empty if it has nothing of the type asked for: a known name without that family is NOERROR.
+    /// The name is a cluster name. The list is empty (NOERROR) if it has no records of the requested type.
     Found(Vec<RData>),
-    /// NXDOMAIN: the name is not ours and this sandbox asks nobody else, or it is where a name of ours would have a port that
-    /// it does not have.
+    /// NXDOMAIN: an unknown name in the cluster's domain, an unknown SRV port, or an external name that may not be forwarded.
     Missing,
-    /// The name is not ours; an engine's name server or the upstreams may know it.
+    /// An external name, to be forwarded to the container engine's DNS server or upstream.
     Elsewhere,
-    /// A question that we neither answer nor pass on: zone transfers, and ANY outside our names.
+    /// REFUSED: a zone transfer or other meta query, or ANY for an external name.
     Refused,
-    /// Nothing is known about this sandbox yet: SERVFAIL, so that the client asks again.
+    /// SERVFAIL: the sandbox has no view yet, so the client should retry.
     Unavailable,
 }
 
-/// Says what `sandbox` is told when it asks for records of `kind` at `name`.
+/// Resolves records of type `kind` at `name` for `sandbox`.
 ///
-/// Names compare without case. A name is looked up as it stands on each of the sandbox's networks in order, then as
-/// `<name>.<network>` wherever its end is the name of one of them, so that both may contain dots; and so it is as hosts write it,
-/// `<name>.<network>.overlay.internal`. Below the names of
-/// services are those of their ports, `_<port>._<protocol>`, by name or number (RFC 2782). ANY for a name of ours gets the
-/// single HINFO of RFC 8482 section 4.2.
+/// Names are case-insensitive. A name is first looked up whole on each of the sandbox's networks, in order. It is then tried as
+/// `<name>.<network>`, where both parts may contain dots. `<name>.<network>.overlay.internal` also resolves. A service has SRV
+/// records at `_<port>._<protocol>.<name>`, by port name or number (RFC 2782). ANY for a cluster name returns a single HINFO
+/// record (RFC 8482, section 4.2).
 pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Resolution {
     let Some(view) = zones.sandboxes.get(sandbox) else {
         return Resolution::Unavailable;
@@ -73,7 +71,7 @@ pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Re
     Resolution::Found(found)
 }
 
-/// What `sandbox` will ask next, given what was `found`: the addresses of the targets of SRV records, each once.
+/// The additional section for the answers in `found`: the addresses of each distinct SRV target.
 pub fn additional(zones: &Zones, sandbox: &str, found: &[RData]) -> Vec<(Name, RData)> {
     let mut targets: Vec<&Name> = Vec::new();
     for data in found {
@@ -129,7 +127,7 @@ fn in_domain(key: &str) -> Option<&str> {
     if rest.is_empty() { Some(rest) } else { rest.strip_suffix('.') }
 }
 
-/// A name below one of ours that RFC 2782 gives a meaning.
+/// A parsed SRV owner name (RFC 2782).
 struct SrvName<'k> {
     /// `None`: the name of a protocol alone, which has nothing but names below it.
     port: Option<&'k str>,
@@ -234,9 +232,9 @@ fn strip_suffix_ignoring_case<'a>(text: &'a str, suffix: &str) -> Option<&'a str
     tail.eq_ignore_ascii_case(suffix).then_some(head)
 }
 
-/// All targets of a service are as good: who is worse is not answered.
+/// The SRV priority. It is the same for all targets, because ineligible ones are omitted.
 const PRIORITY: u16 = 0;
-/// What the host is called inside every sandbox. The second is what Docker calls it.
+/// The host's names in every sandbox. The second is Docker's.
 pub const HOST_NAMES: [&str; 2] = ["host.overlayd.internal", "host.docker.internal"];
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The difference between two states of the zones, so that a copy elsewhere is kept up at the cost of what changed.
+//! Incremental updates of the zones, so that the cost of updating a copy depends only on what changed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,23 +9,23 @@ use words::Diff;
 
 use crate::zone::{SandboxView, Served, Upstreams, Zone, Zones};
 
-/// What turns one state of the zones into another. In each map `None` removes.
+/// The difference between two states of the zones. In each map, `None` removes the entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ZonesChange {
-    /// Whether the old state is forgotten first.
+    /// Whether this replaces the previous state completely.
     pub whole: bool,
     /// Zones that changed, by the key of [`Zones::networks`].
     pub networks: BTreeMap<String, Option<ZoneChange>>,
     /// Views that changed, by sandbox.
     pub sandboxes: BTreeMap<String, Option<SandboxView>>,
-    /// The new lifetime of answers, in seconds.
+    /// The new TTL, in seconds.
     pub ttl: Option<u32>,
     /// The new upstreams.
     pub upstreams: Option<Upstreams>,
 }
 
-/// What turns one state of a zone into another; of a zone that was not there, all of it.
+/// The difference between two states of a zone. For a new zone, it holds the whole content.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ZoneChange {
@@ -33,14 +33,14 @@ pub struct ZoneChange {
     pub name: Option<String>,
     /// Names that changed.
     pub names: BTreeMap<String, Option<Vec<IpAddr>>>,
-    /// Pointers that changed.
+    /// PTR records that changed.
     pub pointers: BTreeMap<IpAddr, Option<String>>,
     /// Services that changed.
     pub services: BTreeMap<String, Option<Served>>,
 }
 
 impl ZonesChange {
-    /// The change that makes anything into `zones`.
+    /// The change that replaces any state with `zones`.
     pub fn whole(zones: &Zones) -> Self {
         Self {
             whole: true,
@@ -50,7 +50,7 @@ impl ZonesChange {
         }
     }
 
-    /// The change that makes `old` into `new`.
+    /// The change from `old` to `new`.
     pub fn between(old: &Zones, new: &Zones) -> Self {
         let zone = |old: Option<&Zone>, new: &Zone| {
             old.map_or_else(|| between(&Zone::default(), new), |old| between(old, new))

@@ -1,5 +1,6 @@
-//! The names of all networks as one domain, for hosts and for name servers that copy it: `web` on network `app` is
-//! `web.app.overlay.internal`, and each subnet has a reverse zone.
+//! Builds the records of all networks as one domain, for hosts and secondary DNS servers.
+//!
+//! `web` on network `app` is `web.app.overlay.internal`, and each subnet has a reverse zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,21 +11,21 @@ use ipnet::IpNet;
 
 use crate::zone::{Served, Zone, Zones};
 
-/// Where all networks are, each below its own name (`internal` is for private use: ICANN resolution 2024.07.29.06).
+/// The domain that has a subdomain for each network (`internal` is for private use: ICANN resolution 2024.07.29.06).
 pub const DOMAIN: &str = "overlay.internal";
 
 /// The records of the domain and of its reverse zones.
 #[derive(Debug)]
 pub struct Domain {
-    /// Also names that have none themselves, but names below them (RFC 4592, section 2.2.2).
+    /// Includes empty non-terminals (RFC 4592, section 2.2.2).
     names: BTreeMap<Name, Vec<RData>>,
     zones: BTreeSet<Name>,
     ttl: u32,
 }
 
 impl Domain {
-    /// The domain of these networks, of which `subnets` are, as the name server at `address` knows it. `serial` grows with each
-    /// change (RFC 1982).
+    /// Builds the domain of `zones`, with reverse zones for `subnets`. `address` is the address of its NS record. `serial` must
+    /// increase with each change (RFC 1982).
     pub fn new(zones: &Zones, subnets: &BTreeSet<IpNet>, address: IpAddr, serial: u32) -> Self {
         let root = name(DOMAIN).unwrap_or_default();
         let reverse = subnets.iter().copied().flat_map(reverse_zones);
@@ -49,7 +50,7 @@ impl Domain {
 
     fn add_network(&mut self, zone: &Zone) {
         let full = |name_: &str| name(&format!("{name_}.{}.{DOMAIN}", zone.name));
-        // known, if there is nobody on it yet
+        // the name exists even if the network has no endpoints
         if let Some(network) = name(&format!("{}.{DOMAIN}", zone.name)) {
             self.add(&network, []);
         }
@@ -136,7 +137,7 @@ impl Domain {
     }
 }
 
-/// The reverse zones that a subnet needs: whole labels, so that a small IPv4 subnet is in one of 256 addresses.
+/// The reverse zones that cover a subnet. Zones end at label boundaries, so a small IPv4 subnet is in a /24 zone.
 pub fn reverse_zones(subnet: IpNet) -> Vec<Name> {
     let (step, longest) = if subnet.addr().is_ipv4() { (8, 24) } else { (4, 124) };
     let prefix = subnet.prefix_len().next_multiple_of(step).clamp(step, longest);
@@ -169,9 +170,9 @@ fn name(text: &str) -> Option<Name> {
     Some(name)
 }
 
-/// Seconds after which a copy is looked after, and tried again; and for which it lives when nobody answers.
+/// The SOA's refresh, retry and expire times, in seconds.
 const TIMES: [i32; 3] = [60, 15, 86_400];
-/// Ports of a run that are listed.
+/// How many ports of a range get SRV records.
 const RUN: usize = 64;
 
 #[cfg(test)]
@@ -226,7 +227,7 @@ mod tests {
             assert_eq!(found, Some(vec![]), "{above}");
         }
         assert_eq!(ask("2.1.10.in-addr.arpa", RecordType::PTR), Some(vec![]));
-        assert_eq!(ask("internal", RecordType::A), None, "that is somebody else's");
+        assert_eq!(ask("internal", RecordType::A), None, "it is outside the domain");
     }
 
     #[test]

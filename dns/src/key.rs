@@ -1,4 +1,4 @@
-//! Keys of other name servers, which may copy the domain (TSIG, RFC 8945).
+//! TSIG keys (RFC 8945) that authorize zone transfers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,21 +7,21 @@ use data_encoding::BASE64;
 use hickory_proto::rr::Name;
 use serde::{Deserialize, Serialize};
 
-/// A key, written as `dig -y` takes it: `hmac-sha256:NAME:SECRET`, the secret in base 64 as `tsig-keygen` prints it.
+/// A TSIG key in the format of `dig -y`: `hmac-sha256:NAME:SECRET`. The secret is base64, as `tsig-keygen` prints it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TransferKey {
-    /// How it signs.
+    /// The MAC algorithm.
     pub algorithm: Hmac,
-    /// What both sides call it.
+    /// The key name, which must be the same on both servers.
     pub name: Name,
     /// The secret itself.
     pub secret: Vec<u8>,
 }
 
-/// How a key signs.
+/// A TSIG MAC algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "they say it")]
+#[expect(missing_docs, reason = "the names are self-explanatory")]
 pub enum Hmac {
     Sha256,
     Sha384,
@@ -36,20 +36,22 @@ impl Hmac {
     ];
 }
 
-/// Why a text is no key. It says nothing of the secret.
+/// An invalid TSIG key. The message never contains the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseKeyError {
-    /// It has other parts.
-    #[error("a key is ALGORITHM:NAME:SECRET, as in hmac-sha256:ns2:c2VjcmV0…")]
+    /// The text does not have three parts.
+    #[error("a TSIG key must be ALGORITHM:NAME:SECRET, such as hmac-sha256:ns2:c2VjcmV0…")]
     Shape,
-    /// It signs otherwise.
-    #[error("the algorithm is hmac-sha256, hmac-sha384 or hmac-sha512")]
+    /// The algorithm is not supported.
+    #[error("the TSIG algorithm must be hmac-sha256, hmac-sha384 or hmac-sha512")]
     Algorithm,
-    /// It has no proper name.
-    #[error("its name is not one of the DNS")]
+    /// The key name is not a DNS name.
+    #[error("the TSIG key name must be a valid DNS name")]
     Name,
-    /// Its secret is damaged, or can be guessed.
-    #[error("its secret is at least 16 bytes in base 64; tsig-keygen makes one")]
+    /// The secret is not base64, or is too short.
+    #[error(
+        "the TSIG secret must be at least 16 bytes, base64-encoded; generate one with tsig-keygen"
+    )]
     Secret,
 }
 
@@ -96,7 +98,7 @@ impl fmt::Debug for TransferKey {
     }
 }
 
-/// The least that cannot be guessed.
+/// The minimum length of a secret.
 const SECRET_BYTES: usize = 16;
 
 #[cfg(test)]

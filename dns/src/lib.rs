@@ -1,10 +1,9 @@
-//! Names inside sandboxes: zones, and what is answered to whom.
+//! DNS for sandboxes and hosts.
 //!
-//! The core is pure: [`Zones`] and a question in, an [`Resolution`] out; [`ZonesChange`] keeps a copy of the zones current.
-//! `server` (feature `server`) is the driver: it serves sockets that were opened inside sandboxes, and forwards what is
-//! not ours.
+//! The core is pure: it maps [`Zones`] and a question to a [`Resolution`]. [`ZonesChange`] keeps a copy of the zones up to
+//! date. The `server` module (feature `server`) does the I/O: it serves the sockets and forwards queries for external names.
 //!
-//! Which names exist is decided elsewhere.
+//! The caller decides which records exist.
 //!
 //! ```
 //! use std::str::FromStr;

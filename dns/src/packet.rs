@@ -1,8 +1,7 @@
-//! One DNS message in, one out (RFC 1035 section 4; EDNS: RFC 6891).
+//! Decodes a sandbox's DNS query and encodes the reply (RFC 1035, section 4; EDNS: RFC 6891).
 //!
-//! Only what a stub resolver sends is understood: a standard query with one question of class IN, and at most an OPT
-//! record. Everything else is answered with the code that says so, or not at all if it is no query: two servers must not
-//! be talked into answering each other.
+//! Only stub resolver queries are supported: a standard query with one question of class IN and an optional OPT record. Other
+//! queries get an error code. Responses are ignored, so that two servers cannot be made to answer each other in a loop.
 
 use hickory_proto::op::{
     Edns, Message, MessageType, OpCode, Query, ResponseCode, emit_message_parts,
@@ -13,27 +12,27 @@ use hickory_proto::serialize::binary::BinEncoder;
 use crate::answer::{Resolution, additional, answer};
 use crate::zone::Zones;
 
-/// How a message came, which bounds the reply.
+/// The transport of a query, which limits the size of the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// In one datagram: at most what the asker announced, and never above 1232 bytes.
+    /// UDP: the reply is limited to the client's EDNS size, and to 1232 bytes.
     Udp,
-    /// In a stream, with a length of 16 bits before it.
+    /// TCP: each message has a 16-bit length prefix.
     Tcp,
 }
 
-/// What a message calls for.
+/// The action to take for a received message.
 #[derive(Debug)]
 pub enum Reaction {
-    /// Nothing: it is no query.
+    /// Drop it, because it is not a query.
     Ignore,
-    /// This reply.
+    /// Send this reply.
     Reply(Vec<u8>),
-    /// To ask the upstreams, and then to reply with [`Request::reply`].
+    /// Forward the query, then reply with [`Request::reply`].
     Forward(Request),
 }
 
-/// Reacts to a message that came from inside `sandbox`.
+/// Decides how to handle a message from `sandbox`.
 pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) -> Reaction {
     let Some(head) = Head::read(packet) else { return Reaction::Ignore };
     if let Some(reply) = reject_compressed_question(packet) {
@@ -52,7 +51,7 @@ pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) 
     let outcome =
         match answer(zones, sandbox, request.question.name(), request.question.query_type()) {
             Resolution::Found(mut found) => {
-                // The first address gets most connections, so each of a shared name's takes its turn.
+                // Clients prefer the first address, so rotate the records.
                 let turn = usize::from(request.id).checked_rem(found.len()).unwrap_or(0);
                 found.rotate_left(turn);
                 let beside = additional(zones, sandbox, &found);
@@ -100,18 +99,18 @@ pub struct Request {
 }
 
 impl Request {
-    /// Its id.
+    /// The query ID.
     pub fn id(&self) -> u16 {
         self.id
     }
 
-    /// Its question.
+    /// The question.
     pub fn question(&self) -> &Query {
         &self.question
     }
 
-    /// Writes the reply. One that does not fit goes without what is only helpful (RFC 2181 section 9), and if that is not enough with as many
-    /// answers as fit and the TC bit: most askers come by TCP then, and the others have those.
+    /// Encodes the reply. If it is too large, the additional section is dropped first (RFC 2181, section 9). If it is still too
+    /// large, it has the TC bit and as many answers as fit, for clients that do not retry over TCP.
     pub fn reply(&self, outcome: Outcome) -> Vec<u8> {
         let mut message = Message::response(self.id, OpCode::Query);
         message.metadata.recursion_desired = self.recursion_desired;
@@ -146,7 +145,7 @@ impl Request {
         encode(&message, self.limit).unwrap_or_default()
     }
 
-    /// Reads a query, or says by which code it is turned down.
+    /// Decodes a query, or returns the response code that rejects it.
     fn read(head: &Head, packet: &[u8], transport: Transport) -> Result<Self, ResponseCode> {
         if head.op_code != OpCode::Query {
             return Err(ResponseCode::NotImp);
@@ -171,7 +170,7 @@ impl Request {
         })
     }
 
-    /// Records of ours, under the name as it was asked: with the asker's own case.
+    /// An authoritative outcome. The records keep the letter case of the question.
     fn ours(&mut self, found: Vec<RData>, beside: Vec<(Name, RData)>, ttl: u32) -> Outcome {
         let name = self.question.name();
         let record = |data| Record::from_rdata(name.clone(), ttl, data);
@@ -186,7 +185,7 @@ impl Request {
     }
 }
 
-/// What a reply says.
+/// The response code and records of a reply.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The response code.
@@ -195,9 +194,9 @@ pub struct Outcome {
     pub authoritative: bool,
     /// The answer section.
     pub answers: Vec<Record>,
-    /// The authority section: the SOA that says how long a negative answer lives.
+    /// The authority section: the SOA that sets the TTL of a negative answer.
     pub authorities: Vec<Record>,
-    /// The additional section: what the asker would ask next.
+    /// The additional section: the addresses of SRV targets.
     pub additionals: Vec<Record>,
 }
 
@@ -214,7 +213,7 @@ impl Outcome {
     }
 }
 
-/// What can be told of any packet that may be a query, even if the rest of it makes no sense.
+/// The header fields of a query, which are readable even if the rest is malformed.
 struct Head {
     id: u16,
     op_code: OpCode,

@@ -1,8 +1,7 @@
-//! The driver: answers on sockets that somebody opened inside a sandbox.
+//! The sandbox DNS server, which serves UDP and TCP sockets that were opened inside the sandbox.
 //!
-//! Names of ours are answered where they arrive. What is forwarded runs beside that, bounded: a sandbox with 64 questions
-//! in flight is told SERVFAIL at once, and one with 32 connections waits for its own to end; other sandboxes do not
-//! notice.
+//! Cluster names are answered inline. Forwarded queries run concurrently, with limits per sandbox so that it cannot affect
+//! others. With 64 queries in flight, further ones get SERVFAIL. With 32 open connections, further ones wait.
 
 use std::io;
 use std::net::SocketAddr;
@@ -48,23 +47,23 @@ pub use shared::{DomainSettings, SharedDomain};
 pub struct SharedZones(Arc<RwLock<Zones>>);
 
 impl SharedZones {
-    /// Changes them; from then on every answer is of the new state.
+    /// Applies a change. All later answers use the new state.
     pub fn apply(&self, change: ZonesChange) {
         change.apply(&mut self.0.write().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Reads them. The guard holds up [`Self::apply`], so it lives for a few lines and never across an await.
+    /// Locks the zones for reading. The guard blocks [`Self::apply`], so hold it briefly and never across an await.
     pub fn read(&self) -> RwLockReadGuard<'_, Zones> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Sockets of one sandbox, both bound to its name server address.
+/// The sockets of one DNS server, bound to the same address.
 #[derive(Debug)]
 pub struct Sockets {
-    /// For datagrams.
+    /// The UDP socket.
     pub udp: std::net::UdpSocket,
-    /// For streams; listening.
+    /// The TCP listener.
     pub tcp: std::net::TcpListener,
 }
 
@@ -77,7 +76,7 @@ pub struct Server {
     responder: Responder,
 }
 
-/// What answers a question, apart from the socket.
+/// The state that a sandbox's UDP and TCP tasks share.
 #[derive(Clone, Debug)]
 struct Responder {
     sandbox: Arc<str>,
@@ -85,15 +84,15 @@ struct Responder {
     forwarder: Arc<Forwarder>,
     forwards: Arc<Semaphore>,
     engine: Arc<Engine>,
-    /// Room for what the engine passes back, beside the questions that wait for it.
+    /// A separate limit for queries that the engine forwards back, so that the queries waiting for them cannot starve them.
     returns: Arc<Semaphore>,
-    /// Whether a failure of its sockets was told.
+    /// Whether a socket error has been logged as a warning.
     has_warned: Arc<AtomicBool>,
 }
 
 impl Server {
-    /// Takes over the sockets of `sandbox`; call it inside a tokio runtime. They may live in another network namespace
-    /// than the process. Where the sandbox's view has an engine, `engine` leads to its name server.
+    /// Takes over the sockets of `sandbox`, which may be in another network namespace. Call it inside a tokio runtime. `engine`
+    /// is used if the sandbox's view has a container engine.
     ///
     /// # Errors
     /// If they cannot be made non-blocking or registered with the runtime.
@@ -129,7 +128,7 @@ impl Server {
             () = udp => {} // never ends
             () = tcp => {} // never ends
         }
-        debug!(sandbox = self.sandbox, "name server ended");
+        debug!(sandbox = self.sandbox, "DNS server stopped");
     }
 }
 
@@ -170,7 +169,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, responder: Responder) {
 /// A reply that cannot be sent is lost like any datagram; the asker repeats.
 async fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
     if let Err(error) = socket.send_to(reply, to).await {
-        debug!(%to, %error, "reply not sent");
+        debug!(%to, %error, "cannot send DNS reply");
     }
 }
 
@@ -185,7 +184,7 @@ async fn serve_tcp(listener: TcpListener, responder: Responder) {
                 let responder = responder.clone();
                 tasks.spawn(async move {
                     if let Err(error) = serve_stream(stream, &responder).await {
-                        debug!(sandbox = %responder.sandbox, %error, "connection ended");
+                        debug!(sandbox = %responder.sandbox, %error, "DNS connection closed");
                     }
                     drop(permit);
                 });
@@ -267,12 +266,13 @@ impl Responder {
         request.reply(outcome)
     }
 
-    /// Waits out a failure, so that it does not spin. Told once: root in a sandbox can end any socket there (`ss --kill`).
+    /// Sleeps after a socket error to avoid a busy loop. Warns only once, because root in a sandbox can destroy any socket
+    /// there (`ss --kill`).
     async fn pause(&self, what: &str, error: &io::Error) {
         if self.has_warned.swap(true, Ordering::Relaxed) {
-            debug!(sandbox = %self.sandbox, %error, what, "name server pauses");
+            debug!(sandbox = %self.sandbox, %error, what, "DNS socket error; retrying after a delay");
         } else {
-            warn!(sandbox = %self.sandbox, %error, what, "name server pauses");
+            warn!(sandbox = %self.sandbox, %error, what, "DNS socket error; retrying after a delay");
         }
         sleep(PAUSE).await;
     }
@@ -282,12 +282,12 @@ impl Responder {
 const FORWARDS_PER_SANDBOX: usize = 64;
 /// Connections of one sandbox at once.
 const CONNECTIONS_PER_SANDBOX: usize = 32;
-/// How long an engine may take for an answer in a sandbox that has no way out by our networks. It may have one by the engine's; mostly there is
-/// none, and nothing comes.
+/// The engine's timeout in a sandbox whose overlayd networks are all internal. The engine's own networks may have external
+/// access, but usually no reply arrives.
 const INTERNAL_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a connection may be quiet, or take over one message.
 const STREAM_IDLE: Duration = Duration::from_secs(10);
-/// How long a socket rests after a failure.
+/// The delay after a socket error.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Bytes of a datagram that are read; queries are far shorter, and one that is cut does not decode.
 const DATAGRAM_LIMIT_BYTES: usize = 4096;

@@ -1,4 +1,4 @@
-//! The crate's input: the names of each network, and which networks each sandbox sees.
+//! The crate's input: the records of each network, and the networks that each sandbox can resolve.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -7,42 +7,42 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-/// Everything that this host's resolvers answer from. It travels as [`ZonesChange`](crate::ZonesChange)s.
+/// All data that this host's DNS servers answer from. It is transmitted as [`ZonesChange`](crate::ZonesChange)s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zones {
     /// The zone of each network with a local endpoint, by a key that [`SandboxView::networks`] uses.
     pub networks: BTreeMap<String, Zone>,
-    /// What each sandbox sees, by the sandbox's id. Most see the same.
+    /// The view of each sandbox, by sandbox ID. Most views are equal.
     pub sandboxes: OrdMap<String, Arc<SandboxView>>,
-    /// Lifetime of an answer, in seconds.
+    /// The TTL of records, in seconds.
     pub ttl: u32,
-    /// Where everything else is asked.
+    /// The DNS servers for external names.
     pub upstreams: Upstreams,
 }
 
-/// The names of one network.
+/// The DNS records of one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
     /// The network's name: `web.app` is `web` on network `app`.
     pub name: String,
     /// Addresses of both families by name, lower case, one label or more. Endpoint names and aliases.
     pub names: OrdMap<String, Vec<IpAddr>>,
-    /// What an address is called in PTR answers; names an endpoint, not an alias.
+    /// PTR records. Each names an endpoint, never an alias.
     pub pointers: OrdMap<IpAddr, String>,
-    /// What SRV answers below those of [`names`](Self::names) that are a service's.
+    /// SRV data for the entries of [`names`](Self::names) that are services.
     pub services: OrdMap<String, Served>,
 }
 
-/// The ports of a service, and where they are reached: each port at each target (RFC 2782).
+/// The SRV data of a service. There is one record for each port and target (RFC 2782).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Served {
-    /// Its ports.
+    /// The service's ports.
     pub ports: Vec<ServedPorts>,
-    /// Where it is reached.
+    /// The SRV targets.
     pub targets: Vec<Target>,
 }
 
-/// A run of consecutive ports.
+/// A range of consecutive ports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ServedPorts {
     /// Their protocol, lower case, without its underscore.
@@ -51,39 +51,39 @@ pub struct ServedPorts {
     pub first: u16,
     /// The last port.
     pub last: u16,
-    /// What the first port is called, lower case.
+    /// The name of the first port, in lower case.
     pub name: Option<String>,
 }
 
-/// Where a service is reached.
+/// An SRV target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
     /// One of the zone's names.
     pub name: String,
-    /// Its share, relative to the others'.
+    /// The SRV weight.
     pub weight: u16,
 }
 
-/// What one sandbox sees.
+/// The DNS settings of one sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxView {
     /// Keys of the zones of the networks it is attached to, in order of preference.
     pub networks: Vec<String>,
     /// Addresses of `host.overlayd.internal`.
     pub host: Vec<IpAddr>,
-    /// Whether what is not ours is forwarded; not on a sandbox that has internal networks only.
+    /// Whether external names are forwarded. False if the sandbox is only on internal networks.
     pub forward: bool,
-    /// Whether a container engine has a name server there too: what is not ours is its to answer or to forward.
+    /// Whether the sandbox also has a container engine's DNS server, which then gets the queries for external names.
     #[serde(default)]
     pub engine: bool,
-    /// Where this sandbox's questions about anything else go, if there are any.
+    /// The sandbox's own upstream servers. If not empty, they replace [`Zones::upstreams`].
     #[serde(default)]
     pub upstreams: Upstreams,
 }
 
-/// Where what is not ours is asked.
+/// The DNS servers for external names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Upstreams {
-    /// Name servers; empty means the host's `/etc/resolv.conf`, re-read when it changes.
+    /// The servers, in order. If empty, the host's `/etc/resolv.conf` is used, and reloaded when it changes.
     pub servers: Vec<SocketAddr>,
 }

@@ -1,4 +1,4 @@
-//! The host's name server on real sockets.
+//! Tests of the host DNS server on loopback sockets.
 #![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -47,7 +47,7 @@ async fn ask(at: SocketAddr, name: &str) -> Message {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(&query(name, RecordType::A).to_vec().unwrap(), at).await.unwrap();
     let mut buffer = [0; 1500];
-    let len = timeout(PATIENCE, socket.recv(&mut buffer)).await.unwrap().unwrap();
+    let len = timeout(TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
     Message::from_vec(&buffer[..len]).unwrap()
 }
 
@@ -73,7 +73,7 @@ async fn copy(at: SocketAddr, zone: &str, secret: Option<&[u8]>) -> Vec<Message>
     stream.write_all(&question).await.unwrap();
     let (mut messages, mut soas) = (Vec::new(), 0);
     while soas < 2 {
-        let len = timeout(PATIENCE, stream.read_u16()).await.unwrap().unwrap();
+        let len = timeout(TIMEOUT, stream.read_u16()).await.unwrap().unwrap();
         let mut bytes = vec![0; len.into()];
         stream.read_exact(&mut bytes).await.unwrap();
         let message = Message::from_vec(&bytes).unwrap();
@@ -96,7 +96,11 @@ async fn host_server_answers_from_the_current_zones() {
     assert_eq!(found.answers[0].data.ip_addr(), Some(IpAddr::from([10, 128, 0, 0])));
     let missing = ask(at, "web-1.app.overlay.internal.").await;
     assert_eq!(missing.metadata.response_code, ResponseCode::NXDomain);
-    assert_eq!(missing.authorities[0].record_type(), RecordType::SOA, "so long it is missing");
+    assert_eq!(
+        missing.authorities[0].record_type(),
+        RecordType::SOA,
+        "the SOA sets the negative TTL"
+    );
     domain.apply(ZonesChange::between(&zones(1), &zones(2)), None);
     assert_eq!(ask(at, "web-1.app.overlay.internal.").await.answers.len(), 1);
     // a resolver asks the next server then
@@ -113,11 +117,11 @@ async fn zone_transfer_requires_a_tsig_key() {
     let records = messages.iter().flat_map(|message| &message.answers);
     assert_eq!(records.filter(|record| record.record_type() == RecordType::A).count(), 2501);
 
-    // By datagram it is told whether there is anything new, and no more: who asks may be somebody else.
+    // Over UDP the reply is only the SOA, because the source address may be spoofed.
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.send_to(&signed("overlay.internal.", secret).0, at).await.unwrap();
     let mut buffer = [0; 1500];
-    let len = timeout(PATIENCE, socket.recv(&mut buffer)).await.unwrap().unwrap();
+    let len = timeout(TIMEOUT, socket.recv(&mut buffer)).await.unwrap().unwrap();
     assert_eq!(Message::from_vec(&buffer[..len]).unwrap().answers.len(), 1);
 
     let code = |messages: Vec<Message>| messages[0].metadata.response_code;
@@ -129,4 +133,4 @@ async fn zone_transfer_requires_a_tsig_key() {
 
 /// `0123456789abcdef`.
 const KEY: &str = "hmac-sha256:ns2:MDEyMzQ1Njc4OWFiY2RlZg==";
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);

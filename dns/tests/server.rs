@@ -1,4 +1,4 @@
-//! The name server on real sockets: loopback here, a sandbox's own in the lab.
+//! Tests of the sandbox DNS server on loopback sockets.
 #![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, missing_docs)]
 

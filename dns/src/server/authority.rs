@@ -1,4 +1,4 @@
-//! The domain's records of one state, as hickory-server asks for them.
+//! Adapts a snapshot of the domain to hickory-server's zone interface.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,10 +22,10 @@ use crate::domain::Domain;
 use crate::key::TransferKey;
 use crate::zone::Zones;
 
-/// The records of one state.
+/// The domain's records at one serial number.
 pub(super) struct DomainSnapshot {
     pub(super) serial: u32,
-    /// So long it is good enough, whatever changes.
+    /// Until this time the snapshot is used even if the zones have changed.
     pub(super) until: Instant,
     pub(super) domain: Arc<Domain>,
     pub(super) keys: Arc<[TransferKey]>,
@@ -121,7 +121,7 @@ impl ZoneHandler for Zone {
     ) -> (LookupControlFlow<AuthLookup>, Option<TSigResponseContext>) {
         let found = request.request_info().and_then(|info| {
             let mut found = self.find(info.query.name(), info.query.query_type())?;
-            // The first address gets most connections, so each of a shared name's takes its turn.
+            // Clients prefer the first address, so rotate the records.
             if let AuthLookup::Records { answers: LookupRecords::Section(records), .. } = &mut found
             {
                 let turn = usize::from(info.metadata.id) % records.len().max(1);
@@ -129,7 +129,7 @@ impl ZoneHandler for Zone {
             }
             Ok(found)
         });
-        // A name server that has a key looks by it whether there is anything new, and expects as much of the answer.
+        // A secondary server signs its SOA queries, and expects signed replies.
         if request.signature.is_none() {
             return (LookupControlFlow::Break(found), None);
         }
@@ -169,7 +169,7 @@ impl ZoneHandler for Zone {
     }
 }
 
-/// Records that are made faster than this are made for each change.
+/// A snapshot that builds faster than this is rebuilt after every change.
 const SHORT: Duration = Duration::from_millis(10);
-/// Others count for so many times longer than making them takes.
+/// A slower snapshot is reused for this multiple of its build time.
 const SHARE: u32 = 10;

@@ -1,4 +1,4 @@
-//! Answers this host's own programs, and lets other name servers copy the domain.
+//! The host DNS server's UDP and TCP loops. It serves programs on the host, and zone transfers to secondary servers.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -18,7 +18,7 @@ use super::handler::Handler;
 use super::shared::SharedDomain;
 use super::{DATAGRAM_LIMIT_BYTES, PAUSE, Sockets, read_message, write_message};
 
-/// The name server of a host.
+/// The DNS server of a host.
 #[derive(Debug)]
 pub struct DomainServer {
     udp: UdpSocket,
@@ -91,7 +91,7 @@ async fn serve_tcp(listener: TcpListener, handler: &Arc<Handler>) {
         let handler = handler.clone();
         tasks.spawn(async move {
             if let Err(error) = serve_stream(stream, from, &handler).await {
-                debug!(%from, %error, "connection ended");
+                debug!(%from, %error, "DNS connection closed");
             }
             drop((permit, connection));
         });
@@ -112,9 +112,9 @@ async fn serve_stream(
     }
 }
 
-/// Where the host's name server listens unless it is told otherwise.
+/// The default listen address of the host's DNS server.
 pub const HOST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 79));
-/// Connections at once; who comes later waits.
+/// The limit on concurrent connections. Further clients wait.
 const CONNECTIONS: usize = 256;
-/// Those of one address; further ones are closed.
+/// The limit per client address. Further connections are closed.
 const CONNECTIONS_EACH: usize = 16;

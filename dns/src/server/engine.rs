@@ -1,11 +1,10 @@
-//! Asks the name server that a container engine has in the same sandbox, behind ours.
+//! Forwards queries to the container engine's embedded DNS server in the same sandbox.
 //!
-//! It is asked as the container itself would ask it, at the address that it shares with ours: the engine's own rules lead there, wherever it
-//! listens today, and those that put ours first leave out the address that this asks from. So nobody has to know when the engine starts it
-//! anew at another port.
+//! Both servers have the same address. The rules that redirect queries to ours exempt the source address used here, so the
+//! engine's own NAT rules apply. overlayd therefore need not track the port on which the engine listens after a restart.
 //!
-//! What it does not know it passes on, and that may lead back here: by an upstream that is the sandbox's own name server, or because there is no
-//! name server but ours. A question that comes back is known by its id and goes to the host's upstreams, so that there is no circle.
+//! A forwarded query can come back: the engine's upstream may be this server, or there may be no engine server at all. Such a
+//! query is recognized by its ID and sent to the host's upstreams, which prevents a loop.
 
 use std::fmt;
 use std::future::Future;
@@ -24,25 +23,25 @@ use tracing::debug;
 use super::{read_message, write_message};
 use crate::packet::{Outcome, Request, Transport};
 
-/// The way to an engine's name server.
+/// How to reach the container engine's DNS server.
 pub struct Way {
-    /// Where it is asked.
+    /// The server's address.
     pub address: SocketAddr,
-    /// Opens a socket in its namespace, bound to the address that its rules let through, and connected to nobody.
+    /// Opens an unconnected socket in the sandbox, bound to the source address that is exempt from redirection.
     pub open: SocketOpener,
 }
 
-/// Opens a socket for questions by a transport.
+/// Opens a socket for the given transport.
 pub type SocketOpener = Box<dyn Fn(Transport) -> Opening + Send + Sync>;
 /// A socket that is being opened.
 pub type Opening = Pin<Box<dyn Future<Output = io::Result<OwnedFd>> + Send>>;
 
-/// An engine's name server, and what it is asked at the moment.
+/// A client of the engine's DNS server, with the queries in flight.
 #[derive(Debug)]
 pub(super) struct Engine {
     way: Way,
     asked: Mutex<Vec<(u16, Query)>>,
-    /// Sockets that have had their answer: opening one takes longer than asking.
+    /// Idle sockets. They are reused, because opening one takes longer than a query.
     idle: Mutex<Vec<UdpSocket>>,
 }
 
@@ -57,7 +56,8 @@ impl Engine {
         lock(&self.asked).iter().any(|(id, question)| (*id, question) == wanted)
     }
 
-    /// Asks it. `packet` is the question as it came, and the reply is passed on as it is. `None` if nobody is there to answer.
+    /// Forwards the original `packet` under a new ID, and returns the reply with the original ID. `None` if the server is
+    /// absent.
     pub(super) async fn ask(
         &self,
         request: &Request,
@@ -79,7 +79,7 @@ impl Engine {
                 Some(reply)
             }
             Ok(Err(error)) => {
-                debug!(%error, "the engine's name server is not there");
+                debug!(%error, "cannot reach the container engine's DNS server");
                 None
             }
             // Docker says nothing where none of its own upstreams does, or can be reached.
@@ -95,7 +95,7 @@ impl Engine {
             self.keep(socket);
             return Ok(reply);
         }
-        // A used one leads to where the engine listened then.
+        // A reused socket may still be mapped to the engine's previous port.
         let socket = std::net::UdpSocket::from((self.way.open)(Transport::Udp).await?);
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
@@ -128,7 +128,7 @@ impl fmt::Debug for Way {
     }
 }
 
-/// A question in flight, under an id of ours: the asker's own may come again from the asker, who repeats what takes long.
+/// A query in flight. It has a new ID, so that a client's retransmission is not mistaken for a loop.
 struct PendingQuery<'a> {
     engine: &'a Engine,
     id: u16,

@@ -1,4 +1,4 @@
-//! Knows the upstreams: the same ones, with their caches, for all sandboxes of the host.
+//! Forwards queries for external names. All sandboxes of a host share the upstream servers and their caches.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -32,7 +32,7 @@ pub struct Forwarder {
     current: Mutex<Vec<UpstreamSet>>,
 }
 
-/// The servers in use, and what they were taken from.
+/// The servers in use for one upstream configuration.
 struct UpstreamSet {
     upstreams: Upstreams,
     stamp: Option<Stamp>,
@@ -47,34 +47,34 @@ type Servers = Arc<[Arc<Upstream>]>;
 type Stamp = (u64, u64, u64, i64, i64);
 
 impl Forwarder {
-    /// One that goes by `/etc/resolv.conf` where no upstreams are configured.
+    /// Creates a forwarder that uses `/etc/resolv.conf` if no upstreams are configured.
     pub fn new() -> Self {
         Self::with_resolv_conf("/etc/resolv.conf".into())
     }
 
-    /// One that goes by another file.
+    /// Creates a forwarder that uses another `resolv.conf`.
     pub fn with_resolv_conf(resolv_conf: PathBuf) -> Self {
         Self { resolv_conf, room: Arc::new(Semaphore::new(FORWARDS)), current: Mutex::default() }
     }
 
-    /// Whether one who waits for so many answers may ask once more: the less room is left, the fewer questions of one sandbox may have it.
+    /// Whether a sandbox with `own` queries in flight may send another. Its quota shrinks as the shared capacity fills.
     pub(super) fn has_room_beside(&self, own: usize) -> bool {
         own <= self.room.available_permits() / LEFT_TO_OTHERS
     }
 
-    /// Asks. Whatever fails is SERVFAIL, within 4.5 s, before a stub resolver gives up.
+    /// Resolves a question upstream. Any failure gives SERVFAIL within 4.5 s, before a stub resolver times out.
     pub async fn ask(&self, question: &Query, upstreams: &Upstreams) -> Outcome {
         let Ok(permit) = self.room.clone().try_acquire_owned() else {
             return Outcome::code(ResponseCode::ServFail);
         };
         let servers = self.servers(upstreams, Instant::now());
         timeout(DEADLINE, ask(&servers, question, permit)).await.unwrap_or_else(|_| {
-            debug!(name = %question.name(), "upstreams did not answer in time");
+            debug!(name = %question.name(), "upstream DNS query timed out");
             Outcome::code(ResponseCode::ServFail)
         })
     }
 
-    /// The IPv4 and the IPv6 addresses of a name that is none of ours, as a sandbox would find them; `None` where no server says.
+    /// Resolves the IPv4 and IPv6 addresses of an external name, as a sandbox would. `None` for a family whose lookup fails.
     pub async fn addresses(&self, name: &str, upstreams: &Upstreams) -> [Option<Vec<IpAddr>>; 2] {
         let Ok(mut name) = Name::from_ascii(name) else { return [None, None] };
         name.set_fqdn(true);
@@ -123,11 +123,11 @@ impl Forwarder {
         let mut options = ResolverOpts::default();
         let servers = if upstreams.servers.is_empty() {
             let text = fs::read(&self.resolv_conf)
-                .inspect_err(|error| warn!(file = %self.resolv_conf.display(), %error, "cannot read upstreams"))
+                .inspect_err(|error| warn!(file = %self.resolv_conf.display(), %error, "cannot read the list of upstream DNS servers"))
                 .ok()?;
             let (config, host) = parse_resolv_conf(text)
                 .inspect_err(
-                    |error| warn!(file = %self.resolv_conf.display(), %error, "no upstreams"),
+                    |error| warn!(file = %self.resolv_conf.display(), %error, "cannot parse the list of upstream DNS servers"),
                 )
                 .ok()?;
             options.edns0 = host.edns0;
@@ -141,10 +141,12 @@ impl Forwarder {
             upstreams.servers.iter().filter(|s| s.ip() != OURSELVES).map(server).collect::<Vec<_>>()
         };
         if servers.is_empty() {
-            warn!("no upstream is left: names that are not ours fail");
+            warn!(
+                "no usable upstream DNS server, so external names will not resolve; set dns.upstreams"
+            );
             return None;
         }
-        info!(upstreams = ?servers.iter().map(|s| s.ip).collect::<Vec<_>>(), "forwarding");
+        info!(upstreams = ?servers.iter().map(|s| s.ip).collect::<Vec<_>>(), "forwarding external DNS queries");
         options.timeout = DEADLINE;
         options.attempts = 0; // a question that is lost is sent again all the same
         options.cache_size = CACHE;
@@ -156,7 +158,9 @@ impl Forwarder {
             TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
                 .with_options(options.clone())
                 .build()
-                .inspect_err(|error| warn!(%error, "cannot set up the resolver"))
+                .inspect_err(
+                    |error| warn!(%error, "cannot create a resolver for an upstream DNS server"),
+                )
                 .ok()
                 .map(|resolver| Arc::new(Upstream::new(address, resolver)))
         };

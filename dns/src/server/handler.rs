@@ -1,4 +1,4 @@
-//! What the domain's name server does with a message: hickory-server answers, but for copies of whole zones.
+//! The host DNS server's request handler. hickory-server answers everything except zone transfers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,13 +21,13 @@ use super::shared::SharedDomain;
 use super::transfer;
 use crate::packet::{EDNS_LIMIT, PLAIN_LIMIT, reject_compressed_question};
 
-/// What answers, from records that are made when somebody asks: most hosts' names change often and are asked for seldom.
+/// Answers from a snapshot that is built on demand, because on most hosts the zones change often and are rarely queried.
 #[derive(Debug)]
 pub(super) struct Handler {
     pub(super) address: IpAddr,
     pub(super) domain: SharedDomain,
     snapshot: Mutex<Option<Arc<DomainSnapshot>>>,
-    /// Held by whoever makes the next.
+    /// Held while a snapshot is built.
     building: tokio::sync::Mutex<()>,
     pub(super) secondaries: Secondaries,
 }
@@ -38,7 +38,7 @@ impl Handler {
         Self { address, domain, snapshot, building, secondaries }
     }
 
-    /// The replies to a message, which is a question or nothing.
+    /// Returns the replies to a packet. There are none if it is not a query.
     pub(super) async fn answer(
         &self,
         packet: Vec<u8>,
@@ -57,14 +57,15 @@ impl Handler {
         replies.take()
     }
 
-    /// What is true now, or was a moment ago. Made apart from the threads that answer sandboxes: of a large cluster it takes a while.
+    /// A current or recent snapshot. It is built on a blocking thread, because in a large cluster that would delay sandbox
+    /// queries.
     async fn snapshot(&self) -> Arc<DomainSnapshot> {
         if let Some(snapshot) = self.current() {
             return snapshot;
         }
         let _building = self.building.lock().await;
         if let Some(snapshot) = self.current() {
-            return snapshot; // by whoever was faster
+            return snapshot; // another task has built it
         }
         let (zones, settings, serial) = {
             let state = self.domain.lock();
@@ -73,7 +74,7 @@ impl Handler {
         let address = self.address;
         let snapshot =
             spawn_blocking(move || DomainSnapshot::new(&zones, &settings, address, serial));
-        let snapshot = Arc::new(snapshot.await.expect("it does not panic"));
+        let snapshot = Arc::new(snapshot.await.expect("building a snapshot does not panic"));
         *self.last() = Some(snapshot.clone());
         snapshot
     }
@@ -112,7 +113,7 @@ impl RequestHandler for Handler {
     }
 }
 
-/// Collects what is answered, so that whoever asks gets it at his own pace.
+/// Buffers the encoded replies, so that a slow client does not block the handler.
 #[derive(Clone)]
 struct Replies {
     protocol: Protocol,
@@ -141,7 +142,7 @@ impl ResponseHandler for Replies {
         let mut bytes = Vec::new();
         let mut encoder = BinEncoder::new(&mut bytes);
         encoder.set_max_size(match (self.protocol, response.edns()) {
-            // Whatever is asked for: the asker's address may be another's.
+            // Cap the client's size: the source address may be spoofed for amplification.
             (Protocol::Udp, Some(edns)) => edns.max_payload().min(EDNS_LIMIT),
             (Protocol::Udp, None) => PLAIN_LIMIT,
             _ => u16::MAX,

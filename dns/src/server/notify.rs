@@ -1,5 +1,4 @@
-//! Tells name servers that have copied a zone that it has changed (RFC 1996): else they would look for that in their own time, which may be
-//! minutes.
+//! Sends NOTIFY (RFC 1996) to secondary servers when the zones change, so that they do not wait for their refresh timer.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-/// Who has copied what, by a key of ours.
+/// The address and zone of each secondary server that has made an authorized transfer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Secondaries(Arc<Mutex<BTreeSet<(IpAddr, Name)>>>);
 
@@ -31,7 +30,7 @@ impl Secondaries {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Tells them of each change, from the address where they ask us, as long as somebody can make one.
+    /// Notifies them of each change, from the server's own address, until the sender of `changes` is dropped.
     pub(super) async fn follow(self, from: IpAddr, mut changes: watch::Receiver<u32>) {
         while changes.changed().await.is_ok() {
             // changes come in bursts
@@ -39,7 +38,7 @@ impl Secondaries {
             // One that is away must not hold up the others, and may be back at the next change.
             join_all(self.all().into_iter().map(|copy| async move {
                 if let Err(error) = notify(from, &copy).await {
-                    debug!(to = %copy.0, zone = %copy.1, %error, "who copied it does not hear of a change");
+                    debug!(to = %copy.0, zone = %copy.1, %error, "cannot send NOTIFY to a secondary DNS server");
                 }
             }))
             .await;
@@ -47,7 +46,7 @@ impl Secondaries {
     }
 }
 
-/// Returns once it is heard.
+/// Sends one NOTIFY, with retries, and waits for the reply.
 async fn notify(from: IpAddr, (to, zone): &(IpAddr, Name)) -> io::Result<()> {
     let socket = UdpSocket::bind((from, 0)).await?;
     socket.connect(SocketAddr::new(*to, PORT)).await?;
@@ -67,7 +66,7 @@ async fn notify(from: IpAddr, (to, zone): &(IpAddr, Name)) -> io::Result<()> {
     Err(io::ErrorKind::TimedOut.into())
 }
 
-/// Copies that are remembered.
+/// The limit on remembered pairs of secondary server and zone.
 const MAX_SECONDARIES: usize = 64;
 const PORT: u16 = 53;
 const PAUSE: Duration = Duration::from_secs(1);

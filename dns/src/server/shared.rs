@@ -1,4 +1,4 @@
-//! The domain as all its servers have it.
+//! The domain's state, which all host DNS servers of a process share.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,12 +12,12 @@ use crate::change::ZonesChange;
 use crate::key::TransferKey;
 use crate::zone::Zones;
 
-/// What the domain has beside the names.
+/// The domain's settings, apart from its records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DomainSettings {
     /// The networks' subnets, which have reverse zones.
     pub subnets: BTreeSet<IpNet>,
-    /// Who may copy it.
+    /// The TSIG keys that authorize zone transfers.
     pub keys: Vec<TransferKey>,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct State {
 }
 
 impl SharedDomain {
-    /// Changes it; from then on every answer is of the new state.
+    /// Applies a change and increments the serial number.
     pub fn apply(&self, change: ZonesChange, settings: Option<DomainSettings>) {
         let mut state = self.lock();
         change.apply(&mut state.zones);

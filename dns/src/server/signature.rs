@@ -1,4 +1,4 @@
-//! Whether a request is signed by who may ask.
+//! Verifies the TSIG signature of a request.
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::tsig::{TsigAlgorithm, TsigError};
@@ -7,10 +7,10 @@ use hickory_server::server::Request;
 
 use crate::key::{Hmac, TransferKey};
 
-/// Why a request is refused, and what the answer is signed with all the same.
+/// The response code of a rejected request, and the context that signs the reply.
 type Rejection = (ResponseCode, Option<TSigResponseContext>);
 
-/// Looks whether a request is signed by a key that we know, now (RFC 8945, section 5.2); returns the key and the signature.
+/// Checks the request's key, MAC and time (RFC 8945, section 5.2). Returns the key and the MAC.
 pub(super) fn authorize(
     keys: &[TransferKey],
     request: &Request,

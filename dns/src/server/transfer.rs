@@ -1,5 +1,4 @@
-//! Zone transfers (RFC 5936), for name servers that sign with a key we know. Whoever asks for the difference gets the whole zone (RFC 1995,
-//! section 4).
+//! Zone transfers (AXFR, RFC 5936), authorized by TSIG. An IXFR request gets the whole zone (RFC 1995, section 4).
 
 use std::iter::empty;
 
@@ -36,14 +35,14 @@ pub(super) async fn answer(
                 Some(soa) => {
                     metadata.authoritative = true;
                     secondaries.remember(request.src().ip(), &soa.name);
-                    info!(from = %request.src(), records = records.len(), "the domain is copied");
+                    info!(from = %request.src(), records = records.len(), "serving a zone transfer");
                 }
                 None => metadata.response_code = ResponseCode::NotAuth,
             }
             (records, Signer::First { key, asked })
         }
         Err((code, context)) => {
-            debug!(from = %request.src(), %code, "the domain may not be copied");
+            debug!(from = %request.src(), %code, "refused a zone transfer");
             metadata.response_code = code;
             (Vec::new(), Signer::Refusal(context))
         }
@@ -72,7 +71,7 @@ pub(super) async fn answer(
         match response.send_response(message).await {
             Ok(info) => sent = info,
             Err(error) => {
-                debug!(%error, "a copy of the domain is not sent");
+                debug!(%error, "cannot send a zone transfer");
                 break;
             }
         }
@@ -80,7 +79,7 @@ pub(super) async fn answer(
     sent
 }
 
-/// What is asked for. A datagram has the SOA alone, which says whether there is anything new: its sender may be somebody else.
+/// The records to send. Over UDP that is only the SOA, because the source address may be spoofed.
 fn records(snapshot: &DomainSnapshot, request: &Request) -> Vec<Record> {
     let Ok(info) = request.request_info() else { return Vec::new() };
     let zone = info.query.name();

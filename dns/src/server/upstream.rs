@@ -1,9 +1,9 @@
-//! Asks name servers in their order, as the host's own C library does, though not as patiently.
+//! Queries upstream DNS servers in order, like the C library but with shorter timeouts.
 //!
-//! The first one's word counts, and so does its "no such name": where the servers know different names, a sandbox finds what its host finds,
-//! each time. The next is asked when those before it refuse or fail, and beside them when the last has been silent for [`HEAD_START`]. What it
-//! finds is taken then; its "no such name" waits while one before it may still answer. A server that is silent for [`UNRESPONSIVE_AFTER`] has no head start
-//! until it answers again.
+//! The first server's answer wins, including NXDOMAIN, so with split-horizon servers a sandbox resolves what its host resolves.
+//! The next server is queried when the earlier ones have failed, or in parallel after [`HEAD_START`]. Its positive answer is
+//! used at once, but its NXDOMAIN waits while an earlier server may still answer. A server that does not respond within
+//! [`UNRESPONSIVE_AFTER`] loses its head start until it responds again.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(super) struct Upstream {
     silent: AtomicBool,
 }
 
-/// What a server has made of a question.
+/// The state of a query to one server.
 enum Attempt {
     Pending,
     /// It may still answer, but nothing waits for that.
@@ -39,7 +39,7 @@ enum Attempt {
     Answered(Outcome),
 }
 
-/// Asks. SERVFAIL if none of them has an answer; how long that may take is the caller's to say. `permit` is kept until nobody is asked any more.
+/// Queries the servers, and returns SERVFAIL if all fail. The caller sets the timeout. `permit` is held until every query ends.
 pub(super) async fn ask(
     servers: &[Arc<Upstream>],
     question: &Query,
@@ -74,13 +74,13 @@ pub(super) async fn ask(
             _ => {}
         }
         tokio::select! {
-            Some((at, attempt)) = heard.recv() => attempts[at] = attempt, // cancel-safe: a word stays until it is taken
+            Some((at, attempt)) = heard.recv() => attempts[at] = attempt, // cancel-safe: a message stays queued until it is received
             () = sleep_until(next_at), if next.is_some() => {} // cancel-safe: the time stays the same
         }
     }
 }
 
-/// The outcome that counts, if that is known yet.
+/// The outcome to return, if it is decided.
 fn final_outcome(attempts: &[Attempt]) -> Option<&Outcome> {
     let mut may_be_overruled = false;
     attempts.iter().find_map(|attempt| match attempt {
@@ -107,7 +107,8 @@ impl Upstream {
         if self.silent.load(Ordering::Relaxed) { Duration::ZERO } else { HEAD_START }
     }
 
-    /// Asks it, and says what came of that: once, or first that it is silent, if somebody still listens then.
+    /// Queries the server and reports the result through `say`. If the server is slow, it first reports `Overdue`, and stops if
+    /// `say` returns false.
     async fn ask(&self, question: &Query, say: impl Fn(Attempt) -> bool) {
         let lookup = self.resolver.lookup(question.name().clone(), question.query_type());
         tokio::pin!(lookup);
@@ -129,7 +130,7 @@ impl Upstream {
                 // One that answers others has only this question that it cannot answer.
                 let is_silent = self.answers.load(Ordering::Relaxed) == answers;
                 if is_silent && !self.silent.swap(true, Ordering::Relaxed) {
-                    info!(server = %self.address, "name server is silent");
+                    info!(server = %self.address, "upstream DNS server is not responding");
                 }
                 if !say(Attempt::Overdue) {
                     return;
@@ -140,7 +141,7 @@ impl Upstream {
         if !matches!(found, Err(NetError::Timeout | NetError::Io(_) | NetError::NoConnections)) {
             self.answers.fetch_add(1, Ordering::Relaxed);
             if self.silent.swap(false, Ordering::Relaxed) {
-                info!(server = %self.address, "name server answers again");
+                info!(server = %self.address, "upstream DNS server is responding again");
             }
         }
         say(attempt(question, found));
@@ -162,7 +163,7 @@ fn attempt(question: &Query, found: Result<Lookup, NetError>) -> Attempt {
             Attempt::Answered(Outcome { authorities, ..Outcome::code(none.response_code) })
         }
         Err(error) => {
-            debug!(name = %question.name(), %error, "upstream failed");
+            debug!(name = %question.name(), %error, "upstream DNS query failed");
             Attempt::Failed
         }
     }
@@ -181,5 +182,5 @@ fn positive(question: &Query, found: &Lookup) -> Outcome {
 
 /// How long a server is asked alone.
 const HEAD_START: Duration = Duration::from_millis(400);
-/// How long it may think before it counts as silent.
+/// How long a server may take before it is considered unresponsive.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! Sockets for name servers.
+//! Socket helpers for DNS server tests.
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
