@@ -1,4 +1,4 @@
-//! What one holder may hand out: indices to use, and ranges to give away.
+//! One holder's free list: picks indices to allocate, and ranges to grant to other holders.
 
 use std::collections::BTreeSet;
 
@@ -6,26 +6,26 @@ use crate::history::History;
 use crate::ring::{DeedId, Holder, Owner, Ring};
 use crate::span::{Span, SpanMap};
 
-/// One holder's part of a ring, with what is taken of it.
+/// The free list of one holder in a ring.
 #[derive(Clone, Copy, Debug)]
 pub struct Stock<'a> {
     /// The ring.
     pub ring: &'a Ring,
     /// The holder.
     pub holder: Holder,
-    /// What the holder uses.
+    /// The indices in use.
     pub used: &'a BTreeSet<u128>,
-    /// What nobody may use.
+    /// The indices that are never allocated.
     pub reserved: &'a BTreeSet<u128>,
-    /// Where an index is from that nobody wanted in particular.
+    /// The range for automatic allocation. An index outside it must be requested explicitly.
     pub range: Span,
-    /// What the holder freed.
+    /// The indices that the holder has freed.
     pub history: &'a History,
     /// Now, on the clock of `history`, in milliseconds.
     pub now_ms: u64,
 }
 
-/// A range to give away, and the deed it is cut from.
+/// A range to grant, and its parent grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
     /// The range.
@@ -34,7 +34,7 @@ pub struct Piece {
     pub parent: Option<DeedId>,
 }
 
-/// No index can be handed out. Nothing was changed.
+/// The reason why no index can be allocated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AllocateError {
     /// The wanted index is not in the ring.
@@ -43,7 +43,7 @@ pub enum AllocateError {
         /// The wanted index.
         index: u128,
     },
-    /// Nobody may use the wanted index.
+    /// The wanted index is reserved.
     #[error("index {index} is reserved")]
     Reserved {
         /// The wanted index.
@@ -55,8 +55,8 @@ pub enum AllocateError {
         /// The wanted index.
         index: u128,
     },
-    /// The wanted index is someone else's: ask there.
-    #[error("index {index} is owned elsewhere")]
+    /// Another holder owns the wanted index.
+    #[error("index {index} is owned by another node")]
     Elsewhere {
         /// The wanted index.
         index: u128,
@@ -64,13 +64,13 @@ pub enum AllocateError {
         holder: Holder,
     },
     /// Nothing is free in what the holder owns.
-    #[error("nothing is free: {owned} owned, {used} in use, {quarantined} quarantined")]
+    #[error("no free index: {owned} owned, {used} in use, {quarantined} quarantined")]
     Full {
         /// Indices owned, reserved ones left out.
         owned: u128,
         /// Indices in use.
         used: usize,
-        /// Indices freed so recently that they rest.
+        /// Indices in quarantine.
         quarantined: usize,
         /// When the first of them may be used again, on the clock of the history.
         next_ms: Option<u64>,
@@ -78,11 +78,15 @@ pub enum AllocateError {
 }
 
 impl Stock<'_> {
-    /// The index to hand out next: `want` if given (also while it rests); else the one that `name` freed last, if it is
-    /// still free; else the first never used at or after `start`, or before it; else the least recently freed that rests no more.
+    /// Picks the next index to allocate. In order of preference:
+    ///
+    /// 1. `want`, if given, even if it is quarantined.
+    /// 2. The index that `name` freed last, if it is still free.
+    /// 3. The first index that was never used, starting at `start` and wrapping around.
+    /// 4. The least recently freed index that is out of quarantine.
     ///
     /// # Errors
-    /// The wanted index cannot be had here, or nothing is free.
+    /// The wanted index is not available to this holder, or no index is free.
     pub fn pick(
         &self,
         want: Option<u128>,
@@ -95,10 +99,10 @@ impl Stock<'_> {
         }
     }
 
-    /// As [`pick`](Self::pick) for several, each an index and a name, in one go: nobody gets what another has got.
+    /// Like [`pick`](Self::pick) for several requests, each a wanted index and a name. The results are distinct.
     ///
     /// # Errors
-    /// The first that gets nothing, by its place, and why.
+    /// The position of the first request that fails, and the reason.
     pub fn pick_all<'n>(
         &self,
         wishes: impl IntoIterator<Item = (Option<u128>, Option<&'n str>)>,
@@ -147,8 +151,8 @@ impl Stock<'_> {
         by_age.find(rested).ok_or_else(|| self.full())
     }
 
-    /// What to give to someone who asks: everything free of `want` if given; else half of the largest free run, cut at an
-    /// aligned place so that what is left and given divides well again. Empty if nothing is free.
+    /// The ranges to grant to a requester: the free parts of `want`, or else half of the largest free range. The split is
+    /// aligned, so that both halves divide well again. Empty if nothing is free.
     pub fn give(&self, want: Option<Span>) -> Vec<Piece> {
         let Some(want) = want else {
             let free = self.free_runs(self.range, self.quarantined());
@@ -164,13 +168,13 @@ impl Stock<'_> {
         wanted.collect()
     }
 
-    /// Everything the holder owns, reserved indices included: for someone who leaves and uses nothing any more.
+    /// All ranges of the holder, including reserved indices. For a node that is leaving.
     pub fn everything(&self) -> Vec<Piece> {
         let spans = self.ring.spans_of(self.holder);
         spans.map(|segment| Piece { span: segment.span, parent: segment.tip }).collect()
     }
 
-    /// How many indices the holder may hand out now or when their rest ends.
+    /// The number of free indices, including quarantined ones.
     pub fn free(&self) -> u128 {
         let runs = self.free_runs(self.range, std::iter::empty());
         runs.iter().fold(0, |sum: u128, (span, _)| sum.saturating_add(span.count()))
@@ -233,13 +237,13 @@ impl Stock<'_> {
         // most are next to each other
         let taken: Vec<_> = self.used.iter().chain(self.reserved).copied().chain(except).collect();
         for run in taken.chunk_by(|a, b| a.checked_add(1) == Some(*b)) {
-            runs.cut(Span::new(run[0], run[run.len() - 1]).expect("it ascends"));
+            runs.cut(Span::new(run[0], run[run.len() - 1]).expect("the run is in ascending order"));
         }
         runs
     }
 }
 
-/// Runs of indices, each with the deed it is cut from.
+/// Ranges of indices, each with its parent grant.
 type Runs = SpanMap<Option<DeedId>>;
 
 /// The upper half of a run, rounded up: what is left of one index is nothing. The cut is at a multiple of the largest power of

@@ -1,4 +1,4 @@
-//! What was freed, when, and under which name: freed indices are reused late, and by preference by the same name.
+//! Tracks freed indices, so that they are quarantined and preferably return to the name that used them.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ struct FreedIndex {
 }
 
 impl History {
-    /// Remembers nothing yet. A freed index rests for `quarantine_ms` before anyone but its last name gets it.
+    /// Creates an empty history. For `quarantine_ms`, a freed index is only available to its last name.
     pub fn new(quarantine_ms: u64) -> Self {
         Self { quarantine_ms, freed: BTreeMap::new() }
     }
@@ -44,7 +44,7 @@ impl History {
         self.freed.get(&index).is_some_and(|freed| self.ends_ms(freed) > now_ms)
     }
 
-    /// The indices that rest, each with when it ends.
+    /// The quarantined indices, each with the end of its quarantine.
     pub(crate) fn quarantined(&self, now_ms: u64) -> impl Iterator<Item = (u128, u64)> {
         let ends = self.freed.iter().map(|(index, freed)| (*index, self.ends_ms(freed)));
         ends.filter(move |(_, ends)| *ends > now_ms)
@@ -74,7 +74,7 @@ impl History {
     }
 }
 
-/// Past this many, the oldest that no longer rests is forgotten: it then counts as never used.
+/// Beyond this many entries, the oldest that is out of quarantine is dropped and treated as never used.
 const MAX_REMEMBERED: usize = 4096;
 
 #[cfg(test)]

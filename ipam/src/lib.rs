@@ -1,10 +1,10 @@
-//! Who owns which part of an index space, and what an owner may hand out of it.
+//! Ownership of an index space, and allocation within it.
 //!
-//! An index space is a [`Ring`]: its root owns all of it at first, and [`Deed`]s move ranges on. Equal sets of deeds give
-//! equal rings, and every index has exactly one holder, whatever the deeds say. Only the holder allocates from a range
-//! ([`Stock::pick`]) or gives part of it away ([`Stock::give`]); so nothing is handed out twice.
+//! An index space is a [`Ring`]. Its root initially owns all of it, and range grants transfer parts to other holders. The same
+//! set of grants gives the same ring, and every index has exactly one holder for any set of grants. Only the holder allocates
+//! from a range or transfers it, so nothing is allocated twice.
 //!
-//! What a deed looks like on the wire, and whether its signature holds, is left to others.
+//! The wire format and signatures of grants are handled by the caller.
 //!
 //! ```
 //! use ipam::{Deed, DeedId, Holder, History, Ring, Span, Stock};

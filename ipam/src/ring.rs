@@ -1,71 +1,70 @@
-//! A ring: one index space, its root, and the deeds that moved parts of it.
+//! Computes the owner of every index from the root and the range grants.
 //!
-//! Who holds an index is found by walking from the root: of the deeds cut from what the holder has (same parent) that
-//! cover the index, the one of lowest order holds, and its recipient is the next holder. A donor that cuts two such deeds
-//! has forked; both are shown, one holds. What nobody can reach from the root counts for nothing, nor does a deed to its own
-//! donor.
+//! Ownership is resolved from the root down. Among the grants with the same parent that cover an index, the one with the lowest
+//! order wins, and its recipient is the next holder. A donor that signs two such grants has forked; both are reported. A grant
+//! is ignored if it is not reachable from the root, or if its recipient is its donor.
 //!
-//! Deeds are written by whoever holds something, in any number: what one of them costs does not grow with the others.
+//! Any holder can write any number of grants, so the cost of one grant must not grow with their number.
 
 use std::collections::BTreeMap;
 
 use crate::span::{Span, SpanMap};
 
-/// Who may own indices.
+/// The ID of a node that can own indices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Holder(pub [u8; 16]);
 
-/// A deed's name.
+/// The ID of a range grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeedId(pub [u8; 32]);
 
-/// Moves a range from one holder to another.
+/// A range grant, which transfers a range from one holder to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Deed {
-    /// Its name.
+    /// The grant's ID.
     pub id: DeedId,
-    /// The deed by which the donor holds the range; `None` if as the root.
+    /// The grant under which the donor holds the range; `None` if the donor is the root.
     pub parent: Option<DeedId>,
-    /// What it moves: of this, what its parent covers.
+    /// The range. Only the part that the parent covers is transferred.
     pub span: Span,
-    /// The donor. A deed by anyone but its parent's recipient counts for nothing.
+    /// The donor. The grant is ignored unless this is the parent's recipient.
     pub from: Holder,
     /// The recipient.
     pub to: Holder,
-    /// Of two deeds cut from one parent for one index the lower holds; the id decides a tie.
+    /// Among conflicting grants, the lowest order wins. The ID breaks a tie.
     pub order: (u64, u64),
 }
 
-/// Who holds an index.
+/// The ownership of one index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// The end of its chain of deeds.
+    /// The last recipient in its chain of grants.
     pub holder: Holder,
-    /// The last deed of the chain, from which the holder cuts the next; `None` for the root itself.
+    /// The last grant of the chain, which is the parent of the next; `None` for the root.
     pub tip: Option<DeedId>,
-    /// Whether a forking donor deeded it twice. It has one holder all the same.
+    /// Whether a forked donor granted it twice. It still has one holder.
     pub contested: bool,
 }
 
-/// A range with one holder and one chain of deeds.
+/// A range with one holder and one chain of grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
     /// The range.
     pub span: Span,
-    /// Who holds it.
+    /// The holder.
     pub holder: Holder,
-    /// The last deed of its chain; `None` for the root itself.
+    /// The last grant of its chain; `None` for the root.
     pub tip: Option<DeedId>,
 }
 
 /// Proof that a donor forked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Contest {
-    /// What was deeded twice.
+    /// The range that was granted twice.
     pub span: Span,
-    /// The deed that holds.
+    /// The winning grant.
     pub holds: DeedId,
-    /// The deed that does not.
+    /// The losing grant.
     pub loses: DeedId,
 }
 
@@ -75,12 +74,12 @@ pub struct Ring {
     space: Span,
     segments: SpanMap<(Holder, Option<DeedId>)>,
     contests: Vec<Contest>,
-    /// What they are about.
+    /// The indices that `contests` cover.
     contested: SpanMap<()>,
 }
 
 impl Ring {
-    /// Derives the ring from its deeds, in any order.
+    /// Computes the ring from its grants, in any order.
     pub fn new(space: Span, root: Holder, deeds: impl IntoIterator<Item = Deed>) -> Self {
         let by_id: BTreeMap<DeedId, Deed> = deeds.into_iter().map(|d| (d.id, d)).collect();
         let mut by_parent: BTreeMap<Option<DeedId>, Vec<Deed>> = BTreeMap::new();
@@ -178,7 +177,7 @@ impl Ring {
         })
     }
 
-    /// What was deeded twice, in order; of more than two deeds for one index, the first two.
+    /// The conflicts, in order. If more than two grants cover an index, only the first two are reported.
     pub fn contests(&self) -> &[Contest] {
         &self.contests
     }

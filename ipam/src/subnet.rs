@@ -1,4 +1,4 @@
-//! Subnets as index spaces: the index is the offset from the first address. Also the subnets of a pool.
+//! Maps addresses to indices in a subnet, and subnets to indices in a pool. Also validates subnets and pools.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,10 +9,10 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::span::Span;
 
-/// A subnet that cannot be a network's.
+/// The reason why a subnet is not valid for a network.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubnetError {
-    /// Bits are set that the prefix leaves to hosts.
+    /// The address has host bits set.
     #[error("{net} has host bits set; the subnet is {}", net.trunc())]
     HostBits {
         /// The text given.
@@ -28,22 +28,22 @@ pub enum SubnetError {
         /// The longest prefix allowed.
         largest: u8,
     },
-    /// It would hide a good part of the world.
-    #[error("{net} is too large for a network: /{shortest} at most")]
+    /// The subnet would shadow too much of the address space.
+    #[error("{net} is too large for a network: the prefix length must be at least {shortest}")]
     TooLarge {
         /// The subnet.
         net: IpNet,
         /// The shortest prefix allowed.
         shortest: u8,
     },
-    /// No host may have an address of it, or of a part of it.
-    #[error("{net} cannot be given to hosts: {special} is for {purpose}")]
+    /// The subnet overlaps a special-purpose range.
+    #[error("{net} cannot be given to hosts: {special} is reserved for {purpose}")]
     Special {
         /// The subnet.
         net: IpNet,
         /// The range that it overlaps.
         special: IpNet,
-        /// What that is for.
+        /// The purpose of that range.
         purpose: &'static str,
     },
 }
@@ -55,30 +55,32 @@ pub struct Pool {
     prefix: u8,
 }
 
-/// A text that is no pool.
+/// An invalid subnet pool.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// Not the form of one.
+    /// The syntax is invalid.
     #[error(
-        "{text:?} is no pool: write a range, and the length of a subnet if that is not 24, as 10.64.0.0/16,26"
+        "{text:?} is not a valid pool: expected CIDR[,PREFIX], such as 10.64.0.0/16,26; PREFIX defaults to 24"
     )]
     Malformed {
         /// The text.
         text: String,
     },
-    /// No subnet can be had of it.
+    /// The range is not a valid subnet.
     #[error(transparent)]
     Subnet(#[from] SubnetError),
     /// Its subnets would be larger than itself, too small, or too many.
-    #[error("{net} cannot be cut into /{prefix}: its subnets are /{shortest} to /{longest}")]
+    #[error(
+        "{net} cannot be split into /{prefix} subnets: the prefix must be from /{shortest} to /{longest}"
+    )]
     Prefix {
         /// The range.
         net: Ipv4Net,
         /// The length that was wanted.
         prefix: u8,
-        /// The shortest there can be.
+        /// The shortest prefix allowed.
         shortest: u8,
-        /// The longest.
+        /// The longest prefix allowed.
         longest: u8,
     },
 }
@@ -132,7 +134,7 @@ pub fn check(net: IpNet) -> Result<(), SubnetError> {
     check_range(net)
 }
 
-/// Checks that hosts may have all addresses of a range, which is not a good part of the world.
+/// Checks that all addresses of a range can be assigned to hosts, and that the range is not too large.
 ///
 /// # Errors
 /// Too large, or a part of it that is special.
@@ -224,8 +226,8 @@ pub fn covered(pool: IpNet, prefix: u8, net: IpNet) -> Option<Span> {
     Span::new(shift(net.network())?, shift(net.broadcast())?)
 }
 
-/// The indices of a pool that are not to be taken: those that overlap `never`; and of `rather_not`, smallest first, as much as leaves a
-/// quarter of the pool, so that nobody who is only heard blocks all of it.
+/// The indices of a pool to exclude from allocation: all that overlap `never`, and those that overlap `rather_not`, smallest
+/// subnet first, while a quarter of the pool remains. So subnets that peers merely report cannot block the whole pool.
 pub fn avoided(pool: IpNet, prefix: u8, never: &[IpNet], rather_not: &[IpNet]) -> BTreeSet<u128> {
     let covered = |net: &IpNet| covered(pool, prefix, *net);
     let mut avoided: BTreeSet<u128> =
@@ -256,17 +258,17 @@ fn number(address: IpAddr) -> u128 {
 const GATEWAY: u128 = 1;
 /// A pool has 2 to this power of subnets at most: each is counted now and then.
 const POOL_BITS: u8 = 16;
-/// What no host has an address of, or no more than one link knows.
+/// Special-purpose ranges, with their purposes.
 const SPECIAL: [(&str, &str); 8] = [
-    ("0.0.0.0/8", "a host that has no address yet"),
-    ("127.0.0.0/8", "each host itself"),
-    ("169.254.0.0/16", "a single link"),
-    ("224.0.0.0/4", "groups"),
-    ("255.255.255.255/32", "all hosts of a link"),
+    ("0.0.0.0/8", "hosts that have no address yet"),
+    ("127.0.0.0/8", "loopback"),
+    ("169.254.0.0/16", "link-local addresses"),
+    ("224.0.0.0/4", "multicast"),
+    ("255.255.255.255/32", "broadcast"),
     // unspecified, loopback, IPv4-mapped and translated addresses
-    ("::/8", "addresses with a meaning of their own"),
-    ("fe80::/10", "a single link"),
-    ("ff00::/8", "groups"),
+    ("::/8", "special-purpose addresses"),
+    ("fe80::/10", "link-local addresses"),
+    ("ff00::/8", "multicast"),
 ];
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Holders that know different deeds, allocate, free, ask each other and gossip at random: nothing is ever held twice.
+//! Property tests: holders with different views allocate, free, request and gossip at random. No index is ever held twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
