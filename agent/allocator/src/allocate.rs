@@ -1,4 +1,4 @@
-//! Taking what this node may use: addresses for an endpoint, numbers for a network.
+//! Allocates addresses for endpoints, and VNIs and subnets for networks.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,18 +13,18 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use super::reservations::{IndexRequest, Reservation, Reservations};
 use super::{AddressError, Allocator};
 
-/// What an endpoint wants.
+/// An endpoint's request for addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct Claim<'a> {
     /// The network.
     pub network: NetworkId,
     /// The endpoint's name: it gets its old address back while that is free.
     pub name: Option<&'a str>,
-    /// Addresses it insists on, at most one of each family.
+    /// Specific addresses that it requires, at most one per IP family.
     pub wanted: &'a [IpAddr],
 }
 
-/// An endpoint's addresses. Keep this until the endpoint's record is written: dropping it ends the promise.
+/// An endpoint's reserved addresses. Keep this until the endpoint's record is written: dropping it ends the reservation.
 #[derive(Debug)]
 pub struct Addresses {
     /// IPv4, if the network has it.
@@ -35,31 +35,32 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// Gives them back at once: nothing that uses them was written, or it has ended. Where that is not known, let them drop: then they rest.
+    /// Frees the addresses immediately. No record may use them. If that is uncertain, drop them instead, which quarantines
+    /// them.
     pub fn release(self) {
         self.promised.into_iter().for_each(Reservation::release);
     }
 }
 
-/// What a network wants.
+/// A network's request for subnets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Wanted<'a> {
     /// An IPv4 subnet from the pool.
     pub subnet4: bool,
     /// An IPv6 subnet from the cluster's prefix.
     pub subnet6: bool,
-    /// Subnets that were chosen: what of them lies in a pool is taken from it.
+    /// Subnets that the user chose. The parts that lie in a pool are allocated from it.
     pub given: &'a [IpNet],
-    /// What subnets from a pool keep clear of.
+    /// Ranges that subnets from a pool should not overlap.
     pub avoid: Option<&'a Avoid>,
 }
 
-/// What subnets from a pool keep clear of.
+/// Ranges that subnets from a pool should not overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Avoid {
-    /// None overlaps these.
+    /// These are never overlapped.
     pub never: Vec<IpNet>,
-    /// Nor these, as far as they leave a choice.
+    /// These are avoided while other subnets are available.
     pub rather_not: Vec<IpNet>,
 }
 
@@ -70,7 +71,7 @@ impl Avoid {
     }
 }
 
-/// A network's numbers. Keep this until the network's record is written: dropping it ends the promise.
+/// A network's reserved VNI and subnets. Keep this until the network's record is written: dropping it ends the reservation.
 #[derive(Debug)]
 pub struct NetworkAllocation {
     /// The VNI.
@@ -82,20 +83,20 @@ pub struct NetworkAllocation {
     _promised: Vec<Reservation>,
 }
 
-/// Why nothing was chosen.
+/// The reason why a local allocation failed.
 #[derive(Debug)]
 pub(super) enum AllocationFailure {
-    /// Someone else may have it.
+    /// Another owner may have a free index.
     Short { ring: RingId, want: Option<Span>, here: AllocateError },
-    /// Nobody can help.
+    /// No other owner can help.
     Failed(AddressError),
 }
 
 impl Allocator {
-    /// Takes addresses for an endpoint of this node, in each family of its network; asks other owners if need be.
+    /// Allocates a local endpoint's address in each IP family of its network. Requests ranges from other owners if necessary.
     ///
     /// # Errors
-    /// A wanted address cannot be had, the network is full, or whoever has free addresses does not answer.
+    /// A wanted address is not available, the network is full, or the owners of free addresses are unreachable.
     pub async fn take_addresses(&self, claim: &Claim<'_>) -> Result<Addresses, AddressError> {
         let all = |_: &Space| true;
         self.take(|state, reservations, now_ms| {
@@ -104,7 +105,7 @@ impl Allocator {
         .await
     }
 
-    /// Takes an address of one family of a network that has it; asks other owners if need be.
+    /// Allocates an address in one IP family. Requests ranges from other owners if necessary.
     ///
     /// # Errors
     /// As [`take_addresses`](Self::take_addresses).
@@ -121,10 +122,10 @@ impl Allocator {
         .await
     }
 
-    /// Takes numbers for a network that this node, a manager, is about to create; asks other owners if need be.
+    /// Allocates the VNI and subnets of a network that this manager is about to create. Requests ranges if necessary.
     ///
     /// # Errors
-    /// A pool is used up, or whoever has something free does not answer.
+    /// A pool is exhausted, or the owners of free ranges are unreachable.
     pub async fn take_numbers(
         &self,
         wanted: &Wanted<'_>,
@@ -167,7 +168,8 @@ impl Allocator {
                     match self.ask(&state, ring, want, Some(&here)).await {
                         Ok(()) => {}
                         Err(full @ AddressError::Full { quarantined: 1.., .. }) => {
-                            // Better one that was let go a moment ago than none: who still has it in mind meets another there for some seconds.
+                            // Reuse a quarantined address rather than fail. Clients with stale state may briefly reach the new
+                            // endpoint.
                             let mut reservations = self.reservations.lock().await;
                             let state = self.state();
                             reservations.observe(&state, self.now_ms());

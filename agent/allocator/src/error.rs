@@ -1,4 +1,4 @@
-//! Why no address, subnet or VNI can be had, for people.
+//! Allocation errors, with their codes and hints.
 
 use std::error::Error as _;
 use std::net::IpAddr;
@@ -7,13 +7,13 @@ use api::error::{FORKED_HINT, Failure, WAITING_HINT};
 use gossip::net::WriteError;
 use ipnet::IpNet;
 
-/// An address or number cannot be had. Nothing was taken.
+/// The reason why an address, subnet or VNI cannot be allocated. Nothing was reserved.
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
-    /// The network went away meanwhile.
-    #[error("the network is not known here")]
+    /// The network was removed, or has not reached this node.
+    #[error("this node does not know the network")]
     UnknownNetwork,
-    /// Another subnet.
+    /// The address is outside the network's subnets.
     #[error("{address} is not in network {network} ({subnets})")]
     NotInSubnet {
         /// The network's name.
@@ -23,17 +23,17 @@ pub enum AddressError {
         /// Its subnets.
         subnets: String,
     },
-    /// The network, gateway or broadcast address, or that of something else.
+    /// The address is the network, gateway or broadcast address, or an auxiliary address.
     #[error("{address} is reserved in network {network}: it is {what}")]
     Reserved {
         /// The network's name.
         network: String,
         /// The wanted address.
         address: IpAddr,
-        /// What it is there.
+        /// The purpose of the address.
         what: String,
     },
-    /// Someone has it.
+    /// An endpoint or service uses the address.
     #[error("{address} is in use on network {network} by {by}")]
     InUse {
         /// The network's name.
@@ -43,35 +43,35 @@ pub enum AddressError {
         /// The endpoint and its node.
         by: String,
     },
-    /// A subnet of the pool cannot be had.
-    #[error("{subnet} cannot be taken from the pool")]
+    /// The subnet overlaps a reserved part of the pool.
+    #[error("{subnet} overlaps a reserved subnet of the pool")]
     SubnetReserved {
         /// The wanted subnet.
         subnet: IpNet,
     },
-    /// What is left of the pool would hide something.
+    /// Every remaining subnet of the pool would shadow addresses in use.
     #[error(
-        "no subnet of the pool {pool} is free: each is a network's, or holds addresses that members have or have routes to"
+        "no subnet of the pool {pool} is free: each is used by a network, or overlaps the addresses or routes of a member"
     )]
     NoSubnet {
         /// The pool.
         pool: IpNet,
     },
-    /// Nobody has anything free.
+    /// No owner has a free index.
     #[error("{what} is full: {size} in all, {holders}{}", quarantine_note(.quarantined, .next_seconds))]
     Full {
         /// The network with its subnet, or the pool.
         what: String,
         /// Indices that can be used.
         size: u128,
-        /// Who uses how many.
+        /// How many indices each owner uses.
         holders: String,
-        /// How many rest after use on this node.
+        /// How many indices are quarantined on this node.
         quarantined: usize,
         /// Seconds until the first of them may be used.
         next_seconds: Option<u64>,
     },
-    /// Who has something free does not answer.
+    /// The owners with free indices are unavailable.
     #[error("{what}: none is free on this node, and {owners}")]
     Unreachable {
         /// The network with its subnet, or the pool.
@@ -79,24 +79,24 @@ pub enum AddressError {
         /// Each owner with what it has, its last contact and the reason.
         owners: String,
     },
-    /// Nobody is there to take this node's ranges.
-    #[error("no other manager is there to take over this node's addresses")]
+    /// No other manager can take over this node's ranges.
+    #[error("no other manager is available to take over this node's addresses")]
     NoManager,
-    /// This node does not know yet all that it has given out.
-    #[error("this node waits for a peer since its host was booted")]
+    /// This node's own log may be incomplete, so it may not know all its grants.
+    #[error("after a boot, this node waits for a peer to confirm that its state is current")]
     WaitingForPeer,
-    /// Another machine gives out the same addresses.
+    /// Another machine has this node's identity, and allocates the same addresses.
     #[error(
-        "two machines run with this node's identity: it takes no new addresses and gives none away"
+        "two machines run with this node's identity: it cannot allocate addresses or grant them to other nodes"
     )]
     Forked,
-    /// The disk refuses.
-    #[error("the deed could not be written")]
+    /// A record cannot be written.
+    #[error("cannot write the range grant")]
     Write(#[from] WriteError),
 }
 
 impl AddressError {
-    /// Stable, for programs.
+    /// The stable error code.
     pub fn code(&self) -> &'static str {
         match self {
             Self::UnknownNetwork => "unknown_network",
@@ -113,18 +113,20 @@ impl AddressError {
         }
     }
 
-    /// What to do.
+    /// The next step for the user.
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self {
             Self::NotInSubnet { .. } | Self::Reserved { .. } => "overlayd network inspect NETWORK",
             Self::InUse { .. } => "overlayd endpoint ls",
             Self::SubnetReserved { .. } => "choose another --subnet",
             Self::NoSubnet { .. } => {
-                "name one that is free: --subnet; a new cluster can have another pool: overlayd init --pool"
+                "choose a free subnet with --subnet; a new cluster can use another pool: overlayd init --pool"
             }
-            Self::Full { .. } => "overlayd ipam status; remove endpoints, or make a larger network",
+            Self::Full { .. } => {
+                "overlayd ipam status; remove endpoints, or create a larger network"
+            }
             Self::Unreachable { .. } => {
-                "overlayd node ls; start the owner again, or run this where a share is held: overlayd ipam status"
+                "overlayd node ls; restart the owner, or run this on a node that owns a free range: overlayd ipam status"
             }
             Self::NoManager => "overlayd node ls",
             Self::UnknownNetwork => "overlayd network ls",
@@ -138,7 +140,7 @@ impl AddressError {
 fn quarantine_note(quarantined: &usize, next_seconds: &Option<u64>) -> String {
     match next_seconds {
         Some(seconds) => {
-            format!("; {quarantined} freed here rest, the first for another {seconds} s")
+            format!("; {quarantined} in quarantine on this node, the first for another {seconds} s")
         }
         None => String::new(),
     }

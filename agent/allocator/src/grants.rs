@@ -1,4 +1,4 @@
-//! Deeds: signed by the donor, copied by the recipient with their ancestors.
+//! Signs, verifies and copies range grants. The donor signs a grant, and the recipient copies it with its ancestors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use desired::addresses::{ReliedOn, Rings, to_holder};
 use gossip::{ClusterState, DeedBody, Hash, NodeId, NodeKey, RingId, SignedDeed};
 use ipam::Piece;
 
-/// Signs deeds of `pieces` to `to`, each with a serial of its own.
+/// Signs one grant to `to` for each piece, with consecutive serial numbers.
 pub(super) fn cut(
     state: &ClusterState,
     key: &NodeKey,
@@ -28,7 +28,7 @@ pub(super) fn cut(
     (next.1..).zip(pieces).map(deed).map(|deed| SignedDeed::sign(deed, key)).collect()
 }
 
-/// A deed's ancestors, nearest first; those that the view does not hold are missing.
+/// A grant's ancestors in the cluster state, nearest first.
 pub(super) fn ancestors(state: &ClusterState, deed: &SignedDeed) -> Vec<SignedDeed> {
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
@@ -41,7 +41,7 @@ pub(super) fn ancestors(state: &ClusterState, deed: &SignedDeed) -> Vec<SignedDe
     found
 }
 
-/// The deeds of a ring that `donor` made to `asker` and that the asker does not know of: the answer to a lost answer.
+/// The grants from `donor` to `asker` that are not in `known`. They are resent after a lost response.
 pub(super) fn unknown_to(
     state: &ClusterState,
     ring: RingId,
@@ -56,7 +56,7 @@ pub(super) fn unknown_to(
     made.map(|(_, deed)| deed.signed.clone()).collect()
 }
 
-/// The deeds of a ring from `donor` to `asker` in the asker's own view.
+/// The IDs of the grants from `donor` to `asker`.
 pub(super) fn known(
     state: &ClusterState,
     ring: RingId,
@@ -66,9 +66,10 @@ pub(super) fn known(
     unknown_to(state, ring, donor, asker, &BTreeSet::new()).iter().map(SignedDeed::id).collect()
 }
 
-/// The deeds by which `node` holds what it has, and their ancestors, that its own log lacks: it copies them, so that they outlive their
-/// donors. Any member may sign a deed to it, for nothing or one address at a time, and no log gets rid of one: so those that move nothing
-/// are not copied, and half of what the node may write is left for what it has to say itself.
+/// The effective grants to `node`, with their ancestors, that its log lacks. It copies them so that they outlive their donors.
+///
+/// Any member can sign useless or single-address grants to it, and grants are never deleted. So ineffective grants are skipped,
+/// and copying stops when half of the node's record quota is used.
 pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedDeed> {
     let (mut lacking, mut seen) = (BTreeSet::new(), BTreeSet::new());
     for (id, deed) in state.deeds.iter().filter(|(_, deed)| deed.signed.deed.to == node) {
@@ -104,8 +105,8 @@ pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedDeed> {
     copies
 }
 
-/// Of deeds that another node sent: those that its keys prove, that the log of `node` does not hold, and that are for `node` or
-/// an ancestor of one that is. None of a removed donor that no member has.
+/// The received grants to copy: correctly signed, not yet in the log of `node`, and addressed to `node` or an ancestor of such
+/// a grant. A grant of a removed donor is skipped unless a member already has it.
 pub(super) fn provable(state: &ClusterState, node: NodeId, sent: &[SignedDeed]) -> Vec<SignedDeed> {
     let sent: BTreeMap<Hash, &SignedDeed> = sent.iter().map(|deed| (deed.id(), deed)).collect();
     let mut wanted = BTreeSet::new();
@@ -131,12 +132,12 @@ pub(super) fn provable(state: &ClusterState, node: NodeId, sent: &[SignedDeed]) 
     sent.iter().filter(|(id, deed)| good(id, deed)).map(|(_, deed)| (*deed).clone()).collect()
 }
 
-/// Whether a deed is held, a donor's or one by which something was reclaimed.
+/// Whether the cluster state has this grant, signed by a donor or created by reclaiming.
 pub(super) fn is_known(state: &ClusterState, deed: &Hash) -> bool {
     state.deeds.contains_key(deed) || state.reclaimed.contains_key(deed)
 }
 
-/// Epoch and serial of the donor's next deed: after every one it has made.
+/// The epoch and serial number of the donor's next grant, which sort after all its earlier ones.
 fn next_serial(state: &ClusterState, donor: NodeId) -> (u64, u64) {
     let made = state.deeds.values().map(|deed| &deed.signed.deed).filter(|d| d.from == donor);
     let last = made.map(|deed| (deed.epoch, deed.serial)).max();
@@ -148,7 +149,7 @@ fn next_serial(state: &ClusterState, donor: NodeId) -> (u64, u64) {
 }
 
 const FIRST_EPOCH: u64 = 1;
-/// Bytes of a deed's record, at most.
+/// The maximum size of a grant's record, in bytes.
 const DEED_LEN: usize = 400;
 
 #[cfg(test)]

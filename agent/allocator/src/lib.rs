@@ -32,13 +32,13 @@ pub use propose::proposed;
 use reclaim::ReclaimProgress;
 use reservations::Reservations;
 
-/// This node's part in every ring.
+/// This node's allocator for all rings.
 #[derive(Debug)]
 pub struct Allocator {
     gossip: Handle,
     key: NodeKey,
     started: Instant,
-    /// Locked from choosing to the promise or the durable deed; never while another node is asked.
+    /// Locked from choosing an index until it is reserved or its grant is durable. Never held during a request to another node.
     reservations: Arc<Mutex<Reservations>>,
 }
 
@@ -49,9 +49,8 @@ impl Allocator {
         Self { gossip, key, started: Instant::now(), reservations }
     }
 
-    /// Keeps the book, copies deeds to this node into its own log, does its part in taking back what removed nodes held, and on a manager gets
-    /// a share of VNIs and subnets.
-    /// Runs for the life of a membership.
+    /// Runs the background work while the node is a member. It tracks freed indices, copies grants to this node into its log,
+    /// and takes part in reclaiming. On a manager it also requests ranges of VNIs and subnets.
     pub async fn run(self: Arc<Self>) {
         let (mut states, mut own_log) = (self.gossip.state(), self.gossip.own_log());
         let (mut failing, mut reclaiming) = (false, ReclaimProgress::default());
@@ -66,9 +65,9 @@ impl Allocator {
             let kept = self.keep_up(&state, &mut reclaiming).await;
             match &kept {
                 Err(error) if !failing => {
-                    warn!(error = %api::error::Chain(error), "this node's addresses are not all as they should be");
+                    warn!(error = %api::error::Chain(error), "cannot update this node's address ranges; retrying");
                 }
-                Ok(()) if failing => info!("this node's addresses are as they should be"),
+                Ok(()) if failing => info!("this node's address ranges are up to date again"),
                 _ => {}
             }
             failing = kept.is_err();
@@ -77,7 +76,7 @@ impl Allocator {
                 changed = states.changed() => if changed.is_err() { return },
                 // cancel-safe: a watch
                 changed = own_log.changed() => if changed.is_err() { return },
-                // cancel-safe: a timer made anew each turn
+                // cancel-safe: a new timer in each iteration
                 () = tokio::time::sleep(RETRY), if failing => {}
             }
         }
@@ -110,19 +109,19 @@ impl Allocator {
         Ok(())
     }
 
-    /// Copies the deeds by which this node has anything into its own log: only then may it use that. Says whether any was missing.
+    /// Copies the grants to this node into its own log, which must precede their use. Returns whether any was missing.
     async fn copy_deeds(&self) -> Result<bool, WriteError> {
         // this node promises nothing about removed donors meanwhile
         let _reservations = self.reservations.lock().await;
         let copies = grants::to_copy(&self.state(), self.id());
         if !copies.is_empty() {
-            debug!(deeds = copies.len(), "copying deeds to this node");
+            debug!(grants = copies.len(), "copying range grants to this node's log");
             self.copy(&copies).await?;
         }
         Ok(!copies.is_empty())
     }
 
-    /// Refuses to hand anything out while this node does not know all that it has, or another machine hands out the same.
+    /// Fails while this node's own log may be incomplete, or another machine has the same identity.
     fn require_own_log(&self) -> Result<(), AddressError> {
         match *self.gossip.own_log().borrow() {
             OwnLog::Current => Ok(()),
@@ -143,13 +142,13 @@ impl Allocator {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Copies deeds into this node's log.
+    /// Copies grants into this node's log.
     async fn copy(&self, deeds: &[SignedDeed]) -> Result<(), WriteError> {
         self.gossip.write(deeds.iter().map(SignedDeed::draft).collect()).await.map(drop)
     }
 
-    /// Writes deeds of this node, and only then lets go of the book: also when whoever asked for them has gone. Two deeds cut
-    /// from one parent for one index would be a fork.
+    /// Writes this node's grants, and holds the lock until they are durable, even if the caller is cancelled. Two grants of one
+    /// index from one parent would be a fork.
     async fn give(
         &self,
         reservations: OwnedMutexGuard<Reservations>,
@@ -165,7 +164,7 @@ impl Allocator {
         match write.await {
             Ok(written) => written,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // the runtime ends, and with it whoever waits here
+            // the runtime is shutting down, and drops this task too
             Err(_) => std::future::pending().await,
         }
     }

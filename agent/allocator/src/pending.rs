@@ -1,4 +1,4 @@
-//! Addresses that wait for their endpoint.
+//! Holds addresses between Docker's IPAM request and the creation of their endpoint.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,19 +9,19 @@ use gossip::NetworkId;
 
 use super::Addresses;
 
-/// Addresses that Docker has asked for, until an endpoint has them or they are let go. After a while they are anybody's.
+/// Addresses that Docker has requested and that no endpoint uses yet. Unclaimed entries expire.
 #[derive(Debug, Default)]
 pub struct Reserved(Mutex<BTreeMap<(NetworkId, IpAddr), (Instant, Addresses)>>);
 
 impl Reserved {
-    /// Keeps what was taken until an endpoint asks for that address.
+    /// Stores an allocation until an endpoint claims `address`.
     pub fn keep(&self, network: NetworkId, address: IpAddr, addresses: Addresses) {
         let mut all = self.lock();
         all.retain(|_, (since, _)| since.elapsed() < UNUSED);
         all.insert((network, address), (Instant::now(), addresses));
     }
 
-    /// Gives that up, if it was kept.
+    /// Removes and returns the allocation of `address`.
     pub fn take(&self, network: NetworkId, address: IpAddr) -> Option<Addresses> {
         self.lock().remove(&(network, address)).map(|(_, addresses)| addresses)
     }

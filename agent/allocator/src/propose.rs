@@ -1,4 +1,4 @@
-//! A subnet that is likely to be free, for whoever has to name one before the network is made.
+//! Suggests a free subnet, for callers that must name one before the network is created.
 
 use desired::addresses::{Rings, ULA_PREFIX, to_holder};
 use gossip::{ClusterState, NodeId, RingId};
@@ -7,8 +7,8 @@ use ipnet::IpNet;
 
 use super::Avoid;
 
-/// A subnet of the pool that no network has and that keeps clear of `avoid`; one of those that `node` may give out, if it may give out any.
-/// Nothing is promised: whoever creates the network asks the owner. `random` keeps two that choose at once apart.
+/// Suggests an unused subnet of the pool that does not overlap `avoid`, preferably one that `node` owns. It is not reserved:
+/// creating the network allocates it. `random` makes concurrent callers likely to get different subnets.
 pub fn proposed(
     state: &ClusterState,
     node: NodeId,
@@ -41,7 +41,7 @@ pub fn proposed(
     free.get(usize::try_from(random % count).ok()?).copied()
 }
 
-/// Among so many one is chosen.
+/// The number of candidates to choose from.
 const CHOICE: usize = 256;
 
 #[cfg(test)]

@@ -1,23 +1,25 @@
-//! Taking back what removed nodes held, so that no address gets two holders.
+//! Reclaims the ranges of removed nodes, without giving any address two holders.
 //!
-//! A member may use addresses by a deed of a removed node of which nobody else has heard yet. So nobody takes anything until every
-//! member has said that it uses no more than what its log shows:
+//! A member may use addresses under a removed node's grant that no other member has seen. So nothing is reclaimed until every
+//! member has promised that it uses no more than its log shows:
 //!
-//! ```text
-//!   each member sees a removal --> promises what is left to one manager, the heir: who is removed, and who it is, in one record,
-//!                                  behind the copies of all deeds by which this member has what it uses
-//!   the heir                   --> once all have promised the same, and it holds their logs up to there, it takes the rest
-//! ```
-//! - Every member promises, managers and the heir itself too. One that is down is waited for: what it knows, nobody else may.
-//! - A node uses a deed only once a copy stands in its own log, and copies none whose donor it knows to be removed.
-//! - The heir is the manager with the lowest id. Two may take themselves for it, while one has not heard of the other; each lacks the
-//!   promise of the other then. Whoever promises to another takes nothing for itself afterwards, and what it took before stands in its
-//!   log, which the other holds.
-//! - What is reclaimed prevails over whatever else the removed key has signed, or signs yet; and the deeds by which that key had it count for good
-//!   ([`ReliedOn`](desired::addresses::ReliedOn)).
+//! 1. When a member sees a removal, it writes one promise record, after its copies of all grants that it relies on. The record
+//!    names the removed nodes and one manager, the heir.
+//! 2. When all members have made the same promise, and the heir has their logs up to that point, the heir takes what is left.
 //!
-//! All this takes for granted what `node rm` asserts: the machine is off or wiped, and so is each that only removed nodes had heard
-//! of. Virtual addresses stay with the removed node that gave them while their services state them.
+//! The invariants:
+//!
+//! - Every member promises, including managers and the heir. A member that is down is waited for, because it may have unique
+//!   grants.
+//! - A node uses a grant only after copying it to its own log, and copies none from a donor that it knows to be removed.
+//! - The heir is the manager with the lowest ID. Two managers with different views may each consider themselves the heir, but
+//!   each then lacks the other's promise. A node that promises to another heir reclaims nothing afterwards. What it reclaimed
+//!   before is in its log, which the new heir has.
+//! - Reclaiming overrides everything else that the removed key has signed or will sign. The grants under which that key held
+//!   the range stay valid permanently ([`ReliedOn`](desired::addresses::ReliedOn)).
+//!
+//! This assumes what `node rm` asserts: the machine is off or wiped, and so is every machine that only removed nodes knew of.
+//! VIPs stay with the removed node that allocated them while their services list them.
 
 #[cfg(test)]
 mod model;
@@ -38,7 +40,7 @@ use tracing::info;
 use super::transfer::without;
 use super::{AddressError, Allocator};
 
-/// What this process has done about it.
+/// This process's progress in reclaiming.
 #[derive(Debug, Default)]
 pub(super) struct ReclaimProgress {
     promised: Option<ReclaimPromise>,
@@ -50,9 +52,9 @@ impl Allocator {
     /// Promises what removed nodes held to the heir, or takes it if that is this node.
     ///
     /// # Errors
-    /// The disk refuses.
+    /// A record cannot be written.
     pub(super) async fn reclaim(&self, done: &mut ReclaimProgress) -> Result<(), AddressError> {
-        // nobody copies a deed meanwhile
+        // no grant is copied while the lock is held
         let _reservations = self.reservations.lock().await;
         let state = self.state();
         let Some(promise) = promise(&state) else { return Ok(()) };
@@ -81,14 +83,14 @@ impl Allocator {
                 records.map(|deeds| Reclaimed { deeds: deeds.to_vec() }.draft()).collect();
             self.gossip.write(drafts).await?;
             let from: BTreeSet<_> = deeds.iter().map(|deed| state.node_name(deed.from)).collect();
-            info!(?from, ranges = deeds.len(), "took back what removed nodes held");
+            info!(?from, ranges = deeds.len(), "reclaimed the address ranges of removed nodes");
         }
         done.looked = Some((promise.removed, vips, Instant::now()));
         Ok(())
     }
 }
 
-/// What each member has to promise; `None` if there is nothing to take, or nobody to take it.
+/// The promise that every member must make; `None` if no node is removed or there is no manager.
 fn promise(state: &ClusterState) -> Option<ReclaimPromise> {
     let heir = state.managers().map(|node| node.id).min()?;
     (!state.removed.is_empty()).then(|| ReclaimPromise { removed: state.removed_digest(), heir })
@@ -108,9 +110,11 @@ fn is_agreed(state: &ClusterState, promise: &ReclaimPromise) -> bool {
     missing(state, promise).is_empty() && state.removed.values().all(|removed| removed.is_settled)
 }
 
-/// Why what removed nodes held is not taken back yet, for people.
+/// Explains to the user why the ranges of removed nodes are not reclaimed yet.
 pub(super) fn pending(state: &ClusterState, members: &Members) -> String {
-    let Some(promise) = promise(state) else { return "there is no manager to take it back".into() };
+    let Some(promise) = promise(state) else {
+        return "there is no manager to reclaim its ranges".into();
+    };
     let seen = |id: &NodeId| members.0.get(id).map(|member| member.state);
     let is_away = |id: &NodeId| matches!(seen(id), Some(MemberState::Down | MemberState::Unknown));
     let (away, here): (Vec<_>, Vec<_>) = missing(state, &promise).into_iter().partition(is_away);
@@ -118,20 +122,20 @@ pub(super) fn pending(state: &ClusterState, members: &Members) -> String {
         ids.iter().map(|id| state.node_name(*id)).collect::<Vec<_>>().join(", ")
     };
     if !here.is_empty() && away.is_empty() {
-        return format!("it waits for the word of {}", names(&here));
+        return format!("its ranges are reclaimed after confirmation from {}", names(&here));
     }
     if away.is_empty() {
         let unsettled = state.removed.iter().find(|(_, removed)| !removed.is_settled);
         return match unsettled {
             Some((id, _)) => format!(
-                "it is taken back once all is here that {} had written before its removal",
+                "its ranges are reclaimed once this node has all records that {} wrote before its removal",
                 state.node_name(*id)
             ),
-            None => format!("{} is taking it back", state.node_name(promise.heir)),
+            None => format!("{} is reclaiming its ranges", state.node_name(promise.heir)),
         };
     }
     let are = if away.len() == 1 { "is" } else { "are" };
-    format!("it is taken back once {} {are} there again, or removed", names(&away))
+    format!("its ranges are reclaimed once {} {are} reachable again, or removed", names(&away))
 }
 
 /// Everything that removed nodes hold, as it goes to `heir`, but for virtual addresses.
@@ -169,7 +173,7 @@ fn vips(state: &ClusterState, space: &Space) -> BTreeSet<u128> {
     stated_vips(state, network).filter_map(|(_, vip)| space.index(vip)).collect()
 }
 
-/// How long until the heir looks again at what is left of the same nodes: a member may have signed a deed to one since.
+/// How often the heir rechecks the same removed nodes, because a member may have granted them a range since.
 const AGAIN: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -184,7 +188,7 @@ mod tests {
     }
 
     fn take(cluster: &mut Cluster) -> NodeId {
-        let heir = promise(&cluster.state).expect("somebody is removed").heir;
+        let heir = promise(&cluster.state).expect("a node is removed").heir;
         let deeds = left(&cluster.state, heir);
         cluster.state.reclaimed.extend(deeds.into_iter().map(|deed| (deed.id(), deed)));
         heir
@@ -193,7 +197,7 @@ mod tests {
     #[test]
     fn the_heir_waits_for_the_same_promise_of_every_member() {
         let mut cluster = Cluster::new(4);
-        assert_eq!(promise(&cluster.state), None, "nobody is removed");
+        assert_eq!(promise(&cluster.state), None, "no node is removed");
         cluster.remove(3);
         let wanted = promise(&cluster.state).expect("one is removed");
         assert!(cluster.state.is_manager(wanted.heir));
@@ -207,7 +211,7 @@ mod tests {
         assert_eq!(missing(&cluster.state, &wanted), [late], "it knows of fewer removals");
         all_promise(&mut cluster);
         cluster.state.removed.values_mut().for_each(|removed| removed.is_settled = false);
-        assert!(!is_agreed(&cluster.state, &wanted), "whom it let in is not all known");
+        assert!(!is_agreed(&cluster.state, &wanted), "not all nodes that it admitted are known");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Asking owners for part of what they have.
+//! Requests ranges from the nodes that own them.
 
 use std::time::{Duration, Instant};
 
@@ -15,9 +15,9 @@ use super::transfer::GOSSIP_TIMEOUT;
 use super::{AddressError, Allocator, grants, reclaim};
 
 impl Allocator {
-    /// Gets space in a ring, or what of `want` others have, from the owner with most, or else the next. `here` says why this
-    /// node's own space did not do in the state that it was `seen` in. What others gave unasked comes first, also if it has come since: they
-    /// would not give it again. `Ok` says that it is worth choosing again.
+    /// Requests space in a ring, or the range `want`, trying the owners with the most free indices first. `here` is the local
+    /// error in the state `seen`. Unsolicited grants are used first, even if they arrived after `seen`, because their donors
+    /// would not send them again. `Ok` means that the caller should try to allocate again.
     pub(super) async fn ask(
         &self,
         seen: &ClusterState,
@@ -47,7 +47,7 @@ impl Allocator {
                         Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
                     if self.owned(&space, want) > before {
                         let (ring, owner) = (label(&state, ring), state.node_name(owner));
-                        info!(%ring, %owner, "got space");
+                        info!(%ring, %owner, "received a range grant");
                         return Ok(());
                     }
                 }
@@ -100,7 +100,7 @@ impl Allocator {
         drop(timeout(OWNER_TIMEOUT, heard).await);
     }
 
-    /// Copies deeds that others sent into this node's own log, if their signatures hold.
+    /// Verifies received grants and copies them into this node's log.
     async fn keep(&self, sent: &[SignedDeed]) -> Result<(), WriteError> {
         {
             // this node promises nothing about removed donors meanwhile
@@ -118,7 +118,7 @@ impl Allocator {
         Ok(())
     }
 
-    /// Nobody has anything free.
+    /// The error for a ring in which no owner has a free index.
     pub(super) fn full(&self, ring: RingId, here: Option<&AllocateError>) -> AddressError {
         let state = self.state();
         let Some(space) = Rings::new(&state).space(ring) else {
@@ -184,10 +184,10 @@ impl Allocator {
         Ok(match rpc::call(&self.gossip, owner, &request, patience).await {
             Ok(Response::Space(Ok(sent))) => SpaceReply::Grants(sent),
             Ok(Response::Space(Err(refusal))) => {
-                info!(owner = %state.node_name(owner), ring = %label(state, ring), %refusal, "no space");
+                info!(owner = %state.node_name(owner), ring = %label(state, ring), %refusal, "the owner refused a range request");
                 SpaceReply::Refused
             }
-            Ok(_other) => SpaceReply::Unavailable("does not understand the request".into()),
+            Ok(_other) => SpaceReply::Unavailable("sent an unexpected response".into()),
             Err(error) => SpaceReply::Unavailable(silence(&error, member)),
         })
     }
@@ -201,7 +201,7 @@ impl Allocator {
     }
 }
 
-/// What came of asking.
+/// The result of a request to one owner.
 enum SpaceReply {
     Grants(Vec<SignedDeed>),
     Refused,
@@ -211,8 +211,8 @@ enum SpaceReply {
 fn silence(error: &rpc::RpcError, member: Option<&Member>) -> String {
     let heard = member.and_then(|member| member.last_heard);
     let contact = heard.map_or_else(
-        || "never heard of since this agent started".into(),
-        |heard| format!("last heard of {} s ago", heard.elapsed().as_secs()),
+        || "no contact since this agent started".into(),
+        |heard| format!("last contact {} s ago", heard.elapsed().as_secs()),
     );
     let why = match error {
         // the rest of it is said already
@@ -224,7 +224,7 @@ fn silence(error: &rpc::RpcError, member: Option<&Member>) -> String {
 
 /// Half of an IPv6 subnet is no number to read.
 fn amount(free: u128) -> String {
-    if free > 1 << 24 { "plenty".into() } else { free.to_string() }
+    if free > 1 << 24 { "many".into() } else { free.to_string() }
 }
 
 /// A ring as an error names it.
@@ -234,9 +234,9 @@ fn what(state: &ClusterState, space: &Space) -> String {
             let name = state.networks.get(&network).map(|n| n.settings.name.as_str());
             format!("network {} ({net})", name.unwrap_or("?"))
         }
-        (RingId::Subnets4, _) => format!("the pool of subnets {}", state.genesis.pool4),
-        (RingId::Subnets6, _) => format!("the pool of subnets {}", state.genesis.ula),
-        _ => "the space of VNIs".into(),
+        (RingId::Subnets4, _) => format!("subnet pool {}", state.genesis.pool4),
+        (RingId::Subnets6, _) => format!("subnet pool {}", state.genesis.ula),
+        _ => "the VNI space".into(),
     }
 }
 
@@ -251,9 +251,9 @@ fn holders(state: &ClusterState, space: &Space) -> String {
     holders.iter().map(uses).collect::<Vec<_>>().join(", ")
 }
 
-/// How long an owner that answers probes may take to write a deed.
+/// The timeout for a request to an owner that is alive.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long one may take of which nothing is heard.
+/// The timeout for an owner that is not known to be alive.
 const UNREACHABLE_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Deeds to an owner that it is told of, at most.
+/// The limit on an owner's own grants that a request lists.
 const MAX_TIPS: usize = 64;

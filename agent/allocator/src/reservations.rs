@@ -1,7 +1,7 @@
-//! What this node has handed out or freed of its own ranges, beyond what the view shows.
+//! Tracks allocations that the cluster state does not show.
 //!
-//! The view shows what is used. The book adds what was just promised and stands in no record yet, and what was freed: that
-//! rests for a while, and goes back to the same name if it asks again.
+//! An index is reserved from its allocation until a record uses it. A freed index is quarantined, and preferably returns to the
+//! name that used it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use gossip::{ClusterState, Endpoint, Endpoints, NetworkId, NodeId, RingId, Tag};
 use ipam::{AllocateError, History, Piece, Span};
 use words::Diff;
 
-/// One node's book. Times are milliseconds on any clock that only goes forward.
+/// One node's reservations and quarantine. Times are milliseconds on a monotonic clock.
 #[derive(Debug)]
 pub(super) struct Reservations {
     node: NodeId,
@@ -29,11 +29,11 @@ type ReservationMap = Arc<Mutex<BTreeMap<(RingId, u128), ReservationState>>>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReservationState {
     Held,
-    /// Kept, and a record uses it: from then on the view tells.
+    /// Held, and used by a record, so the cluster state now tracks it.
     Recorded,
-    /// Let go, maybe while a record that uses it is still on its way to the disk.
+    /// Dropped, possibly while a record that uses it is still being written.
     Dropped,
-    /// Let go, and free from this time on.
+    /// Dropped, and free from this time.
     FreeFrom(u64),
 }
 
@@ -44,8 +44,8 @@ struct RingUsage {
     seen: BTreeMap<u128, Option<String>>,
 }
 
-/// An index promised to someone. Keep it until a record of this node uses the index: dropping it ends the promise, some time
-/// later if no such record was seen.
+/// A reserved index. Keep it until a record of this node uses the index. If it is dropped earlier, the index is freed after the
+/// quarantine period.
 #[derive(Debug)]
 pub(super) struct Reservation {
     ring: RingId,
@@ -53,7 +53,7 @@ pub(super) struct Reservation {
     held: ReservationMap,
 }
 
-/// What to hand out of a ring.
+/// The constraints for allocating one index.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct IndexRequest<'a> {
     /// This index and no other.
@@ -67,7 +67,7 @@ pub(super) struct IndexRequest<'a> {
 }
 
 impl Reservations {
-    /// An empty book.
+    /// Creates an empty set of reservations.
     pub(super) fn new(node: NodeId) -> Self {
         Self {
             node,
@@ -78,12 +78,12 @@ impl Reservations {
         }
     }
 
-    /// The node whose book this is.
+    /// The node that these reservations belong to.
     pub(super) fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Notes what this node's endpoints use now, and the services to which it gave virtual addresses, and so what they have freed since the last time.
+    /// Records which addresses this node's endpoints and the VIPs that it allocated now use, and quarantines the freed ones.
     pub(super) fn observe(&mut self, state: &ClusterState, now_ms: u64) {
         let mut vips = BTreeMap::new();
         for service in state.services.values() {
@@ -136,10 +136,10 @@ impl Reservations {
         });
     }
 
-    /// The index of a ring to hand out next. It is nobody's until it is [held](Self::hold): who needs several chooses all of them first.
+    /// Picks the next index of a ring without reserving it. To allocate several, pick all before calling [`hold`](Self::hold).
     ///
     /// # Errors
-    /// As [`ipam::Stock::pick`].
+    /// The wanted index is not available, or no index is free.
     pub(super) fn pick(
         &self,
         state: &ClusterState,
@@ -155,10 +155,10 @@ impl Reservations {
         stock.pick(wish.index, wish.name, wish.start)
     }
 
-    /// The indices of a ring that so many wishes get, which are nobody's until they are [held](Self::hold).
+    /// Picks one index for each request, without reserving them.
     ///
     /// # Errors
-    /// As [`ipam::Stock::pick_all`].
+    /// The position of the first request that fails, and the reason.
     pub(super) fn pick_all(
         &self,
         state: &ClusterState,
@@ -187,7 +187,7 @@ impl Reservations {
         pieces.into_iter().map(|piece| (space.id, piece)).collect()
     }
 
-    /// Promises an index.
+    /// Reserves an index.
     pub(super) fn hold(&self, ring: RingId, index: u128) -> Reservation {
         self.promises().insert((ring, index), ReservationState::Held);
         Reservation { ring, index, held: self.held.clone() }
@@ -208,7 +208,7 @@ impl Reservations {
 }
 
 impl Reservation {
-    /// Ends the promise at once: whoever asked knows that no record that uses the index is on its way any more.
+    /// Frees the index immediately. The caller must know that no record that uses it is being written.
     pub(super) fn release(self) {
         self.held.lock().unwrap_or_else(PoisonError::into_inner).remove(&(self.ring, self.index));
     }
@@ -243,7 +243,7 @@ impl Default for RingUsage {
     }
 }
 
-/// How long a freed address rests: six times the life of a DNS answer, and longer than a peer takes to hear of it.
+/// The quarantine of a freed address: six times the default DNS TTL, and longer than gossip takes to converge.
 const QUARANTINE_MS: u64 = 30_000;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Who holds what of each ring, for `overlayd ipam status`.
+//! Reports the owners and usage of each ring, for `overlayd ipam status`.
 
 use api::types::{RingStatus, Share};
 use desired::addresses::{Rings, Space, label, to_node};
@@ -25,7 +25,7 @@ fn share(state: &ClusterState, space: &Space, node: NodeId, pending: &str) -> Sh
     for segment in space.ring.segments().filter(|segment| to_node(segment.holder) == node) {
         let (first, last) = (segment.span.first(), segment.span.last());
         match ranges.last_mut() {
-            // two deeds, one range to the eye
+            // show adjacent grants as one range
             Some(range) if range.1.checked_add(1) == Some(first) => range.1 = last,
             _ => ranges.push((first, last)),
         }
@@ -35,7 +35,9 @@ fn share(state: &ClusterState, space: &Space, node: NodeId, pending: &str) -> Sh
     let used = used.iter().filter(|index| space.owner(**index) == Some(node)).count() as u64;
     let is_for_services = space.subnet.is_some() && owned == u128::from(used);
     let until = match is_for_services {
-        true => "the virtual addresses that it gave are taken back when their services are removed",
+        true => {
+            "the virtual addresses that it allocated are reclaimed when their services are removed"
+        }
         false => pending,
     };
     Share {

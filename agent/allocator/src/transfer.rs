@@ -1,4 +1,5 @@
-//! Giving away: to who asks, to a second manager when a network is made, and everything when this node leaves.
+//! Grants ranges to other nodes: on request, to a second manager when a network is created, and all of them when this node
+//! leaves.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,11 +15,11 @@ use super::grants::is_known;
 use super::{AddressError, Allocator, grants};
 
 impl Allocator {
-    /// Answers a node that asks for space. The deeds stand in this node's log, durably, before they are returned. A retry is
-    /// harmless: it gets what the lost answer held.
+    /// Answers a request for space. The grants are durable in this node's log before they are returned. A retried request gets
+    /// the same grants.
     ///
     /// # Errors
-    /// Nothing is given.
+    /// The request is refused, and nothing is granted.
     pub async fn answer(
         &self,
         from: NodeId,
@@ -58,7 +59,7 @@ impl Allocator {
                     .await
                     .map_err(|_disk| SpaceRefusal::NotWritten)?;
                 let to = state.node_name(from);
-                info!(ring = %label(&state, request.ring), %to, deeds = fresh.len(), "gave space");
+                info!(ring = %label(&state, request.ring), %to, grants = fresh.len(), "granted a range");
             }
             given.extend(fresh);
         }
@@ -79,11 +80,11 @@ impl Allocator {
         drop(timeout(GOSSIP_TIMEOUT, heard).await);
     }
 
-    /// Gives another manager half of a network that this node has just created, so that two can hand out its addresses. Does
-    /// nothing where there is no other manager.
+    /// Grants half of a newly created network to another manager, so that both can allocate from it. Does nothing if there is
+    /// no other manager.
     ///
     /// # Errors
-    /// The deed cannot be written.
+    /// The grant cannot be written.
     pub async fn share_new_network(&self, network: NetworkId) -> Result<(), AddressError> {
         let reservations = self.reservations.clone().lock_owned().await;
         let state = self.state();
@@ -95,15 +96,15 @@ impl Allocator {
             .flat_map(|space| reservations.give(&state, space, None, self.now_ms()))
             .collect();
         self.give(reservations, &grants::cut(&state, &self.key, &pieces, manager)).await?;
-        debug!(network = %known.settings.name, to = %state.node_name(manager), "shared a new network");
+        debug!(network = %known.settings.name, to = %state.node_name(manager), "granted half of a new network's addresses");
         Ok(())
     }
 
-    /// Deeds all that this node owns to another manager: it is about to leave, and has no endpoints any more. The virtual
-    /// addresses that it gave to services stay behind with them.
+    /// Grants all of this node's ranges to another manager before it leaves. It must have no endpoints. The VIPs that it
+    /// allocated are not transferred, so their services keep them.
     ///
     /// # Errors
-    /// There is no other manager, or the deeds cannot be written.
+    /// There is no other manager, or the grants cannot be written.
     pub async fn give_everything_back(&self) -> Result<(), AddressError> {
         let reservations = self.reservations.clone().lock_owned().await;
         let state = self.state();
@@ -122,7 +123,7 @@ impl Allocator {
             }
         }
         self.give(reservations, &grants::cut(&state, &self.key, &pieces, manager)).await?;
-        info!(to = %state.node_name(manager), deeds = pieces.len(), "gave all addresses back");
+        info!(to = %state.node_name(manager), grants = pieces.len(), "transferred all address ranges");
         Ok(())
     }
 
@@ -136,8 +137,8 @@ impl Allocator {
     }
 }
 
-/// Whether `asker` has so much of a network's addresses that it does not use that `owner` keeps what it has for others. Who
-/// insists on an address gets it while it leaves few of those that it got so.
+/// Whether `asker` has so many unused addresses that `owner` should refuse it. A request for one specific address is granted
+/// while few of the single addresses that `asker` owns are unused.
 fn has_enough(
     state: &ClusterState,
     space: &Space,
@@ -169,9 +170,9 @@ fn has_enough(
     }
 }
 
-/// How long news may take that the asker has already.
+/// How long to wait for records that the peer already has.
 pub(super) const GOSSIP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Addresses of a network that a node may leave idle whatever others have: some are being attached, or rest.
+/// The number of unused addresses that a node may always own, to allow for pending attachments and the quarantine.
 const SPARE: u128 = 32;
 
 /// A span without some indices.
@@ -187,7 +188,7 @@ pub(super) fn without(span: Span, kept: &BTreeSet<u128>) -> Vec<Span> {
     spans
 }
 
-/// Deeds and all their ancestors, each once.
+/// The grants and all their ancestors, without duplicates.
 fn with_ancestors(state: &ClusterState, given: Vec<SignedDeed>) -> Vec<SignedDeed> {
     let mut seen: BTreeSet<_> = given.iter().map(SignedDeed::id).collect();
     let mut all = given.clone();

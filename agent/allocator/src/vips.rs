@@ -1,4 +1,5 @@
-//! Virtual addresses of services, taken from the ring like those of endpoints, by the manager that writes the service.
+//! Allocates the virtual IPs of services. The manager that writes a service takes them from the same ring as endpoint
+//! addresses.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,12 +11,12 @@ use super::allocate::choose_all;
 use super::{AddressError, Addresses, Allocator, Claim};
 
 impl Allocator {
-    /// Takes virtual addresses for services that this node, a manager, is about to write, in each family of a network; asks
-    /// other owners if need be. Each has its full name, by which it gets its old addresses back while they are free, and addresses that it
-    /// insists on.
+    /// Allocates VIPs in each IP family of a network, for services that this manager is about to write. Requests ranges from
+    /// other owners if necessary. Each entry is a service's full name and the addresses that it requires. A service gets its
+    /// previous VIPs back while they are free.
     ///
     /// # Errors
-    /// Which service gets none, and why: a wanted address cannot be had, the network is full, or whoever has free addresses does not answer.
+    /// The position of the first service that fails, and the reason.
     pub async fn take_vips(
         &self,
         network: NetworkId,

@@ -1,4 +1,4 @@
-//! Nodes on loopback, with real gossip between them, take, ask for and give addresses.
+//! Tests of allocation and range grants between nodes that gossip over loopback.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -44,7 +44,7 @@ impl Node {
         Self::start(0, identity, Passport(vec![record.clone()]), vec![record], vec![]).await
     }
 
-    /// Another member, let in by this one.
+    /// Another member, admitted by this one.
     async fn admit(&self, number: u8, role: Role) -> Self {
         let identity = identity();
         let admitted = self.gossip.admit(identity.key.public(), role, Via::Approval).await;
@@ -82,7 +82,8 @@ impl Node {
             rpc,
         };
         let cancel = CancellationToken::new();
-        let (gossip, task) = net::start(config, cancel.clone()).await.expect("a good disk");
+        let (gossip, task) =
+            net::start(config, cancel.clone()).await.expect("the record is written");
         let addresses = Arc::new(Allocator::new(gossip.clone(), key));
         tokio::spawn(serve(addresses.clone(), calls));
         let keeps_up =
@@ -92,7 +93,7 @@ impl Node {
 
     async fn stop(self) {
         self.cancel.cancel();
-        self.task.await.expect("no panic").expect("a good disk");
+        self.task.await.expect("no panic").expect("the record is written");
     }
 
     fn id(&self) -> NodeId {
@@ -115,7 +116,7 @@ impl Node {
                 states.changed().await.expect("gossip runs");
             }
         };
-        assert!(timeout(PATIENCE, seen).await.is_ok(), "in vain: {what}");
+        assert!(timeout(TIMEOUT, seen).await.is_ok(), "in vain: {what}");
     }
 
     /// Creates a network and shares it with another manager.
@@ -135,8 +136,11 @@ impl Node {
         };
         let network = body.id();
         let settings = NetworkSettings::new(network, name, self.id());
-        self.gossip.write(vec![body.draft(), settings.draft()]).await.expect("a good disk");
-        self.addresses.share_new_network(network).await.expect("a good disk");
+        self.gossip
+            .write(vec![body.draft(), settings.draft()])
+            .await
+            .expect("the record is written");
+        self.addresses.share_new_network(network).await.expect("the record is written");
         network
     }
 
@@ -164,7 +168,7 @@ impl Node {
             service: None,
             ports: Vec::new(),
         };
-        self.gossip.write(vec![body.draft()]).await.expect("a good disk");
+        self.gossip.write(vec![body.draft()]).await.expect("the record is written");
         Ok(taken.ipv4.expect("an IPv4 network"))
     }
 
@@ -187,7 +191,7 @@ impl Node {
             nodes: BTreeSet::new(),
             since: Since::default(),
         };
-        self.gossip.write(vec![body.draft()]).await.expect("a good disk");
+        self.gossip.write(vec![body.draft()]).await.expect("the record is written");
         Ok((body.id, taken.ipv4.expect("an IPv4 network")))
     }
 
@@ -278,7 +282,7 @@ async fn a_slash_29_is_filled_to_the_last_address_by_nodes_that_ask_each_other()
     assert!(text.starts_with("network app (10.0.0.0/29) is full: 5 in all, "), "{text}");
     assert!(text.contains("host2 uses 2") && text.contains("host3 uses 2"), "{text}");
     for node in &nodes {
-        node.sees("everybody holds what they use", |state| {
+        node.sees("every node owns the addresses that it uses", |state| {
             let claims = claim_states(state);
             claims.len() == 5 && claims.values().all(|standing| standing.counts())
         })
@@ -353,7 +357,7 @@ async fn a_wanted_address_comes_from_its_owner_and_a_used_one_does_not() {
         .deeds
         .values()
         .all(|deed| deed.signed.deed.to != nodes[2].id() || deed.logs.contains(&nodes[2].id()));
-    assert!(copied, "deeds to a node stand in its own log");
+    assert!(copied, "grants to a node are in its own log");
 }
 
 #[tokio::test]
@@ -367,7 +371,7 @@ async fn request_follows_a_range_to_its_new_owner() {
         let request = SpaceRequest { ring, want: Some((index, index)), known: vec![] };
         owner.addresses.answer(other.id(), &request).await.expect("free");
         let wanted = Ipv4Addr::new(10, 0, 0, index as u8);
-        assert_eq!(asker.attach(app, &[wanted.into()]).await.expect("nobody uses it"), wanted);
+        assert_eq!(asker.attach(app, &[wanted.into()]).await.expect("it is unused"), wanted);
     }
 }
 
@@ -379,7 +383,7 @@ async fn range_of_a_removed_node_can_be_requested_immediately() {
     let gone = second.id();
     second.stop().await;
 
-    first.gossip.remove(gone).await.expect("a good disk");
+    first.gossip.remove(gone).await.expect("the record is written");
 
     let wanted = Ipv4Addr::new(10, 0, 0, 2);
     assert_eq!(first.attach(app, &[wanted.into()]).await.expect("taken back"), wanted);
@@ -422,7 +426,7 @@ async fn services_and_endpoints_never_get_the_same_address() {
     let service = &state.services[&web];
     let spec = ServiceSpec { local_first: true, ..service.body.spec.clone() };
     let update = service.next(spec, service.body.networks.clone());
-    nodes[1].gossip.write(vec![update.draft()]).await.expect("a good disk");
+    nodes[1].gossip.write(vec![update.draft()]).await.expect("the record is written");
     nodes[0].sees("the update", |state| state.services[&web].body.revision == 2).await;
     assert_eq!(nodes[0].vips(app), (2, 0));
 }
@@ -435,7 +439,7 @@ async fn a_manager_that_leaves_leaves_its_services_their_addresses() {
     let (_, vip) = first.serve(app, "web", &[]).await.expect("free");
 
     first.addresses.give_everything_back().await.expect("a manager is there");
-    first.gossip.remove(first.id()).await.expect("a good disk");
+    first.gossip.remove(first.id()).await.expect("the record is written");
 
     second.sees("that it has left", |state| !state.nodes.contains_key(&first.id())).await;
     second.sees("all of it but one", |_| second.owned(RingId::Addresses4(app)) == 255).await;
@@ -481,12 +485,12 @@ async fn only_a_node_with_a_range_allocates_while_owners_are_unreachable() {
     with_share.stop().await;
 
     let begun = Instant::now();
-    let error = without.attach(app, &[]).await.expect_err("nobody answers");
+    let error = without.attach(app, &[]).await.expect_err("no owner is reachable");
 
     assert!(begun.elapsed() < Duration::from_secs(12), "{:?}", begun.elapsed());
     assert_eq!(error.code(), "owner_unreachable");
     let text = error.to_string();
-    for owner in ["host0, which has", "host1, which has", "host2, which has", "(last heard of"] {
+    for owner in ["host0, which has", "host1, which has", "host2, which has", "(last contact"] {
         assert!(text.contains(owner), "{owner}: {text}");
     }
 }
@@ -509,7 +513,7 @@ async fn a_node_that_leaves_gives_everything_to_a_manager() {
 }
 
 /// How long to wait for what gossip brings.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn forked_node_neither_allocates_nor_grants() {
@@ -531,10 +535,10 @@ async fn forked_node_neither_allocates_nor_grants() {
         LiveSet::default().sign(&key, stamp, &draft).expect("short")
     });
     let proof = Fork::of(&one, &other).expect("two records for one place");
-    first.gossip.write(vec![proof.draft()]).await.expect("a good disk");
+    first.gossip.write(vec![proof.draft()]).await.expect("the record is written");
     let mut own_log = twin.gossip.own_log();
     let fenced = own_log.wait_for(|own| *own == OwnLog::Contested);
-    assert!(timeout(PATIENCE, fenced).await.is_ok(), "it hears of it");
+    assert!(timeout(TIMEOUT, fenced).await.is_ok(), "it hears of it");
 
     let taken = twin.take(app, &[]).await;
     assert!(matches!(taken, Err(AddressError::Forked)), "{taken:?}");

@@ -1,5 +1,7 @@
-//! Nodes that hear of each other's records in any order, die, are cut apart, removed and let in, while they give addresses to each other:
-//! no address may have two holders, and who uses one does not lose it. Each seed is another story; `OVERLAYD_SEEDS=10000` tells more of them.
+//! A randomized model of reclaiming. Nodes grant ranges while they receive records in any order, crash, are partitioned,
+//! removed and admitted. No address may have two holders, and an address in use is never lost.
+//!
+//! Each seed is one history. `OVERLAYD_SEEDS=10000` runs more of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -127,7 +129,8 @@ impl World {
                     reclaimed.extend(kept.iter().map(|deed| (None, deed.clone())));
                 }
                 Entry::Promise(promise) => {
-                    let node = state.nodes.get_mut(&self.id(log)).expect("everybody is there");
+                    let node =
+                        state.nodes.get_mut(&self.id(log)).expect("every node is in the state");
                     node.promise = Some(promise.clone());
                 }
                 Entry::Deeds(deeds) => {
@@ -151,7 +154,7 @@ impl World {
         }
         for n in 0..NODES {
             let id = self.id(n);
-            let node = state.nodes.get_mut(&id).expect("everybody is there");
+            let node = state.nodes.get_mut(&id).expect("every node is in the state");
             let is_manager = members.get(&n).copied().unwrap_or_default();
             node.role = if is_manager { Role::Manager } else { Role::Worker };
             let key = Some(node.key);
@@ -493,8 +496,8 @@ fn reclaiming_without_waiting_duplicates_addresses() {
 }
 
 const NODES: usize = 9;
-/// Those that are there at first.
+/// The number of initial nodes.
 const FIRST: usize = 5;
-/// Of them.
+/// How many of the initial nodes are managers.
 const MANAGERS: usize = 3;
 const STEPS: usize = 110;
