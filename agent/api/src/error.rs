@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::error::Error;
 use std::fmt;
 
+#[cfg(feature = "io")]
 use crate::client::ClientError;
 pub use crate::failure::Failure;
 
@@ -94,7 +95,10 @@ fn flatten(error: &anyhow::Error) -> Failure {
     let mut hint = None;
     let mut next: Option<&(dyn Error + 'static)> = Some(error.as_ref());
     while let Some(layer) = next {
+        #[cfg(feature = "io")]
         let of_client = layer.downcast_ref::<ClientError>().map(ClientError::failure);
+        #[cfg(not(feature = "io"))]
+        let of_client: Option<Failure> = None;
         if let Some(failure) = layer.downcast_ref::<Failure>().or(of_client.as_ref()) {
             lines.push(failure.message.clone());
             lines.extend(failure.causes.iter().cloned());

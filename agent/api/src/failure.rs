@@ -4,10 +4,14 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
 
-use axum::Json;
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
+
+const BAD_REQUEST: u16 = 400;
+const FORBIDDEN: u16 = 403;
+const NOT_FOUND: u16 = 404;
+const CONFLICT: u16 = 409;
+const INTERNAL_SERVER_ERROR: u16 = 500;
+const SERVICE_UNAVAILABLE: u16 = 503;
 
 /// What failed, why, and what to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,32 +39,32 @@ impl Failure {
 
     /// The request itself is wrong.
     pub fn bad_request(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(StatusCode::BAD_REQUEST, code, message)
+        Self::answer(BAD_REQUEST, code, message)
     }
 
     /// This node may not do that.
     pub fn forbidden(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(StatusCode::FORBIDDEN, code, message)
+        Self::answer(FORBIDDEN, code, message)
     }
 
     /// There is no such thing.
     pub fn not_found(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(StatusCode::NOT_FOUND, code, message)
+        Self::answer(NOT_FOUND, code, message)
     }
 
     /// Something else stands in the way.
     pub fn conflict(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(StatusCode::CONFLICT, code, message)
+        Self::answer(CONFLICT, code, message)
     }
 
     /// It may work later.
     pub fn unavailable(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(StatusCode::SERVICE_UNAVAILABLE, code, message)
+        Self::answer(SERVICE_UNAVAILABLE, code, message)
     }
 
     /// This host failed.
     pub fn internal(code: &str, error: &(dyn Error + 'static)) -> Self {
-        Self::answer(StatusCode::INTERNAL_SERVER_ERROR, code, error).because_all(error.source())
+        Self::answer(INTERNAL_SERVER_ERROR, code, error).because_all(error.source())
     }
 
     /// Says what to do.
@@ -111,11 +115,11 @@ impl Failure {
 
     /// Whether it may work later.
     pub fn is_temporary(&self) -> bool {
-        self.status == StatusCode::SERVICE_UNAVAILABLE
+        self.status == SERVICE_UNAVAILABLE
     }
 
-    fn answer(status: StatusCode, code: &str, message: impl fmt::Display) -> Self {
-        Self { status: status.as_u16(), code: code.to_owned(), ..Self::new(message.to_string()) }
+    fn answer(status: u16, code: &str, message: impl fmt::Display) -> Self {
+        Self { status, code: code.to_owned(), ..Self::new(message.to_string()) }
     }
 
     /// Adds a cause, if there is one, and its causes.
@@ -138,8 +142,12 @@ impl fmt::Display for Failure {
 
 impl Error for Failure {}
 
-impl IntoResponse for Failure {
-    fn into_response(self) -> Response {
+#[cfg(feature = "io")]
+impl axum::response::IntoResponse for Failure {
+    fn into_response(self) -> axum::response::Response {
+        use axum::Json;
+        use axum::http::StatusCode;
+
         // it may be another node's word: nothing but a failure makes sense
         let status = StatusCode::from_u16(self.status).ok();
         let status = status.filter(|s| s.is_client_error() || s.is_server_error());
@@ -160,8 +168,12 @@ mod tests {
         assert_eq!((all.causes.len(), all.hint.as_deref()), (3, Some("free it; make it")));
     }
 
+    #[cfg(feature = "io")]
     #[test]
     fn another_node_cannot_make_a_refusal_a_success() {
+        use axum::http::StatusCode;
+        use axum::response::IntoResponse as _;
+
         for status in [0, 200, 301, 999] {
             let answer = Failure { status, ..Failure::new("no") }.into_response();
             assert_eq!(answer.status(), StatusCode::CONFLICT);

@@ -1,14 +1,17 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "io")]
 pub mod client;
 pub mod compose;
 pub mod error;
 mod failure;
 pub mod names;
+#[cfg(feature = "io")]
 pub mod route;
+#[cfg(feature = "io")]
 pub mod routes;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(all(test, feature = "io"), feature = "testing"))]
 pub mod testing;
 pub mod text;
 pub mod types;
