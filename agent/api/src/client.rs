@@ -1,4 +1,5 @@
-//! Asks the agent, over its unix socket. One connection a request; [`routes`](crate::routes) has what can be asked.
+//! The HTTP client for the agent's Unix socket. It opens one connection per request. [`routes`](crate::routes) generates its
+//! methods.
 
 mod error;
 mod lines;
@@ -21,27 +22,27 @@ use tokio::time::timeout;
 pub use error::ClientError;
 pub use lines::Lines;
 
-/// Name of the agent's socket in its run dir.
+/// The file name of the API socket in the agent's run directory.
 pub const API_SOCKET: &str = "api.sock";
 
-/// Talks to the agent behind one socket.
+/// A client for one agent.
 #[derive(Clone, Debug)]
 pub struct Client {
     socket: PathBuf,
 }
 
 impl Client {
-    /// A client of the agent whose API socket is at `socket`.
+    /// Creates a client for the API socket at `socket`. It does not connect yet.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self { socket: socket.into() }
     }
 
-    /// The socket.
+    /// The path of the API socket.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Passes a call of Docker's on; the answer is what Docker is to be told.
+    /// Forwards a Docker plugin call to the agent, and returns the response for Docker.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -57,7 +58,7 @@ impl Client {
         self.exchange(asked, DEADLINE).await?.parse()
     }
 
-    /// For what has its own limit.
+    /// For requests that have their own timeout.
     pub(crate) async fn ask_patiently<A: DeserializeOwned>(
         &self,
         asked: Asked,
@@ -81,7 +82,7 @@ impl Client {
         timeout(after, exchange).await.map_err(|_| ClientError::Timeout { after })?
     }
 
-    /// What the request is called, and the beginning of an answer that is no failure.
+    /// Sends the request and checks the status. Returns the method and path for messages, and the unread response.
     async fn accepted(&self, asked: Asked) -> Result<(String, Response<Incoming>), ClientError> {
         let request = format!("{} {}", asked.0, asked.1);
         let response = self.send(asked).await?;
@@ -104,7 +105,7 @@ impl Client {
         })?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // Ends with the connection, at the latest when the answer's body is dropped.
+        // The task exits when the connection closes, at the latest when the response body is dropped.
         tokio::spawn(connection);
         let request = Request::builder()
             .method(method)
@@ -121,10 +122,10 @@ impl Client {
 type Asked = (Method, String, Option<Bytes>);
 
 pub(crate) fn encode<B: Serialize>(body: &B) -> Bytes {
-    serde_json::to_vec(body).expect("the API's types have string keys only").into()
+    serde_json::to_vec(body).expect("API types serialize to JSON").into()
 }
 
-/// An answer that has come whole.
+/// A response whose body has been read.
 struct Answer {
     request: String,
     status: StatusCode,
@@ -153,11 +154,11 @@ fn broken(source: hyper::Error) -> ClientError {
     ClientError::Broken { source: source.into() }
 }
 
-/// A path with these in place of what stands in braces, one after the other.
+/// Replaces the `{parameters}` of a path with `segments`, in order.
 pub(crate) fn fill(pattern: &str, segments: &[&str]) -> String {
     let mut segments = segments.iter();
     let filled = pattern.split('/').map(|part| match part.starts_with('{') {
-        true => segment(segments.next().expect("a route names the segments of its own path")),
+        true => segment(segments.next().expect("a route's parameters match its path")),
         false => part.to_owned(),
     });
     filled.collect::<Vec<_>>().join("/")
@@ -177,9 +178,9 @@ fn segment(text: &str) -> String {
     encoded
 }
 
-/// Longer than the agent's own limits on anything but `wait`, `join` and `events`.
+/// Longer than the agent's own timeouts. It does not apply to `wait`, `join` and `events`.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// 100,000 endpoints of a few hundred bytes.
+/// Enough for 100,000 endpoints of a few hundred bytes each.
 const MAX_ANSWER_LEN: usize = 256 << 20;
 
 #[cfg(test)]

@@ -1,20 +1,20 @@
-//! How Docker Compose marks what it has made, and knows it again.
+//! The labels that Docker Compose puts on its containers and networks.
 
 use words::spec::Selector;
 
-/// Label with the project of a container or a network.
+/// The label with the project of a container or network.
 pub const PROJECT: &str = "com.docker.compose.project";
-/// Label with a container's service.
+/// The label with a container's service.
 pub const SERVICE: &str = "com.docker.compose.service";
-/// Label with the key of a network in its file. Compose takes no network without it for its own.
+/// The label with a network's key in the Compose file. Compose does not treat a network without it as its own.
 pub const NETWORK: &str = "com.docker.compose.network";
-/// Label with a digest of what a network was made of: where another has it, Compose ends the containers and makes the network anew.
+/// The label with a hash of a network's settings. If it differs, Compose stops the containers and recreates the network.
 pub const CONFIG_HASH: &str = "com.docker.compose.config-hash";
-/// What all of its labels begin with.
+/// The prefix of all Compose labels.
 pub const PREFIX: &str = "com.docker.compose.";
 
-/// What selects the backends of a service that says nothing: endpoints started with `--service` and its name or its full
-/// name, and Docker Compose's containers of the same project and service, which Compose knows by `key`.
+/// The default backend selectors of a service. They match endpoints started with `--service` and its name or full name,
+/// and Compose containers of the same project. `key` is the service's key in the Compose file.
 pub fn default_select(project: &str, key: &str, name: &str) -> Vec<Selector> {
     let labels = [(PROJECT, project), (SERVICE, key)];
     let labels = labels.map(|(label, value)| (label.to_owned(), value.to_owned()));

@@ -1,7 +1,7 @@
-//! How errors are shown: what failed, why, what to do.
+//! Formats errors for logs and terminals: what failed, why, and what to do.
 //!
-//! Library errors describe their own layer and keep the cause as their source; [`Chain`] prints the whole chain on one
-//! line, for the log. At the edge, [`Hint`] adds the next step to an error, and [`report`] prints it for a person.
+//! A library error describes its own layer and keeps its cause as its source. [`Chain`] prints the whole chain on one line
+//! for the log. In a command, [`Hint`] adds the next step to an error, and [`report`] formats it for the terminal.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -13,7 +13,7 @@ pub use crate::failure::Failure;
 
 /// Prints an error with all its causes on one line, outermost first.
 ///
-/// A cause whose text the error above it already ends with is left out.
+/// A cause is omitted if the previous message already ends with its text.
 #[derive(Clone, Copy, Debug)]
 pub struct Chain<'a>(pub &'a (dyn Error + 'static));
 
@@ -25,7 +25,7 @@ impl fmt::Display for Chain<'_> {
 
 /// Adds the next step to an error.
 pub trait Hint<T> {
-    /// Turns an error into a [`Failure`] with this hint; one that is nearer to the cause stays.
+    /// Converts the error to a [`Failure`] with this hint. An existing hint is kept, because it is closer to the cause.
     ///
     /// # Errors
     /// The error it was called on.
@@ -42,7 +42,7 @@ impl<T, E: Into<anyhow::Error>> Hint<T> for Result<T, E> {
     }
 }
 
-/// The text that a person gets for an error, with a final newline.
+/// Formats an error for the terminal, with a final newline.
 ///
 /// ```
 /// use api::error::{Failure, report};
@@ -62,34 +62,34 @@ pub fn report(error: &anyhow::Error) -> String {
     harmless(&text, &['\n']).into_owned()
 }
 
-/// Text that a terminal only shows: names come from other nodes, and control characters in them would be obeyed. Those
-/// in `allowed` stay; the others, and what turns the direction of text, are written as in Rust.
+/// Escapes control and bidirectional formatting characters in Rust syntax, except those in `allowed`. Names come from other
+/// nodes, and could otherwise inject terminal escape sequences.
 pub fn harmless<'a>(text: &'a str, allowed: &[char]) -> Cow<'a, str> {
-    let is_obeyed = |c: char| {
-        let turns = matches!(c, '\u{200e}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        (c.is_control() || turns) && !allowed.contains(&c)
+    let needs_escape = |c: char| {
+        let is_bidi = matches!(c, '\u{200e}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        (c.is_control() || is_bidi) && !allowed.contains(&c)
     };
-    if !text.contains(is_obeyed) {
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
-        if is_obeyed(c) { shown.extend(c.escape_default()) } else { shown.push(c) }
+        if needs_escape(c) { shown.extend(c.escape_default()) } else { shown.push(c) }
     }
     Cow::Owned(shown)
 }
 
-/// Text with names or values in it that others have chosen, as part of a line: harmless, and no longer than people read.
+/// Prepares untrusted text for use within a line: escapes it with [`harmless`], and truncates it to 500 characters.
 pub fn told(text: &str) -> String {
-    match text.char_indices().nth(TOLD) {
+    match text.char_indices().nth(MAX_UNTRUSTED_CHARS) {
         None => harmless(text, &[]).into_owned(),
         Some((end, _)) => format!("{}…", harmless(&text[..end], &[])),
     }
 }
 
-const TOLD: usize = 500;
+const MAX_UNTRUSTED_CHARS: usize = 500;
 
-/// Makes one [`Failure`] of a chain, which may hold one at any depth.
+/// Converts an error chain to one [`Failure`]. The chain may contain a `Failure` at any depth.
 fn flatten(error: &anyhow::Error) -> Failure {
     let mut lines = Vec::new();
     let mut hint = None;
@@ -113,7 +113,7 @@ fn flatten(error: &anyhow::Error) -> Failure {
     Failure { causes: lines.collect(), hint, ..what }
 }
 
-/// The texts of an error and its causes.
+/// The messages of an error and its causes.
 fn layers(error: &(dyn Error + 'static)) -> Vec<String> {
     let mut lines = vec![error.to_string()];
     let mut next = error.source();
@@ -134,17 +134,17 @@ fn without_repeats(lines: Vec<String>) -> Vec<String> {
     kept
 }
 
-/// Lines after the first line up with it.
+/// Indents continuation lines to align with the first.
 fn indent(text: &str) -> String {
     text.trim_end().replace('\n', "\n       ")
 }
 
-/// What to do about a node that waits for a peer.
-pub const WAITING_HINT: &str = "start another member; if none comes soon and this disk is no backup, snapshot or copy: overlayd node trust-disk; if they are gone for good: overlayd node rm NAME, on a manager";
-/// What to do on a node that has written its share.
-pub const FULL_HINT: &str = "remove endpoints there that nobody needs; or let it leave, and join as a new node: overlayd node leave";
-/// What to do about a node that two machines run as.
-pub const FORKED_HINT: &str = "overlayd node new-identity on the machine that is the copy, if one runs; then restart overlayd on the other";
+/// The hint for a node that is waiting for a peer to confirm its database.
+pub const WAITING_HINT: &str = "start another member; if none can start soon and this disk is not a backup, snapshot or copy, run overlayd node trust-disk; if the others are permanently gone, run overlayd node rm NAME on a manager";
+/// The hint for a node that has used its record quota.
+pub const FULL_HINT: &str = "remove unused endpoints on that node, or run overlayd node leave there and join it as a new node";
+/// The hint for a node whose identity two machines use.
+pub const FORKED_HINT: &str = "if a copy of the machine is running, run overlayd node new-identity on the copy; then restart overlayd on the original";
 
 #[cfg(test)]
 mod tests {
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_that_is_already_said_is_left_out() {
+    fn a_repeated_cause_is_omitted() {
         #[derive(Debug, thiserror::Error)]
         #[error("cannot read: {source}")]
         struct Says {
@@ -180,26 +180,27 @@ mod tests {
 
     #[test]
     fn a_report_says_what_failed_why_and_what_to_do() {
-        let error = Err::<(), _>(outer()).hint("put it out").expect_err("an error stays one");
+        let error =
+            Err::<(), _>(outer()).hint("replace the disk").expect_err("a hint keeps the error");
         let error = error.context("cannot start");
         assert_eq!(
             report(&error),
-            "error: cannot start\n  why: cannot read /x\n  why: disk on fire\n  try: put it out\n"
+            "error: cannot start\n  why: cannot read /x\n  why: disk on fire\n  try: replace the disk\n"
         );
     }
 
     #[test]
     fn the_hint_nearest_to_the_cause_stays() {
         let inner = Err::<(), _>(outer()).hint("inner");
-        let error = inner.hint("outer").expect_err("an error stays one");
+        let error = inner.hint("outer").expect_err("a hint keeps the error");
         assert!(report(&error).ends_with("  try: inner\n"));
     }
 
     #[test]
-    fn what_a_terminal_would_obey_is_written_out() {
+    fn control_characters_are_escaped() {
         assert_eq!(harmless("web-é ok\n", &['\n']), "web-é ok\n");
         assert_eq!(told("a\nb\u{1b}"), "a\\nb\\u{1b}");
-        assert_eq!(told(&"é".repeat(1_000_000)).chars().count(), TOLD + 1);
+        assert_eq!(told(&"é".repeat(1_000_000)).chars().count(), MAX_UNTRUSTED_CHARS + 1);
         assert_eq!(harmless("a\u{1b}[2Jb\r\u{9b}\u{202e}", &[]), "a\\u{1b}[2Jb\\r\\u{9b}\\u{202e}");
         let error = anyhow::Error::from(Failure::new("no node \u{7}x").because_of("a\nb"));
         assert_eq!(report(&error), "error: no node \\u{7}x\n  why: a\n       b\n");

@@ -1,4 +1,4 @@
-//! Why a command failed: the same in the agent, on its socket, between nodes and on a terminal.
+//! The error type that the agent, the HTTP API, calls between nodes and the CLI all share.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -13,88 +13,91 @@ const CONFLICT: u16 = 409;
 const INTERNAL_SERVER_ERROR: u16 = 500;
 const SERVICE_UNAVAILABLE: u16 = 503;
 
-/// What failed, why, and what to do.
+/// An error: what failed, why, and what to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
-    /// Stable, for programs: `not_joined`, `unknown_network`, `name_taken`… Empty in one that no agent has answered.
+    /// A stable identifier, such as `not_joined`. `docs/codes.md` lists them, and a newer agent can send others. It is empty if
+    /// the error did not come from an agent.
     pub code: String,
     /// What failed.
     pub message: String,
-    /// Why, outermost first.
+    /// The chain of causes, outermost first.
     #[serde(default)]
     pub causes: Vec<String>,
-    /// What to do.
+    /// What to do next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The HTTP status that it is answered with. It travels beside the rest, and is 0 where it has not.
+    /// The HTTP status. It is not part of the JSON body, so it is 0 after deserialization and for local errors.
     #[serde(skip)]
     pub status: u16,
 }
 
 impl Failure {
-    /// One that goes to a person, and through no API.
+    /// A local error, without a code or an HTTP status.
     pub fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), ..Self::default() }
     }
 
-    /// The request itself is wrong.
+    /// HTTP 400: the request is invalid.
+    ///
+    /// In this and the following constructors, `code` is a [`codes::ErrorCode`] or a string.
     pub fn bad_request(code: &str, message: impl fmt::Display) -> Self {
         Self::answer(BAD_REQUEST, code, message)
     }
 
-    /// This node may not do that.
+    /// HTTP 403: this node lacks the permission.
     pub fn forbidden(code: &str, message: impl fmt::Display) -> Self {
         Self::answer(FORBIDDEN, code, message)
     }
 
-    /// There is no such thing.
+    /// HTTP 404: the object does not exist.
     pub fn not_found(code: &str, message: impl fmt::Display) -> Self {
         Self::answer(NOT_FOUND, code, message)
     }
 
-    /// Something else stands in the way.
+    /// HTTP 409: the request conflicts with the current state.
     pub fn conflict(code: &str, message: impl fmt::Display) -> Self {
         Self::answer(CONFLICT, code, message)
     }
 
-    /// It may work later.
+    /// HTTP 503: the request may succeed later.
     pub fn unavailable(code: &str, message: impl fmt::Display) -> Self {
         Self::answer(SERVICE_UNAVAILABLE, code, message)
     }
 
-    /// This host failed.
+    /// HTTP 500: an operation on this host failed. The sources of `error` become the causes.
     pub fn internal(code: &str, error: &(dyn Error + 'static)) -> Self {
         Self::answer(INTERNAL_SERVER_ERROR, code, error).because_all(error.source())
     }
 
-    /// Says what to do.
+    /// Sets the hint, which says what to do next.
     #[must_use]
     pub fn hint(mut self, hint: impl fmt::Display) -> Self {
         self.hint = Some(hint.to_string());
         self
     }
 
-    /// Adds a cause and its causes.
+    /// Adds an error and its sources as causes.
     #[must_use]
     pub fn because(self, cause: &(dyn Error + 'static)) -> Self {
         self.because_all(Some(cause))
     }
 
-    /// Adds a cause that is text.
+    /// Adds one cause, given as text.
     #[must_use]
     pub fn because_of(mut self, cause: impl fmt::Display) -> Self {
         self.causes.push(cause.to_string());
         self
     }
 
-    /// Says what it is part of.
+    /// Prefixes the message with its context, such as the object that it is about.
     #[must_use]
     pub fn within(mut self, what: impl fmt::Display) -> Self {
         self.message = format!("{what}: {}", self.message);
         self
     }
 
-    /// All refusals as one, with each hint once: the first gives its code. `None` if there is none.
+    /// Combines errors into one, with the code and status of the first and each distinct hint. Returns `None` if there are none.
     pub fn several(refusals: Vec<Self>) -> Option<Self> {
         let count = refusals.len();
         let mut hints: Vec<_> = refusals.iter().filter_map(|r| r.hint.clone()).collect();
@@ -107,13 +110,13 @@ impl Failure {
         }
         let mut causes = vec![first.to_string()];
         causes.extend(refusals.map(|refusal| refusal.to_string()));
-        first.message = format!("{count} things are wrong");
+        first.message = format!("the request has {count} errors");
         first.causes = causes;
         first.hint = (!hints.is_empty()).then(|| hints.join("; "));
         Some(first)
     }
 
-    /// Whether it may work later.
+    /// Whether the status is 503, so that a retry may succeed.
     pub fn is_temporary(&self) -> bool {
         self.status == SERVICE_UNAVAILABLE
     }
@@ -122,7 +125,7 @@ impl Failure {
         Self { status, code: code.to_owned(), ..Self::new(message.to_string()) }
     }
 
-    /// Adds a cause, if there is one, and its causes.
+    /// Adds an optional error and its sources as causes.
     #[must_use]
     pub fn because_all(mut self, mut cause: Option<&(dyn Error + 'static)>) -> Self {
         while let Some(error) = cause {
@@ -148,7 +151,7 @@ impl axum::response::IntoResponse for Failure {
         use axum::Json;
         use axum::http::StatusCode;
 
-        // it may be another node's word: nothing but a failure makes sense
+        // The status may come from another node, which must not be able to turn an error into a success.
         let status = StatusCode::from_u16(self.status).ok();
         let status = status.filter(|s| s.is_client_error() || s.is_server_error());
         (status.unwrap_or(StatusCode::CONFLICT), Json(self)).into_response()
@@ -160,17 +163,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn several_refusals_keep_what_to_do_about_each() {
+    fn combined_failures_keep_each_distinct_hint() {
         let refusal = |message: &str, hint| Failure::conflict("taken", message).hint(hint);
         let all = ["a", "b", "c"].into_iter().zip(["free it", "make it", "free it"]);
         let all = Failure::several(all.map(|(message, hint)| refusal(message, hint)).collect());
-        let all = all.expect("three");
+        let all = all.expect("the list is not empty");
         assert_eq!((all.causes.len(), all.hint.as_deref()), (3, Some("free it; make it")));
     }
 
     #[cfg(feature = "io")]
     #[test]
-    fn another_node_cannot_make_a_refusal_a_success() {
+    fn a_status_that_is_not_an_error_becomes_409() {
         use axum::http::StatusCode;
         use axum::response::IntoResponse as _;
 

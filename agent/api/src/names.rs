@@ -1,11 +1,12 @@
-//! What may be a name: it resolves.
+//! Validates the names of networks, services and endpoints, which must be usable in DNS.
 
 use crate::failure::Failure;
 
-/// Names are DNS names, so that they resolve: labels of letters, digits, `-` and `_`, 63 at most, lower case.
+/// Checks that `name` has at most 200 characters, in dot-separated labels of 1 to 63 lower-case letters, digits, `-` and `_`.
+/// A label may not start or end with `-`. `what` names the object in the message, as in "a network".
 ///
 /// # Errors
-/// Not such a name.
+/// `bad_name` if the name is invalid.
 pub fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     let good_label = |label: &str| {
         (1..=63).contains(&label.len())
@@ -18,11 +19,11 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     if name.len() <= 200 && !name.is_empty() && name.split('.').all(good_label) {
         return Ok(());
     }
-    Err(Failure::bad_request("bad_name", format!("{name:?} cannot name {what}"))
-        .hint("lower-case letters, digits, - and _, with dots between labels of at most 63"))
+    Err(Failure::bad_request("bad_name", format!("{name:?} is not a valid name for {what}"))
+        .hint("use lower-case letters, digits, - and _, with at most 63 characters between dots"))
 }
 
-/// The name that an endpoint can have of what an engine calls its container: asked for in any case, held in lower case, or none.
+/// Converts a container's name to an endpoint name by lower-casing it. Returns `None` if the result is not a valid name.
 pub fn resolvable(name: &str) -> Option<String> {
     let name = name.to_lowercase();
     check_name("an endpoint", &name).is_ok().then_some(name)

@@ -1,4 +1,4 @@
-//! How a route is answered: its arguments are read, and a handler of just those types gets them.
+//! The server side of a route: parses a request into typed arguments and calls the handler.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -21,10 +21,10 @@ use serde::de::DeserializeOwned;
 use crate::client::Lines;
 use crate::failure::Failure;
 
-/// An endpoint that takes the tuple `In` (segments of its path, a flag, a JSON body) and answers `Out`.
+/// An HTTP route. `In` is the tuple of its path parameters, query flag and JSON body, and `Out` is its response.
 #[derive(Debug)]
 pub struct Route<In, Out> {
-    /// That of the client's method. A worker relays it by that.
+    /// The name of the client's method. It also identifies the request when a worker relays it to a manager.
     pub name: &'static str,
     method: Method,
     path: &'static str,
@@ -43,7 +43,7 @@ impl<In, Out> Route<In, Out> {
     }
 }
 
-/// Routes with their handlers, each of which gets an `S`.
+/// A builder for a router. Each handler receives a clone of the state `S`.
 #[derive(Debug)]
 pub struct Handlers<S> {
     state: S,
@@ -51,12 +51,12 @@ pub struct Handlers<S> {
 }
 
 impl<S: Clone + Send + Sync + 'static> Handlers<S> {
-    /// None yet.
+    /// Creates a builder without routes.
     pub fn new(state: S) -> Self {
         Self { state, router: Router::new() }
     }
 
-    /// Answers a route in JSON.
+    /// Adds a handler that returns one JSON value.
     pub fn on<In: 'static, Out: Serialize, Answer: Into<Out>, F>(
         &mut self,
         route: Route<In, Out>,
@@ -72,7 +72,7 @@ impl<S: Clone + Send + Sync + 'static> Handlers<S> {
         add(&mut self.router, route.method, route.path, handler);
     }
 
-    /// Answers a route line by line.
+    /// Adds a handler that returns a stream, which is sent as newline-delimited JSON.
     pub fn lines<In: 'static, Line: Serialize, L>(
         &mut self,
         route: Route<In, Lines<Line>>,
@@ -91,23 +91,23 @@ impl<S: Clone + Send + Sync + 'static> Handlers<S> {
         add(&mut self.router, route.method, route.path, handler);
     }
 
-    /// What serves them.
+    /// Returns the router with all added handlers.
     pub fn into_router(self) -> Router {
         self.router
     }
 }
 
-/// Of one type for all routes, so that what axum wraps around a handler is compiled once.
+/// Type-erased, so that axum's generic code around a handler is compiled once for all routes.
 type Handler = Arc<dyn Fn(&Call) -> Result<Answering, Failure> + Send + Sync>;
 type Answering = BoxFuture<'static, Result<Response, Failure>>;
 
 fn add(router: &mut Router, method: Method, path: &str, handler: Handler) {
-    let method = MethodFilter::try_from(method).expect("routes have the usual methods");
+    let method = MethodFilter::try_from(method).expect("routes use standard HTTP methods");
     let answer = |request: Request| async move { handler(&Call::read(request).await?)?.await };
     *router = std::mem::take(router).route(path, on(method, answer));
 }
 
-/// A request that has come.
+/// A request whose body has been read.
 pub(crate) struct Call {
     segments: RawPathParams,
     uri: Uri,
@@ -126,17 +126,17 @@ impl Call {
 
     pub(crate) fn segment(&self, name: &str) -> String {
         let found = self.segments.iter().find(|(called, _)| *called == name);
-        found.expect("a route names the segments of its own path").1.to_owned()
+        found.expect("a route's parameters match its path").1.to_owned()
     }
 
-    /// `false` unless it is given.
+    /// A boolean query parameter, which defaults to `false`.
     pub(crate) fn flag(&self, name: &str) -> Result<bool, Failure> {
         let all = Query::<BTreeMap<String, String>>::try_from_uri(&self.uri);
         let all = all.map_err(|error| malformed("query", &error))?;
         all.get(name).map_or(Ok(false), |flag| flag.parse().map_err(|e| malformed("query", &e)))
     }
 
-    /// Nothing at all means the defaults.
+    /// The JSON body. An empty body is read as `{}`.
     pub(crate) fn body<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         let body = if self.body.is_empty() { b"{}".as_slice() } else { &self.body };
         serde_json::from_slice(body).map_err(|error| malformed("body", &error))
@@ -144,6 +144,6 @@ impl Call {
 }
 
 fn malformed(part: &str, error: &(dyn Error + 'static)) -> Failure {
-    let message = format!("the request's {part} is not what is expected here");
+    let message = format!("the request's {part} is invalid");
     Failure::bad_request("bad_request", message).because(error)
 }

@@ -1,8 +1,11 @@
-//! Every endpoint of the API, once: each line makes the [`Route`] that the agent answers, and the method of [`Client`] that asks it.
+//! The route table. Each entry generates the [`Route`] that the agent serves and the [`Client`] method that calls it.
 //!
-//! An error is a status of 400 (bad request), 403, 404, 409 (conflict), 503 (not now) or 500 with a [`Failure`](crate::error::Failure).
+//! An error response has the status 400, 403, 404, 409, 500 or 503 and a [`Failure`](crate::error::Failure) as its body.
+//!
+//! The doc comments are the source of `docs/openapi.json`. The first paragraph is the summary, and each path or query parameter
+//! needs a list item that starts with its name.
 
-#![expect(non_upper_case_globals, reason = "a route is called as the method that asks it")]
+#![expect(non_upper_case_globals, reason = "a route has the name of its client method")]
 
 use hyper::Method;
 
@@ -10,7 +13,7 @@ use crate::client::{Client, ClientError, Lines, encode, fill};
 use crate::route::Route;
 use crate::types::*;
 
-/// `name: METHOD "path" (segments of the path) ? flag, body: Type => Answer, by HOW;`
+/// `name: METHOD "path" (path parameters) ? query flag, body: Type => Response, by client_method;`
 macro_rules! routes {
     (@how $client:ident, $request:expr) => { $client.ask($request) };
     (@how $client:ident, $request:expr, $how:ident) => { $client.$how($request) };
@@ -27,7 +30,7 @@ macro_rules! routes {
                 });
         )*
 
-        /// Each fails as [`ClientError`] says.
+        /// One method per route. [`ClientError`] describes how they fail.
         impl Client {$(
             $(#[$doc])*
             pub async fn $name(&self $(, $segment: &str)* $(, $flag: bool)? $(, $body: &$type)?) -> Result<$answer, ClientError> {
@@ -39,7 +42,7 @@ macro_rules! routes {
     };
 }
 
-/// A type, once for each name.
+/// Expands to `$type`. `$name` only drives the repetition in `routes!`.
 macro_rules! kind {
     ($name:ident, $type:ty) => {
         $type
@@ -47,116 +50,211 @@ macro_rules! kind {
 }
 
 routes! {
-    /// This node, its cluster, and what is wrong.
+    /// Get the status of this node, its cluster and its problems.
     status: GET "/v1/status" () => Status;
-    /// Makes a cluster of one.
+    /// Create a cluster with this node as its first manager.
     init: POST "/v1/init" (), request: InitRequest => InitAnswer;
-    /// Joins a cluster; answers in NDJSON, whose last line is `Joined` or `Failed`.
+    /// Join a cluster.
+    ///
+    /// The response is a stream of progress lines. The last one has the step `joined` or `failed`. Closing the connection
+    /// before the node is admitted cancels the join.
     join: POST "/v1/join" (), request: JoinRequest => Lines<JoinProgress>, by lines;
-    /// Leaves the cluster for good.
+    /// Leave the cluster permanently.
     leave: POST "/v1/leave" () => Done;
-    /// Gives up this machine's identity, which another one keeps.
+    /// Discard this machine's node identity, which another machine also uses.
     new_identity: POST "/v1/new-identity" () => Done;
-    /// Has this node go on from what its disk holds, though no other member answers.
+    /// Accept this node's database as current without confirmation from a peer.
     trust_disk: POST "/v1/trust-disk" () => Done;
-    /// A backup of this node. It holds the node's private keys.
+    /// Create a backup of this node.
+    ///
+    /// The backup contains the node's private keys.
     backup: POST "/v1/backup" () => BackupAnswer;
-    /// Changes settings of the cluster.
+    /// Change cluster settings.
+    ///
+    /// Managers only.
     set: POST "/v1/settings" (), request: SettingsRequest => Done;
-    /// Raises the cluster's protocol level to the highest that every member supports. This cannot be undone.
+    /// Raise the cluster's protocol level to the highest that every member supports.
+    ///
+    /// Managers only. This cannot be undone.
     raise_level: POST "/v1/cluster/raise-level" () => RaisedLevel;
-    /// Gives the agent's tunnels a new key.
+    /// Replace this node's WireGuard key.
     rotate_key: POST "/v1/key/rotate" () => Done;
 
-    /// The members.
+    /// List the members.
     nodes: GET "/v1/nodes" () => Vec<Node>;
-    /// Removes a node for good.
+    /// Remove a node permanently.
+    ///
+    /// Managers only.
+    ///
+    /// - `node`: The node's name or ID.
+    /// - `force`: Remove the node even if it responded recently.
     remove_node: DELETE "/v1/nodes/{node}" (node) ? force => RemovedNode;
-    /// Makes a worker a manager.
+    /// Promote a worker to manager.
+    ///
+    /// Managers only, unless the request has the recovery key.
+    ///
+    /// - `node`: The node's name or ID.
     promote: POST "/v1/nodes/{node}/promote" (node), request: PromoteRequest => Node;
-    /// Makes a manager a worker.
+    /// Demote a manager to worker.
+    ///
+    /// Managers only.
+    ///
+    /// - `node`: The node's name or ID.
     demote: POST "/v1/nodes/{node}/demote" (node) => Node;
-    /// Takes all endpoints of a node out of what gets new flows, or puts them back.
+    /// Stop or resume new connections to all backends on a node.
+    ///
+    /// A worker relays this request to a manager.
+    ///
+    /// - `node`: The node's name or ID.
     drain_node: POST "/v1/nodes/{node}/drain" (node), request: DrainRequest => Done;
-    /// Who waits to be let in, at this node.
+    /// List the hosts that are waiting for approval at this node.
+    ///
+    /// Managers only.
     joins: GET "/v1/joins" () => Vec<PendingJoin>;
-    /// Lets in the node that shows `code`.
+    /// Admit a waiting host.
+    ///
+    /// Managers only.
+    ///
+    /// - `code`: The join code that the waiting host shows.
     approve: POST "/v1/joins/{code}/approve" (code), request: ApproveRequest => PendingJoin;
-    /// Turns away the node that shows `code`.
+    /// Reject a waiting host.
+    ///
+    /// Managers only.
+    ///
+    /// - `code`: The join code that the waiting host shows.
     reject: POST "/v1/joins/{code}/reject" (code) => PendingJoin;
-    /// The tokens.
+    /// List the join tokens.
     tokens: GET "/v1/tokens" () => Vec<Token>;
-    /// Mints a token.
+    /// Create a join token.
+    ///
+    /// Managers only.
     create_token: POST "/v1/tokens" (), request: TokenRequest => MintedToken;
-    /// Revokes a token.
+    /// Revoke a join token.
+    ///
+    /// Managers only.
+    ///
+    /// - `id`: The token's ID, or a prefix of it.
     revoke_token: DELETE "/v1/tokens/{id}" (id) => Done;
 
-    /// The networks.
+    /// List the networks.
     networks: GET "/v1/networks" () => Vec<Network>;
-    /// A network, by name or id.
+    /// Get a network with its endpoints.
+    ///
+    /// - `name`: The network's name or ID.
     network: GET "/v1/networks/{name}" (name) => NetworkDetail;
-    /// Creates a network.
+    /// Create a network.
+    ///
+    /// A worker relays this request to a manager.
     create_network: POST "/v1/networks" (), request: NetworkRequest => Network;
-    /// Removes a network, by name or id.
+    /// Remove a network.
+    ///
+    /// A worker relays this request to a manager.
+    ///
+    /// - `name`: The network's name or ID.
     remove_network: DELETE "/v1/networks/{name}" (name) => Done;
-    /// Has the endpoints of a network reach each other only as policies allow, or as they like again.
+    /// Turn default deny on or off for a network.
+    ///
+    /// Managers only.
+    ///
+    /// - `name`: The network's name or ID.
     isolate: POST "/v1/networks/{name}/isolate" (name), request: SettingRequest => Done;
-    /// Has all hosts remember who connects to whom on a network, or forget it.
+    /// Start or stop recording the flows on a network.
+    ///
+    /// Managers only.
+    ///
+    /// - `name`: The network's name or ID.
     watch: POST "/v1/networks/{name}/watch" (name), request: SettingRequest => Done;
-    /// Who holds what of each index space.
+    /// Show how VNIs, subnets and addresses are divided among the nodes.
     ipam: GET "/v1/ipam" () => Vec<RingStatus>;
 
-    /// What lets endpoints reach others, or closes them.
+    /// List the policies, including those set by services and networks.
     policies: GET "/v1/policies" () => Vec<Policy>;
-    /// Lets endpoints of a network reach others there.
+    /// Create a policy that allows traffic between endpoints.
+    ///
+    /// Managers only.
     allow: POST "/v1/policies" (), request: PolicyRequest => Policy;
-    /// Ends a policy, by its id or the start of that.
+    /// Remove a policy.
+    ///
+    /// Managers only.
+    ///
+    /// - `id`: The policy's ID, or a prefix of it.
     remove_policy: DELETE "/v1/policies/{id}" (id) => Done;
-    /// Whether one party reaches another, and what decides.
+    /// Check whether the policies allow a connection.
     test_policy: POST "/v1/policies/test" (), request: PolicyTest => PolicyVerdict;
-    /// Who was refused by policies, as all members have counted it.
+    /// List the flows that policies denied, from all members.
     refused: GET "/v1/flows/refused" () => Flows;
-    /// Who connects to whom on networks that are watched.
+    /// List the flows recorded on watched networks, from all members.
     seen: GET "/v1/flows/seen" () => Flows;
 
-    /// The endpoints of the whole cluster, or this host's `own`.
+    /// List the endpoints.
+    ///
+    /// - `own`: List only the endpoints on this node.
     endpoints: GET "/v1/endpoints" () ? own => Vec<Endpoint>;
-    /// An endpoint, by name, `network/name` or id.
+    /// Get an endpoint.
+    ///
+    /// - `name`: The endpoint's name, `network/name` or ID.
     endpoint: GET "/v1/endpoints/{*name}" (name) => Endpoint;
-    /// Attaches a sandbox of this node to a network.
+    /// Attach a sandbox on this node to a network.
     attach: POST "/v1/endpoints" (), request: AttachRequest => Endpoint;
-    /// Drains an endpoint of this node that is about to be detached.
+    /// Drain an endpoint on this node before it is detached.
     drain_endpoint: POST "/v1/drain" (), request: DrainEndpointRequest => Drained;
-    /// Detaches an endpoint of this node, by name, `network/name` or id.
+    /// Detach an endpoint on this node.
+    ///
+    /// - `name`: The endpoint's name, `network/name` or ID.
     detach: DELETE "/v1/endpoints/{*name}" (name) => Done;
 
-    /// Makes a project's networks and services what they should be, or says what that would change.
+    /// Create or update the networks and services of a project.
+    ///
+    /// A worker relays this request to a manager.
     apply: POST "/v1/apply" (), request: ApplyRequest => ApplyAnswer;
-    /// Removes services and networks of a project, or says what that would change.
+    /// Remove services and networks of a project.
+    ///
+    /// A worker relays this request to a manager.
     remove: POST "/v1/remove" (), request: RemoveRequest => ApplyAnswer;
-    /// The services.
+    /// List the services.
     services: GET "/v1/services" () => Vec<Service>;
-    /// A service with what serves it, by full name, name or id.
+    /// Get a service with its backends.
+    ///
+    /// - `name`: The service's full name, name or ID.
     service: GET "/v1/services/{name}" (name) => ServiceDetail;
-    /// What serves a service.
+    /// List the backends of a service.
+    ///
+    /// - `name`: The service's full name, name or ID.
     backends: GET "/v1/services/{name}/ps" (name) => Vec<Backend>;
-    /// Removes a service, by full name, name or id.
+    /// Remove a service.
+    ///
+    /// A worker relays this request to a manager.
+    ///
+    /// - `name`: The service's full name, name or ID.
     remove_service: DELETE "/v1/services/{name}" (name) => Done;
-    /// Has a service of one replica serve on another node.
+    /// Pin a single-replica service to another node.
+    ///
+    /// A worker relays this request to a manager.
+    ///
+    /// - `name`: The service's full name, name or ID.
     move_service: POST "/v1/services/{name}/move" (name), request: MoveRequest => Done;
-    /// Takes a backend of a service out of what gets new flows, or puts it back.
+    /// Stop or resume new connections to one backend of a service.
+    ///
+    /// - `name`: The service's full name, name or ID.
+    /// - `backend`: The backend endpoint's name, `network/name` or ID.
     drain_backend: POST "/v1/services/{name}/backends/{backend}/drain" (name, backend), request: DrainRequest => Backend;
-    /// What comes and goes by services, as all members have counted it.
+    /// Get the traffic counters of services, from all members.
     traffic: GET "/v1/traffic" () => Traffic;
 
-    /// Has hosts try each other.
+    /// Test connectivity between hosts.
+    ///
+    /// Managers only.
     test: POST "/v1/test" (), request: TestRequest => Vec<Pair>;
-    /// What the reconciler would do now.
+    /// List the kernel changes that the reconciler would make now.
     plan: GET "/v1/plan" () => PlanAnswer;
-    /// Compares kernel and intent, and with `repair` makes them equal.
+    /// Compare the kernel with the desired state.
+    ///
+    /// - `repair`: Also correct the differences.
     verify: POST "/v1/verify" () ? repair => PlanAnswer;
-    /// Waits for a condition, for as long as the request says.
+    /// Wait until records have converged or the data plane is in sync.
     wait: POST "/v1/wait" (), request: WaitRequest => Done, by ask_patiently;
-    /// What happens from now on, in NDJSON.
+    /// Stream events as they happen.
+    ///
+    /// The stream has no history, and a slow reader loses the oldest events.
     events: GET "/v1/events" () => Lines<Event>, by lines;
 }

@@ -1,4 +1,4 @@
-//! An agent's API with answers that a test chooses, on a unix socket of its own.
+//! A mock agent for tests: serves a router on a temporary Unix socket.
 
 use std::path::PathBuf;
 
@@ -8,9 +8,9 @@ use tokio::task::JoinHandle;
 
 use super::types::NetworkDetail;
 
-/// A served [`axum::Router`]; ends when dropped.
+/// A running mock server. Dropping it stops the server.
 pub struct Served {
-    /// Where it listens.
+    /// The path of its socket.
     pub socket: PathBuf,
     task: JoinHandle<()>,
     _dir: tempfile::TempDir,
@@ -20,14 +20,14 @@ pub struct Served {
 pub fn serve(app: axum::Router) -> Served {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let socket = dir.path().join("api.sock");
-    let listener = UnixListener::bind(&socket).expect("a fresh path");
+    let listener = UnixListener::bind(&socket).expect("the socket path is unused");
     let task = tokio::spawn(async move {
-        axum::serve(listener, app).await.expect("a listener does not fail");
+        axum::serve(listener, app).await.expect("the mock server runs");
     });
     Served { socket, task, _dir: dir }
 }
 
-/// The network `app`, of both families.
+/// A sample dual-stack network named `app`.
 pub fn network() -> NetworkDetail {
     serde_json::from_value(json!({
         "id": "n", "name": "app", "driver": "overlay", "vni": 7, "encrypted": false,
@@ -35,7 +35,7 @@ pub fn network() -> NetworkDetail {
         "internal": false, "labels": {}, "endpoints": 1, "state": "active",
         "mtu": 1450, "created_by": "h1", "requested_by": "h1", "attached": [],
     }))
-    .expect("as the API has it")
+    .expect("the sample is a valid NetworkDetail")
 }
 
 impl Drop for Served {

@@ -1,18 +1,18 @@
-//! Settings of services, as people read them.
+//! Formats service settings as text.
 
 use words::spec::{HealthGate, Probe};
 
-/// What decides whether a backend is healthy, in one line.
+/// Describes a service's health check in one line.
 pub fn health_text(health: &HealthGate) -> String {
     let health = match health {
-        HealthGate::Engine => return "as the container engine says".into(),
+        HealthGate::Engine => return "reported by the container engine".into(),
         HealthGate::Disabled => return "not checked".into(),
         HealthGate::Check(check) => check,
     };
     let probe = match &health.probe {
         Probe::Tcp { port } => format!("tcp {port}"),
         Probe::Http { port, path, host: None } => format!("http {port}{path}"),
-        Probe::Http { port, path, host: Some(host) } => format!("http {port}{path} of {host}"),
+        Probe::Http { port, path, host: Some(host) } => format!("http {port}{path} (Host: {host})"),
         Probe::Exec { command } => format!("exec {}", command.join(" ")),
     };
     let mut text = format!(
@@ -23,7 +23,7 @@ pub fn health_text(health: &HealthGate) -> String {
     );
     if health.start_period_ms > 0 {
         text.push_str(&format!(
-            ", at first {} long every {}",
+            ", start period {} (every {})",
             millis(health.start_period_ms),
             millis(health.start_interval_ms)
         ));
@@ -31,7 +31,7 @@ pub fn health_text(health: &HealthGate) -> String {
     text
 }
 
-/// A time of milliseconds in the unit that fits it.
+/// Formats milliseconds in the largest unit that is exact: `2m`, `90s` or `2500ms`.
 pub fn millis(ms: u64) -> String {
     match ms {
         0 => "0s".into(),

@@ -1,5 +1,5 @@
-//! What travels over the API. Field names are public: they are what `--json` prints.
-//! [`routes`](crate::routes) says where.
+//! The JSON request and response types. `--json` prints them unchanged, so their field names are a public interface.
+//! Their doc comments become the descriptions in `docs/openapi.json`.
 
 mod encryption;
 mod networks;
@@ -31,14 +31,14 @@ pub use services::{
 };
 pub use traffic::{Traffic, TrafficOfBackend};
 
-/// The answer that says no more than that it was done: `{}`.
+/// An empty object, returned by operations that have no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Done {}
 
 /// A backup of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupAnswer {
-    /// The content of the backup file, in base64 (RFC 4648, section 4).
+    /// The contents of the backup file, in base64 (RFC 4648, section 4).
     pub base64: String,
 }
 
@@ -48,46 +48,46 @@ impl From<()> for Done {
     }
 }
 
-/// Answers in order: who am I, who is alive, is the data plane in sync, what is wrong.
+/// The state of this node, its cluster and its data plane.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The agent's version.
     pub version: String,
-    /// `starting`, `unjoined`, `joining`, `joined` or `removed`.
+    /// The membership phase: `starting`, `unjoined`, `joining`, `joined` or `removed`.
     pub phase: String,
-    /// This node, once joined.
+    /// This node; `null` unless it has joined a cluster.
     pub node: Option<Node>,
-    /// The cluster's id and name, once joined.
+    /// The cluster; `null` unless this node has joined one.
     pub cluster: Option<Cluster>,
-    /// What workers may do that concerns others, once joined: `networks=32,serve`.
+    /// The permissions of workers, such as `networks=32,serve`; `null` unless this node has joined a cluster.
     pub workers_may: Option<String>,
-    /// Members by what this node can say of them.
+    /// The number of members in each state, as this node sees them.
     pub members: MemberCounts,
-    /// Whether this node's view equals its peers'.
+    /// Whether this node's replicated records match those of its peers.
     pub converged: Convergence,
-    /// The data plane.
+    /// The state of this host's data plane.
     pub data_plane: DataPlane,
-    /// What carries this node's encrypted networks, if it takes part in any.
+    /// The WireGuard tunnels; absent if this node is on no encrypted network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
-    /// Where this host's own programs are answered names of the cluster, if they should be.
+    /// The DNS server for programs on the host; absent if it is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub names: Option<HostNames>,
-    /// What is wrong, worst first.
+    /// The current problems.
     pub problems: Vec<Problem>,
-    /// What is as somebody has set it, and good to know.
+    /// Informational messages, such as settings that are worth knowing about.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
 }
 
-/// The name server for a host's own programs.
+/// The DNS server that resolves cluster names for programs on the host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostNames {
-    /// The domain that it has.
+    /// The DNS domain that it serves.
     pub domain: String,
-    /// Where it listens.
+    /// The address and port that it listens on.
     pub listen: SocketAddr,
-    /// Why it does not.
+    /// Why it is not listening; absent if it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -95,11 +95,11 @@ pub struct HostNames {
 /// A cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Its id.
+    /// The cluster's ID.
     pub id: String,
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// Its protocol level; `None` from an agent that predates levels.
+    /// The cluster's protocol level; `null` or absent if the agent predates levels.
     #[serde(default)]
     pub level: Option<u16>,
 }
@@ -107,427 +107,430 @@ pub struct Cluster {
 /// The result of raising the cluster's protocol level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaisedLevel {
-    /// The level now.
+    /// The current level.
     pub level: u16,
-    /// The level before; the same if it was the highest already.
+    /// The level before the request. It equals `level` if the level could not be raised further.
     pub previous: u16,
 }
 
-/// Members by state.
+/// The number of members in each state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberCounts {
-    /// This node and those that answer.
+    /// Members that respond, including this node.
     pub alive: usize,
-    /// Those being asked.
+    /// Members that missed a probe and may be down.
     pub suspect: usize,
-    /// Those that do not answer.
+    /// Members that do not respond.
     pub down: usize,
 }
 
-/// Whether this node's records equal its peers'.
+/// The result of comparing this node's replicated records with those of its peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Convergence {
-    /// Members with equal records at the last comparison.
+    /// The number of members whose records matched at the last comparison.
     pub equal: usize,
-    /// Names of members that differ.
+    /// The names of members whose records differ.
     pub differing: Vec<String>,
-    /// Names of members with whom records could not be compared.
+    /// The names of members whose records could not be compared.
     pub unreachable: Vec<String>,
 }
 
-/// The data plane against what it should be.
+/// How this host's kernel state compares with the desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataPlane {
-    /// Whether the last pass found or made everything as it should be, and none hangs.
+    /// Whether the last reconciliation pass reached the desired state, and no pass is stuck.
     pub in_sync: bool,
-    /// Seconds since it is in, or out of, sync.
+    /// Seconds since `in_sync` last changed.
     pub since_seconds: u64,
-    /// Networks on this node.
+    /// The number of networks on this node.
     pub networks: usize,
-    /// Endpoints on this node.
+    /// The number of endpoints on this node.
     pub endpoints: usize,
-    /// Steps that failed in the last pass.
+    /// The steps that failed in the last reconciliation pass.
     pub failed: Vec<String>,
-    /// Frames dropped by the guards, by reason.
+    /// The number of dropped frames by reason, such as an anti-spoofing rule.
     pub dropped: BTreeMap<String, u64>,
 }
 
-/// Something wrong.
+/// A lasting condition of the host or the cluster that needs attention.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Problem {
-    /// Stable, for programs.
+    /// A stable identifier, such as `members_down`. `docs/codes.md` lists them, and a newer agent can send others.
     pub code: String,
     /// What is wrong.
     pub message: String,
-    /// The next command to try.
+    /// What to do next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
-/// Makes a cluster of one.
+/// A request to create a cluster with this node as its first manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitRequest {
     /// The cluster's name.
     #[serde(default)]
     pub name: Option<String>,
-    /// Public half of the recovery key, base32 of 32 bytes.
+    /// The public half of the recovery key: 32 bytes in base32.
     pub recovery: String,
-    /// `IP|IFACE[:port]`, or several with commas between them, the best first; overrides the agent's.
+    /// Addresses or interfaces to advertise to peers, in order of preference: a comma-separated list of `IP[:PORT]` or
+    /// `INTERFACE[:PORT]`. It overrides the agent's configuration.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// `CIDR[,PREFIX]`: where IPv4 subnets come from, and how long their prefixes are.
+    /// The IPv4 range that subnets are allocated from, and optionally their prefix length: `CIDR[,PREFIX]`.
     #[serde(default)]
     pub pool: Option<String>,
-    /// What workers may do that concerns others, if not the default.
+    /// The permissions of workers, in the syntax of `SettingsRequest`. Omit it for the default.
     #[serde(default)]
     pub workers_may: Option<String>,
-    /// Whether networks are encrypted unless somebody says otherwise.
+    /// Whether networks are encrypted by default.
     #[serde(default)]
     pub encrypted: bool,
 }
 
-/// Changes settings of the cluster; what is not said stays.
+/// A request to change cluster settings. An omitted setting keeps its value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsRequest {
-    /// What workers may do that concerns others: `networks=32,serve,services,ports,names`, or `nothing`.
+    /// The permissions of workers: a list such as `networks=32,serve,services,ports,names`, or `nothing`.
     #[serde(default)]
     pub workers_may: Option<String>,
-    /// Whether new networks are encrypted unless somebody says otherwise.
+    /// Whether new networks are encrypted by default.
     #[serde(default)]
     pub encrypted: Option<bool>,
 }
 
-/// A new cluster.
+/// The result of creating a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitAnswer {
-    /// The cluster.
+    /// The new cluster.
     pub cluster: Cluster,
     /// This node.
     pub node: Node,
-    /// Underlay address and port that others join.
+    /// The underlay address and port that other hosts use to join.
     pub advertise: String,
-    /// A token for managers: 2 uses, 24 h.
+    /// A join token for managers, valid for 2 uses and 24 hours.
     pub manager_token: String,
-    /// A token for workers: 24 h.
+    /// A join token for workers, valid for 24 hours.
     pub worker_token: String,
 }
 
-/// Joins a cluster.
+/// A request to join a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// `IP[:port]` or `name[:port]` of members, tried in order.
+    /// Members to contact, in order: `IP[:PORT]` or `NAME[:PORT]`.
     pub peers: Vec<String>,
-    /// A token; without it, a person approves.
+    /// The join token. Without one, an operator must approve the join on a manager.
     #[serde(default)]
     pub token: Option<String>,
-    /// `IP|IFACE[:port]`, or several with commas between them, the best first; overrides the agent's.
+    /// Addresses or interfaces to advertise to peers, in order of preference: a comma-separated list of `IP[:PORT]` or
+    /// `INTERFACE[:PORT]`. It overrides the agent's configuration.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// Seconds to try for; the agent's default is 30, or 600 when waiting for approval.
+    /// Seconds to keep trying. The default is 30 with a token, and 600 without one.
     #[serde(default)]
     pub timeout_seconds: Option<u64>,
-    /// Seconds without a manager after which this host leaves by itself, if it is a worker.
+    /// Makes a worker ephemeral: it leaves the cluster after this many seconds without contact with a manager.
     #[serde(default)]
     pub ephemeral_seconds: Option<u64>,
 }
 
-/// A line of a join's progress.
+/// One line of the progress of a join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "step")]
 pub enum JoinProgress {
-    /// Trying a peer.
+    /// The agent is contacting a peer.
     Contacting {
-        /// The peer.
+        /// The peer, as given in the request.
         peer: String,
     },
-    /// A peer did not work out; the next is tried, or the same again.
+    /// An attempt failed. The agent tries the next peer, or the same one again.
     PeerFailed {
-        /// The peer.
+        /// The peer, as given in the request.
         peer: String,
-        /// Why.
+        /// Why the attempt failed.
         error: String,
     },
-    /// Waiting for a person: `overlayd node approve CODE` on a manager.
+    /// The join is waiting for `overlayd node approve CODE` on a manager.
     Waiting {
-        /// Six characters.
+        /// The six-character join code.
         code: String,
-        /// Name of the manager that shows the same.
+        /// The name of the manager on which to approve the code.
         manager: String,
     },
-    /// Let in; records are being fetched.
+    /// The node was admitted and is fetching the cluster's records.
     Syncing,
-    /// Done.
+    /// The join succeeded. This is the last line.
     Joined {
         /// The cluster.
         cluster: Cluster,
         /// This node.
         node: Node,
     },
-    /// Gave up.
+    /// The join failed. This is the last line.
     Failed {
-        /// Why.
+        /// Why the join failed.
         error: Failure,
     },
 }
 
-/// A member as this node sees it.
+/// A cluster member, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its id.
+    /// The node's ID.
     pub id: String,
-    /// Its name, made unique.
+    /// The node's name, made unique within the cluster.
     pub name: String,
-    /// Whether it is this node.
+    /// Whether it is the node that sent this response.
     pub this: bool,
     /// `manager` or `worker`.
     pub role: String,
-    /// `alive`, `suspect`, `down` or `unknown`; `agent-lost` if its kernel goes on answering through the tunnel, and `no-tunnel` if only its agent
-    /// answers; `forked` if two machines run with its identity.
+    /// `alive`, `suspect`, `down`, `unknown`, `agent-lost` (only its kernel responds, through the tunnel), `no-tunnel` (only
+    /// its agent responds) or `forked` (two machines use its identity).
     pub state: String,
-    /// Underlay address and port; of a forked node also where else it was met.
+    /// The underlay address and port. For a forked node it includes the other addresses at which it was seen.
     pub address: Option<String>,
-    /// Seconds since it was last heard of; `None` for this node, or if never.
+    /// Seconds since the last contact; `null` for this node, or if there was none.
     pub last_contact_seconds: Option<u64>,
-    /// Its overlayd version.
+    /// The node's overlayd version, if known.
     pub version: Option<String>,
-    /// The highest protocol level that it supports, if known.
+    /// The highest protocol level that the node supports, if known.
     #[serde(default)]
     pub level: Option<u16>,
-    /// How it was let in: `genesis`, `token` or `approval`.
+    /// How the node was admitted: `genesis` (it created the cluster), `token` or `approval`.
     pub admitted: String,
-    /// Seconds without a manager after which it leaves by itself; `None` for one that stays.
+    /// Seconds without contact with a manager after which the node leaves; `null` if it is not ephemeral.
     #[serde(default)]
     pub ephemeral_seconds: Option<u32>,
-    /// How much of what it has written stands. Everybody keeps that.
+    /// The size of the node's current records, which every member stores.
     #[serde(default)]
     pub written: Size,
-    /// How much it may write.
+    /// The node's record quota.
     #[serde(default)]
     pub may_write: Size,
 }
 
-/// What a removal did.
+/// The result of removing a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedNode {
     /// The removed node.
     pub node: Node,
-    /// Its endpoints, `network/name` or id.
+    /// The endpoints that were on it, as `network/name` or ID.
     pub endpoints: Vec<String>,
-    /// Names of nodes that it had let in.
+    /// The names of the nodes that it had admitted.
     pub admitted: Vec<String>,
 }
 
-/// Someone who waits to be let in.
+/// A host that is waiting for approval to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingJoin {
-    /// The name it gives itself.
+    /// The name that the host requested.
     pub name: String,
-    /// The node id it would have.
+    /// The node ID that it would have.
     pub node: String,
-    /// Where it came from.
+    /// The address that the request came from.
     pub address: String,
-    /// Seconds until it is forgotten.
+    /// Seconds until the request expires.
     pub expires_seconds: u64,
 }
 
-/// Lets a node in.
+/// A request to admit a waiting host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApproveRequest {
-    /// `worker` (the default) or `manager`.
+    /// The new node's role: `worker` (the default) or `manager`.
     #[serde(default)]
     pub role: Option<String>,
 }
 
-/// Makes a worker a manager.
+/// A request to promote a worker to manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromoteRequest {
-    /// The seed of the cluster's recovery key, as its file has it: then no manager is needed.
+    /// The seed of the cluster's recovery key, as written in its file. With it, no manager is needed.
     #[serde(default)]
     pub recovery_key: Option<String>,
 }
 
-/// Mints a token.
+/// A request to create a join token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRequest {
-    /// `worker` (the default) or `manager`.
+    /// The role of the nodes that it admits: `worker` (the default) or `manager`.
     #[serde(default)]
     pub role: Option<String>,
-    /// Seconds it lives; 24 h by default.
+    /// The token's lifetime in seconds. The default is 24 hours.
     #[serde(default)]
     pub ttl_seconds: Option<u64>,
-    /// Nodes it lets in; no limit by default for workers, 2 for managers.
+    /// How many nodes it may admit. The default is unlimited for workers, and 2 for managers.
     #[serde(default)]
     pub uses: Option<u32>,
 }
 
-/// A token as everyone may see it.
+/// A join token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// Start of its public key.
+    /// The token's ID, which is a prefix of its public key.
     pub id: String,
-    /// `worker` or `manager`.
+    /// The role of the nodes that it admits: `worker` or `manager`.
     pub role: String,
-    /// Seconds left; 0 when expired.
+    /// Seconds until it expires; 0 if it has expired.
     pub expires_seconds: u64,
-    /// Nodes that it may still let in; `None` is no limit.
+    /// How many more nodes it may admit; `null` if unlimited.
     pub uses_left: Option<u32>,
-    /// Nodes that it has let in.
+    /// How many nodes it has admitted.
     pub used: u32,
-    /// Name of the manager that minted it.
+    /// The name of the manager that created it.
     pub minted_by: String,
 }
 
-/// A fresh token; the secret is shown once.
+/// A new join token with its secret. The secret cannot be retrieved later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MintedToken {
-    /// What is public of it.
+    /// The token's public details.
     pub token: Token,
-    /// `OVL1-…`, for `overlayd join --token`.
+    /// The value for `overlayd join --token`. It starts with `OVL1-`.
     pub secret: String,
 }
 
-/// Attaches a sandbox to networks.
+/// A request to attach a sandbox (a network namespace) on this node to a network. Set either `pid` or `netns`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachRequest {
-    /// The network, by name or id.
+    /// The network's name or ID.
     pub network: String,
-    /// The endpoint's name.
+    /// The endpoint's DNS name.
     #[serde(default)]
     pub name: Option<String>,
-    /// Further names.
+    /// Additional DNS names.
     #[serde(default)]
     pub aliases: Vec<String>,
-    /// Wanted addresses, at most one of each family.
+    /// Static addresses, at most one per family. The others are allocated.
     #[serde(default)]
     pub ips: Vec<IpAddr>,
-    /// A wanted MAC; by default that which follows from its address.
+    /// A static MAC address. By default it is derived from the IP address.
     #[serde(default)]
     pub mac: Option<String>,
-    /// Labels.
+    /// Labels for the endpoint.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// The service it belongs to.
+    /// The name of the service that the endpoint is a backend of.
     #[serde(default)]
     pub service: Option<String>,
-    /// Ports of this node that lead to it, and to nobody else.
+    /// Ports of this node to forward to this endpoint only.
     #[serde(default)]
     pub ports: Vec<PortRequest>,
-    /// Name servers that this host asks for it, on port 53, about names that are none of the cluster's; by default its own.
+    /// Upstream DNS servers (port 53) for names outside the cluster. The default is the host's own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
-    /// A process whose network namespace is the sandbox; the endpoint lives as long as it does.
+    /// A process whose network namespace is the sandbox. The endpoint is deleted when the process exits.
     #[serde(default)]
     pub pid: Option<u32>,
-    /// Path of a network namespace; the endpoint lives as long as that is there.
+    /// The path of a network namespace. The endpoint is deleted when the namespace is removed.
     #[serde(default)]
     pub netns: Option<String>,
-    /// Name of the interface; the first free `ethN` by default.
+    /// The interface name in the sandbox. The default is the first free `ethN`.
     #[serde(default)]
     pub ifname: Option<String>,
 }
 
-/// Label of an endpoint whose container engine holds its ports on the host itself, and looks whether they are free.
+/// The label of an endpoint whose container engine binds the published ports on the host, and checks that they are free.
 pub const RESERVED_BY: &str = "overlayd.ports-reserved-by";
 
-/// An endpoint.
+/// An endpoint: the attachment of one sandbox to one network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// Its id.
+    /// The endpoint's ID.
     pub id: String,
-    /// Its name, or the start of its id.
+    /// The endpoint's DNS name, or a prefix of its ID if it has none.
     pub name: String,
-    /// Further names.
+    /// Additional DNS names.
     pub aliases: Vec<String>,
-    /// Name of its network.
+    /// The name of its network.
     pub network: String,
-    /// Name of its node.
+    /// The name of its node.
     pub node: String,
-    /// Its addresses.
+    /// Its IP addresses.
     pub ips: Vec<IpAddr>,
-    /// Its MAC.
+    /// Its MAC address.
     pub mac: String,
-    /// Labels.
+    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// The service it belongs to.
+    /// The name of the service that it declares itself a backend of.
     pub service: Option<String>,
-    /// Ports of its node that lead to it, and to nobody else.
+    /// Ports of its node that are forwarded to this endpoint only.
     pub ports: Vec<Port>,
-    /// `up`, `starting` (on its own node), `pending`, `contested`, `conflicted`, or `failed` (with the reason in `detail`).
+    /// `up`, `starting` (reported only by its own node), `pending`, `contested`, `conflicted`, `replaced` or `failed`.
     pub state: String,
-    /// Why it is not `up`.
+    /// Why the state is not `up`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// Its process, on its own node.
+    /// The process that it is tied to. Only its own node reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
-    /// Its interface, on its own node.
+    /// Its interface name in the sandbox. Only its own node reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname: Option<String>,
 }
 
-/// Who holds what of one index space.
+/// How one allocation space (VNIs, subnets, or a network's addresses) is divided among the nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingStatus {
-    /// `vnis`, `subnets4`, `subnets6`, or a network's name with `/4` or `/6`.
+    /// The space: `vnis`, `subnets4`, `subnets6`, or a network's name followed by `/4` or `/6`.
     pub ring: String,
-    /// Name of the node, and how much it holds.
+    /// The part that each node owns.
     pub shares: Vec<Share>,
 }
 
-/// One node's part of a ring.
+/// The part of an allocation space that one node owns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
-    /// Name of the node.
+    /// The node's name.
     pub node: String,
-    /// Indices it owns; a decimal number, since IPv6 rings exceed 64 bits.
+    /// How many values it owns. This is a decimal string, because IPv6 counts exceed 64 bits.
     pub owned: String,
-    /// Indices in use by its endpoints.
+    /// How many of them are in use.
     pub used: u64,
-    /// Its ranges, `first-last`, as addresses where the ring is of addresses.
+    /// Its ranges, as `first-last`. In an address space the bounds are addresses.
     pub ranges: Vec<String>,
-    /// If it was removed: when others get this.
+    /// For a removed node, when its ranges will be reclaimed; otherwise `null`.
     pub removed: Option<String>,
 }
 
-/// What would be done.
+/// The kernel changes that are needed to reach the desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanAnswer {
-    /// Steps, one line each, in order.
+    /// The steps in order, one line of text each.
     pub steps: Vec<String>,
-    /// Steps that failed, with the reason (`verify --repair`).
+    /// The steps that failed during a repair, each with its error.
     #[serde(default)]
     pub failed: Vec<String>,
 }
 
-/// Waits for a condition.
+/// A request to wait until all selected conditions hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitRequest {
-    /// Until records equal every member's.
+    /// Wait until this node's records match those of every member.
     #[serde(default)]
     pub converged: bool,
-    /// Leave out members that cannot be reached.
+    /// Ignore unreachable members when waiting for `converged`.
     #[serde(default)]
     pub reachable: bool,
-    /// Until the data plane is in sync.
+    /// Wait until this host's data plane is in sync.
     #[serde(default)]
     pub in_sync: bool,
-    /// Seconds after which the request fails with `timeout`.
+    /// Seconds after which the request fails with the code `timeout`. The default is 60.
     #[serde(default)]
     pub timeout_seconds: Option<u64>,
 }
 
-/// Something that happened.
+/// A change that this node observed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Unix milliseconds.
+    /// When it was observed, in Unix milliseconds.
     pub at_unix_ms: u64,
-    /// `node`, `network`, `endpoint`, `service`, `policy`, `port`, `data_plane` or `problem`.
+    /// The kind of object: `node`, `network`, `endpoint`, `service`, `policy`, `port`, `data_plane` or `problem`.
     pub subject: String,
-    /// What it is about: a name or an id.
+    /// The object's name or ID.
     pub name: String,
-    /// `joined`, `alive`, `suspect`, `down`, `promoted`, `demoted`, `removed`, `created`, `updated`, `attached`, `detached`, `conflicted`, `settled`, `in_sync`, `failed`, `refused`, `held`…
+    /// What happened, such as `joined`, `alive`, `suspect`, `down`, `promoted`, `demoted`, `removed`, `created`, `updated`,
+    /// `attached`, `detached`, `conflicted`, `settled`, `in_sync`, `failed`, `refused` or `held`.
     pub action: String,
-    /// More, for people.
+    /// Further information, as text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Why an agent did not do as it was asked, and what to do then.
+//! The client's errors, and the hint for each.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,58 +6,58 @@ use std::time::Duration;
 
 use crate::failure::Failure;
 
-/// Why the agent did not do as it was asked.
+/// Why a request to the agent failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nothing listens at the socket. Nothing was changed.
-    #[error("the agent is not running: nothing answers at {}", socket.display())]
+    /// No process listens on the socket. Nothing was changed.
+    #[error("the agent is not running: no process listens on {}", socket.display())]
     NotRunning {
-        /// The socket.
+        /// The path of the socket.
         socket: PathBuf,
     },
     /// This user may not open the socket. Nothing was changed.
     #[error("permission denied on {}", socket.display())]
     Denied {
-        /// The socket.
+        /// The path of the socket.
         socket: PathBuf,
     },
     /// The socket cannot be opened for another reason. Nothing was changed.
     #[error("cannot connect to {}", socket.display())]
     Connect {
-        /// The socket.
+        /// The path of the socket.
         socket: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The agent refused.
+    /// The agent returned an error.
     #[error("{}", .0.message)]
     Refused(Failure),
-    /// The agent did not answer in time; it may still do as it was asked.
-    #[error("the agent did not answer within {} s", .after.as_secs())]
+    /// The agent did not respond in time. It may still complete the request.
+    #[error("the agent did not respond within {} s", .after.as_secs())]
     Timeout {
-        /// The time waited.
+        /// How long the client waited.
         after: Duration,
     },
-    /// The connection broke before the answer was complete; the agent may have done as it was asked.
-    #[error("the connection to the agent broke")]
+    /// The connection broke before the response was complete. The agent may have completed the request.
+    #[error("the connection to the agent was lost")]
     Broken {
-        /// Why.
+        /// The underlying error.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The answer is not what this version expects.
-    #[error("the agent's answer to {request} is not understood (HTTP status {status})")]
+    /// The response cannot be parsed.
+    #[error("cannot parse the agent's response to {request} (HTTP status {status})")]
     Answer {
-        /// Method and path.
+        /// The method and path of the request.
         request: String,
-        /// HTTP status.
+        /// The HTTP status of the response.
         status: u16,
-        /// Why.
+        /// The underlying error.
         source: serde_json::Error,
     },
 }
 
 impl ClientError {
-    /// The stable code of a refusal.
+    /// The error code, if the agent returned an error.
     pub fn code(&self) -> Option<&str> {
         match self {
             Self::Refused(error) => Some(&error.code),
@@ -65,22 +65,22 @@ impl ClientError {
         }
     }
 
-    /// With what to do about it.
+    /// Converts the error to a [`Failure`] with a hint.
     pub(crate) fn failure(&self) -> Failure {
         let hint = match self {
             Self::Refused(refused) => return refused.clone(),
             Self::NotRunning { .. } => {
                 "start it with `systemctl start overlayd`, or `overlayd agent &` as root; if its socket is elsewhere, \
-                 name it by --socket or OVERLAYD_SOCKET"
+                 set --socket or OVERLAYD_SOCKET"
             }
             Self::Denied { .. } => {
                 "run this as root, or as a member of the group `overlayd` (which is as powerful as root)"
             }
             Self::Timeout { .. } | Self::Broken { .. } => {
-                "see the agent's log: `journalctl -u overlayd`; `overlayd status` says whether it answers"
+                "check the agent with `overlayd status`, and read its log with `journalctl -u overlayd`"
             }
             Self::Answer { .. } => {
-                "the agent may be of another version than this command: compare `overlayd --version` with `overlayd status`"
+                "the agent and this command may be different versions: compare `overlayd --version` with `overlayd status`"
             }
             Self::Connect { .. } => "check the path given by --socket or OVERLAYD_SOCKET",
         };

@@ -1,4 +1,4 @@
-//! Answers that come line by line, while the agent still works or watches.
+//! Reads streaming responses in newline-delimited JSON (NDJSON).
 
 use std::marker::PhantomData;
 
@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 use super::{ClientError, broken};
 
-/// An answer that comes line by line.
+/// A streaming response with one `T` per line.
 #[derive(Debug)]
 pub struct Lines<T> {
     request: String,
@@ -24,10 +24,10 @@ impl<T: DeserializeOwned> Lines<T> {
         Self { request, body, buffer: BytesMut::new(), line: PhantomData }
     }
 
-    /// The next line, or `None` when the agent has no more to say.
+    /// Returns the next value, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// The connection broke, also in the middle of a line, or a line is not understood.
+    /// The connection broke, or a line is incomplete or cannot be parsed.
     pub async fn next(&mut self) -> Result<Option<T>, ClientError> {
         loop {
             if let Some(end) = self.buffer.iter().position(|&byte| byte == b'\n') {
@@ -72,7 +72,7 @@ mod tests {
     use crate::types::{JoinProgress, JoinRequest};
 
     #[tokio::test]
-    async fn lines_arrive_one_by_one_however_they_are_cut() {
+    async fn lines_are_reassembled_from_arbitrary_chunks() {
         let body = "{\"step\":\"syncing\"}\n\n{\"step\":\"contacting\",\"peer\":\"a\"}";
         let app = axum::Router::new().route(
             "/v1/join",

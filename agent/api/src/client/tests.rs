@@ -9,7 +9,7 @@ use crate::testing::serve;
 use crate::types::*;
 
 #[tokio::test]
-async fn a_name_with_a_slash_reaches_the_agent_whole() {
+async fn a_path_parameter_is_percent_encoded() {
     let app = axum::Router::new().route(
         "/v1/networks/{network}",
         delete(|Segment(network): Segment<String>| async move {
@@ -22,7 +22,7 @@ async fn a_name_with_a_slash_reaches_the_agent_whole() {
 }
 
 #[tokio::test]
-async fn a_service_and_its_backend_reach_the_agent_whole() {
+async fn two_path_parameters_and_a_body_reach_the_handler() {
     use crate::types::Backend;
 
     let app = axum::Router::new().route(
@@ -56,7 +56,7 @@ async fn a_service_and_its_backend_reach_the_agent_whole() {
 }
 
 #[tokio::test]
-async fn a_refusal_carries_its_causes_and_hint() {
+async fn an_error_response_keeps_its_causes_and_hint() {
     let refusal = Failure {
         code: "unknown_network".into(),
         message: "there is no network app".into(),
@@ -77,7 +77,7 @@ async fn a_refusal_carries_its_causes_and_hint() {
 }
 
 #[tokio::test]
-async fn a_query_says_what_was_asked_for() {
+async fn a_flag_is_sent_as_a_query_parameter() {
     #[derive(serde::Deserialize)]
     struct Force {
         force: bool,
@@ -102,7 +102,7 @@ async fn a_query_says_what_was_asked_for() {
 }
 
 #[tokio::test]
-async fn an_answer_of_another_shape_is_not_taken_for_one() {
+async fn an_unparsable_response_is_an_error() {
     let app = axum::Router::new().route("/v1/status", get(|| async { "hello" }));
     let agent = serve(app);
     let error = Client::new(&agent.socket).status().await.expect_err("not JSON");
@@ -114,6 +114,6 @@ async fn without_an_agent_the_error_says_how_to_start_one() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let error = Client::new(dir.path().join("api.sock")).status().await;
     let text = report(&Failure::from(error.expect_err("no agent")).into());
-    assert!(text.starts_with("error: the agent is not running: nothing answers at "), "{text}");
+    assert!(text.starts_with("error: the agent is not running: no process listens on "), "{text}");
     assert!(text.contains("systemctl start overlayd"), "{text}");
 }

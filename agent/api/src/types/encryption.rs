@@ -1,25 +1,25 @@
-//! How encrypted networks reach other hosts.
+//! The status of the WireGuard tunnels that encrypted networks use.
 
 use serde::{Deserialize, Serialize};
 
-/// What carries this node's encrypted networks.
+/// The WireGuard transport of this node's encrypted networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Encryption {
-    /// What seals frames: `kernel`, its own WireGuard, or `userspace`, the one of overlayd's keeper.
+    /// The WireGuard implementation: `kernel`, or `userspace` for the one in overlayd's keeper process.
     pub backend: String,
-    /// UDP port of VXLAN inside the tunnels: nothing leaves a host there in clear.
+    /// The UDP port of VXLAN inside the tunnels. Traffic to this port never leaves a host unencrypted.
     pub inner_port: u16,
-    /// The ways to members that share one of these networks with this node.
+    /// The tunnels to the members that share an encrypted network with this node.
     pub tunnels: Vec<Tunnel>,
 }
 
 /// A WireGuard tunnel to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tunnel {
-    /// Name of the node.
+    /// The peer's name.
     pub node: String,
-    /// Where it was heard from last, as `IP:port`.
+    /// The peer's most recent address, as `IP:PORT`.
     pub endpoint: Option<String>,
-    /// Seconds since the last handshake; none without one, or if its keys are used up.
+    /// Seconds since the last handshake; `null` if there was none, or if its session keys have expired.
     pub handshake_seconds: Option<u64>,
 }

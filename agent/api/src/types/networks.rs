@@ -1,4 +1,4 @@
-//! Networks.
+//! Networks and the request to create one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,66 +8,68 @@ use serde::{Deserialize, Serialize};
 
 use super::Endpoint;
 
-/// Creates a network.
+/// The desired settings of a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkRequest {
-    /// Its name.
+    /// The network's name.
     pub name: String,
-    /// `overlay` by default, or `bridge`, `macvlan` or `ipvlan` for a network that the hosts are on themselves.
+    /// `overlay` (the default), or `bridge`, `macvlan` or `ipvlan` for a physical network that the hosts are connected to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver: Option<String>,
-    /// How interfaces of endpoints share the host's on a physical network: a mode of `macvlan` or `ipvlan`.
+    /// The `macvlan` or `ipvlan` mode of a physical network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<String>,
-    /// The hosts' interface on a physical network.
+    /// The host interface that is connected to a physical network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// That of hosts which have another one, by name of the node.
+    /// Overrides of `parent`, keyed by node name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parents: BTreeMap<String, String>,
-    /// Subnets, at most one of each family; from the pools if none is given for an enabled family.
+    /// Subnets, at most one per family. An enabled family without one gets a subnet from the cluster's pool.
     #[serde(default)]
     pub subnets: Vec<IpNet>,
-    /// Gateways, at most one of each family; the first address of a subnet by default.
+    /// Gateway addresses, at most one per family. The default is the first address of the subnet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<IpAddr>,
-    /// The parts of the subnets that endpoints get their addresses from, at most one of each family; all by default.
+    /// The ranges to allocate endpoint addresses from, at most one per family. The default is the whole subnet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ip_ranges: Vec<IpNet>,
-    /// Addresses that no endpoint gets, by who has them.
+    /// Addresses to exclude from allocation, keyed by a name for their user.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub aux_addresses: BTreeMap<String, IpAddr>,
-    /// Ranges beyond it that its endpoints reach by one of them, by name: a VPN's, or an appliance.
+    /// Static routes: each key is a range outside the network, and its value names the endpoint that is the next hop, such as a
+    /// VPN gateway.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: BTreeMap<IpNet, String>,
-    /// The nodes by whose address its endpoints speak to the outside, the first of them that is there; by default each by its own host's.
+    /// The egress nodes, in order of preference. Outbound traffic leaves through the first available one. By default it leaves
+    /// through each endpoint's own host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<String>,
-    /// IPv4, on by default.
+    /// Whether IPv4 is enabled. The default is `true`.
     #[serde(default)]
     pub ipv4: Option<bool>,
-    /// IPv6, on by default.
+    /// Whether IPv6 is enabled. The default is `true`.
     #[serde(default)]
     pub ipv6: Option<bool>,
-    /// Whether its frames travel inside WireGuard only; as the cluster has it by default.
+    /// Whether traffic between hosts is encrypted with WireGuard. The default is the cluster's setting.
     #[serde(default)]
     pub encrypted: Option<bool>,
-    /// No way out.
+    /// Whether to block traffic to destinations outside the network.
     #[serde(default)]
     pub internal: bool,
-    /// Its endpoints reach each other only as policies allow.
+    /// Whether to deny traffic between endpoints unless a policy allows it.
     #[serde(default)]
     pub isolated: bool,
-    /// Multicast and broadcast go to all hosts, and not only to endpoints of the same.
+    /// Whether to forward multicast and broadcast to other hosts. By default they stay on the sender's host.
     #[serde(default)]
     pub multicast: bool,
-    /// Every host reaches its endpoints, also those without any.
+    /// Whether every host can reach the endpoints, including hosts that have none on the network.
     #[serde(default)]
     pub hosts: bool,
-    /// Labels.
+    /// Labels for the network.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Bytes of MTU; computed from the underlay by default.
+    /// The MTU in bytes. By default each host derives it from its underlay interface.
     #[serde(default)]
     pub mtu: Option<u16>,
 }
@@ -75,72 +77,72 @@ pub struct NetworkRequest {
 /// A network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
-    /// Its id.
+    /// The network's ID.
     pub id: String,
-    /// Its name.
+    /// The network's name.
     pub name: String,
-    /// Its driver.
+    /// `overlay`, `bridge`, `macvlan` or `ipvlan`.
     pub driver: String,
-    /// How interfaces of endpoints share the host's, if it is a physical one.
+    /// The `macvlan` or `ipvlan` mode of a physical network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<String>,
-    /// The hosts' interface on it, if it is a physical one.
+    /// The host interface that is connected to a physical network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
-    /// That of hosts which have another one, by name of the node.
+    /// Overrides of `parent`, keyed by node name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parents: BTreeMap<String, String>,
-    /// Its VNI.
+    /// The VXLAN network identifier.
     pub vni: u32,
     /// Its subnets.
     pub subnets: Vec<IpNet>,
-    /// Its gateways, the same on every node.
+    /// Its gateway addresses, which are the same on every node.
     pub gateways: Vec<IpAddr>,
-    /// The parts of the subnets that endpoints get their addresses from, if not all.
+    /// The ranges that endpoint addresses are allocated from; absent if the whole subnets are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ip_ranges: Vec<IpNet>,
-    /// Addresses that no endpoint gets, by who has them.
+    /// Addresses that are excluded from allocation, keyed by a name for their user.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub aux_addresses: BTreeMap<String, IpAddr>,
-    /// Ranges beyond it that its endpoints reach by one of them, by name.
+    /// Static routes: each key is a range outside the network, and its value names the endpoint that is the next hop.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub routes: BTreeMap<IpNet, String>,
-    /// The nodes by whose address its endpoints speak to the outside, the first of them that is there, if that is not each one's own.
+    /// The egress nodes, in order of preference; absent if outbound traffic leaves through each endpoint's own host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub egress: Vec<String>,
-    /// Whether its frames travel inside WireGuard only.
+    /// Whether traffic between hosts is encrypted with WireGuard.
     pub encrypted: bool,
-    /// Whether it has no way out.
+    /// Whether traffic to destinations outside the network is blocked.
     pub internal: bool,
-    /// Whether its endpoints reach each other only as policies allow.
+    /// Whether traffic between endpoints is denied unless a policy allows it.
     #[serde(default)]
     pub isolated: bool,
-    /// Whether multicast and broadcast go to all hosts, and not only to endpoints of the same.
+    /// Whether multicast and broadcast are forwarded to other hosts.
     #[serde(default)]
     pub multicast: bool,
-    /// Whether every host reaches its endpoints, also those without any.
+    /// Whether every host can reach the endpoints, including hosts that have none on the network.
     #[serde(default)]
     pub hosts: bool,
-    /// Labels.
+    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Endpoints in the whole cluster.
+    /// The number of its endpoints in the whole cluster.
     pub endpoints: usize,
     /// `active`, `conflicted` or `removing`.
     pub state: String,
 }
 
-/// A network with what is on it.
+/// A network with its endpoints.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkDetail {
     /// The network.
     #[serde(flatten)]
     pub network: Network,
-    /// Bytes of MTU on this node, if it takes part.
+    /// The MTU on this node in bytes; `null` if this node is not on the network.
     pub mtu: Option<u32>,
-    /// Name of the node that created it.
+    /// The name of the node that created the network.
     pub created_by: String,
-    /// Name of the node that asked for it.
+    /// The name of the node that requested it, which differs if a worker relayed the request.
     pub requested_by: String,
-    /// Endpoints on it.
+    /// Its endpoints.
     pub attached: Vec<Endpoint>,
 }

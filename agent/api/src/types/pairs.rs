@@ -1,41 +1,41 @@
-//! Hosts that try each other.
+//! Connectivity tests between pairs of hosts.
 
 use serde::{Deserialize, Serialize};
 
-/// Has hosts try each other.
+/// A request to test connectivity between hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestRequest {
-    /// By name or id; all if there are none.
+    /// The nodes to test, by name or ID. Empty means all nodes.
     #[serde(default)]
     pub nodes: Vec<String>,
 }
 
-/// What one host found of another.
+/// The result of a connectivity test from one host to another.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Pair {
-    /// Who tried.
+    /// The name of the node that ran the test.
     pub from: String,
-    /// Whom.
+    /// The name of the node that was tested.
     pub to: String,
-    /// Milliseconds that the other agent took to answer; `None` if it did not.
+    /// The round-trip time between the agents in milliseconds; `null` if there was no response.
     pub gossip_ms: Option<f64>,
-    /// Its name was found in a sandbox.
+    /// Whether the DNS name of the other host's test endpoint resolved in the test sandbox.
     pub named: bool,
-    /// From sandbox to sandbox.
+    /// The IPv4 result between the test sandboxes; `null` if no packet returned.
     pub ipv4: Option<Through>,
-    /// From sandbox to sandbox.
+    /// The IPv6 result between the test sandboxes; `null` if no packet returned.
     pub ipv6: Option<Through>,
-    /// What is wrong, if anything is.
+    /// A description of the failure; `null` if the test passed.
     pub wrong: Option<String>,
 }
 
-/// Packets there and back through the tunnel.
+/// The result of a round trip through the tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Through {
-    /// Milliseconds there and back.
+    /// The round-trip time in milliseconds.
     pub ms: f64,
-    /// Bytes of the largest packet that is sent.
+    /// The size of the largest test packet, in bytes.
     pub mtu: u32,
-    /// Such a packet came back.
+    /// Whether a packet of that size made the round trip.
     pub whole: bool,
 }

@@ -1,106 +1,107 @@
-//! Who may reach whom inside a network.
+//! Network policies, and the flows that were denied or observed.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use words::spec::Exposed;
 
-/// Lets endpoints of a network reach others there. Those are closed from then on: what no policy allows does not reach them.
+/// A request to allow traffic between endpoints of a network. The destinations become isolated: they accept only what some
+/// policy allows.
 ///
-/// A party is a name, of an endpoint or a service; a label, as `KEY=VALUE`; or `*`, for everybody.
+/// `from` and `to` are each the name of an endpoint or service, a label as `KEY=VALUE`, or `*` for all endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRequest {
-    /// The network, by name or id; by default the one that has both.
+    /// The network's name or ID. The default is the network that both sides share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Who may connect.
+    /// The clients to allow.
     pub from: String,
-    /// To whom.
+    /// The destinations.
     pub to: String,
-    /// To which ports; to all if empty.
+    /// The destination ports. Empty means all ports.
     #[serde(default)]
     pub ports: BTreeSet<Exposed>,
 }
 
-/// What lets endpoints reach others, or closes them.
+/// A rule that allows traffic to endpoints and isolates them from other traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// Its id, if it is a policy of its own.
+    /// The policy's ID; absent if the rule is a setting of a service or network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     /// The network's name.
     pub network: String,
-    /// Who may connect; `nobody` where a service or a network closes without more.
+    /// The allowed clients. The value `nobody` marks a service or network that isolates endpoints and allows no client.
     pub from: String,
-    /// To whom.
+    /// The destinations.
     pub to: String,
-    /// To which ports; to all if empty.
+    /// The destination ports. Empty means all ports.
     pub ports: BTreeSet<Exposed>,
-    /// The service, as `service shop_db`, or the `network` whose setting it is.
+    /// The origin of a rule that is a setting: `network`, or a service, as in `service shop_db`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub set_by: Option<String>,
 }
 
-/// Asks whether one party reaches another.
+/// A request to evaluate the policies for a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyTest {
-    /// The network, by name or id; by default the one that has both.
+    /// The network's name or ID. The default is the network that both sides share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Who connects.
+    /// The client, in the syntax of `PolicyRequest`.
     pub from: String,
-    /// To whom.
+    /// The destination, in the same syntax.
     pub to: String,
-    /// To which port; to any if `None`.
+    /// The destination port. Omit it to ask about any port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<Exposed>,
 }
 
-/// Whether one party reaches another.
+/// Whether the policies allow a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyVerdict {
     /// The network's name.
     pub network: String,
-    /// Whether all of the one reach all of the other.
+    /// Whether every matching client may reach every matching destination.
     pub allowed: bool,
-    /// What decides, for people.
+    /// An explanation of the verdict, as text.
     pub reason: String,
 }
 
-/// Switches something of a network on or off.
+/// A request to turn on a setting of a network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingRequest {
-    /// Off.
+    /// Turn the setting off instead.
     #[serde(default)]
     pub undo: bool,
 }
 
-/// Who connects to whom, as all members have counted it.
+/// Flows between endpoints, summed over all members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flows {
-    /// By network, client and server.
+    /// The flows, sorted by network, client and server.
     pub flows: Vec<Flow>,
-    /// Names of the nodes that did not answer.
+    /// The names of members that did not respond.
     pub silent: Vec<String>,
-    /// Whether a node has counted more than fits into an answer: then its rarest are missing.
+    /// Whether a node's list was truncated to fit into its response. Its least frequent flows are then missing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cut: bool,
 }
 
-/// Packets from an endpoint to a port of another.
+/// Traffic from a client to one port of a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
     /// The network's name.
     pub network: String,
-    /// The client: the service that it serves, its name, or its address.
+    /// The client: its service, its endpoint name or its address.
     pub from: String,
-    /// The server, likewise.
+    /// The server: its service, its endpoint name or its address.
     pub to: String,
-    /// The protocol: `tcp`, `udp`, `icmp`…
+    /// The IP protocol, such as `tcp`, `udp` or `icmp`.
     pub protocol: String,
-    /// The server's port; `None` for a protocol without.
+    /// The server's port; absent for a protocol without ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
-    /// Packets: of what was refused all, of what was seen those that begin something.
+    /// For a denied flow, the number of packets. For an observed flow, the number of packets that opened a connection.
     pub packets: u64,
 }

@@ -1,4 +1,4 @@
-//! Ports of nodes that lead to services, or to one endpoint.
+//! Published ports of services and endpoints.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,106 +7,107 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use words::spec::{Protocol, PublishMode, PublishedPort, SourceIp};
 
-/// Ports of nodes that should lead to a service, or to one endpoint: a run of them, one to one. An endpoint's are those of its own node, whatever
-/// the mode.
+/// A range of node ports to forward, one to one, to a service or an endpoint. An endpoint's ports are published only on its own
+/// node, whatever the mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortRequest {
-    /// The first port of its backends.
+    /// The first port on the backends.
     pub target: u16,
-    /// How many.
+    /// The number of consecutive ports. The default is 1.
     #[serde(default = "one")]
     pub count: u16,
-    /// Which ports of the nodes.
+    /// Which node ports to use. The default is `dynamic`.
     #[serde(default)]
     pub published: Published,
-    /// TCP or UDP.
+    /// The transport protocol. The default is `tcp`.
     #[serde(default)]
     pub protocol: Protocol,
-    /// `ingress`, on every node (the default), or `host`, where backends run and to those.
+    /// `ingress` (the default) publishes on every node. `host` publishes only on nodes with a backend, and forwards to the
+    /// local ones.
     #[serde(default)]
     pub mode: PublishMode,
-    /// The nodes' address; any if `None`.
+    /// The node address to publish on. Omit it for all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ip: Option<IpAddr>,
-    /// The nodes' interface; any if `None`.
+    /// The node interface to publish on. Omit it for all interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface: Option<String>,
-    /// What a backend sees as the client: the client, with `keep` (the default), or the ingress node, with `snat`.
+    /// The source address that backends see: the client's with `keep` (the default), or the ingress node's with `snat`.
     #[serde(default)]
     pub source_ip: SourceIp,
-    /// The nodes that it is published on, by name or id; all if empty.
+    /// The nodes to publish on, by name or ID. Empty means all nodes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<String>,
-    /// Its name in SRV records.
+    /// The port's name in SRV records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Where that is written, for messages: `stack.yaml:12:9`.
+    /// Where the port is declared, for error messages: for example `stack.yaml:12:9`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<String>,
 }
 
-/// Which ports of nodes are published; once chosen, one stays.
+/// Which node ports to publish. A port that overlayd has chosen stays the same afterwards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Published {
-    /// Free ones of 30000 to 32767.
+    /// Free ports from 30000 to 32767.
     #[default]
     Dynamic,
-    /// Free ones from the first to the last.
+    /// Free ports from an inclusive range, given as its first and last port.
     OneOf(u16, u16),
-    /// From this one on.
+    /// Consecutive ports that start at this one.
     Fixed(u16),
 }
 
-/// Ports of nodes that lead to a service, or to one endpoint.
+/// A range of node ports that is forwarded to a service or an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
-    /// The first port of the nodes.
+    /// The first port on the nodes.
     pub published: u16,
-    /// The first port of its backends.
+    /// The first port on the backends.
     pub target: u16,
-    /// How many.
+    /// The number of consecutive ports.
     pub count: u16,
-    /// TCP or UDP.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// `ingress`, on every node, or `host`, where backends run.
+    /// `ingress` if it is published on every node, or `host` if only on nodes with a backend.
     pub mode: PublishMode,
-    /// The nodes' address; any if `None`.
+    /// The node address that it is published on; `null` for all addresses.
     pub host_ip: Option<IpAddr>,
-    /// The nodes' interface; any if `None`.
+    /// The node interface that it is published on; `null` for all interfaces.
     pub interface: Option<String>,
-    /// What a backend sees as the client: the client, with `keep`, or the ingress node, with `snat`.
+    /// The source address that backends see: the client's with `keep`, or the ingress node's with `snat`.
     pub source_ip: SourceIp,
-    /// Names of the nodes that it is published on; all if empty.
+    /// The names of the nodes that it is published on. Empty means all nodes.
     pub nodes: Vec<String>,
-    /// Its name in SRV records.
+    /// The port's name in SRV records.
     pub name: Option<String>,
-    /// Other services that hold it, so that it does not lead here.
+    /// Other services that hold the port and get its traffic instead.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<PortConflict>,
 }
 
-/// A node cannot hold a port.
+/// A published port that a node cannot bind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortNotHeld {
-    /// The port: `80/tcp`, or `192.0.2.1:80/tcp`.
+    /// The port, such as `80/tcp` or `192.0.2.1:80/tcp`.
     pub port: String,
-    /// Why: `taken by nginx (pid 123)`.
+    /// Why it cannot be bound, such as the name and PID of the process that uses it.
     pub reason: String,
 }
 
-/// Another service holds a port.
+/// Another service that holds a published port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortConflict {
-    /// The service, by its full name.
+    /// The service's full name.
     pub service: String,
-    /// Names of the nodes on which it does; everywhere if empty.
+    /// The names of the nodes on which it holds the port. Empty means all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
 }
 
 impl PortRequest {
-    /// A free TCP port of every node that leads to port `target`.
+    /// A request to forward a dynamic TCP port on every node to port `target`.
     #[must_use]
     pub fn to(target: u16) -> Self {
         Self {
@@ -124,7 +125,7 @@ impl PortRequest {
         }
     }
 
-    /// The record of it, published from `first` on, without its nodes: their ids are the cluster's to know.
+    /// Converts the request to its record type, published from port `first`. The caller must resolve and fill in `nodes`.
     pub fn at(&self, first: u16) -> PublishedPort {
         PublishedPort {
             published: first,
@@ -140,7 +141,8 @@ impl PortRequest {
         }
     }
 
-    /// The first of its [choices](Published::choices) from which a run of ports is free, beginning with the `begin`th and going round.
+    /// Finds the first port of a free range among the [choices](Published::choices). The search starts at offset `begin` and
+    /// wraps around.
     pub fn choose(&self, begin: u16, is_free: impl Fn(&PublishedPort) -> bool) -> Option<u16> {
         let (first, last) = self.published.choices()?;
         let starts = first..=last.checked_sub(self.count.saturating_sub(1))?;
@@ -150,7 +152,7 @@ impl PortRequest {
 }
 
 impl Published {
-    /// The ports among which one is chosen; `None` if there is nothing to choose.
+    /// The first and last port to choose from; `None` for a fixed port.
     pub fn choices(self) -> Option<(u16, u16)> {
         match self {
             Self::Dynamic => Some(DYNAMIC),
@@ -160,7 +162,7 @@ impl Published {
     }
 }
 
-/// Without what only the cluster knows: the names of its nodes, and who else wants it.
+/// Leaves `nodes` and `conflicts` empty, because they need the cluster state.
 impl From<&PublishedPort> for Port {
     fn from(port: &PublishedPort) -> Self {
         Self {
@@ -179,7 +181,7 @@ impl From<&PublishedPort> for Port {
     }
 }
 
-/// As Docker has it: `*:8080->80/tcp`, `127.0.0.1:8000-8010->9000-9010/udp`.
+/// Formats as Docker does: `*:8080->80/tcp`, `127.0.0.1:8000-8010->9000-9010/udp`.
 impl fmt::Display for Port {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.host_ip, &self.interface) {
@@ -193,7 +195,7 @@ impl fmt::Display for Port {
     }
 }
 
-/// For people: `shop_web`, or `shop_web on h1, h2`.
+/// Formats as `shop_web`, or `shop_web on h1, h2`.
 impl fmt::Display for PortConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.service)?;
@@ -204,7 +206,7 @@ impl fmt::Display for PortConflict {
     }
 }
 
-/// Consecutive ports for people: `80`, `80-89`.
+/// Formats a range of `count` ports as `80` or `80-89`.
 pub fn run(first: u16, count: u16) -> String {
     match count {
         0 | 1 => first.to_string(),
@@ -216,7 +218,7 @@ fn one() -> u16 {
     1
 }
 
-/// Where ports are taken from when nothing is said. Below Linux's own ephemeral ports, 32768 to 60999.
+/// The range of dynamic ports. It lies below Linux's ephemeral ports, 32768 to 60999.
 const DYNAMIC: (u16, u16) = (30_000, 32_767);
 
 #[cfg(test)]
@@ -224,12 +226,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_out_of_a_request_is_a_free_tcp_port_everywhere() {
-        let read = serde_json::from_str::<PortRequest>(r#"{"target": 80}"#).expect("enough");
+    fn a_request_defaults_to_a_dynamic_tcp_port_on_all_nodes() {
+        let read =
+            serde_json::from_str::<PortRequest>(r#"{"target": 80}"#).expect("a valid request");
         assert_eq!(read, PortRequest::to(80));
         assert_eq!(read.published.choices(), Some((30_000, 32_767)));
         let fixed = r#"{"target": 53, "published": {"fixed": 5353}, "protocol": "udp"}"#;
-        let fixed = serde_json::from_str::<PortRequest>(fixed).expect("enough");
+        let fixed = serde_json::from_str::<PortRequest>(fixed).expect("a valid request");
         assert_eq!(fixed.at(5353).to_string(), "5353/udp");
         assert_eq!(fixed.published, Published::Fixed(5353));
     }

@@ -1,4 +1,4 @@
-//! Services and whole stacks.
+//! Services, their backends, and the requests that apply or remove a project.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,257 +14,258 @@ pub use words::spec::{
 use super::NetworkRequest;
 use super::ports::{Port, PortNotHeld, PortRequest};
 
-/// Makes a project's networks and services what they should be. What is so already is left alone; doing it twice does nothing.
+/// A request to create or update the networks and services of a project. It is idempotent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyRequest {
-    /// The project that they belong to.
+    /// The project's name.
     pub project: String,
-    /// Its networks. A network that a service is on and that is not here must exist.
+    /// The project's networks. Any other network that a service uses must already exist.
     #[serde(default)]
     pub networks: Vec<NetworkRequest>,
-    /// Its services.
+    /// The project's services.
     #[serde(default)]
     pub services: Vec<ServiceRequest>,
-    /// Remove what else the project has.
+    /// Remove the project's networks and services that this request does not list.
     #[serde(default)]
     pub prune: bool,
-    /// Go on where another process has a port on some node: it is published there once it is free.
+    /// Continue if another process uses a published port on some node. The port is published there once it is free.
     #[serde(default)]
     pub ports_later: bool,
-    /// Only say what would change.
+    /// Report the changes without making them.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// A service of a project.
+/// The desired settings of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRequest {
-    /// Its name, which resolves on its networks.
+    /// The service's name, which resolves in DNS on its networks.
     pub name: String,
-    /// Its networks, by name or id.
+    /// The service's networks, keyed by name or ID.
     #[serde(default)]
     pub networks: BTreeMap<String, ServiceOnNetwork>,
-    /// Endpoints that any of these matches serve it. By default those that say so: started with `--service` and its name, or
-    /// with the labels that Docker Compose gives its containers.
+    /// An endpoint that matches any of these selectors is a backend. The default matches endpoints that were started with
+    /// `--service` and this service's name, and Docker Compose's containers for this project and service.
     #[serde(default)]
     pub select: Vec<Selector>,
-    /// The nodes whose endpoints serve it, by name or id; all if empty.
+    /// Restricts backends to these nodes, by name or ID. Empty means all nodes.
     #[serde(default)]
     pub nodes: BTreeSet<String>,
-    /// How its name resolves: `vip` (the default) or `dnsrr`.
+    /// How the name resolves: `vip` (the default) or `dnsrr`.
     #[serde(default)]
     pub mode: EndpointMode,
-    /// Ports named by SRV records.
+    /// Ports to list in SRV records.
     #[serde(default)]
     pub expose: BTreeSet<Exposed>,
-    /// The first that matches a backend gives its weight; 1 if none does.
+    /// Backend weights. The first matching rule applies, and the default weight is 1.
     #[serde(default)]
     pub weights: Vec<Weight>,
-    /// Which flows stay together: `none` (the default) or `client-ip`.
+    /// Session affinity: `none` (the default) or `client-ip`.
     #[serde(default)]
     pub affinity: Affinity,
-    /// Whether backends on the client's node are preferred.
+    /// Whether to prefer backends on the client's node.
     #[serde(default)]
     pub local_first: bool,
-    /// How long flows to a leaving backend live on; 10 s by default.
+    /// How long connections to a draining backend stay open, in milliseconds. The default is 10 seconds.
     #[serde(default)]
     pub drain_grace_ms: Option<u64>,
-    /// When a backend is healthy.
+    /// How the health of backends is determined.
     #[serde(default)]
     pub health: HealthGate,
-    /// Labels.
+    /// Labels for the service.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Ports of nodes that lead to it.
+    /// Ports to publish on nodes.
     #[serde(default)]
     pub ports: Vec<PortRequest>,
-    /// Who on its networks may connect to its backends: names, labels as `KEY=VALUE`, or `*`. Everybody if `None`.
+    /// The clients on its networks that may connect to its backends: names, labels as `KEY=VALUE`, or `*`. Omit it to allow
+    /// all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<BTreeSet<String>>,
-    /// Whether there is to be one backend: of several, only the first gets traffic.
+    /// Whether the service has a single replica. If several backends run, only the first gets traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_replica: bool,
-    /// What serves it outside the cluster: `ADDRESS:PORT` or `NAME:PORT`. The TCP port says whether it does.
+    /// Backends outside the cluster, as `ADDRESS:PORT` or `NAME:PORT`. A TCP connection to the port is the health check.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub external: BTreeSet<String>,
 }
 
-/// Matches an endpoint if all that is given holds.
+/// Selects the endpoints that match all of the given fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
-    /// It says that it belongs to the service of this name.
+    /// The service name that the endpoint declares.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// It has this name.
+    /// The endpoint's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// It has all of these labels.
+    /// Labels that the endpoint must all have.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
 }
 
-/// Gives backends their share of the flows.
+/// A load-balancing weight for the backends that match all of the given fields, or for all backends if none is given.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Weight {
-    /// Which backends; with nothing given, all.
+    /// The backends that the weight applies to.
     #[serde(flatten)]
     pub backends: Selector,
-    /// Their share relative to the others', up to 1000; 0 gets no new flows.
+    /// The relative weight, up to 1000. A backend with weight 0 gets no new connections.
     pub weight: u16,
 }
 
-/// A service on one of its networks.
+/// The desired settings of a service on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceOnNetwork {
-    /// Further names, which others may share.
+    /// Additional DNS names. Other services and endpoints may use the same ones.
     #[serde(default)]
     pub aliases: BTreeSet<String>,
-    /// Wanted virtual addresses, at most one of each family.
+    /// Static virtual IP addresses, at most one per family.
     #[serde(default)]
     pub vips: Vec<IpAddr>,
 }
 
-/// Removes services and networks of a project. What is gone already is no failure.
+/// A request to remove services and networks of a project. Those that do not exist are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemoveRequest {
-    /// The project.
+    /// The project's name.
     pub project: String,
-    /// Names of its services.
+    /// The names of the services to remove.
     #[serde(default)]
     pub services: BTreeSet<String>,
-    /// Names of its networks; nothing may be on them.
+    /// The names of the networks to remove. They must be unused.
     #[serde(default)]
     pub networks: BTreeSet<String>,
-    /// Only say what would change.
+    /// Report the changes without making them.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// What was, or would be, changed.
+/// The changes that a request made, or would make.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyAnswer {
-    /// Whether it was done; `false` for a dry run.
+    /// Whether the changes were made; `false` for a dry run.
     pub applied: bool,
-    /// In order; empty if everything is as it should be.
+    /// The changes in order. Empty if everything is up to date.
     pub changes: Vec<Change>,
-    /// What a person should know beside it.
+    /// Informational messages about the request.
     #[serde(default)]
     pub notices: Vec<String>,
 }
 
-/// A change of a network or service.
+/// A change to a network or service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     /// `create`, `update` or `remove`.
     pub action: String,
     /// `network` or `service`.
     pub subject: String,
-    /// Its name, of services with the project: `shop_web`.
+    /// The object's name. A service's name includes its project, as in `shop_web`.
     pub name: String,
-    /// Its id, once it has one.
+    /// The object's ID; absent if it has none yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// What differs; of what is created, everything that is not left at its default.
+    /// The settings that change. For a new object, these are the settings that differ from their defaults.
     #[serde(default)]
     pub fields: Vec<FieldChange>,
 }
 
-/// A setting that changes.
+/// A change to one setting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldChange {
-    /// Its name.
+    /// The setting's name.
     pub field: String,
-    /// What it was.
+    /// The old value, as text; absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<String>,
-    /// What it is to be.
+    /// The new value, as text; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
 }
 
-/// A service.
+/// A service: a DNS name and a load balancer for a set of backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// Its id.
+    /// The service's ID.
     pub id: String,
-    /// Its full name, `project_name`, or the name alone.
+    /// The full name: `PROJECT_NAME`, or the name alone if it has no project.
     pub name: String,
     /// The project that it belongs to.
     pub project: Option<String>,
-    /// Where it is.
+    /// The networks that it is on.
     pub networks: Vec<ServiceNetwork>,
-    /// How its name resolves.
+    /// How the name resolves.
     pub mode: EndpointMode,
-    /// Which endpoints serve it.
+    /// An endpoint that matches any of these selectors is a backend.
     pub select: Vec<Selector>,
-    /// Names of the nodes whose endpoints serve it; all if empty.
+    /// The names of the nodes that backends are restricted to. Empty means all nodes.
     pub nodes: Vec<String>,
-    /// Ports of nodes that lead to it.
+    /// The ports that it publishes on nodes.
     pub ports: Vec<Port>,
-    /// Ports named by SRV records.
+    /// The ports listed in SRV records.
     pub expose: BTreeSet<Exposed>,
-    /// The first that matches a backend gives its weight; 1 if none does.
+    /// Backend weights. The first matching rule applies, and the default weight is 1.
     pub weights: Vec<Weight>,
-    /// Which flows stay together.
+    /// Session affinity.
     pub affinity: Affinity,
     /// Whether backends on the client's node are preferred.
     pub local_first: bool,
-    /// How long flows to a leaving backend live on.
+    /// How long connections to a draining backend stay open, in milliseconds.
     pub drain_grace_ms: u64,
-    /// When a backend is healthy.
+    /// How the health of backends is determined.
     pub health: HealthGate,
-    /// Who on its networks may connect to its backends; everybody if `None`.
+    /// The clients on its networks that may connect to its backends; absent if all may.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_from: Option<Vec<String>>,
-    /// Whether there is to be one backend: those elsewhere than at its home get no traffic.
+    /// Whether the service has a single replica. Backends on nodes other than `home` then get no traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_replica: bool,
-    /// The node where that one is, once there has been one.
+    /// The node that a single-replica service is pinned to; absent until it has had a backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<String>,
-    /// What serves it outside the cluster.
+    /// Its backends outside the cluster.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub external: BTreeSet<String>,
-    /// Labels.
+    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Containers and processes that serve it, each once however many networks it is on.
+    /// The number of backends. A container or process counts once, even if it is on several networks.
     pub backends: usize,
-    /// How many of them get traffic.
+    /// The number of backends that get traffic.
     pub ready: usize,
-    /// `active`; or `conflicted`, or `pending`, with the reason in `detail`.
+    /// `active`, `conflicted` or `pending`.
     pub state: String,
-    /// Why it is not `active`.
+    /// Why the state is not `active`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// How often it was written.
+    /// A counter that increases each time the service is written.
     pub revision: u64,
-    /// Name of the node that asked for it.
+    /// The name of the node that requested the service.
     pub requested_by: String,
 }
 
-/// A service on one network.
+/// A service's addresses and names on one network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceNetwork {
     /// The network's name.
     pub network: String,
-    /// The virtual addresses there.
+    /// The service's virtual IP addresses on the network.
     pub vips: Vec<IpAddr>,
-    /// Further names.
+    /// Additional DNS names.
     pub aliases: Vec<String>,
-    /// The service that holds this one's name there, if it is not this one.
+    /// The other service that holds this service's DNS name on the network; absent if there is no conflict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name_held_by: Option<String>,
 }
 
-/// A service with what serves it.
+/// A service with its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceDetail {
     /// The service.
     #[serde(flatten)]
     pub service: Service,
-    /// Its backends, by network, name and node.
+    /// Its backends, sorted by network, name and node.
     pub serving: Vec<Backend>,
-    /// Ports that the node that answers cannot hold, and so does not publish.
+    /// The ports that this node cannot bind, and therefore does not publish.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_held: Vec<PortNotHeld>,
 }
@@ -272,55 +273,55 @@ pub struct ServiceDetail {
 /// An endpoint that serves a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
-    /// The endpoint's id.
+    /// The endpoint's ID.
     pub id: String,
-    /// Its name, or the start of its id.
+    /// The endpoint's name, or a prefix of its ID if it has none.
     pub name: String,
-    /// Its network.
+    /// The name of its network.
     pub network: String,
-    /// Its node.
+    /// The name of its node.
     pub node: String,
-    /// Its addresses.
+    /// Its IP addresses.
     pub ips: Vec<IpAddr>,
-    /// `healthy`, `starting`, `unhealthy`, or `unchecked` where nothing is known and nothing asked for.
+    /// `healthy`, `starting`, `unhealthy`, or `unchecked` if no health check applies.
     pub health: String,
-    /// Its share of the flows relative to the others.
+    /// Its relative load-balancing weight.
     pub weight: u16,
-    /// Whether new flows go to it.
+    /// Whether it gets new connections.
     pub ready: bool,
-    /// Why none do.
+    /// Why it gets no new connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Milliseconds until the connections to it that come from the node that answers this end, if it is drained. 0 once they have.
+    /// For a drained backend, the milliseconds until this node closes its connections to it; 0 once it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_end_ms: Option<u64>,
 }
 
-/// Where a service of one replica is to serve.
+/// A request to pin a single-replica service to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveRequest {
-    /// The node's name, or the start of its id.
+    /// The node's name, or a prefix of its ID.
     pub node: String,
 }
 
-/// Names an endpoint of the node that is asked, which is about to leave.
+/// A request to drain an endpoint on this node before it is detached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainEndpointRequest {
-    /// Its name, `network/name`, or id.
+    /// The endpoint's name, `network/name` or ID.
     pub endpoint: String,
 }
 
-/// An endpoint that gets no new flows any more.
+/// The result of draining an endpoint, which now gets no new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drained {
-    /// Milliseconds until no service that it serves keeps connections to it.
+    /// Milliseconds until the drain period of all its services is over.
     pub grace_ms: u64,
 }
 
-/// Takes an endpoint or a node out of what gets new flows, or puts it back.
+/// A request to stop sending new connections to a backend or a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainRequest {
-    /// Put it back.
+    /// Resume sending new connections instead.
     #[serde(default)]
     pub undo: bool,
 }
@@ -351,7 +352,7 @@ impl From<&Weight> for records::Weight {
     }
 }
 
-/// For people: `service web`, `name web1 and label role=web`, or `all`.
+/// Formats as `service web`, `name web1 and label role=web`, or `all`.
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let service = self.service.iter().map(|service| format!("service {service}"));
@@ -363,7 +364,7 @@ impl fmt::Display for Selector {
     }
 }
 
-/// For people: `3 for name web1`.
+/// Formats as `3 for name web1`.
 impl fmt::Display for Weight {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} for {}", self.weight, self.backends)

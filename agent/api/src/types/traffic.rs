@@ -1,40 +1,41 @@
-//! Traffic of services.
+//! Traffic counters of services.
 
 use serde::{Deserialize, Serialize};
 
-/// What was counted since the tables that count were written; a backend that nothing goes to for a day begins anew.
+/// Traffic counters of services, summed over all members. They restart when their nftables tables are rewritten, and for a
+/// backend that gets no traffic for a day.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// When, in Unix milliseconds.
+    /// When the counters were read, in Unix milliseconds.
     pub at_unix_ms: u64,
-    /// By service and backend.
+    /// The counters, by service and backend.
     pub backends: Vec<TrafficOfBackend>,
-    /// Members that did not answer: what came in by them is missing.
+    /// The names of members that did not respond. Traffic that entered through them is missing.
     pub silent: Vec<String>,
 }
 
-/// What was counted for one backend of a service.
+/// The traffic counters of one backend of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficOfBackend {
     /// The service's full name.
     pub service: String,
-    /// Its id.
+    /// The service's ID.
     pub service_id: String,
-    /// The endpoint's name, or the start of its id; the address of one that is gone.
+    /// The endpoint's name, a prefix of its ID, or its address if it no longer exists.
     pub backend: String,
-    /// The endpoint's id, while there is one.
+    /// The endpoint's ID; absent if it no longer exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend_id: Option<String>,
-    /// Its network.
+    /// The name of the endpoint's network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Its node.
+    /// The name of the endpoint's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Connections, and flows of datagrams.
+    /// The number of connections and datagram flows.
     pub connections: u64,
-    /// Bytes to it, from the network layer on.
+    /// Bytes sent to the backend, including IP headers.
     pub sent_bytes: u64,
-    /// Bytes from it.
+    /// Bytes received from the backend, including IP headers.
     pub received_bytes: u64,
 }
