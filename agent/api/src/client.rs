@@ -51,48 +51,59 @@ impl Client {
         method: &str,
         body: Bytes,
     ) -> Result<serde_json::Value, ClientError> {
-        self.ask((Method::POST, format!("/docker/{method}"), Some(body))).await
+        self.call((Method::POST, format!("/docker/{method}"), Some(body))).await
     }
 
-    pub(crate) async fn ask<A: DeserializeOwned>(&self, asked: Asked) -> Result<A, ClientError> {
-        self.exchange(asked, DEADLINE).await?.parse()
+    pub(crate) async fn call<A: DeserializeOwned>(
+        &self,
+        raw: RawRequest,
+    ) -> Result<A, ClientError> {
+        self.exchange(raw, DEADLINE).await?.parse()
     }
 
     /// For requests that have their own timeout.
-    pub(crate) async fn ask_patiently<A: DeserializeOwned>(
+    pub(crate) async fn call_without_deadline<A: DeserializeOwned>(
         &self,
-        asked: Asked,
+        raw: RawRequest,
     ) -> Result<A, ClientError> {
-        self.exchange(asked, Duration::MAX).await?.parse()
+        self.exchange(raw, Duration::MAX).await?.parse()
     }
 
     pub(crate) async fn lines<T: DeserializeOwned>(
         &self,
-        asked: Asked,
+        raw: RawRequest,
     ) -> Result<Lines<T>, ClientError> {
-        let (request, response) = self.accepted(asked).await?;
+        let (request, response) = self.send_checked(raw).await?;
         Ok(Lines::new(request, response.into_body()))
     }
 
-    async fn exchange(&self, asked: Asked, after: Duration) -> Result<Answer, ClientError> {
+    async fn exchange(&self, raw: RawRequest, after: Duration) -> Result<RawResponse, ClientError> {
         let exchange = async {
-            let (request, response) = self.accepted(asked).await?;
-            Answer::read(request, response).await
+            let (request, response) = self.send_checked(raw).await?;
+            RawResponse::read(request, response).await
         };
         timeout(after, exchange).await.map_err(|_| ClientError::Timeout { after })?
     }
 
     /// Sends the request and checks the status. Returns the method and path for messages, and the unread response.
-    async fn accepted(&self, asked: Asked) -> Result<(String, Response<Incoming>), ClientError> {
-        let request = format!("{} {}", asked.0, asked.1);
-        let response = self.send(asked).await?;
+    async fn send_checked(
+        &self,
+        raw: RawRequest,
+    ) -> Result<(String, Response<Incoming>), ClientError> {
+        let request = format!("{} {}", raw.0, raw.1);
+        let response = self.send(raw).await?;
         match response.status().is_success() {
             true => Ok((request, response)),
-            false => Err(ClientError::Refused(Answer::read(request, response).await?.parse()?)),
+            false => {
+                Err(ClientError::Refused(RawResponse::read(request, response).await?.parse()?))
+            }
         }
     }
 
-    async fn send(&self, (method, path, body): Asked) -> Result<Response<Incoming>, ClientError> {
+    async fn send(
+        &self,
+        (method, path, body): RawRequest,
+    ) -> Result<Response<Incoming>, ClientError> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|source| {
             let socket = self.socket.clone();
             match source.kind() {
@@ -119,23 +130,23 @@ impl Client {
 }
 
 /// Method, path and body.
-type Asked = (Method, String, Option<Bytes>);
+type RawRequest = (Method, String, Option<Bytes>);
 
 pub(crate) fn encode<B: Serialize>(body: &B) -> Bytes {
     serde_json::to_vec(body).expect("API types serialize to JSON").into()
 }
 
 /// A response whose body has been read.
-struct Answer {
+struct RawResponse {
     request: String,
     status: StatusCode,
     body: Bytes,
 }
 
-impl Answer {
+impl RawResponse {
     async fn read(request: String, response: Response<Incoming>) -> Result<Self, ClientError> {
         let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_ANSWER_LEN).collect().await;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_LEN).collect().await;
         let body = body.map_err(|source| ClientError::Broken { source })?.to_bytes();
         Ok(Self { request, status, body })
     }
@@ -181,7 +192,7 @@ fn segment(text: &str) -> String {
 /// Longer than the agent's own timeouts. It does not apply to `wait`, `join` and `events`.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Enough for 100,000 endpoints of a few hundred bytes each.
-const MAX_ANSWER_LEN: usize = 256 << 20;
+const MAX_RESPONSE_LEN: usize = 256 << 20;
 
 #[cfg(test)]
 mod tests;

@@ -42,32 +42,32 @@ impl Failure {
     ///
     /// In this and the following constructors, `code` is a [`codes::ErrorCode`] or a string.
     pub fn bad_request(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(BAD_REQUEST, code, message)
+        Self::with_status(BAD_REQUEST, code, message)
     }
 
     /// HTTP 403: this node lacks the permission.
     pub fn forbidden(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(FORBIDDEN, code, message)
+        Self::with_status(FORBIDDEN, code, message)
     }
 
     /// HTTP 404: the object does not exist.
     pub fn not_found(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(NOT_FOUND, code, message)
+        Self::with_status(NOT_FOUND, code, message)
     }
 
     /// HTTP 409: the request conflicts with the current state.
     pub fn conflict(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(CONFLICT, code, message)
+        Self::with_status(CONFLICT, code, message)
     }
 
     /// HTTP 503: the request may succeed later.
     pub fn unavailable(code: &str, message: impl fmt::Display) -> Self {
-        Self::answer(SERVICE_UNAVAILABLE, code, message)
+        Self::with_status(SERVICE_UNAVAILABLE, code, message)
     }
 
     /// HTTP 500: an operation on this host failed. The sources of `error` become the causes.
     pub fn internal(code: &str, error: &(dyn Error + 'static)) -> Self {
-        Self::answer(INTERNAL_SERVER_ERROR, code, error).because_all(error.source())
+        Self::with_status(INTERNAL_SERVER_ERROR, code, error).because_all(error.source())
     }
 
     /// Sets the hint, which says what to do next.
@@ -121,7 +121,7 @@ impl Failure {
         self.status == SERVICE_UNAVAILABLE
     }
 
-    fn answer(status: u16, code: &str, message: impl fmt::Display) -> Self {
+    fn with_status(status: u16, code: &str, message: impl fmt::Display) -> Self {
         Self { status, code: code.to_owned(), ..Self::new(message.to_string()) }
     }
 

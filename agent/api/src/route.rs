@@ -28,7 +28,7 @@ pub struct Route<In, Out> {
     pub name: &'static str,
     method: Method,
     path: &'static str,
-    read: fn(&Call) -> Result<In, Failure>,
+    read: fn(&BufferedRequest) -> Result<In, Failure>,
     answer: PhantomData<fn() -> Out>,
 }
 
@@ -37,7 +37,7 @@ impl<In, Out> Route<In, Out> {
         name: &'static str,
         method: Method,
         path: &'static str,
-        read: fn(&Call) -> Result<In, Failure>,
+        read: fn(&BufferedRequest) -> Result<In, Failure>,
     ) -> Self {
         Self { name, method, path, read, answer: PhantomData }
     }
@@ -98,23 +98,24 @@ impl<S: Clone + Send + Sync + 'static> Handlers<S> {
 }
 
 /// Type-erased, so that axum's generic code around a handler is compiled once for all routes.
-type Handler = Arc<dyn Fn(&Call) -> Result<Answering, Failure> + Send + Sync>;
-type Answering = BoxFuture<'static, Result<Response, Failure>>;
+type Handler = Arc<dyn Fn(&BufferedRequest) -> Result<ResponseFuture, Failure> + Send + Sync>;
+type ResponseFuture = BoxFuture<'static, Result<Response, Failure>>;
 
 fn add(router: &mut Router, method: Method, path: &str, handler: Handler) {
     let method = MethodFilter::try_from(method).expect("routes use standard HTTP methods");
-    let answer = |request: Request| async move { handler(&Call::read(request).await?)?.await };
+    let answer =
+        |request: Request| async move { handler(&BufferedRequest::read(request).await?)?.await };
     *router = std::mem::take(router).route(path, on(method, answer));
 }
 
 /// A request whose body has been read.
-pub(crate) struct Call {
+pub(crate) struct BufferedRequest {
     segments: RawPathParams,
     uri: Uri,
     body: Bytes,
 }
 
-impl Call {
+impl BufferedRequest {
     async fn read(request: Request) -> Result<Self, Failure> {
         let (mut parts, body) = request.into_parts();
         let segments = RawPathParams::from_request_parts(&mut parts, &()).await;

@@ -15,7 +15,7 @@ use crate::types::*;
 
 /// `name: METHOD "path" (path parameters) ? query flag, body: Type => Response, by client_method;`
 macro_rules! routes {
-    (@how $client:ident, $request:expr) => { $client.ask($request) };
+    (@how $client:ident, $request:expr) => { $client.call($request) };
     (@how $client:ident, $request:expr, $how:ident) => { $client.$how($request) };
     ($(
         $(#[$doc:meta])*
@@ -252,7 +252,7 @@ routes! {
     /// - `repair`: Also correct the differences.
     verify: POST "/v1/verify" () ? repair => PlanAnswer;
     /// Wait until records have converged or the data plane is in sync.
-    wait: POST "/v1/wait" (), request: WaitRequest => Done, by ask_patiently;
+    wait: POST "/v1/wait" (), request: WaitRequest => Done, by call_without_deadline;
     /// Stream events as they happen.
     ///
     /// The stream has no history, and a slow reader loses the oldest events.
