@@ -1,1 +1,12 @@
-//! The catalogue of error and problem codes.
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod catalogue;
+mod class;
+mod errors;
+mod problems;
+
+pub use catalogue::UnknownCode;
+pub use class::{Actor, Severity};
+pub use errors::ErrorCode;
+pub use problems::ProblemCode;

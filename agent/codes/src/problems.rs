@@ -1,0 +1,184 @@
+//! The table of problem codes.
+
+use crate::Severity;
+use crate::catalogue::catalogue;
+
+catalogue! {
+    /// A condition that `overlayd status` reports for as long as it lasts.
+    enum ProblemCode;
+    /// How urgent the problem is.
+    fn severity -> Severity;
+
+    Apart = "apart", Error,
+        "Two hosts cannot reach each other, although other members reach both",
+        "Usually both hosts are behind NAT. Forward the gossip and WireGuard ports (UDP 7947 and 7949 by default) to one of \
+         them, and give its public address to `--advertise`.";
+    ClocksDiffer = "clocks_differ", Warning,
+        "The clocks of some hosts differ by more than a minute",
+        "Check `timedatectl` on the named hosts and enable time synchronisation. Until then, one host may reject the tokens \
+         of another.";
+    ConnectionsFull = "connections_full", Warning,
+        "A network's conntrack table on this host is at least 90% full",
+        "Find the source with the `conntrack -L` command in the hint, or raise the sysctl `net.netfilter.nf_conntrack_max`. \
+         When the table is full, new connections to isolated endpoints and published ports fail.";
+    Disk = "disk", Error,
+        "The agent cannot write its local state, so endpoints cannot be attached or detached",
+        "Run `df` on the data directory. Free some space, or repair the file system.";
+    DockerNameTaken = "docker_name_taken", Warning,
+        "A cluster network is missing from this host's Docker, which already uses its name",
+        "Remove Docker's network with `docker network rm NAME`. For a Compose project, run `docker compose down`, then `up`. \
+         If Docker reserves the name, use `overlayd attach --network ID --container NAME`.";
+    DockerNetworkApart = "docker_network_apart", Warning,
+        "The cluster rejected a network that was created in Docker with the overlayd driver",
+        "The message gives the reason. Remove the network with `docker network rm NAME`, correct the cause, and create it \
+         again.";
+    DockerRefuses = "docker_refuses", Warning,
+        "Docker refused to create its copy of a cluster network",
+        "Read Docker's error in the message and in `journalctl -u docker`.";
+    DockerSubnetTaken = "docker_subnet_taken", Warning,
+        "A cluster network is missing from this host's Docker, because its subnet overlaps a Docker bridge network",
+        "Remove Docker's network with `docker network rm NAME`, and create it again with another `--subnet`.";
+    EgressLost = "egress_lost", Error,
+        "An egress host of a network is unavailable",
+        "Outbound traffic uses the next host in the list, and fails if none is left. Bring the host back, or change \
+         `x-overlayd.egress` and run `overlayd apply`. A network that is not in a Compose file must be recreated with another \
+         `--egress`.";
+    EncryptionBlocked = "encryption_blocked", Error,
+        "There is no WireGuard handshake with a host whose agent responds",
+        "Open the WireGuard port (UDP 7949 by default) between the two hosts, in both directions.";
+    EndpointConflicted = "endpoint_conflicted", Warning,
+        "Another endpoint on the network holds this endpoint's DNS name",
+        "`overlayd endpoint inspect ID` names the holder. Remove one of the two, or start it again under another name.";
+    EndpointContested = "endpoint_contested", Error,
+        "An endpoint's address was allocated twice, because two machines ran with one node identity",
+        "Resolve the `forked` problem first. If `overlayd endpoint inspect ID` says that another node holds the address, \
+         restart the container to get a new one.";
+    EndpointFailed = "endpoint_failed", Error,
+        "An endpoint has no valid address, or this host cannot program it",
+        "`overlayd endpoint inspect ID` gives the reason. Correct it, then restart the container or command.";
+    EndpointPending = "endpoint_pending", Warning,
+        "This node cannot confirm that an endpoint owns its address, so it sends no traffic there",
+        "This clears when the missing records arrive. If it persists, check `overlayd node ls` and `overlayd wait \
+         --converged`.";
+    EndpointReplaced = "endpoint_replaced", Warning,
+        "An endpoint on another host took over this endpoint's DNS name while its host was unreachable",
+        "Stop the old container or command. `overlayd endpoint inspect ID` names the replacement.";
+    EndpointsLost = "endpoints_lost", Error,
+        "Endpoints were disconnected because they were missing from this host's local state file",
+        "Restart the containers or commands that the message names. Restarting the agent clears the problem without \
+         reconnecting them.";
+    FewManagers = "few_managers", Warning,
+        "At most one manager is reachable",
+        "Add a manager with `overlayd node promote NODE`. If no manager will return, run `overlayd node promote \
+         --recovery-key FILE` on any member. Without a manager, traffic continues but cluster-wide changes fail.";
+    FirewallBypassed = "firewall_bypassed", Warning,
+        "Traffic to a published port bypasses a rule of the host firewall",
+        "Filter the port before DNAT: in an nftables table of your own, add a filter chain with hook `prerouting` and \
+         priority `dstnat - 10`.";
+    FirewallDrops = "firewall_drops", Error,
+        "The host firewall drops traffic that overlayd needs",
+        "Run the command in the hint, which allows that traffic.";
+    FirewallFailed = "firewall_failed", Warning,
+        "The agent could not inspect or update the host firewall",
+        "Run `overlayd doctor`, and correct the error in the message.";
+    Flapping = "flapping", Warning,
+        "A host became unreachable repeatedly, so DNS and services omit its endpoints until it is stable",
+        "Check the link between the two hosts. `journalctl -u overlayd` shows when it failed.";
+    Forked = "forked", Error,
+        "Two machines run with one node identity, or a node's disk was rolled back",
+        "If a copy is running, run `overlayd node new-identity` on it. Then restart the agent on the original. Until then the \
+         node allocates no addresses.";
+    Keeper = "keeper", Error,
+        "The agent cannot update the keeper, the process that serves DNS and holds published ports",
+        "Read `keeper.log` in the run directory, or `journalctl -u overlayd-keeper`.";
+    KeeperVersion = "keeper_version", Warning,
+        "The keeper process is from another build than the agent",
+        "If the agent does not replace it, run `systemctl restart overlayd-keeper`, which interrupts DNS for about a second. \
+         Without systemd, stop the `overlayd-keeper` process. If the keeper has its own container, recreate that from the new \
+         image.";
+    MemberOutdated = "member_outdated", Error,
+        "Another host runs an overlayd that is too old for this cluster",
+        "Upgrade the named hosts, or remove them with `overlayd node rm NODE`. `overlayd node ls` shows each host's protocol \
+         level.";
+    MembersDown = "members_down", Error,
+        "Some members do not respond",
+        "Find them with `overlayd node ls`, then check those hosts and their agents. If every host has a new address, run \
+         `overlayd join ADDRESS` with the address of one member.";
+    MetricsNotServed = "metrics_not_served", Warning,
+        "The agent cannot listen on its metrics address",
+        "Find the process that uses the port with `ss -ltnp`, or choose another address with `--metrics-listen`.";
+    NetworkConflicted = "network_conflicted", Warning,
+        "Two networks have the same name, so one is usable only by its ID",
+        "Find both with `overlayd network ls`, and remove one with `overlayd network rm ID`.";
+    NetworkRemoving = "network_removing", Warning,
+        "A network was removed while endpoints or services were still on it",
+        "List them with `overlayd network inspect ID`, and remove them to complete the removal.";
+    ParentDown = "parent_down", Error,
+        "The parent interface of a physical network is down on this host",
+        "Run `ip link set INTERFACE up`, and check the link.";
+    PassHangs = "pass_hangs", Error,
+        "A reconciliation pass is blocked in the kernel, so changes on this host are delayed",
+        "Look for the cause in `dmesg`, then run `systemctl restart overlayd`. Existing endpoints keep working.";
+    PortNotHeld = "port_not_held", Error,
+        "A published port cannot be bound on this host",
+        "Stop the process that uses the port, and overlayd binds it within seconds. Or publish another port.";
+    PortsUsed = "ports_used", Warning,
+        "A worker's services have reached their quota of published ports",
+        "Find them with `overlayd service ls`. Publish fewer ports, or apply the project on a manager.";
+    RecordRefused = "record_refused", Warning,
+        "A replicated record failed validation and is ignored",
+        "The message names the node that wrote it and the reason. Check that node's role and version with `overlayd node \
+         inspect NODE`, then repeat the change on a manager.";
+    RecoveryKeyHere = "recovery_key_here", Info,
+        "The cluster's recovery key is stored on this host",
+        "Move the file to offline storage. The key has more authority than any manager.";
+    Removed = "removed", Error,
+        "This node was removed from its cluster, and its endpoints are stopped",
+        "Run `overlayd node leave`, then `overlayd join` to join as a new node.";
+    SandboxLeftAlone = "sandbox_left_alone", Warning,
+        "A sandbox is in backoff, because changes to it keep failing or being undone",
+        "Find the process in the container that changes interfaces or firewall rules, which needs `CAP_NET_ADMIN`. `overlayd \
+         plan` shows the pending changes.";
+    ServiceConflicted = "service_conflicted", Warning,
+        "Another service holds a name, address or port that this service requests",
+        "Run `overlayd service inspect ID`, change one of the two services, and run `overlayd apply`.";
+    ServiceOverruled = "service_overruled", Warning,
+        "A service was changed on both sides of a partition, and one change was discarded",
+        "Check the result with `overlayd service inspect NAME`, then run `overlayd apply` with the file that should win.";
+    ServiceSecondReplica = "service_second_replica", Warning,
+        "A single-replica service has an extra backend, which gets no traffic",
+        "Stop the backend whose data you do not want, or switch to it with `overlayd service move SERVICE NODE`. If the \
+         service supports several replicas, raise `deploy.replicas` and run `overlayd apply`.";
+    ShareExceeded = "share_exceeded", Error,
+        "A node wrote more records than its quota allows, so its endpoints and further records are rejected",
+        "An unmodified overlayd never does this, so find out who controls that machine. `overlayd node rm NODE` drops its \
+         records.";
+    ShareUsed = "share_used", Warning,
+        "A node has used its whole record quota, so nothing can be added on it",
+        "Remove unused endpoints on that node. Or run `overlayd node leave` there, and join it as a new node.";
+    StepFailed = "step_failed", Error,
+        "A kernel change failed in the last reconciliation pass",
+        "The message has the error, and `overlayd plan` lists the pending changes. Check the host with `overlayd doctor`.";
+    SubnetOverlaps = "subnet_overlaps", Warning,
+        "A network's subnet overlaps an address, route or DNS server that a host uses",
+        "Recreate the network on a free range: `overlayd network rm NAME`, then `overlayd network create NAME --subnet CIDR`.";
+    SubnetShared = "subnet_shared", Warning,
+        "Two physical networks have the same subnet, so an address can be allocated twice",
+        "Remove the endpoints of the newer network, then run `overlayd network rm ID`.";
+    Translated = "translated", Error,
+        "A host is behind NAT and shares an unencrypted network with this one",
+        "Only encrypted networks work through NAT. Recreate the network with `--encrypted`, or give the host's public address \
+         to `--advertise`.";
+    TunnelBlocked = "tunnel_blocked", Error,
+        "No tunnel traffic passes between two hosts whose agents both respond",
+        "Open the UDP port in the message between them, in both directions. The defaults are 7948 for VXLAN and 7949 for \
+         WireGuard.";
+    UpgradeRequired = "upgrade_required", Error,
+        "This host's overlayd is too old for the cluster's protocol level or for one of its records",
+        "Upgrade overlayd on this host.";
+    WaitingForPeer = "waiting_for_peer", Error,
+        "This node writes nothing until another member confirms that its database is current",
+        "Start another member. If none can start and this disk is not a backup, snapshot or copy, run `overlayd node \
+         trust-disk`. If the database is empty, run `overlayd join ADDRESS`, or stop the agent and run `overlayd restore \
+         FILE`.";
+}
