@@ -41,32 +41,32 @@ impl Failure {
     /// HTTP 400: the request is invalid.
     ///
     /// In this and the following constructors, `code` is a [`codes::ErrorCode`] or a string.
-    pub fn bad_request(code: &str, message: impl fmt::Display) -> Self {
+    pub fn bad_request(code: impl AsRef<str>, message: impl fmt::Display) -> Self {
         Self::with_status(BAD_REQUEST, code, message)
     }
 
     /// HTTP 403: this node lacks the permission.
-    pub fn forbidden(code: &str, message: impl fmt::Display) -> Self {
+    pub fn forbidden(code: impl AsRef<str>, message: impl fmt::Display) -> Self {
         Self::with_status(FORBIDDEN, code, message)
     }
 
     /// HTTP 404: the object does not exist.
-    pub fn not_found(code: &str, message: impl fmt::Display) -> Self {
+    pub fn not_found(code: impl AsRef<str>, message: impl fmt::Display) -> Self {
         Self::with_status(NOT_FOUND, code, message)
     }
 
     /// HTTP 409: the request conflicts with the current state.
-    pub fn conflict(code: &str, message: impl fmt::Display) -> Self {
+    pub fn conflict(code: impl AsRef<str>, message: impl fmt::Display) -> Self {
         Self::with_status(CONFLICT, code, message)
     }
 
     /// HTTP 503: the request may succeed later.
-    pub fn unavailable(code: &str, message: impl fmt::Display) -> Self {
+    pub fn unavailable(code: impl AsRef<str>, message: impl fmt::Display) -> Self {
         Self::with_status(SERVICE_UNAVAILABLE, code, message)
     }
 
     /// HTTP 500: an operation on this host failed. The sources of `error` become the causes.
-    pub fn internal(code: &str, error: &(dyn Error + 'static)) -> Self {
+    pub fn internal(code: impl AsRef<str>, error: &(dyn Error + 'static)) -> Self {
         Self::with_status(INTERNAL_SERVER_ERROR, code, error).because_all(error.source())
     }
 
@@ -121,8 +121,8 @@ impl Failure {
         self.status == SERVICE_UNAVAILABLE
     }
 
-    fn with_status(status: u16, code: &str, message: impl fmt::Display) -> Self {
-        Self { status, code: code.to_owned(), ..Self::new(message.to_string()) }
+    fn with_status(status: u16, code: impl AsRef<str>, message: impl fmt::Display) -> Self {
+        Self { status, code: code.as_ref().to_owned(), ..Self::new(message.to_string()) }
     }
 
     /// Adds an optional error and its sources as causes.
@@ -161,6 +161,14 @@ impl axum::response::IntoResponse for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_code_is_an_enum_or_any_string() {
+        let known = Failure::conflict(codes::ErrorCode::NotJoined, "no cluster");
+        assert_eq!(known, Failure::conflict("not_joined", "no cluster"));
+        let newer = String::from("from_a_newer_node");
+        assert_eq!(Failure::conflict(&newer, "no").code, newer);
+    }
 
     #[test]
     fn combined_failures_keep_each_distinct_hint() {

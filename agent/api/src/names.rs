@@ -1,5 +1,7 @@
 //! Validates the names of networks, services and endpoints, which must be usable in DNS.
 
+use codes::ErrorCode;
+
 use crate::failure::Failure;
 
 /// Checks that `name` has at most 200 characters, in dot-separated labels of 1 to 63 lower-case letters, digits, `-` and `_`.
@@ -19,8 +21,11 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Failure> {
     if name.len() <= 200 && !name.is_empty() && name.split('.').all(good_label) {
         return Ok(());
     }
-    Err(Failure::bad_request("bad_name", format!("{name:?} is not a valid name for {what}"))
-        .hint("use lower-case letters, digits, - and _, with at most 63 characters between dots"))
+    Err(Failure::bad_request(
+        ErrorCode::BadName,
+        format!("{name:?} is not a valid name for {what}"),
+    )
+    .hint("use lower-case letters, digits, - and _, with at most 63 characters between dots"))
 }
 
 /// Converts a container's name to an endpoint name by lower-casing it. Returns `None` if the result is not a valid name.

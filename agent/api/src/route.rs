@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
 use axum::{Json, Router};
 use bytes::Bytes;
+use codes::ErrorCode;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use serde::Serialize;
@@ -146,5 +147,5 @@ impl BufferedRequest {
 
 fn malformed(part: &str, error: &(dyn Error + 'static)) -> Failure {
     let message = format!("the request's {part} is invalid");
-    Failure::bad_request("bad_request", message).because(error)
+    Failure::bad_request(ErrorCode::BadRequest, message).because(error)
 }

@@ -6,6 +6,7 @@ mod networks;
 mod pairs;
 mod policies;
 mod ports;
+mod problems;
 mod services;
 mod traffic;
 
@@ -23,6 +24,7 @@ pub use pairs::{Pair, TestRequest, Through};
 pub use policies::{Flow, Flows, Policy, PolicyRequest, PolicyTest, PolicyVerdict, SettingRequest};
 pub use ports::run;
 pub use ports::{Port, PortConflict, PortNotHeld, PortRequest, Published};
+pub use problems::Problem;
 pub use services::{
     Affinity, ApplyAnswer, ApplyRequest, Backend, Change, DrainEndpointRequest, DrainRequest,
     Drained, EndpointMode, Exposed, FieldChange, HealthCheck, HealthGate, MoveRequest, Probe,
@@ -150,18 +152,6 @@ pub struct DataPlane {
     pub failed: Vec<String>,
     /// The number of dropped frames by reason, such as an anti-spoofing rule.
     pub dropped: BTreeMap<String, u64>,
-}
-
-/// A lasting condition of the host or the cluster that needs attention.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Problem {
-    /// A stable identifier, such as `members_down`. `docs/codes.md` lists them, and a newer agent can send others.
-    pub code: String,
-    /// What is wrong.
-    pub message: String,
-    /// What to do next.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hint: Option<String>,
 }
 
 /// A request to create a cluster with this node as its first manager.

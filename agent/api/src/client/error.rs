@@ -4,6 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use codes::ErrorCode;
+
 use crate::failure::Failure;
 
 /// Why a request to the agent failed.
@@ -63,6 +65,11 @@ impl ClientError {
             Self::Refused(error) => Some(&error.code),
             _ => None,
         }
+    }
+
+    /// Whether the agent returned an error with this code.
+    pub fn has_code(&self, code: ErrorCode) -> bool {
+        self.code() == Some(code.as_str())
     }
 
     /// Converts the error to a [`Failure`] with a hint.

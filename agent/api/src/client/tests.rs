@@ -70,6 +70,7 @@ async fn an_error_response_keeps_its_causes_and_hint() {
     let error = Client::new(&agent.socket).attach(&AttachRequest::default()).await;
     let error = error.expect_err("refused");
     assert_eq!(error.code(), Some("unknown_network"));
+    assert!(error.has_code(codes::ErrorCode::UnknownNetwork));
     assert_eq!(
         report(&Failure::from(error).into()),
         "error: there is no network app\n  why: it was removed\n  try: overlayd network ls\n"

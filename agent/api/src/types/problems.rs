@@ -1,0 +1,69 @@
+//! The problems that `overlayd status` reports.
+
+use codes::ProblemCode;
+use serde::{Deserialize, Serialize};
+
+/// A lasting condition of the host or the cluster that needs attention.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Problem {
+    /// A stable identifier, such as `members_down`. `docs/codes.md` lists them, and a newer agent can send others.
+    pub code: String,
+    /// What is wrong.
+    pub message: String,
+    /// What to do next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
+    /// `error` (traffic or the control plane is broken now), `warning` (something is degraded or will break) or `info`
+    /// (advice). Older agents omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub severity: Option<String>,
+    /// The affected node, network, service or other object. It is absent if there is no single one, and older agents omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+    /// When the agent first saw the problem, in Unix milliseconds. Older agents omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<u64>,
+}
+
+impl Problem {
+    /// A problem with the severity that the catalogue gives its code.
+    pub fn new(code: ProblemCode, message: impl Into<String>) -> Self {
+        let severity = Some(code.severity().to_string());
+        Self { code: code.into(), message: message.into(), severity, ..Self::default() }
+    }
+
+    /// Sets the hint.
+    #[must_use]
+    pub fn hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: Some(hint.into()), ..self }
+    }
+
+    /// Sets the subject.
+    #[must_use]
+    pub fn subject(self, subject: impl Into<String>) -> Self {
+        Self { subject: Some(subject.into()), ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_problem_without_the_new_fields_and_with_an_unknown_code_round_trips() {
+        let sent = json!({"code": "not_in_the_catalogue", "message": "m"});
+        let problem: Problem = serde_json::from_value(sent.clone()).expect("a valid problem");
+        assert_eq!(json!(problem), sent);
+    }
+
+    #[test]
+    fn a_new_problem_has_the_severity_of_its_code() {
+        let problem = Problem::new(ProblemCode::MembersDown, "m").hint("h").subject("h2");
+        let expected = json!({
+            "code": "members_down", "message": "m", "hint": "h", "severity": "error", "subject": "h2", "since": 7,
+        });
+        assert_eq!(json!(Problem { since: Some(7), ..problem }), expected);
+    }
+}
