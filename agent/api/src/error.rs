@@ -140,11 +140,13 @@ fn indent(text: &str) -> String {
 }
 
 /// The hint for a node that is waiting for a peer to confirm its database.
-pub const WAITING_HINT: &str = "start another member; if none can start soon and this disk is not a backup, snapshot or copy, run overlayd node trust-disk; if the others are permanently gone, run overlayd node rm NAME on a manager";
+pub const WAITING_HINT: &str = "start another member; if none can start soon and this disk is not a backup, snapshot \
+    or copy, run overlayd node trust-disk; if the others are permanently gone, run overlayd node rm NAME on a manager";
 /// The hint for a node that has used its record quota.
 pub const FULL_HINT: &str = "remove unused endpoints on that node, or run overlayd node leave there and join it as a new node";
 /// The hint for a node whose identity two machines use.
-pub const FORKED_HINT: &str = "if a copy of the machine is running, run overlayd node new-identity on the copy; then restart overlayd on the original";
+pub const FORKED_HINT: &str = "if a copy of the machine is running, run overlayd node new-identity on the copy; \
+    then restart overlayd on the original";
 
 #[cfg(test)]
 mod tests {
