@@ -2,10 +2,15 @@
 //!
 //! A line that is missing from the code is a breaking change, and so is a new required field or flag. Any other new line fails the test
 //! until it is added to the snapshot with [`APPEND`]. That command never removes or changes a line.
+//!
+//! The same model of the source generates the API reference ([`openapi`]) and checks how codes are used ([`catalogue`]).
 
+mod catalogue;
 mod commands;
 mod compose;
 mod literals;
+mod openapi;
+mod routes;
 mod snapshot;
 mod source;
 mod types;
@@ -42,7 +47,7 @@ fn public_interface_matches_the_snapshot() {
 
 fn current() -> Interface {
     let crates = source::workspace();
-    let named = |name: &str| crates.iter().find(|it| it.name == name).expect("a workspace member");
+    let named = |name: &str| source::named(&crates, name);
     let mut interface = Interface::default();
     commands::add(&mut interface, cli::Cli::command());
     types::add_routes(&mut interface, &[named("agent/api"), named("gossip/words")]);
@@ -51,6 +56,6 @@ fn current() -> Interface {
     literals::add_variables(&mut interface, named("agent/config"));
     literals::add_plain_routes(&mut interface, named("agent"));
     literals::add_metrics(&mut interface, named("agent"));
-    crates.iter().for_each(|source| literals::add_codes(&mut interface, source));
+    catalogue::add(&mut interface, &crates);
     interface
 }

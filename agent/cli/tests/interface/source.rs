@@ -21,27 +21,38 @@ impl Crate {
         let tokens = items.iter().flat_map(|item| tokens(item.to_token_stream())).collect();
         Self { name: name.to_owned(), items, tokens }
     }
+
+    /// Calls `visit` with the tokens from each position to the end.
+    pub(crate) fn scan<'a>(&'a self, mut visit: impl FnMut(&[&'a str])) {
+        let tokens: Vec<&str> = self.tokens.iter().map(String::as_str).collect();
+        (0..tokens.len()).for_each(|at| visit(&tokens[at..]));
+    }
 }
 
 pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// The libraries in `agent` and `gossip`. The other crates define no API types, codes or metrics.
+/// The workspace members under `agent` and `gossip`. The other crates define no API types, codes or metrics.
+///
+/// Files are found through `mod` declarations, so moving a file inside its crate changes nothing here.
 pub(crate) fn workspace() -> Vec<Crate> {
-    let mut crates = Vec::new();
-    for top in ["agent", "gossip"] {
-        let entries = fs::read_dir(root().join(top)).expect("a readable directory");
-        let nested =
-            entries.map(|it| format!("{top}/{}", it.expect("an entry").file_name().display()));
-        for name in nested.chain([top.to_owned()]) {
-            let source = root().join(&name).join("src");
-            if source.join("lib.rs").is_file() {
-                crates.push(Crate::new(&name, flatten(parse(&source.join("lib.rs")), &source)));
-            }
-        }
-    }
-    crates
+    let manifest = fs::read_to_string(root().join("Cargo.toml")).expect("a readable manifest");
+    let (_, members) = manifest.split_once("members = [").expect("a list of members");
+    let (members, _) = members.split_once(']').expect("a list of members");
+    let members = members.split('"').skip(1).step_by(2);
+    let read = |name: &str| {
+        let source = root().join(name).join("src");
+        let roots = ["lib.rs", "main.rs"].map(|file| source.join(file));
+        let roots = roots.iter().filter(|root| root.is_file());
+        Crate::new(name, roots.flat_map(|root| flatten(parse(root), &source)).collect())
+    };
+    members.filter(|it| it.starts_with("agent") || it.starts_with("gossip")).map(read).collect()
+}
+
+/// The crate in the directory `name`.
+pub(crate) fn named<'a>(crates: &'a [Crate], name: &str) -> &'a Crate {
+    crates.iter().find(|it| it.name == name).unwrap_or_else(|| panic!("no workspace member {name}"))
 }
 
 fn parse(path: &Path) -> Vec<Item> {
@@ -60,6 +71,7 @@ fn flatten(items: Vec<Item>, directory: &Path) -> Vec<Item> {
                 let directory = directory.join(module.ident.to_string());
                 let items = match module.content {
                     Some((_, items)) => items,
+                    None if directory.join("mod.rs").is_file() => parse(&directory.join("mod.rs")),
                     None => parse(&directory.with_extension("rs")),
                 };
                 all.extend(flatten(items, &directory));

@@ -6,55 +6,43 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quote::ToTokens;
 use syn::punctuated::Punctuated;
-use syn::{Attribute, Fields, GenericArgument, Item, ItemEnum, Meta, PathArguments, Token, Type};
+use syn::{
+    Attribute, Fields, GenericArgument, Item, ItemEnum, Meta, PathArguments, Token, Type,
+    parse_quote,
+};
 
+use crate::routes::{self, Route};
 use crate::snapshot::Interface;
 use crate::source::{Crate, string, tokens};
 
 /// Adds the `routes!` of the first crate. Their types are defined there or in a later crate.
 pub(crate) fn add_routes(interface: &mut Interface, crates: &[&Crate]) {
-    let table = crates[0].items.iter().find_map(|item| match item {
-        Item::Macro(item) if item.mac.path.is_ident("routes") => Some(item.mac.tokens.clone()),
-        _ => None,
-    });
-    let table = tokens(table.expect("the routes! table"));
-    let table: Vec<&str> = table.iter().map(String::as_str).collect();
-    for mut route in table.split(|token| *token == ";").filter(|route| !route.is_empty()) {
-        while let ["#", "[", "doc", "=", _, "]", rest @ ..] = route {
-            route = rest;
-        }
-        add_route(interface, crates, route);
+    for route in routes::table(crates[0]) {
+        add_route(interface, crates, &route);
     }
-    Walk::new(interface, crates, "response").describe(&parse(&["Failure"]), "");
+    Walk::new(interface, crates, "response").describe(&parse_quote!(Failure), "");
 }
 
-/// `name: METHOD "path" (segments) ? flag, body: Type => Response, by how`
-fn add_route(interface: &mut Interface, crates: &[&Crate], route: &[&str]) {
-    let [name, ":", method, path, rest @ ..] = route else { panic!("unknown route: {route:?}") };
-    let line = format!("route {} {method}", string(path).expect("a path"));
+fn add_route(interface: &mut Interface, crates: &[&Crate], route: &Route) {
+    let line = format!("route {} {}", route.path, route.method);
     interface.add(&line);
     // Relayed requests and the `api` crate use this name.
-    interface.add(format!("{line}: name {name}"));
-    let after = |token| rest.iter().position(|it| *it == token).map(|at| at + 1);
-    let arrow = after("=").expect("a response type");
-    if let Some(flag) = after("?") {
-        interface.add(format!("{line}: query {}", rest[flag]));
+    interface.add(format!("{line}: name {}", route.name));
+    if let Some(flag) = &route.flag {
+        interface.add(format!("{line}: query {flag}"));
     }
-    if let Some(body) = after(":").filter(|body| *body < arrow) {
+    if let Some(body) = &route.body {
         let mut walk = Walk::new(interface, crates, "request");
-        let body = walk.describe(&parse(&rest[body..arrow - 1]), "");
+        let body = walk.describe(body, "");
         let is_required = walk.with_required_fields.contains(&body);
         interface.add_input(&format!("{line}: request {body}"), is_required, &line);
     }
-    let response = match &rest[arrow + 1..] {
-        [response @ .., ",", "by", _] | response => parse(response),
-    };
-    let response = Walk::new(interface, crates, "response").describe(&response, "");
+    let response = Walk::new(interface, crates, "response").describe(&route.response, "");
     interface.add(format!("{line}: response {response}"));
 }
 
 pub(crate) fn add_config(interface: &mut Interface, config: &Crate) {
-    Walk::new(interface, &[config], CONFIG).describe(&parse(&["Config"]), "");
+    Walk::new(interface, &[config], CONFIG).describe(&parse_quote!(Config), "");
 }
 
 /// Adds a type and all types that it contains.
@@ -91,7 +79,7 @@ impl<'a> Walk<'a> {
     }
 
     fn describe_defined(&mut self, name: &str, place: &str) -> String {
-        let (item, crates) = self.resolve(name);
+        let (item, crates) = resolve(self.crates, name);
         if let Item::Enum(item) = item
             && item.variants.iter().all(|variant| variant.fields.is_empty())
             && !serde(&item.attrs).contains_key("tag")
@@ -135,7 +123,7 @@ impl<'a> Walk<'a> {
                 continue;
             }
             if options.contains_key("flatten") {
-                let (Item::Struct(inner), _) = self.resolve(&type_name) else {
+                let (Item::Struct(inner), _) = resolve(self.crates, &type_name) else {
                     panic!("{owner}: only structs can be flattened");
                 };
                 self.add_fields(owner, &inner.attrs, &inner.fields);
@@ -181,25 +169,23 @@ impl<'a> Walk<'a> {
             self.interface.add(line);
         }
     }
+}
 
-    /// Returns the definition, and the crates in which the names inside it are resolved.
-    fn resolve(&self, name: &str) -> (&'a Item, &'a [&'a Crate]) {
-        let defines = |item: &&Item| match item {
-            Item::Struct(item) => item.ident == name && derives_deserialize(&item.attrs),
-            Item::Enum(item) => item.ident == name && derives_deserialize(&item.attrs),
-            _ => false,
-        };
-        for (at, source) in self.crates.iter().enumerate() {
-            match source.items.iter().filter(defines).collect::<Vec<_>>()[..] {
-                [] => {}
-                [item] => return (item, &self.crates[at..]),
-                _ => panic!("{} defines several types named {name}", source.name),
-            }
+/// Returns the definition, and the crates in which the names inside it are resolved.
+pub(crate) fn resolve<'a>(crates: &'a [&'a Crate], name: &str) -> (&'a Item, &'a [&'a Crate]) {
+    let defines = |item: &&Item| match item {
+        Item::Struct(item) => item.ident == name && derives_deserialize(&item.attrs),
+        Item::Enum(item) => item.ident == name && derives_deserialize(&item.attrs),
+        _ => false,
+    };
+    for (at, source) in crates.iter().enumerate() {
+        match source.items.iter().filter(defines).collect::<Vec<_>>()[..] {
+            [] => {}
+            [item] => return (item, &crates[at..]),
+            _ => panic!("{} defines several types named {name}", source.name),
         }
-        panic!(
-            "no type {name} derives Deserialize here; if it is a string in JSON, add it to SCALARS"
-        )
     }
+    panic!("no type {name} derives Deserialize here; if it is a string in JSON, add it to SCALARS")
 }
 
 fn derives_deserialize(attributes: &[Attribute]) -> bool {
@@ -208,7 +194,7 @@ fn derives_deserialize(attributes: &[Attribute]) -> bool {
 }
 
 /// The variants with their names in JSON.
-fn variants(item: &ItemEnum) -> Vec<(String, &syn::Variant)> {
+pub(crate) fn variants(item: &ItemEnum) -> Vec<(String, &syn::Variant)> {
     let rule = serde(&item.attrs).remove("rename_all");
     let rename = |ident: String| {
         let separator = match rule.as_deref() {
@@ -231,7 +217,7 @@ fn variants(item: &ItemEnum) -> Vec<(String, &syn::Variant)> {
 }
 
 /// The options in `#[serde(…)]`, with their values.
-fn serde(attributes: &[Attribute]) -> BTreeMap<String, String> {
+pub(crate) fn serde(attributes: &[Attribute]) -> BTreeMap<String, String> {
     let mut options = BTreeMap::new();
     for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident("serde")) {
         let list = attribute.parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated);
@@ -245,7 +231,7 @@ fn serde(attributes: &[Attribute]) -> BTreeMap<String, String> {
     options
 }
 
-fn name_and_arguments(ty: &Type) -> (String, Vec<&Type>) {
+pub(crate) fn name_and_arguments(ty: &Type) -> (String, Vec<&Type>) {
     let Type::Path(path) = ty else { panic!("the type {} is not supported", ty.to_token_stream()) };
     let last = path.path.segments.last().expect("a path has a segment");
     let mut types = Vec::new();
@@ -257,10 +243,6 @@ fn name_and_arguments(ty: &Type) -> (String, Vec<&Type>) {
         }
     }
     (last.ident.to_string(), types)
-}
-
-fn parse(tokens: &[&str]) -> Type {
-    syn::parse_str(&tokens.concat()).unwrap_or_else(|error| panic!("{tokens:?}: {error}"))
 }
 
 const CONFIG: &str = "config";
@@ -296,7 +278,7 @@ const OPTIONS: &[&str] = &[
 
 #[test]
 fn serde_attributes_decide_names_and_presence() {
-    let file: syn::File = syn::parse_quote! {
+    let file: syn::File = parse_quote! {
         routes! { put: PUT "/v1/a/{id}" (id) ? force, request: A => Lines<Failure>, by lines; }
         #[derive(Deserialize)]
         struct A { #[serde(flatten)] b: B, #[serde(skip)] c: C, #[serde(default, rename = "e")] d: Vec<D> }
