@@ -10,11 +10,11 @@
 //!                        +-- h3 ======= eth0  192.0.2.3   ovd-3   agent h3
 //! ```
 
+mod directory;
 mod fabric;
 mod host;
-mod place;
 mod progress;
-mod show;
+mod tour;
 
 use std::ffi::OsString;
 
@@ -22,9 +22,9 @@ use api::error::Failure;
 use clap::{Args, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::directory::Place;
 use self::fabric::Fabric;
-use self::place::Place;
-use super::output::Io;
+use crate::terminal::output::Io;
 
 /// Arguments of `overlayd demo`.
 #[derive(Debug, Args)]
@@ -81,7 +81,7 @@ pub(super) async fn run(args: DemoArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
         None => up(args.up, io).await,
         Some(DemoCommand::Up(args)) => up(args, io).await,
         Some(DemoCommand::Down) => {
-            place::down()?;
+            directory::down()?;
             Ok(0)
         }
         Some(DemoCommand::Exec(args)) => host::exec(args.host, &args.command, io),
@@ -89,13 +89,13 @@ pub(super) async fn run(args: DemoArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
 }
 
 async fn up(args: UpArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    show::check_programs()?;
+    tour::check_programs()?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     let place = Place::take()?;
     let ended = tokio::select! {
-        shown = show::show(args.hosts, io) => shown.map(|never| match never {}),
+        shown = tour::show(args.hosts, io) => shown.map(|never| match never {}),
         // Both sides only lose what is removed below.
         _ = interrupt.recv() => Ok(0),
         _ = terminate.recv() => Ok(0),

@@ -1,45 +1,33 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod apply;
-mod backup;
 mod cluster;
-mod container;
 mod demo;
-mod doctor;
-mod endpoint;
+mod diagnostics;
 #[cfg(test)]
 mod fixtures;
-mod install;
-mod ipam;
-mod key;
-mod man;
-mod network;
-mod node;
-mod output;
-mod policy;
-mod processes;
-mod reconcile;
-mod run;
-mod secret;
-mod service;
-mod status;
-mod teardown;
-mod test;
+mod help;
+mod host;
+mod networks;
+mod services;
+mod terminal;
 #[cfg(test)]
 mod tests;
-mod token;
-mod top;
 
 use std::path::PathBuf;
 
+use agent::pairs::probe;
+use api::client::Client;
 use clap::{CommandFactory, Parser, Subcommand};
 use config::{DEFAULT_RUN_DIR, Flags};
 
-pub use output::Io;
-
-use agent::pairs::probe;
-use api::client::Client;
+use cluster::{backup, key, node, setup, token};
+use diagnostics::{connectivity, doctor, reconcile, status};
+use help::man;
+use host::{install, teardown};
+use networks::{endpoint, ipam, network, policy, run};
+use services::{apply, service, top};
+pub use terminal::output::Io;
 
 /// The command line of `overlayd`.
 #[derive(Debug, Parser)]
@@ -87,9 +75,9 @@ pub enum Command {
     #[command(hide = true)]
     SandboxTry(probe::ProbeArgs),
     /// Make a cluster of this one host
-    Init(cluster::InitArgs),
+    Init(setup::InitArgs),
     /// Join a cluster, by a token or by a person's approval
-    Join(cluster::JoinArgs),
+    Join(setup::JoinArgs),
     /// Show who this node is, who is alive, whether the data plane is in sync, and what is wrong
     Status(status::StatusArgs),
     /// Wait until a condition holds
@@ -102,7 +90,7 @@ pub enum Command {
     Verify(reconcile::VerifyArgs),
     /// The cluster as a whole
     #[command(subcommand)]
-    Cluster(cluster::ClusterCommand),
+    Cluster(setup::ClusterCommand),
     /// The cluster's members
     #[command(subcommand)]
     Node(node::NodeCommand),
@@ -143,7 +131,7 @@ pub enum Command {
     #[command(subcommand)]
     Ipam(ipam::IpamCommand),
     /// Try every pair of hosts: ports, names, both IP versions, packet size; exit 1 if something fails
-    Test(test::TestArgs),
+    Test(connectivity::TestArgs),
     /// Look for what could keep overlayd from working on this host; exit 1 if something does
     Doctor(doctor::DoctorArgs),
     /// Save this node's keys and the cluster's records to a file, while the agent runs
@@ -204,14 +192,14 @@ impl Cli {
             | Command::SandboxTry(_) => {
                 unreachable!("dispatched before")
             }
-            Command::Init(args) => cluster::init(&client, args, io).await,
-            Command::Join(args) => cluster::join(&client, args, io).await,
+            Command::Init(args) => setup::init(&client, args, io).await,
+            Command::Join(args) => setup::join(&client, args, io).await,
             Command::Status(args) => status::status(&client, args, io).await,
             Command::Wait(args) => status::wait(&client, args, io).await,
             Command::Events(args) => status::events(&client, args, io).await,
             Command::Plan(args) => reconcile::plan(&client, args, io).await,
             Command::Verify(args) => reconcile::verify(&client, args, io).await,
-            Command::Cluster(command) => cluster::run(&client, command, io).await,
+            Command::Cluster(command) => setup::run(&client, command, io).await,
             Command::Node(command) => node::run(&client, command, io).await,
             Command::Key(command) => key::run(&client, command, io).await,
             Command::Network(command) => network::run(&client, command, io).await,
@@ -227,7 +215,7 @@ impl Cli {
             Command::Top(command) => top::run(&client, command, io).await,
             Command::Token(command) => token::run(&client, command, io).await,
             Command::Ipam(command) => ipam::run(&client, command, io).await,
-            Command::Test(args) => test::test(&client, args, io).await,
+            Command::Test(args) => connectivity::test(&client, args, io).await,
             Command::Doctor(args) => doctor::doctor(&client, args, io).await,
             Command::Backup(args) => backup::backup(&client, args, io).await,
             Command::Restore(args) => backup::restore(args, io),

@@ -15,8 +15,8 @@ use nix::sched::{CloneFlags, setns};
 use sandbox::{NOT_EXECUTABLE, NOT_FOUND};
 use tokio::time::{Instant, sleep};
 
-use super::{fabric, place};
-use crate::output::Io;
+use super::{directory, fabric};
+use crate::terminal::output::Io;
 
 /// A host of a standing demo.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(super) struct Host {
 impl Host {
     /// Starts the agent of a host whose namespace is there.
     pub(super) fn start(number: u8) -> anyhow::Result<Self> {
-        let directory = place::host(number);
+        let directory = directory::host(number);
         fs::create_dir_all(&directory).context("cannot make a host's directory")?;
         // A configuration of its own, so that the machine's does not count.
         let config = directory.join("config.yaml");
@@ -120,7 +120,7 @@ pub(super) fn exec(number: u8, command: &[OsString], io: &mut Io<'_>) -> anyhow:
         .args(arguments)
         .env("OVERLAYD_SOCKET", socket(number))
         .env("OVERLAYD_RUN_DIR", run_dir(number))
-        .env("OVERLAYD_DATA_DIR", place::host(number).join("data"));
+        .env("OVERLAYD_DATA_DIR", directory::host(number).join("data"));
     if let Some(path) = search_path() {
         command.env("PATH", path);
     }
@@ -167,7 +167,7 @@ fn background(
 }
 
 fn run_dir(number: u8) -> PathBuf {
-    place::host(number).join("run")
+    directory::host(number).join("run")
 }
 
 fn socket(number: u8) -> PathBuf {
@@ -175,7 +175,7 @@ fn socket(number: u8) -> PathBuf {
 }
 
 fn log(number: u8, what: &str) -> PathBuf {
-    place::host(number).join(format!("{what}.log"))
+    directory::host(number).join(format!("{what}.log"))
 }
 
 /// How long anything of the demo may take.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::output::Io;
+use crate::terminal::output::Io;
 
 /// Does a step, and shows that it is being done and how long it took.
 pub(super) async fn step<T>(

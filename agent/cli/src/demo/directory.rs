@@ -1,0 +1,182 @@
+//! Where the demo lives: held by one process at a time, and removed without a trace.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use api::error::Failure;
+use keeper::FileId;
+use nix::mount::{MntFlags, umount2};
+use rustix::fs::{FlockOperation, flock};
+
+use super::fabric::{self, Fabric};
+use crate::host::processes;
+
+/// The demo's directory, held until it is removed.
+pub(super) struct Place {
+    _lock: File,
+}
+
+impl Place {
+    /// Takes the place, and clears away what a demo that was killed has left there.
+    ///
+    /// # Errors
+    /// A demo stands there.
+    pub(super) fn take() -> anyhow::Result<Self> {
+        match Self::try_take()? {
+            Taken::Free(place) => {
+                clear()?;
+                Ok(place)
+            }
+            Taken::Held(pid) => Err(Failure::new("a demo stands already")
+                .because_of(format!("process {pid} has built it"))
+                .hint("`overlayd demo down` ends it")
+                .into()),
+        }
+    }
+
+    /// Removes the demo and everything in it.
+    pub(super) fn remove(self) -> anyhow::Result<()> {
+        clear()?;
+        // The lock goes last, and while it is held: who comes later finds none, or one that is not the file's any more.
+        fs::remove_dir_all(DIRECTORY).with_context(|| format!("cannot remove {DIRECTORY}"))
+    }
+
+    fn try_take() -> anyhow::Result<Taken> {
+        let path = Path::new(DIRECTORY).join(LOCK);
+        let unusable = || format!("cannot use {}", path.display());
+        loop {
+            fs::create_dir_all(DIRECTORY).with_context(unusable)?;
+            let mut options = OpenOptions::new();
+            options.read(true).write(true).create(true).truncate(false).mode(0o600);
+            let mut lock = match options.open(&path) {
+                // Another demo's end has removed the directory meanwhile.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                opened => opened.with_context(unusable)?,
+            };
+            match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+                Ok(()) => {}
+                Err(rustix::io::Errno::WOULDBLOCK) => {
+                    let mut pid = String::new();
+                    lock.read_to_string(&mut pid).with_context(unusable)?;
+                    return Ok(Taken::Held(pid.trim().parse().unwrap_or(0)));
+                }
+                Err(errno) => return Err(io::Error::from(errno)).with_context(unusable),
+            }
+            let still_there = fs::metadata(&path)
+                .is_ok_and(|at_path| lock.metadata().is_ok_and(|held| held.ino() == at_path.ino()));
+            if !still_there {
+                continue;
+            }
+            lock.set_len(0).with_context(unusable)?;
+            lock.rewind().with_context(unusable)?;
+            writeln!(lock, "{}", std::process::id()).with_context(unusable)?;
+            return Ok(Taken::Free(Self { _lock: lock }));
+        }
+    }
+}
+
+/// Whose the place is.
+enum Taken {
+    /// Ours, now.
+    Free(Place),
+    /// This process's.
+    Held(u32),
+}
+
+/// Removes the demo, whoever has built it.
+pub(super) fn down() -> anyhow::Result<()> {
+    if !Path::new(DIRECTORY).exists() && Fabric::standing().is_empty() {
+        return Ok(());
+    }
+    if let Taken::Held(pid) = Place::try_take()? {
+        // It removes its demo itself. If it is killed instead, that is done below.
+        let process = processes::find(pid).context("cannot find the process of the demo")?;
+        processes::end(process.as_slice(), END_DEADLINE).context("the demo does not end")?;
+    }
+    match Place::try_take()? {
+        Taken::Free(place) => place.remove(),
+        Taken::Held(pid) => {
+            Err(Failure::new(format!("another demo was started meanwhile, by process {pid}"))
+                .hint("try again")
+                .into())
+        }
+    }
+}
+
+/// Ends all processes of the demo, and removes its mounts, namespaces and files but for the lock.
+fn clear() -> anyhow::Result<()> {
+    let mounts = mounts(&fs::read_to_string("/proc/self/mountinfo").context("cannot read mounts")?);
+    let names = Fabric::standing();
+    let places = mounts.iter().cloned().chain(names.iter().map(|name| fabric::path(name)));
+    let namespaces: BTreeSet<_> = places.filter_map(|path| FileId::of(&path).ok()).collect();
+    // An agent that sees its keeper end starts another before it ends itself.
+    loop {
+        let inhabitants = processes::inside(&namespaces).context("cannot list processes")?;
+        if inhabitants.is_empty() {
+            break;
+        }
+        processes::end(&inhabitants, PATIENCE).context("cannot end the demo's processes")?;
+    }
+
+    // The agents may have unmounted some of them as they ended.
+    for mount in mounts.iter().rev() {
+        match umount2(mount, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+            Ok(()) | Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOENT) => {}
+            Err(errno) => {
+                return Err(io::Error::from(errno))
+                    .with_context(|| format!("cannot unmount {}", mount.display()));
+            }
+        }
+    }
+    for name in names {
+        Fabric::remove(&name)?;
+    }
+    for entry in fs::read_dir(DIRECTORY).into_iter().flatten().flatten() {
+        if entry.file_name() == LOCK {
+            continue;
+        }
+        let path = entry.path();
+        let removed =
+            if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+        removed.with_context(|| format!("cannot remove {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Mount points below the demo's directory, in the order they were mounted (`proc_pid_mountinfo(5)`, field 5).
+fn mounts(mountinfo: &str) -> Vec<PathBuf> {
+    let points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
+    points.map(PathBuf::from).filter(|point| point.starts_with(DIRECTORY)).collect()
+}
+
+/// A host's directory: its agent's data and run dirs and its log.
+pub(super) fn host(number: u8) -> PathBuf {
+    Path::new(DIRECTORY).join(format!("h{number}"))
+}
+
+/// The demo's directory.
+pub(super) const DIRECTORY: &str = "/run/overlayd-demo";
+const LOCK: &str = "lock";
+/// How long processes may take to end when asked.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// How long the demo may take to remove itself.
+const END_DEADLINE: Duration = Duration::from_secs(20);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_mounts_of_the_demo_are_found() {
+        let mountinfo = "\
+            22 1 0:21 / /run rw,nosuid - tmpfs tmpfs rw\n\
+            90 22 0:4 net:[4026532601] /run/overlayd-demo/h1/run/netns/net-1048577 rw - nsfs nsfs rw\n\
+            91 22 0:4 net:[4026532602] /run/overlayd-demonstration/netns/x rw - nsfs nsfs rw\n";
+        assert_eq!(mounts(mountinfo), [Path::new("/run/overlayd-demo/h1/run/netns/net-1048577")]);
+    }
+}

@@ -1,0 +1,423 @@
+//! `overlayd doctor`: what of this host could keep overlayd from working.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use api::client::API_SOCKET;
+use api::client::{Client, ClientError};
+use api::error::{Chain, Failure};
+use api::types::{Encryption, Status};
+use config::{Config, DEFAULT_RUN_DIR, Flags};
+use firewall::Blocked;
+use overlay::kernel::{Kernel, ProbeError, has_wireguard};
+
+use super::status;
+use crate::terminal::output::{Io, count};
+
+/// Arguments of `overlayd doctor`.
+#[derive(Debug, clap::Args)]
+pub struct DoctorArgs {
+    /// The agent's configuration file [default: /etc/overlayd/config.yaml]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The agent's run directory [default: that of the agent that runs here]
+    #[arg(long, value_name = "DIR")]
+    run_dir: Option<PathBuf>,
+}
+
+/// What a check came to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Outcome {
+    /// As it should be.
+    Good,
+    /// Worth knowing.
+    Note,
+    /// Keeps overlayd from working.
+    Bad,
+    /// Cannot be told.
+    Unknown,
+}
+
+/// One check.
+#[derive(Clone, Debug)]
+struct Check {
+    outcome: Outcome,
+    subject: &'static str,
+    text: String,
+    hint: Option<String>,
+}
+
+impl Check {
+    fn new(outcome: Outcome, subject: &'static str, text: impl Into<String>) -> Self {
+        Self { outcome, subject, text: text.into(), hint: None }
+    }
+
+    fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = Some(hint.into());
+        self
+    }
+}
+
+pub(crate) async fn doctor(
+    client: &Client,
+    args: DoctorArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let sockets = fs::read_to_string("/proc/net/unix").unwrap_or_default();
+    let run_dir = args.run_dir.or_else(|| other_run_dir(client.socket(), &sockets));
+    let client = match &run_dir {
+        Some(run_dir) => &Client::new(run_dir.join(API_SOCKET)),
+        None => client,
+    };
+    let flags = Flags { config: args.config, run_dir, ..Flags::default() };
+    let mut checks = Vec::new();
+    let config = match Config::load(flags) {
+        Ok(config) => {
+            checks.push(Check::new(Outcome::Good, "settings", settings(&config)));
+            config
+        }
+        Err(error) => {
+            checks.push(Check::new(Outcome::Bad, "settings", Chain(&error).to_string()));
+            Config::default()
+        }
+    };
+    let root = nix::unistd::geteuid().is_root();
+    checks.push(user(root));
+    let status = client.status().await;
+    let running = !matches!(status, Err(ClientError::NotRunning { .. }));
+    let encryption = status.as_ref().ok().and_then(|status| status.encryption.clone());
+    checks.push(agent(status));
+    checks.extend(data_plane(&config, root).await);
+    checks.extend(encrypted_networks(encryption.as_ref()));
+    checks.push(gossip_port(config.ports.gossip, running));
+    checks.push(forwarding(|path| fs::read_to_string(path).ok()));
+    checks.push(firewalls(root).await);
+    checks.push(group(&fs::read_to_string("/etc/group").unwrap_or_default()));
+    io.answer(&render(&checks))?;
+    Ok(checks.iter().any(|check| check.outcome == Outcome::Bad).into())
+}
+
+/// The run directory of the agent that is meant, if it is not the one of the configuration: that of the socket that commands
+/// use, or that of the only agent that listens in this network namespace (`/proc/net/unix`, proc(5)).
+fn other_run_dir(socket: &Path, sockets: &str) -> Option<PathBuf> {
+    let default = Path::new(DEFAULT_RUN_DIR).join(API_SOCKET);
+    if socket != default {
+        return socket.parent().filter(|_| socket.ends_with(API_SOCKET)).map(Path::to_owned);
+    }
+    let listening = sockets.lines().filter_map(|line| {
+        let mut fields = line.split_ascii_whitespace().skip(3);
+        fields.next().filter(|flags| *flags == LISTENING)?;
+        fields.nth(3).map(Path::new)
+    });
+    let agents: BTreeSet<_> = listening.filter(|path| path.ends_with(API_SOCKET)).collect();
+    let of_overlayd = |path: &&Path| path.with_file_name("keeper.sock").exists();
+    match agents.into_iter().filter(of_overlayd).collect::<Vec<_>>()[..] {
+        [only] if only != default => only.parent().map(Path::to_owned),
+        _ => None,
+    }
+}
+
+fn settings(config: &Config) -> String {
+    match &config.config {
+        Some(path) => format!("{} is understood", path.display()),
+        None => "defaults; there is no configuration file".to_owned(),
+    }
+}
+
+fn user(root: bool) -> Check {
+    if root {
+        return Check::new(Outcome::Good, "root", "this is root, as the agent must be");
+    }
+    Check::new(Outcome::Note, "root", "this is not root: what needs its powers is not checked")
+        .hint("sudo overlayd doctor")
+}
+
+fn agent(status: Result<Status, ClientError>) -> Check {
+    match status {
+        Ok(status) if status.problems.is_empty() => {
+            Check::new(Outcome::Good, "agent", format!("it answers, and is {}", status.phase))
+        }
+        Ok(status) => Check::new(
+            Outcome::Note,
+            "agent",
+            format!("it answers, and names {}", count(status.problems.len(), "problem")),
+        )
+        .hint("overlayd status"),
+        Err(error) => {
+            let failure = Failure::from(error);
+            let check = Check::new(Outcome::Note, "agent", failure.to_string());
+            Check { hint: failure.hint, ..check }
+        }
+    }
+}
+
+/// Asks the data plane what this host lacks.
+async fn data_plane(config: &Config, root: bool) -> Vec<Check> {
+    let there_before = config.run_dir.exists();
+    let probed = match Kernel::new(&config.run_dir) {
+        Ok(kernel) => {
+            let port = config.ports.vxlan;
+            kernel_checks(&kernel.probe(port).await, port)
+        }
+        Err(_) if !root => {
+            vec![Check::new(Outcome::Unknown, "data plane", "only root can try")]
+        }
+        Err(error) => {
+            let text = format!("cannot use {}: {error}", config.run_dir.display());
+            vec![Check::new(Outcome::Bad, "run dir", text)]
+        }
+    };
+    if !there_before {
+        // They are empty: nothing was made here but the directories.
+        let _ = fs::remove_dir(config.run_dir.join("netns"));
+        let _ = fs::remove_dir(&config.run_dir);
+    }
+    probed
+}
+
+/// What the data plane found lacking.
+fn kernel_checks(lacks: &[ProbeError], port: u16) -> Vec<Check> {
+    let mut checks = Vec::new();
+    let not_root = lacks.iter().any(|lack| matches!(lack, ProbeError::NotRoot));
+    let find = |wanted: fn(&ProbeError) -> bool| lacks.iter().find(|lack| wanted(lack));
+
+    checks.push(match find(|lack| matches!(lack, ProbeError::NoNft)) {
+        Some(lack) => {
+            Check::new(Outcome::Bad, "nft", lack.to_string()).hint("apt install nftables")
+        }
+        None => Check::new(Outcome::Good, "nft", "the program is there"),
+    });
+    let vxlan = find(|lack| {
+        matches!(lack, ProbeError::NoVxlan(_) | ProbeError::Refused(_) | ProbeError::Namespace(_))
+    });
+    checks.push(match vxlan {
+        Some(lack @ ProbeError::NoVxlan(_)) => {
+            Check::new(Outcome::Bad, "vxlan", Chain(lack).to_string()).hint("modprobe vxlan")
+        }
+        Some(lack) => Check::new(Outcome::Bad, "vxlan", Chain(lack).to_string()),
+        None if not_root => Check::new(Outcome::Unknown, "vxlan", "only root can try"),
+        None => Check::new(Outcome::Good, "vxlan", "this kernel makes VXLAN devices"),
+    });
+    checks.push(match find(|lack| matches!(lack, ProbeError::PortTaken { .. })) {
+        None if not_root => Check::new(Outcome::Unknown, "vxlan port", "only root can tell"),
+        None => {
+            Check::new(Outcome::Good, "vxlan port", format!("{port}/udp is free, or overlayd's"))
+        }
+        Some(lack) => Check::new(Outcome::Bad, "vxlan port", lack.to_string()).hint(
+            "if these are networks that a stopped agent left, `overlayd teardown` removes them",
+        ),
+    });
+    checks
+}
+
+/// Whether encrypted networks can be carried; and if there are any, whether they reach others, and nothing of them leaves in clear.
+fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
+    let subject = "encryption";
+    let Some(encryption) = encryption else {
+        if has_wireguard() {
+            return vec![Check::new(Outcome::Good, subject, "this kernel has WireGuard")];
+        }
+        // it cannot be opened without the module
+        let device = fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun");
+        return vec![match device {
+            Ok(_) => Check::new(
+                Outcome::Good,
+                subject,
+                "overlayd has WireGuard, and this kernel makes TAPs",
+            ),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                Check::new(Outcome::Unknown, subject, "only root can try")
+            }
+            Err(error) => {
+                let text = format!("no encrypted networks here: /dev/net/tun: {error}");
+                Check::new(Outcome::Note, subject, text).hint("modprobe tun")
+            }
+        }];
+    };
+    let is_up = encryption.tunnels.iter().all(|tunnel| tunnel.handshake_seconds.is_some());
+    let tunnels = match is_up {
+        true => Check::new(Outcome::Good, subject, status::tunnels(encryption)),
+        false => {
+            Check::new(Outcome::Bad, subject, status::tunnels(encryption)).hint("overlayd status")
+        }
+    };
+    let to = ("127.0.0.1", encryption.inner_port);
+    let sent = UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.send_to(&[0; 8], to));
+    let clear = match sent {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Check::new(Outcome::Good, "cleartext", "a frame of theirs in clear was refused")
+        }
+        _ => Check::new(Outcome::Bad, "cleartext", "a frame of theirs in clear was not refused")
+            .hint("overlayd verify --repair"),
+    };
+    vec![tunnels, clear]
+}
+
+fn gossip_port(port: u16, running: bool) -> Check {
+    // The second one where there is no IPv6.
+    let any = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
+    let bound = UdpSocket::bind(&any.map(|address| SocketAddr::new(address, port))[..]);
+    match bound {
+        Ok(_) if running => Check::new(
+            Outcome::Note,
+            "gossip port",
+            format!("{port}/udp is free, though an agent runs"),
+        )
+        .hint("it may be in no cluster yet, or listen elsewhere: overlayd status"),
+        Ok(_) => Check::new(Outcome::Good, "gossip port", format!("{port}/udp is free")),
+        Err(_) if running => {
+            Check::new(Outcome::Good, "gossip port", format!("{port}/udp is in use; an agent runs"))
+        }
+        Err(error) => Check::new(Outcome::Bad, "gossip port", format!("{port}/udp: {error}")).hint(
+            format!("`ss -lunp sport = :{port}` names its owner; `ports.gossip` chooses another"),
+        ),
+    }
+}
+
+fn forwarding(read: impl Fn(&str) -> Option<String>) -> Check {
+    let off: Vec<_> = FORWARDING
+        .into_iter()
+        .filter(|(path, _)| read(path).is_some_and(|value| value.trim() == "0"))
+        .map(|(_, name)| name)
+        .collect();
+    if off.is_empty() {
+        return Check::new(Outcome::Good, "forwarding", "on for IPv4 and IPv6");
+    }
+    let text =
+        format!("off for {}; the agent turns it on with the first network here", off.join(" and "));
+    Check::new(Outcome::Note, "forwarding", text)
+}
+
+/// Whether another firewall drops what networks need forwarded.
+async fn firewalls(root: bool) -> Check {
+    if !root {
+        return Check::new(Outcome::Unknown, "firewall", "only root can list its rules");
+    }
+    match firewall::blocked().await {
+        Ok(blocked) => drops(&blocked),
+        Err(error) => Check::new(Outcome::Unknown, "firewall", Chain(&error).to_string()),
+    }
+}
+
+fn drops(blocked: &[Blocked]) -> Check {
+    let Some(first) = blocked.first() else {
+        let text = "no chain of another drops what networks need forwarded";
+        return Check::new(Outcome::Good, "firewall", text);
+    };
+    let named = |b: &Blocked| format!("{} of {} drops {}", b.chain, b.table, b.what);
+    let text = blocked.iter().map(named).collect::<Vec<_>>().join("; ");
+    Check::new(Outcome::Note, "firewall", text).hint(format!(
+        "the agent adds accepts for Docker, firewalld and ufw with the first network here; else: {}",
+        first.command
+    ))
+}
+
+fn group(groups: &str) -> Check {
+    if groups.lines().any(|line| line.starts_with("overlayd:")) {
+        let text =
+            "the group `overlayd` may use the API, which makes its members as powerful as root";
+        return Check::new(Outcome::Good, "group", text);
+    }
+    Check::new(Outcome::Note, "group", "there is no group `overlayd`: only root may use the API")
+        .hint("groupadd --system overlayd, and restart the agent, to let others")
+}
+
+fn render(checks: &[Check]) -> String {
+    let mut text = String::new();
+    for check in checks {
+        let mark = match check.outcome {
+            Outcome::Good => "ok",
+            Outcome::Note => "note",
+            Outcome::Bad => "BAD",
+            Outcome::Unknown => "?",
+        };
+        text.push_str(&format!("{mark:<5}{}: {}\n", check.subject, check.text));
+        if let Some(hint) = &check.hint {
+            text.push_str(&format!("     try: {hint}\n"));
+        }
+    }
+    match checks.iter().filter(|check| check.outcome == Outcome::Bad).count() {
+        0 => text.push_str("\nNothing here keeps overlayd from working.\n"),
+        n => text.push_str(&format!(
+            "\n{} overlayd from working.\n",
+            if n == 1 { "1 finding keeps".to_owned() } else { format!("{n} findings keep") }
+        )),
+    }
+    text
+}
+
+/// The flags of a socket that accepts connections.
+const LISTENING: &str = "00010000";
+const FORWARDING: [(&str, &str); 2] =
+    [("/proc/sys/net/ipv4/ip_forward", "IPv4"), ("/proc/sys/net/ipv6/conf/all/forwarding", "IPv6")];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures;
+
+    #[test]
+    fn findings_come_with_what_to_do() {
+        let lacks = [
+            ProbeError::NoNft,
+            ProbeError::PortTaken { port: 7948, owner: "python3 (pid 7)".into() },
+        ];
+        let mut checks = vec![user(true), agent(Ok(fixtures::troubled()))];
+        checks.extend(kernel_checks(&lacks, 7948));
+        checks.push(forwarding(|path| path.contains("ipv4").then(|| "0\n".to_owned())));
+        checks.push(group("root:x:0:\n"));
+        insta::assert_snapshot!("doctor_findings", render(&checks));
+    }
+
+    #[test]
+    fn a_good_host_is_told_so() {
+        let mut checks = vec![user(true), agent(Ok(fixtures::status()))];
+        checks.extend(kernel_checks(&[], 7948));
+        checks.push(forwarding(|_| Some("1\n".to_owned())));
+        checks.push(group("root:x:0:\noverlayd:x:999:\n"));
+        insta::assert_snapshot!("doctor_good", render(&checks));
+    }
+
+    #[test]
+    fn an_agent_is_found_where_it_listens() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let api = dir.path().join(API_SOCKET);
+        fs::write(dir.path().join("keeper.sock"), "").expect("a file in it");
+        let default = Path::new(DEFAULT_RUN_DIR).join(API_SOCKET);
+        let listens = |flags: &str| {
+            let header = "Num RefCount Protocol Flags Type St Inode Path\n0: 2 0 00010000 1 1 9\n";
+            format!("{header}0: 00000002 00000000 {flags} 0001 01 42 {}\n", api.display())
+        };
+        let found = |socket: &Path, flags| other_run_dir(socket, &listens(flags));
+        assert_eq!(found(&default, LISTENING).as_deref(), Some(dir.path()));
+        assert_eq!(found(&default, "00000000"), None, "a client of it");
+        assert_eq!(found(Path::new("/r/api.sock"), LISTENING).as_deref(), Some(Path::new("/r")));
+        assert_eq!(found(Path::new("/r/other"), LISTENING), None);
+    }
+
+    #[test]
+    fn what_only_root_can_see_is_not_claimed() {
+        let checks = kernel_checks(&[ProbeError::NotRoot], 7948);
+        assert_eq!(checks[1].outcome, Outcome::Unknown);
+    }
+
+    #[test]
+    fn a_chain_that_drops_is_named_with_what_would_help() {
+        let blocked = Blocked {
+            table: "ip filter (iptables-legacy)".into(),
+            chain: "FORWARD".into(),
+            what: "what networks send out".into(),
+            command: "iptables-legacy -I FORWARD -i ov-+ -j ACCEPT".into(),
+        };
+        let check = drops(&[blocked]);
+        assert_eq!(
+            check.text,
+            "FORWARD of ip filter (iptables-legacy) drops what networks send out"
+        );
+        assert!(check.hint.is_some_and(|hint| hint.contains("-I FORWARD -i ov-+")));
+        assert_eq!(drops(&[]).outcome, Outcome::Good);
+    }
+}

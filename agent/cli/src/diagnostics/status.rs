@@ -1,0 +1,248 @@
+//! `overlayd status`, `wait` and `events`.
+
+use api::client::Client;
+use api::types::{Convergence, DataPlane, Encryption, Event, HostNames, Status, WaitRequest};
+
+use crate::terminal::output::{
+    Fields, Io, ShowFormat, count, list, optional, parse_span, short, span,
+};
+
+/// Arguments of `overlayd status`.
+#[derive(Debug, clap::Args)]
+pub struct StatusArgs {
+    #[command(flatten)]
+    format: ShowFormat,
+}
+
+/// Arguments of `overlayd wait`.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("condition").required(true).multiple(true))]
+pub struct WaitArgs {
+    /// Until this node's records equal every member's
+    #[arg(long, group = "condition")]
+    converged: bool,
+    /// Leave out members that cannot be reached
+    #[arg(long, requires = "converged")]
+    reachable: bool,
+    /// Until the data plane is as it should be
+    #[arg(long, group = "condition")]
+    in_sync: bool,
+    /// Fail after this long, such as 30s or 5m
+    #[arg(long, value_name = "SPAN", value_parser = parse_span, default_value = "1m")]
+    timeout: u64,
+}
+
+/// Arguments of `overlayd events`.
+#[derive(Debug, clap::Args)]
+pub struct EventsArgs {
+    /// Print a JSON object a line, as the API gives it
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) async fn status(
+    client: &Client,
+    args: StatusArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let status = client.status().await?;
+    args.format.print(&status, render, io)
+}
+
+pub(crate) async fn wait(client: &Client, args: WaitArgs, _: &mut Io<'_>) -> anyhow::Result<u8> {
+    let request = WaitRequest {
+        converged: args.converged,
+        reachable: args.reachable,
+        in_sync: args.in_sync,
+        timeout_seconds: Some(args.timeout),
+    };
+    client.wait(&request).await?;
+    Ok(0)
+}
+
+pub(crate) async fn events(
+    client: &Client,
+    args: EventsArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let mut events = client.events().await?;
+    while let Some(event) = events.next().await? {
+        if args.json {
+            io.json_line(&event)?;
+        } else {
+            io.answer(&line(&event))?;
+        }
+    }
+    io.explain("The agent has stopped.\n")?;
+    Ok(0)
+}
+
+/// Who am I, who is alive, is the data plane in sync, what is wrong.
+fn render(status: &Status) -> String {
+    let mut fields = Fields::default();
+    match &status.node {
+        Some(node) => fields.field(
+            "node",
+            format!(
+                "{} ({}), {}, {}",
+                node.name,
+                short(&node.id),
+                node.role,
+                optional(node.address.as_ref())
+            ),
+        ),
+        None => fields.field("node", "in no cluster yet"),
+    };
+    if status.phase != "joined" {
+        fields.field("phase", &status.phase);
+    }
+    if let Some(cluster) = &status.cluster {
+        let members = &status.members;
+        fields
+            .field("cluster", format!("{} ({})", cluster.name, short(&cluster.id)))
+            .field("level", optional(cluster.level))
+            .field(
+                "members",
+                format!(
+                    "{} alive, {} suspect, {} down",
+                    members.alive, members.suspect, members.down
+                ),
+            )
+            .field(
+                "workers may",
+                format!(
+                    "attach, publish on their own host; {}",
+                    optional(status.workers_may.as_ref())
+                ),
+            )
+            .field("records", records(&status.converged))
+            .field("data plane", data_plane(&status.data_plane));
+        if let Some(names) = &status.names {
+            fields.field("host's names", host_names(names));
+        }
+        if let Some(encryption) = &status.encryption {
+            fields.field("encryption", tunnels(encryption));
+        }
+        for (reason, frames) in status.data_plane.dropped.iter().filter(|(_, n)| **n > 0) {
+            fields.field("dropped", format!("{} by {reason}", count(*frames, "frame")));
+        }
+    }
+    fields.field("version", &status.version);
+    let mut text = fields.render();
+    if status.phase == "unjoined" && status.problems.is_empty() {
+        text.push_str(
+            "\n`overlayd init` makes a cluster of this host, `overlayd join PEER` joins one.\n",
+        );
+    }
+    if !status.data_plane.failed.is_empty() {
+        text.push_str("\nfailed steps:\n");
+        text.extend(status.data_plane.failed.iter().map(|step| format!("  {step}\n")));
+    }
+    if !status.notices.is_empty() {
+        text.push_str("\nnotices:\n");
+        text.extend(status.notices.iter().map(|notice| format!("  {notice}\n")));
+    }
+    if !status.problems.is_empty() {
+        text.push_str("\nproblems:\n");
+        for problem in &status.problems {
+            text.push_str(&format!("  {}: {}\n", problem.code, problem.message));
+            if let Some(hint) = &problem.hint {
+                text.push_str(&format!("    try: {hint}\n"));
+            }
+        }
+    }
+    text
+}
+
+fn records(convergence: &Convergence) -> String {
+    let Convergence { equal, differing, unreachable } = convergence;
+    let others = equal + differing.len() + unreachable.len();
+    if others == 0 {
+        return "no other members".to_owned();
+    }
+    let mut text = format!("equal with {equal} of {}", count(others, "other member"));
+    if !differing.is_empty() {
+        text.push_str(&format!("; differ with {}", list(differing)));
+    }
+    if !unreachable.is_empty() {
+        text.push_str(&format!("; not compared with {}", list(unreachable)));
+    }
+    text
+}
+
+/// `dig` needs the port only where it is not the usual one.
+fn host_names(names: &HostNames) -> String {
+    let HostNames { domain, listen, error } = names;
+    let at = if listen.port() == 53 { listen.ip().to_string() } else { listen.to_string() };
+    match error {
+        None => format!("NAME.NETWORK.{domain}, at {at}"),
+        Some(error) => format!("not answered at {at}: {error}"),
+    }
+}
+
+fn data_plane(plane: &DataPlane) -> String {
+    format!(
+        "{} for {}; {}, {}",
+        if plane.in_sync { "in sync" } else { "out of sync" },
+        span(plane.since_seconds),
+        count(plane.networks, "network"),
+        count(plane.endpoints, "endpoint")
+    )
+}
+
+/// Tunnels count as up as long as frames can be sealed: three minutes from a handshake (WireGuard's REJECT_AFTER_TIME).
+pub(crate) fn tunnels(encryption: &Encryption) -> String {
+    let Encryption { backend, tunnels, .. } = encryption;
+    let (up, down): (Vec<_>, Vec<_>) =
+        tunnels.iter().partition(|tunnel| tunnel.handshake_seconds.is_some());
+    let mut text =
+        format!("WireGuard in {backend}, {} of {} up", up.len(), count(tunnels.len(), "tunnel"));
+    if !down.is_empty() {
+        text.push_str(&format!("; none to {}", list(down.iter().map(|tunnel| &tunnel.node))));
+    }
+    text
+}
+
+/// `14:02:05.120 node h2 suspect: no answer`, in UTC.
+fn line(event: &Event) -> String {
+    let ms = event.at_unix_ms % 86_400_000;
+    let (h, m, s, ms) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60, ms % 1_000);
+    let detail = event.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
+    format!(
+        "{h:02}:{m:02}:{s:02}.{ms:03}Z {} {} {}{detail}\n",
+        event.subject, event.name, event.action
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures;
+
+    #[test]
+    fn a_healthy_node_says_so() {
+        insta::assert_snapshot!("status_healthy", render(&fixtures::status()));
+    }
+
+    #[test]
+    fn an_unjoined_node_says_what_to_do() {
+        insta::assert_snapshot!("status_unjoined", render(&fixtures::unjoined()));
+    }
+
+    #[test]
+    fn what_is_wrong_comes_with_what_to_do() {
+        insta::assert_snapshot!("status_problems", render(&fixtures::troubled()));
+    }
+
+    #[test]
+    fn an_event_is_a_line() {
+        let event = Event {
+            at_unix_ms: 1_795_528_925_120,
+            subject: "node".into(),
+            name: "h2".into(),
+            action: "suspect".into(),
+            detail: Some("no answer".into()),
+        };
+        assert_eq!(line(&event), "14:02:05.120Z node h2 suspect: no answer\n");
+    }
+}

@@ -1,0 +1,3 @@
+//! Help for the command line.
+
+pub(crate) mod man;

@@ -1,0 +1,64 @@
+//! `overlayd man`: the manual pages, made of the same words as `--help`.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::Context;
+use api::error::Failure;
+use clap::{Command, CommandFactory};
+use clap_mangen::Man;
+
+use crate::Cli;
+use crate::terminal::output::Io;
+
+/// Arguments of `overlayd man`.
+#[derive(Debug, clap::Args)]
+pub struct ManArgs {
+    /// The command whose page is wanted, such as `network create` [default: overlayd itself]
+    #[arg(value_name = "COMMAND")]
+    command: Vec<String>,
+    /// Write the pages of all commands into this directory instead
+    #[arg(long, value_name = "DIR", conflicts_with = "command")]
+    dir: Option<PathBuf>,
+}
+
+pub(crate) fn man(args: &ManArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    if let Some(dir) = &args.dir {
+        fs::create_dir_all(dir)
+            .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
+            .with_context(|| format!("cannot write manual pages into {}", dir.display()))?;
+        return Ok(0);
+    }
+    let mut all = Cli::command();
+    all.build();
+    let mut page = Vec::new();
+    Man::new(find(&all, &args.command)?.clone()).render(&mut page)?;
+    io.out.write_all(&page)?;
+    Ok(0)
+}
+
+/// The command that these words name.
+fn find<'a>(all: &'a Command, words: &[String]) -> Result<&'a Command, Failure> {
+    words.iter().try_fold(all, |command, word| {
+        command.find_subcommand(word).ok_or_else(|| {
+            let name = command.get_bin_name().unwrap_or("overlayd");
+            Failure::new(format!("`{name}` has no command `{word}`")).hint(format!("{name} --help"))
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_name_a_command_or_where_they_end_to() {
+        let mut all = Cli::command();
+        all.build();
+        let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        let found = find(&all, &words("network create")).expect("there is one");
+        assert_eq!(found.get_display_name(), Some("overlayd-network-create"));
+        let error = find(&all, &words("network make")).expect_err("there is none");
+        assert_eq!(error.to_string(), "`overlayd network` has no command `make`");
+    }
+}

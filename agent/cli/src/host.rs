@@ -1,0 +1,5 @@
+//! Commands that install overlayd on this host or remove it. They need no agent.
+
+pub(crate) mod install;
+pub(crate) mod processes;
+pub(crate) mod teardown;

@@ -1,0 +1,221 @@
+//! The files of an installation. Packages, the tarball and `overlayd install` all get them from here.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Context;
+use config::DEFAULT_CONFIG;
+
+use super::programs::{require, run};
+
+/// Where the files are.
+pub(super) struct Layout {
+    /// The directory that stands for `/`.
+    root: PathBuf,
+    /// An absolute path, as the installed system sees it.
+    prefix: PathBuf,
+}
+
+impl Layout {
+    /// Without a prefix, uses that of the current installation, so that an upgrade replaces it.
+    pub(super) fn new(root: Option<&Path>, prefix: Option<&Path>) -> Self {
+        let mut layout =
+            Self { root: root.unwrap_or(Path::new("/")).into(), prefix: "/usr".into() };
+        if let Some(prefix) = prefix.map(Path::to_owned).or_else(|| layout.installed_prefix()) {
+            layout.prefix = prefix;
+        }
+        layout
+    }
+
+    /// Read from the netavark link: administrators are more likely to manage the CNI directories themselves.
+    fn installed_prefix(&self) -> Option<PathBuf> {
+        let target = fs::read_link(self.in_root(NETAVARK_LINK)).ok()?;
+        let prefix = target.parent()?.parent()?;
+        (prefix.is_absolute() && prefix.join(BINARY) == target).then(|| prefix.to_owned())
+    }
+
+    pub(super) fn binary(&self) -> PathBuf {
+        self.in_prefix(BINARY)
+    }
+
+    pub(super) fn unit(&self, name: &str) -> PathBuf {
+        self.in_prefix("lib/systemd/system").join(name)
+    }
+
+    /// Writes all files, replacing those of an earlier installation. An existing configuration is kept.
+    pub(super) fn write(&self, binary: &Path) -> anyhow::Result<()> {
+        // First: a binary that cannot run on this host must fail before it replaces one that can.
+        self.write_completions(binary)?;
+        self.write_manual(binary)?;
+
+        let source = File::open(binary);
+        let source = source.with_context(|| format!("cannot read {}", binary.display()))?;
+        write_file(&self.binary(), source, 0o755)?;
+        let installed = self.prefix.join(BINARY);
+        for link in PLUGIN_LINKS {
+            replace(&self.in_root(link), |new| symlink(&installed, new))?;
+        }
+        for (name, text) in UNITS {
+            let text = text.replace("/usr/bin/overlayd", &installed.to_string_lossy());
+            write_file(&self.unit(name), text.as_bytes(), 0o644)?;
+        }
+        self.write_docs()?;
+        let config = self.in_root(DEFAULT_CONFIG);
+        if config.symlink_metadata().is_err() {
+            write_file(&config, CONFIG.as_bytes(), 0o644)?;
+        }
+        Ok(())
+    }
+
+    /// Removes whichever of the files exist. The configuration is only removed with `purge`.
+    pub(super) fn remove(&self, purge: bool) -> anyhow::Result<()> {
+        let docs = self.in_prefix(DOC_DIR);
+        removed(&docs, fs::remove_dir_all(&docs))?;
+        let config = self.in_root(DEFAULT_CONFIG);
+        let mut files = self.manual_pages(".1.gz")?;
+        files.extend([BASH, ZSH, ZSH_DEBIAN, FISH].map(|path| self.in_prefix(path)));
+        files.extend(UNITS.map(|(name, _)| self.unit(name)));
+        files.extend(purge.then(|| config.clone()));
+        files.extend(PLUGIN_LINKS.map(|link| self.in_root(link)));
+        files.push(self.binary());
+        for file in files {
+            removed(&file, fs::remove_file(&file))?;
+        }
+        // The directory stays if it holds the configuration or the administrator's own files.
+        let _ = config.parent().map(fs::remove_dir);
+        Ok(())
+    }
+
+    fn write_completions(&self, binary: &Path) -> anyhow::Result<()> {
+        let debian = self.prefix == Path::new("/usr") && require("dpkg", "dpkg").is_ok();
+        let zsh = if debian { ZSH_DEBIAN } else { ZSH };
+        for (shell, path) in [("bash", BASH), ("zsh", zsh), ("fish", FISH)] {
+            let script = run(Command::new(binary).args(["completions", shell]))?;
+            write_file(&self.in_prefix(path), script.as_slice(), 0o644)?;
+        }
+        Ok(())
+    }
+
+    fn write_manual(&self, binary: &Path) -> anyhow::Result<()> {
+        // Another version may have had other commands.
+        for page in self.manual_pages(".1.gz")? {
+            removed(&page, fs::remove_file(&page))?;
+        }
+        run(Command::new(binary).args(["man", "--dir"]).arg(self.in_prefix(MAN_DIR)))?;
+        run(Command::new("gzip").args(["-9nf", "--"]).args(self.manual_pages(".1")?)).map(drop)
+    }
+
+    /// The files `overlayd<suffix>` and `overlayd-*<suffix>` in the manual's directory.
+    fn manual_pages(&self, suffix: &str) -> anyhow::Result<Vec<PathBuf>> {
+        let dir = self.in_prefix(MAN_DIR);
+        let entries = match fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            entries => entries.with_context(|| format!("cannot read {}", dir.display()))?,
+        };
+        let is_ours = |entry: &&fs::DirEntry| {
+            let name = entry.file_name();
+            let page = name.to_str().and_then(|name| name.strip_suffix(suffix));
+            page.is_some_and(|page| page == "overlayd" || page.starts_with("overlayd-"))
+        };
+        Ok(entries.iter().filter(is_ours).map(fs::DirEntry::path).collect())
+    }
+
+    fn write_docs(&self) -> anyhow::Result<()> {
+        let docs = self.in_prefix(DOC_DIR);
+        let examples = docs.join("examples");
+        removed(&examples, fs::remove_dir_all(&examples))?;
+        for (name, text) in DOCS.iter().chain(EXAMPLES) {
+            let mode = if text.starts_with("#!") { 0o755 } else { 0o644 };
+            write_file(&docs.join(name), text.as_bytes(), mode)?;
+        }
+        Ok(())
+    }
+
+    fn in_root(&self, path: impl AsRef<Path>) -> PathBuf {
+        let path = path.as_ref();
+        self.root.join(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    fn in_prefix(&self, path: &str) -> PathBuf {
+        self.in_root(self.prefix.join(path))
+    }
+}
+
+fn write_file(path: &Path, mut content: impl Read, mode: u32) -> anyhow::Result<()> {
+    replace(path, |new| {
+        let mut file = File::options().write(true).create_new(true).mode(mode).open(new)?;
+        io::copy(&mut content, &mut file)?;
+        file.sync_all()
+    })
+}
+
+/// Creates the file under a temporary name and renames it, so that a concurrent user or a crash sees the old file or the new one.
+fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> anyhow::Result<()> {
+    let new = path.with_added_extension("new");
+    removed(&new, fs::remove_file(&new))?;
+    let result = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let result = result.and_then(|()| create(&new)).and_then(|()| fs::rename(&new, path));
+    if result.is_err() {
+        let _ = fs::remove_file(&new);
+    }
+    result.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// The result of a removal, where a missing file is a success.
+fn removed(path: &Path, result: io::Result<()>) -> anyhow::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.with_context(|| format!("cannot remove {}", path.display())),
+    }
+}
+
+const BINARY: &str = "bin/overlayd";
+const DOC_DIR: &str = "share/doc/overlayd";
+const MAN_DIR: &str = "share/man/man1";
+const BASH: &str = "share/bash-completion/completions/overlayd";
+const FISH: &str = "share/fish/vendor_completions.d/overlayd.fish";
+const ZSH: &str = "share/zsh/site-functions/_overlayd";
+/// Debian's zsh does not read `site-functions` below `/usr`.
+const ZSH_DEBIAN: &str = "share/zsh/vendor-completions/_overlayd";
+
+const NETAVARK_LINK: &str = "/usr/lib/netavark/overlayd-netavark";
+/// containerd, nerdctl and Nomad search the first directory. Debian's CNI plugins are in the second. Podman searches all three.
+const PLUGIN_LINKS: [&str; 3] =
+    ["/opt/cni/bin/overlayd-cni", "/usr/lib/cni/overlayd-cni", NETAVARK_LINK];
+
+/// The text of a file, by its path from the root of the repository.
+macro_rules! embed {
+    ($($part:literal),+) => {
+        include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../", $($part),+))
+    };
+}
+
+/// The names and texts of files in one directory of the repository.
+macro_rules! embed_all {
+    ($dir:literal: $($name:literal),+) => {
+        [$(($name, embed!($dir, $name))),+]
+    };
+}
+
+const CONFIG: &str = embed!("deploy/config.yaml");
+const UNITS: [(&str, &str); 2] =
+    embed_all!("deploy/systemd/": "overlayd.service", "overlayd-keeper.service");
+const DOCS: &[(&str, &str)] = &[
+    ("README.md", embed!("README.md")),
+    ("copyright", embed!("LICENSE")),
+    ("overlayd.schema.json", embed!("deploy/overlayd.schema.json")),
+];
+const EXAMPLES: &[(&str, &str)] = &embed_all!("deploy/":
+    "examples/guestbook/api/Dockerfile",
+    "examples/guestbook/api/api.py",
+    "examples/guestbook/compose.yaml",
+    "examples/guestbook/web.conf",
+    "examples/overlayd.conflist",
+    "examples/prometheus/alerts.yml",
+    "examples/prometheus/prometheus.yml",
+    "examples/shop.yaml",
+    "examples/vm.sh"
+);

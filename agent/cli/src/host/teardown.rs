@@ -1,0 +1,220 @@
+//! `overlayd teardown`: removes what overlayd has made on this host, whether or not anything of it still works.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use agent::dockerd;
+use anyhow::Context;
+use api::client::API_SOCKET;
+use api::error::{Chain, Failure};
+use config::{Config, Flags};
+use keeper::FileId;
+use overlay::NetnsKey;
+use overlay::kernel::Kernel;
+use plugins::owed::Owed;
+use sandbox::ENDPOINT_VARIABLE;
+
+use super::processes;
+use crate::terminal::output::{Io, count};
+
+/// Arguments of `overlayd teardown`.
+#[derive(Debug, Default, clap::Args)]
+pub struct TeardownArgs {
+    /// The agent's configuration file [default: /etc/overlayd/config.yaml]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The agent's data directory [default: /var/lib/overlayd]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The agent's run directory [default: /run/overlayd]
+    #[arg(long, value_name = "DIR")]
+    run_dir: Option<PathBuf>,
+    /// Remove this node's identity and records too: it can never be the same node again
+    #[arg(long)]
+    purge: bool,
+}
+
+impl TeardownArgs {
+    /// For the agent that the default configuration file describes.
+    pub(crate) fn of_installed_agent(purge: bool) -> Self {
+        Self { purge, ..Self::default() }
+    }
+}
+
+pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    if !nix::unistd::geteuid().is_root() {
+        return Err(Failure::new("only root may tear down")
+            .because_of("network interfaces and namespaces are removed")
+            .hint("use sudo")
+            .into());
+    }
+    let (config, data_dir, run_dir) = (args.config, args.data_dir, args.run_dir);
+    let config = Config::load(Flags { config, data_dir, run_dir, ..Flags::default() })?;
+    let (removed, kept) = host(&config).await?;
+    io.explain(&format!("Removed {}.\n", count(removed, "kernel object")))?;
+    for kept in kept {
+        io.explain(&format!("{kept}\n"))?;
+    }
+    if args.purge {
+        agent::backup::remove_copies(&config.data_dir)
+            .with_context(|| format!("cannot empty {}", config.data_dir.display()))?;
+        remove_files(&config.data_dir, &DATA_FILES)?;
+        io.explain(&format!("Wiped the identity in {}.\n", config.data_dir.display()))?;
+        let recovery = config.data_dir.join("recovery.key");
+        if recovery.exists() {
+            io.explain(&format!(
+                "The cluster's recovery key is still in {}.\n",
+                recovery.display()
+            ))?;
+        }
+    }
+    Ok(0)
+}
+
+/// Ends the commands of `overlayd run` and the keeper, and removes all kernel objects of a run dir and the calling
+/// thread's network namespace; then what is ours in the run dir. Says how many kernel objects there were, and which networks Docker keeps.
+async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
+    let run_dir = config.run_dir.as_path();
+    // Objects in the host's namespace may be there without it.
+    fs::create_dir_all(run_dir).with_context(|| format!("cannot use {}", run_dir.display()))?;
+    let _lock = lock(run_dir)?;
+    let kernel = Kernel::new(run_dir).context("cannot open this host's network namespace")?;
+    end_commands(&kernel).context("cannot end the commands of `overlayd run`")?;
+    let kept = match &config.docker_plugin() {
+        Some(plugin) => {
+            keeper::server::with_plugin(plugin, run_dir, async {
+                dockerd::withdraw(&config.docker.socket).await
+            })
+            .await
+        }
+        None => Vec::new(),
+    };
+    keeper::client::stop(run_dir).await.context("cannot end the keeper")?;
+    let report = kernel.teardown().await.context("cannot list what is to be removed")?;
+    let (accepts, mut failed) = firewall::remove(run_dir).await;
+    failed.extend(report.failed.iter().map(|error| Chain(error).to_string()));
+    if !failed.is_empty() {
+        let mut failure =
+            Failure::new(format!("{} could not be removed", count(failed.len(), "thing")))
+                .hint("try again; after a reboot nothing of the kernel's is left");
+        failure.causes.extend(failed);
+        return Err(failure.into());
+    }
+    Owed::forget_all(run_dir).context("cannot remove the notes of what was deleted")?;
+    sandbox::forget_checks(run_dir).context("cannot remove the sockets of `overlayd run`")?;
+    remove_files(run_dir, &RUN_FILES)?;
+    Ok((report.done + accepts, kept))
+}
+
+/// Ends what `overlayd run` started, and all that it started in turn: known by the sandbox, and by a variable that
+/// what merely lives in an attached namespace does not have.
+fn end_commands(kernel: &Kernel) -> io::Result<()> {
+    let mut sandboxes = BTreeSet::new();
+    for key in kernel.mounts().list()? {
+        let NetnsKey::Sandbox(_) = key else { continue };
+        let path = kernel.mounts().path(&key).map_err(io::Error::other)?;
+        sandboxes.extend(FileId::of(&path).ok());
+    }
+    let mut commands = processes::inside(&sandboxes)?;
+    commands.retain(|process| process.has_variable(ENDPOINT_VARIABLE));
+    processes::end(&commands, PATIENCE)
+}
+
+/// Keeps agents out, and this out of an agent's way.
+fn lock(run_dir: &Path) -> anyhow::Result<File> {
+    let path = run_dir.join("lock");
+    let unusable = || format!("cannot use {}", path.display());
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(false).mode(0o600);
+    let lock = options.open(&path).with_context(unusable)?;
+    match lock.try_lock() {
+        Ok(()) => Ok(lock),
+        Err(TryLockError::Error(error)) => Err(error).with_context(unusable),
+        Err(TryLockError::WouldBlock) => Err(Failure::new("an agent is at work here")
+            .because_of(format!("it holds {}", path.display()))
+            .hint("stop it first: `systemctl stop overlayd`, or Ctrl-C where it runs")
+            .into()),
+    }
+}
+
+/// Removes these files, and the directory if that leaves it empty: a wrong path loses nothing else.
+fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
+    for name in names {
+        let path = dir.join(name);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(error).with_context(|| format!("cannot remove {}", path.display()));
+            }
+            _ => {}
+        }
+    }
+    // Others' files may be in it, or someone may be using it; then it stays.
+    let _ = fs::remove_dir(dir);
+    Ok(())
+}
+
+/// How long a command may take to end when asked.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// What the agent and the keeper make in the run dir, besides mounts.
+const RUN_FILES: [&str; 8] = [
+    API_SOCKET,
+    "keeper.sock",
+    "keeper.lock",
+    "keeper.log",
+    firewall::PLACED,
+    "own-log",
+    "unreachable",
+    "lock",
+];
+/// What the agent makes in the data dir, but for a cluster's recovery key, which is more than this node's.
+const DATA_FILES: [&str; 14] = [
+    "passport",
+    "passport.left",
+    "advertise",
+    "cluster.redb",
+    "local",
+    "local.damaged",
+    "local.redb",
+    "local.redb.damaged",
+    "local.redb.migrated",
+    "node.key",
+    "seal.key",
+    "tunnel.key",
+    "restored",
+    "lock",
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_that_holds_the_run_dir_is_left_alone() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let agents = lock(dir.path()).expect("free");
+        let error = lock(dir.path()).expect_err("held");
+        assert!(error.to_string().starts_with("an agent is at work here"), "{error}");
+        drop(agents);
+        lock(dir.path()).expect("free again");
+    }
+
+    #[test]
+    fn others_files_stay() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let run_dir = dir.path().join("run");
+        fs::create_dir(&run_dir).expect("writable");
+        for name in [API_SOCKET, "mine"] {
+            fs::write(run_dir.join(name), "").expect("writable");
+        }
+        remove_files(&run_dir, &RUN_FILES).expect("ours");
+        assert!(run_dir.join("mine").exists() && !run_dir.join("api.sock").exists());
+
+        fs::remove_file(run_dir.join("mine")).expect("ours");
+        remove_files(&run_dir, &RUN_FILES).expect("ours");
+        assert!(!run_dir.exists());
+    }
+}

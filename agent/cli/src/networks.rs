@@ -1,0 +1,8 @@
+//! Commands for networks, their endpoints and their policies.
+
+mod container;
+pub(crate) mod endpoint;
+pub(crate) mod ipam;
+pub(crate) mod network;
+pub(crate) mod policy;
+pub(crate) mod run;

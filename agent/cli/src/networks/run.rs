@@ -1,0 +1,136 @@
+//! `overlayd run`.
+
+use std::ffi::OsString;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use api::client::Client;
+use api::error::{Failure, report};
+use api::types::AttachRequest;
+use stack::parse_duration;
+use tokio::time::{sleep, timeout};
+
+use super::endpoint::EndpointArgs;
+use crate::terminal::output::Io;
+
+/// Arguments of `overlayd run`.
+#[derive(Debug, clap::Args)]
+pub struct RunArgs {
+    /// A network, by name or id; or `host`, the host's own; or `none`. Of several, the first that leads outside has the default route
+    #[arg(long = "network", required = true, value_name = "NETWORK")]
+    networks: Vec<String>,
+    #[command(flatten)]
+    endpoint: EndpointArgs,
+    #[command(flatten)]
+    names: sandbox::Names,
+    /// A name server that this host asks for it about names outside the cluster, instead of its own
+    #[arg(long, value_name = "IP")]
+    dns: Vec<IpAddr>,
+    /// How long no new connections go to a server before its command gets the SIGTERM that `run` got; a second one is passed on at once
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
+    drain: Duration,
+    /// The command and its arguments
+    #[arg(required = true, trailing_var_arg = true, value_name = "CMD")]
+    command: Vec<OsString>,
+}
+
+pub(crate) async fn run(client: &Client, args: RunArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let special = args.networks.iter().find(|name| [NONE, HOST].contains(&name.as_str())).cloned();
+    let requests = match &special {
+        Some(name) => {
+            check_unambiguous(client, name).await?;
+            check_alone(name, &args).map(|()| Vec::new())?
+        }
+        None => {
+            let mut requests = requests(client, args.networks, args.endpoint).await?;
+            requests[0].dns = args.dns;
+            requests
+        }
+    };
+    let ended = match special.as_deref() {
+        Some(HOST) => sandbox::run_here(&args.command),
+        _ => sandbox::run(client, requests, args.drain, &args.names, &args.command).await?,
+    };
+    if let Some(failure) = ended.failure {
+        io.explain(&report(&failure.into()))?;
+    }
+    Ok(ended.exit)
+}
+
+/// Refuses `host` or `none` if the cluster has a network of that name, which the first release could create.
+///
+/// Both modes work without an agent and outside a cluster, so a failed lookup is not an error.
+async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {
+    let lookup = async {
+        loop {
+            match client.network(name).await {
+                Err(error) if error.code() == Some("starting") => sleep(LOOKUP_RETRY).await,
+                answer => return answer,
+            }
+        }
+    };
+    let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await else { return Ok(()) };
+    let id = found.network.id;
+    let (mode, instead) = match name {
+        HOST => ("the host's own network", "run the command without overlayd"),
+        _ => ("no network", "unshare --net CMD"),
+    };
+    Err(Failure::bad_request("ambiguous", format!("--network {name} is ambiguous"))
+        .because_of(format!("it means {mode}, and the cluster also has a network named {name}"))
+        .hint(format!(
+            "for the cluster's network: overlayd run --network {id}; for {mode}: {instead}"
+        )))
+}
+
+/// What is on no network of the cluster has nothing that an endpoint has, and on the host's it has the host's names.
+fn check_alone(name: &str, args: &RunArgs) -> Result<(), Failure> {
+    let is_endpoint = args.endpoint.clone().on(String::new()) != AttachRequest::default();
+    let names = name == HOST && args.names != sandbox::Names::default();
+    if args.networks.len() == 1 && !is_endpoint && !names && args.dns.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(format!("--network {name} goes with no other network and no option of one"))
+        .hint("overlayd network ls names the cluster's networks"))
+}
+
+/// One request for each network. Addresses are those of the networks that have them; a MAC and published ports are the first one's.
+async fn requests(
+    client: &Client,
+    mut networks: Vec<String>,
+    endpoint: EndpointArgs,
+) -> anyhow::Result<Vec<AttachRequest>> {
+    let all = endpoint.on(networks.remove(0));
+    if networks.is_empty() {
+        return Ok(vec![all]);
+    }
+    let on = |network| AttachRequest {
+        network,
+        ips: Vec::new(),
+        mac: None,
+        ports: Vec::new(),
+        ..all.clone()
+    };
+    let mut requests = vec![AttachRequest { ips: Vec::new(), ..all.clone() }];
+    requests.extend(networks.into_iter().map(on));
+    let mut subnets = Vec::new();
+    for request in requests.iter().take_while(|_| !all.ips.is_empty()) {
+        let detail = client.network(&request.network).await?;
+        subnets.push(detail.network.subnets);
+    }
+    for ip in all.ips {
+        let of = subnets.iter().position(|subnets| subnets.iter().any(|net| net.contains(&ip)));
+        let Some(of) = of else {
+            let message = format!("{ip} is in none of these networks");
+            return Err(Failure::new(message).hint("overlayd network ls").into());
+        };
+        requests[of].ips.push(ip);
+    }
+    Ok(requests)
+}
+
+/// As Docker has them: nothing but a loopback device, and the host's own network.
+const NONE: &str = "none";
+const HOST: &str = "host";
+/// How long to wait for an agent that is starting or does not respond.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const LOOKUP_RETRY: Duration = Duration::from_millis(50);

@@ -1,0 +1,5 @@
+//! Commands for services: applying Compose files, managing backends and showing traffic.
+
+pub(crate) mod apply;
+pub(crate) mod service;
+pub(crate) mod top;

@@ -1,0 +1,50 @@
+//! A stack as a request to the agent.
+
+use api::types::{ApplyRequest, RemoveRequest};
+use stack::Stack;
+
+/// The request that makes the cluster what the stack says.
+pub(super) fn of(stack: &Stack) -> ApplyRequest {
+    let ours = stack.networks.values().filter(|network| !network.external);
+    ApplyRequest {
+        project: stack.project.clone(),
+        networks: ours.map(|network| network.request.clone()).collect(),
+        services: stack.services.values().cloned().collect(),
+        prune: false,
+        ports_later: false,
+        dry_run: false,
+    }
+}
+
+/// The request that removes what the stack holds.
+pub(super) fn removal(stack: &Stack) -> RemoveRequest {
+    let ours = stack.networks.values().filter(|network| !network.external);
+    RemoveRequest {
+        project: stack.project.clone(),
+        services: stack.services.values().map(|service| service.name.clone()).collect(),
+        networks: ours.map(|network| network.request.name.clone()).collect(),
+        dry_run: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use stack::{Request, Source, read};
+
+    use super::*;
+
+    fn stack(text: &str) -> Stack {
+        let files = vec![Source { name: "shop.yaml".into(), text: text.into() }];
+        read(&Request { files, ..Request::default() }).expect("a good stack").stack
+    }
+
+    #[test]
+    fn a_stack_becomes_one_request() {
+        let stack = stack(include_str!("../../../tests/apply/shop.yaml"));
+        let request = of(&stack);
+        let json = serde_json::to_string_pretty(&request).expect("JSON");
+        insta::assert_snapshot!("request", json);
+        let removal = serde_json::to_string_pretty(&removal(&stack)).expect("JSON");
+        insta::assert_snapshot!("removal", removal);
+    }
+}

@@ -1,0 +1,261 @@
+//! `overlayd service …`
+
+use api::client::Client;
+use api::text::{health_text, millis};
+use api::types::{
+    Affinity, Backend, DrainRequest, EndpointMode, MoveRequest, Port, PortNotHeld, PublishMode,
+    Selector, Service, ServiceDetail, SourceIp,
+};
+use clap::Subcommand;
+
+use crate::terminal::output::{Fields, Io, ListFormat, ShowFormat, Table, labels, list, short};
+
+/// Commands on services.
+#[derive(Debug, Subcommand)]
+pub enum ServiceCommand {
+    /// List the services
+    Ls(ListFormat),
+    /// Show a service and what serves it
+    Inspect {
+        /// Its full name, name or id
+        service: String,
+        #[command(flatten)]
+        format: ShowFormat,
+    },
+    /// List what serves a service, with health, and why a backend gets no traffic
+    Ps {
+        /// Its full name, name or id
+        service: String,
+        #[command(flatten)]
+        format: ListFormat,
+    },
+    /// Remove services; their endpoints stay
+    Rm {
+        /// Their full names, names or ids
+        #[arg(required = true, value_name = "SERVICE")]
+        services: Vec<String>,
+    },
+    /// Have a service of one replica serve on another host, with the data that it has there
+    Move {
+        /// Its full name, name or id
+        service: String,
+        /// The host's name, or the start of its id
+        node: String,
+    },
+    /// Let no new flows go to backends; connections that they have live on for the service's grace
+    Drain {
+        /// Its full name, name or id
+        service: String,
+        /// Names or ids of endpoints
+        #[arg(required = true, value_name = "BACKEND")]
+        backends: Vec<String>,
+        /// Let new flows go to them again
+        #[arg(long)]
+        undo: bool,
+        #[command(flatten)]
+        format: ListFormat,
+    },
+}
+
+pub(crate) async fn run(
+    client: &Client,
+    command: ServiceCommand,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    match command {
+        ServiceCommand::Ls(format) => {
+            let services = client.services().await?;
+            format.print(&services, |service| &service.id, table, io)
+        }
+        ServiceCommand::Inspect { service, format } => {
+            let detail = client.service(&service).await?;
+            format.print(&detail, details, io)
+        }
+        ServiceCommand::Ps { service, format } => {
+            let backends = client.backends(&service).await?;
+            format.print(&backends, |backend| &backend.id, backend_table, io)
+        }
+        ServiceCommand::Rm { services } => {
+            for service in services {
+                let before = client.service(&service).await;
+                client.remove_service(&service).await?;
+                io.answer(&format!("{service}\n"))?;
+                let was_closed =
+                    |it: &ServiceDetail| it.service.allow_from.is_some() && !it.serving.is_empty();
+                if before.is_ok_and(|it| was_closed(&it)) {
+                    io.explain(&format!("What served {service} stays, and its `allow_from` has ended: other policies alone say who reaches that now.\n"))?;
+                }
+            }
+            Ok(0)
+        }
+        ServiceCommand::Move { service, node } => {
+            client.move_service(&service, &MoveRequest { node: node.clone() }).await?;
+            io.answer(&format!("{service}\n"))?;
+            Ok(0)
+        }
+        ServiceCommand::Drain { service, backends, undo, format } => {
+            let mut drained = Vec::new();
+            for backend in backends {
+                let backend =
+                    client.drain_backend(&service, &backend, &DrainRequest { undo }).await;
+                drained.push(backend?);
+            }
+            format.print(&drained, |backend| &backend.id, backend_table, io)
+        }
+    }
+}
+
+fn table(services: &[Service]) -> String {
+    let mut table =
+        Table::new(["name", "id", "mode", "networks", "vips", "ports", "backends", "state"]);
+    for service in services {
+        table.row([
+            service.name.clone(),
+            short(&service.id).to_owned(),
+            mode(service.mode).to_owned(),
+            list(service.networks.iter().map(|on| &on.network)),
+            list(service.networks.iter().flat_map(|on| &on.vips)),
+            list(service.ports.iter().map(in_short)),
+            match service.backends {
+                0 => "no container yet".into(),
+                all => format!("{}/{all}", service.ready),
+            },
+            service.state.clone(),
+        ]);
+    }
+    table.render()
+}
+
+fn backend_table(backends: &[Backend]) -> String {
+    let mut table =
+        Table::new(["name", "id", "network", "node", "addresses", "health", "weight", "traffic"]);
+    for backend in backends {
+        table.row([
+            backend.name.clone(),
+            // what is outside the cluster has an address, and no id
+            if backend.node == "-" { "-".into() } else { short(&backend.id).to_owned() },
+            backend.network.clone(),
+            backend.node.clone(),
+            list(&backend.ips),
+            backend.health.clone(),
+            backend.weight.to_string(),
+            traffic(backend),
+        ]);
+    }
+    table.render()
+}
+
+fn traffic(backend: &Backend) -> String {
+    let Some(reason) = &backend.reason else { return "yes".into() };
+    match backend.connections_end_ms {
+        Some(left) if left > 0 => {
+            format!(
+                "no: {reason}; its connections from here end in {}",
+                millis(left.div_ceil(1000) * 1000)
+            )
+        }
+        _ => format!("no: {reason}"),
+    }
+}
+
+fn details(detail: &ServiceDetail) -> String {
+    let service = &detail.service;
+    let mut fields = Fields::default();
+    fields
+        .field("name", &service.name)
+        .field("id", &service.id)
+        .field(
+            "state",
+            match &service.detail {
+                Some(detail) => format!("{}: {detail}", service.state),
+                None => service.state.clone(),
+            },
+        )
+        .field("endpoint mode", mode(service.mode))
+        .field("selects", alternatives(&service.select))
+        .field(
+            "on nodes",
+            if service.nodes.is_empty() { "all".into() } else { list(&service.nodes) },
+        );
+    for on in &service.networks {
+        fields
+            .field(&format!("network {}", on.network), list(&on.vips))
+            .field("  aliases", list(&on.aliases));
+    }
+    for port in &service.ports {
+        fields.field("port", in_full(port));
+    }
+    for PortNotHeld { port, reason } in &detail.not_held {
+        fields.field("  not here", format!("{port}: {reason}"));
+    }
+    fields
+        .field("expose", list(&service.expose))
+        .field("weights", list(&service.weights))
+        .field("affinity", affinity(service.affinity))
+        .field("local first", service.local_first)
+        .field("drain", millis(service.drain_grace_ms))
+        .field("health", health_text(&service.health))
+        .field("allow from", service.allow_from.as_ref().map_or_else(|| "everybody".into(), list))
+        .field("external", list(&service.external))
+        .field(
+            "replicas",
+            match (service.one_replica, &service.home) {
+                (true, Some(home)) => format!("one, on {home}"),
+                (true, None) => "one".into(),
+                (false, _) => "any number".into(),
+            },
+        )
+        .field("labels", labels(&service.labels))
+        .field("asked for by", &service.requested_by)
+        .field("revision", service.revision)
+        .field("backends", format!("{}, {} with traffic", service.backends, service.ready));
+    let mut text = fields.render();
+    if !detail.serving.is_empty() {
+        text.push('\n');
+        text.push_str(&backend_table(&detail.serving));
+    }
+    text
+}
+
+fn in_short(port: &Port) -> String {
+    let conflict = if port.conflicts.is_empty() { "" } else { " (conflict)" };
+    format!("{port}{conflict}")
+}
+
+fn in_full(port: &Port) -> String {
+    let mut text = port.to_string();
+    if let Some(name) = &port.name {
+        text += &format!(", named {name}");
+    }
+    if port.mode == PublishMode::Host {
+        text += ", mode host";
+    }
+    if port.source_ip == SourceIp::Snat {
+        text += ", source ip snat";
+    }
+    if !port.nodes.is_empty() {
+        text += &format!(", on {}", port.nodes.join(", "));
+    }
+    for conflict in &port.conflicts {
+        text += &format!(", conflict: held by {conflict}");
+    }
+    text
+}
+
+fn mode(mode: EndpointMode) -> &'static str {
+    match mode {
+        EndpointMode::Vip => "vip",
+        EndpointMode::Dnsrr => "dnsrr",
+    }
+}
+
+fn affinity(affinity: Affinity) -> &'static str {
+    match affinity {
+        Affinity::None => "none",
+        Affinity::ClientIp => "client-ip",
+    }
+}
+
+fn alternatives(select: &[Selector]) -> String {
+    select.iter().map(ToString::to_string).collect::<Vec<_>>().join(", or ")
+}

@@ -1,0 +1,4 @@
+//! Input and output that all commands share.
+
+pub(crate) mod output;
+pub(crate) mod secret;

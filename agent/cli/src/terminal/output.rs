@@ -1,0 +1,325 @@
+//! How answers look: tables, fields, times.
+
+use std::fmt::Display;
+use std::io::Write;
+
+use api::error::harmless;
+use serde::Serialize;
+
+/// Where a command writes: the answer to `out`, explanations to `err`.
+pub struct Io<'a> {
+    /// The answer.
+    pub out: &'a mut dyn Write,
+    /// What a person may want to know beside it.
+    pub err: &'a mut dyn Write,
+}
+
+impl Io<'_> {
+    /// Writes an answer.
+    pub(crate) fn answer(&mut self, text: &str) -> anyhow::Result<()> {
+        self.out.write_all(harmless(text, &LAYOUT).as_bytes())?;
+        Ok(self.out.flush()?)
+    }
+
+    /// Writes an answer as JSON, as the API gave it.
+    pub(crate) fn json(&mut self, answer: &impl Serialize) -> anyhow::Result<()> {
+        self.answer(&format!("{}\n", serde_json::to_string_pretty(answer)?))
+    }
+
+    /// Writes an answer as one line of JSON.
+    pub(crate) fn json_line(&mut self, answer: &impl Serialize) -> anyhow::Result<()> {
+        self.answer(&format!("{}\n", serde_json::to_string(answer)?))
+    }
+
+    /// Writes an explanation.
+    pub(crate) fn explain(&mut self, text: &str) -> anyhow::Result<()> {
+        self.err.write_all(harmless(text, &LAYOUT).as_bytes())?;
+        Ok(self.err.flush()?)
+    }
+}
+
+/// How to print a list.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub struct ListFormat {
+    /// Print JSON, as the API gives it
+    #[arg(long)]
+    pub(crate) json: bool,
+    /// Print ids only
+    #[arg(short, long, conflicts_with = "json")]
+    pub(crate) quiet: bool,
+}
+
+/// How to print one thing.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub struct ShowFormat {
+    /// Print JSON, as the API gives it
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+impl ListFormat {
+    /// Prints `items` by their ids, as JSON, or as `table`.
+    pub(crate) fn print<T: Serialize>(
+        self,
+        items: &[T],
+        id: impl Fn(&T) -> &str,
+        table: impl FnOnce(&[T]) -> String,
+        io: &mut Io<'_>,
+    ) -> anyhow::Result<u8> {
+        if self.json {
+            io.json(&items)?;
+        } else if self.quiet {
+            let ids: String = items.iter().map(|item| format!("{}\n", id(item))).collect();
+            io.answer(&ids)?;
+        } else {
+            io.answer(&table(items))?;
+        }
+        Ok(0)
+    }
+
+    /// Prints what a command made, by its id, as JSON, or as a sentence.
+    pub(crate) fn print_one<T: Serialize>(
+        self,
+        item: &T,
+        id: &str,
+        text: impl FnOnce(&T) -> String,
+        io: &mut Io<'_>,
+    ) -> anyhow::Result<u8> {
+        if self.json {
+            io.json(item)?;
+        } else if self.quiet {
+            io.answer(&format!("{id}\n"))?;
+        } else {
+            io.answer(&text(item))?;
+        }
+        Ok(0)
+    }
+}
+
+impl ShowFormat {
+    /// Prints `item` as JSON or as `text`.
+    pub(crate) fn print<T: Serialize>(
+        self,
+        item: &T,
+        text: impl FnOnce(&T) -> String,
+        io: &mut Io<'_>,
+    ) -> anyhow::Result<u8> {
+        if self.json {
+            io.json(item)?;
+        } else {
+            io.answer(&text(item))?;
+        }
+        Ok(0)
+    }
+}
+
+/// A table: headers in upper case, three spaces between columns, `-` for empty cells.
+#[derive(Debug)]
+pub(crate) struct Table {
+    rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    pub(crate) fn new<const N: usize>(headers: [&str; N]) -> Self {
+        Self { rows: vec![headers.map(str::to_uppercase).to_vec()] }
+    }
+
+    pub(crate) fn row<const N: usize>(&mut self, cells: [String; N]) {
+        debug_assert_eq!(N, self.rows[0].len(), "a row has a cell for each header");
+        self.rows.push(cells.map(|cell| harmless(or_dash(&cell), &[]).into_owned()).to_vec());
+    }
+
+    pub(crate) fn render(&self) -> String {
+        columns(&self.rows)
+    }
+}
+
+/// What there is to say of one thing: names on the left, values lined up on the right.
+#[derive(Debug, Default)]
+pub(crate) struct Fields {
+    rows: Vec<Vec<String>>,
+}
+
+impl Fields {
+    pub(crate) fn field(&mut self, name: &str, value: impl Display) -> &mut Self {
+        let value = value.to_string();
+        self.rows.push(vec![name.to_owned(), harmless(or_dash(&value), &[]).into_owned()]);
+        self
+    }
+
+    pub(crate) fn render(&self) -> String {
+        columns(&self.rows)
+    }
+}
+
+/// Lines up rows; lines end without white space.
+fn columns(rows: &[Vec<String>]) -> String {
+    let width = |column: usize| {
+        rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max()
+    };
+    let mut text = String::new();
+    for row in rows {
+        let mut line = String::new();
+        for (column, cell) in row.iter().enumerate() {
+            let fill = width(column).unwrap_or(0) + GAP;
+            line.push_str(&format!("{cell:<fill$}"));
+        }
+        text.push_str(line.trim_end());
+        text.push('\n');
+    }
+    text
+}
+
+fn or_dash(cell: &str) -> &str {
+    if cell.is_empty() { "-" } else { cell }
+}
+
+/// The start of an id, enough to tell a handful apart.
+pub(crate) fn short(id: &str) -> &str {
+    id.get(..8).unwrap_or(id)
+}
+
+/// Items with commas between them.
+pub(crate) fn list<T: Display>(items: impl IntoIterator<Item = T>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// A value that may be missing.
+pub(crate) fn optional<T: Display>(value: Option<T>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}
+
+/// `1 endpoint`, `2 endpoints`.
+pub(crate) fn count<N: Display + PartialEq + From<u8>>(n: N, noun: &str) -> String {
+    if n == N::from(1) { format!("1 {noun}") } else { format!("{n} {noun}s") }
+}
+
+/// A time span in its largest unit, rounded down.
+pub(crate) fn span(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} h", seconds / 3_600),
+        _ => format!("{} d", seconds / 86_400),
+    }
+}
+
+/// `999 B`, `1.5 kB`, `12 GB`.
+pub(crate) fn bytes(n: u64) -> String {
+    if n < 1000 {
+        return format!("{n} B");
+    }
+    let (mut value, mut unit) = (n as f64 / 1e3, 0);
+    while value >= 999.5 && unit + 1 < UNITS.len() {
+        value /= 1e3;
+        unit += 1;
+    }
+    let unit = UNITS[unit];
+    if value < 9.95 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
+}
+
+/// `key=value` pairs.
+pub(crate) fn labels(labels: &std::collections::BTreeMap<String, String>) -> String {
+    list(labels.iter().map(|(key, value)| format!("{key}={value}")))
+}
+
+/// Reads `KEY=VALUE`, or `KEY` with an empty value.
+pub(crate) fn parse_label(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').unwrap_or((text, ""));
+    if key.is_empty() {
+        return Err("a label is KEY=VALUE".to_owned());
+    }
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Reads a time span: `90s`, `10m`, `24h`, `7d`.
+pub(crate) fn parse_span(text: &str) -> Result<u64, String> {
+    let malformed = || format!("{text:?} is not a time span such as 90s, 10m, 24h or 7d");
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let unit = match &text[digits.len()..] {
+        "s" => 1,
+        "m" => 60,
+        "h" => 3_600,
+        "d" => 86_400,
+        _ => return Err(malformed()),
+    };
+    let number: u64 = digits.parse().map_err(|_| malformed())?;
+    number.checked_mul(unit).filter(|&seconds| seconds > 0).ok_or_else(malformed)
+}
+
+const GAP: usize = 3;
+const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
+/// Control characters that lay out our own text.
+const LAYOUT: [char; 2] = ['\n', '\t'];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_line_up_and_empty_cells_are_dashes() {
+        let mut table = Table::new(["name", "state"]);
+        table.row(["a-long-name".into(), String::new()]);
+        table.row(["é".into(), "up".into()]);
+        assert_eq!(table.render(), "NAME          STATE\na-long-name   -\né             up\n");
+    }
+
+    #[test]
+    fn a_name_from_elsewhere_cannot_steer_the_terminal_or_add_a_row() {
+        let mut table = Table::new(["name", "state"]);
+        table.row(["h1\n\u{1b}[1mh2".into(), "up".into()]);
+        assert_eq!(table.render(), "NAME              STATE\nh1\\n\\u{1b}[1mh2   up\n");
+        let mut out = Vec::new();
+        let mut io = Io { out: &mut out, err: &mut std::io::sink() };
+        io.answer("one\ttwo \u{9b}2J\n").expect("memory");
+        assert_eq!(String::from_utf8(out).expect("text"), "one\ttwo \\u{9b}2J\n");
+    }
+
+    #[test]
+    fn a_span_is_in_its_largest_unit() {
+        for (seconds, text) in [
+            (0, "0 s"),
+            (119, "119 s"),
+            (120, "2 min"),
+            (7_199, "119 min"),
+            (7_200, "2 h"),
+            (172_799, "47 h"),
+            (172_800, "2 d"),
+        ] {
+            assert_eq!(span(seconds), text);
+        }
+    }
+
+    #[test]
+    fn bytes_are_in_the_unit_that_fits() {
+        for (n, text) in [
+            (0, "0 B"),
+            (999, "999 B"),
+            (1_000, "1.0 kB"),
+            (9_949, "9.9 kB"),
+            (9_950, "10 kB"),
+            (999_499, "999 kB"),
+            (999_500, "1.0 MB"),
+            (12_345_678_901, "12 GB"),
+            (u64::MAX, "18447 PB"),
+        ] {
+            assert_eq!(bytes(n), text);
+        }
+    }
+
+    #[test]
+    fn a_time_span_has_a_unit() {
+        assert_eq!(parse_span("90s"), Ok(90));
+        assert_eq!(parse_span("7d"), Ok(604_800));
+        for text in ["", "5", "s", "0s", "-1h", "1w", "99999999999999999999d", "5ä"] {
+            assert!(parse_span(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_label_has_a_key() {
+        assert_eq!(parse_label("a=b=c"), Ok(("a".into(), "b=c".into())));
+        assert_eq!(parse_label("a"), Ok(("a".into(), String::new())));
+        assert!(parse_label("=b").is_err());
+    }
+}
