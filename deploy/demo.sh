@@ -1,6 +1,6 @@
 #!/bin/bash
-# A whole cluster on this one machine: installs what is missing, builds overlayd, and runs `overlayd demo`.
-# Arguments are passed on, for instance --hosts 5. Run as root on Debian with cargo; removes all it made on Ctrl-C.
+# Runs a demo cluster on this machine: installs missing packages, builds overlayd, and runs `overlayd demo`.
+# Arguments such as --hosts 5 are passed on. Run it as root on Debian with cargo. Ctrl-C removes the cluster.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup.sh
@@ -8,7 +8,7 @@ need ping iputils-ping
 need curl curl
 need python3 python3
 if [ "$(id -u)" -ne 0 ]; then
-    echo "the demo makes network namespaces: run it as root (sudo -E $0)" >&2
+    echo "the demo creates network namespaces: run it as root (sudo -E $0)" >&2
     exit 1
 fi
 stage "packages" install_missing

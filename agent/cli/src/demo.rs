@@ -1,8 +1,8 @@
-//! `overlayd demo`: a whole cluster on this one machine.
+//! `overlayd demo`: runs a cluster on this machine.
 //!
-//! Each host is a network namespace with an agent of its own, of this same binary; a bridge joins them. All of it has
-//! fixed names (`ovd-fabric`, `ovd-1`…, `/run/overlayd-demo`), so there is one demo at a time, and whatever one that
-//! was killed has left is found and removed by the next, or by `demo down`.
+//! Each host is a network namespace that runs an agent from this binary, and a bridge connects them. All names are fixed
+//! (`ovd-fabric`, `ovd-N`, `/run/overlayd-demo`). Only one demo can therefore run at a time, and the next demo or
+//! `demo down` can remove the leftovers of one that was killed.
 //!
 //! ```text
 //!     ovd-fabric:  br0 --+-- h1 ======= eth0  192.0.2.1   ovd-1   agent h1
@@ -22,7 +22,7 @@ use api::error::Failure;
 use clap::{Args, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::directory::Place;
+use self::directory::DemoLock;
 use self::fabric::Fabric;
 use crate::terminal::output::Io;
 
@@ -38,27 +38,27 @@ pub struct DemoArgs {
 
 #[derive(Debug, Subcommand)]
 enum DemoCommand {
-    /// Build it, and stay until Ctrl-C or `demo down` (this is what `demo` alone does)
+    /// Start the demo and keep it running until Ctrl-C or `demo down` (the default)
     Up(UpArgs),
-    /// Remove it, wherever it was started and whatever became of it
+    /// Stop the demo and remove it, even if it was killed
     Down,
-    /// Run a command on one of its hosts
+    /// Run a command on one of the demo's hosts
     Exec(ExecArgs),
 }
 
 #[derive(Clone, Copy, Debug, Args)]
 struct UpArgs {
-    /// How many hosts
+    /// Number of hosts
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(2..=32))]
     hosts: u8,
 }
 
 #[derive(Debug, Args)]
 struct ExecArgs {
-    /// The host's number, from 1
+    /// Host number, from 1; 100 is the client outside the cluster
     #[arg(value_name = "N")]
     host: u8,
-    /// The command and its arguments
+    /// Command and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "CMD")]
     command: Vec<OsString>,
 }
@@ -72,8 +72,8 @@ impl DemoArgs {
 
 pub(super) async fn run(args: DemoArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     if !nix::unistd::geteuid().is_root() {
-        return Err(Failure::new("only root may run the demo")
-            .because_of("it makes network namespaces")
+        return Err(Failure::new("the demo must run as root")
+            .because_of("it creates network namespaces")
             .hint("use sudo")
             .into());
     }
@@ -93,17 +93,17 @@ async fn up(args: UpArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hang_up = signal(SignalKind::hangup())?;
-    let place = Place::take()?;
+    let lock = DemoLock::take()?;
     let ended = tokio::select! {
         shown = tour::show(args.hosts, io) => shown.map(|never| match never {}),
-        // Both sides only lose what is removed below.
+        // Cancelling is safe: everything that the demo created is removed below.
         _ = interrupt.recv() => Ok(0),
         _ = terminate.recv() => Ok(0),
         _ = hang_up.recv() => Ok(0),
     };
     io.explain("Removing the demo …\n")?;
-    let removed = place.remove();
-    // What kept it from standing is the better explanation.
+    let removed = lock.remove();
+    // A startup error is more useful than a cleanup error.
     let code = ended?;
     removed?;
     Ok(code)

@@ -1,4 +1,4 @@
-//! Answers of an agent, for the golden tests.
+//! API responses for the snapshot tests.
 
 pub(super) mod policies;
 
@@ -214,7 +214,7 @@ pub(super) fn endpoints() -> Vec<Endpoint> {
         labels: BTreeMap::new(),
         ports: Vec::new(),
         state: "pending".into(),
-        detail: Some("its deed has not arrived".into()),
+        detail: Some("its range grant has not arrived".into()),
         pid: None,
         ifname: None,
         ..endpoint.clone()

@@ -34,14 +34,14 @@ pub use terminal::output::Io;
 #[command(
     name = "overlayd",
     version,
-    about = "Networks across hosts, for containers, processes and namespaces",
+    about = "Multi-host container networking with DNS, load balancing and policies",
     max_term_width = 100,
     disable_help_subcommand = true,
     subcommand_required = true,
     arg_required_else_help = true
 )]
 pub struct Cli {
-    /// The agent's API socket
+    /// Path of the agent's API socket
     #[arg(
         long,
         global = true,
@@ -52,7 +52,7 @@ pub struct Cli {
         value_name = "PATH"
     )]
     pub socket: PathBuf,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -60,98 +60,104 @@ pub struct Cli {
 /// A command of `overlayd`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run this host's daemon
+    /// Run the overlayd daemon on this host
     Agent(Box<Flags>),
-    /// Serve names for the sandboxes of this host while agents come and go
+    /// Run the data-plane process that serves DNS and holds ports across agent restarts
     #[command(hide = true)]
     Keeper(KeeperArgs),
-    /// Become the command of `overlayd run`
+    /// Set up a sandbox and execute the program of `overlayd run`
     #[command(hide = true)]
     SandboxExec(sandbox::ExecArgs),
-    /// Become a health check beside the command of `overlayd run`
+    /// Execute a health check in the sandbox of `overlayd run`
     #[command(hide = true)]
     SandboxCheck(sandbox::CheckArgs),
-    /// Try other hosts from a sandbox, for `overlayd test`
+    /// Probe other hosts from a sandbox, for `overlayd test`
     #[command(hide = true)]
     SandboxTry(probe::ProbeArgs),
-    /// Make a cluster of this one host
+    /// Create a cluster with this host as its first manager
     Init(setup::InitArgs),
-    /// Join a cluster, by a token or by a person's approval
+    /// Join this host to a cluster, by token or by approval
     Join(setup::JoinArgs),
-    /// Show who this node is, who is alive, whether the data plane is in sync, and what is wrong
+    /// Show this node's state, the cluster's health and any problems
     Status(status::StatusArgs),
-    /// Wait until a condition holds
+    /// Wait until the cluster has converged or the data plane is in sync
     Wait(status::WaitArgs),
-    /// Show what happens, as it happens
+    /// Stream cluster events
     Events(status::EventsArgs),
-    /// Show what the reconciler would change in this host's kernel now
+    /// Show the kernel changes that the agent would make now
     Plan(reconcile::PlanArgs),
-    /// Compare this host's kernel with what should be there; exit 1 if they differ
+    /// Compare the kernel with the desired state; exit 1 if they differ
     Verify(reconcile::VerifyArgs),
-    /// The cluster as a whole
+    /// Change cluster settings and finish upgrades
     #[command(subcommand)]
     Cluster(setup::ClusterCommand),
-    /// The cluster's members
+    /// Manage nodes
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// This node's keys
+    /// Manage this node's WireGuard key
     #[command(subcommand)]
     Key(key::KeyCommand),
-    /// Networks
+    /// Manage networks
     #[command(subcommand)]
     Network(network::NetworkCommand),
-    /// Make networks and services what Compose files say; shows the difference first
+    /// Create or update networks and services from Compose files
     Apply(apply::ApplyArgs),
     /// Show what `apply` would change; exit 1 if something would
     Diff(apply::DiffArgs),
-    /// Remove the services and networks of Compose files
+    /// Remove the networks and services that Compose files define
     Rm(apply::RmArgs),
-    /// Run a command in a sandbox of its own on a network
+    /// Run a host program (not a container image) on a network
+    ///
+    /// The program comes from this host's file system and runs in a new network namespace. To run a container image, use
+    /// `docker run --network NETWORK IMAGE`.
+    ///
+    /// Exits with the program's exit code, or with 125 if overlayd fails, 126 if the program is not executable and 127 if it is
+    /// not found.
     Run(run::RunArgs),
-    /// Attach a container, a process or a network namespace to a network
+    /// Attach a running container, process or network namespace to a network
     Attach(endpoint::AttachArgs),
-    /// Detach an endpoint of this host
+    /// Detach a local endpoint from its network
     Detach(endpoint::DetachArgs),
-    /// What is attached to networks
+    /// List and inspect endpoints (the attachments to networks)
     #[command(subcommand)]
     Endpoint(endpoint::EndpointCommand),
-    /// Services: one name, and one address, for many endpoints
+    /// Manage load-balanced services
     #[command(subcommand)]
     Service(service::ServiceCommand),
-    /// Who may reach whom inside a network
+    /// Manage network policies
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
-    /// What is busy, as it changes
+    /// Show live traffic statistics
     #[command(subcommand)]
     Top(top::TopCommand),
-    /// Tokens that let nodes in
+    /// Manage join tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
-    /// Who may give out which addresses
+    /// Show how address ranges are allocated to nodes
     #[command(subcommand)]
     Ipam(ipam::IpamCommand),
-    /// Try every pair of hosts: ports, names, both IP versions, packet size; exit 1 if something fails
+    /// Test connectivity, DNS and MTU between hosts; exit 1 on a failure
     Test(connectivity::TestArgs),
-    /// Look for what could keep overlayd from working on this host; exit 1 if something does
+    /// Check that this host meets the requirements; exit 1 if it does not
     Doctor(doctor::DoctorArgs),
-    /// Save this node's keys and the cluster's records to a file, while the agent runs
+    /// Save this node's keys and the cluster's records while the agent runs
     Backup(backup::BackupArgs),
-    /// Restore this node from a backup, while the agent is stopped
+    /// Restore this node from a backup while the agent is stopped
     Restore(backup::RestoreArgs),
-    /// Remove everything that overlayd has made on this host, once its agent has stopped
+    /// Remove overlayd's interfaces and rules from this host (stop the agent first)
     Teardown(teardown::TeardownArgs),
-    /// Install or upgrade overlayd on this host: the binary, systemd units and container plugins
+    /// Install or upgrade the binary, systemd units and container plugins
     Install(install::InstallArgs),
-    /// Stop overlayd on this host, tear down its networks and remove the installed files
+    /// Stop overlayd, tear down its networks and remove the installed files
     Uninstall(install::UninstallArgs),
-    /// Build a whole cluster on this one machine, and show it
+    /// Run a demo cluster in network namespaces on this machine
     Demo(demo::DemoArgs),
-    /// Print a shell's completion script
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Print a manual page, or write all of them into a directory
+    /// Print a man page, or write all of them to a directory
     Man(man::ManArgs),
 }
 
@@ -161,27 +167,27 @@ pub struct KeeperArgs {
     /// The agent's run directory
     #[arg(long, value_name = "DIR", env = "OVERLAYD_RUN_DIR", default_value = DEFAULT_RUN_DIR)]
     pub run_dir: PathBuf,
-    /// Where to serve Docker's plugin [default: as the agent's configuration says]
+    /// Socket of the Docker plugin [default: from the agent's configuration]
     #[arg(long, value_name = "PATH")]
     pub docker_plugin: Option<PathBuf>,
 }
 
 impl Cli {
-    /// The exit code that says that overlayd itself failed.
+    /// The exit code for a failure of overlayd itself.
     pub fn failure_code(&self) -> u8 {
         match &self.command {
             Command::Run(_) | Command::SandboxExec(_) | Command::SandboxCheck(_) => sandbox::FAILED,
             Command::Demo(args) if args.is_exec() => sandbox::FAILED,
-            // 1 says that something differs
+            // Exit code 1 means that there are differences.
             Command::Diff(_) => 2,
             _ => 1,
         }
     }
 
-    /// Runs a command that is a client of the agent; the others are the caller's.
+    /// Runs the command and returns its exit code. The caller must handle `agent`, `keeper` and the `sandbox-*` commands.
     ///
     /// # Errors
-    /// What failed, ready for [`report`](api::error::report).
+    /// The command failed. Print the error with [`report`](api::error::report).
     pub async fn run(self, io: &mut Io<'_>) -> anyhow::Result<u8> {
         let client = Client::new(self.socket);
         match self.command {
@@ -190,7 +196,7 @@ impl Cli {
             | Command::SandboxExec(_)
             | Command::SandboxCheck(_)
             | Command::SandboxTry(_) => {
-                unreachable!("dispatched before")
+                unreachable!("main dispatches this command")
             }
             Command::Init(args) => setup::init(&client, args, io).await,
             Command::Join(args) => setup::join(&client, args, io).await,

@@ -1,4 +1,5 @@
-//! The `overlayd` binary: daemon, keeper and command line; an engine's plugin, where it is called `overlayd-cni` or `overlayd-netavark`.
+//! The `overlayd` binary: the agent, the keeper and the CLI. Under the name `overlayd-cni` or `overlayd-netavark`, it acts as
+//! that container plugin.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -14,7 +15,7 @@ use tokio::runtime::{Builder, Runtime};
 
 fn main() -> ExitCode {
     if let Some(plugin) = Plugin::called_as(std::env::args_os().next().as_deref()) {
-        return answer(plugin).unwrap_or_else(|error| {
+        return run_plugin(plugin).unwrap_or_else(|error| {
             let _ = io::stderr().write_all(report(&error).as_bytes());
             ExitCode::FAILURE
         });
@@ -25,25 +26,25 @@ fn main() -> ExitCode {
         Ok(code) => code.into(),
         Err(error) if reader_is_gone(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            // Without stderr there is nobody to tell.
+            // A failure to write to stderr cannot be reported.
             let _ = io::stderr().write_all(report(&error).as_bytes());
             failure_code.into()
         }
     }
 }
 
-/// Answers an engine on stdout.
-fn answer(plugin: Plugin) -> anyhow::Result<ExitCode> {
+/// Handles one request from a container engine and writes the response to stdout.
+fn run_plugin(plugin: Plugin) -> anyhow::Result<ExitCode> {
     let answer = runtime(Builder::new_current_thread())?
         .block_on(plugins::answer(plugin, io::stdin().lock()));
-    let answer = answer.context("cannot read what is asked")?;
-    io::stdout().write_all(answer.stdout.as_bytes()).context("cannot write the answer")?;
+    let answer = answer.context("cannot read the plugin request")?;
+    io::stdout().write_all(answer.stdout.as_bytes()).context("cannot write the plugin response")?;
     Ok(answer.code.into())
 }
 
 fn dispatch(cli: Cli) -> anyhow::Result<u8> {
     match cli.command {
-        // Before any thread is started: namespaces are a thread's.
+        // Namespaces are per thread, so these run before any other thread starts.
         Command::SandboxExec(args) => Ok(sandbox::exec(&args)),
         Command::SandboxCheck(args) => Ok(sandbox::check(&args)),
         Command::SandboxTry(args) => Ok(pairs::probe::run(&args).map(|()| 0)?),
@@ -58,7 +59,7 @@ fn dispatch(cli: Cli) -> anyhow::Result<u8> {
             logging::start(&config.log)?;
             let plugin = args.docker_plugin.or(config.docker_plugin());
             let keeper = keeper::server::run(&args.run_dir, plugin);
-            // On one thread: name servers answer at once, and another thread would be woken by each question only to find it answered.
+            // One thread: DNS queries are answered immediately, so a second thread would wake for each and find no work.
             runtime(Builder::new_current_thread())?.block_on(keeper)?;
             Ok(0)
         }
@@ -74,7 +75,7 @@ fn runtime(mut builder: Builder) -> anyhow::Result<Runtime> {
     builder.enable_all().build().context("cannot start the runtime")
 }
 
-/// Whether the answer went to a pipe that nobody reads any more, as in `overlayd node ls | head -1`.
+/// Whether stdout is a pipe that its reader has closed, as in `overlayd node ls | head -1`.
 fn reader_is_gone(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
 }

@@ -1,4 +1,4 @@
-//! Every command against an agent whose answers are the fixtures; what it prints is golden.
+//! Snapshot tests: runs each command against a mock agent that serves the fixtures.
 
 use api::error::{Failure, report};
 use api::testing::{Served, serve};
@@ -12,7 +12,7 @@ use clap::{CommandFactory, Parser};
 use super::fixtures::policies;
 use super::{Cli, Io, fixtures};
 
-/// Runs one command line, as typed without the program's name, and returns all that there is to see of it.
+/// Runs one command line, without the program name, and returns its stdout, stderr and exit code.
 async fn overlayd(agent: &Served, line: &str) -> String {
     let socket = format!("--socket={}", agent.socket.display());
     let words = ["overlayd", &socket].into_iter().chain(line.split(' '));
@@ -283,7 +283,7 @@ async fn stacks_are_golden() {
 }
 
 #[tokio::test]
-async fn json_is_the_apis_own() {
+async fn json_output_is_the_api_response() {
     let agent = agent();
     for (line, answer) in [
         ("node ls --json", serde_json::to_value(fixtures::nodes())),

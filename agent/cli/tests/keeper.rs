@@ -1,5 +1,5 @@
-//! The keeper as a process of its own: started by the agent, outliving it, killed, told to stop; and the ports that it holds, which other servers want.
-//! Each test has a network namespace of its own.
+//! Tests the keeper as a separate process: its lifecycle, and the ports that it holds against other servers. Each test runs in
+//! its own network namespace.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Runs a test in a new network namespace with `lo` up; not without root, and says so.
-fn inside<F: Future<Output = ()>>(test: impl FnOnce(Place) -> F + Send + 'static) {
+fn inside<F: Future<Output = ()>>(test: impl FnOnce(RunDir) -> F + Send + 'static) {
     if !nix::unistd::Uid::effective().is_root() {
         eprintln!("not run: needs root to make a network namespace");
         return;
@@ -35,8 +35,8 @@ fn inside<F: Future<Output = ()>>(test: impl FnOnce(Place) -> F + Send + 'static
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let dir = tempfile::Builder::new().prefix("ovt-").tempdir().unwrap();
         runtime.block_on(async {
-            let _ends = Ends(dir.path());
-            test(Place(dir.path().to_owned())).await;
+            let _ends = KeeperGuard(dir.path());
+            test(RunDir(dir.path().to_owned())).await;
         });
     };
     if let Err(panic) = thread::spawn(run).join() {
@@ -44,10 +44,10 @@ fn inside<F: Future<Output = ()>>(test: impl FnOnce(Place) -> F + Send + 'static
     }
 }
 
-/// Ends the keeper of a run dir, however its test ends.
-struct Ends<'a>(&'a Path);
+/// KeeperGuard the keeper of a run dir, however its test ends.
+struct KeeperGuard<'a>(&'a Path);
 
-impl Drop for Ends<'_> {
+impl Drop for KeeperGuard<'_> {
     fn drop(&mut self) {
         let run_dir = self.0.to_owned();
         let stop = move || {
@@ -60,9 +60,9 @@ impl Drop for Ends<'_> {
 }
 
 /// The run dir of a test.
-struct Place(std::path::PathBuf);
+struct RunDir(std::path::PathBuf);
 
-impl Place {
+impl RunDir {
     /// An agent, as far as the keeper knows one. It starts a keeper if there is none.
     fn agent(&self, intent: Option<KeeperIntent>) -> Agent {
         self.agent_with(OVERLAYD, intent)
@@ -128,7 +128,7 @@ fn wanted(ports: &[HostPort]) -> KeeperIntent {
     KeeperIntent { ports: ports.iter().copied().collect(), ..KeeperIntent::default() }
 }
 
-/// Whether no other server can have any of the two ports, and a client meets nobody.
+/// Whether both ports are reserved: other servers cannot bind them, and clients are refused.
 fn are_held() -> bool {
     let taken = |kind: Option<ErrorKind>| kind == Some(ErrorKind::AddrInUse);
     let tcp = ["127.0.0.1", "0.0.0.0", "::1", "::"]
@@ -144,34 +144,34 @@ fn are_held() -> bool {
 
 #[test]
 fn a_keeper_outlives_the_agent_that_started_it_and_the_next_one_finds_it() {
-    inside(|place| async move {
-        let mut first = place.agent(Some(wanted(&[])));
+    inside(|run_dir| async move {
+        let mut first = run_dir.agent(Some(wanted(&[])));
         first.until(|status| status.connected).await;
-        let keeper = place.keeper().await.expect("the agent started it");
+        let keeper = run_dir.keeper().await.expect("the agent started it");
         assert_ne!(keeper.pid, std::process::id());
-        let log = place.0.join("keeper.log").metadata().unwrap();
+        let log = run_dir.0.join("keeper.log").metadata().unwrap();
         assert_eq!(log.permissions().mode() & 0o777, 0o600);
         assert!(log.len() > 0, "it says that it serves");
         let pid = Pid::from_raw(keeper.pid.try_into().unwrap()).unwrap();
         assert_eq!(getsid(Some(pid)).unwrap(), pid, "it has a session of its own");
 
         first.die().await;
-        let mut second = place.agent(Some(wanted(&[])));
+        let mut second = run_dir.agent(Some(wanted(&[])));
         second.until(|status| status.connected).await;
-        assert_eq!(place.keeper().await, Some(keeper));
+        assert_eq!(run_dir.keeper().await, Some(keeper));
         second.die().await;
 
-        assert!(client::stop(&place.0).await.unwrap());
+        assert!(client::stop(&run_dir.0).await.unwrap());
         let state = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()));
         assert!(state.is_err() || state.is_ok_and(|text| text.contains(") Z ")), "it has ended");
-        assert!(!client::stop(&place.0).await.unwrap());
+        assert!(!client::stop(&run_dir.0).await.unwrap());
     });
 }
 
 #[test]
 fn a_program_that_is_no_keeper_is_an_error_in_the_status() {
-    inside(|place| async move {
-        let mut agent = place.agent_with("/bin/false", Some(wanted(&[])));
+    inside(|run_dir| async move {
+        let mut agent = run_dir.agent_with("/bin/false", Some(wanted(&[])));
         let ended = |status: &Arc<KeeperStatus>| {
             status.error.as_ref().is_some_and(|error| error.contains("ended at once"))
         };
@@ -183,15 +183,15 @@ fn a_program_that_is_no_keeper_is_an_error_in_the_status() {
 
 #[test]
 fn ports_are_held_while_the_agent_is_dead_and_let_go_when_the_next_one_does_not_want_them() {
-    inside(|place| async move {
-        let mut first = place.agent(Some(wanted(&[TCP, UDP])));
+    inside(|run_dir| async move {
+        let mut first = run_dir.agent(Some(wanted(&[TCP, UDP])));
         first.holds(&[TCP, UDP]).await;
         assert!(are_held());
         first.die().await;
         assert!(are_held(), "without an agent");
 
         // One that does not know yet what there should be changes nothing.
-        let mut second = place.agent(None);
+        let mut second = run_dir.agent(None);
         second.holds(&[TCP, UDP]).await;
         assert!(are_held());
         second.want(&[UDP]);
@@ -203,10 +203,10 @@ fn ports_are_held_while_the_agent_is_dead_and_let_go_when_the_next_one_does_not_
 }
 
 #[test]
-fn a_port_that_somebody_has_is_refused_by_name_and_taken_soon_after_it_is_free() {
-    inside(|place| async move {
+fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
+    inside(|run_dir| async move {
         let server = TcpListener::bind(("0.0.0.0", TCP.port)).unwrap();
-        let mut agent = place.agent(Some(wanted(&[TCP, UDP])));
+        let mut agent = run_dir.agent(Some(wanted(&[TCP, UDP])));
         let own = format!("(pid {})", std::process::id());
         let by_us = |why: &NotHeld| matches!(why, NotHeld::Taken { by } if by.ends_with(&own));
         agent.until(|status| status.refused.get(&TCP).is_some_and(by_us)).await;
@@ -233,12 +233,12 @@ fn a_port_that_somebody_has_is_refused_by_name_and_taken_soon_after_it_is_free()
 }
 
 #[test]
-fn a_keeper_that_was_killed_is_replaced_and_holds_what_nobody_took_meanwhile() {
-    inside(|place| async move {
-        let mut agent = place.agent(Some(wanted(&[TCP, UDP])));
+fn a_killed_keeper_is_replaced_and_rebinds_the_free_ports() {
+    inside(|run_dir| async move {
+        let mut agent = run_dir.agent(Some(wanted(&[TCP, UDP])));
         agent.holds(&[TCP, UDP]).await;
         agent.die().await;
-        place.kill_keeper().await;
+        run_dir.kill_keeper().await;
         let server = timeout(Duration::from_secs(10), async {
             // the kernel closes a dead process's sockets a moment later
             loop {
@@ -249,14 +249,14 @@ fn a_keeper_that_was_killed_is_replaced_and_holds_what_nobody_took_meanwhile() {
             }
         });
         let server = server.await.expect("nobody holds it any more");
-        let mut agent = place.agent(Some(wanted(&[TCP, UDP])));
+        let mut agent = run_dir.agent(Some(wanted(&[TCP, UDP])));
         agent.until(|status| status.refused.contains_key(&TCP)).await;
         agent.holds(&[UDP]).await;
         drop(server);
         agent.holds(&[TCP, UDP]).await;
 
         // With the agent there it is a matter of a second.
-        place.kill_keeper().await;
+        run_dir.kill_keeper().await;
         agent.until(|status| !status.connected).await;
         agent.holds(&[TCP, UDP]).await;
         assert!(are_held());
@@ -265,9 +265,9 @@ fn a_keeper_that_was_killed_is_replaced_and_holds_what_nobody_took_meanwhile() {
 }
 
 #[test]
-fn while_no_keeper_can_be_had_whoever_takes_a_port_is_seen() {
-    inside(|place| async move {
-        let mut agent = place.agent_with("/nowhere/overlayd", Some(wanted(&[TCP, UDP])));
+fn busy_ports_are_reported_without_a_keeper() {
+    inside(|run_dir| async move {
+        let mut agent = run_dir.agent_with("/nowhere/overlayd", Some(wanted(&[TCP, UDP])));
         agent.until(|status| status.error.is_some()).await;
         assert!(agent.status.borrow().refused.is_empty(), "nobody has them");
         let server = TcpListener::bind(("0.0.0.0", TCP.port)).expect("nobody holds it");
@@ -279,11 +279,11 @@ fn while_no_keeper_can_be_had_whoever_takes_a_port_is_seen() {
 }
 
 #[test]
-fn ports_of_one_address_and_of_all_follow_each_other() {
-    inside(|place| async move {
+fn a_port_can_switch_between_one_address_and_the_wildcard() {
+    inside(|run_dir| async move {
         let at = |address: &str| HostPort { address: Some(address.parse().unwrap()), ..TCP };
         let elsewhere = at("192.0.2.9");
-        let mut agent = place.agent(Some(wanted(&[at("127.0.0.1"), at("::1"), elsewhere])));
+        let mut agent = run_dir.agent(Some(wanted(&[at("127.0.0.1"), at("::1"), elsewhere])));
         agent.holds(&[at("127.0.0.1"), at("::1")]).await;
         assert!(agent.status.borrow().refused.is_empty(), "an address elsewhere is no trouble");
         TcpListener::bind(("127.0.0.2", TCP.port)).expect("another address");
@@ -297,18 +297,18 @@ fn ports_of_one_address_and_of_all_follow_each_other() {
 
 #[test]
 fn thousands_of_ports_are_held_at_once() {
-    inside(|place| async move {
+    inside(|run_dir| async move {
         let ports: Vec<_> = (10_000..13_000)
             .flat_map(|port| [HostPort { port, ..TCP }, HostPort { port, ..UDP }])
             .collect();
         let begun = Instant::now();
-        let mut agent = place.agent(Some(wanted(&ports)));
+        let mut agent = run_dir.agent(Some(wanted(&ports)));
         agent.holds(&ports).await;
         eprintln!("{} ports are held after {:?}", ports.len(), begun.elapsed());
-        let answer = client::ask(&place.0).await.unwrap().expect("it runs");
+        let answer = client::ask(&run_dir.0).await.unwrap().expect("it runs");
         assert_eq!(answer.holding.len(), ports.len());
         agent.die().await;
-        let mut agent = place.agent(None);
+        let mut agent = run_dir.agent(None);
         agent.holds(&ports).await;
         agent.want(&[]);
         agent.holds(&[]).await;

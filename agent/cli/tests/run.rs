@@ -1,4 +1,4 @@
-//! `overlayd run` with the real binary and an agent that only notes what it is asked. Needs root.
+//! Tests `overlayd run` with the real binary and a mock agent that records requests. Needs root.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -24,19 +24,28 @@ fn main() -> std::process::ExitCode {
     let root = nix::unistd::geteuid().is_root();
     let tests: [(&str, fn()); 15] = [
         ("the_exit_code_is_the_commands", the_exit_code_is_the_commands),
-        ("a_signals_end_is_reported_as_a_shell_does", a_signals_end_is_reported_as_a_shell_does),
-        ("a_sandbox_has_names_of_its_own", a_sandbox_has_names_of_its_own),
+        (
+            "death_by_signal_exits_with_128_plus_the_signal",
+            death_by_signal_exits_with_128_plus_the_signal,
+        ),
+        (
+            "a_sandbox_has_its_own_hostname_and_resolver",
+            a_sandbox_has_its_own_hostname_and_resolver,
+        ),
         ("the_sandbox_is_there_before_the_command", the_sandbox_is_there_before_the_command),
         ("a_command_that_does_not_exist_attaches_nothing", a_missing_command_attaches_nothing),
         ("a_refusal_names_its_reason_and_leaves_nothing", a_refusal_leaves_nothing),
-        ("no_network_and_the_hosts_are_as_docker_has_them", no_network_and_the_hosts),
+        ("networks_none_and_host_work_as_in_docker", networks_none_and_host),
         ("input_and_output_are_the_commands", input_and_output_are_the_commands),
         ("signals_are_passed_on", signals_are_passed_on),
         ("a_signal_at_the_first_moment_is_the_commands", a_signal_at_the_first_moment),
         ("a_terminal_is_shared", a_terminal_is_shared),
         ("the_command_dies_with_a_killed_cli", the_command_dies_with_a_killed_cli),
-        ("a_command_and_its_checks_have_what_the_caller_has", what_the_caller_has),
-        ("a_check_leaves_nothing_and_fills_nothing", a_check_leaves_nothing_and_fills_nothing),
+        ("command_and_checks_inherit_the_callers_context", inherits_the_callers_context),
+        (
+            "a_check_leaves_no_processes_and_its_output_is_bounded",
+            a_check_leaves_no_processes_and_its_output_is_bounded,
+        ),
         ("a_command_that_confines_itself_is_not_checked", a_confined_command_is_not_checked),
     ];
     let trials = tests.map(|(name, test)| {
@@ -54,15 +63,15 @@ fn the_exit_code_is_the_commands() {
     let agent = Agent::start();
     assert_eq!(agent.run(&["sh", "-c", "exit 7"]).status.code(), Some(7));
     assert_eq!(agent.run(&["true"]).status.code(), Some(0));
-    assert_eq!(agent.noted().detached, ["endpoint-1", "endpoint-2"]);
+    assert_eq!(agent.requests().detached, ["endpoint-1", "endpoint-2"]);
 }
 
-fn a_signals_end_is_reported_as_a_shell_does() {
+fn death_by_signal_exits_with_128_plus_the_signal() {
     let agent = Agent::start();
     assert_eq!(agent.run(&["sh", "-c", "kill -KILL $$"]).status.code(), Some(137));
 }
 
-fn a_sandbox_has_names_of_its_own() {
+fn a_sandbox_has_its_own_hostname_and_resolver() {
     let agent = Agent::start();
     let host = std::fs::read_to_string("/etc/resolv.conf").expect("this host has one");
     let output = agent.run(&[
@@ -81,8 +90,8 @@ fn a_sandbox_has_names_of_its_own() {
 fn the_sandbox_is_there_before_the_command() {
     let agent = Agent::start();
     agent.run(&["true"]);
-    let noted = agent.noted();
-    let [attached] = &noted.attached[..] else { panic!("{noted:?}") };
+    let requests = agent.requests();
+    let [attached] = &requests.attached[..] else { panic!("{requests:?}") };
     let host = std::fs::read_link("/proc/self/ns/net").expect("proc");
     assert_ne!(attached.namespace, host);
     assert!(attached.command_line.starts_with("/proc/self/exe\0sandbox-exec\0"));
@@ -98,7 +107,7 @@ fn a_missing_command_attaches_nothing() {
 
     let output = agent.run(&["/etc/passwd"]);
     assert_eq!(output.status.code(), Some(126));
-    assert!(agent.noted().attached.is_empty());
+    assert!(agent.requests().attached.is_empty());
 
     // What only the kernel finds out is found out late, and taken back.
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -107,7 +116,7 @@ fn a_missing_command_attaches_nothing() {
     assert!(Command::new("chmod").arg("+x").arg(&script).status().expect("chmod").success());
     let output = agent.run(&[script.to_str().expect("a plain path")]);
     assert_eq!(output.status.code(), Some(127));
-    assert_eq!(agent.noted().detached, ["endpoint-1"]);
+    assert_eq!(agent.requests().detached, ["endpoint-1"]);
 }
 
 fn a_refusal_leaves_nothing() {
@@ -119,11 +128,11 @@ fn a_refusal_leaves_nothing() {
         text(&output.stderr),
         "error: there is no network no-such-network\n  try: overlayd network ls\n"
     );
-    let pid = agent.noted().refused.expect("the request had a pid");
+    let pid = agent.requests().refused.expect("the request had a pid");
     assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists(), "the helper lives on");
 }
 
-fn no_network_and_the_hosts() {
+fn networks_none_and_host() {
     let agent = Agent::start();
     let on = |network, options: &[&str], command: &[&str]| {
         let mut cli = Command::new(env!("CARGO_BIN_EXE_overlayd"));
@@ -145,10 +154,12 @@ fn no_network_and_the_hosts() {
         for option in [["--publish", "80"], ["--network", "app"], ["--dns", "192.0.2.1"]] {
             let refused = on(network, &option, &["true"]);
             assert_eq!(refused.status.code(), Some(125), "{option:?}");
-            assert!(text(&refused.stderr).contains(&format!("--network {network} goes with")));
+            assert!(
+                text(&refused.stderr).contains(&format!("--network {network} cannot be combined"))
+            );
         }
     }
-    assert!(agent.noted().attached.is_empty());
+    assert!(agent.requests().attached.is_empty());
 }
 
 fn input_and_output_are_the_commands() {
@@ -228,7 +239,7 @@ fn the_command_dies_with_a_killed_cli() {
     }
 }
 
-fn what_the_caller_has() {
+fn inherits_the_callers_context() {
     let agent = Agent::start();
     let file = |name: &str| agent.socket.with_file_name(name);
     // privileges, signals (but for how many are queued to all of the user's processes), memory score, limits, control group, priority, open files, environment
@@ -262,7 +273,7 @@ fn what_the_caller_has() {
     run.wait().expect("ours");
 }
 
-fn a_check_leaves_nothing_and_fills_nothing() {
+fn a_check_leaves_no_processes_and_its_output_is_bounded() {
     let agent = Agent::start();
     let mut cli = agent.start_command(&["sleep", "1000"]);
     let ends = |pid: &str| {
@@ -324,27 +335,27 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("text")
 }
 
-/// What the agent was asked.
+/// The requests that the mock agent received.
 #[derive(Clone, Debug, Default)]
-struct Noted {
-    attached: Vec<Attached>,
+struct RequestLog {
+    attached: Vec<AttachCall>,
     detached: Vec<String>,
     refused: Option<u32>,
 }
 
 #[derive(Clone, Debug)]
-struct Attached {
+struct AttachCall {
     request: AttachRequest,
     namespace: PathBuf,
     command_line: String,
 }
 
-type Notes = Arc<Mutex<Noted>>;
+type SharedLog = Arc<Mutex<RequestLog>>;
 
-/// An agent that attaches nothing, but says so.
+/// A mock agent that reports success without attaching anything.
 struct Agent {
     socket: PathBuf,
-    notes: Notes,
+    notes: SharedLog,
     _runtime: tokio::runtime::Runtime,
     _dir: tempfile::TempDir,
 }
@@ -353,7 +364,7 @@ impl Agent {
     fn start() -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let socket = dir.path().join("api.sock");
-        let notes = Notes::default();
+        let notes = SharedLog::default();
         let app = axum::Router::new()
             .route("/v1/endpoints", post(attach))
             .route("/v1/endpoints/{endpoint}", delete(detach))
@@ -397,7 +408,7 @@ impl Agent {
 
     /// Asks the `overlayd run` of the only endpoint for a health check, as the agent does.
     fn ask(&self, script: &str) -> UnixStream {
-        let pid = eventually(|| self.noted().attached.first()?.request.pid);
+        let pid = eventually(|| self.requests().attached.first()?.request.pid);
         let socket = self.socket.with_file_name("checks").join(pid.to_string());
         let mut stream = UnixStream::connect(socket).expect("it listens");
         let command = serde_json::json!(["sh", "-c", script]);
@@ -417,12 +428,12 @@ impl Agent {
         Ok((done["status"].as_i64(), text(&bytes)))
     }
 
-    fn noted(&self) -> Noted {
+    fn requests(&self) -> RequestLog {
         self.notes.lock().expect("no test panics while it holds this").clone()
     }
 }
 
-async fn attach(State(notes): State<Notes>, Json(request): Json<AttachRequest>) -> Response {
+async fn attach(State(notes): State<SharedLog>, Json(request): Json<AttachRequest>) -> Response {
     let mut notes = notes.lock().expect("no test panics while it holds this");
     let pid = request.pid.expect("`run` attaches a process");
     if request.network != "app" {
@@ -437,7 +448,7 @@ async fn attach(State(notes): State<Notes>, Json(request): Json<AttachRequest>) 
         return (StatusCode::NOT_FOUND, Json(error)).into_response();
     }
     let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/{file}"));
-    notes.attached.push(Attached {
+    notes.attached.push(AttachCall {
         request,
         namespace: std::fs::read_link(format!("/proc/{pid}/ns/net")).expect("it waits"),
         command_line: read("cmdline").expect("it waits"),
@@ -462,7 +473,7 @@ async fn attach(State(notes): State<Notes>, Json(request): Json<AttachRequest>) 
 }
 
 async fn detach(
-    State(notes): State<Notes>,
+    State(notes): State<SharedLog>,
     Path(endpoint): Path<String>,
 ) -> Json<serde_json::Value> {
     notes.lock().expect("no test panics while it holds this").detached.push(endpoint);

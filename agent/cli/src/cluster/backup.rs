@@ -1,4 +1,4 @@
-//! `overlayd backup` and `overlayd restore`
+//! `overlayd backup` and `overlayd restore`: save and restore a node's identity and records.
 
 use std::path::PathBuf;
 

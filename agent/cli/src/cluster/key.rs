@@ -1,4 +1,4 @@
-//! `overlayd key …`
+//! `overlayd key`: rotates this node's WireGuard key.
 
 use api::client::Client;
 
@@ -7,7 +7,9 @@ use crate::terminal::output::Io;
 /// Commands on this node's keys.
 #[derive(Debug, clap::Subcommand)]
 pub enum KeyCommand {
-    /// Give this node's WireGuard tunnels a new key; traffic goes on. It happens by itself every 30 days
+    /// Rotate this node's WireGuard key without interrupting traffic
+    ///
+    /// The agent also rotates the key automatically every 30 days.
     Rotate,
 }
 
@@ -17,6 +19,6 @@ pub(crate) async fn run(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     client.rotate_key().await?;
-    io.answer("This node's tunnels have a new key.\n")?;
+    io.answer("Rotated this node's WireGuard key.\n")?;
     Ok(0)
 }

@@ -1,4 +1,4 @@
-//! `overlayd node …`
+//! `overlayd node`: lists members, approves joins, changes roles and removes nodes.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -16,68 +16,74 @@ use crate::terminal::output::{
 /// Commands on members.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// List the members as this node sees them
+    /// List nodes, as seen from this node
     Ls(ListFormat),
-    /// Show a member
+    /// Show the details of a node
     Inspect {
-        /// Its name, or the start of its id
+        /// Node name or ID prefix
         node: String,
         #[command(flatten)]
         format: ShowFormat,
     },
-    /// Let in the node that shows this code
+    /// Approve a pending join request
     Approve {
-        /// The six characters on the joining host's screen
+        /// The six-character code that `overlayd join` printed
         code: String,
-        /// What it may do: `manager` may change nodes and tokens too
+        /// Role of the new node; a manager can also manage nodes and tokens
         #[arg(long, default_value = "worker", value_parser = ["manager", "worker"])]
         role: String,
         #[command(flatten)]
         format: ShowFormat,
     },
-    /// Turn away the node that shows this code
+    /// Reject a pending join request
     Reject {
-        /// The six characters on the joining host's screen
+        /// The six-character code that `overlayd join` printed
         code: String,
         #[command(flatten)]
         format: ShowFormat,
     },
-    /// Let no new flows go to a node's endpoints; connections that they have live on for their services' grace
+    /// Stop sending new service connections to a node's backends
+    ///
+    /// Open connections are closed after each service's grace period. Containers keep running.
     Drain {
-        /// Its name, or the start of its id
+        /// Node name or ID prefix
         node: String,
-        /// Let new flows go to them again
+        /// Send new connections to the node again
         #[arg(long)]
         undo: bool,
     },
-    /// Make a worker a manager
+    /// Promote a worker to manager
     Promote {
-        /// Its name, or the start of its id [default: this node]
+        /// Node name or ID prefix [default: this node]
         node: Option<String>,
-        /// File of the cluster's recovery key, as `overlayd init` wrote it: for when no manager is left
+        /// Recovery key file from `overlayd init`, for when no manager is left
         #[arg(long, value_name = "FILE")]
         recovery_key: Option<PathBuf>,
         #[command(flatten)]
         format: ShowFormat,
     },
-    /// Make a manager a worker, for good. What it runs goes on; join tokens made on it end
+    /// Permanently demote a manager to worker
+    ///
+    /// Its workloads keep running. Join tokens that it created become invalid.
     Demote {
-        /// Its name, or the start of its id
+        /// Node name or ID prefix
         node: String,
         #[command(flatten)]
         format: ShowFormat,
     },
-    /// Take this node out of its cluster for good
+    /// Permanently remove this node from its cluster
     Leave,
-    /// Have this node give out addresses again after a boot though no other member answers, because its disk is no old copy
+    /// Resume address allocation after a boot when no other member is reachable
+    ///
+    /// Use this only if the node's disk is not a backup, snapshot or copy.
     TrustDisk,
-    /// Make this machine a new node, because another one runs with its identity
+    /// Discard this machine's node identity, because another machine uses the same one
     NewIdentity,
-    /// Remove a node for good, once its machine is off or wiped
+    /// Permanently remove a node whose machine is off or wiped
     Rm {
-        /// Its name, or the start of its id
+        /// Node name or ID prefix
         node: String,
-        /// Also if it was heard of within the last minute
+        /// Remove the node even if it was seen in the last minute
         #[arg(short, long)]
         force: bool,
         #[command(flatten)]
@@ -138,12 +144,12 @@ pub(crate) async fn run(
         }
         NodeCommand::TrustDisk => {
             client.trust_disk().await?;
-            io.explain("This node goes on from what its disk holds. You have asserted that this is no backup, snapshot or copy.\n")?;
+            io.explain("This node resumes from the state on its disk. You have confirmed that the disk is not a backup, snapshot or copy.\n")?;
             Ok(0)
         }
         NodeCommand::NewIdentity => {
             client.new_identity().await?;
-            io.explain("This machine has given up its identity; the other one keeps it. Now restart overlayd there, and join here as a new node.\n")?;
+            io.explain("Discarded this machine's identity; the other machine keeps it. Restart overlayd there, then join this machine as a new node.\n")?;
             Ok(0)
         }
         NodeCommand::Rm { node, force, format } => {
@@ -153,11 +159,11 @@ pub(crate) async fn run(
     }
 }
 
-/// The text in the file of a recovery key, which is short.
+/// Reads a recovery key file, up to [`MAX_KEY_FILE_BYTES`].
 fn read_key(path: &Path) -> Result<String, Failure> {
     let read = || {
         let mut text = String::new();
-        File::open(path)?.take(KEY_FILE).read_to_string(&mut text).map(|_| text)
+        File::open(path)?.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text).map(|_| text)
     };
     read().map_err(|error| {
         Failure::new(format!("cannot read the recovery key in {}", path.display()))
@@ -183,9 +189,9 @@ fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
             .hint("`overlayd node ls` lists the members")),
         _ => {
             let which = list(matching.iter().map(|node| format!("{} ({})", node.name, node.id)));
-            Err(Failure::new(format!("{wanted} may be any of {} members", matching.len()))
+            Err(Failure::new(format!("{wanted} matches {} nodes", matching.len()))
                 .because_of(which)
-                .hint("write more of the id"))
+                .hint("use a longer ID prefix"))
         }
     }
 }
@@ -224,16 +230,17 @@ fn details(node: &Node) -> String {
         .field("address", optional(node.address.as_ref()))
         .field("version", optional(node.version.as_ref()))
         .field("level", optional(node.level))
-        .field("let in by", &node.admitted)
-        .field("records", share(node));
+        .field("admitted by", &node.admitted)
+        .field("records", quota(node));
     if let Some(seconds) = node.ephemeral_seconds {
-        fields.field("leaves", format!("after {} without a manager", span(seconds.into())));
+        fields
+            .field("ephemeral", format!("leaves after {} without a manager", span(seconds.into())));
     }
     fields.render()
 }
 
-/// How much of its share a node has written.
-fn share(node: &Node) -> String {
+/// How much of its record quota a node uses.
+fn quota(node: &Node) -> String {
     let (written, may) = (node.written, node.may_write);
     format!(
         "{} of {}, {} of {}",
@@ -246,7 +253,7 @@ fn share(node: &Node) -> String {
 
 fn approved(joiner: &PendingJoin, role: &str) -> String {
     format!(
-        "{} ({}) at {} is let in as a {role}.\n",
+        "Admitted {} ({}) at {} as a {role}.\n",
         joiner.name,
         short(&joiner.node),
         joiner.address
@@ -254,7 +261,7 @@ fn approved(joiner: &PendingJoin, role: &str) -> String {
 }
 
 fn rejected(joiner: &PendingJoin) -> String {
-    format!("{} ({}) at {} is turned away.\n", joiner.name, short(&joiner.node), joiner.address)
+    format!("Rejected {} ({}) at {}.\n", joiner.name, short(&joiner.node), joiner.address)
 }
 
 fn role(node: &Node) -> String {
@@ -263,9 +270,9 @@ fn role(node: &Node) -> String {
 
 fn removal(removed: &RemovedNode) -> String {
     let node = &removed.node;
-    let mut text = format!("{} ({}) is removed for good.\n", node.name, short(&node.id));
+    let mut text = format!("Permanently removed {} ({}).\n", node.name, short(&node.id));
     text.push_str(
-        "You have asserted that this machine is off or wiped, and so is any machine that only removed nodes had heard of.\n",
+        "You have confirmed that this machine is off or wiped, as is any machine that only removed nodes knew about.\n",
     );
     let contact = match node.last_contact_seconds {
         Some(seconds) => format!("{} ago", span(seconds)),
@@ -274,13 +281,13 @@ fn removal(removed: &RemovedNode) -> String {
     text.push_str(&format!("Last contact: {contact}.\n"));
     if !removed.endpoints.is_empty() {
         text.push_str(&format!(
-            "With it went {}: {}.\n",
+            "Removed its {}: {}.\n",
             count(removed.endpoints.len(), "endpoint"),
             list(&removed.endpoints)
         ));
     }
     if !removed.admitted.is_empty() {
-        text.push_str(&format!("It had let in: {}.\n", list(&removed.admitted)));
+        text.push_str(&format!("Nodes that it admitted: {}.\n", list(&removed.admitted)));
     }
     text
 }
@@ -293,8 +300,8 @@ fn last_contact(node: &Node) -> String {
     }
 }
 
-/// More bytes than the file of a key has.
-const KEY_FILE: u64 = 1024;
+/// Larger than any valid key file.
+const MAX_KEY_FILE_BYTES: u64 = 1024;
 
 #[cfg(test)]
 mod tests {
@@ -309,11 +316,11 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_fits_two_ids_is_refused() {
+    fn an_ambiguous_prefix_is_refused() {
         let mut nodes = fixtures::nodes();
         nodes[2].id = nodes[1].id.clone();
         let error = find(&nodes, "bbb").expect_err("two match");
-        assert_eq!(error.message, "bbb may be any of 2 members");
+        assert_eq!(error.message, "bbb matches 2 nodes");
         assert!(find(&nodes, "zzz").is_err());
         nodes[2].name = "h2~ccc".into();
         assert!(find(&nodes, "h2").is_err(), "two are called so");
@@ -321,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_says_what_was_asserted_and_what_went() {
+    fn removal_lists_endpoints_and_admitted_nodes() {
         let mut removed = fixtures::removed();
         insta::assert_snapshot!("node_rm", removal(&removed));
         removed.endpoints.clear();

@@ -1,4 +1,4 @@
-//! `overlayd init`, `join` and `cluster …`.
+//! `overlayd init`, `join` and `cluster`: create a cluster, join one, and change its settings.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,28 +19,29 @@ use crate::terminal::secret;
 /// Arguments of `overlayd init`.
 #[derive(Debug, clap::Args)]
 pub struct InitArgs {
-    /// The cluster's name
+    /// Name of the cluster
     #[arg(long)]
     name: Option<String>,
-    /// What other nodes reach this one by; of several, with commas between them, each takes the first that leads here [default: the agent's]
+    /// Addresses or interfaces to advertise to peers, comma-separated in order of preference [default: the agent's setting]
     #[arg(long, value_name = "IP|IFACE[:PORT]")]
     advertise: Option<Advertise>,
-    /// Where networks' IPv4 subnets come from, and the length of their prefixes [default: 10.128.0.0/9,24]
+    /// Address pool for IPv4 subnets, and the prefix length of each subnet [default: 10.128.0.0/9,24]
     #[arg(long, value_name = "CIDR[,PREFIX]")]
     pool: Option<Pool>,
     /// Where to write the recovery key [default: overlayd-recovery-CLUSTER.key in the home directory]
     #[arg(long, value_name = "FILE")]
     recovery_key: Option<PathBuf>,
-    /// What workers may do that concerns others: networks=NUMBER for each, serve (others' services), services, ports, names; or nothing
-    #[arg(long, value_name = "WHAT,…", default_value_t)]
+    /// Worker permissions, comma-separated: networks=NUMBER, serve, services, ports, names; or nothing. See `overlayd cluster
+    /// set --help`
+    #[arg(long, value_name = "LIST", default_value_t)]
     workers_may: WorkersMay,
     /// Encrypt every network that is not created with --encrypted=false
     #[arg(long)]
     encrypted: bool,
-    /// Print JSON, as the API gives it
+    /// Print the API response as JSON
     #[arg(long)]
     json: bool,
-    /// Print the cluster's id only
+    /// Print only the cluster ID
     #[arg(short, long, conflicts_with = "json")]
     quiet: bool,
 }
@@ -48,29 +49,30 @@ pub struct InitArgs {
 /// Arguments of `overlayd join`.
 #[derive(Debug, clap::Args)]
 pub struct JoinArgs {
-    /// Members to ask, one after the other
+    /// Addresses of existing members, tried in order
     #[arg(required = true, value_name = "IP|NAME[:PORT]", value_delimiter = ',')]
     peers: Vec<String>,
-    /// A token; `-`, or nothing, reads it from standard input. Without this option a person approves
+    /// Join token; `-` or no value reads it from standard input, which keeps it out of the process list. Without a token, a
+    /// manager must approve the join
     #[arg(
         long,
         env = "OVERLAYD_TOKEN",
         hide_env_values = true,
         num_args = 0..=1,
-        default_missing_value = ASKED_FOR
+        default_missing_value = FROM_STDIN
     )]
     token: Option<String>,
-    /// A file with the token
+    /// Read the join token from this file
     #[arg(long, value_name = "FILE", env = "OVERLAYD_TOKEN_FILE", hide_env_values = true)]
     token_file: Option<PathBuf>,
-    /// What other nodes reach this one by; of several, with commas between them, each takes the first that leads here [default: the agent's]
+    /// Addresses or interfaces to advertise to peers, comma-separated in order of preference [default: the agent's setting]
     #[arg(long, value_name = "IP|IFACE[:PORT]")]
     advertise: Option<Advertise>,
     /// Give up after this long [default: 30s, or 10m when waiting for approval]
     #[arg(long, value_name = "SPAN", value_parser = parse_span)]
     timeout: Option<u64>,
-    /// Leave the cluster by itself when no manager has answered this host for so long, and be removed: for workers that come
-    /// and go, as under an autoscaler
+    /// Leave the cluster automatically after this long without contact with a manager (1h if no value is given), for
+    /// short-lived workers such as autoscaled hosts
     #[arg(
         long,
         value_name = "SPAN",
@@ -80,10 +82,10 @@ pub struct JoinArgs {
         default_missing_value = "1h"
     )]
     ephemeral: Option<u64>,
-    /// Print each step as a line of JSON, as the API gives it
+    /// Print each step as one line of JSON
     #[arg(long)]
     json: bool,
-    /// Print this node's id only
+    /// Print only this node's ID
     #[arg(short, long, conflicts_with = "json")]
     quiet: bool,
 }
@@ -91,11 +93,12 @@ pub struct JoinArgs {
 /// Commands on the cluster as a whole.
 #[derive(Debug, clap::Subcommand)]
 pub enum ClusterCommand {
-    /// Change a setting of the cluster, on a manager
+    /// Change a cluster setting, on a manager
     Set {
-        /// `encrypted=BOOL`: whether new networks are encrypted unless created otherwise. `workers-may=`, and what workers may do
-        /// that concerns others: networks=NUMBER for each, serve (others' services that name no nodes), services, ports (published
-        /// on all nodes), names (with a dot); or nothing
+        /// `encrypted=BOOL` sets whether new networks are encrypted by default. `workers-may=LIST` replaces the worker
+        /// permissions: networks=NUMBER (own that many networks each), serve (run backends of other nodes' services that list
+        /// no nodes), services (create services), ports (publish ports on all nodes), names (assign DNS names with a dot); or
+        /// nothing
         #[arg(value_name = "SETTING=VALUE", value_parser = parse_setting)]
         setting: SettingsRequest,
     },
@@ -144,10 +147,10 @@ fn parse_setting(text: &str) -> Result<SettingsRequest, String> {
             Ok(SettingsRequest { workers_may: Some(may.to_string()), encrypted: None })
         }
         Some(("encrypted", value)) => {
-            let encrypted = value.parse().map_err(|_| "encrypted is true or false")?;
+            let encrypted = value.parse().map_err(|_| "encrypted must be true or false")?;
             Ok(SettingsRequest { workers_may: None, encrypted: Some(encrypted) })
         }
-        _ => Err("there are encrypted=BOOL and workers-may=WHAT,…".into()),
+        _ => Err("unknown setting; use encrypted=BOOL or workers-may=LIST".into()),
     }
 }
 
@@ -169,10 +172,10 @@ pub(crate) async fn init(client: &Client, args: InitArgs, io: &mut Io<'_>) -> an
     };
     let (answer, saved) = match client.init(&request).await {
         Ok(answer) => (answer, saved),
-        Err(error) => return Err(not_made(error, saved).into()),
+        Err(error) => return Err(init_failure(error, saved).into()),
     };
     let name = file.unwrap_or_else(|| dir.join(recovery::file_name(&answer.cluster.id)));
-    // The cluster stands whatever becomes of the file's name.
+    // The cluster exists even if the file cannot be renamed.
     let named = saved.name(&name);
 
     if args.json {
@@ -182,9 +185,9 @@ pub(crate) async fn init(client: &Client, args: InitArgs, io: &mut Io<'_>) -> an
     } else {
         io.answer(&next_steps(&answer))?;
     }
-    let file = named.hint("keep it, and give it a name of your choice: the cluster is made")?;
+    let file = named.hint("the cluster was created; keep the key file and rename it yourself")?;
     io.explain(&format!(
-        "The recovery key is in {}. Move it offline: it outranks every manager.\n{}",
+        "The recovery key is in {}. Store it offline: it overrides every manager.\n{}",
         file.display(),
         if args.recovery_key.is_none() { KEY_LOCATION } else { "" }
     ))?;
@@ -193,7 +196,7 @@ pub(crate) async fn init(client: &Client, args: InitArgs, io: &mut Io<'_>) -> an
 
 pub(crate) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let token = match (args.token, &args.token_file) {
-        (Some(token), _) if token == ASKED_FOR => Some(secret::read("token", io).await?),
+        (Some(token), _) if token == FROM_STDIN => Some(secret::read("token", io).await?),
         (Some(token), _) => Some(token),
         (None, Some(file)) => Some(read_token_file(file)?),
         (None, None) => None,
@@ -219,7 +222,7 @@ pub(crate) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> an
                     io.answer(&format!("{}\n", node.id))?;
                 } else if !args.json {
                     io.answer(&format!(
-                        "{} ({}) is a {} in cluster {} ({}).\n",
+                        "{} ({}) is now a {} in cluster {} ({}).\n",
                         node.name,
                         short(&node.id),
                         node.role,
@@ -233,13 +236,13 @@ pub(crate) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> an
             _ => {}
         }
     }
-    Err(Failure::new("the agent ended the join without saying how")
-        .hint("`overlayd status` says whether this node has joined")
+    Err(Failure::new("the agent closed the connection before the join finished")
+        .hint("`overlayd status` shows whether this node has joined")
         .into())
 }
 
 /// Explains a failed `init`. The key is kept if the cluster may have been made.
-fn not_made(error: ClientError, saved: Unnamed) -> Failure {
+fn init_failure(error: ClientError, saved: Unnamed) -> Failure {
     let certain = !matches!(
         error,
         ClientError::Timeout { .. } | ClientError::Broken { .. } | ClientError::Answer { .. }
@@ -250,7 +253,7 @@ fn not_made(error: ClientError, saved: Unnamed) -> Failure {
     }
     let file = saved.keep();
     failure.hint(format!(
-        "`overlayd status` says whether the cluster was made; if so, its recovery key is in {}",
+        "`overlayd status` shows whether the cluster was created; if so, its recovery key is in {}",
         file.display()
     ))
 }
@@ -259,16 +262,16 @@ fn not_made(error: ClientError, saved: Unnamed) -> Failure {
 fn next_steps(answer: &InitAnswer) -> String {
     let peer = answer.advertise.strip_suffix(":7947").unwrap_or(&answer.advertise);
     format!(
-        "Cluster {} ({}) is made; {} ({}) is its first manager.\n\
+        "Created cluster {} ({}) with {} ({}) as its first manager.\n\
          \n\
-         On the next two hosts, which become managers too (within 24 h):\n\
+         To add up to two more managers, run this on each (valid for 24 h):\n\
          \n    overlayd join {peer} --token {}\n\
          \n\
-         On any further host, as a worker (within 24 h):\n\
+         To add workers, run this on each (valid for 24 h):\n\
          \n    overlayd join {peer} --token {}\n\
          \n\
-         Whoever uses that host can read a token in the list of its processes while this runs; `--token` alone asks for it.\n\
-         Or without a token: `overlayd join {peer}` there, and the code it shows in `overlayd node approve CODE` here.\n\
+         A token on the command line is visible in the process list. Use `--token` without a value to be prompted for it.\n\
+         To join without a token, run `overlayd join {peer}` on the new host, then `overlayd node approve CODE` here.\n\
          \n",
         answer.cluster.name,
         short(&answer.cluster.id),
@@ -279,7 +282,7 @@ fn next_steps(answer: &InitAnswer) -> String {
     )
 }
 
-/// Turns steps into lines, and says nothing twice.
+/// Formats join progress and suppresses repeated lines.
 #[derive(Debug, Default)]
 struct Progress {
     contacted: Option<String>,
@@ -304,11 +307,11 @@ impl Progress {
                 format!("  {peer}: {error}\n")
             }
             JoinProgress::Waiting { code, manager } => format!(
-                "\nThis host's code is {code}. To let it in, type on {manager}:\n\
+                "\nThis host's code is {code}. To approve the join, run this on {manager}:\n\
                  \n    overlayd node approve {code}\n\
                  \nWaiting for approval …\n"
             ),
-            JoinProgress::Syncing => "Let in; fetching the cluster's records …\n".to_owned(),
+            JoinProgress::Syncing => "Admitted. Fetching the cluster's records …\n".to_owned(),
             JoinProgress::Joined { .. } | JoinProgress::Failed { .. } => String::new(),
         }
     }
@@ -316,9 +319,9 @@ impl Progress {
 
 const KEY_LOCATION: &str =
     "Scripts can choose its location with `overlayd init --recovery-key FILE`.\n";
-const KEY_HINT: &str = "name a file by --recovery-key, in a directory that you may write to";
-/// A token that is read from standard input.
-const ASKED_FOR: &str = "-";
+const KEY_HINT: &str = "use --recovery-key to choose a file in a writable directory";
+/// The value of `--token` that selects standard input.
+const FROM_STDIN: &str = "-";
 
 #[cfg(test)]
 mod tests {
@@ -337,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_that_repeats_is_said_once() {
+    fn a_repeated_failure_is_printed_once() {
         let mut progress = Progress::default();
         let contacting = JoinProgress::Contacting { peer: "192.0.2.1".into() };
         let refused =
@@ -358,14 +361,14 @@ mod tests {
         let files = || std::fs::read_dir(dir.path()).expect("the directory").count();
 
         let after = std::time::Duration::from_secs(60);
-        let failure = not_made(ClientError::Timeout { after }, save());
+        let failure = init_failure(ClientError::Timeout { after }, save());
         assert_eq!(files(), 1);
         assert!(failure.hint.expect("a hint").contains(".overlayd-recovery-"));
 
         std::fs::remove_dir_all(dir.path()).expect("ours");
         std::fs::create_dir(dir.path()).expect("ours");
         let socket = "/nonexistent".into();
-        not_made(ClientError::NotRunning { socket }, save());
+        init_failure(ClientError::NotRunning { socket }, save());
         assert_eq!(files(), 0);
     }
 }

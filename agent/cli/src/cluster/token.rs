@@ -1,4 +1,4 @@
-//! `overlayd token …`
+//! `overlayd token`: creates, lists and revokes join tokens.
 
 use api::client::Client;
 use api::types::{MintedToken, Token, TokenRequest};
@@ -9,29 +9,29 @@ use crate::terminal::output::{Io, ListFormat, Table, optional, parse_span, short
 /// Commands on tokens.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Mint a token; it is shown once
+    /// Create a join token; it is shown only once
     Create {
-        /// What it lets in: a `manager` may change nodes and tokens too
+        /// Role of the nodes that join with it; a manager can also manage nodes and tokens
         #[arg(long, default_value = "worker", value_parser = ["manager", "worker"])]
         role: String,
-        /// How long it lives, such as 10m, 24h or 7d [default: 24h]
+        /// How long the token is valid, such as 10m, 1h30m or 7d [default: 24h]
         #[arg(long, value_name = "SPAN", value_parser = parse_span)]
         ttl: Option<u64>,
-        /// How many nodes it lets in [default: 2 managers, any number of workers]
+        /// How many nodes can join with it [default: 2 for managers, unlimited for workers]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         uses: Option<u32>,
-        /// Print JSON, as the API gives it
+        /// Print the API response as JSON
         #[arg(long)]
         json: bool,
-        /// Print the token only
+        /// Print only the token
         #[arg(short, long, conflicts_with = "json")]
         quiet: bool,
     },
-    /// List the tokens, without their secrets
+    /// List tokens, without their secrets
     Ls(ListFormat),
-    /// Revoke tokens; nodes that they have let in stay
+    /// Revoke tokens; nodes that joined with them remain members
     Revoke {
-        /// Their ids, as listed
+        /// Token IDs, as shown by `overlayd token ls`
         #[arg(required = true, value_name = "ID")]
         ids: Vec<String>,
     },
@@ -75,14 +75,14 @@ fn description(minted: &MintedToken) -> String {
         None => format!("any number of {}s", token.role),
     };
     format!(
-        "Token {} lets in {many} within {}. It is shown this once:\n",
+        "Token {} admits {many} and expires in {}. It is shown only once:\n",
         short(&token.id),
         span(token.expires_seconds)
     )
 }
 
 fn table(tokens: &[Token]) -> String {
-    let mut table = Table::new(["id", "role", "expires", "used", "left", "minted by"]);
+    let mut table = Table::new(["id", "role", "expires", "used", "left", "created by"]);
     for token in tokens {
         table.row([
             token.id.clone(),

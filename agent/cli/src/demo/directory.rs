@@ -1,4 +1,4 @@
-//! Where the demo lives: held by one process at a time, and removed without a trace.
+//! The demo's directory: a lock that allows one demo at a time, and the cleanup of processes, mounts, namespaces and files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -16,25 +16,25 @@ use rustix::fs::{FlockOperation, flock};
 use super::fabric::{self, Fabric};
 use crate::host::processes;
 
-/// The demo's directory, held until it is removed.
-pub(super) struct Place {
+/// Exclusive ownership of the demo's directory.
+pub(super) struct DemoLock {
     _lock: File,
 }
 
-impl Place {
-    /// Takes the place, and clears away what a demo that was killed has left there.
+impl DemoLock {
+    /// Takes the lock, and removes the leftovers of a demo that was killed.
     ///
     /// # Errors
-    /// A demo stands there.
+    /// Another demo is running.
     pub(super) fn take() -> anyhow::Result<Self> {
         match Self::try_take()? {
-            Taken::Free(place) => {
+            LockAttempt::Acquired(lock) => {
                 clear()?;
-                Ok(place)
+                Ok(lock)
             }
-            Taken::Held(pid) => Err(Failure::new("a demo stands already")
-                .because_of(format!("process {pid} has built it"))
-                .hint("`overlayd demo down` ends it")
+            LockAttempt::Held(pid) => Err(Failure::new("a demo is already running")
+                .because_of(format!("it was started by process {pid}"))
+                .hint("`overlayd demo down` stops it")
                 .into()),
         }
     }
@@ -42,11 +42,11 @@ impl Place {
     /// Removes the demo and everything in it.
     pub(super) fn remove(self) -> anyhow::Result<()> {
         clear()?;
-        // The lock goes last, and while it is held: who comes later finds none, or one that is not the file's any more.
+        // Unlink the lock file last, while holding it. `try_take` detects a lock on an unlinked file.
         fs::remove_dir_all(DIRECTORY).with_context(|| format!("cannot remove {DIRECTORY}"))
     }
 
-    fn try_take() -> anyhow::Result<Taken> {
+    fn try_take() -> anyhow::Result<LockAttempt> {
         let path = Path::new(DIRECTORY).join(LOCK);
         let unusable = || format!("cannot use {}", path.display());
         loop {
@@ -63,7 +63,7 @@ impl Place {
                 Err(rustix::io::Errno::WOULDBLOCK) => {
                     let mut pid = String::new();
                     lock.read_to_string(&mut pid).with_context(unusable)?;
-                    return Ok(Taken::Held(pid.trim().parse().unwrap_or(0)));
+                    return Ok(LockAttempt::Held(pid.trim().parse().unwrap_or(0)));
                 }
                 Err(errno) => return Err(io::Error::from(errno)).with_context(unusable),
             }
@@ -75,32 +75,32 @@ impl Place {
             lock.set_len(0).with_context(unusable)?;
             lock.rewind().with_context(unusable)?;
             writeln!(lock, "{}", std::process::id()).with_context(unusable)?;
-            return Ok(Taken::Free(Self { _lock: lock }));
+            return Ok(LockAttempt::Acquired(Self { _lock: lock }));
         }
     }
 }
 
-/// Whose the place is.
-enum Taken {
-    /// Ours, now.
-    Free(Place),
-    /// This process's.
+/// The result of trying to take the lock.
+enum LockAttempt {
+    /// This process now holds the lock.
+    Acquired(DemoLock),
+    /// The process with this PID holds it.
     Held(u32),
 }
 
-/// Removes the demo, whoever has built it.
+/// Stops and removes the demo, from any process.
 pub(super) fn down() -> anyhow::Result<()> {
-    if !Path::new(DIRECTORY).exists() && Fabric::standing().is_empty() {
+    if !Path::new(DIRECTORY).exists() && Fabric::existing().is_empty() {
         return Ok(());
     }
-    if let Taken::Held(pid) = Place::try_take()? {
+    if let LockAttempt::Held(pid) = DemoLock::try_take()? {
         // It removes its demo itself. If it is killed instead, that is done below.
         let process = processes::find(pid).context("cannot find the process of the demo")?;
-        processes::end(process.as_slice(), END_DEADLINE).context("the demo does not end")?;
+        processes::end(process.as_slice(), END_DEADLINE).context("cannot stop the demo")?;
     }
-    match Place::try_take()? {
-        Taken::Free(place) => place.remove(),
-        Taken::Held(pid) => {
+    match DemoLock::try_take()? {
+        LockAttempt::Acquired(lock) => lock.remove(),
+        LockAttempt::Held(pid) => {
             Err(Failure::new(format!("another demo was started meanwhile, by process {pid}"))
                 .hint("try again")
                 .into())
@@ -111,16 +111,16 @@ pub(super) fn down() -> anyhow::Result<()> {
 /// Ends all processes of the demo, and removes its mounts, namespaces and files but for the lock.
 fn clear() -> anyhow::Result<()> {
     let mounts = mounts(&fs::read_to_string("/proc/self/mountinfo").context("cannot read mounts")?);
-    let names = Fabric::standing();
+    let names = Fabric::existing();
     let places = mounts.iter().cloned().chain(names.iter().map(|name| fabric::path(name)));
     let namespaces: BTreeSet<_> = places.filter_map(|path| FileId::of(&path).ok()).collect();
     // An agent that sees its keeper end starts another before it ends itself.
     loop {
-        let inhabitants = processes::inside(&namespaces).context("cannot list processes")?;
-        if inhabitants.is_empty() {
+        let running = processes::inside(&namespaces).context("cannot list processes")?;
+        if running.is_empty() {
             break;
         }
-        processes::end(&inhabitants, PATIENCE).context("cannot end the demo's processes")?;
+        processes::end(&running, STOP_TIMEOUT).context("cannot stop the demo's processes")?;
     }
 
     // The agents may have unmounted some of them as they ended.
@@ -162,8 +162,8 @@ pub(super) fn host(number: u8) -> PathBuf {
 /// The demo's directory.
 pub(super) const DIRECTORY: &str = "/run/overlayd-demo";
 const LOCK: &str = "lock";
-/// How long processes may take to end when asked.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a process has to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the demo may take to remove itself.
 const END_DEADLINE: Duration = Duration::from_secs(20);
 

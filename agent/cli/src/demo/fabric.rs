@@ -39,8 +39,8 @@ impl Fabric {
         Ok(())
     }
 
-    /// The demo's namespaces that are there, whoever left them.
-    pub(super) fn standing() -> Vec<String> {
+    /// The demo's namespaces that exist, including leftovers.
+    pub(super) fn existing() -> Vec<String> {
         let entries = fs::read_dir(NETNS).into_iter().flatten().flatten();
         entries
             .filter_map(|entry| entry.file_name().into_string().ok())
@@ -48,7 +48,7 @@ impl Fabric {
             .collect()
     }
 
-    /// Removes one of them. What is in it goes with the last process there.
+    /// Removes a namespace. Its interfaces disappear when its last process exits.
     pub(super) fn remove(name: &str) -> anyhow::Result<()> {
         ip(&[], &format!("netns delete {name}\n"))
     }
@@ -64,7 +64,7 @@ pub(super) fn path(name: &str) -> PathBuf {
     Path::new(NETNS).join(name)
 }
 
-/// A host's address on the fabric (RFC 5737: for documentation, so in nobody's way).
+/// A host's address on the bridge, from the RFC 5737 documentation range.
 pub(super) fn address(host: u8) -> Ipv4Addr {
     Ipv4Addr::new(192, 0, 2, host)
 }
@@ -74,7 +74,7 @@ fn is_ours(name: &str) -> bool {
     name == FABRIC || number == Some(true)
 }
 
-/// Runs a script of iproute2's.
+/// Runs `ip -batch` with this script.
 fn ip(options: &[&str], script: &str) -> anyhow::Result<()> {
     let mut child = Command::new("ip")
         .args(options)
@@ -85,16 +85,16 @@ fn ip(options: &[&str], script: &str) -> anyhow::Result<()> {
         .spawn()
         .context("cannot run `ip`")?;
     let mut input = child.stdin.take().expect("piped");
-    // If it ends early, its own words say why.
+    // If `ip` exits early, its stderr explains why.
     let _ = input.write_all(script.as_bytes());
     drop(input);
     let output = child.wait_with_output().context("cannot run `ip`")?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     Err(Failure::new("cannot build the demo's hosts")
-        .because_of(format!("ip: {}", said.trim()))
+        .because_of(format!("ip: {}", stderr.trim()))
         .into())
 }
 

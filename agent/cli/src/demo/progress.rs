@@ -1,4 +1,4 @@
-//! Steps with their times: a spinner on a terminal, plain lines elsewhere.
+//! Prints each setup step with its duration, and a spinner on a terminal.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};

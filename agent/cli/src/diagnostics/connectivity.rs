@@ -1,4 +1,4 @@
-//! `overlayd test`.
+//! `overlayd test`: prints the results of connectivity probes between each pair of hosts.
 
 use api::client::Client;
 use api::types::{Pair, TestRequest, Through};
@@ -8,7 +8,7 @@ use crate::terminal::output::{Io, ShowFormat, Table, count};
 /// Arguments of `overlayd test`.
 #[derive(Debug, clap::Args)]
 pub struct TestArgs {
-    /// Hosts to try, by name or id [default: all]
+    /// Names or IDs of the nodes to test [default: all]
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
     #[command(flatten)]
@@ -24,20 +24,20 @@ pub(crate) async fn test(client: &Client, args: TestArgs, io: &mut Io<'_>) -> an
 fn render(pairs: &[Pair]) -> String {
     let mut table = Table::new(["from", "to", "gossip", "name", "ipv4", "ipv6", "mtu"]);
     let took = |ms: Option<f64>| ms.map_or_else(|| "fails".into(), |ms| format!("{ms:.1} ms"));
-    let way = |way: Option<Through>| took(way.map(|way| way.ms));
+    let path = |path: Option<Through>| took(path.map(|path| path.ms));
     for pair in pairs {
-        let ways = pair.ipv4.iter().chain(&pair.ipv6);
-        let mtu = ways.min_by_key(|way| (way.whole, way.mtu)).map(|way| match way.whole {
-            true => way.mtu.to_string(),
-            false => format!("{} fails", way.mtu),
+        let paths = pair.ipv4.iter().chain(&pair.ipv6);
+        let mtu = paths.min_by_key(|path| (path.whole, path.mtu)).map(|path| match path.whole {
+            true => path.mtu.to_string(),
+            false => format!("{} fails", path.mtu),
         });
         table.row([
             pair.from.clone(),
             pair.to.clone(),
             took(pair.gossip_ms),
             if pair.named { "found" } else { "fails" }.into(),
-            way(pair.ipv4),
-            way(pair.ipv6),
+            path(pair.ipv4),
+            path(pair.ipv6),
             mtu.unwrap_or_default(),
         ]);
     }
@@ -45,9 +45,9 @@ fn render(pairs: &[Pair]) -> String {
     let wrong: Vec<_> =
         pairs.iter().filter_map(|pair| Some((pair, pair.wrong.as_ref()?))).collect();
     match wrong.len() {
-        0 => text.push_str(&format!("\nAll {} work.\n", count(pairs.len() as u64, "way"))),
+        0 => text.push_str(&format!("\nAll {} work.\n", count(pairs.len() as u64, "path"))),
         some => {
-            text.push_str(&format!("\n{} of {} fail:\n", some, count(pairs.len() as u64, "way")))
+            text.push_str(&format!("\n{} of {} fail:\n", some, count(pairs.len() as u64, "path")))
         }
     }
     for (pair, wrong) in wrong {

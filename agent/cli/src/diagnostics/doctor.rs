@@ -1,4 +1,4 @@
-//! `overlayd doctor`: what of this host could keep overlayd from working.
+//! `overlayd doctor`: checks this host's configuration, kernel, ports and firewall. It works without an agent.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,21 +23,21 @@ pub struct DoctorArgs {
     /// The agent's configuration file [default: /etc/overlayd/config.yaml]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The agent's run directory [default: that of the agent that runs here]
+    /// The agent's run directory [default: that of the running agent]
     #[arg(long, value_name = "DIR")]
     run_dir: Option<PathBuf>,
 }
 
-/// What a check came to.
+/// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// As it should be.
+    /// The check passed.
     Good,
-    /// Worth knowing.
+    /// The check found something that may matter.
     Note,
-    /// Keeps overlayd from working.
+    /// overlayd cannot work until this is fixed.
     Bad,
-    /// Cannot be told.
+    /// The check could not run.
     Unknown,
 }
 
@@ -100,8 +100,8 @@ pub(crate) async fn doctor(
     Ok(checks.iter().any(|check| check.outcome == Outcome::Bad).into())
 }
 
-/// The run directory of the agent that is meant, if it is not the one of the configuration: that of the socket that commands
-/// use, or that of the only agent that listens in this network namespace (`/proc/net/unix`, proc(5)).
+/// Finds the agent's run directory if it is not the configured one: the directory of `--socket`, or that of the only agent
+/// listening in this network namespace (`/proc/net/unix`, see proc(5)).
 fn other_run_dir(socket: &Path, sockets: &str) -> Option<PathBuf> {
     let default = Path::new(DEFAULT_RUN_DIR).join(API_SOCKET);
     if socket != default {
@@ -122,28 +122,28 @@ fn other_run_dir(socket: &Path, sockets: &str) -> Option<PathBuf> {
 
 fn settings(config: &Config) -> String {
     match &config.config {
-        Some(path) => format!("{} is understood", path.display()),
-        None => "defaults; there is no configuration file".to_owned(),
+        Some(path) => format!("{} is valid", path.display()),
+        None => "no configuration file; using defaults".to_owned(),
     }
 }
 
 fn user(root: bool) -> Check {
     if root {
-        return Check::new(Outcome::Good, "root", "this is root, as the agent must be");
+        return Check::new(Outcome::Good, "root", "running as root");
     }
-    Check::new(Outcome::Note, "root", "this is not root: what needs its powers is not checked")
+    Check::new(Outcome::Note, "root", "not root: checks that need root are skipped")
         .hint("sudo overlayd doctor")
 }
 
 fn agent(status: Result<Status, ClientError>) -> Check {
     match status {
         Ok(status) if status.problems.is_empty() => {
-            Check::new(Outcome::Good, "agent", format!("it answers, and is {}", status.phase))
+            Check::new(Outcome::Good, "agent", format!("running, phase {}", status.phase))
         }
         Ok(status) => Check::new(
             Outcome::Note,
             "agent",
-            format!("it answers, and names {}", count(status.problems.len(), "problem")),
+            format!("running, reports {}", count(status.problems.len(), "problem")),
         )
         .hint("overlayd status"),
         Err(error) => {
@@ -154,7 +154,7 @@ fn agent(status: Result<Status, ClientError>) -> Check {
     }
 }
 
-/// Asks the data plane what this host lacks.
+/// Probes the kernel and the programs that the data plane needs.
 async fn data_plane(config: &Config, root: bool) -> Vec<Check> {
     let there_before = config.run_dir.exists();
     let probed = match Kernel::new(&config.run_dir) {
@@ -163,7 +163,7 @@ async fn data_plane(config: &Config, root: bool) -> Vec<Check> {
             kernel_checks(&kernel.probe(port).await, port)
         }
         Err(_) if !root => {
-            vec![Check::new(Outcome::Unknown, "data plane", "only root can try")]
+            vec![Check::new(Outcome::Unknown, "data plane", "this check needs root")]
         }
         Err(error) => {
             let text = format!("cannot use {}: {error}", config.run_dir.display());
@@ -178,7 +178,7 @@ async fn data_plane(config: &Config, root: bool) -> Vec<Check> {
     probed
 }
 
-/// What the data plane found lacking.
+/// Converts probe errors into checks.
 fn kernel_checks(lacks: &[ProbeError], port: u16) -> Vec<Check> {
     let mut checks = Vec::new();
     let not_root = lacks.iter().any(|lack| matches!(lack, ProbeError::NotRoot));
@@ -188,7 +188,7 @@ fn kernel_checks(lacks: &[ProbeError], port: u16) -> Vec<Check> {
         Some(lack) => {
             Check::new(Outcome::Bad, "nft", lack.to_string()).hint("apt install nftables")
         }
-        None => Check::new(Outcome::Good, "nft", "the program is there"),
+        None => Check::new(Outcome::Good, "nft", "installed"),
     });
     let vxlan = find(|lack| {
         matches!(lack, ProbeError::NoVxlan(_) | ProbeError::Refused(_) | ProbeError::Namespace(_))
@@ -198,27 +198,28 @@ fn kernel_checks(lacks: &[ProbeError], port: u16) -> Vec<Check> {
             Check::new(Outcome::Bad, "vxlan", Chain(lack).to_string()).hint("modprobe vxlan")
         }
         Some(lack) => Check::new(Outcome::Bad, "vxlan", Chain(lack).to_string()),
-        None if not_root => Check::new(Outcome::Unknown, "vxlan", "only root can try"),
-        None => Check::new(Outcome::Good, "vxlan", "this kernel makes VXLAN devices"),
+        None if not_root => Check::new(Outcome::Unknown, "vxlan", "this check needs root"),
+        None => Check::new(Outcome::Good, "vxlan", "supported by the kernel"),
     });
     checks.push(match find(|lack| matches!(lack, ProbeError::PortTaken { .. })) {
-        None if not_root => Check::new(Outcome::Unknown, "vxlan port", "only root can tell"),
-        None => {
-            Check::new(Outcome::Good, "vxlan port", format!("{port}/udp is free, or overlayd's"))
-        }
-        Some(lack) => Check::new(Outcome::Bad, "vxlan port", lack.to_string()).hint(
-            "if these are networks that a stopped agent left, `overlayd teardown` removes them",
+        None if not_root => Check::new(Outcome::Unknown, "vxlan port", "this check needs root"),
+        None => Check::new(
+            Outcome::Good,
+            "vxlan port",
+            format!("{port}/udp is free or used by overlayd"),
         ),
+        Some(lack) => Check::new(Outcome::Bad, "vxlan port", lack.to_string())
+            .hint("if a stopped agent left networks behind, `overlayd teardown` removes them"),
     });
     checks
 }
 
-/// Whether encrypted networks can be carried; and if there are any, whether they reach others, and nothing of them leaves in clear.
+/// Checks that WireGuard is available. If encrypted networks exist, checks that their tunnels are up and cleartext is blocked.
 fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
     let subject = "encryption";
     let Some(encryption) = encryption else {
         if has_wireguard() {
-            return vec![Check::new(Outcome::Good, subject, "this kernel has WireGuard")];
+            return vec![Check::new(Outcome::Good, subject, "kernel WireGuard is available")];
         }
         // it cannot be opened without the module
         let device = fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun");
@@ -226,13 +227,15 @@ fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
             Ok(_) => Check::new(
                 Outcome::Good,
                 subject,
-                "overlayd has WireGuard, and this kernel makes TAPs",
+                "userspace WireGuard is available (the kernel supports TAP devices)",
             ),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                Check::new(Outcome::Unknown, subject, "only root can try")
+                Check::new(Outcome::Unknown, subject, "this check needs root")
             }
             Err(error) => {
-                let text = format!("no encrypted networks here: /dev/net/tun: {error}");
+                let text = format!(
+                    "encrypted networks are unavailable: cannot open /dev/net/tun: {error}"
+                );
                 Check::new(Outcome::Note, subject, text).hint("modprobe tun")
             }
         }];
@@ -247,11 +250,17 @@ fn encrypted_networks(encryption: Option<&Encryption>) -> Vec<Check> {
     let to = ("127.0.0.1", encryption.inner_port);
     let sent = UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.send_to(&[0; 8], to));
     let clear = match sent {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            Check::new(Outcome::Good, "cleartext", "a frame of theirs in clear was refused")
-        }
-        _ => Check::new(Outcome::Bad, "cleartext", "a frame of theirs in clear was not refused")
-            .hint("overlayd verify --repair"),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Check::new(
+            Outcome::Good,
+            "cleartext",
+            "unencrypted frames of encrypted networks are blocked",
+        ),
+        _ => Check::new(
+            Outcome::Bad,
+            "cleartext",
+            "an unencrypted test frame for an encrypted network was not blocked",
+        )
+        .hint("overlayd verify --repair"),
     };
     vec![tunnels, clear]
 }
@@ -264,15 +273,15 @@ fn gossip_port(port: u16, running: bool) -> Check {
         Ok(_) if running => Check::new(
             Outcome::Note,
             "gossip port",
-            format!("{port}/udp is free, though an agent runs"),
+            format!("{port}/udp is free, although an agent is running"),
         )
-        .hint("it may be in no cluster yet, or listen elsewhere: overlayd status"),
+        .hint("the node may not be in a cluster yet, or may listen on another port: overlayd status"),
         Ok(_) => Check::new(Outcome::Good, "gossip port", format!("{port}/udp is free")),
         Err(_) if running => {
-            Check::new(Outcome::Good, "gossip port", format!("{port}/udp is in use; an agent runs"))
+            Check::new(Outcome::Good, "gossip port", format!("{port}/udp is in use, and an agent is running"))
         }
         Err(error) => Check::new(Outcome::Bad, "gossip port", format!("{port}/udp: {error}")).hint(
-            format!("`ss -lunp sport = :{port}` names its owner; `ports.gossip` chooses another"),
+            format!("`ss -lunp sport = :{port}` shows the process that uses it; `ports.gossip` sets another port"),
         ),
     }
 }
@@ -286,15 +295,17 @@ fn forwarding(read: impl Fn(&str) -> Option<String>) -> Check {
     if off.is_empty() {
         return Check::new(Outcome::Good, "forwarding", "on for IPv4 and IPv6");
     }
-    let text =
-        format!("off for {}; the agent turns it on with the first network here", off.join(" and "));
+    let text = format!(
+        "off for {}; the agent enables it when this host gets its first network",
+        off.join(" and ")
+    );
     Check::new(Outcome::Note, "forwarding", text)
 }
 
-/// Whether another firewall drops what networks need forwarded.
+/// Checks whether another firewall drops forwarded overlay traffic.
 async fn firewalls(root: bool) -> Check {
     if !root {
-        return Check::new(Outcome::Unknown, "firewall", "only root can list its rules");
+        return Check::new(Outcome::Unknown, "firewall", "this check needs root");
     }
     match firewall::blocked().await {
         Ok(blocked) => drops(&blocked),
@@ -304,13 +315,13 @@ async fn firewalls(root: bool) -> Check {
 
 fn drops(blocked: &[Blocked]) -> Check {
     let Some(first) = blocked.first() else {
-        let text = "no chain of another drops what networks need forwarded";
+        let text = "no other firewall drops forwarded overlay traffic";
         return Check::new(Outcome::Good, "firewall", text);
     };
     let named = |b: &Blocked| format!("{} of {} drops {}", b.chain, b.table, b.what);
     let text = blocked.iter().map(named).collect::<Vec<_>>().join("; ");
     Check::new(Outcome::Note, "firewall", text).hint(format!(
-        "the agent adds accepts for Docker, firewalld and ufw with the first network here; else: {}",
+        "the agent adds accept rules for Docker, firewalld and ufw when this host gets its first network; otherwise: {}",
         first.command
     ))
 }
@@ -318,11 +329,15 @@ fn drops(blocked: &[Blocked]) -> Check {
 fn group(groups: &str) -> Check {
     if groups.lines().any(|line| line.starts_with("overlayd:")) {
         let text =
-            "the group `overlayd` may use the API, which makes its members as powerful as root";
+            "members of group `overlayd` can use the API, which is equivalent to root access";
         return Check::new(Outcome::Good, "group", text);
     }
-    Check::new(Outcome::Note, "group", "there is no group `overlayd`: only root may use the API")
-        .hint("groupadd --system overlayd, and restart the agent, to let others")
+    Check::new(
+        Outcome::Note,
+        "group",
+        "group `overlayd` does not exist, so only root can use the API",
+    )
+    .hint("to allow other users, run `groupadd --system overlayd` and restart the agent")
 }
 
 fn render(checks: &[Check]) -> String {
@@ -340,11 +355,8 @@ fn render(checks: &[Check]) -> String {
         }
     }
     match checks.iter().filter(|check| check.outcome == Outcome::Bad).count() {
-        0 => text.push_str("\nNothing here keeps overlayd from working.\n"),
-        n => text.push_str(&format!(
-            "\n{} overlayd from working.\n",
-            if n == 1 { "1 finding keeps".to_owned() } else { format!("{n} findings keep") }
-        )),
+        0 => text.push_str("\nNo blocking problems found.\n"),
+        n => text.push_str(&format!("\nFound {}.\n", count(n, "blocking problem"))),
     }
     text
 }
@@ -373,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_host_is_told_so() {
+    fn a_healthy_host_passes() {
         let mut checks = vec![user(true), agent(Ok(fixtures::status()))];
         checks.extend(kernel_checks(&[], 7948));
         checks.push(forwarding(|_| Some("1\n".to_owned())));
@@ -399,13 +411,13 @@ mod tests {
     }
 
     #[test]
-    fn what_only_root_can_see_is_not_claimed() {
+    fn root_only_checks_are_unknown_without_root() {
         let checks = kernel_checks(&[ProbeError::NotRoot], 7948);
         assert_eq!(checks[1].outcome, Outcome::Unknown);
     }
 
     #[test]
-    fn a_chain_that_drops_is_named_with_what_would_help() {
+    fn a_dropping_chain_is_reported_with_a_fix() {
         let blocked = Blocked {
             table: "ip filter (iptables-legacy)".into(),
             chain: "FORWARD".into(),

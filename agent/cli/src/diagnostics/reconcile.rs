@@ -1,4 +1,4 @@
-//! `overlayd plan` and `verify`.
+//! `overlayd plan` and `verify`: compare the kernel with the desired state.
 
 use api::client::Client;
 use api::types::PlanAnswer;
@@ -15,7 +15,7 @@ pub struct PlanArgs {
 /// Arguments of `overlayd verify`.
 #[derive(Debug, clap::Args)]
 pub struct VerifyArgs {
-    /// Make them equal; exit 1 only if something could not be done
+    /// Repair the differences; exit 1 only if a repair fails
     #[arg(long)]
     repair: bool,
     #[command(flatten)]
@@ -47,13 +47,20 @@ fn steps(answer: &PlanAnswer) -> String {
 
 fn findings(answer: &PlanAnswer, repair: bool) -> String {
     if answer.steps.is_empty() && answer.failed.is_empty() {
-        return "The kernel is as it should be.\n".to_owned();
+        return "The kernel matches the desired state.\n".to_owned();
     }
     let n = answer.steps.len();
     let mut text = if repair {
-        format!("{} to repair it, {} failed:\n", count(n, "step"), answer.failed.len())
+        format!(
+            "Ran {} to repair the kernel state, {} failed:\n",
+            count(n, "step"),
+            answer.failed.len()
+        )
     } else {
-        format!("{} would repair it (`overlayd verify --repair`):\n", count(n, "step"))
+        format!(
+            "The kernel differs from the desired state. `overlayd verify --repair` would run {}:\n",
+            count(n, "step")
+        )
     };
     text.extend(answer.steps.iter().map(|step| format!("  {step}\n")));
     text.extend(answer.failed.iter().map(|step| format!("  failed: {step}\n")));

@@ -1,4 +1,4 @@
-//! `overlayd status`, `wait` and `events`.
+//! `overlayd status`, `wait` and `events`: this node's view of the cluster.
 
 use api::client::Client;
 use api::types::{Convergence, DataPlane, Encryption, Event, HostNames, Status, WaitRequest};
@@ -18,16 +18,16 @@ pub struct StatusArgs {
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("condition").required(true).multiple(true))]
 pub struct WaitArgs {
-    /// Until this node's records equal every member's
+    /// Wait until every member has the same records as this node
     #[arg(long, group = "condition")]
     converged: bool,
-    /// Leave out members that cannot be reached
+    /// Ignore unreachable members
     #[arg(long, requires = "converged")]
     reachable: bool,
-    /// Until the data plane is as it should be
+    /// Wait until this host's data plane matches the desired state
     #[arg(long, group = "condition")]
     in_sync: bool,
-    /// Fail after this long, such as 30s or 5m
+    /// Fail after this long, such as 30s or 1h30m
     #[arg(long, value_name = "SPAN", value_parser = parse_span, default_value = "1m")]
     timeout: u64,
 }
@@ -35,7 +35,7 @@ pub struct WaitArgs {
 /// Arguments of `overlayd events`.
 #[derive(Debug, clap::Args)]
 pub struct EventsArgs {
-    /// Print a JSON object a line, as the API gives it
+    /// Print each event as one line of JSON
     #[arg(long)]
     json: bool,
 }
@@ -77,7 +77,7 @@ pub(crate) async fn events(
     Ok(0)
 }
 
-/// Who am I, who is alive, is the data plane in sync, what is wrong.
+/// Formats the node, the members, the data plane state and the problems.
 fn render(status: &Status) -> String {
     let mut fields = Fields::default();
     match &status.node {
@@ -91,7 +91,7 @@ fn render(status: &Status) -> String {
                 optional(node.address.as_ref())
             ),
         ),
-        None => fields.field("node", "in no cluster yet"),
+        None => fields.field("node", "not in a cluster"),
     };
     if status.phase != "joined" {
         fields.field("phase", &status.phase);
@@ -118,7 +118,7 @@ fn render(status: &Status) -> String {
             .field("records", records(&status.converged))
             .field("data plane", data_plane(&status.data_plane));
         if let Some(names) = &status.names {
-            fields.field("host's names", host_names(names));
+            fields.field("host DNS", host_names(names));
         }
         if let Some(encryption) = &status.encryption {
             fields.field("encryption", tunnels(encryption));
@@ -131,7 +131,7 @@ fn render(status: &Status) -> String {
     let mut text = fields.render();
     if status.phase == "unjoined" && status.problems.is_empty() {
         text.push_str(
-            "\n`overlayd init` makes a cluster of this host, `overlayd join PEER` joins one.\n",
+            "\nRun `overlayd init` to create a cluster, or `overlayd join PEER` to join one.\n",
         );
     }
     if !status.data_plane.failed.is_empty() {
@@ -160,9 +160,9 @@ fn records(convergence: &Convergence) -> String {
     if others == 0 {
         return "no other members".to_owned();
     }
-    let mut text = format!("equal with {equal} of {}", count(others, "other member"));
+    let mut text = format!("in sync with {equal} of {}", count(others, "other member"));
     if !differing.is_empty() {
-        text.push_str(&format!("; differ with {}", list(differing)));
+        text.push_str(&format!("; out of sync with {}", list(differing)));
     }
     if !unreachable.is_empty() {
         text.push_str(&format!("; not compared with {}", list(unreachable)));
@@ -176,7 +176,7 @@ fn host_names(names: &HostNames) -> String {
     let at = if listen.port() == 53 { listen.ip().to_string() } else { listen.to_string() };
     match error {
         None => format!("NAME.NETWORK.{domain}, at {at}"),
-        Some(error) => format!("not answered at {at}: {error}"),
+        Some(error) => format!("not served at {at}: {error}"),
     }
 }
 
@@ -190,7 +190,7 @@ fn data_plane(plane: &DataPlane) -> String {
     )
 }
 
-/// Tunnels count as up as long as frames can be sealed: three minutes from a handshake (WireGuard's REJECT_AFTER_TIME).
+/// A tunnel is up while its session keys are valid: for three minutes after a handshake (WireGuard's REJECT_AFTER_TIME).
 pub(crate) fn tunnels(encryption: &Encryption) -> String {
     let Encryption { backend, tunnels, .. } = encryption;
     let (up, down): (Vec<_>, Vec<_>) =
@@ -198,7 +198,7 @@ pub(crate) fn tunnels(encryption: &Encryption) -> String {
     let mut text =
         format!("WireGuard in {backend}, {} of {} up", up.len(), count(tunnels.len(), "tunnel"));
     if !down.is_empty() {
-        text.push_str(&format!("; none to {}", list(down.iter().map(|tunnel| &tunnel.node))));
+        text.push_str(&format!("; down: {}", list(down.iter().map(|tunnel| &tunnel.node))));
     }
     text
 }
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_comes_with_what_to_do() {
+    fn problems_are_listed_with_hints() {
         insta::assert_snapshot!("status_problems", render(&fixtures::troubled()));
     }
 

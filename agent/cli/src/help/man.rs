@@ -1,4 +1,4 @@
-//! `overlayd man`: the manual pages, made of the same words as `--help`.
+//! `overlayd man`: man pages, generated from the same definitions as `--help`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,10 +14,10 @@ use crate::terminal::output::Io;
 /// Arguments of `overlayd man`.
 #[derive(Debug, clap::Args)]
 pub struct ManArgs {
-    /// The command whose page is wanted, such as `network create` [default: overlayd itself]
+    /// Command to print the page for, such as `network create` [default: the main page]
     #[arg(value_name = "COMMAND")]
     command: Vec<String>,
-    /// Write the pages of all commands into this directory instead
+    /// Write all pages to this directory instead
     #[arg(long, value_name = "DIR", conflicts_with = "command")]
     dir: Option<PathBuf>,
 }
@@ -37,7 +37,7 @@ pub(crate) fn man(args: &ManArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// The command that these words name.
+/// Finds the subcommand that `words` name.
 fn find<'a>(all: &'a Command, words: &[String]) -> Result<&'a Command, Failure> {
     words.iter().try_fold(all, |command, word| {
         command.find_subcommand(word).ok_or_else(|| {
@@ -52,13 +52,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_name_a_command_or_where_they_end_to() {
+    fn a_page_is_found_by_its_command_path() {
         let mut all = Cli::command();
         all.build();
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let found = find(&all, &words("network create")).expect("there is one");
+        let found = find(&all, &words("network create")).expect("the command exists");
         assert_eq!(found.get_display_name(), Some("overlayd-network-create"));
-        let error = find(&all, &words("network make")).expect_err("there is none");
+        let error = find(&all, &words("network make")).expect_err("no such command");
         assert_eq!(error.to_string(), "`overlayd network` has no command `make`");
     }
 }

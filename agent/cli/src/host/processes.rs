@@ -1,4 +1,4 @@
-//! Ends processes: those in given network namespaces, and any one.
+//! Finds processes by PID or network namespace and stops them, using pidfds so that a reused PID is never signalled.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,14 +12,14 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Signal, pidfd_send_signal};
 
-/// An open process: signals reach it, and no later one of the same pid.
+/// A process, held by a pidfd.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct ProcessHandle {
     pid: u32,
     descriptor: OwnedFd,
 }
 
-impl Running {
+impl ProcessHandle {
     /// Whether its environment, as it was when it started, has this variable.
     pub(crate) fn has_variable(&self, name: &str) -> bool {
         let environment = fs::read(format!("/proc/{}/environ", self.pid)).unwrap_or_default();
@@ -34,7 +34,7 @@ impl Running {
 }
 
 /// The processes, other than this one, whose network namespace is one of `namespaces`.
-pub(crate) fn inside(namespaces: &BTreeSet<FileId>) -> io::Result<Vec<Running>> {
+pub(crate) fn inside(namespaces: &BTreeSet<FileId>) -> io::Result<Vec<ProcessHandle>> {
     let is_inside = |pid: u32| {
         // A process that has ended meanwhile is in none.
         FileId::of(Path::new(&format!("/proc/{pid}/ns/net")))
@@ -51,21 +51,21 @@ pub(crate) fn inside(namespaces: &BTreeSet<FileId>) -> io::Result<Vec<Running>> 
         let Some(descriptor) = process::open(pid)? else { continue };
         // The pid may have passed to another process before the descriptor was opened.
         if is_inside(pid) {
-            found.push(Running { pid, descriptor });
+            found.push(ProcessHandle { pid, descriptor });
         }
     }
     Ok(found)
 }
 
 /// The process with this pid, if there is one.
-pub(crate) fn find(pid: u32) -> io::Result<Option<Running>> {
-    Ok(process::open(pid)?.map(|descriptor| Running { pid, descriptor }))
+pub(crate) fn find(pid: u32) -> io::Result<Option<ProcessHandle>> {
+    Ok(process::open(pid)?.map(|descriptor| ProcessHandle { pid, descriptor }))
 }
 
-/// Ends processes: asks, and after `patience` kills those that are still there. Returns when all are gone.
-pub(crate) fn end(processes: &[Running], patience: Duration) -> io::Result<()> {
+/// Sends SIGTERM, then SIGKILL after `grace`. Returns when all processes have exited.
+pub(crate) fn end(processes: &[ProcessHandle], grace: Duration) -> io::Result<()> {
     signal(processes, Signal::TERM)?;
-    if wait_for(processes, patience) {
+    if wait_for(processes, grace) {
         return Ok(());
     }
     signal(processes, Signal::KILL)?;
@@ -74,10 +74,10 @@ pub(crate) fn end(processes: &[Running], patience: Duration) -> io::Result<()> {
     }
     let pids = processes.iter().filter(|process| !process.has_ended());
     let pids: Vec<_> = pids.map(|process| process.pid.to_string()).collect();
-    Err(io::Error::other(format!("killed processes do not end: {}", pids.join(", "))))
+    Err(io::Error::other(format!("processes are still running after SIGKILL: {}", pids.join(", "))))
 }
 
-fn signal(processes: &[Running], signal: Signal) -> io::Result<()> {
+fn signal(processes: &[ProcessHandle], signal: Signal) -> io::Result<()> {
     for process in processes {
         match pidfd_send_signal(&process.descriptor, signal) {
             Ok(()) | Err(Errno::SRCH) => {}
@@ -88,8 +88,8 @@ fn signal(processes: &[Running], signal: Signal) -> io::Result<()> {
 }
 
 /// Waits until all have ended; says whether they have.
-fn wait_for(processes: &[Running], patience: Duration) -> bool {
-    let deadline = Instant::now() + patience;
+fn wait_for(processes: &[ProcessHandle], grace: Duration) -> bool {
+    let deadline = Instant::now() + grace;
     processes.iter().all(|process| {
         loop {
             // A process's descriptor is readable when it has ended (pidfd_open(2)).
@@ -105,7 +105,7 @@ fn wait_for(processes: &[Running], patience: Duration) -> bool {
     })
 }
 
-/// More than the kernel ever needs, but for a process that hangs in it.
+/// How long to wait after SIGKILL. Only a process that is stuck in the kernel takes longer.
 const KILL_DEADLINE: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_does_not_listen_is_killed() {
+    fn a_process_that_ignores_sigterm_is_killed() {
         let mut child = Command::new("sh").args(["-c", "trap '' TERM; kill -STOP $$"]).spawn();
         let child = child.as_mut().expect("every system has a shell");
         let process = find(child.id()).expect("ours").expect("it runs");
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_in_a_namespace_that_is_none() {
+    fn an_unknown_namespace_has_no_processes() {
         let none = FileId::of(Path::new("/")).expect("there is a root");
         assert!(inside(&BTreeSet::from([none])).expect("proc").is_empty());
     }

@@ -1,4 +1,5 @@
-//! `overlayd teardown`: removes what overlayd has made on this host, whether or not anything of it still works.
+//! `overlayd teardown`: removes overlayd's processes, kernel objects and runtime files from this host. It needs no working
+//! agent.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -33,7 +34,7 @@ pub struct TeardownArgs {
     /// The agent's run directory [default: /run/overlayd]
     #[arg(long, value_name = "DIR")]
     run_dir: Option<PathBuf>,
-    /// Remove this node's identity and records too: it can never be the same node again
+    /// Also delete this node's identity and records; the host can then only join as a new node
     #[arg(long)]
     purge: bool,
 }
@@ -47,8 +48,8 @@ impl TeardownArgs {
 
 pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     if !nix::unistd::geteuid().is_root() {
-        return Err(Failure::new("only root may tear down")
-            .because_of("network interfaces and namespaces are removed")
+        return Err(Failure::new("teardown must run as root")
+            .because_of("it removes network interfaces and namespaces")
             .hint("use sudo")
             .into());
     }
@@ -63,7 +64,7 @@ pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
         agent::backup::remove_copies(&config.data_dir)
             .with_context(|| format!("cannot empty {}", config.data_dir.display()))?;
         remove_files(&config.data_dir, &DATA_FILES)?;
-        io.explain(&format!("Wiped the identity in {}.\n", config.data_dir.display()))?;
+        io.explain(&format!("Deleted the node identity in {}.\n", config.data_dir.display()))?;
         let recovery = config.data_dir.join("recovery.key");
         if recovery.exists() {
             io.explain(&format!(
@@ -75,15 +76,15 @@ pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Res
     Ok(0)
 }
 
-/// Ends the commands of `overlayd run` and the keeper, and removes all kernel objects of a run dir and the calling
-/// thread's network namespace; then what is ours in the run dir. Says how many kernel objects there were, and which networks Docker keeps.
+/// Stops the keeper and the programs of `overlayd run`, then removes the kernel objects and overlayd's files in the run
+/// directory. Returns the number of kernel objects, and a note for each network that Docker still has.
 async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
     let run_dir = config.run_dir.as_path();
     // Objects in the host's namespace may be there without it.
     fs::create_dir_all(run_dir).with_context(|| format!("cannot use {}", run_dir.display()))?;
     let _lock = lock(run_dir)?;
     let kernel = Kernel::new(run_dir).context("cannot open this host's network namespace")?;
-    end_commands(&kernel).context("cannot end the commands of `overlayd run`")?;
+    end_commands(&kernel).context("cannot stop the programs started by `overlayd run`")?;
     let kept = match &config.docker_plugin() {
         Some(plugin) => {
             keeper::server::with_plugin(plugin, run_dir, async {
@@ -93,25 +94,25 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
         }
         None => Vec::new(),
     };
-    keeper::client::stop(run_dir).await.context("cannot end the keeper")?;
-    let report = kernel.teardown().await.context("cannot list what is to be removed")?;
+    keeper::client::stop(run_dir).await.context("cannot stop the keeper")?;
+    let report = kernel.teardown().await.context("cannot list overlayd's kernel objects")?;
     let (accepts, mut failed) = firewall::remove(run_dir).await;
     failed.extend(report.failed.iter().map(|error| Chain(error).to_string()));
     if !failed.is_empty() {
         let mut failure =
-            Failure::new(format!("{} could not be removed", count(failed.len(), "thing")))
-                .hint("try again; after a reboot nothing of the kernel's is left");
+            Failure::new(format!("{} could not be removed", count(failed.len(), "object")))
+                .hint("run the command again, or reboot to clear all kernel objects");
         failure.causes.extend(failed);
         return Err(failure.into());
     }
-    Owed::forget_all(run_dir).context("cannot remove the notes of what was deleted")?;
+    Owed::forget_all(run_dir).context("cannot remove the plugins' records of pending detaches")?;
     sandbox::forget_checks(run_dir).context("cannot remove the sockets of `overlayd run`")?;
     remove_files(run_dir, &RUN_FILES)?;
     Ok((report.done + accepts, kept))
 }
 
-/// Ends what `overlayd run` started, and all that it started in turn: known by the sandbox, and by a variable that
-/// what merely lives in an attached namespace does not have.
+/// Stops the programs of `overlayd run` and their descendants. An environment variable distinguishes them from other processes
+/// in attached namespaces.
 fn end_commands(kernel: &Kernel) -> io::Result<()> {
     let mut sandboxes = BTreeSet::new();
     for key in kernel.mounts().list()? {
@@ -121,10 +122,10 @@ fn end_commands(kernel: &Kernel) -> io::Result<()> {
     }
     let mut commands = processes::inside(&sandboxes)?;
     commands.retain(|process| process.has_variable(ENDPOINT_VARIABLE));
-    processes::end(&commands, PATIENCE)
+    processes::end(&commands, STOP_TIMEOUT)
 }
 
-/// Keeps agents out, and this out of an agent's way.
+/// Takes the agent's lock, so that teardown and an agent never run at the same time.
 fn lock(run_dir: &Path) -> anyhow::Result<File> {
     let path = run_dir.join("lock");
     let unusable = || format!("cannot use {}", path.display());
@@ -134,9 +135,9 @@ fn lock(run_dir: &Path) -> anyhow::Result<File> {
     match lock.try_lock() {
         Ok(()) => Ok(lock),
         Err(TryLockError::Error(error)) => Err(error).with_context(unusable),
-        Err(TryLockError::WouldBlock) => Err(Failure::new("an agent is at work here")
+        Err(TryLockError::WouldBlock) => Err(Failure::new("an agent is running on this host")
             .because_of(format!("it holds {}", path.display()))
-            .hint("stop it first: `systemctl stop overlayd`, or Ctrl-C where it runs")
+            .hint("stop it first: `systemctl stop overlayd`, or Ctrl-C in its terminal")
             .into()),
     }
 }
@@ -157,9 +158,9 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How long a command may take to end when asked.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// What the agent and the keeper make in the run dir, besides mounts.
+/// How long a program has to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The files that the agent and the keeper create in the run directory.
 const RUN_FILES: [&str; 8] = [
     API_SOCKET,
     "keeper.sock",
@@ -170,7 +171,7 @@ const RUN_FILES: [&str; 8] = [
     "unreachable",
     "lock",
 ];
-/// What the agent makes in the data dir, but for a cluster's recovery key, which is more than this node's.
+/// The files that the agent creates in the data directory. The recovery key is not listed, because it belongs to the cluster.
 const DATA_FILES: [&str; 14] = [
     "passport",
     "passport.left",
@@ -193,17 +194,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_that_holds_the_run_dir_is_left_alone() {
+    fn teardown_is_refused_while_an_agent_runs() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let agents = lock(dir.path()).expect("free");
         let error = lock(dir.path()).expect_err("held");
-        assert!(error.to_string().starts_with("an agent is at work here"), "{error}");
+        assert!(error.to_string().starts_with("an agent is running on this host"), "{error}");
         drop(agents);
         lock(dir.path()).expect("free again");
     }
 
     #[test]
-    fn others_files_stay() {
+    fn unknown_files_are_kept() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let run_dir = dir.path().join("run");
         fs::create_dir(&run_dir).expect("writable");

@@ -1,4 +1,4 @@
-//! `overlayd endpoint …`, `attach` and `detach`.
+//! `overlayd endpoint`, `attach` and `detach`: list endpoints, and attach or detach existing network namespaces.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -22,45 +22,45 @@ use crate::terminal::output::{
 /// Commands on endpoints.
 #[derive(Debug, Subcommand)]
 pub enum EndpointCommand {
-    /// List what is attached, on every host
+    /// List the endpoints of all hosts
     Ls {
-        /// Only on this network
+        /// List only the endpoints on this network
         #[arg(long, value_name = "NETWORK")]
         network: Option<String>,
         #[command(flatten)]
         format: ListFormat,
     },
-    /// Show an endpoint
+    /// Show the details of an endpoint
     Inspect {
-        /// Its name, `network/name`, or id
+        /// Endpoint name, NETWORK/NAME or ID
         endpoint: String,
         #[command(flatten)]
         format: ShowFormat,
     },
 }
 
-/// What an endpoint is to be; shared by `run` and `attach`.
+/// The endpoint flags that `run` and `attach` share.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct EndpointArgs {
-    /// The endpoint's name, which resolves on its network
+    /// Endpoint name, which is also its DNS name on the network
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// A further name, which others may share
+    /// Additional DNS name, which several endpoints can share
     #[arg(long = "alias", value_name = "NAME")]
     pub(crate) aliases: Vec<String>,
-    /// An address of its own, once per family [default: the next free one]
+    /// IP address, once per IP family [default: the next free address]
     #[arg(long = "ip", value_name = "IP")]
     pub(crate) ips: Vec<IpAddr>,
-    /// Its MAC address [default: one that follows from its IP address]
+    /// MAC address [default: derived from the IP address]
     #[arg(long, value_name = "MAC")]
     pub(crate) mac: Option<String>,
-    /// A label
+    /// Add a label
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub(crate) labels: Vec<(String, String)>,
-    /// The service that it serves, by its name or its full name (PROJECT_NAME)
+    /// Make the endpoint a backend of this service, given as NAME or PROJECT_NAME
     #[arg(long, value_name = "SERVICE")]
     pub(crate) service: Option<String>,
-    /// Ports of this host that lead to it: 8080:80, 127.0.0.1:53:53/udp, or 80 for a free one to port 80
+    /// Publish a port on this host: 8080:80, 127.0.0.1:53:53/udp, or 80 to pick a free host port
     #[arg(short, long = "publish", value_name = "PORTS", value_parser = parse_port)]
     pub(crate) ports: Vec<PortRequest>,
 }
@@ -69,25 +69,25 @@ pub(crate) struct EndpointArgs {
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("sandbox").required(true))]
 pub struct AttachArgs {
-    /// The network, by name or id
+    /// Network name or ID
     #[arg(long, value_name = "NETWORK")]
     network: String,
     #[command(flatten)]
     endpoint: EndpointArgs,
-    /// Path of a network namespace; stays attached while that is there
+    /// Attach the network namespace at this path, for as long as it exists
     #[arg(long, value_name = "PATH", group = "sandbox")]
     netns: Option<PathBuf>,
-    /// A process with a network namespace of its own; stays attached while it lives
+    /// Attach a process that has its own network namespace, until it exits
     #[arg(long, group = "sandbox")]
     pid: Option<u32>,
-    /// A container that runs, by its id or name in Docker or Podman; stays attached while it runs,
-    /// and has its name unless --name says another
+    /// Attach a running Docker or Podman container, by name or ID, until it stops. The endpoint gets the container's name
+    /// unless --name is given
     #[arg(long, value_name = "ID", group = "sandbox")]
     container: Option<String>,
-    /// Stay, and attach the container each time it starts
+    /// Keep running, and attach the container again each time it starts
     #[arg(long, conflicts_with_all = ["netns", "pid"])]
     follow: bool,
-    /// Name of the interface inside [default: the first free ethN]
+    /// Interface name inside the namespace [default: the first free ethN]
     #[arg(long, value_name = "NAME")]
     ifname: Option<String>,
     #[command(flatten)]
@@ -97,15 +97,15 @@ pub struct AttachArgs {
 /// Arguments of `overlayd detach`.
 #[derive(Debug, clap::Args)]
 pub struct DetachArgs {
-    /// Its name, `network/name`, or id
+    /// Endpoint name, NETWORK/NAME or ID
     endpoint: String,
-    /// Let no new flows go to it first, and its connections live on for the grace of its services
+    /// Stop new service connections first, and wait for the grace period before detaching
     #[arg(long)]
     drain: bool,
 }
 
 impl EndpointArgs {
-    /// The request that these arguments stand for, as yet without a sandbox.
+    /// Builds the attach request for `network`. The caller fills in the sandbox.
     pub(crate) fn on(self, network: String) -> AttachRequest {
         AttachRequest {
             network,
@@ -184,7 +184,7 @@ async fn attach_container(
     endpoint.map_err(Failure::from)
 }
 
-/// Attaches a container each time it starts, for as long as this command runs. A failure ends it only at first, when it is a mistake.
+/// Attaches a container each time it starts. Only a failure of the first attempt is fatal, because it is probably a user error.
 async fn follow(
     client: &Client,
     request: AttachRequest,
@@ -193,12 +193,12 @@ async fn follow(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let mut attached_before = false;
-    let mut said = None;
+    let mut last_failure = None;
     loop {
         let attaching = async {
             let container = container::find(wanted).await?;
             let process = Process::watchable(container.pid).map_err(|error| {
-                Failure::new(format!("container {wanted} is ending")).because_of(error)
+                Failure::new(format!("container {wanted} is stopping")).because_of(error)
             })?;
             let endpoint = attach_container(client, request.clone(), container).await?;
             Ok::<_, Failure>((endpoint, process))
@@ -206,16 +206,16 @@ async fn follow(
         match attaching.await {
             Ok((endpoint, process)) => {
                 format.print_one(&endpoint, &endpoint.id, attached, io)?;
-                (attached_before, said) = (true, None);
+                (attached_before, last_failure) = (true, None);
                 process.ended().await?;
             }
             Err(failure) if !attached_before => return Err(failure.into()),
             Err(failure) => {
-                if said.as_ref() != Some(&failure) {
+                if last_failure.as_ref() != Some(&failure) {
                     io.explain(&format!("Waiting: {failure}.\n"))?;
-                    said = Some(failure);
+                    last_failure = Some(failure);
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(FOLLOW_RETRY).await;
             }
         }
     }
@@ -231,7 +231,7 @@ pub(crate) async fn detach(
         let drained = client.drain_endpoint(&request).await?;
         if drained.grace_ms > 0 {
             io.explain(&format!(
-                "No new flows go to it; it is detached in {}.\n",
+                "Draining: the endpoint gets no new connections and will be detached in {}.\n",
                 millis(drained.grace_ms)
             ))?;
             tokio::time::sleep(Duration::from_millis(drained.grace_ms)).await;
@@ -263,13 +263,17 @@ pub(crate) fn table(endpoints: &[Endpoint]) -> String {
 }
 
 pub(crate) fn attached(endpoint: &Endpoint) -> String {
-    let mut text =
-        format!("{} is on {} with {}.\n", endpoint.name, endpoint.network, list(&endpoint.ips));
+    let mut text = format!(
+        "Attached {} to {} with {}.\n",
+        endpoint.name,
+        endpoint.network,
+        list(&endpoint.ips)
+    );
     if !endpoint.ports.is_empty() {
-        text.push_str(&format!("Ports of this host lead to it: {}.\n", list(&endpoint.ports)));
+        text.push_str(&format!("Published ports: {}.\n", list(&endpoint.ports)));
     }
     if let Some(detail) = &endpoint.detail {
-        text.push_str(&format!("It is {}: {detail}.\n", endpoint.state));
+        text.push_str(&format!("Its state is {}: {detail}.\n", endpoint.state));
     }
     text
 }
@@ -299,5 +303,5 @@ fn details(endpoint: &Endpoint) -> String {
     fields.render()
 }
 
-/// How long after a container has ended, or could not be attached, it is looked for again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The delay between attempts to attach a followed container.
+const FOLLOW_RETRY: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! `overlayd ipam …`
+//! `overlayd ipam`: shows which node owns which address ranges.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::terminal::output::{Io, ShowFormat, Table, list};
 /// Commands on address space.
 #[derive(Debug, Subcommand)]
 pub enum IpamCommand {
-    /// Show which node holds which part of each index space
+    /// Show the ranges of addresses, subnets and VNIs that each node owns
     Status(ShowFormat),
 }
 
@@ -25,7 +25,7 @@ pub(crate) async fn run(
     format.print(&rings, |rings| table(rings) + &notes(rings), io)
 }
 
-/// Why removed nodes still hold something.
+/// Explains why removed nodes still own ranges.
 fn notes(rings: &[RingStatus]) -> String {
     let shares = rings.iter().flat_map(|ring| &ring.shares);
     let notes = shares.filter_map(|share| {

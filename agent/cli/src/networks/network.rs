@@ -1,4 +1,4 @@
-//! `overlayd network …`
+//! `overlayd network`: creates, lists and removes networks, and connects existing endpoints to them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,27 +19,27 @@ use crate::terminal::output::{
 pub enum NetworkCommand {
     /// Create a network on every host
     Create(CreateArgs),
-    /// List the networks
+    /// List networks
     Ls(ListFormat),
-    /// Show a network and what is attached to it
+    /// Show the details and endpoints of a network
     Inspect {
-        /// Its name or id
+        /// Network name or ID
         network: String,
         #[command(flatten)]
         format: ShowFormat,
     },
-    /// Attach what runs as an endpoint of this host to another network
+    /// Connect a local endpoint's process or container to another network
     Connect(ConnectArgs),
-    /// Detach an endpoint of this host from a network
+    /// Disconnect a local endpoint from a network
     Disconnect {
-        /// The network's name
+        /// Network name
         network: String,
-        /// The endpoint's name
+        /// Endpoint name
         endpoint: String,
     },
-    /// Remove networks that have no endpoints, for good
+    /// Permanently remove networks that have no endpoints
     Rm {
-        /// Their names or ids
+        /// Network names or IDs
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
@@ -48,42 +48,43 @@ pub enum NetworkCommand {
 /// Arguments of `overlayd network create`.
 #[derive(Debug, clap::Args)]
 pub struct CreateArgs {
-    /// Its name
+    /// Network name
     name: String,
-    /// What it is: overlay is in tunnels between the hosts; bridge, macvlan and ipvlan are for a network that the hosts are on themselves
+    /// Network driver: overlay (tunnels between hosts), or bridge, macvlan or ipvlan (the hosts' physical network)
     #[arg(short, long, value_name = "DRIVER", default_value = "overlay")]
     driver: String,
-    /// An option of the driver, as Docker has them: parent=INTERFACE, macvlan_mode=MODE, ipvlan_mode=MODE
+    /// Driver option, as in Docker: parent=INTERFACE, macvlan_mode=MODE, ipvlan_mode=MODE, encrypted,
+    /// com.docker.network.driver.mtu=BYTES
     #[arg(short, long = "opt", value_name = "KEY=VALUE", value_parser = parse_label)]
     opts: Vec<(String, String)>,
-    /// The interface on a physical network of a host that has another one than -o parent says
+    /// Parent interface for one node, overriding `-o parent`
     #[arg(long = "parent", value_name = "NODE=INTERFACE", value_parser = parse_label)]
     parents: Vec<(String, String)>,
-    /// A subnet, once per family [default: the next free one of the cluster's pools]
+    /// Subnet, once per IP family [default: the next free subnet in the cluster's pools]
     #[arg(long, value_name = "CIDR")]
     subnet: Vec<IpNet>,
-    /// The gateway in a subnet, once per family [default: its first address]
+    /// Gateway address, once per IP family [default: the subnet's first address]
     #[arg(long, value_name = "IP")]
     gateway: Vec<IpAddr>,
-    /// The part of a subnet that endpoints get addresses from, once per family [default: all of it]
+    /// Allocate addresses only from this range, once per IP family [default: the whole subnet]
     #[arg(long, value_name = "CIDR")]
     ip_range: Vec<IpNet>,
-    /// An address that no endpoint gets, with a name for who has it
+    /// Reserve an address, so that no endpoint gets it
     #[arg(long = "aux-address", value_name = "NAME=IP", value_parser = parse_aux)]
     aux_addresses: Vec<(String, IpAddr)>,
-    /// A range beyond it that its endpoints reach by one of them, such as a VPN's
+    /// Route a range through an endpoint, such as a VPN gateway
     #[arg(long = "route", value_name = "CIDR=ENDPOINT", value_parser = parse_route)]
     routes: Vec<(IpNet, String)>,
-    /// The host by whose address its endpoints speak to the outside; of several, the first that is there [default: each by its own host's]
+    /// Send outbound traffic through the first reachable of these nodes [default: each endpoint's own node]
     #[arg(long, value_name = "NODE", value_delimiter = ',', conflicts_with = "internal")]
     egress: Vec<String>,
-    /// Whether it has IPv4
+    /// Enable IPv4
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, hide_possible_values = true)]
     ipv4: bool,
-    /// Whether it has IPv6
+    /// Enable IPv6
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, hide_possible_values = true)]
     ipv6: bool,
-    /// Whether its frames travel between hosts inside WireGuard only [default: as the cluster has it, false at first]
+    /// Encrypt traffic between hosts with WireGuard [default: the cluster's setting, initially false]
     #[arg(
         long,
         value_name = "BOOL",
@@ -93,22 +94,22 @@ pub struct CreateArgs {
         hide_possible_values = true
     )]
     encrypted: Option<bool>,
-    /// No way out of it, and no names from outside
+    /// Block traffic to the outside, and DNS forwarding
     #[arg(long)]
     internal: bool,
-    /// Its endpoints reach each other only as policies allow
+    /// Deny traffic between endpoints unless a policy allows it
     #[arg(long)]
     isolated: bool,
-    /// Multicast and broadcast go to its endpoints on all hosts, and not only on the sender's
+    /// Forward multicast and broadcast between hosts
     #[arg(long)]
     multicast: bool,
-    /// Every host reaches its endpoints, by name too, whether it has any or not
+    /// Let every host reach the endpoints by address and DNS name, even a host with no endpoint on the network
     #[arg(long, conflicts_with = "internal")]
     hosts: bool,
-    /// A label
+    /// Add a label
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
-    /// MTU of its interfaces in bytes [default: what the underlay leaves]
+    /// Interface MTU [default: the underlay MTU minus the tunnel overhead]
     #[arg(long, value_name = "BYTES")]
     mtu: Option<u16>,
     #[command(flatten)]
@@ -118,14 +119,14 @@ pub struct CreateArgs {
 /// Arguments of `overlayd network connect`.
 #[derive(Debug, clap::Args)]
 pub struct ConnectArgs {
-    /// The network, by name or id
+    /// Network name or ID
     network: String,
-    /// The endpoint: its name, `network/name`, or id
+    /// Endpoint name, NETWORK/NAME or ID
     endpoint: String,
-    /// A further name there, which others may share
+    /// Additional DNS name on that network, which several endpoints can share
     #[arg(long = "alias", value_name = "NAME")]
     aliases: Vec<String>,
-    /// An address there, once per family [default: the next free one]
+    /// IP address on that network, once per IP family [default: the next free address]
     #[arg(long = "ip", value_name = "IP")]
     ips: Vec<IpAddr>,
     #[command(flatten)]
@@ -166,7 +167,7 @@ pub(crate) async fn run(
 }
 
 async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let mut options = Options::default();
+    let mut options = DriverOptions::default();
     for (key, value) in args.opts {
         options.set(&key, value)?;
     }
@@ -196,16 +197,16 @@ async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::R
     args.format.print_one(&network, &network.id, created, io)
 }
 
-/// Docker's options that overlayd has too.
+/// The Docker driver options that overlayd supports.
 #[derive(Default)]
-struct Options {
+struct DriverOptions {
     parent: Option<String>,
     mode: Option<String>,
     encrypted: Option<bool>,
     mtu: Option<u16>,
 }
 
-impl Options {
+impl DriverOptions {
     fn set(&mut self, key: &str, value: String) -> anyhow::Result<()> {
         match key {
             "parent" => self.parent = Some(value),
@@ -213,8 +214,8 @@ impl Options {
             "encrypted" => self.encrypted = Some(value.is_empty() || value.parse()?),
             "com.docker.network.driver.mtu" => self.mtu = Some(value.parse()?),
             _ => {
-                return Err(Failure::new(format!("there is no option {key:?} for a network"))
-                    .hint("parent, macvlan_mode, ipvlan_mode")
+                return Err(Failure::new(format!("unknown driver option {key:?}"))
+                    .hint("use parent, macvlan_mode, ipvlan_mode, encrypted or com.docker.network.driver.mtu")
                     .into());
             }
         }
@@ -235,23 +236,26 @@ fn distinct<T>(option: &str, given: Vec<(String, T)>) -> anyhow::Result<BTreeMap
 }
 
 fn parse_route(text: &str) -> Result<(IpNet, String), String> {
-    let (range, name) = text.split_once('=').ok_or("a route is CIDR=ENDPOINT")?;
-    Ok((range.parse().map_err(|_| format!("{range:?} is no range"))?, name.to_owned()))
+    let (range, name) = text.split_once('=').ok_or("expected CIDR=ENDPOINT")?;
+    Ok((range.parse().map_err(|_| format!("{range:?} is not a CIDR range"))?, name.to_owned()))
 }
 
 fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
-    let (name, address) = text.split_once('=').ok_or("an aux address is NAME=IP")?;
-    Ok((name.to_owned(), address.parse().map_err(|_| format!("{address:?} is no address"))?))
+    let (name, address) = text.split_once('=').ok_or("expected NAME=IP")?;
+    Ok((name.to_owned(), address.parse().map_err(|_| format!("{address:?} is not an IP address"))?))
 }
 
-/// The new endpoint has the name, the service and the labels of the other, and ends with the same process.
+/// The new endpoint copies the name, service and labels of the existing one, and is detached when the same process exits.
 async fn connect(client: &Client, args: ConnectArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let of = client.endpoint(&args.endpoint).await?;
     if of.pid.is_none() {
-        let message = format!("{} on {} has no process that overlayd knows here", of.name, of.node);
+        let message = format!(
+            "endpoint {} on {} has no process that this host's agent tracks",
+            of.name, of.node
+        );
         return Err(Failure::new(message)
             .hint(format!(
-                "on {}; for a container that its engine has attached: docker network connect {} {}",
+                "run this command on {}; if a container engine attached the endpoint: docker network connect {} {}",
                 of.node, args.network, of.name
             ))
             .into());
@@ -272,10 +276,10 @@ async fn connect(client: &Client, args: ConnectArgs, io: &mut Io<'_>) -> anyhow:
 }
 
 fn created(network: &Network) -> String {
-    let mut text = format!("Network {} is {}.\n", network.name, list(&network.subnets));
+    let mut text = format!("Created network {} with {}.\n", network.name, list(&network.subnets));
     if network.state != "active" {
         text.push_str(&format!(
-            "It is {}: another network has this name; use its id, {}.\n",
+            "Its state is {}, because another network has the same name. Refer to it by its ID, {}.\n",
             network.state, network.id
         ));
     }
@@ -321,13 +325,13 @@ fn details(detail: &NetworkDetail) -> String {
     }
     if !network.aux_addresses.is_empty() {
         let kept = network.aux_addresses.iter().map(|(name, ip)| format!("{ip} ({name})"));
-        fields.field("kept free", list(kept));
+        fields.field("reserved", list(kept));
     }
     if !network.egress.is_empty() {
         fields.field("egress", network.egress.join(", "));
     }
     if !network.routes.is_empty() {
-        let routes = network.routes.iter().map(|(range, name)| format!("{range} by {name}"));
+        let routes = network.routes.iter().map(|(range, name)| format!("{range} via {name}"));
         fields.field("routes", list(routes));
     }
     fields
@@ -335,7 +339,7 @@ fn details(detail: &NetworkDetail) -> String {
         .field("labels", labels(&network.labels))
         .field("mtu", optional(detail.mtu))
         .field("created by", &detail.created_by)
-        .field("asked for by", &detail.requested_by)
+        .field("requested by", &detail.requested_by)
         .field("endpoints", network.endpoints);
     let mut text = fields.render();
     if !detail.attached.is_empty() {

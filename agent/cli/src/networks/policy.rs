@@ -1,4 +1,4 @@
-//! `overlayd policy …`
+//! `overlayd policy`: creates, tests and removes network policies, and derives them from observed traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,65 +15,69 @@ use crate::terminal::output::{
     Io, ListFormat, ShowFormat, Table, list, optional, parse_span, short,
 };
 
-/// Commands on who may reach whom.
+/// Commands on network policies.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
-    /// Let some endpoints of a network reach others; from then on nobody else there does
+    /// Allow traffic to a target, and deny all traffic to it that no policy allows
+    ///
+    /// Published ports stay open to all clients.
     #[command(after_help = ALLOW_HELP)]
     Allow {
-        /// Who may connect
+        /// Source: an endpoint or service name, a label as KEY=VALUE, or '*' for all endpoints
         from: String,
-        /// To whom, and to which ports [default: to all]
+        /// Target, in the same form as the source, with optional ports [default: all ports]
         #[arg(value_name = "TO[:PORT,…]")]
         to: String,
-        /// The network [default: the one that has both]
+        /// Network name or ID [default: the one that both sides are on]
         #[arg(long, value_name = "NETWORK")]
         network: Option<String>,
         #[command(flatten)]
         format: ListFormat,
     },
-    /// List what lets endpoints reach others, and what closes them
+    /// List policies and isolated networks
     Ls(ListFormat),
-    /// Remove policies: endpoints that none leads to any more are reached by all again
+    /// Remove policies; an endpoint with no policy left accepts all traffic unless its network is isolated
     Rm {
-        /// Their ids, or the starts of them
+        /// Policy IDs or ID prefixes
         #[arg(required = true, value_name = "POLICY")]
         policies: Vec<String>,
     },
-    /// Say whether one reaches the other, and what decides; exit 1 if not
+    /// Show whether a connection is allowed, and why; exit 1 if it is denied
     Test {
-        /// Who connects
+        /// Source of the connection
         from: String,
-        /// To whom
+        /// Target of the connection
         #[arg(value_name = "TO[:PORT]")]
         to: String,
-        /// To which port, as 53/udp [default: to any]
+        /// Target port, such as 80 or 53/udp [default: any port]
         port: Option<String>,
-        /// The network [default: the one that has both]
+        /// Network name or ID [default: the one that both sides are on]
         #[arg(long, value_name = "NETWORK")]
         network: Option<String>,
         #[command(flatten)]
         format: ShowFormat,
     },
-    /// Have endpoints of a network reach each other only as policies allow
+    /// Deny all traffic between a network's endpoints unless a policy allows it
     Isolate {
-        /// Its name or id
+        /// Network name or ID
         network: String,
-        /// Let them reach each other again where no policy says otherwise
+        /// Allow traffic again, except to endpoints that a policy targets
         #[arg(long)]
         undo: bool,
     },
-    /// List who was refused in the last hour, on all hosts
+    /// List the traffic that policies denied in the last hour, on all hosts
     Refused {
-        /// Print JSON, as the API gives it
+        /// Print the API response as JSON
         #[arg(long)]
         json: bool,
     },
-    /// Watch who connects to whom on a network, and print the least that allows it; what is silent meanwhile is missing
+    /// Record a network's connections, and print the policies that allow them
+    ///
+    /// Connections that do not occur during the recording are not covered.
     Learn {
-        /// Its name or id
+        /// Network name or ID
         network: String,
-        /// How long to watch
+        /// How long to record
         #[arg(long = "for", value_name = "TIME", value_parser = parse_span, default_value = "10m")]
         span: u64,
     },
@@ -128,7 +132,7 @@ pub(crate) async fn run(
             }
             let port = ports.pop_first();
             if !ports.is_empty() {
-                anyhow::bail!("one port at a time");
+                anyhow::bail!("only one port can be tested at a time");
             }
             let request = PolicyTest { network, from, to, port };
             let verdict = client.test_policy(&request).await?;
@@ -139,10 +143,14 @@ pub(crate) async fn run(
         PolicyCommand::Isolate { network, undo } => {
             client.isolate(&network, &SettingRequest { undo }).await?;
             let text = match undo {
-                false => "reach each other only as policies allow: overlayd policy ls",
-                true => "reach each other where no policy says otherwise",
+                false => {
+                    "is isolated: traffic is denied unless a policy allows it. See `overlayd policy ls`"
+                }
+                true => {
+                    "is not isolated: traffic is allowed, except to endpoints that a policy targets"
+                }
             };
-            io.answer(&format!("Endpoints of {network} {text}.\n"))?;
+            io.answer(&format!("Network {network} {text}.\n"))?;
             Ok(0)
         }
         PolicyCommand::Refused { json } => {
@@ -159,7 +167,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Watches for a while. However it ends, nobody watches any more.
+/// Records connections until the time is up or a signal arrives, then turns recording off.
 async fn learn(
     client: &Client,
     network: &str,
@@ -168,7 +176,7 @@ async fn learn(
 ) -> anyhow::Result<u8> {
     let name = client.network(network).await?.network.name;
     client.watch(&name, &SettingRequest { undo: false }).await?;
-    io.explain(&format!("Watching {name}; Ctrl-C ends it early.\n"))?;
+    io.explain(&format!("Watching {name}. Press Ctrl-C to stop early.\n"))?;
     let mut ended = signal(SignalKind::terminate())?;
     tokio::select! {
         () = tokio::time::sleep(Duration::from_secs(seconds)) => {}
@@ -178,7 +186,7 @@ async fn learn(
     let (seen, refused) = tokio::join!(client.seen(), client.refused());
     client.watch(&name, &SettingRequest { undo: true }).await?;
     let (seen, refused) = (seen?, refused?);
-    // What is refused now was not meant to be.
+    // Do not suggest policies for traffic that is already denied.
     let what = |flow: &Flow| Flow { packets: 0, ..flow.clone() };
     let refused: Vec<_> = refused.flows.iter().map(what).collect();
     let on_it = seen.flows.iter().filter(|flow| flow.network == name);
@@ -191,7 +199,7 @@ async fn learn(
 /// The commands that allow what was seen.
 fn learnt(network: &str, flows: &[Flow]) -> String {
     let mut seen: BTreeMap<(&str, &str), BTreeSet<(u16, &str)>> = BTreeMap::new();
-    // Who is gone has left an address, which somebody else may have next.
+    // A removed endpoint appears as its address, which may be reassigned.
     let is_gone = |name: &str| name.parse::<IpAddr>().is_ok();
     for flow in flows.iter().filter(|flow| !is_gone(&flow.from) && !is_gone(&flow.to)) {
         let port = flow.port.map(|port| (port, flow.protocol.as_str()));
@@ -205,25 +213,25 @@ fn learnt(network: &str, flows: &[Flow]) -> String {
         };
         let ports: Vec<_> = ports.iter().map(port).collect();
         let ports = match ports.len() {
-            0..=MOST_PORTS => format!(":{}", ports.join(",")),
+            0..=MAX_LEARNED_PORTS => format!(":{}", ports.join(",")),
             _ => String::new(),
         };
         text += &format!("overlayd policy allow --network {network} {from} {to}{ports}\n");
     }
     if text.is_empty() {
-        return format!("Nobody connected to anybody on {network}.\n");
+        return format!("No connections were seen on {network}.\n");
     }
     text + &format!("overlayd policy isolate {network}\n")
 }
 
-/// What nothing closes any more.
+/// Lists the targets that lost their last policy.
 fn opened(before: &[Policy], after: &[Policy]) -> String {
     let closes = |policy: &Policy, other: &Policy| {
         policy.network == other.network && (policy.to == other.to || policy.to == "*")
     };
     let open = before.iter().filter(|gone| !after.iter().any(|policy| closes(policy, gone)));
     let open: BTreeSet<_> = open.map(|gone| (&gone.to, &gone.network)).collect();
-    let text = |(to, network)| format!("Everybody on {network} reaches {to} again.\n");
+    let text = |(to, network)| format!("All endpoints on {network} can reach {to} again.\n");
     open.into_iter().map(text).collect()
 }
 
@@ -231,9 +239,11 @@ fn allowed(policy: &Policy) -> String {
     let Policy { from, to, network, .. } = policy;
     let at = match policy.ports.is_empty() {
         true => String::new(),
-        false => format!(" at {}", list(&policy.ports)),
+        false => format!(" on {}", list(&policy.ports)),
     };
-    format!("On {network}, {from} reaches {to}{at}. Whom no policy allows does not.\n")
+    format!(
+        "Allowed {from} to reach {to}{at} in network {network}. Traffic to {to} that no policy allows is denied.\n"
+    )
 }
 
 fn table(policies: &[Policy]) -> String {
@@ -267,17 +277,17 @@ fn refused(flows: &[Flow]) -> String {
     table.render()
 }
 
-/// What the counts lack.
+/// Warns about incomplete counts.
 fn missing(flows: &Flows) -> String {
     let mut text = String::new();
     if !flows.silent.is_empty() {
         text += &format!(
-            "No answer from {}: what was counted there is missing.\n",
+            "No response from {}: traffic counted there is missing.\n",
             list(&flows.silent)
         );
     }
     if flows.cut {
-        text += "A host has counted more than it can tell: its rarest are missing.\n";
+        text += "A host counted more flows than it can report: the least frequent are missing.\n";
     }
     text
 }
@@ -305,11 +315,11 @@ fn one_port(text: &str) -> anyhow::Result<Exposed> {
     let ends = number(first).zip(number(last)).filter(|(first, last)| first <= last);
     let ports = ends.zip(protocol);
     let ports = ports.map(|((first, last), protocol)| Exposed { first, last, protocol });
-    ports.ok_or_else(|| anyhow::anyhow!("{text:?} is no port: write 80, 53/udp or 8000-8010"))
+    ports.ok_or_else(|| anyhow::anyhow!("invalid port {text:?}: expected 80, 53/udp or 8000-8010"))
 }
 
-/// More are said by none: a policy names at most 256.
-const MOST_PORTS: usize = 64;
+/// With more ports than this, `learn` allows all ports. A policy can list at most 256.
+const MAX_LEARNED_PORTS: usize = 64;
 
 #[cfg(test)]
 mod tests {
@@ -337,16 +347,16 @@ mod tests {
     }
 
     #[test]
-    fn what_nothing_closes_any_more_is_named() {
+    fn targets_that_lose_their_last_policy_are_listed() {
         let all = crate::fixtures::policies::policies();
-        let open = "Everybody on back reaches db again.\n";
+        let open = "All endpoints on back can reach db again.\n";
         assert_eq!(opened(&all, &all[..2]), open);
         assert_eq!(opened(&all, &all[..1]), open, "the network of the other is closed");
         assert_eq!(opened(&all, &all), "");
     }
 
     #[test]
-    fn what_was_seen_becomes_commands() {
+    fn observed_flows_become_commands() {
         let flow = |from: &str, to: &str, port, protocol: &str| Flow {
             network: "app".into(),
             from: from.into(),
@@ -371,6 +381,6 @@ mod tests {
              overlayd policy allow --network app web dns:53,53/udp\n\
              overlayd policy isolate app\n"
         );
-        assert!(learnt("app", &[]).starts_with("Nobody"));
+        assert!(learnt("app", &[]).starts_with("No connections"));
     }
 }

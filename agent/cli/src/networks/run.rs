@@ -1,4 +1,4 @@
-//! `overlayd run`.
+//! `overlayd run`: turns the flags into attach requests. The `sandbox` crate starts and supervises the program.
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -16,20 +16,22 @@ use crate::terminal::output::Io;
 /// Arguments of `overlayd run`.
 #[derive(Debug, clap::Args)]
 pub struct RunArgs {
-    /// A network, by name or id; or `host`, the host's own; or `none`. Of several, the first that leads outside has the default route
+    /// Network name or ID, `host` for the host's network, or `none`. If repeated, the first network that is not internal
+    /// provides the default route
     #[arg(long = "network", required = true, value_name = "NETWORK")]
     networks: Vec<String>,
     #[command(flatten)]
     endpoint: EndpointArgs,
     #[command(flatten)]
     names: sandbox::Names,
-    /// A name server that this host asks for it about names outside the cluster, instead of its own
+    /// Upstream DNS server for names outside the cluster [default: the host's]
     #[arg(long, value_name = "IP")]
     dns: Vec<IpAddr>,
-    /// How long no new connections go to a server before its command gets the SIGTERM that `run` got; a second one is passed on at once
+    /// On SIGTERM, stop new service connections and wait this long before forwarding the signal. A second SIGTERM is forwarded
+    /// immediately
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
     drain: Duration,
-    /// The command and its arguments
+    /// Program on this host (not an image) and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "CMD")]
     command: Vec<OsString>,
 }
@@ -82,18 +84,20 @@ async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {
         )))
 }
 
-/// What is on no network of the cluster has nothing that an endpoint has, and on the host's it has the host's names.
+/// Rejects flags that do not apply to `host` and `none`: there is no endpoint, and `host` uses the host's DNS settings.
 fn check_alone(name: &str, args: &RunArgs) -> Result<(), Failure> {
     let is_endpoint = args.endpoint.clone().on(String::new()) != AttachRequest::default();
     let names = name == HOST && args.names != sandbox::Names::default();
     if args.networks.len() == 1 && !is_endpoint && !names && args.dns.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(format!("--network {name} goes with no other network and no option of one"))
-        .hint("overlayd network ls names the cluster's networks"))
+    Err(Failure::new(format!(
+        "--network {name} cannot be combined with other networks or with endpoint options"
+    ))
+    .hint("remove those flags, or use a network from `overlayd network ls`"))
 }
 
-/// One request for each network. Addresses are those of the networks that have them; a MAC and published ports are the first one's.
+/// Builds one request per network. Each `--ip` goes to the network that contains it; the MAC and ports go to the first.
 async fn requests(
     client: &Client,
     mut networks: Vec<String>,
@@ -120,7 +124,7 @@ async fn requests(
     for ip in all.ips {
         let of = subnets.iter().position(|subnets| subnets.iter().any(|net| net.contains(&ip)));
         let Some(of) = of else {
-            let message = format!("{ip} is in none of these networks");
+            let message = format!("{ip} is not in a subnet of any of these networks");
             return Err(Failure::new(message).hint("overlayd network ls").into());
         };
         requests[of].ips.push(ip);
@@ -128,7 +132,7 @@ async fn requests(
     Ok(requests)
 }
 
-/// As Docker has them: nothing but a loopback device, and the host's own network.
+/// Docker's special network names: loopback only, and the host's network namespace.
 const NONE: &str = "none";
 const HOST: &str = "host";
 /// How long to wait for an agent that is starting or does not respond.

@@ -1,4 +1,4 @@
-//! `overlayd apply`, `diff` and `rm`: Compose files against the cluster.
+//! `overlayd apply`, `diff` and `rm`: read Compose files, show the planned changes, and send them to the agent.
 
 mod difference;
 mod files;
@@ -9,20 +9,20 @@ use api::client::Client;
 use api::types::{ApplyAnswer, ApplyRequest};
 
 use crate::terminal::output::{Io, ListFormat, count};
-use files::{FileArgs, Found};
+use files::{FileArgs, ParsedFiles};
 
 /// Arguments of `overlayd apply`.
 #[derive(Debug, clap::Args)]
 pub struct ApplyArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// Remove what the project has and the files do not
+    /// Remove the project's networks and services that the files no longer define
     #[arg(long)]
     prune: bool,
-    /// Publish a port that a process has on some node there once it is free
+    /// Accept published ports that are in use on some nodes; those nodes bind them once they are free
     #[arg(long)]
     ports_later: bool,
-    /// Only show what would change
+    /// Show the changes without making them
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -34,7 +34,7 @@ pub struct ApplyArgs {
 pub struct DiffArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// Show as well what `apply --prune` would remove
+    /// Also show what `apply --prune` would remove
     #[arg(long)]
     prune: bool,
     #[command(flatten)]
@@ -46,7 +46,7 @@ pub struct DiffArgs {
 pub struct RmArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// Only show what would go
+    /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -103,14 +103,14 @@ pub(crate) async fn rm(client: &Client, args: RmArgs, io: &mut Io<'_>) -> anyhow
     finish(&planned, &done, args.format, io)
 }
 
-/// Reads the files; `None` if they are no stack, which was explained.
+/// Reads the files. Returns `None` if they are invalid, after printing the errors.
 fn stack(files: &FileArgs, io: &mut Io<'_>) -> anyhow::Result<Option<stack::Stack>> {
     match files.read()? {
-        Found::Stack { stack, notices } => {
+        ParsedFiles::Stack { stack, notices } => {
             io.explain(&notices)?;
             Ok(Some(stack))
         }
-        Found::Problems(problems) => {
+        ParsedFiles::Invalid(problems) => {
             io.explain(&problems)?;
             Ok(None)
         }
@@ -138,7 +138,7 @@ fn notices(answer: &ApplyAnswer, io: &mut Io<'_>) -> anyhow::Result<()> {
     io.explain(&lines)
 }
 
-/// Says what was done; once more in full if that is not what was planned.
+/// Prints the result, and the full list of changes if it differs from the plan.
 fn finish(
     planned: &ApplyAnswer,
     done: &ApplyAnswer,
@@ -153,7 +153,7 @@ fn finish(
         answer.changes.iter().map(change).collect::<Vec<_>>()
     };
     if what(planned) != what(done) {
-        io.explain("The cluster changed meanwhile; this was done:\n")?;
+        io.explain("The cluster changed after the plan was shown. These changes were made:\n")?;
         show(done, io)?;
     } else {
         // what only shows once it is done

@@ -1,4 +1,4 @@
-//! `overlayd service …`
+//! `overlayd service`: lists services and backends, and drains, moves and removes them.
 
 use api::client::Client;
 use api::text::{health_text, millis};
@@ -13,43 +13,45 @@ use crate::terminal::output::{Fields, Io, ListFormat, ShowFormat, Table, labels,
 /// Commands on services.
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
-    /// List the services
+    /// List services
     Ls(ListFormat),
-    /// Show a service and what serves it
+    /// Show the details and backends of a service
     Inspect {
-        /// Its full name, name or id
+        /// Service name, full name (PROJECT_NAME) or ID
         service: String,
         #[command(flatten)]
         format: ShowFormat,
     },
-    /// List what serves a service, with health, and why a backend gets no traffic
+    /// List a service's backends, their health, and why any gets no traffic
     Ps {
-        /// Its full name, name or id
+        /// Service name, full name (PROJECT_NAME) or ID
         service: String,
         #[command(flatten)]
         format: ListFormat,
     },
-    /// Remove services; their endpoints stay
+    /// Remove services; their endpoints stay attached
     Rm {
-        /// Their full names, names or ids
+        /// Service names, full names (PROJECT_NAME) or IDs
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
-    /// Have a service of one replica serve on another host, with the data that it has there
+    /// Pin a single-replica service to another node; its data is not copied
     Move {
-        /// Its full name, name or id
+        /// Service name, full name (PROJECT_NAME) or ID
         service: String,
-        /// The host's name, or the start of its id
+        /// Node name or ID prefix
         node: String,
     },
-    /// Let no new flows go to backends; connections that they have live on for the service's grace
+    /// Stop sending new connections to backends
+    ///
+    /// Open connections are closed after the service's grace period.
     Drain {
-        /// Its full name, name or id
+        /// Service name, full name (PROJECT_NAME) or ID
         service: String,
-        /// Names or ids of endpoints
+        /// Endpoint names or IDs
         #[arg(required = true, value_name = "BACKEND")]
         backends: Vec<String>,
-        /// Let new flows go to them again
+        /// Send new connections to the backends again
         #[arg(long)]
         undo: bool,
         #[command(flatten)]
@@ -80,10 +82,10 @@ pub(crate) async fn run(
                 let before = client.service(&service).await;
                 client.remove_service(&service).await?;
                 io.answer(&format!("{service}\n"))?;
-                let was_closed =
+                let was_isolated =
                     |it: &ServiceDetail| it.service.allow_from.is_some() && !it.serving.is_empty();
-                if before.is_ok_and(|it| was_closed(&it)) {
-                    io.explain(&format!("What served {service} stays, and its `allow_from` has ended: other policies alone say who reaches that now.\n"))?;
+                if before.is_ok_and(|it| was_isolated(&it)) {
+                    io.explain(&format!("The backends of {service} stay attached, and its `allow_from` no longer protects them. Only other policies restrict access now.\n"))?;
                 }
             }
             Ok(0)
@@ -150,7 +152,7 @@ fn traffic(backend: &Backend) -> String {
     match backend.connections_end_ms {
         Some(left) if left > 0 => {
             format!(
-                "no: {reason}; its connections from here end in {}",
+                "no: {reason}; its connections from this host end in {}",
                 millis(left.div_ceil(1000) * 1000)
             )
         }
@@ -186,7 +188,7 @@ fn details(detail: &ServiceDetail) -> String {
         fields.field("port", in_full(port));
     }
     for PortNotHeld { port, reason } in &detail.not_held {
-        fields.field("  not here", format!("{port}: {reason}"));
+        fields.field("  not bound here", format!("{port}: {reason}"));
     }
     fields
         .field("expose", list(&service.expose))
@@ -195,7 +197,7 @@ fn details(detail: &ServiceDetail) -> String {
         .field("local first", service.local_first)
         .field("drain", millis(service.drain_grace_ms))
         .field("health", health_text(&service.health))
-        .field("allow from", service.allow_from.as_ref().map_or_else(|| "everybody".into(), list))
+        .field("allow from", service.allow_from.as_ref().map_or_else(|| "all".into(), list))
         .field("external", list(&service.external))
         .field(
             "replicas",
@@ -206,7 +208,7 @@ fn details(detail: &ServiceDetail) -> String {
             },
         )
         .field("labels", labels(&service.labels))
-        .field("asked for by", &service.requested_by)
+        .field("requested by", &service.requested_by)
         .field("revision", service.revision)
         .field("backends", format!("{}, {} with traffic", service.backends, service.ready));
     let mut text = fields.render();

@@ -1,4 +1,4 @@
-//! `overlayd top …`: what is busy, again and again on a terminal, once elsewhere.
+//! `overlayd top`: traffic statistics. The display refreshes on a terminal; otherwise the totals are printed once.
 
 mod screen;
 
@@ -14,12 +14,12 @@ use clap::Subcommand;
 use crate::terminal::output::{Io, Table, bytes, list, optional};
 use screen::Screen;
 
-/// What to watch.
+/// Commands that show traffic.
 #[derive(Debug, Subcommand)]
 pub enum TopCommand {
-    /// Connections and bytes of each backend of each service, counted by all nodes; q ends it
+    /// Show connections and bytes per backend, summed over all nodes; press q to quit
     Services {
-        /// Print JSON once, as the API gives it
+        /// Print the API response once, as JSON
         #[arg(long)]
         json: bool,
     },
@@ -38,7 +38,7 @@ pub(crate) async fn run(
             return Ok(0);
         }
         io.answer(&totals(&traffic))?;
-        io.explain(&silent(&traffic))?;
+        io.explain(&unreachable_nodes(&traffic))?;
         return Ok(0);
     }
     let mut screen = Screen::open()?;
@@ -57,7 +57,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Everything, by name.
+/// The totals of all backends.
 fn totals(traffic: &Traffic) -> String {
     let mut table = Table::new(["service", "backend", "node", "connections", "sent", "received"]);
     for row in &traffic.backends {
@@ -73,14 +73,14 @@ fn totals(traffic: &Traffic) -> String {
     table.render()
 }
 
-/// The busiest, as many as fit into `rows` lines, with what has come since `before`.
+/// The busiest backends that fit in `rows` lines, with their rates since `before`.
 fn rates(now: &Traffic, before: Option<&Traffic>, rows: usize) -> String {
     let seconds =
         before.map(|before| now.at_unix_ms.saturating_sub(before.at_unix_ms) as f64 / 1e3);
     let earlier: BTreeMap<_, _> =
         before.iter().flat_map(|before| &before.backends).map(|row| (key(row), row)).collect();
     let rate = |row: &TrafficOfBackend, of: fn(&TrafficOfBackend) -> u64| {
-        // new to us, or counted anew: all of it has come since
+        // For a new or reset counter, the whole value is the increase.
         let earlier = earlier.get(&key(row)).map_or(0, |row| of(row));
         let seconds = seconds.filter(|seconds| *seconds > 0.0)?;
         let since = of(row).checked_sub(earlier).unwrap_or(of(row));
@@ -104,7 +104,7 @@ fn rates(now: &Traffic, before: Option<&Traffic>, rows: usize) -> String {
         "sent",
         "received",
     ]);
-    let notes = silent(now);
+    let notes = unreachable_nodes(now);
     let room = rows.saturating_sub(HEADER_LINES + notes.lines().count());
     for (row, new, per_second) in busiest.iter().take(room) {
         table.row([
@@ -133,11 +133,11 @@ fn all_bytes(row: &TrafficOfBackend) -> u64 {
     row.sent_bytes.saturating_add(row.received_bytes)
 }
 
-fn silent(traffic: &Traffic) -> String {
+fn unreachable_nodes(traffic: &Traffic) -> String {
     if traffic.silent.is_empty() {
         return String::new();
     }
-    format!("No answer from {}: what came in there is missing.\n", list(&traffic.silent))
+    format!("No response from {}: traffic that entered there is missing.\n", list(&traffic.silent))
 }
 
 const REFRESH: Duration = Duration::from_secs(2);
@@ -150,12 +150,14 @@ mod tests {
     use crate::fixtures;
 
     #[test]
-    fn once_it_says_all_there_is() {
-        insta::assert_snapshot!(totals(&fixtures::traffic()) + &silent(&fixtures::traffic()));
+    fn totals_list_every_backend() {
+        insta::assert_snapshot!(
+            totals(&fixtures::traffic()) + &unreachable_nodes(&fixtures::traffic())
+        );
     }
 
     #[test]
-    fn the_busiest_come_first_with_what_came_since() {
+    fn backends_are_sorted_by_rate() {
         let before = fixtures::traffic();
         let mut now = before.clone();
         now.at_unix_ms += 2_000;
@@ -165,11 +167,11 @@ mod tests {
         let second = text.lines().nth(1).expect("a row");
         assert!(second.starts_with("app_web") && second.contains("web2"), "{text}");
         assert!(second.contains("2.5") && second.contains("15 kB"), "{text}");
-        // tables were written anew: what they say has come since
+        // The counters were reset.
         now.backends[1].connections = 4;
         assert!(rates(&now, Some(&before), 40).contains("2.0"), "{text}");
         let first = rates(&now, None, 40);
-        assert!(first.contains("No answer from h3") && !first.contains("more"), "{first}");
+        assert!(first.contains("No response from h3") && !first.contains("more"), "{first}");
         assert!(rates(&now, None, 4).ends_with("and 2 more\n"), "{}", rates(&now, None, 4));
     }
 }

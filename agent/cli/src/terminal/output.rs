@@ -1,4 +1,5 @@
-//! How answers look: tables, fields, times.
+//! Output formatting: tables, field lists, JSON, durations and sizes. Control characters are escaped, because names come from
+//! other nodes.
 
 use std::fmt::Display;
 use std::io::Write;
@@ -6,32 +7,32 @@ use std::io::Write;
 use api::error::harmless;
 use serde::Serialize;
 
-/// Where a command writes: the answer to `out`, explanations to `err`.
+/// The output streams of a command.
 pub struct Io<'a> {
-    /// The answer.
+    /// The result: stdout.
     pub out: &'a mut dyn Write,
-    /// What a person may want to know beside it.
+    /// Progress, warnings and hints: stderr.
     pub err: &'a mut dyn Write,
 }
 
 impl Io<'_> {
-    /// Writes an answer.
+    /// Writes to stdout.
     pub(crate) fn answer(&mut self, text: &str) -> anyhow::Result<()> {
         self.out.write_all(harmless(text, &LAYOUT).as_bytes())?;
         Ok(self.out.flush()?)
     }
 
-    /// Writes an answer as JSON, as the API gave it.
+    /// Writes an API response to stdout as indented JSON.
     pub(crate) fn json(&mut self, answer: &impl Serialize) -> anyhow::Result<()> {
         self.answer(&format!("{}\n", serde_json::to_string_pretty(answer)?))
     }
 
-    /// Writes an answer as one line of JSON.
+    /// Writes an API response to stdout as one line of JSON.
     pub(crate) fn json_line(&mut self, answer: &impl Serialize) -> anyhow::Result<()> {
         self.answer(&format!("{}\n", serde_json::to_string(answer)?))
     }
 
-    /// Writes an explanation.
+    /// Writes to stderr.
     pub(crate) fn explain(&mut self, text: &str) -> anyhow::Result<()> {
         self.err.write_all(harmless(text, &LAYOUT).as_bytes())?;
         Ok(self.err.flush()?)
@@ -41,18 +42,18 @@ impl Io<'_> {
 /// How to print a list.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct ListFormat {
-    /// Print JSON, as the API gives it
+    /// Print the API response as JSON
     #[arg(long)]
     pub(crate) json: bool,
-    /// Print ids only
+    /// Print only IDs
     #[arg(short, long, conflicts_with = "json")]
     pub(crate) quiet: bool,
 }
 
-/// How to print one thing.
+/// How to print a single object.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub struct ShowFormat {
-    /// Print JSON, as the API gives it
+    /// Print the API response as JSON
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -134,7 +135,7 @@ impl Table {
     }
 }
 
-/// What there is to say of one thing: names on the left, values lined up on the right.
+/// The details of one object, as aligned names and values.
 #[derive(Debug, Default)]
 pub(crate) struct Fields {
     rows: Vec<Vec<String>>,
@@ -174,7 +175,7 @@ fn or_dash(cell: &str) -> &str {
     if cell.is_empty() { "-" } else { cell }
 }
 
-/// The start of an id, enough to tell a handful apart.
+/// The abbreviated form of an ID.
 pub(crate) fn short(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_from_elsewhere_cannot_steer_the_terminal_or_add_a_row() {
+    fn control_characters_in_names_are_escaped() {
         let mut table = Table::new(["name", "state"]);
         table.row(["h1\n\u{1b}[1mh2".into(), "up".into()]);
         assert_eq!(table.render(), "NAME              STATE\nh1\\n\\u{1b}[1mh2   up\n");

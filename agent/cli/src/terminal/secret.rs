@@ -1,5 +1,4 @@
-//! A secret that a person types, or a program hands over. One among the arguments is there for every user of the host to
-//! read, in `/proc`.
+//! Reads a secret from standard input. A secret passed as an argument is visible to every user of the host in `/proc`.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
@@ -8,9 +7,9 @@ use tokio::sync::oneshot;
 
 use crate::terminal::output::Io;
 
-/// A line of standard input; a person at a terminal is asked for it, and does not see it.
+/// Reads one line. On a terminal, prompts for it and turns echo off.
 pub(crate) async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> {
-    let hidden = io::stdin().is_terminal().then(Hidden::begin).transpose()?;
+    let hidden = io::stdin().is_terminal().then(EchoGuard::begin).transpose()?;
     if hidden.is_some() {
         io.explain(&format!("{what}: "))?;
     }
@@ -19,7 +18,7 @@ pub(crate) async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> 
     std::thread::spawn(move || {
         let mut line = String::new();
         let read = io::stdin().lock().take(MAX_LEN).read_line(&mut line);
-        // whoever asked may have given up
+        // The caller may have been interrupted.
         let _ = sender.send(read.map(|_| line));
     });
     let line = tokio::select! {
@@ -34,10 +33,10 @@ pub(crate) async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> 
     Ok(secret.to_owned())
 }
 
-/// A terminal that does not show what is typed, until this is dropped.
-struct Hidden(Termios);
+/// Keeps terminal echo off until dropped.
+struct EchoGuard(Termios);
 
-impl Hidden {
+impl EchoGuard {
     fn begin() -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
         let mut hidden = before.clone();
@@ -47,9 +46,9 @@ impl Hidden {
     }
 }
 
-impl Drop for Hidden {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
-        // there is nobody to tell that it cannot be
+        // A destructor cannot report the error.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }

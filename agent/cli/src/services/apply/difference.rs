@@ -1,4 +1,4 @@
-//! What changes, for people.
+//! Formats the changes of `apply`, `diff` and `rm`.
 
 use api::types::{ApplyAnswer, Change};
 

@@ -1,4 +1,4 @@
-//! Which files a stack is read from, and what is wrong with them.
+//! Reads the Compose files, env files and environment that the flags select.
 
 use std::fs;
 use std::io::Read as _;
@@ -11,35 +11,35 @@ use stack::{self, Diagnostic, Request, Source, Stack};
 /// The files of a stack; shared by `apply`, `diff` and `rm`.
 #[derive(Debug, clap::Args)]
 pub(super) struct FileArgs {
-    /// A Compose file, `-` for standard input; later ones are laid over earlier ones
+    /// Compose file, or `-` for standard input; later files override earlier ones
     #[arg(short, long = "file", required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// The project's name [default: the files' `name`, or the directory of the first]
+    /// Project name [default: the `name` key, or the directory of the first file]
     #[arg(short, long, value_name = "NAME")]
     project: Option<String>,
-    /// A file of variables [default: `.env` beside the first file, if it is there]
+    /// File of environment variables [default: `.env` beside the first file]
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
-    /// A profile to activate
+    /// Compose profile to enable
     #[arg(long = "profile", value_name = "NAME")]
     profiles: Vec<String>,
 }
 
-/// What the files hold.
-pub(super) enum Found {
-    /// A stack.
+/// The result of parsing the files.
+pub(super) enum ParsedFiles {
+    /// The files are valid.
     Stack {
-        /// It.
+        /// The networks and services that they define.
         stack: Stack,
-        /// What is not as it may seem, line by line.
+        /// Notices about keys that are ignored or reinterpreted, one per line.
         notices: String,
     },
-    /// No stack: everything that is wrong, line by line.
-    Problems(String),
+    /// The errors in the files, one per line.
+    Invalid(String),
 }
 
 impl FileArgs {
-    /// What has Compose read the same files, and no others.
+    /// The flags that make Docker Compose read the same files.
     pub(super) fn for_compose(&self) -> String {
         let files = self.files.iter().filter(|file| !is_stdin(file)).map(|file| (" -f ", file));
         let all = files.chain(self.env_files.iter().map(|file| (" --env-file ", file)));
@@ -50,7 +50,7 @@ impl FileArgs {
     ///
     /// # Errors
     /// A file cannot be read.
-    pub(super) fn read(&self) -> anyhow::Result<Found> {
+    pub(super) fn read(&self) -> anyhow::Result<ParsedFiles> {
         let first = self.files.iter().find(|file| !is_stdin(file));
         let directory = match first {
             Some(file) => std::path::absolute(file)?.parent().map(Path::to_path_buf),
@@ -73,8 +73,8 @@ impl FileArgs {
             profiles: self.profiles.clone(),
         };
         Ok(match stack::read(&request) {
-            Ok(read) => Found::Stack { stack: read.stack, notices: lines(&read.notices) },
-            Err(problems) => Found::Problems(lines(&problems.0)),
+            Ok(read) => ParsedFiles::Stack { stack: read.stack, notices: lines(&read.notices) },
+            Err(problems) => ParsedFiles::Invalid(lines(&problems.0)),
         })
     }
 }
@@ -88,7 +88,7 @@ fn source(file: &Path) -> anyhow::Result<Source> {
     }
     let text = fs::read_to_string(file)
         .with_context(|| format!("cannot read {name}"))
-        .hint("-f names a Compose file")?;
+        .hint("pass the path of a Compose file to -f")?;
     Ok(Source { name, text })
 }
 

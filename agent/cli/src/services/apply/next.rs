@@ -1,9 +1,9 @@
-//! What is to be typed once a stack is applied: services are there, and nothing serves them yet.
+//! The hint after `apply`: the commands that start backends for services that have none.
 
 use api::types::Service;
 use stack::Stack;
 
-/// The command that starts what has no backend yet, for the hosts that are to have it; nothing if all are served. `files` are options for Compose.
+/// The commands that start the missing backends, or an empty string. `files` holds the flags for Docker Compose.
 pub(super) fn steps(stack: &Stack, services: &[Service], files: &str) -> String {
     let lacks = |name: &str| {
         let is_it = |s: &&Service| {
@@ -19,7 +19,7 @@ pub(super) fn steps(stack: &Stack, services: &[Service], files: &str) -> String 
     if !engines.is_empty() {
         let keys: Vec<_> = engines.iter().map(|(key, _)| key.as_str()).collect();
         text += &format!(
-            "\nNo container yet: {}. On each host, with those that it is to run:\n    docker compose{} -p {} up -d --no-deps {}\n",
+            "\nNo container yet: {}. Run this on each host, listing the services that it should run:\n    docker compose{} -p {} up -d --no-deps {}\n",
             keys.join(", "),
             files,
             stack.project,
@@ -30,7 +30,7 @@ pub(super) fn steps(stack: &Stack, services: &[Service], files: &str) -> String 
         let names: Vec<_> = ours.iter().map(|(key, _)| key.as_str()).collect();
         let network = service.networks.keys().next().map_or("NETWORK", String::as_str);
         text += &format!(
-            "\nNo backend yet: {}. On any host:\n    overlayd run --network {network} --service {}_{} -- COMMAND\n",
+            "\nNo backend yet: {}. Start one on any host:\n    overlayd run --network {network} --service {}_{} -- COMMAND\n",
             names.join(", "),
             stack.project,
             service.name,
@@ -47,7 +47,7 @@ mod tests {
     use crate::fixtures;
 
     #[test]
-    fn who_has_applied_a_file_is_told_what_starts_its_containers() {
+    fn the_hint_starts_services_without_backends() {
         let text = "name: shop\nservices:\n  web: {image: nginx}\n  db: {build: db}\n  cache: {}\n";
         let files = vec![Source { name: "shop.yaml".into(), text: text.into() }];
         let stack = read(&Request { files, ..Request::default() }).expect("a good stack").stack;
@@ -60,10 +60,10 @@ mod tests {
         let none = [service("web", 0), service("db", 0), service("cache", 0)];
         let all = steps(&stack, &none, " -f 'my shop.yaml' --env-file prod.env");
         let expected = "
-No container yet: db, web. On each host, with those that it is to run:
+No container yet: db, web. Run this on each host, listing the services that it should run:
     docker compose -f 'my shop.yaml' --env-file prod.env -p shop up -d --no-deps db web
 
-No backend yet: cache. On any host:
+No backend yet: cache. Start one on any host:
     overlayd run --network shop_default --service shop_cache -- COMMAND
 ";
         assert_eq!(all, expected);

@@ -1,4 +1,4 @@
-//! A stack as a request to the agent.
+//! Converts a parsed stack into API requests.
 
 use api::types::{ApplyRequest, RemoveRequest};
 use stack::Stack;

@@ -1,4 +1,4 @@
-//! A terminal that one text after another is shown on; as it was before when this is dropped.
+//! A full-screen terminal display, which restores the terminal when dropped.
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::thread;
@@ -8,9 +8,9 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwins
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// The terminal.
+/// The terminal's alternate screen, with keyboard input.
 pub(super) struct Screen {
-    /// How its input was, if there is any.
+    /// The original input modes, if stdin is a terminal.
     before: Option<Termios>,
     keys: mpsc::UnboundedReceiver<u8>,
     interrupt: Signal,
@@ -21,7 +21,7 @@ impl Screen {
     /// Takes the terminal over.
     ///
     /// # Errors
-    /// Signals cannot be waited for.
+    /// The signal handlers or terminal modes cannot be set up.
     pub(super) fn open() -> io::Result<Self> {
         let (interrupt, terminate) =
             (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -46,10 +46,10 @@ impl Screen {
         Ok(Self { before, keys, interrupt, terminate })
     }
 
-    /// Shows a text in place of the last; it is made for so many lines.
+    /// Replaces the screen's content. `text` receives the number of rows.
     ///
     /// # Errors
-    /// Nobody can see it any more.
+    /// Writing to stdout failed.
     pub(super) fn show(&self, text: impl FnOnce(usize) -> String) -> io::Result<()> {
         let size = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0);
         let (rows, columns) =
@@ -60,7 +60,7 @@ impl Screen {
         write(&(CLEAR.to_owned() + &lines.collect::<Vec<_>>().join("\n")))
     }
 
-    /// Returns when a person wants no more. Cancel-safe.
+    /// Returns on `q`, SIGINT or SIGTERM. Cancel-safe.
     pub(super) async fn quit(&mut self) {
         loop {
             tokio::select! {
@@ -74,7 +74,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // there is nobody to tell that it cannot be
+        // A destructor cannot report errors.
         let _ = write(LEAVE);
         if let Some(before) = &self.before {
             let _ = tcsetattr(io::stdin(), OptionalActions::Now, before);
@@ -88,8 +88,8 @@ fn write(text: &str) -> io::Result<()> {
     out.flush()
 }
 
-/// `console_codes(4)` and xterm: another screen, without a cursor; and back.
+/// Enters the alternate screen and hides the cursor; `LEAVE` reverses both. See `console_codes(4)`.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
-/// To the top, and everything below gone.
+/// Moves the cursor home and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";
