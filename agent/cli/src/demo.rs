@@ -71,7 +71,7 @@ impl DemoArgs {
 }
 
 pub(super) async fn run(args: DemoArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
+    if !rustix::process::geteuid().is_root() {
         return Err(Failure::new("the demo must run as root")
             .because_of("it creates network namespaces")
             .hint("use sudo")

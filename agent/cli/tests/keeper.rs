@@ -22,12 +22,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Runs a test in a new network namespace with `lo` up; not without root, and says so.
+/// Runs a test in a new network namespace with `lo` up.
 fn inside<F: Future<Output = ()>>(test: impl FnOnce(RunDir) -> F + Send + 'static) {
-    if !nix::unistd::Uid::effective().is_root() {
-        eprintln!("not run: needs root to make a network namespace");
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "creating a network namespace needs root");
     let run = move || {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
@@ -143,6 +140,7 @@ fn are_held() -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_keeper_outlives_the_agent_that_started_it_and_the_next_one_finds_it() {
     inside(|run_dir| async move {
         let mut first = run_dir.agent(Some(wanted(&[])));
@@ -169,6 +167,7 @@ fn a_keeper_outlives_the_agent_that_started_it_and_the_next_one_finds_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_program_that_is_no_keeper_is_an_error_in_the_status() {
     inside(|run_dir| async move {
         let mut agent = run_dir.agent_with("/bin/false", Some(wanted(&[])));
@@ -182,6 +181,7 @@ fn a_program_that_is_no_keeper_is_an_error_in_the_status() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ports_are_held_while_the_agent_is_dead_and_let_go_when_the_next_one_does_not_want_them() {
     inside(|run_dir| async move {
         let mut first = run_dir.agent(Some(wanted(&[TCP, UDP])));
@@ -203,6 +203,7 @@ fn ports_are_held_while_the_agent_is_dead_and_let_go_when_the_next_one_does_not_
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
     inside(|run_dir| async move {
         let server = TcpListener::bind(("0.0.0.0", TCP.port)).unwrap();
@@ -233,6 +234,7 @@ fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_killed_keeper_is_replaced_and_rebinds_the_free_ports() {
     inside(|run_dir| async move {
         let mut agent = run_dir.agent(Some(wanted(&[TCP, UDP])));
@@ -265,6 +267,7 @@ fn a_killed_keeper_is_replaced_and_rebinds_the_free_ports() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn busy_ports_are_reported_without_a_keeper() {
     inside(|run_dir| async move {
         let mut agent = run_dir.agent_with("/nowhere/overlayd", Some(wanted(&[TCP, UDP])));
@@ -279,6 +282,7 @@ fn busy_ports_are_reported_without_a_keeper() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_port_can_switch_between_one_address_and_the_wildcard() {
     inside(|run_dir| async move {
         let at = |address: &str| HostPort { address: Some(address.parse().unwrap()), ..TCP };
@@ -296,6 +300,7 @@ fn a_port_can_switch_between_one_address_and_the_wildcard() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn thousands_of_ports_are_held_at_once() {
     inside(|run_dir| async move {
         let ports: Vec<_> = (10_000..13_000)

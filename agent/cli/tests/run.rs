@@ -16,12 +16,11 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, post};
 use libtest_mimic::{Arguments, Trial};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 
 fn main() -> std::process::ExitCode {
     let arguments = Arguments::from_args();
-    let root = nix::unistd::geteuid().is_root();
+    let root = rustix::process::geteuid().is_root();
     let tests: [(&str, fn()); 15] = [
         ("the_exit_code_is_the_commands", the_exit_code_is_the_commands),
         (
@@ -178,7 +177,7 @@ fn signals_are_passed_on() {
     let _input = cli.stdin.take(); // else waiting closes it, and `read` ends
     let mut ready = String::new();
     BufReader::new(cli.stdout.take().expect("piped")).read_line(&mut ready).expect("a line");
-    kill(pid(cli.id()), Signal::SIGTERM).expect("it runs");
+    kill_process(Pid::from_child(&cli), Signal::TERM).expect("it runs");
     let deadline = Instant::now() + Duration::from_secs(5);
     while cli.try_wait().expect("ours").is_none() && Instant::now() < deadline {
         std::thread::yield_now();
@@ -325,10 +324,6 @@ fn eventually<T>(mut answer: impl FnMut() -> Option<T>) -> T {
 fn running(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .is_ok_and(|stat| !stat.rsplit(')').next().expect("a rest").starts_with(" Z"))
-}
-
-fn pid(id: u32) -> Pid {
-    Pid::from_raw(id.try_into().expect("pids are below 2^22"))
 }
 
 fn text(bytes: &[u8]) -> String {

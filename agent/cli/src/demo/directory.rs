@@ -10,8 +10,9 @@ use std::time::Duration;
 use anyhow::Context;
 use api::error::Failure;
 use keeper::FileId;
-use nix::mount::{MntFlags, umount2};
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, unmount};
 
 use super::fabric::{self, Fabric};
 use crate::host::processes;
@@ -60,7 +61,7 @@ impl DemoLock {
             };
             match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => {}
-                Err(rustix::io::Errno::WOULDBLOCK) => {
+                Err(Errno::WOULDBLOCK) => {
                     let mut pid = String::new();
                     lock.read_to_string(&mut pid).with_context(unusable)?;
                     return Ok(LockAttempt::Held(pid.trim().parse().unwrap_or(0)));
@@ -125,8 +126,8 @@ fn clear() -> anyhow::Result<()> {
 
     // The agents may have unmounted some of them as they ended.
     for mount in mounts.iter().rev() {
-        match umount2(mount, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-            Ok(()) | Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOENT) => {}
+        match unmount(mount, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
+            Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}
             Err(errno) => {
                 return Err(io::Error::from(errno))
                     .with_context(|| format!("cannot unmount {}", mount.display()));

@@ -2,6 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -11,7 +12,7 @@ use anyhow::Context;
 use api::client::Client;
 use api::error::{Failure, report};
 use api::types::Status;
-use nix::sched::{CloneFlags, setns};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use sandbox::{NOT_EXECUTABLE, NOT_FOUND};
 use tokio::time::{Instant, sleep};
 
@@ -112,7 +113,8 @@ pub(super) fn exec(number: u8, command: &[OsString], io: &mut Io<'_>) -> anyhow:
             .because_of(error)
             .hint("`overlayd demo` builds three; `ip netns` lists those that stand, as ovd-N")
     })?;
-    setns(namespace, CloneFlags::CLONE_NEWNET).context("cannot enter the host")?;
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+        .context("cannot enter the host's network namespace")?;
 
     let (program, arguments) = command.split_first().expect("clap requires one");
     let mut command = Command::new(program);

@@ -84,7 +84,7 @@ pub(crate) async fn doctor(
             Config::default()
         }
     };
-    let root = nix::unistd::geteuid().is_root();
+    let root = rustix::process::geteuid().is_root();
     checks.push(user(root));
     let status = client.status().await;
     let running = !matches!(status, Err(ClientError::NotRunning { .. }));

@@ -8,7 +8,8 @@ use std::process::Command;
 
 use anyhow::Context;
 use api::error::{Failure, Hint};
-use nix::sys::stat::{Mode, umask};
+use rustix::fs::Mode;
+use rustix::process::umask;
 
 use self::layout::Layout;
 use self::programs::{require, run};
@@ -139,7 +140,7 @@ fn has_systemd() -> bool {
 
 /// Requires root, and refuses to touch files that a package manager owns.
 fn check_host(action: &str) -> Result<(), Failure> {
-    if !nix::unistd::geteuid().is_root() {
+    if !rustix::process::geteuid().is_root() {
         let binary = std::env::current_exe().unwrap_or_else(|_| "overlayd".into());
         return Err(Failure::new(format!("only root can {action} overlayd"))
             .hint(format!("sudo {} {action}", binary.display())));

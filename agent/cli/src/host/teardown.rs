@@ -47,7 +47,7 @@ impl TeardownArgs {
 }
 
 pub(crate) async fn teardown(args: TeardownArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    if !nix::unistd::geteuid().is_root() {
+    if !rustix::process::geteuid().is_root() {
         return Err(Failure::new("teardown must run as root")
             .because_of("it removes network interfaces and namespaces")
             .hint("use sudo")
