@@ -2,3 +2,4 @@
 
 pub(crate) mod output;
 pub(crate) mod secret;
+pub(crate) mod values;

@@ -13,8 +13,9 @@ use config::{Advertise, read_token_file};
 use gossip::{ParseWorkersMayError, WorkersMay};
 use ipam::subnet::Pool;
 
-use crate::terminal::output::{Io, ShowFormat, parse_span, short};
+use crate::terminal::output::{Io, ShowFormat, short};
 use crate::terminal::secret;
+use crate::terminal::values::parse_seconds;
 
 /// Arguments of `overlayd init`.
 #[derive(Debug, clap::Args)]
@@ -69,14 +70,14 @@ pub struct JoinArgs {
     #[arg(long, value_name = "IP|IFACE[:PORT]")]
     advertise: Option<Advertise>,
     /// Give up after this long [default: 30s, or 10m when waiting for approval]
-    #[arg(long, value_name = "SPAN", value_parser = parse_span)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     timeout: Option<u64>,
     /// Leave the cluster automatically after this long without contact with a manager (1h if no value is given), for
     /// short-lived workers such as autoscaled hosts
     #[arg(
         long,
-        value_name = "SPAN",
-        value_parser = parse_span,
+        value_name = "DURATION",
+        value_parser = parse_seconds,
         num_args = 0..=1,
         require_equals = true,
         default_missing_value = "1h"

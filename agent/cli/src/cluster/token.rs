@@ -4,7 +4,8 @@ use api::client::Client;
 use api::types::{MintedToken, Token, TokenRequest};
 use clap::Subcommand;
 
-use crate::terminal::output::{Io, ListFormat, Table, optional, parse_span, short, span};
+use crate::terminal::output::{Io, ListFormat, Table, optional, short, span};
+use crate::terminal::values::parse_seconds;
 
 /// Commands on tokens.
 #[derive(Debug, Subcommand)]
@@ -15,7 +16,7 @@ pub enum TokenCommand {
         #[arg(long, default_value = "worker", value_parser = ["manager", "worker"])]
         role: String,
         /// How long the token is valid, such as 10m, 1h30m or 7d [default: 24h]
-        #[arg(long, value_name = "SPAN", value_parser = parse_span)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
         ttl: Option<u64>,
         /// How many nodes can join with it [default: 2 for managers, unlimited for workers]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]

@@ -3,9 +3,8 @@
 use api::client::Client;
 use api::types::{Convergence, DataPlane, Encryption, Event, HostNames, Status, WaitRequest};
 
-use crate::terminal::output::{
-    Fields, Io, ShowFormat, count, list, optional, parse_span, short, span,
-};
+use crate::terminal::output::{Fields, Io, ShowFormat, count, list, optional, short, span};
+use crate::terminal::values::parse_seconds;
 
 /// Arguments of `overlayd status`.
 #[derive(Debug, clap::Args)]
@@ -28,7 +27,7 @@ pub struct WaitArgs {
     #[arg(long, group = "condition")]
     in_sync: bool,
     /// Fail after this long, such as 30s or 1h30m
-    #[arg(long, value_name = "SPAN", value_parser = parse_span, default_value = "1m")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds, default_value = "1m")]
     timeout: u64,
 }
 

@@ -16,8 +16,9 @@ use stack::parse_port;
 
 use super::container::{self, Container};
 use crate::terminal::output::{
-    Fields, Io, ListFormat, ShowFormat, Table, labels, list, optional, parse_label, short,
+    Fields, Io, ListFormat, ShowFormat, Table, labels, list, optional, short,
 };
+use crate::terminal::values::parse_label;
 
 /// Commands on endpoints.
 #[derive(Debug, Subcommand)]

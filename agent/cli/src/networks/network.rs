@@ -11,8 +11,9 @@ use ipnet::IpNet;
 
 use super::endpoint;
 use crate::terminal::output::{
-    Fields, Io, ListFormat, ShowFormat, Table, labels, list, optional, parse_label, short,
+    Fields, Io, ListFormat, ShowFormat, Table, labels, list, optional, short,
 };
+use crate::terminal::values::parse_label;
 
 /// Commands on networks.
 #[derive(Debug, Subcommand)]

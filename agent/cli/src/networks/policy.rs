@@ -11,9 +11,8 @@ use api::types::{
 use clap::Subcommand;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::terminal::output::{
-    Io, ListFormat, ShowFormat, Table, list, optional, parse_span, short,
-};
+use crate::terminal::output::{Io, ListFormat, ShowFormat, Table, list, optional, short};
+use crate::terminal::values::parse_seconds;
 
 /// Commands on network policies.
 #[derive(Debug, Subcommand)]
@@ -78,7 +77,7 @@ pub enum PolicyCommand {
         /// Network name or ID
         network: String,
         /// How long to record
-        #[arg(long = "for", value_name = "TIME", value_parser = parse_span, default_value = "10m")]
+        #[arg(long = "for", value_name = "DURATION", value_parser = parse_seconds, default_value = "10m")]
         span: u64,
     },
 }

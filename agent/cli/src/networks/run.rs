@@ -7,11 +7,11 @@ use std::time::Duration;
 use api::client::Client;
 use api::error::{Failure, report};
 use api::types::AttachRequest;
-use stack::parse_duration;
 use tokio::time::{sleep, timeout};
 
 use super::endpoint::EndpointArgs;
 use crate::terminal::output::Io;
+use crate::terminal::values::parse_duration;
 
 /// Arguments of `overlayd run`.
 #[derive(Debug, clap::Args)]

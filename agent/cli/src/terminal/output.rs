@@ -224,30 +224,6 @@ pub(crate) fn labels(labels: &std::collections::BTreeMap<String, String>) -> Str
     list(labels.iter().map(|(key, value)| format!("{key}={value}")))
 }
 
-/// Reads `KEY=VALUE`, or `KEY` with an empty value.
-pub(crate) fn parse_label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    if key.is_empty() {
-        return Err("a label is KEY=VALUE".to_owned());
-    }
-    Ok((key.to_owned(), value.to_owned()))
-}
-
-/// Reads a time span: `90s`, `10m`, `24h`, `7d`.
-pub(crate) fn parse_span(text: &str) -> Result<u64, String> {
-    let malformed = || format!("{text:?} is not a time span such as 90s, 10m, 24h or 7d");
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match &text[digits.len()..] {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        "d" => 86_400,
-        _ => return Err(malformed()),
-    };
-    let number: u64 = digits.parse().map_err(|_| malformed())?;
-    number.checked_mul(unit).filter(|&seconds| seconds > 0).ok_or_else(malformed)
-}
-
 const GAP: usize = 3;
 const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
 /// Control characters that lay out our own text.
@@ -306,21 +282,5 @@ mod tests {
         ] {
             assert_eq!(bytes(n), text);
         }
-    }
-
-    #[test]
-    fn a_time_span_has_a_unit() {
-        assert_eq!(parse_span("90s"), Ok(90));
-        assert_eq!(parse_span("7d"), Ok(604_800));
-        for text in ["", "5", "s", "0s", "-1h", "1w", "99999999999999999999d", "5ä"] {
-            assert!(parse_span(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_label_has_a_key() {
-        assert_eq!(parse_label("a=b=c"), Ok(("a".into(), "b=c".into())));
-        assert_eq!(parse_label("a"), Ok(("a".into(), String::new())));
-        assert!(parse_label("=b").is_err());
     }
 }
