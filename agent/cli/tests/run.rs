@@ -14,14 +14,15 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, post};
+use axum::routing::{delete, get, post};
 use libtest_mimic::{Arguments, Trial};
 use rustix::process::{Pid, Signal, kill_process};
 
 fn main() -> std::process::ExitCode {
     let arguments = Arguments::from_args();
     let root = rustix::process::geteuid().is_root();
-    let tests: [(&str, fn()); 15] = [
+    let tests: [(&str, fn()); 16] = [
+        ("an_unknown_service_is_a_warning", an_unknown_service_is_a_warning),
         ("the_exit_code_is_the_commands", the_exit_code_is_the_commands),
         (
             "death_by_signal_exits_with_128_plus_the_signal",
@@ -56,6 +57,14 @@ fn main() -> std::process::ExitCode {
         .with_ignored_flag(!root)
     });
     libtest_mimic::run(&arguments, trials.into()).exit_code()
+}
+
+fn an_unknown_service_is_a_warning() {
+    let agent = Agent::start();
+    let output = agent.cli("app").args(["--service", "wbe", "--", "echo", "started"]).output();
+    let output = output.expect("the binary starts");
+    assert_eq!((output.status.code(), text(&output.stdout)), (Some(0), "started\n".into()));
+    assert!(text(&output.stderr).starts_with("warning: no service is named wbe"), "{output:?}");
 }
 
 fn the_exit_code_is_the_commands() {
@@ -361,6 +370,7 @@ impl Agent {
         let socket = dir.path().join("api.sock");
         let notes = SharedLog::default();
         let app = axum::Router::new()
+            .route("/v1/services", get(|| async { Json(serde_json::json!([])) }))
             .route("/v1/endpoints", post(attach))
             .route("/v1/endpoints/{endpoint}", delete(detach))
             .with_state(notes.clone());

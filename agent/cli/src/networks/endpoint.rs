@@ -8,7 +8,7 @@ use anyhow::Context;
 use api::client::Client;
 use api::error::Failure;
 use api::text::millis;
-use api::types::{AttachRequest, DrainEndpointRequest, Endpoint, PortRequest};
+use api::types::{AttachRequest, DrainEndpointRequest, Endpoint, PortRequest, Service};
 use clap::Subcommand;
 use keeper::process::Process;
 use plugins::attach_under_some_name;
@@ -106,6 +106,26 @@ pub struct DetachArgs {
 }
 
 impl EndpointArgs {
+    /// Warns if `--service` matches no service. It is not an error, because the service can be created later.
+    pub(crate) async fn warn_of_unknown_service(
+        &self,
+        client: &Client,
+        io: &mut Io<'_>,
+    ) -> anyhow::Result<()> {
+        let Some(name) = &self.service else { return Ok(()) };
+        // If the agent is unavailable, the attach request reports that.
+        let Ok(Ok(services)) = tokio::time::timeout(LOOKUP_TIMEOUT, client.services()).await else {
+            return Ok(());
+        };
+        if services.iter().any(|service| accepts_name(service, name)) {
+            return Ok(());
+        }
+        io.explain(&format!(
+            "warning: no service is named {name}; the endpoint gets no service traffic until one is created\n  \
+             try: overlayd service ls\n"
+        ))
+    }
+
     /// Builds the attach request for `network`. The caller fills in the sandbox.
     pub(crate) fn on(self, network: String) -> AttachRequest {
         AttachRequest {
@@ -120,6 +140,14 @@ impl EndpointArgs {
             ..AttachRequest::default()
         }
     }
+}
+
+/// Whether `name` is the service's name, its full name, or a name that one of its selectors matches.
+fn accepts_name(service: &Service, name: &str) -> bool {
+    let project = service.project.as_deref();
+    let short = project.and_then(|project| service.name.strip_prefix(project)?.strip_prefix('_'));
+    let selected = service.select.iter().filter_map(|selector| selector.service.as_deref());
+    selected.chain(short).chain([service.name.as_str()]).any(|it| it.eq_ignore_ascii_case(name))
 }
 
 pub(crate) async fn run(
@@ -147,7 +175,8 @@ pub(crate) async fn attach(
     args: AttachArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    // The agent has a working directory of its own.
+    args.endpoint.warn_of_unknown_service(client, io).await?;
+    // The agent has a different working directory.
     let netns = args.netns.map(|path| {
         std::path::absolute(&path).with_context(|| format!("cannot attach {}", path.display()))
     });
@@ -304,5 +333,7 @@ fn details(endpoint: &Endpoint) -> String {
     fields.render()
 }
 
+/// How long the check of `--service` may delay the command.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between attempts to attach a followed container.
 const FOLLOW_RETRY: Duration = Duration::from_secs(1);

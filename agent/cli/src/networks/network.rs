@@ -107,6 +107,9 @@ pub struct CreateArgs {
     /// Let every host reach the endpoints by address and DNS name, even a host with no endpoint on the network
     #[arg(long, conflicts_with = "internal")]
     hosts: bool,
+    /// Accepted for compatibility with Docker; every network is attachable
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
+    attachable: Option<bool>,
     /// Add a label
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
     label: Vec<(String, String)>,
@@ -168,6 +171,9 @@ pub(crate) async fn run(
 }
 
 async fn create(client: &Client, args: CreateArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    if args.attachable == Some(false) {
+        io.explain("warning: --attachable=false has no effect: every network is attachable\n")?;
+    }
     let mut options = DriverOptions::default();
     for (key, value) in args.opts {
         options.set(&key, value)?;

@@ -44,6 +44,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, io: &mut Io<'_>) -> anyh
             check_alone(name, &args).map(|()| Vec::new())?
         }
         None => {
+            args.endpoint.warn_of_unknown_service(client, io).await?;
             let mut requests = requests(client, args.networks, args.endpoint).await?;
             requests[0].dns = args.dns;
             requests
