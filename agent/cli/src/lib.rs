@@ -24,6 +24,7 @@ use config::{DEFAULT_RUN_DIR, Flags};
 use cluster::{backup, key, node, setup, token};
 use diagnostics::{connectivity, doctor, reconcile, status};
 use help::man;
+pub use help::{COMMAND_GROUPS, command, parse};
 use host::{install, teardown};
 use networks::{endpoint, ipam, network, policy, run};
 use services::{apply, service, top};

@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use agent::{daemon, pairs};
 use anyhow::Context;
 use api::error::report;
-use clap::Parser;
 use cli::{Cli, Command, Io};
 use config::{Config, logging};
 use plugins::Plugin;
@@ -20,7 +19,7 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         });
     }
-    let cli = Cli::parse();
+    let cli = cli::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     let failure_code = cli.failure_code();
     match dispatch(cli) {
         Ok(code) => code.into(),

@@ -7,7 +7,7 @@ use axum::Json;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 
 use super::fixtures::policies;
 use super::{Cli, Io, fixtures};
@@ -16,7 +16,7 @@ use super::{Cli, Io, fixtures};
 async fn overlayd(agent: &Served, line: &str) -> String {
     let socket = format!("--socket={}", agent.socket.display());
     let words = ["overlayd", &socket].into_iter().chain(line.split(' '));
-    let cli = match Cli::try_parse_from(words) {
+    let cli = match crate::parse(words) {
         Ok(cli) => cli,
         Err(error) => return format!("{error}[exit {}]\n", error.exit_code()),
     };
@@ -332,6 +332,12 @@ async fn usage_errors_are_golden() {
             "service drain web",
             "cluster set workers-may=everything",
             "cluster set colour=red",
+            "token create --ttl 0s",
+            "swarm init",
+            "stack deploy -c stack.yml shop",
+            "ps -a",
+            "service create --name web nginx",
+            "service scale web=3",
         ])
         .await
     );
@@ -352,7 +358,7 @@ async fn without_an_agent_every_command_says_how_to_start_one() {
 #[test]
 fn help_is_golden() {
     let mut text = String::new();
-    let mut command = Cli::command().term_width(100);
+    let mut command = crate::command().term_width(100);
     command.build();
     help(&mut command, "", &mut text);
     insta::assert_snapshot!("help", text);

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use api::error::Failure;
-use clap::{Command, CommandFactory};
+use clap::Command;
 use clap_mangen::Man;
 
-use crate::Cli;
 use crate::terminal::output::Io;
 
 /// Arguments of `overlayd man`.
@@ -25,11 +24,11 @@ pub struct ManArgs {
 pub(crate) fn man(args: &ManArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     if let Some(dir) = &args.dir {
         fs::create_dir_all(dir)
-            .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
+            .and_then(|()| clap_mangen::generate_to(super::command(), dir))
             .with_context(|| format!("cannot write manual pages into {}", dir.display()))?;
         return Ok(0);
     }
-    let mut all = Cli::command();
+    let mut all = super::command();
     all.build();
     let mut page = Vec::new();
     Man::new(find(&all, &args.command)?.clone()).render(&mut page)?;
@@ -52,8 +51,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn pages_list_the_commands_and_examples() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let args = ManArgs { command: Vec::new(), dir: Some(dir.path().into()) };
+        man(&args, &mut Io { out: &mut Vec::new(), err: &mut Vec::new() })
+            .expect("a writable directory");
+        let page = |name: &str| fs::read_to_string(dir.path().join(name)).expect(name);
+        assert!(page("overlayd.1").contains(r"overlayd\-network(1)"));
+        let create = page("overlayd-network-create.1");
+        assert!(
+            create.contains("overlayd network create app") && !create.contains('\x1b'),
+            "{create}"
+        );
+    }
+
+    #[test]
     fn a_page_is_found_by_its_command_path() {
-        let mut all = Cli::command();
+        let mut all = crate::command();
         all.build();
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let found = find(&all, &words("network create")).expect("the command exists");

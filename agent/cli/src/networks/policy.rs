@@ -20,7 +20,6 @@ pub enum PolicyCommand {
     /// Allow traffic to a target, and deny all traffic to it that no policy allows
     ///
     /// Published ports stay open to all clients.
-    #[command(after_help = ALLOW_HELP)]
     Allow {
         /// Source: an endpoint or service name, a label as KEY=VALUE, or '*' for all endpoints
         from: String,
@@ -81,15 +80,6 @@ pub enum PolicyCommand {
         span: u64,
     },
 }
-
-const ALLOW_HELP: &str = "\
-FROM and TO are a name, of an endpoint or a service; a label, as KEY=VALUE; or '*', for everybody.
-Published ports stay open to all.
-
-Examples:
-  overlayd policy allow web db:5432
-  overlayd policy allow tier=front cache:6379,6380
-  overlayd policy allow '*' dns:53/udp,53/tcp";
 
 pub(crate) async fn run(
     client: &Client,

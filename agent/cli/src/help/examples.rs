@@ -1,0 +1,130 @@
+//! The examples that `--help`, the man pages and the CLI reference show for each command.
+
+use clap::Command;
+
+/// Adds the examples to `command` and its subcommands. `path` is the command's words, without `overlayd`.
+pub(super) fn apply(command: Command, path: &str) -> Command {
+    let prefix = format!("{path} ");
+    let own = EXAMPLES.iter().filter(|example| **example == path || example.starts_with(&prefix));
+    let lines: String = own.map(|example| format!("\n  overlayd {example}")).collect();
+    let header = *command.get_styles().get_header();
+    let command = match lines.is_empty() || command.has_subcommands() {
+        true => command,
+        false => command.after_help(format!("{header}Examples:{header:#}{lines}")),
+    };
+    command.mut_subcommands(|sub| {
+        let path = format!("{prefix}{}", sub.get_name());
+        apply(sub, path.trim_start())
+    })
+}
+
+/// Each line is shown under the command that it starts with.
+const EXAMPLES: &[&str] = &[
+    "agent --advertise eth1",
+    "agent --join 192.0.2.1 --token-file /etc/overlayd/token",
+    "apply -f compose.yaml -p shop",
+    "apply -f compose.yaml -f production.yaml --prune --dry-run",
+    "attach --network app --container web",
+    "attach --network app --netns /run/netns/test --name test",
+    "backup /root/overlayd.backup",
+    "cluster raise-level",
+    "cluster set encrypted=true",
+    "cluster set workers-may=networks=32,serve,services",
+    "completions bash",
+    "demo down",
+    "demo exec 1 -- overlayd status",
+    "demo up --hosts 5",
+    "detach app/web --drain",
+    "diff -f compose.yaml -p shop",
+    "doctor",
+    "endpoint inspect app/web",
+    "endpoint ls --network app",
+    "events --json",
+    "init",
+    "init --advertise eth1 --pool 10.64.0.0/12,24 --encrypted",
+    "install --prefix /usr/local",
+    "ipam status",
+    "join 192.0.2.1",
+    "join 192.0.2.1 --token-file token.txt --ephemeral=1h30m",
+    "key rotate",
+    "man network create",
+    "network connect db web",
+    "network create app",
+    "network create db --subnet 10.1.0.0/24 --encrypted --internal",
+    "network create lan -d macvlan -o parent=eth0 --subnet 192.0.2.0/24 --ip-range 192.0.2.128/26",
+    "network disconnect db web",
+    "network inspect app",
+    "network ls",
+    "network rm app db",
+    "node approve 7Q4KX2",
+    "node demote host2",
+    "node drain host2",
+    "node drain host2 --undo",
+    "node inspect host2",
+    "node leave",
+    "node ls",
+    "node new-identity",
+    "node promote host3",
+    "node promote --recovery-key recovery.key",
+    "node reject 7Q4KX2",
+    "node rm host3",
+    "node trust-disk",
+    "plan",
+    "policy allow web db:5432",
+    "policy allow tier=front cache:6379,6380",
+    "policy allow '*' dns:53/udp,53/tcp",
+    "policy isolate app",
+    "policy learn app --for 1h30m",
+    "policy ls",
+    "policy refused",
+    "policy rm 4f7kq2xm",
+    "policy test web db:5432",
+    "restore /root/overlayd.backup",
+    "rm -f compose.yaml -p shop",
+    "run --network app --name web -- python3 -m http.server 80",
+    "run --network app -- curl -s http://web/",
+    "run --network shop_front --service shop_web -- ./server",
+    "service drain shop_web web1",
+    "service inspect shop_web",
+    "service ls",
+    "service move shop_db host2",
+    "service ps shop_web",
+    "service rm shop_web",
+    "status",
+    "teardown",
+    "test",
+    "test host1 host2",
+    "token create --ttl 1h30m --uses 5",
+    "token create --role manager",
+    "token ls",
+    "token revoke 4f7kq2xm",
+    "top services",
+    "uninstall --purge",
+    "verify --repair",
+    "wait --converged --in-sync --timeout 2m",
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_example_parses() {
+        for example in EXAMPLES {
+            let words = example.split(' ').map(|word| word.trim_matches('\''));
+            if let Err(error) = crate::parse(["overlayd"].into_iter().chain(words)) {
+                panic!("{example}: {error}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_visible_command_has_an_example() {
+        fn check(command: &Command) {
+            let has_example = command.get_after_help().is_some();
+            assert!(has_example || command.has_subcommands(), "{}", command.get_name());
+            command.get_subcommands().filter(|sub| !sub.is_hide_set()).for_each(check);
+        }
+        check(&crate::command());
+    }
+}

@@ -1,0 +1,101 @@
+//! Points from Docker and Swarm commands, typed out of habit, to their overlayd equivalents.
+//!
+//! The table is consulted only after clap has rejected a subcommand. These words are therefore not commands: they do not
+//! appear in help, man pages or completions.
+
+use std::ffi::OsString;
+
+/// The error message for a command line that starts with a Docker command. `args` includes the program name.
+pub(super) fn equivalent(args: &[OsString]) -> Option<String> {
+    let mut words = Vec::new();
+    let mut args = args.iter().skip(1).map(|arg| arg.to_string_lossy());
+    while let Some(arg) = args.next() {
+        if arg == "--socket" {
+            args.next();
+        } else if !arg.starts_with('-') {
+            words.push(arg);
+        }
+    }
+    // Two words first, so that `swarm init` takes precedence over `swarm`.
+    [2, 1].into_iter().find_map(|length| {
+        let typed = words.get(..length)?.join(" ");
+        let (_, advice) = EQUIVALENTS.iter().find(|(names, _)| names.contains(&typed.as_str()))?;
+        Some(format!(
+            "`{typed}` is a Docker command that overlayd does not have\n  try: {advice}\n"
+        ))
+    })
+}
+
+/// Docker commands, and what to do instead.
+const EQUIVALENTS: &[(&[&str], &str)] = &[
+    (&["swarm init"], "`overlayd init` creates a cluster"),
+    (&["swarm join"], "`overlayd join PEER --token TOKEN` joins a cluster"),
+    (&["swarm join-token"], "`overlayd token create` creates a join token"),
+    (&["swarm leave"], "`overlayd node leave` removes this node from its cluster"),
+    (&["swarm update"], "`overlayd cluster set SETTING=VALUE` changes a cluster setting"),
+    (&["swarm"], "`overlayd init`, `overlayd join` and `overlayd node` manage the cluster"),
+    (
+        &["stack deploy", "stack up", "deploy", "compose up"],
+        "`overlayd apply -f FILE -p NAME` creates the networks and services; \
+         then start the containers with `docker compose up` on each host",
+    ),
+    (
+        &["stack rm", "stack remove", "stack down", "compose down"],
+        "run `docker compose down` on each host, then `overlayd rm -f FILE -p NAME`",
+    ),
+    (&["stack ls", "stack list", "stack services"], "`overlayd service ls` lists the services"),
+    (&["stack ps"], "`overlayd service ps SERVICE` lists a service's backends"),
+    (
+        &["stack", "compose"],
+        "`overlayd apply`, `overlayd diff` and `overlayd rm` work on stack and Compose files",
+    ),
+    (
+        &["ps", "container ls", "container ps", "node ps"],
+        "`overlayd endpoint ls` lists the containers and processes on all networks; \
+         `overlayd service ps SERVICE` lists a service's backends",
+    ),
+    (
+        &["service create"],
+        "define the service in a Compose file and run `overlayd apply -f FILE`; \
+         then start its containers with Docker",
+    ),
+    (
+        &["service update", "service rollback"],
+        "edit the Compose file and run `overlayd apply -f FILE`",
+    ),
+    (
+        &["service scale"],
+        "overlayd does not schedule containers: use `docker compose up -d --scale SERVICE=N` on each host; \
+         `overlayd service ps SERVICE` lists the backends",
+    ),
+    (
+        &["service logs", "logs"],
+        "`overlayd service ps SERVICE` shows each backend's host; run `docker logs CONTAINER` there",
+    ),
+    (
+        &["node update"],
+        "use `overlayd node drain`, `overlayd node promote` or `overlayd node demote`",
+    ),
+    (&["info"], "`overlayd status` shows the state of this node and its cluster"),
+    (
+        &["inspect"],
+        "use `overlayd endpoint inspect`, `overlayd network inspect`, `overlayd service inspect` or `overlayd node inspect`",
+    ),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_docker_command_exits_2_and_names_its_equivalent() {
+        for (names, advice) in EQUIVALENTS {
+            for name in *names {
+                let line = format!("overlayd --socket /x {name} --detach shop");
+                let error = crate::parse(line.split(' ')).expect_err(name);
+                assert_eq!(error.exit_code(), 2, "{name}");
+                assert!(error.to_string().contains(advice), "{name}: {error}");
+            }
+        }
+    }
+}
