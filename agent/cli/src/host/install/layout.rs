@@ -125,8 +125,18 @@ impl Layout {
 
     fn write_docs(&self) -> anyhow::Result<()> {
         let docs = self.in_prefix(DOC_DIR);
-        let examples = docs.join("examples");
-        removed(&examples, fs::remove_dir_all(&examples))?;
+        // Another version may have had other files.
+        for dir in [docs.join("docs"), docs.join("examples")] {
+            removed(&dir, fs::remove_dir_all(&dir))?;
+        }
+        for (name, text) in PAGES {
+            // These link targets are installed under other paths than they have in the repository.
+            let text = text
+                .replace("](deploy/", "](")
+                .replace("](../deploy/", "](../")
+                .replace("](LICENSE)", "](copyright)");
+            write_file(&docs.join(name), text.as_bytes(), 0o644)?;
+        }
         for (name, text) in DOCS.iter().chain(EXAMPLES) {
             let mode = if text.starts_with("#!") { 0o755 } else { 0o644 };
             write_file(&docs.join(name), text.as_bytes(), mode)?;
@@ -203,8 +213,9 @@ macro_rules! embed_all {
 const CONFIG: &str = embed!("deploy/config.yaml");
 const UNITS: [(&str, &str); 2] =
     embed_all!("deploy/systemd/": "overlayd.service", "overlayd-keeper.service");
+/// The README, the pages that it links to, and the files in `docs/`. `build.rs` writes the list.
+const PAGES: &[(&str, &str)] = &include!(concat!(env!("OUT_DIR"), "/pages.rs"));
 const DOCS: &[(&str, &str)] = &[
-    ("README.md", embed!("README.md")),
     ("copyright", embed!("LICENSE")),
     ("overlayd.schema.json", embed!("deploy/overlayd.schema.json")),
 ];
@@ -219,3 +230,23 @@ const EXAMPLES: &[(&str, &str)] = &embed_all!("deploy/":
     "examples/shop.yaml",
     "examples/vm.sh"
 );
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_in_the_installed_readme_resolve() {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let layout = Layout::new(Some(root.path()), None);
+        layout.write_docs().expect("a writable directory");
+        let docs = layout.in_prefix(DOC_DIR);
+        let readme = fs::read_to_string(docs.join("README.md")).expect("it is installed");
+        let targets = readme.split("](").skip(1).filter_map(|link| link.split([')', '#']).next());
+        let local: Vec<_> = targets.filter(|target| !target.contains("://")).collect();
+        assert!(local.contains(&"docs/install.md"), "{local:?}");
+        for target in local {
+            assert!(docs.join(target).exists(), "{target} is not installed");
+        }
+    }
+}

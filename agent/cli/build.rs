@@ -1,0 +1,27 @@
+//! Lists the manual's pages for `overlayd install` to embed, so that a new page is installed without a change to the code.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{env, fs};
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo::rerun-if-changed=../../README.md");
+    println!("cargo::rerun-if-changed=../../docs");
+    let mut pages = BTreeSet::from(["README.md".to_owned()]);
+    for entry in fs::read_dir("../../docs")? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if entry.path().is_file() && !name.starts_with('.') {
+            pages.insert(format!("docs/{name}"));
+        }
+    }
+    // The README also links to pages outside docs/, such as SECURITY.md.
+    let readme = fs::read_to_string("../../README.md")?;
+    let targets = readme.split("](").skip(1).filter_map(|link| link.split([')', '#']).next());
+    let is_page = |path: &&str| path.ends_with(".md") && Path::new("../..").join(path).is_file();
+    pages.extend(targets.filter(is_page).map(str::to_owned));
+
+    let list: String = pages.iter().map(|page| format!("({page:?}, embed!({page:?})),")).collect();
+    fs::write(Path::new(&env::var("OUT_DIR")?).join("pages.rs"), format!("[{list}]"))?;
+    Ok(())
+}
