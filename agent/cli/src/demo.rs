@@ -8,12 +8,15 @@
 //!     ovd-fabric:  br0 --+-- h1 ======= eth0  192.0.2.1   ovd-1   agent h1
 //!                        +-- h2 ======= eth0  192.0.2.2   ovd-2   agent h2
 //!                        +-- h3 ======= eth0  192.0.2.3   ovd-3   agent h3
+//!                        +-- h100 ===== eth0  192.0.2.100 ovd-100 client, without an agent
 //! ```
 
+mod cluster;
 mod directory;
 mod fabric;
 mod host;
 mod progress;
+mod shell;
 mod tour;
 
 use std::ffi::OsString;
@@ -23,7 +26,6 @@ use clap::{Args, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::directory::DemoLock;
-use self::fabric::Fabric;
 use crate::terminal::output::Io;
 
 /// Arguments of `overlayd demo`.

@@ -13,9 +13,9 @@ use api::error::Failure;
 pub(super) struct Fabric;
 
 impl Fabric {
-    /// Makes `hosts` namespaces and joins them by a bridge in one more.
+    /// Creates a namespace for each host and for the client, and connects them to a bridge in one more.
     pub(super) fn build(hosts: u8) -> anyhow::Result<()> {
-        let numbers = || 1..=hosts;
+        let numbers = || (1..=hosts).chain([CLIENT]);
         let mut names = format!("netns add {FABRIC}\n");
         names.extend(numbers().map(|n| format!("netns add {}\n", namespace(n))));
         ip(&[], &names)?;
@@ -52,6 +52,11 @@ impl Fabric {
     pub(super) fn remove(name: &str) -> anyhow::Result<()> {
         ip(&[], &format!("netns delete {name}\n"))
     }
+}
+
+/// The name of a host, or of the client.
+pub(super) fn name(host: u8) -> String {
+    if host == CLIENT { "client".to_owned() } else { format!("h{host}") }
 }
 
 /// Name of a host's namespace.
@@ -98,6 +103,8 @@ fn ip(options: &[&str], script: &str) -> anyhow::Result<()> {
         .into())
 }
 
+/// The host number of the client, which is on the bridge but not in the cluster.
+pub(super) const CLIENT: u8 = 100;
 const PREFIX: &str = "ovd-";
 const FABRIC: &str = "ovd-fabric";
 /// Where iproute2 mounts namespaces.

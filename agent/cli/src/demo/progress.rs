@@ -1,4 +1,4 @@
-//! Prints each setup step with its duration, and a spinner on a terminal.
+//! Runs the demo's steps: prints each with its duration, shows a spinner on a terminal, and retries until a deadline.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -24,6 +24,19 @@ pub(super) async fn step<T>(
     done
 }
 
+/// Retries `attempt` until it succeeds. After [`DEADLINE`], returns its last error.
+pub(super) async fn eventually<T>(
+    mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let deadline = Instant::now() + DEADLINE;
+    loop {
+        match attempt().await {
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL).await,
+            result => return result,
+        }
+    }
+}
+
 fn spinner(what: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(&format!("{{msg:{WIDTH}}}{{spinner}}  {{elapsed}}"))
         .expect("the template is well formed");
@@ -33,3 +46,7 @@ fn spinner(what: &str) -> ProgressBar {
 }
 
 const WIDTH: usize = 58;
+/// The timeout of each step.
+pub(super) const DEADLINE: Duration = Duration::from_secs(30);
+/// The delay between attempts.
+pub(super) const POLL: Duration = Duration::from_millis(20);

@@ -1,243 +1,152 @@
-//! What the demo shows, step by step.
+//! The demo's tour: a network, a service, a published port and a policy. Each part runs real commands and checks their output.
 
 use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
 
-use agent::recovery::{self, RecoveryKey};
 use anyhow::Context;
-use api::client::Client;
 use api::error::Failure;
-use api::types::{
-    ApproveRequest, InitAnswer, InitRequest, JoinProgress, JoinRequest, NetworkRequest,
-};
-use tokio::time::{Instant, sleep};
 
-use super::Fabric;
-use super::directory;
-use super::fabric;
-use super::host::{DEADLINE, Host, POLL};
-use super::progress::step;
-use crate::cluster::node;
-use crate::networks::{endpoint, network};
+use super::cluster;
+use super::directory::DIRECTORY;
+use super::fabric::{self, CLIENT};
+use super::host::{self, Host};
+use super::progress::eventually;
+use super::shell::Shell;
 use crate::terminal::output::Io;
 
-/// The programs that the demo starts.
+/// Fails if a program that the demo runs is not installed.
 pub(super) fn check_programs() -> anyhow::Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_there = |program: &str| {
+    let is_installed = |program: &str| {
         std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
     };
-    let missing: Vec<_> = PROGRAMS.into_iter().filter(|(program, _)| !is_there(program)).collect();
-    if missing.is_empty() {
+    let missing = PROGRAMS.into_iter().filter(|(program, _)| !is_installed(program));
+    let (programs, packages): (Vec<_>, Vec<_>) = missing.unzip();
+    if programs.is_empty() {
         return Ok(());
     }
-    let programs: Vec<_> = missing.iter().map(|(program, _)| *program).collect();
-    let packages: Vec<_> = missing.iter().map(|(_, package)| *package).collect();
-    Err(Failure::new("the demo lacks programs")
+    Err(Failure::new("the demo needs programs that are not installed")
         .because_of(format!("not in PATH: {}", programs.join(", ")))
         .hint(format!("apt install {}", packages.join(" ")))
         .into())
 }
 
-/// Builds everything, says what stands, and stays. The place must be taken, and is for the caller to remove.
+/// Builds the cluster, runs the tour, and then waits forever. The caller holds the demo's lock and cleans up.
 pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallible> {
-    let what = format!("{count} hosts, as network namespaces joined by a bridge");
-    step(io, &what, async { Fabric::build(count) }).await?;
-
-    let started = Instant::now();
-    let hosts = step(io, &format!("{count} agents answer"), start_agents(count)).await?;
-    let (first, last) = (&hosts[0], hosts.last().expect("there are two at least"));
-
-    let cluster = step(io, "h1 makes a cluster (overlayd init)", init(first)).await?;
-    join_all(&hosts, &cluster, io).await?;
-
-    let what = format!("{} creates networks app and db, and all hosts know them", last.name());
-    step(io, &what, create_networks(&hosts)).await?;
-
-    let what = format!("web runs on {}, api and store on h2", last.name());
-    step(io, &what, start_workloads(&hosts)).await?;
-
-    let what = format!("h1 asks http://web/ on {}", last.name());
-    let page = step(
-        io,
-        &what,
-        eventually(async || {
-            first.run_once("app", &["curl", "-s", "-S", "--max-time", "2", "http://web/"]).await
-        }),
-    )
-    .await?;
-    let took = started.elapsed();
-    step(io, "every host sees the others, and is in sync", settle(&hosts)).await?;
-    io.explain(&format!(
-        "\nThe first answer across hosts, {:.2} s after the agents were started: {page}\n",
-        took.as_secs_f64()
-    ))?;
-
-    let text = standing(&first.client, last).await?;
-    io.answer(&text)?;
+    for (name, text) in FILES {
+        let path = Path::new(DIRECTORY).join(name);
+        fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let hosts = cluster::build(count, io).await?;
+    let shell = &mut Shell(io);
+    shell.heading("The cluster")?;
+    shell.run(1, "overlayd node ls").await?;
+    network(shell, &hosts).await?;
+    service(shell, &hosts).await?;
+    published_port(shell).await?;
+    policy(shell, &hosts).await?;
+    cluster::settle(&hosts).await?;
+    shell.heading("All checks passed. Try these in another terminal")?;
+    io.answer(&suggestions())?;
     std::future::pending().await
 }
 
-async fn start_agents(count: u8) -> anyhow::Result<Vec<Host>> {
-    let mut hosts: Vec<_> = (1..=count).map(Host::start).collect::<Result<_, _>>()?;
-    for host in &mut hosts {
-        host.answers().await?;
+async fn network(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()> {
+    let last = hosts.last().expect("the demo has at least two hosts");
+    shell.heading("A network across hosts, with DNS")?;
+    shell.run(1, "overlayd network create app").await?;
+    start_server(shell, last, "app", "web", "").await?;
+    let curl = "overlayd run --network app -- curl -sS http://web/";
+    shell.until(1, curl, 0, |page| page.starts_with("web sees")).await
+}
+
+async fn service(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()> {
+    shell.heading("A service that balances connections over two backends")?;
+    shell.run(1, "cat shop.yaml").await?;
+    shell.run(1, "overlayd apply -f shop.yaml").await?;
+    // With three hosts or more, h1 has no backend, so its published port always forwards to another host.
+    for (host, name) in hosts[hosts.len() - 2..].iter().zip(["api1", "api2"]) {
+        eventually(async || Ok(host.client.service("shop_api").await?)).await?;
+        start_server(shell, host, "shop_default", name, " --service shop_api").await?;
     }
-    Ok(hosts)
+    let both_ready = |table: &str| table.lines().filter(|row| row.ends_with(" yes")).count() == 2;
+    shell.until(1, "overlayd service ps shop_api", 0, both_ready).await?;
+    let curl = "overlayd run --network shop_default -- curl -sS api api api api";
+    shell.until(1, curl, 0, |pages| pages.contains("api1") && pages.contains("api2")).await
 }
 
-async fn init(host: &Host) -> anyhow::Result<InitAnswer> {
-    let key = RecoveryKey::generate()?;
-    let saved = key.save(Path::new(directory::DIRECTORY))?;
-    let request = InitRequest {
-        name: Some("demo".into()),
-        recovery: recovery::encode_public(&key.public()),
-        ..InitRequest::default()
-    };
-    let answer = host.client.init(&request).await?;
-    saved.name(&Path::new(directory::DIRECTORY).join(recovery::file_name(&answer.cluster.id)))?;
-    Ok(answer)
-}
-
-/// One host joins as a manager by a token, the last one by approval, those between as workers by a token.
-async fn join_all(hosts: &[Host], cluster: &InitAnswer, io: &mut Io<'_>) -> anyhow::Result<()> {
-    let manager = &hosts[1];
-    let what = format!("{} joins by a token, as a manager", manager.name());
-    step(io, &what, join(manager, &hosts[0], Some(&cluster.manager_token))).await?;
-    let Some((last, between)) = hosts[2..].split_last() else { return Ok(()) };
-    for host in between {
-        let what = format!("{} joins by a token, as a worker", host.name());
-        step(io, &what, join(host, &hosts[0], Some(&cluster.worker_token))).await?;
+async fn published_port(shell: &mut Shell<'_, '_>) -> anyhow::Result<()> {
+    let client = fabric::address(CLIENT);
+    shell.heading(&format!(
+        "A port published on every host. Backends see the client's real address, {client}"
+    ))?;
+    let expected = format!(" sees client {client}\n");
+    for host in [1, 2] {
+        let curl = format!("curl -sS http://{}:8080/", fabric::address(host));
+        shell.until(CLIENT, &curl, 0, |page| page.ends_with(&expected)).await?;
     }
-    let what = format!("{} joins by a code that is approved on h1", last.name());
-    step(io, &what, join(last, &hosts[0], None)).await
+    Ok(())
 }
 
-async fn join(host: &Host, peer: &Host, token: Option<&String>) -> anyhow::Result<()> {
-    let request = JoinRequest {
-        peers: vec![fabric::address(peer.number).to_string()],
-        token: token.cloned(),
-        advertise: None,
-        timeout_seconds: Some(DEADLINE.as_secs()),
-        ephemeral_seconds: None,
-    };
-    let mut steps = host.client.join(&request).await?;
-    while let Some(step) = steps.next().await? {
-        match step {
-            JoinProgress::Waiting { code, .. } => {
-                let worker = ApproveRequest::default();
-                peer.client.approve(&code, &worker).await?;
-            }
-            JoinProgress::Joined { .. } => return Ok(()),
-            JoinProgress::Failed { error } => return Err(error.into()),
-            JoinProgress::Contacting { .. }
-            | JoinProgress::PeerFailed { .. }
-            | JoinProgress::Syncing => {}
+async fn policy(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()> {
+    shell.heading("A policy that allows billing to reach db, and blocks guest")?;
+    start_server(shell, &hosts[1], "app", "db", "").await?;
+    let curl = |name| format!("overlayd run --network app --name {name} -- curl -sS http://db/");
+    let responds = |page: &str| page.starts_with("db sees");
+    // guest connects before the policy exists, so the later failure is due to the policy.
+    shell.until(1, &curl("guest"), 0, responds).await?;
+    shell.run(1, "overlayd policy allow --network app billing db:80").await?;
+    shell.until(1, &curl("guest"), CURL_CANNOT_CONNECT, str::is_empty).await?;
+    shell.until(1, &curl("billing"), 0, responds).await
+}
+
+/// Starts the web server as the endpoint `name`, and waits until the endpoint is up. `flags` is empty or starts with a space.
+async fn start_server(
+    shell: &mut Shell<'_, '_>,
+    host: &Host,
+    network: &str,
+    name: &str,
+    flags: &str,
+) -> anyhow::Result<()> {
+    eventually(async || Ok(host.client.network(network).await?)).await?;
+    let line =
+        format!("overlayd run --network {network} --name {name}{flags} -- python3 whoami.py");
+    shell.spawn(host.number, &line, name)?;
+    let up = eventually(async || {
+        let endpoint = host.client.endpoint(&format!("{network}/{name}")).await?;
+        if endpoint.state == "up" {
+            return Ok(());
         }
-    }
-    Err(Failure::new(format!("{} has not joined, and did not say why", host.name())).into())
+        let failure = Failure::new(format!("its state is {}", endpoint.state));
+        Err(endpoint.detail.into_iter().fold(failure, Failure::because_of).into())
+    });
+    up.await.with_context(|| {
+        format!("{name} did not start on {}: {}", host.name(), host::log_tail(host.number, name))
+    })
 }
 
-async fn create_networks(hosts: &[Host]) -> anyhow::Result<()> {
-    let creator = hosts.last().expect("there are two at least");
-    for name in NETWORKS {
-        let request = NetworkRequest { name: name.into(), ..NetworkRequest::default() };
-        creator.client.create_network(&request).await?;
-    }
-    for host in hosts {
-        eventually(async || {
-            for name in NETWORKS {
-                host.client.network(name).await?;
-            }
-            Ok(())
-        })
-        .await?;
-    }
-    Ok(())
-}
-
-async fn start_workloads(hosts: &[Host]) -> anyhow::Result<()> {
-    let (second, last) = (&hosts[1], hosts.last().expect("there are two at least"));
-    for (host, name) in [(last, "web"), (second, "api")] {
-        let directory = Path::new(directory::DIRECTORY).join(name);
-        fs::create_dir_all(&directory).context("cannot make a workload's directory")?;
-        let page = format!("hello from {name} on {}\n", host.name());
-        fs::write(directory.join("index.html"), page).context("cannot write a page")?;
-        let directory = directory.to_string_lossy();
-        host.run("app", name, &["python3", "-m", "http.server", "80", "--directory", &directory])?;
-    }
-    second.run("db", "store", &["sleep", "infinity"])?;
-    for (host, name) in [(last, "app/web"), (second, "app/api"), (second, "db/store")] {
-        let up = eventually(async || {
-            let endpoint = host.client.endpoint(name).await?;
-            match endpoint.state.as_str() {
-                "up" => Ok(()),
-                state => {
-                    let failure = Failure::new(format!("{name} is {state}"));
-                    Err(endpoint.detail.into_iter().fold(failure, Failure::because_of).into())
-                }
-            }
-        });
-        let (_, workload) = name.split_once('/').expect("network and name");
-        up.await.with_context(|| {
-            format!("{name} does not come up on {}: {}", host.name(), host.said(workload))
-        })?;
-    }
-    Ok(())
-}
-
-async fn settle(hosts: &[Host]) -> anyhow::Result<()> {
-    for host in hosts {
-        eventually(async || {
-            let status = host.client.status().await?;
-            let alive = status.members.alive;
-            if alive == hosts.len() && status.data_plane.in_sync {
-                return Ok(());
-            }
-            let failure = Failure::new(format!("{} has not settled", host.name()))
-                .because_of(format!("it sees {alive} of {} hosts alive", hosts.len()));
-            let steps = status.data_plane.failed.into_iter();
-            Err(steps.fold(failure, Failure::because_of).into())
-        })
-        .await?;
-    }
-    Ok(())
-}
-
-/// What stands, and what to try.
-async fn standing(client: &Client, last: &Host) -> anyhow::Result<String> {
-    let nodes = client.nodes().await?;
-    let networks = client.networks().await?;
-    let endpoints = client.endpoints(false).await?;
+fn suggestions() -> String {
     let program = std::env::args().next().unwrap_or_else(|| "overlayd".to_owned());
-    Ok(format!(
-        "{}\n{}\n{}\n\
-         To try, from another terminal:\n\n\
-         \x20   {program} demo exec 1 -- overlayd status\n\
-         \x20   {program} demo exec 1 -- overlayd run --network app -- curl -s http://api/\n\
-         \x20   {program} demo exec 2 -- overlayd run --network app -- ping -c 3 web\n\
-         \x20   {program} demo exec {} -- overlayd network create mine\n\
-         \x20   {program} demo exec 1 -- overlayd events\n\n\
-         Ctrl-C here, or `{program} demo down`, removes everything.\n",
-        node::table(&nodes),
-        network::table(&networks),
-        endpoint::table(&endpoints),
-        last.number,
-    ))
+    let commands = [
+        (1, "overlayd status"),
+        (1, "overlayd endpoint ls"),
+        (1, "overlayd run --network app -- ping -c 3 web"),
+        (1, "overlayd service drain shop_api api1"),
+        (CLIENT, "curl -sS http://192.0.2.1:8080/"),
+        (1, "overlayd policy refused"),
+    ];
+    let lines = commands.map(|(host, line)| format!("    {program} demo exec {host} -- {line}\n"));
+    format!(
+        "{}\nTo remove the demo, press Ctrl-C here or run `{program} demo down`.\n",
+        lines.concat()
+    )
 }
 
-/// Tries until it succeeds, or fails with what was last in the way.
-async fn eventually<T>(mut attempt: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let deadline = Instant::now() + DEADLINE;
-    loop {
-        match attempt().await {
-            Err(error) if Instant::now() >= deadline => return Err(error),
-            Err(_) => sleep(POLL).await,
-            done => return done,
-        }
-    }
-}
-
-const NETWORKS: [&str; 2] = ["app", "db"];
+/// The files that the commands use, in the demo's directory.
+const FILES: [(&str, &str); 2] =
+    [("shop.yaml", include_str!("shop.yaml")), ("whoami.py", include_str!("whoami.py"))];
+/// Each program with its Debian package.
 const PROGRAMS: [(&str, &str); 3] = [("ip", "iproute2"), ("python3", "python3"), ("curl", "curl")];
+/// curl's exit code for a refused connection. A DNS failure or a timeout has another code.
+const CURL_CANNOT_CONNECT: i32 = 7;
