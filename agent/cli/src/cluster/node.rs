@@ -189,7 +189,7 @@ fn find<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node, Failure> {
             .hint("`overlayd node ls` lists the members")),
         _ => {
             let which = list(matching.iter().map(|node| format!("{} ({})", node.name, node.id)));
-            Err(Failure::new(format!("{wanted} matches {} nodes", matching.len()))
+            Err(Failure::new(format!("{wanted} is ambiguous: it matches {} nodes", matching.len()))
                 .because_of(which)
                 .hint("use a longer ID prefix"))
         }
@@ -320,7 +320,7 @@ mod tests {
         let mut nodes = fixtures::nodes();
         nodes[2].id = nodes[1].id.clone();
         let error = find(&nodes, "bbb").expect_err("two match");
-        assert_eq!(error.message, "bbb matches 2 nodes");
+        assert_eq!(error.message, "bbb is ambiguous: it matches 2 nodes");
         assert!(find(&nodes, "zzz").is_err());
         nodes[2].name = "h2~ccc".into();
         assert!(find(&nodes, "h2").is_err(), "two are called so");
