@@ -41,7 +41,8 @@ pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallibl
     let hosts = cluster::build(count, io).await?;
     let shell = &mut Shell(io);
     shell.heading("The cluster")?;
-    shell.run(1, "overlayd node ls").await?;
+    let all_alive = |table: &str| table.matches(" alive ").count() == hosts.len();
+    shell.until(1, "overlayd node ls", 0, all_alive).await?;
     network(shell, &hosts).await?;
     service(shell, &hosts).await?;
     published_port(shell).await?;
@@ -134,7 +135,7 @@ fn suggestions() -> String {
         (1, "overlayd run --network app -- ping -c 3 web"),
         (1, "overlayd service drain shop_api api1"),
         (CLIENT, "curl -sS http://192.0.2.1:8080/"),
-        (1, "overlayd policy refused"),
+        (1, "overlayd policy ls"),
     ];
     let lines = commands.map(|(host, line)| format!("    {program} demo exec {host} -- {line}\n"));
     format!(
