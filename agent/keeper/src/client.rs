@@ -39,6 +39,7 @@ use super::message::{BUILD, ClientHello, KeeperHello, PROTOCOL, Reply, Request, 
 use super::sockets;
 use crate::file_id::FileId;
 use crate::ports::{HostPort, NotHeld};
+use crate::process::ProcessExt;
 use crate::tunnels::{Tunnels, TunnelsStatus};
 use crate::upgrade::{UpgradeLock, step};
 use crate::{in_use, process};

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 
 use api::types::{PortRequest, Protocol, Published};
 use ipnet::IpNet;
+pub use keeper_types::BORN;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
@@ -19,8 +20,6 @@ use words::EndpointId;
 pub const DRIVER: &str = "overlayd";
 /// The label by which a network that this node has made in Docker names the cluster's. No option, since Compose compares those.
 pub const NETWORK: &str = "overlayd.network";
-/// The label of the cluster's networks that were made in Docker: those may be removed there too.
-pub const BORN: &str = "overlayd.created-in";
 /// The option that has a network encrypted, as Docker's own overlay networks have it.
 pub const ENCRYPTED: &str = "encrypted";
 /// The option that sets a network's MTU.

@@ -11,23 +11,13 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+pub use keeper_types::Life;
 use overlay::kernel::netns::Netns;
-use serde::{Deserialize, Serialize};
 use words::EndpointId;
 
 use crate::file_id::FileId;
-use crate::process::Process;
-
-/// What an endpoint lives as long as; one without either lives until it is detached.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
-    /// Its process.
-    pub process: Option<Process>,
-    /// Where somebody else has mounted its namespace.
-    pub namespace: Option<PathBuf>,
-}
 
 /// Which file stands for a namespace at a path, if that can be seen from here.
 pub(super) fn mounted(path: &Path) -> Option<FileId> {

@@ -21,6 +21,6 @@ mod upgrade;
 
 pub use file_id::FileId;
 pub use frames::FrameError;
+pub use keeper_types::{ADDRESS, ASKER, LISTENS};
 pub use launch::LaunchError;
-pub use sockets::{ADDRESS, ASKER, LISTENS};
 pub use upgrade::UpgradeError;

@@ -5,29 +5,47 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
 
+pub use keeper_types::Process;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open, test_kill_process};
-use serde::{Deserialize, Serialize};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// A process that cannot be mistaken for a later one of the same pid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Process {
-    /// Its pid.
-    pub pid: u32,
-    /// Its start time in clock ticks since boot (`proc_pid_stat(5)`, field 22).
-    pub start_ticks: u64,
-    /// The boot it belongs to (`/proc/sys/kernel/random/boot_id`).
-    pub boot: [u8; 16],
-}
-
-impl Process {
-    /// The process that has this pid now.
+/// The methods of [`Process`] that query the kernel.
+pub trait ProcessExt: Sized {
+    /// Identifies the process that currently has this pid.
     ///
     /// # Errors
-    /// There is none, or `/proc` cannot be read.
-    pub fn of(pid: u32) -> io::Result<Self> {
+    /// No such process exists, or `/proc` cannot be read.
+    fn of(pid: u32) -> io::Result<Self>;
+
+    /// Like [`Self::of`], but also checks that the process's exit can be awaited.
+    ///
+    /// # Errors
+    /// As [`Self::of`]; or the pid is a thread's, for which the kernel gives no pidfd.
+    fn watchable(pid: u32) -> io::Result<Self>;
+
+    /// Whether any process, including a zombie, has this pid. Costs one system call.
+    fn has_pid(&self) -> bool;
+
+    /// Whether this same process still exists.
+    fn is_alive(&self) -> bool;
+
+    /// Waits until the process has exited.
+    ///
+    /// # Errors
+    /// `pidfd_open(2)` fails.
+    fn ended(&self) -> impl Future<Output = io::Result<()>> + Send;
+
+    /// Opens a pidfd for this process, never for a later one with the same pid. `None` if it has exited.
+    ///
+    /// # Errors
+    /// `pidfd_open(2)` fails.
+    fn open(&self) -> io::Result<Option<OwnedFd>>;
+}
+
+impl ProcessExt for Process {
+    fn of(pid: u32) -> io::Result<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let start_ticks = start_ticks(&stat).ok_or_else(|| {
             io::Error::new(io::ErrorKind::InvalidData, format!("/proc/{pid}/stat is malformed"))
@@ -35,34 +53,24 @@ impl Process {
         Ok(Self { pid, start_ticks, boot: boot_id()? })
     }
 
-    /// The process that has this pid now, if its end can be waited for.
-    ///
-    /// # Errors
-    /// There is none, or `/proc` cannot be read; or it is a mere thread, which the kernel gives no pidfd for.
-    pub fn watchable(pid: u32) -> io::Result<Self> {
+    fn watchable(pid: u32) -> io::Result<Self> {
         let process = Self::of(pid)?;
         match process.open()? {
             Some(_pidfd) => Ok(process),
-            None => Err(io::Error::from_raw_os_error(nix::errno::Errno::ESRCH as i32)),
+            None => Err(Errno::SRCH.into()),
         }
     }
 
-    /// Whether some process has its pid: says no sooner than the kernel has forgotten it, and costs one system call.
-    pub fn has_pid(&self) -> bool {
+    fn has_pid(&self) -> bool {
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH))
     }
 
-    /// Whether it still runs.
-    pub fn is_alive(&self) -> bool {
+    fn is_alive(&self) -> bool {
         Self::of(self.pid).is_ok_and(|now| now == *self)
     }
 
-    /// Returns when it has ended.
-    ///
-    /// # Errors
-    /// The kernel refuses a pidfd.
-    pub async fn ended(&self) -> io::Result<()> {
+    async fn ended(&self) -> io::Result<()> {
         let Some(pidfd) = self.open()? else { return Ok(()) };
         #[expect(
             deprecated,
@@ -73,11 +81,7 @@ impl Process {
         Ok(())
     }
 
-    /// A descriptor of this very process, not of a later one with its pid; `None` if it has ended.
-    ///
-    /// # Errors
-    /// The kernel refuses a pidfd.
-    pub fn open(&self) -> io::Result<Option<OwnedFd>> {
+    fn open(&self) -> io::Result<Option<OwnedFd>> {
         Ok(open(self.pid)?.filter(|_| self.is_alive()))
     }
 }

@@ -5,11 +5,13 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use dns::Transport;
 use dns::server::{Opening, Sockets, Way};
+use keeper_types::ASKER;
+pub(crate) use keeper_types::{ADDRESS, LISTENS};
 use overlay::kernel::netns::Netns;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -64,7 +66,8 @@ pub(crate) fn behind(ours: &Sockets) -> Way {
 fn has_engine(table: impl Read) -> io::Result<bool> {
     let mut text = String::new();
     table.take(TABLE_LIMIT_BYTES).read_to_string(&mut text)?;
-    let ip = u32::from_ne_bytes(ADDRESS_V4.octets());
+    let IpAddr::V4(ip) = ADDRESS.ip() else { return Ok(false) };
+    let ip = u32::from_ne_bytes(ip.octets());
     let (at, ours) = (format!("{ip:08X}:"), format!("{ip:08X}:{:04X}", LISTENS.port()));
     let mut sockets = text.lines().filter_map(|line| line.split_whitespace().nth(1));
     Ok(sockets.any(|local| local.starts_with(&at) && local != ours))
@@ -81,13 +84,6 @@ fn socket(kind: Type, protocol: Protocol, at: SocketAddr) -> io::Result<Socket> 
     Ok(socket)
 }
 
-const ADDRESS_V4: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The name server's address in every sandbox.
-pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(ADDRESS_V4), 53);
-/// Where its sockets are: a port that no program has by default, and none is given.
-pub const LISTENS: SocketAddr = SocketAddr::new(IpAddr::V4(ADDRESS_V4), 65053);
-/// Where questions to an engine's name server come from: those to [`ADDRESS`] from anywhere else are ours to answer.
-pub const ASKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 /// Connections that wait to be accepted.
 const BACKLOG: i32 = 64;
 /// Bytes that are read of a table that a sandbox can make as long as it likes. An engine's socket was there first.

@@ -22,7 +22,7 @@ use crate::file_id::FileId;
 use crate::frames::Frames;
 use crate::launch::{configure, is_main_of_unit};
 use crate::message::{self, BUILD, KeeperHello, LivesChange, PROTOCOL, Reply};
-use crate::process::Process;
+use crate::process::{Process, ProcessExt};
 use crate::upgrade::predecessor::{Predecessor, is_same_build};
 use crate::upgrade::systemd::NOTIFY_SOCKET;
 use crate::upgrade::{DETACH, Handover, STAGE, TIMEOUT, UpgradeError, epoll, step};

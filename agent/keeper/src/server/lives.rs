@@ -13,6 +13,7 @@ use words::EndpointId;
 use crate::ended::{Asked, BUFFER, Life, mounted};
 use crate::file_id::FileId;
 use crate::message::LivesChange;
+use crate::process::ProcessExt;
 
 /// The endpoints of this host.
 #[derive(Debug, Default)]

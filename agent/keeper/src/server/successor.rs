@@ -27,7 +27,7 @@ use crate::file_id::FileId;
 use crate::frames::Frames;
 use crate::launch::SOCKET;
 use crate::message::{HOST, HOST_NETNS, KeeperHello, NETWORK, PortSockets, Reply};
-use crate::process::Process;
+use crate::process::{Process, ProcessExt};
 use crate::upgrade::inventory::{Inventory, Kind, is_busy};
 use crate::upgrade::predecessor::Predecessor;
 use crate::upgrade::{Handover, STAGE, TAKE_OVER, UpgradeError, UpgradeLock, epoll, step, systemd};

@@ -110,7 +110,7 @@ mod tests {
     use rustix::event::Timespec;
 
     use super::*;
-    use crate::process::Process;
+    use crate::process::{Process, ProcessExt};
 
     #[test]
     fn a_paused_socket_is_not_reported_until_it_is_resumed() {

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use rustix::process::{PidfdGetfdFlags, Signal, pidfd_getfd, pidfd_send_signal};
 
 use crate::file_id::FileId;
-use crate::process::Process;
+use crate::process::{Process, ProcessExt};
 
 /// A running keeper, pinned by a pidfd.
 #[derive(Debug)]
