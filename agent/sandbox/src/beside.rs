@@ -286,7 +286,7 @@ fn become_check(args: &CheckArgs) -> io::Result<Infallible> {
     super::privileges::join(args.beside)?;
     super::signals::release()?;
     // after the last change of users, which would take it back
-    nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     let (program, arguments) = args.command.split_first().expect("clap requires one");
     Err(Command::new(program).args(arguments).exec())
 }

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::sched::CloneFlags;
-use nix::sys::signal::Signal;
 use overlay::kernel::raise_loopback;
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use super::{
     ENDPOINT_VARIABLE, FAILED, Go, NOT_EXECUTABLE, NOT_FOUND, Names, Report, mounts, signals,
@@ -72,9 +72,9 @@ impl From<Report> for Stop {
 }
 
 fn become_command(args: &ExecArgs, pipes: &mut Pipes) -> Result<std::convert::Infallible, Stop> {
-    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)
-        .map_err(|errno| failed("cannot tie the sandbox to `overlayd run`", errno.desc()))?;
-    if nix::unistd::getppid().as_raw() != args.parent {
+    set_parent_process_death_signal(Some(Signal::KILL))
+        .map_err(|errno| failed("cannot tie the sandbox to `overlayd run`", errno))?;
+    if getppid() != Pid::from_raw(args.parent) {
         // It ended before the line above.
         return Err(Stop::Abandoned);
     }
@@ -97,8 +97,8 @@ fn become_command(args: &ExecArgs, pipes: &mut Pipes) -> Result<std::convert::In
     pipes.report(&Report::Ready).map_err(|_| Stop::Abandoned)?;
     let go = pipes.go().ok_or(Stop::Abandoned)?;
 
-    nix::unistd::sethostname(args.names.hostname.as_ref().unwrap_or(&go.hostname))
-        .map_err(|errno| failed("cannot set the sandbox's host name", errno.desc()))?;
+    rustix::system::sethostname(args.names.hostname.as_ref().unwrap_or(&go.hostname).as_bytes())
+        .map_err(|errno| failed("cannot set the sandbox's host name", errno))?;
     signals::release().map_err(|errno| failed("cannot take signals", errno.desc()))?;
     let endpoint = go.endpoint.map(|id| (ENDPOINT_VARIABLE, id));
     let error = Command::new(&path).arg0(program).args(arguments).envs(endpoint).exec();
@@ -144,7 +144,7 @@ fn executable(path: &Path) -> io::Result<()> {
     if metadata.is_dir() {
         return Err(io::Error::from(io::ErrorKind::PermissionDenied));
     }
-    Ok(nix::unistd::access(path, nix::unistd::AccessFlags::X_OK)?)
+    Ok(rustix::fs::access(path, rustix::fs::Access::EXEC_OK)?)
 }
 
 fn not_found(program: &Path) -> Report {

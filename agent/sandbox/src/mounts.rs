@@ -4,7 +4,9 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, unmount,
+};
 
 use super::Names;
 
@@ -39,7 +41,7 @@ impl MountError {
 /// Prepares the calling process's mount namespace, which must be its own.
 pub(super) fn prepare(names: &Names) -> Result<(), MountError> {
     // What is unmounted on the host goes here too, so that a sandbox keeps nothing busy; nothing goes the other way.
-    mount(NONE, "/", NONE, MsFlags::MS_SLAVE | MsFlags::MS_REC, NONE)
+    mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
         .map_err(|errno| MountError::Private(errno.into()))?;
 
     // It may be a link; and its target may be in a directory that only looks temporary.
@@ -51,7 +53,7 @@ pub(super) fn prepare(names: &Names) -> Result<(), MountError> {
 
     // The C library asks these before any name server, by a path, which no network namespace stops.
     for socket in RESOLVERS.iter().map(Path::new).filter(|path| path.exists()) {
-        mount(Some("/dev/null"), socket, NONE, MsFlags::MS_BIND, NONE)
+        mount_bind("/dev/null", socket)
             .map_err(|errno| MountError::Place { path: socket.to_owned(), source: errno.into() })?;
     }
     Ok(())
@@ -97,21 +99,13 @@ fn place_file(target: &Path, content: &str) -> io::Result<()> {
             .map(Path::new)
             .find(|dir| dir.is_dir() && !target.starts_with(dir))
             .ok_or_else(|| io::Error::other(format!("none of {} is there", STAGES.join(", "))))?;
-    mount(
-        Some("tmpfs"),
-        stage,
-        Some("tmpfs"),
-        MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
-        Some("mode=0755,size=1m"),
-    )?;
+    mount("tmpfs", stage, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0755,size=1m")?;
     let file = stage.join("file");
-    let placed = fs::write(&file, content)
-        .and_then(|()| Ok(mount(Some(&file), target, NONE, MsFlags::MS_BIND, NONE)?));
-    umount2(stage, MntFlags::MNT_DETACH)?;
+    let placed = fs::write(&file, content).and_then(|()| Ok(mount_bind(&file, target)?));
+    unmount(stage, UnmountFlags::DETACH)?;
     placed
 }
 
-const NONE: Option<&str> = None;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const HOSTS: &str = "/etc/hosts";
 /// Bytes of the host's file that are read.

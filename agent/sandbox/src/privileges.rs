@@ -2,13 +2,13 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 
-use nix::sched::{CloneFlags, setns};
 use rustix::process::{Gid, Uid};
 use rustix::thread::{
-    CapabilitySet, CapabilitySets, capabilities, capability_is_in_bounding_set,
-    remove_capability_from_bounding_set, set_capabilities, set_no_new_privs, set_thread_groups,
-    set_thread_res_gid, set_thread_res_uid,
+    CapabilitySet, CapabilitySets, LinkNameSpaceType, capabilities, capability_is_in_bounding_set,
+    move_into_link_name_space, remove_capability_from_bounding_set, set_capabilities,
+    set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 
 /// Takes the calling process, which has one thread, into the namespaces of another that `overlayd run` has started, and makes it
@@ -19,9 +19,9 @@ use rustix::thread::{
 pub(super) fn join(pid: u32) -> io::Result<()> {
     let directory = std::env::current_dir();
     let namespaces = [
-        ("net", CloneFlags::CLONE_NEWNET),
-        ("uts", CloneFlags::CLONE_NEWUTS),
-        ("mnt", CloneFlags::CLONE_NEWNS),
+        ("net", LinkNameSpaceType::Network),
+        ("uts", LinkNameSpaceType::HostNameAndNISDomainName),
+        ("mnt", LinkNameSpaceType::Mount),
     ];
     let open = |(name, flag)| Ok((File::open(format!("/proc/{pid}/ns/{name}"))?, flag));
     let namespaces: Vec<_> = namespaces.into_iter().map(open).collect::<io::Result<_>>()?;
@@ -30,7 +30,7 @@ pub(super) fn join(pid: u32) -> io::Result<()> {
     let privileges = Privileges::from_status(&status)
         .ok_or_else(|| io::Error::other("the status of the sandbox's process is malformed"))?;
     for (namespace, flag) in &namespaces {
-        setns(namespace, *flag)?;
+        move_into_link_name_space(namespace.as_fd(), Some(*flag))?;
     }
     // the new one is the root directory
     let _ = directory.and_then(std::env::set_current_dir);

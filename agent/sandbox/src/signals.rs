@@ -2,8 +2,9 @@
 
 use std::io;
 
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigSet, Signal as MaskSignal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::process::Signal;
 use tokio::io::unix::AsyncFd;
 
 /// What a signal means for `overlayd run`.
@@ -41,8 +42,8 @@ impl Signals {
             let Ok(info) = read else { continue };
             let info = info?;
             let number = i32::try_from(info.ssi_signo).map_err(io::Error::other)?;
-            return Ok(match Signal::try_from(number)? {
-                Signal::SIGCHLD => Arrived::Child,
+            return Ok(match Signal::from_named_raw(number).ok_or(io::ErrorKind::InvalidData)? {
+                Signal::CHILD => Arrived::Child,
                 signal if info.ssi_code == SI_KERNEL => Arrived::Shared(signal),
                 signal => Arrived::PassOn(signal),
             });
@@ -57,19 +58,19 @@ pub(super) fn release() -> nix::Result<()> {
 
 fn taken() -> SigSet {
     let mut set: SigSet = PASSED_ON.into_iter().collect();
-    set.add(Signal::SIGCHLD);
+    set.add(MaskSignal::SIGCHLD);
     set
 }
 
-const PASSED_ON: [Signal; 8] = [
-    Signal::SIGHUP,
-    Signal::SIGINT,
-    Signal::SIGQUIT,
-    Signal::SIGTERM,
-    Signal::SIGUSR1,
-    Signal::SIGUSR2,
-    Signal::SIGALRM,
-    Signal::SIGCONT,
+const PASSED_ON: [MaskSignal; 8] = [
+    MaskSignal::SIGHUP,
+    MaskSignal::SIGINT,
+    MaskSignal::SIGQUIT,
+    MaskSignal::SIGTERM,
+    MaskSignal::SIGUSR1,
+    MaskSignal::SIGUSR2,
+    MaskSignal::SIGALRM,
+    MaskSignal::SIGCONT,
 ];
 /// `si_code` of a signal that the kernel sent, as the terminal does (`asm-generic/siginfo.h`).
 const SI_KERNEL: i32 = 0x80;

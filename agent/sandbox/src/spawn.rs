@@ -11,8 +11,7 @@ use api::client::Client;
 use api::error::Failure;
 use api::types::{AttachRequest, DrainEndpointRequest, Endpoint};
 use futures_util::future::join_all;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::time::timeout;
@@ -45,7 +44,7 @@ pub async fn run(
     names: &Names,
     command: &[OsString],
 ) -> anyhow::Result<Ended> {
-    if !nix::unistd::geteuid().is_root() {
+    if !geteuid().is_root() {
         return Err(Failure::new("only root may run a command in a sandbox")
             .because_of("making network namespaces needs its powers")
             .hint("use sudo")
@@ -78,7 +77,7 @@ pub async fn run(
         biased;
         prepared = prepared => prepared,
         signal = ending_signal(&signals) => {
-            return Ok(Ended { exit: 128 + signal? as u8, failure: None });
+            return Ok(Ended { exit: 128 + signal?.as_raw() as u8, failure: None });
         }
     };
     match prepared? {
@@ -153,7 +152,7 @@ impl Helper {
     async fn go(&mut self, endpoint: Option<&Endpoint>) -> anyhow::Result<()> {
         let hostname = match endpoint {
             Some(endpoint) => hostname(endpoint),
-            None => nix::unistd::gethostname()?.to_string_lossy().into_owned(),
+            None => rustix::system::uname().nodename().to_string_lossy().into_owned(),
         };
         let go = Go { hostname, endpoint: endpoint.map(|endpoint| endpoint.id.clone()) };
         let mut line = serde_json::to_vec(&go)?;
@@ -177,9 +176,9 @@ impl Helper {
             tokio::select! {
                 // cancel-safe: a signal is read only when it is returned
                 arrived = signals.next() => match arrived? {
-                    Arrived::PassOn(Signal::SIGTERM) if !is_told => (is_told, waits) = (true, true),
+                    Arrived::PassOn(Signal::TERM) if !is_told => (is_told, waits) = (true, true),
                     Arrived::PassOn(signal) => {
-                        waits &= signal != Signal::SIGTERM;
+                        waits &= signal != Signal::TERM;
                         self.send(signal);
                     }
                     _ => {}
@@ -187,16 +186,15 @@ impl Helper {
                 // goes on where it was
                 () = &mut drained, if waits => {
                     waits = false;
-                    self.send(Signal::SIGTERM);
+                    self.send(Signal::TERM);
                 }
             }
         }
     }
 
     fn send(&self, signal: Signal) {
-        let pid = i32::try_from(self.child.id()).expect("pids are below 2^22");
         // It is not reaped yet, so the pid is its own; if it has ended, there is nobody to tell.
-        let _ = kill(Pid::from_raw(pid), signal);
+        let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 }
 
@@ -212,7 +210,7 @@ impl Drop for Helper {
 async fn ending_signal(signals: &Signals) -> io::Result<Signal> {
     loop {
         match signals.next().await? {
-            Arrived::PassOn(signal) | Arrived::Shared(signal) if signal != Signal::SIGCONT => {
+            Arrived::PassOn(signal) | Arrived::Shared(signal) if signal != Signal::CONT => {
                 return Ok(signal);
             }
             _ => {}
