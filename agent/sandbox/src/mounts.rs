@@ -4,8 +4,11 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::io::Errno;
 use rustix::mount::{
-    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change, unmount,
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_bind_recursive,
+    mount_change, mount_move, unmount,
 };
 
 use super::Names;
@@ -27,6 +30,9 @@ pub(super) enum MountError {
         /// Why.
         source: io::Error,
     },
+    /// `/sys` cannot be replaced.
+    #[error("cannot mount {SYS} in the sandbox")]
+    Sysfs(#[source] io::Error),
 }
 
 impl MountError {
@@ -43,6 +49,8 @@ pub(super) fn prepare(names: &Names) -> Result<(), MountError> {
     // What is unmounted on the host goes here too, so that a sandbox keeps nothing busy; nothing goes the other way.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
         .map_err(|errno| MountError::Private(errno.into()))?;
+
+    replace_sysfs().map_err(MountError::Sysfs)?;
 
     // It may be a link; and its target may be in a directory that only looks temporary.
     let target = fs::canonicalize(RESOLV_CONF).map_err(MountError::NoResolvConf)?;
@@ -93,12 +101,7 @@ fn resolv_conf(hosts: &str, names: &Names) -> String {
 
 /// Puts a file of our own over `target`. It lives in a file system in memory that has no other place.
 fn place_file(target: &Path, content: &str) -> io::Result<()> {
-    let stage =
-        STAGES
-            .iter()
-            .map(Path::new)
-            .find(|dir| dir.is_dir() && !target.starts_with(dir))
-            .ok_or_else(|| io::Error::other(format!("none of {} is there", STAGES.join(", "))))?;
+    let stage = staging_directory(target)?;
     mount("tmpfs", stage, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=0755,size=1m")?;
     let file = stage.join("file");
     let placed = fs::write(&file, content).and_then(|()| Ok(mount_bind(&file, target)?));
@@ -106,6 +109,54 @@ fn place_file(target: &Path, content: &str) -> io::Result<()> {
     placed
 }
 
+/// Mounts a new sysfs on `/sys` and carries over the mounts below it, such as `/sys/fs/cgroup`.
+///
+/// A sysfs shows the interfaces of the network namespace in which it was mounted, so the inherited one shows the host's.
+fn replace_sysfs() -> io::Result<()> {
+    if !Path::new("/sys/class/net").exists() {
+        return Ok(());
+    }
+    let submounts = sysfs_submounts(&String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?));
+    let mut flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    flags.set(MountFlags::RDONLY, statvfs(SYS)?.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let stage = staging_directory(Path::new(SYS))?;
+    match mount("sysfs", stage, "sysfs", flags, None) {
+        // A container that masks parts of /sys may not mount a new one. The command can still run.
+        Err(Errno::PERM | Errno::ACCESS) => return Ok(()),
+        mounted => mounted?,
+    }
+    for path in submounts {
+        match mount_bind_recursive(Path::new(SYS).join(&path), stage.join(&path)) {
+            // The mount point belongs to one of the host's interfaces.
+            Err(Errno::NOENT) => {}
+            bound => bound?,
+        }
+    }
+    // In a user namespace the old mount can be locked. Then the new one covers it.
+    let _ = unmount(SYS, UnmountFlags::DETACH);
+    Ok(mount_move(stage, SYS)?)
+}
+
+/// The outermost mount points below `/sys`, relative to it (`proc_pid_mountinfo(5)`).
+fn sysfs_submounts(mountinfo: &str) -> Vec<PathBuf> {
+    let points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4)?.strip_prefix("/sys/"));
+    // LXC mounts the host's interfaces here.
+    let points = points.map(PathBuf::from).filter(|path| !path.starts_with("devices/virtual/net"));
+    let mut points: Vec<_> = points.collect();
+    points.sort();
+    points.dedup_by(|inner, outer| inner.starts_with(outer));
+    points
+}
+
+/// A directory that can be mounted over briefly without hiding `target`.
+fn staging_directory(target: &Path) -> io::Result<&'static Path> {
+    let mut stages = STAGES.into_iter().map(Path::new);
+    stages
+        .find(|dir| dir.is_dir() && !target.starts_with(dir))
+        .ok_or_else(|| io::Error::other(format!("none of {} exists", STAGES.join(", "))))
+}
+
+const SYS: &str = "/sys";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const HOSTS: &str = "/etc/hosts";
 /// Bytes of the host's file that are read.
@@ -118,6 +169,13 @@ const RESOLVERS: [&str; 2] = ["/run/systemd/resolve/io.systemd.Resolve", "/run/n
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_outermost_submounts_of_sysfs_are_listed() {
+        let points = ["/sys", "/sys/fs/cgroup/cpu", "/sys/fs/cgroup", "/sys/fs/bpf", "/system/x"];
+        let mountinfo = points.map(|point| format!("2 1 0:1 / {point} rw - tmpfs tmpfs rw\n"));
+        assert_eq!(sysfs_submounts(&mountinfo.concat()), ["fs/bpf", "fs/cgroup"].map(Path::new));
+    }
 
     #[test]
     fn the_hosts_domains_and_options_are_the_sandboxs_too() {
