@@ -15,6 +15,7 @@
 
 use gossip::service::EndpointHealth;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fs;
@@ -23,6 +24,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -58,6 +60,8 @@ pub(super) struct Checks {
     pid: u32,
     /// What it was started with.
     confined: Confinement,
+    /// The pids of the running checks.
+    running: Mutex<BTreeSet<u32>>,
 }
 
 /// What confines a process beside its user and capabilities, by name.
@@ -94,7 +98,22 @@ impl Checks {
             _ => {}
         }
         let confined = confinement(pid)?;
-        Ok(Self { listener: UnixListener::bind(&socket)?, socket, pid, confined })
+        Ok(Self {
+            listener: UnixListener::bind(&socket)?,
+            socket,
+            pid,
+            confined,
+            running: Mutex::default(),
+        })
+    }
+
+    /// Whether `pid` is a running check, whose exit status must be left for this type to collect.
+    pub(super) fn awaits(&self, pid: u32) -> bool {
+        self.running().contains(&pid)
+    }
+
+    fn running(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs what the agent asks for, for as long as it is polled.
@@ -141,7 +160,7 @@ impl Checks {
         group.wait(output).await.map_err(failed)
     }
 
-    fn start(&self, command: &[String], endpoint: &str) -> io::Result<(Group, pipe::Receiver)> {
+    fn start(&self, command: &[String], endpoint: &str) -> io::Result<(Group<'_>, pipe::Receiver)> {
         let (output, input) = io::pipe()?;
         let child = Command::new("/proc/self/exe")
             .arg("sandbox-check")
@@ -154,7 +173,8 @@ impl Checks {
             .stderr(input)
             .process_group(0)
             .spawn()?;
-        let group = Group(child);
+        self.running().insert(child.id());
+        let group = Group { leader: child, checks: self };
         Ok((group, pipe::Receiver::from_owned_fd(output.into())?))
     }
 }
@@ -166,13 +186,16 @@ impl Drop for Checks {
 }
 
 /// A check and its children; killed and reaped when dropped.
-struct Group(Child);
+struct Group<'a> {
+    leader: Child,
+    checks: &'a Checks,
+}
 
-impl Group {
+impl Group<'_> {
     /// Waits for the end of the check, ends its children, and returns the start of what they wrote.
     async fn wait(&mut self, output: pipe::Receiver) -> io::Result<Done> {
         // as long as nobody waits for it, its pid stays its own, so the group can be killed after its end
-        let leader = Process::of(self.0.id())?;
+        let leader = Process::of(self.leader.id())?;
         let ended = leader.ended();
         let mut output = Output { pipe: output, kept: Vec::new() };
         tokio::pin!(ended);
@@ -185,12 +208,12 @@ impl Group {
             }
         }
         self.kill();
-        let status = self.0.wait()?.code().map(i64::from);
+        let status = self.leader.wait()?.code().map(i64::from);
         Ok(Done { status, output: output.rest() })
     }
 
     fn kill(&self) {
-        let leader = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw);
+        let leader = i32::try_from(self.leader.id()).ok().and_then(Pid::from_raw);
         if let Some(leader) = leader {
             // it may have ended with all its children
             let _ = kill_process_group(leader, Signal::KILL);
@@ -198,11 +221,12 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for Group<'_> {
     fn drop(&mut self) {
-        if let Ok(None) = self.0.try_wait() {
+        self.checks.running().remove(&self.leader.id());
+        if let Ok(None) = self.leader.try_wait() {
             self.kill();
-            let _ = self.0.wait();
+            let _ = self.leader.wait();
         }
     }
 }

@@ -13,30 +13,37 @@ use overlay::kernel::raise_loopback;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use super::{
-    ENDPOINT_VARIABLE, FAILED, Go, NOT_EXECUTABLE, NOT_FOUND, Names, Report, mounts, signals,
+    ENDPOINT_VARIABLE, FAILED, Go, NOT_EXECUTABLE, NOT_FOUND, Names, Report, mounts, reaper,
+    signals,
 };
 
 /// Arguments of the hidden `overlayd sandbox-exec`.
 #[derive(Debug, clap::Args)]
 pub struct ExecArgs {
-    /// The process it dies with
-    #[arg(long)]
-    pub(super) parent: i32,
-    /// Descriptor of the pipe that the endpoint comes by
-    #[arg(long)]
-    pub(super) go: i32,
-    /// Descriptor of the pipe that reports go to
-    #[arg(long)]
-    pub(super) report: i32,
+    /// The pid of `overlayd run`
+    #[arg(long, required_unless_present = "watchdog")]
+    parent: Option<i32>,
+    /// The descriptor of the pipe that delivers the endpoint
+    #[arg(long, required_unless_present = "watchdog")]
+    go: Option<i32>,
+    /// The descriptor of the pipe for reports
+    #[arg(long, required_unless_present = "watchdog")]
+    report: Option<i32>,
+    /// Run as the watchdog of the namespace with this descriptor
+    #[arg(long, hide = true)]
+    watchdog: Vec<i32>,
     #[command(flatten)]
     pub(super) names: Names,
     /// The command
-    #[arg(last = true, required = true)]
+    #[arg(last = true, required_unless_present = "watchdog")]
     pub(super) command: Vec<OsString>,
 }
 
 /// Becomes the command, or returns the exit code that says why not. Call it before any thread is started.
 pub fn exec(args: &ExecArgs) -> u8 {
+    if !args.watchdog.is_empty() {
+        return reaper::watchdog(&args.watchdog).map_or(FAILED, |()| 0);
+    }
     let Ok(mut pipes) = Pipes::open(args) else {
         // Someone typed this command.
         eprintln!("error: `overlayd sandbox-exec` is a part of `overlayd run`");
@@ -74,7 +81,7 @@ impl From<Report> for Stop {
 fn become_command(args: &ExecArgs, pipes: &mut Pipes) -> Result<std::convert::Infallible, Stop> {
     set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(|errno| failed("cannot tie the sandbox to `overlayd run`", errno))?;
-    if getppid() != Pid::from_raw(args.parent) {
+    if getppid().map(Pid::as_raw_pid) != args.parent {
         // It ended before the line above.
         return Err(Stop::Abandoned);
     }
@@ -179,11 +186,12 @@ struct Pipes {
 impl Pipes {
     /// Opens the inherited descriptors anew, which makes them close on exec, and closes the inherited ones.
     fn open(args: &ExecArgs) -> io::Result<Self> {
+        let (go_fd, report_fd) = args.go.zip(args.report).ok_or(io::ErrorKind::InvalidInput)?;
         let path = |fd: i32| format!("/proc/self/fd/{fd}");
-        let go = File::open(path(args.go))?;
-        let report = OpenOptions::new().write(true).open(path(args.report))?;
-        nix::unistd::close(args.go)?;
-        nix::unistd::close(args.report)?;
+        let go = File::open(path(go_fd))?;
+        let report = OpenOptions::new().write(true).open(path(report_fd))?;
+        nix::unistd::close(go_fd)?;
+        nix::unistd::close(report_fd)?;
         Ok(Self { go: BufReader::new(go), report })
     }
 

@@ -6,6 +6,7 @@ mod exec;
 mod mounts;
 mod names;
 mod privileges;
+mod reaper;
 mod signals;
 mod spawn;
 

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use super::beside::Checks;
 use super::exec::execute;
+use super::reaper::Reaper;
 use super::signals::{Arrived, Signals};
 use super::{FAILED, Go, Names, Report};
 
@@ -51,6 +52,8 @@ pub async fn run(
             .into());
     }
     let signals = Signals::take()?;
+    // Declared before the helper, so that it is dropped after it.
+    let mut reaper = Reaper::new()?;
     let mut helper = Helper::start(names, command)?;
     let prepared = async {
         match helper.report().await? {
@@ -58,6 +61,9 @@ pub async fn run(
             Some(failed) => return Ok(Err(failed)),
             None => return Err(early_end()),
         }
+        reaper.start_watchdog(helper.child.id()).map_err(|error| {
+            Failure::new("cannot start the sandbox's watchdog process").because_of(error)
+        })?;
         // without them the command runs as well, and its endpoint's health says that no check can
         let checks = Checks::listen(client.socket(), helper.child.id()).ok();
         let endpoints = attach(client, helper.child.id(), requests).await?;
@@ -98,10 +104,15 @@ pub async fn run(
                     tokio::time::sleep(drain).await;
                 }
             };
+            let command = helper.child.id();
+            let is_awaited = |pid| pid == command || checks.as_ref().is_some_and(|c| c.awaits(pid));
             let status = tokio::select! {
-                status = helper.wait(&signals, drained) => status?,
+                status = helper.wait(&signals, drained, || reaper.reap(is_awaited)) => status?,
                 never = checking => match never {},
             };
+            drop(checks);
+            // Terminates what the command left behind.
+            drop(reaper);
             detach(client, &endpoints).await;
             Ok(Ended { exit: exit_code(status), failure: None })
         }
@@ -166,6 +177,7 @@ impl Helper {
         &mut self,
         signals: &Signals,
         drained: impl Future<Output = ()>,
+        mut reap_orphans: impl FnMut(),
     ) -> io::Result<ExitStatus> {
         let (mut is_told, mut waits) = (false, false);
         tokio::pin!(drained);
@@ -181,7 +193,8 @@ impl Helper {
                         waits &= signal != Signal::TERM;
                         self.send(signal);
                     }
-                    _ => {}
+                    Arrived::Child => reap_orphans(),
+                    Arrived::Shared(_) => {}
                 },
                 // goes on where it was
                 () = &mut drained, if waits => {
