@@ -158,8 +158,11 @@ fn not_found(program: &Path) -> Report {
     Report::Failed {
         exit: NOT_FOUND,
         what: format!("there is no command {}", program.display()),
-        why: None,
-        hint: Some("check its spelling and PATH; nothing was attached".to_owned()),
+        why: Some("`overlayd run` runs a program of this host, not a container image".to_owned()),
+        hint: Some(
+            "check the spelling and PATH; to run an image, use `docker run --network NAME IMAGE`"
+                .to_owned(),
+        ),
     }
 }
 
@@ -233,6 +236,15 @@ mod tests {
         assert_eq!(exit_of(find(Path::new("no-such-command")).expect_err("none")), NOT_FOUND);
         assert_eq!(exit_of(find(Path::new("/no/such")).expect_err("none")), NOT_FOUND);
         assert_eq!(exit_of(find(Path::new("/etc")).expect_err("a directory")), NOT_EXECUTABLE);
+    }
+
+    #[test]
+    fn missing_program_error_points_to_docker_run() {
+        let Err(Report::Failed { why, hint, .. }) = find(Path::new("no-such-image:1")) else {
+            panic!("the program was found")
+        };
+        assert!(why.is_some_and(|why| why.contains("not a container image")));
+        assert!(hint.is_some_and(|hint| hint.contains("docker run --network NAME IMAGE")));
     }
 
     #[test]
