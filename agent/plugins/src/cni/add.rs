@@ -24,6 +24,6 @@ pub(super) async fn add(client: &Client, config: &Config, env: &Env) -> Result<V
         ports: wanted.ports,
         ..AttachRequest::default()
     };
-    let attached = attachment.attach(client, netns, request).await?;
+    let attached = crate::attach(&attachment, client, netns, request).await?;
     Added { attachment: &attachment, netns, attached: &attached, dns: &wanted.dns }.result(config)
 }

@@ -55,7 +55,8 @@ pub(super) async fn setup(netns: &str, stdin: &[u8]) -> Result<Value, Failure> {
         ports: ports.concat(),
         ..AttachRequest::default()
     };
-    let attached = exec.attachment()?.attach(&exec.network.client()?, netns, request).await?;
+    let attached =
+        crate::attach(&exec.attachment()?, &exec.network.client()?, netns, request).await?;
     Ok(status(&options.interface_name, &attached))
 }
 

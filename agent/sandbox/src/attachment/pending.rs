@@ -22,7 +22,7 @@ pub struct Owed {
 
 impl Owed {
     /// The note that an attachment has, once written.
-    pub(super) fn of(attachment: &Attachment, client: &Client) -> Self {
+    pub fn of(attachment: &Attachment, client: &Client) -> Self {
         Self::in_dir(attachment, client.socket().parent().unwrap_or(Path::new("/")))
     }
 
@@ -61,7 +61,7 @@ impl Owed {
     ///
     /// # Errors
     /// It cannot be written.
-    pub(super) fn write(&self) -> io::Result<()> {
+    pub fn write(&self) -> io::Result<()> {
         let directory = self.path.parent().expect("it is in a directory");
         if !directory.parent().is_some_and(Path::is_dir) {
             return Ok(());
@@ -71,7 +71,7 @@ impl Owed {
     }
 
     /// Whether it is written.
-    pub(super) fn is_written(&self) -> bool {
+    pub fn is_written(&self) -> bool {
         self.path.exists()
     }
 
