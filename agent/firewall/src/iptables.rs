@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_of_ours_is_dropped_by_docker_and_one_of_its_own_is_not() {
+    fn docker_drops_overlayd_packets_but_not_its_own() {
         let docker = docker();
         let packet = |from| Packet { from, to: "", states: &["new"] };
         assert!(!docker.passes("FORWARD", packet("ov-1")));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn ufw_lets_only_answers_through() {
+    fn ufw_accepts_only_replies() {
         let text = include_str!("testdata/ufw-v4.save");
         let ufw = read(Kind::IptablesNft, "ip", text).expect("a table");
         let packet = |states| Packet { from: "ov-1", to: "", states };
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn another_table_alone_is_none() {
+    fn tables_other_than_filter_are_ignored() {
         assert_eq!(read(Kind::IptablesNft, "ip", "*nat\n:PREROUTING ACCEPT\nCOMMIT\n"), None);
         assert_eq!(read(Kind::IptablesNft, "ip", ""), None);
     }

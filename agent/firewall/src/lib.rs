@@ -1,8 +1,8 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod commands;
 mod iptables;
-mod look;
 mod nft;
 mod plan;
 mod ruleset;
@@ -14,9 +14,9 @@ use std::path::Path;
 use api::error::Chain;
 use tracing::info;
 
+pub use commands::{Interfaces, RunError};
 use keeper::ports::HostPort;
-pub use look::{Interfaces, RunError};
-use plan::Seen;
+use plan::FirewallState;
 use ruleset::{Action, Hook, Match, Packet, Rule, Table};
 
 /// How other firewalls stand to what overlayd forwards.
@@ -56,8 +56,8 @@ pub struct Bypassed {
 
 /// Removes what is ours from other firewalls. Says how many things there were, and what could not be removed.
 pub async fn remove(run_dir: &Path) -> (usize, Vec<String>) {
-    let Ok(tables) = look::tables().await else { return (0, Vec::new()) };
-    let (steps, failed) = bring(run_dir, tables, &Interfaces::default()).await;
+    let Ok(tables) = commands::tables().await else { return (0, Vec::new()) };
+    let (steps, failed) = apply_plan(run_dir, tables, &Interfaces::default()).await;
     (steps - failed.len(), failed)
 }
 
@@ -67,7 +67,7 @@ pub async fn remove(run_dir: &Path) -> (usize, Vec<String>) {
 /// The rules cannot be listed.
 pub async fn blocked() -> Result<Vec<Blocked>, RunError> {
     Ok(blocked_in(
-        &look::tables().await?,
+        &commands::tables().await?,
         &Interfaces::here().uplinks,
         &overlay::kernel::here::default_link().unwrap_or_default(),
     ))
@@ -81,7 +81,7 @@ pub async fn settle(
     ours: &Interfaces,
     held: &BTreeSet<HostPort>,
 ) -> FirewallStatus {
-    let mut tables = match look::tables().await {
+    let mut tables = match commands::tables().await {
         Ok(tables) => tables,
         Err(error) => {
             return FirewallStatus {
@@ -92,9 +92,9 @@ pub async fn settle(
     };
     let none = Interfaces::default();
     let wanted = if may_add { ours } else { &none };
-    let (steps, failed) = bring(run_dir, tables.clone(), wanted).await;
+    let (steps, failed) = apply_plan(run_dir, tables.clone(), wanted).await;
     if steps > 0 {
-        tables = look::tables().await.unwrap_or(tables);
+        tables = commands::tables().await.unwrap_or(tables);
     }
     let blocked = match ours.uplinks.is_empty() {
         true => Vec::new(),
@@ -108,13 +108,13 @@ pub async fn settle(
 }
 
 /// Takes the steps that are needed. Says how many, and which failed.
-async fn bring(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (usize, Vec<String>) {
+async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (usize, Vec<String>) {
     let file = run_dir.join(PLACED);
     let ufw_added = match plan::may_be_in_ufw(&tables, ours) {
-        true => look::ufw_added().await,
+        true => commands::ufw_added().await,
         false => String::new(),
     };
-    let seen = Seen { tables, ufw_added, placed: look::lines(&file) };
+    let seen = FirewallState { tables, ufw_added, placed: commands::lines(&file) };
     let steps = plan::plan(&seen, ours);
     let mut failed = Vec::new();
     let mut done = Vec::new();
@@ -124,7 +124,7 @@ async fn bring(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (usize,
         failed.push(format!("{}: {error}", file.display()));
     }
     for step in steps {
-        match look::run(step.program, &step.args).await {
+        match commands::run(step.program, &step.args).await {
             Ok(_) => {
                 info!(command = %step, "another firewall is changed");
                 done.push(step);
@@ -157,7 +157,7 @@ fn remember(file: &Path, before: &BTreeSet<String>, placed: &BTreeSet<String>) -
 
 /// The chains that drop what `uplinks` need from and to the interface `outside`; if there are none, what one would need.
 fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Vec<Blocked> {
-    let any = BTreeSet::from([look::UPLINK.to_owned()]);
+    let any = BTreeSet::from([commands::UPLINK.to_owned()]);
     let uplinks = if uplinks.is_empty() { &any } else { uplinks };
     let mut found = Vec::new();
     for table in tables {
@@ -247,7 +247,7 @@ mod tests {
         -A DOCKER-USER -o ov-+ -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment --comment overlayd -j ACCEPT\n";
 
     #[test]
-    fn a_chain_that_drops_is_named_until_it_accepts() {
+    fn dropping_chain_is_reported_until_it_accepts() {
         let [blocked] = &found(docker(""))[..] else { panic!("one") };
         assert_eq!(blocked.table, "ip filter (iptables-nft)");
         assert_eq!(blocked.chain, "FORWARD");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_keeps_some_from_a_published_port_is_named() {
+    fn input_rule_that_restricts_a_published_port_is_reported() {
         let port = |protocol, port| HostPort { protocol, port, address: None };
         let held = [port(Protocol::Tcp, 8080), port(Protocol::Udp, 53)].into();
         let bypassed = |rule: &str| {
@@ -302,13 +302,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_down_is_read_again_and_goes_when_empty() {
+    fn zone_list_round_trips_and_is_removed_when_empty() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let file = dir.path().join(PLACED);
         let (none, some) = (BTreeSet::new(), ["ov-1".to_owned(), "ov-2".to_owned()].into());
         remember(&file, &none, &some).expect("writable");
-        assert_eq!(look::lines(&file), some);
+        assert_eq!(commands::lines(&file), some);
         remember(&file, &some, &none).expect("writable");
-        assert!(!file.exists() && look::lines(&file).is_empty());
+        assert!(!file.exists() && commands::lines(&file).is_empty());
     }
 }

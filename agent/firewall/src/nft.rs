@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn only_tables_of_others_on_the_hooks_are_read() {
+    fn only_foreign_tables_with_hooks_are_read() {
         let chain = |family: &str, table: &str, hook: &str| json!({"chain": {"family": family, "table": table, "name": "c", "hook": hook}});
         let listing = json!({"nftables": [
             {"metainfo": {}},
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn firewalld_rejects_what_it_has_no_zone_for_and_passes_what_is_translated() {
+    fn firewalld_rejects_unzoned_traffic_and_accepts_dnat() {
         let table = read("inet", "firewalld", &firewalld());
         let leaves = Packet { from: "ov-1", to: "", states: &["new"] };
         assert!(!table.passes("filter_FORWARD", leaves), "by its last rule: its policy is accept");

@@ -13,8 +13,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use super::commands::Interfaces;
 use super::iptables;
-use super::look::Interfaces;
 use super::ruleset::{Action, Kind, Links, Match, Rule, Table};
 
 /// A command that changes a firewall.
@@ -26,7 +26,7 @@ pub(crate) struct Step {
 
 /// What is there.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct FirewallState {
     /// Tables of others.
     pub(crate) tables: Vec<Table>,
     /// What `ufw show added` prints; empty if nobody had to ask.
@@ -36,7 +36,7 @@ pub(crate) struct Seen {
 }
 
 /// The steps that bring others' firewalls to let what passes these interfaces through; with none, that remove what is ours.
-pub(crate) fn plan(seen: &Seen, ours: &Interfaces) -> Vec<Step> {
+pub(crate) fn plan(seen: &FirewallState, ours: &Interfaces) -> Vec<Step> {
     let uplinks = &ours.uplinks;
     let mut steps = Vec::new();
     for table in &seen.tables {
@@ -50,7 +50,7 @@ pub(crate) fn plan(seen: &Seen, ours: &Interfaces) -> Vec<Step> {
 }
 
 /// The uplinks that stand in a zone of firewalld that is ours to name, after `steps`.
-pub(crate) fn placed_after(seen: &Seen, steps: &[Step]) -> BTreeSet<String> {
+pub(crate) fn placed_after(seen: &FirewallState, steps: &[Step]) -> BTreeSet<String> {
     // while firewalld reloads its table may be gone, and zones keep their interfaces
     let table = seen.tables.iter().find(|table| is_firewalld(table));
     let stands = |link: &String| table.is_none_or(|table| zone(table, link).is_some());
@@ -152,7 +152,7 @@ fn zone<'t>(table: &'t Table, link: &str) -> Option<&'t str> {
     }
 }
 
-fn ufw(seen: &Seen, wanted: bool) -> Vec<Step> {
+fn ufw(seen: &FirewallState, wanted: bool) -> Vec<Step> {
     let step =
         |words: &str| Step { program: "ufw", args: words.split(' ').map(str::to_owned).collect() };
     let mut steps = Vec::new();
@@ -244,8 +244,8 @@ mod tests {
         iptables::read(kind, family, text).expect("a table")
     }
 
-    fn seen(tables: Vec<Table>) -> Seen {
-        Seen { tables, ..Seen::default() }
+    fn seen(tables: Vec<Table>) -> FirewallState {
+        FirewallState { tables, ..FirewallState::default() }
     }
 
     fn uplinks() -> Interfaces {
@@ -259,7 +259,7 @@ mod tests {
     const DOCKER_V4: &str = include_str!("testdata/docker-v4.save");
     const ENDING: &str = "-A DOCKER-USER -j RETURN\n";
 
-    fn docker_with(rules: &str) -> Seen {
+    fn docker_with(rules: &str) -> FirewallState {
         let text = DOCKER_V4.replace(ENDING, &format!("{rules}{ENDING}"));
         seen(vec![saved(Kind::IptablesLegacy, "ip", &text)])
     }
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_stand_are_left_and_what_differs_is_written_anew_in_order() {
+    fn correct_rules_are_kept_and_others_rewritten_in_order() {
         assert_eq!(plan(&docker_with(OURS), &uplinks()), []);
         let old = "-A DOCKER-USER -i ov-+ -m comment --comment overlayd -j ACCEPT\n";
         for mixed in [format!("{OURS}{old}"), format!("{old}{OURS}"), old.to_owned()] {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn without_uplinks_ours_go_and_others_stay() {
+    fn only_overlayd_rules_are_removed_without_uplinks() {
         let by_hand = "-A DOCKER-USER -i ov-+ -j ACCEPT\n";
         let steps = plan(&docker_with(&format!("{by_hand}{OURS}")), &Interfaces::default());
         assert_eq!(steps.len(), DOCKER.len());
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_that_drops_without_dockers_place_is_not_touched() {
+    fn dropping_chain_without_docker_user_is_not_changed() {
         let v6 = include_str!("testdata/docker-v6.save");
         let table = saved(Kind::IptablesNft, "ip6", v6);
         assert_eq!(
@@ -337,7 +337,7 @@ mod tests {
     const UFW_V4: &str = include_str!("testdata/ufw-v4.save");
     const UFW_V6: &str = include_str!("testdata/ufw-v6.save");
 
-    fn ufw_with(rules4: &str, rules6: &str) -> Seen {
+    fn ufw_with(rules4: &str, rules6: &str) -> FirewallState {
         let with = |text: &str, rules: &str| text.replace("COMMIT", &format!("{rules}COMMIT"));
         let v4 = saved(Kind::IptablesNft, "ip", &with(UFW_V4, rules4));
         let v6 = saved(Kind::IptablesNft, "ip6", &with(UFW_V6, rules6));
@@ -397,7 +397,7 @@ mod tests {
         );
     }
 
-    fn firewalld_with(zones: &[(&str, &str)]) -> Seen {
+    fn firewalld_with(zones: &[(&str, &str)]) -> FirewallState {
         let text = include_str!("testdata/firewalld.json");
         let listing = serde_json::from_str(text).expect("JSON");
         let mut table = nft::read("inet", "firewalld", &listing);

@@ -242,13 +242,13 @@ mod tests {
     const OUT: Packet<'_> = Packet { from: "ov-1", to: "", states: &["new"] };
 
     #[test]
-    fn the_policy_decides_what_no_rule_does() {
+    fn policy_applies_when_no_rule_matches() {
         assert!(table(vec![("f", base(false, vec![]))]).passes("f", OUT));
         assert!(!table(vec![("f", base(true, vec![]))]).passes("f", OUT));
     }
 
     #[test]
-    fn a_rule_about_some_packets_decides_nothing() {
+    fn rule_with_an_unknown_match_is_skipped() {
         let some = |action| base(true, vec![rule(vec![Match::Other], action)]);
         assert!(!table(vec![("f", some(Action::Accept))]).passes("f", OUT));
         let drops_some = base(false, vec![rule(vec![Match::Other], Action::Drop)]);

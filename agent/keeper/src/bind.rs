@@ -21,7 +21,7 @@ pub(crate) static BINDING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_ne
 
 /// What became of a port.
 #[derive(Debug)]
-pub(crate) enum Bound {
+pub(crate) enum BindOutcome {
     /// Its sockets: one per family.
     Here(Vec<OwnedFd>),
     /// Somebody has it.
@@ -35,27 +35,29 @@ pub(crate) enum Bound {
 }
 
 /// Binds each of these ports that can be bound, and looks who has the others, if asked to.
-pub(crate) fn bind_all(ports: &BTreeSet<HostPort>, look: bool) -> BTreeMap<HostPort, Bound> {
+pub(crate) fn bind_all(ports: &BTreeSet<HostPort>, look: bool) -> BTreeMap<HostPort, BindOutcome> {
     let tried: Vec<_> = ports.iter().map(|port| (*port, bind(*port))).collect();
-    let in_use = |(_, tried): &(HostPort, Result<_, Refused>)| match tried {
-        Err(Refused { key: Some(key), error }) if look && is(error, Errno::EADDRINUSE) => {
+    let in_use = |(_, tried): &(HostPort, Result<_, BindError>)| match tried {
+        Err(BindError { key: Some(key), error }) if look && is(error, Errno::EADDRINUSE) => {
             Some(*key)
         }
         _ => None,
     };
     let owners = port_owners(&tried.iter().filter_map(in_use).collect());
-    let became = |(port, tried): (HostPort, Result<Vec<OwnedFd>, Refused>)| {
+    let became = |(port, tried): (HostPort, Result<Vec<OwnedFd>, BindError>)| {
         let bound = match tried {
-            Ok(sockets) => Bound::Here(sockets),
-            Err(Refused { key: Some(key), error }) if is(&error, Errno::EADDRINUSE) => {
+            Ok(sockets) => BindOutcome::Here(sockets),
+            Err(BindError { key: Some(key), error }) if is(&error, Errno::EADDRINUSE) => {
                 match owners.get(&key) {
-                    _ if !look => Bound::StillTaken,
-                    Some(owner) => Bound::Taken(owner.clone()),
+                    _ if !look => BindOutcome::StillTaken,
+                    Some(owner) => BindOutcome::Taken(owner.clone()),
                     None => bind_over_leftovers(port),
                 }
             }
-            Err(Refused { error, .. }) if is(&error, Errno::EADDRNOTAVAIL) => Bound::Elsewhere,
-            Err(Refused { error, .. }) => Bound::Failed(error),
+            Err(BindError { error, .. }) if is(&error, Errno::EADDRNOTAVAIL) => {
+                BindOutcome::Elsewhere
+            }
+            Err(BindError { error, .. }) => BindOutcome::Failed(error),
         };
         (port, bound)
     };
@@ -82,32 +84,32 @@ fn transport(protocol: Protocol) -> Option<Transport> {
 }
 
 /// Why one of a port's sockets was not bound.
-struct Refused {
+struct BindError {
     /// Which one; `None` for a protocol without any.
     key: Option<(Transport, SocketAddr)>,
     error: io::Error,
 }
 
-fn bind(port: HostPort) -> Result<Vec<OwnedFd>, Refused> {
+fn bind(port: HostPort) -> Result<Vec<OwnedFd>, BindError> {
     bind_with(port, false)
 }
 
 /// Nobody that can be seen has the port: then it may be connections of a server that has ended, which keep it for a minute.
 /// `SO_REUSEADDR` binds beside those, and beside nothing that listens.
-fn bind_over_leftovers(port: HostPort) -> Bound {
+fn bind_over_leftovers(port: HostPort) -> BindOutcome {
     match bind_with(port, true) {
-        Ok(sockets) => Bound::Here(sockets),
-        Err(Refused { error, .. }) if is(&error, Errno::EADDRINUSE) => {
-            Bound::Taken(PortOwner::Unseen)
+        Ok(sockets) => BindOutcome::Here(sockets),
+        Err(BindError { error, .. }) if is(&error, Errno::EADDRINUSE) => {
+            BindOutcome::Taken(PortOwner::Unseen)
         }
-        Err(Refused { error, .. }) => Bound::Failed(error),
+        Err(BindError { error, .. }) => BindOutcome::Failed(error),
     }
 }
 
-fn bind_with(port: HostPort, over_leftovers: bool) -> Result<Vec<OwnedFd>, Refused> {
+fn bind_with(port: HostPort, over_leftovers: bool) -> Result<Vec<OwnedFd>, BindError> {
     let Some(transport) = transport(port.protocol) else {
         let error = io::Error::new(io::ErrorKind::Unsupported, "SCTP ports are not published");
-        return Err(Refused { key: None, error });
+        return Err(BindError { key: None, error });
     };
     let mut sockets = Vec::new();
     for at in port.sockets() {
@@ -115,7 +117,7 @@ fn bind_with(port: HostPort, over_leftovers: bool) -> Result<Vec<OwnedFd>, Refus
             Ok(socket) => sockets.push(socket),
             // a host without IPv6
             Err(error) if is(&error, Errno::EAFNOSUPPORT) && port.address.is_none() => {}
-            Err(error) => return Err(Refused { key: Some((transport, at)), error }),
+            Err(error) => return Err(BindError { key: Some((transport, at)), error }),
         }
     }
     Ok(sockets)
@@ -163,13 +165,13 @@ mod tests {
         HostPort { protocol, port: tcp.local_addr().expect("bound").port(), address }
     }
 
-    fn bind_one(port: HostPort, look: bool) -> Bound {
+    fn bind_one(port: HostPort, look: bool) -> BindOutcome {
         bind_all(&BTreeSet::from([port]), look).remove(&port).expect("it was asked for")
     }
 
     fn held(port: HostPort) -> Vec<OwnedFd> {
         match bind_one(port, true) {
-            Bound::Here(sockets) => sockets,
+            BindOutcome::Here(sockets) => sockets,
             other => panic!("{port}: {other:?}"),
         }
     }
@@ -192,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_else_can_listen_on_any_address_and_clients_are_refused() {
+    fn held_port_blocks_other_binds_and_refuses_clients() {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             let port = free(protocol, None);
             let sockets = held(port);
@@ -214,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_on_one_address_leaves_the_others_to_others() {
+    fn port_on_one_address_leaves_other_addresses_free() {
         let port = free(Protocol::Tcp, Some(V4));
         let sockets = held(port);
         assert_eq!(sockets.len(), 1);
@@ -223,45 +225,50 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_a_port_is_named_when_asked_to_look() {
+    fn port_owner_is_looked_up_on_request() {
         let server = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let port = server.local_addr().expect("bound").port();
         let port = HostPort { protocol: Protocol::Tcp, port, address: None };
         match bind_one(port, true) {
-            Bound::Taken(PortOwner::Process { pid, .. }) => assert_eq!(pid, std::process::id()),
+            BindOutcome::Taken(PortOwner::Process { pid, .. }) => {
+                assert_eq!(pid, std::process::id())
+            }
             other => panic!("{other:?}"),
         }
-        assert!(matches!(bind_one(port, false), Bound::StillTaken));
+        assert!(matches!(bind_one(port, false), BindOutcome::StillTaken));
         let server = UdpSocket::bind("[::]:0");
         if let Ok(server) = server {
             let port = server.local_addr().expect("bound").port();
             let port = HostPort { protocol: Protocol::Udp, port, address: None };
-            assert!(matches!(bind_one(port, true), Bound::Taken(PortOwner::Process { .. })));
+            assert!(matches!(bind_one(port, true), BindOutcome::Taken(PortOwner::Process { .. })));
         }
     }
 
     #[test]
-    fn connections_that_an_ended_server_left_are_not_in_the_way_when_it_is_looked() {
+    fn lingering_connections_do_not_block_a_bind_after_owner_lookup() {
         let server = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let at = server.local_addr().expect("bound");
         let client = TcpStream::connect(at).expect("it listens");
         let (accepted, _) = server.accept().expect("it connected");
         let port = HostPort { protocol: Protocol::Tcp, port: at.port(), address: None };
         drop(server);
-        assert!(matches!(bind_one(port, true), Bound::Taken(_)), "its connection lives");
+        assert!(matches!(bind_one(port, true), BindOutcome::Taken(_)), "its connection lives");
         // the side that closes first has TIME_WAIT
         drop(accepted);
         drop(client);
-        assert!(matches!(bind_one(port, false), Bound::StillTaken), "it is left for a minute");
+        assert!(
+            matches!(bind_one(port, false), BindOutcome::StillTaken),
+            "it is left for a minute"
+        );
         let sockets = held(port);
         assert!(is_in_use(other_server(Protocol::Tcp, at)), "bound beside leftovers only");
         drop(sockets);
     }
 
     #[test]
-    fn an_address_of_another_host_and_a_protocol_without_ports_of_ours_are_told_apart() {
+    fn foreign_address_and_unsupported_protocol_have_distinct_outcomes() {
         let elsewhere = Some("192.0.2.77".parse().expect("an address"));
-        assert!(matches!(bind_one(free(Protocol::Udp, elsewhere), true), Bound::Elsewhere));
-        assert!(matches!(bind_one(free(Protocol::Sctp, None), true), Bound::Failed(_)));
+        assert!(matches!(bind_one(free(Protocol::Udp, elsewhere), true), BindOutcome::Elsewhere));
+        assert!(matches!(bind_one(free(Protocol::Sctp, None), true), BindOutcome::Failed(_)));
     }
 }

@@ -23,15 +23,15 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use words::EndpointId;
 
-mod held;
 mod ports;
 mod replace;
+mod sync;
 
 use api::error::Chain;
 
-use self::held::Held;
 use self::ports::Ports;
 use self::replace::Attempts;
+use self::sync::SyncState;
 use super::ended::Life;
 use super::frames::{FrameError, Frames};
 use super::launch::{LaunchError, NAME, SOCKET, launch};
@@ -116,10 +116,10 @@ pub enum ClientError {
     Closed,
     /// It is there, but says nothing.
     #[error("the keeper does not answer")]
-    Silent,
+    Timeout,
     /// It says something else than what was asked.
     #[error("the keeper answers something else")]
-    Confused,
+    UnexpectedReply,
     /// The sandbox's namespace is not there.
     #[error(transparent)]
     Namespace(#[from] NetnsError),
@@ -378,7 +378,7 @@ impl Client {
         let pid = stream.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
         let keeper = pid.and_then(|pid| process::Process::of(pid).ok());
         let greeted = greet(stream, Role::Agent).await;
-        if matches!(greeted, Err(ClientError::Silent)) {
+        if matches!(greeted, Err(ClientError::Timeout)) {
             warn!("the keeper hangs: it is killed, and another one started");
             kill(run_dir).await?;
         }
@@ -445,7 +445,7 @@ impl Client {
             // One of before an upgrade may have them elsewhere: they are opened anew.
             serving.values_mut().for_each(|id| *id = FileId::default());
         }
-        let mut held = Held {
+        let mut held = SyncState {
             told: None,
             look_at: Instant::now(),
             carried: None,
@@ -490,7 +490,7 @@ impl Client {
                 },
                 received = frames.receive::<Reply>() => return Err(match received { // cancel-safe: see there
                     Ok(None) => ClientError::Closed,
-                    Ok(Some(_)) => ClientError::Confused,
+                    Ok(Some(_)) => ClientError::UnexpectedReply,
                     Err(error) => error.into(),
                 }),
                 () = sleep(look_again) => {} // a namespace may have come, or be another one now; a port may be free
@@ -553,7 +553,7 @@ async fn greet(stream: UnixStream, role: Role) -> Result<(Frames, KeeperHello), 
     let hello = ClientHello { protocol: PROTOCOL, build: BUILD.to_owned(), role };
     match exchange(&mut frames, &Request::Hello(hello), &[]).await? {
         Reply::Hello(hello) => Ok((frames, hello)),
-        Reply::Done | Reply::Refused { .. } => Err(ClientError::Confused),
+        Reply::Done | Reply::Refused { .. } => Err(ClientError::UnexpectedReply),
     }
 }
 
@@ -566,7 +566,7 @@ async fn request(
     match exchange(frames, request, descriptors).await? {
         Reply::Done => Ok(()),
         Reply::Refused { reason } => Err(ClientError::Refused { reason }),
-        Reply::Hello(_) => Err(ClientError::Confused),
+        Reply::Hello(_) => Err(ClientError::UnexpectedReply),
     }
 }
 
@@ -580,7 +580,7 @@ async fn exchange(
         let (reply, _) = frames.receive().await?.ok_or(ClientError::Closed)?;
         Ok(reply)
     };
-    timeout(ANSWER_WITHIN, exchanged).await.unwrap_or(Err(ClientError::Silent))
+    timeout(ANSWER_WITHIN, exchanged).await.unwrap_or(Err(ClientError::Timeout))
 }
 
 /// Where failures are told apart by the name of what is served: no sandbox has a slash in its own.

@@ -443,7 +443,7 @@ mod tests {
     ];
 
     #[test]
-    fn what_docker_says_is_understood() {
+    fn docker_requests_are_parsed() {
         let id = "0123456789abcdef".repeat(4);
         let body = json!({
             "NetworkID": "n", "EndpointID": id, "Options": null,

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn end_between_frames_is_an_end_and_inside_one_an_error() {
+    async fn eof_is_clean_between_frames_and_an_error_inside_one() {
         let (here, mut there) = pair();
         drop(here);
         assert!(there.receive::<Value>().await.expect("no error").is_none());
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lengths_and_descriptors_that_lie_are_refused() {
+    async fn wrong_lengths_and_descriptor_counts_are_rejected() {
         let (mut here, mut there) = pair();
         here.stream.write_all(&[0xff, 0xff, 0xff, 0xff, 0]).await.expect("sent");
         assert!(matches!(there.receive::<Value>().await, Err(FrameError::TooLong { .. })));

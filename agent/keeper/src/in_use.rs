@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::bind::{BINDING, Bound, bind_all, seem_taken};
+use crate::bind::{BINDING, BindOutcome, bind_all, seem_taken};
 use crate::ports::HostPort;
 
 /// A port that somebody has.
@@ -52,7 +52,7 @@ pub(crate) async fn taken(asked: BTreeSet<HostPort>) -> Vec<PortInUse> {
         for ports in seem.into_iter().collect::<Vec<_>>().chunks(AT_ONCE) {
             let bound = bind_all(&ports.iter().copied().collect(), true).into_iter();
             in_use.extend(bound.filter_map(|(port, became)| match became {
-                Bound::Taken(owner) => {
+                BindOutcome::Taken(owner) => {
                     Some(PortInUse { port, by: owner.to_string(), project: None })
                 }
                 _ => None,
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn others_are_named_and_our_own_keeper_is_nobody_else() {
+    async fn other_owners_are_reported_but_not_the_keeper() {
         let server = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let taken = server.local_addr().expect("bound").port();
         let other = TcpListener::bind("127.0.0.1:0").expect("another one is free");

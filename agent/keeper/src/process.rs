@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_is_no_process_to_live_as_long_as() {
+    fn thread_is_not_watchable() {
         let (tell, told) = std::sync::mpsc::channel();
         let (end, ending) = std::sync::mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_end_of_a_process_is_noticed() {
+    async fn process_exit_is_detected() {
         let mut child = Command::new("sleep").arg("60").spawn().expect("sleep is everywhere");
         let process = Process::of(child.id()).expect("it runs");
         assert!(process.is_alive());

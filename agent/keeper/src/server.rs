@@ -19,19 +19,19 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-mod held;
-mod lives;
+mod liveness;
+mod namespaces;
 mod plugin;
+mod ports;
 mod rollback;
-mod served;
 mod successor;
 mod tunnels;
 
 use api::error::Chain;
 
-use self::held::Held;
+use self::namespaces::NamespaceServers;
+use self::ports::HeldPorts;
 use self::rollback::EarlyDrops;
-use self::served::Served;
 use self::tunnels::Tunnels;
 use super::frames::{FrameError, Frames};
 use super::launch::{NAME, SOCKET};
@@ -212,8 +212,8 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
 
 /// What all connections share.
 struct Keeper {
-    served: Served,
-    held: Held,
+    served: NamespaceServers,
+    held: HeldPorts,
     tunnels: Arc<Tunnels>,
     early_drops: EarlyDrops,
     /// Number of the connection of the latest agent.
@@ -228,8 +228,8 @@ impl Keeper {
         let mounts = Mounts::new(run_dir)
             .map_err(|source| KeeperError::File { path: run_dir.to_owned(), source })?;
         Ok(Arc::new(Self {
-            served: Served::default(),
-            held: Held::default(),
+            served: NamespaceServers::default(),
+            held: HeldPorts::default(),
             tunnels: Arc::new(Tunnels::new(mounts)),
             early_drops: EarlyDrops::default(),
             agent: AtomicU64::new(0),
@@ -253,7 +253,7 @@ impl Keeper {
         // Counted before it is told what is served: from then on that changes by its word only.
         let _present = (hello.role == Role::Agent && speaks).then(|| {
             self.agent.fetch_max(number, Ordering::SeqCst);
-            Present::new(&self.agents)
+            AgentGuard::new(&self.agents)
         });
         let ours = KeeperHello {
             protocol: PROTOCOL,
@@ -341,16 +341,16 @@ impl Keeper {
 }
 
 /// Counts an agent while it is connected.
-struct Present<'a>(&'a AtomicUsize);
+struct AgentGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Present<'a> {
+impl<'a> AgentGuard<'a> {
     fn new(agents: &'a AtomicUsize) -> Self {
         agents.fetch_add(1, Ordering::SeqCst);
         Self(agents)
     }
 }
 
-impl Drop for Present<'_> {
+impl Drop for AgentGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn latest_agent_is_heeded_and_an_earlier_one_refused() {
+    async fn only_the_latest_agent_may_send_changes() {
         let keeper = keeper();
         let (mut first, mut second) = (connect(&keeper, 1), connect(&keeper, 2));
         ask(&mut first, &hello(Role::Agent)).await.expect("a hello");
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keeper_notices_that_nobody_finds_it_any_more() {
+    async fn keeper_detects_a_replaced_socket_or_lock_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join(SOCKET);
         let held = lock(dir.path()).expect("nobody has it");

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engines_name_server_is_told_from_ours_and_from_a_sandboxs_own() {
+    fn engine_dns_socket_is_distinguished_from_other_sockets() {
         let line = |ip: [u8; 4], port: u16| {
             format!("  1: {:08X}:{port:04X} 00000000:0000 07\n", u32::from_ne_bytes(ip))
         };

@@ -223,7 +223,7 @@ fn web(host: u8) -> IpAddr {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_go_on_while_the_agent_is_gone_and_follow_the_next_one() {
+async fn dns_survives_the_agent_and_follows_the_next_one() {
     let Some(namespace) = Namespace::new("gone") else { return };
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
@@ -253,7 +253,7 @@ async fn names_go_on_while_the_agent_is_gone_and_follow_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sandbox_that_is_not_wanted_any_more_is_let_go() {
+async fn sandbox_removed_from_the_intent_is_released() {
     let (Some(one), Some(two)) = (Namespace::new("one"), Namespace::new("two")) else { return };
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
@@ -290,7 +290,7 @@ async fn sandbox_that_came_back_in_another_namespace_is_served_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keeper_that_was_lost_is_filled_again() {
+async fn restarted_keeper_gets_the_full_state() {
     let Some(namespace) = Namespace::new("lost") else { return };
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
@@ -354,7 +354,7 @@ async fn one_keeper_runs_per_run_dir_and_only_its_owner_may_speak_to_it() {
 }
 
 #[tokio::test]
-async fn keeper_of_another_protocol_is_shown_and_left_alone() {
+async fn keeper_with_another_protocol_is_reported_and_not_updated() {
     let dir = tempfile::tempdir().unwrap();
     let listener = UnixListener::bind(dir.path().join("keeper.sock")).unwrap();
     let later = tokio::spawn(async move {
@@ -378,7 +378,7 @@ async fn keeper_of_another_protocol_is_shown_and_left_alone() {
 }
 
 #[tokio::test]
-async fn nonsense_on_the_socket_ends_its_connection_and_nothing_else() {
+async fn invalid_input_closes_only_its_connection() {
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
     Keeper::listens(dir.path()).await;

@@ -2,14 +2,14 @@
 
 use std::io::{self, Read};
 
-use crate::{Answer, Plugin};
+use crate::{Plugin, PluginOutput};
 use crate::{cni, netavark};
 
 /// Does what the engine started this process for.
 ///
 /// # Errors
 /// Nothing can be read from `stdin`.
-pub async fn answer(plugin: Plugin, mut stdin: impl Read) -> io::Result<Answer> {
+pub async fn answer(plugin: Plugin, mut stdin: impl Read) -> io::Result<PluginOutput> {
     let mut read = || {
         let mut text = Vec::new();
         stdin.read_to_end(&mut text).map(|_| text)

@@ -7,17 +7,17 @@ use api::names::resolvable;
 use api::types::{AttachRequest, Endpoint, NetworkDetail, RESERVED_BY};
 
 use super::owed::Owed;
-use super::{Attachment, Inside, Plugin, PluginError, look, own, release};
+use super::{Attachment, InterfaceState, Plugin, PluginError, inspect, own, release};
 
 /// An attachment that stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Attached {
+pub struct AttachedEndpoint {
     /// As the agent has it.
     pub endpoint: Endpoint,
     /// Its network.
     pub network: NetworkDetail,
     /// As the kernel has it.
-    pub inside: Inside,
+    pub inside: InterfaceState,
 }
 
 /// Attaches the container's namespace; returns when it can talk. `request` says what it is to be beside that.
@@ -26,9 +26,9 @@ pub async fn attach(
     client: &Client,
     netns: &str,
     mut request: AttachRequest,
-) -> Result<Attached, PluginError> {
+) -> Result<AttachedEndpoint, PluginError> {
     let owed = Owed::of(attachment, client);
-    if owed.is_written() || look(netns, &attachment.ifname)?.is_none() {
+    if owed.is_written() || inspect(netns, &attachment.ifname)?.is_none() {
         // whatever goes by this attachment's labels is of an earlier life of the container
         release(client, |one| one == attachment).await?;
         owed.settle()?;
@@ -69,17 +69,17 @@ async fn describe(
     client: &Client,
     netns: &str,
     endpoint: &Endpoint,
-) -> Result<Attached, PluginError> {
+) -> Result<AttachedEndpoint, PluginError> {
     let network = client.network(&endpoint.network).await?;
-    let inside = look(netns, &attachment.ifname)?;
+    let inside = inspect(netns, &attachment.ifname)?;
     let inside = inside.ok_or_else(|| PluginError::Gone { ifname: attachment.ifname.clone() })?;
-    Ok(Attached { endpoint: endpoint.clone(), network, inside })
+    Ok(AttachedEndpoint { endpoint: endpoint.clone(), network, inside })
 }
 
 /// The container's name and id, which no one chose for a network, are names where they can be; aliases have to.
 fn set_names(attachment: &Attachment, request: &mut AttachRequest) {
-    let id = if attachment.container.len() == FULL {
-        &attachment.container[..SHORT]
+    let id = if attachment.container.len() == FULL_ID_LEN {
+        &attachment.container[..SHORT_ID_LEN]
     } else {
         &attachment.container
     };
@@ -123,9 +123,9 @@ fn process_of(netns: &str) -> Option<u32> {
 }
 
 /// Characters of most engines' ids.
-const FULL: usize = 64;
+const FULL_ID_LEN: usize = 64;
 /// Those of them that engines show.
-const SHORT: usize = 12;
+const SHORT_ID_LEN: usize = 12;
 
 #[cfg(test)]
 mod tests {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_called_what_its_container_is_where_that_can_be_a_name() {
+    fn endpoint_takes_the_container_name_if_it_is_a_valid_dns_name() {
         let named = |container: &str, name: Option<&str>, aliases: &[&str]| {
             let aliases = aliases.iter().map(|alias| (*alias).to_owned()).collect();
             let name = name.map(str::to_owned);
@@ -145,7 +145,7 @@ mod tests {
             set_names(&attachment(Plugin::Cni, container), &mut request);
             (request.name, request.aliases)
         };
-        let id = "0123456789ab".repeat(6)[..FULL].to_owned();
+        let id = "0123456789ab".repeat(6)[..FULL_ID_LEN].to_owned();
         let (name, aliases) = named(&id, Some("Web_1"), &["www", "WEB_1"]);
         assert_eq!(
             (name.as_deref(), aliases),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_may_mean_a_process() {
+    fn pid_is_parsed_from_a_proc_netns_path() {
         assert_eq!(process_of("/proc/12/ns/net"), Some(12));
         for path in ["/run/netns/x", "/proc/self/ns/net", "/proc/12/task/13/ns/net"] {
             assert_eq!(process_of(path), None, "{path}");

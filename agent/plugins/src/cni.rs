@@ -23,19 +23,19 @@ use std::collections::BTreeSet;
 use api::client::Client;
 use serde_json::{Value, json};
 
-use crate::{Answer, Attachment, Plugin};
+use crate::{Attachment, Plugin, PluginOutput};
 pub use config::Env;
 use config::{Command, Config};
 use error::CniError;
 
 /// Does what the environment asks for, with the configuration that came by stdin.
-pub async fn run(env: &Env, stdin: &[u8]) -> Answer {
+pub async fn run(env: &Env, stdin: &[u8]) -> PluginOutput {
     match answer(env, stdin).await {
-        Ok(Some(value)) => Answer { stdout: format!("{value:#}\n"), code: 0 },
-        Ok(None) => Answer { stdout: String::new(), code: 0 },
+        Ok(Some(value)) => PluginOutput { stdout: format!("{value:#}\n"), code: 0 },
+        Ok(None) => PluginOutput { stdout: String::new(), code: 0 },
         Err(error) => {
-            let version = config::said_version(stdin);
-            Answer { stdout: format!("{:#}\n", error.shown(&version)), code: 1 }
+            let version = config::requested_version(stdin);
+            PluginOutput { stdout: format!("{:#}\n", error.shown(&version)), code: 1 }
         }
     }
 }
@@ -44,7 +44,7 @@ async fn answer(env: &Env, stdin: &[u8]) -> Result<Option<Value>, CniError> {
     let command = env.command()?;
     if command == Command::Version {
         return Ok(Some(json!({
-            "cniVersion": config::said_version(stdin),
+            "cniVersion": config::requested_version(stdin),
             "supportedVersions": config::VERSIONS,
         })));
     }

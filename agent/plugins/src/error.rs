@@ -28,10 +28,10 @@ pub enum PluginError {
     },
     /// The interface may be there.
     #[error("the sandbox cannot be looked into")]
-    Look(#[source] io::Error),
+    Inspect(#[source] io::Error),
     /// The agent may not learn of an end.
     #[error("notes to the agent cannot be kept")]
-    Note(#[from] io::Error),
+    PendingDetach(#[from] io::Error),
 }
 
 impl From<PluginError> for Failure {

@@ -4,7 +4,7 @@ mod answer;
 mod attachment;
 pub mod cni;
 mod error;
-mod inside;
+mod interface;
 pub mod netavark;
 mod port;
 mod release;
@@ -12,9 +12,9 @@ mod release;
 use serde_json::Value;
 
 pub use answer::answer;
-pub use attachment::{Attached, attach, attach_under_some_name};
+pub use attachment::{AttachedEndpoint, attach, attach_under_some_name};
 pub use error::PluginError;
-pub use inside::{Inside, look};
+pub use interface::{InterfaceState, inspect};
 pub use port::{PortMapping, PortMappingError};
 pub use release::{end, own, release};
 pub use sandbox::attachment::{Attachment, Plugin, is_identifier};
@@ -26,7 +26,7 @@ pub mod owed {
 
 /// What goes to stdout, and the exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct PluginOutput {
     /// JSON, or nothing.
     pub stdout: String,
     /// 0, or 1 with an error on stdout.

@@ -18,7 +18,7 @@ use api::error::Failure;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::Answer;
+use crate::PluginOutput;
 
 /// Does what the arguments ask for, with what `read` gives of stdin.
 ///
@@ -27,7 +27,7 @@ use crate::Answer;
 pub async fn run(
     args: &[String],
     read: impl FnOnce() -> io::Result<Vec<u8>>,
-) -> io::Result<Answer> {
+) -> io::Result<PluginOutput> {
     let args: Vec<_> = args.iter().map(String::as_str).collect();
     let answer = match args[..] {
         [] | ["info"] => {
@@ -42,9 +42,11 @@ pub async fn run(
     Ok(match answer {
         Ok(value) => {
             let stdout = value.map_or_else(String::new, |value| format!("{value}\n"));
-            Answer { stdout, code: 0 }
+            PluginOutput { stdout, code: 0 }
         }
-        Err(error) => Answer { stdout: format!("{}\n", json!({"error": shown(&error)})), code: 1 },
+        Err(error) => {
+            PluginOutput { stdout: format!("{}\n", json!({"error": shown(&error)})), code: 1 }
+        }
     })
 }
 

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_plugins_ask_for_the_same() {
+    fn cni_and_netavark_mappings_give_the_same_requests() {
         let asked = |mapping: Value| {
             let mapping: PortMapping = serde_json::from_value(mapping).expect("well formed");
             mapping.requests()

@@ -41,7 +41,7 @@ pub async fn release(
 
 /// This host's endpoints. An agent that is just starting is waited for; one without a cluster has none.
 pub async fn own(client: &Client) -> Result<Vec<Endpoint>, ClientError> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + STARTUP_TIMEOUT;
     loop {
         let error = match client.endpoints(true).await {
             Ok(endpoints) => return Ok(endpoints),
@@ -49,13 +49,13 @@ pub async fn own(client: &Client) -> Result<Vec<Endpoint>, ClientError> {
         };
         match error.code() {
             Some("not_joined" | "removed") => return Ok(Vec::new()),
-            Some("starting" | "joining") if Instant::now() < until => sleep(AGAIN).await,
+            Some("starting" | "joining") if Instant::now() < until => sleep(RETRY_INTERVAL).await,
             _ => return Err(error),
         }
     }
 }
 
 /// How long an agent may take to start.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a starting agent is asked again.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);

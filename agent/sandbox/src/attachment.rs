@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attachment_is_found_again_by_its_labels_and_is_its_plugins() {
+    fn attachment_round_trips_through_labels() {
         let [cni, netavark] = Plugin::ALL.map(|plugin| attachment(plugin, "c1"));
         assert_eq!(Attachment::of(&cni.labels()), Some(cni.clone()));
         assert_eq!(Attachment::of(&netavark.labels()), Some(netavark));

@@ -13,8 +13,8 @@ use overlay::kernel::raise_loopback;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use super::{
-    ENDPOINT_VARIABLE, FAILED, Go, NOT_EXECUTABLE, NOT_FOUND, Names, Report, mounts, reaper,
-    signals,
+    ENDPOINT_VARIABLE, FAILED, NOT_EXECUTABLE, NOT_FOUND, Names, Report, StartMessage, mounts,
+    reaper, signals,
 };
 
 /// Arguments of the hidden `overlayd sandbox-exec`.
@@ -51,8 +51,8 @@ pub fn exec(args: &ExecArgs) -> u8 {
     };
     let report = match become_command(args, &mut pipes) {
         Ok(never) => match never {},
-        Err(Stop::Abandoned) => return FAILED,
-        Err(Stop::Failed(report)) => report,
+        Err(ExecError::Abandoned) => return FAILED,
+        Err(ExecError::Failed(report)) => report,
     };
     let exit = match report {
         Report::Failed { exit, .. } => exit,
@@ -65,25 +65,28 @@ pub fn exec(args: &ExecArgs) -> u8 {
 
 /// Why the helper does not become the command.
 #[derive(Debug)]
-enum Stop {
+enum ExecError {
     /// The other side has ended or given up.
     Abandoned,
     /// Something failed.
     Failed(Report),
 }
 
-impl From<Report> for Stop {
+impl From<Report> for ExecError {
     fn from(report: Report) -> Self {
         Self::Failed(report)
     }
 }
 
-fn become_command(args: &ExecArgs, pipes: &mut Pipes) -> Result<std::convert::Infallible, Stop> {
+fn become_command(
+    args: &ExecArgs,
+    pipes: &mut Pipes,
+) -> Result<std::convert::Infallible, ExecError> {
     set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(|errno| failed("cannot tie the sandbox to `overlayd run`", errno))?;
     if getppid().map(Pid::as_raw_pid) != args.parent {
         // It ended before the line above.
-        return Err(Stop::Abandoned);
+        return Err(ExecError::Abandoned);
     }
     let (program, arguments) = args.command.split_first().expect("clap requires one");
     let path = find(Path::new(program))?;
@@ -93,7 +96,7 @@ fn become_command(args: &ExecArgs, pipes: &mut Pipes) -> Result<std::convert::In
         .map_err(|errno| failed("cannot make namespaces", errno.desc()))?;
     raise_loopback().map_err(|error| failed("cannot bring up the loopback device", error))?;
     mounts::prepare(&args.names).map_err(|error| {
-        Stop::Failed(Report::Failed {
+        ExecError::Failed(Report::Failed {
             exit: FAILED,
             what: error.to_string(),
             why: std::error::Error::source(&error).map(ToString::to_string),
@@ -101,8 +104,8 @@ fn become_command(args: &ExecArgs, pipes: &mut Pipes) -> Result<std::convert::In
         })
     })?;
 
-    pipes.report(&Report::Ready).map_err(|_| Stop::Abandoned)?;
-    let go = pipes.go().ok_or(Stop::Abandoned)?;
+    pipes.report(&Report::Ready).map_err(|_| ExecError::Abandoned)?;
+    let go = pipes.go().ok_or(ExecError::Abandoned)?;
 
     rustix::system::sethostname(args.names.hostname.as_ref().unwrap_or(&go.hostname).as_bytes())
         .map_err(|errno| failed("cannot set the sandbox's host name", errno))?;
@@ -205,10 +208,10 @@ impl Pipes {
     }
 
     /// Waits for the endpoint; `None` if there will be none.
-    fn go(&mut self) -> Option<Go> {
+    fn go(&mut self) -> Option<StartMessage> {
         let mut line = String::new();
         self.go.read_line(&mut line).ok()?;
-        let go: Go = serde_json::from_str(&line).ok()?;
+        let go: StartMessage = serde_json::from_str(&line).ok()?;
         CString::new(go.hostname.as_bytes()).ok().map(|_| go)
     }
 }
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_found_as_a_shell_does() {
+    fn program_lookup_follows_shell_rules() {
         assert!(find(Path::new("sh")).expect("every system has one").is_absolute());
         assert_eq!(find(Path::new("/bin/sh")).expect("by path"), Path::new("/bin/sh"));
         assert_eq!(exit_of(find(Path::new("no-such-command")).expect_err("none")), NOT_FOUND);

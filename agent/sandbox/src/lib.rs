@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod attachment;
-mod beside;
+mod checks;
 mod exec;
 mod mounts;
 mod names;
@@ -13,11 +13,11 @@ mod spawn;
 
 use serde::{Deserialize, Serialize};
 
-pub use beside::{CheckArgs, check, forget_checks};
-pub use beside::{Done, check_socket, keep};
+pub use checks::{CheckArgs, check, forget_checks};
+pub use checks::{Done, check_socket, keep};
 pub use exec::{ExecArgs, exec};
 pub use names::Names;
-pub use spawn::{Ended, run, run_here};
+pub use spawn::{RunOutcome, run, run_here};
 
 /// Exit code when overlayd itself failed.
 pub const FAILED: u8 = 125;
@@ -50,7 +50,7 @@ enum Report {
 
 /// The line to the helper that lets it go on.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Go {
+struct StartMessage {
     /// The sandbox's host name.
     hostname: String,
     /// The endpoint's id, if it has one.

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hosts_domains_and_options_are_the_sandboxs_too() {
+    fn resolv_conf_keeps_the_hosts_domains_and_options() {
         let resolv_conf = |hosts| resolv_conf(hosts, &Names::default());
         assert_eq!(
             resolv_conf("nameserver 192.0.2.1\n"),

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_written_as_docker_has_it() {
+    fn add_host_accepts_docker_syntax() {
         for text in ["db:192.0.2.1", "db=192.0.2.1"] {
             let line = HostLine { name: "db".into(), address: [192, 0, 2, 1].into() };
             assert_eq!(text.parse(), Ok(line));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn no_word_brings_a_line_of_its_own() {
+    fn arguments_cannot_inject_lines() {
         for text in ["", "a b", "a\nnameserver 192.0.2.1", "ä"] {
             assert!(word(text).is_err(), "{text:?}");
         }

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_has_what_it_kept_and_others_what_they_may_still_get() {
+    fn root_is_limited_to_its_permitted_set_and_others_to_their_bounding_set() {
         let status = "Name:\tx\nUid:\t1\t0\t0\t0\nGid:\t5\t6\t6\t6\nGroups:\t7 8 \n\
                       CapPrm:\t0000000000000001\nCapBnd:\t0000000000000003\nNoNewPrivs:\t1\n";
         let root = Privileges::from_status(status).expect("complete");

@@ -9,7 +9,7 @@ use tokio::io::unix::AsyncFd;
 
 /// What a signal means for `overlayd run`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Arrived {
+pub(super) enum SignalEvent {
     /// A child changed its state.
     Child,
     /// Someone sent this to us and means the command.
@@ -32,7 +32,7 @@ impl Signals {
     }
 
     /// The next signal. Cancel-safe: a signal is read only when it is returned.
-    pub(super) async fn next(&self) -> io::Result<Arrived> {
+    pub(super) async fn next(&self) -> io::Result<SignalEvent> {
         loop {
             let mut ready = self.0.readable().await?;
             let read = ready.try_io(|fd| match fd.get_ref().read_signal()? {
@@ -43,9 +43,9 @@ impl Signals {
             let info = info?;
             let number = i32::try_from(info.ssi_signo).map_err(io::Error::other)?;
             return Ok(match Signal::from_named_raw(number).ok_or(io::ErrorKind::InvalidData)? {
-                Signal::CHILD => Arrived::Child,
-                signal if info.ssi_code == SI_KERNEL => Arrived::Shared(signal),
-                signal => Arrived::PassOn(signal),
+                Signal::CHILD => SignalEvent::Child,
+                signal if info.ssi_code == SI_KERNEL => SignalEvent::Shared(signal),
+                signal => SignalEvent::PassOn(signal),
             });
         }
     }

@@ -16,15 +16,15 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::time::timeout;
 
-use super::beside::Checks;
+use super::checks::Checks;
 use super::exec::execute;
 use super::reaper::Reaper;
-use super::signals::{Arrived, Signals};
-use super::{FAILED, Go, Names, Report};
+use super::signals::{SignalEvent, Signals};
+use super::{FAILED, Names, Report, StartMessage};
 
 /// How `overlayd run` ended.
 #[derive(Debug)]
-pub struct Ended {
+pub struct RunOutcome {
     /// The command's exit code, 128 + n if signal n ended it, or 125 to 127 if it did not run.
     pub exit: u8,
     /// Why it did not run.
@@ -44,7 +44,7 @@ pub async fn run(
     drain: Duration,
     names: &Names,
     command: &[OsString],
-) -> anyhow::Result<Ended> {
+) -> anyhow::Result<RunOutcome> {
     if !geteuid().is_root() {
         return Err(Failure::new("only root may run a command in a sandbox")
             .because_of("making network namespaces needs its powers")
@@ -83,7 +83,7 @@ pub async fn run(
         biased;
         prepared = prepared => prepared,
         signal = ending_signal(&signals) => {
-            return Ok(Ended { exit: 128 + signal?.as_raw() as u8, failure: None });
+            return Ok(RunOutcome { exit: 128 + signal?.as_raw() as u8, failure: None });
         }
     };
     match prepared? {
@@ -114,14 +114,14 @@ pub async fn run(
             // Terminates what the command left behind.
             drop(reaper);
             detach(client, &endpoints).await;
-            Ok(Ended { exit: exit_code(status), failure: None })
+            Ok(RunOutcome { exit: exit_code(status), failure: None })
         }
         Err(report) => Ok(not_run(report)),
     }
 }
 
 /// Becomes `command` on the host as it is, in no sandbox. Returns only if it cannot be run.
-pub fn run_here(command: &[OsString]) -> Ended {
+pub fn run_here(command: &[OsString]) -> RunOutcome {
     not_run(execute(command))
 }
 
@@ -134,8 +134,8 @@ struct Helper {
 
 impl Helper {
     fn start(names: &Names, command: &[OsString]) -> anyhow::Result<Self> {
-        let (go_read, go_write) = inherited_pipe(End::Read)?;
-        let (report_read, report_write) = inherited_pipe(End::Write)?;
+        let (go_read, go_write) = inherited_pipe(PipeEnd::Read)?;
+        let (report_read, report_write) = inherited_pipe(PipeEnd::Write)?;
         let child = Command::new("/proc/self/exe")
             .arg("sandbox-exec")
             .arg(format!("--parent={}", std::process::id()))
@@ -165,7 +165,7 @@ impl Helper {
             Some(endpoint) => hostname(endpoint),
             None => rustix::system::uname().nodename().to_string_lossy().into_owned(),
         };
-        let go = Go { hostname, endpoint: endpoint.map(|endpoint| endpoint.id.clone()) };
+        let go = StartMessage { hostname, endpoint: endpoint.map(|endpoint| endpoint.id.clone()) };
         let mut line = serde_json::to_vec(&go)?;
         line.push(b'\n');
         let mut pipe = self.go.take().expect("it goes once");
@@ -179,7 +179,7 @@ impl Helper {
         drained: impl Future<Output = ()>,
         mut reap_orphans: impl FnMut(),
     ) -> io::Result<ExitStatus> {
-        let (mut is_told, mut waits) = (false, false);
+        let (mut got_sigterm, mut is_draining) = (false, false);
         tokio::pin!(drained);
         loop {
             if let Some(status) = self.child.try_wait()? {
@@ -188,17 +188,17 @@ impl Helper {
             tokio::select! {
                 // cancel-safe: a signal is read only when it is returned
                 arrived = signals.next() => match arrived? {
-                    Arrived::PassOn(Signal::TERM) if !is_told => (is_told, waits) = (true, true),
-                    Arrived::PassOn(signal) => {
-                        waits &= signal != Signal::TERM;
+                    SignalEvent::PassOn(Signal::TERM) if !got_sigterm => (got_sigterm, is_draining) = (true, true),
+                    SignalEvent::PassOn(signal) => {
+                        is_draining &= signal != Signal::TERM;
                         self.send(signal);
                     }
-                    Arrived::Child => reap_orphans(),
-                    Arrived::Shared(_) => {}
+                    SignalEvent::Child => reap_orphans(),
+                    SignalEvent::Shared(_) => {}
                 },
                 // goes on where it was
-                () = &mut drained, if waits => {
-                    waits = false;
+                () = &mut drained, if is_draining => {
+                    is_draining = false;
                     self.send(Signal::TERM);
                 }
             }
@@ -223,7 +223,7 @@ impl Drop for Helper {
 async fn ending_signal(signals: &Signals) -> io::Result<Signal> {
     loop {
         match signals.next().await? {
-            Arrived::PassOn(signal) | Arrived::Shared(signal) if signal != Signal::CONT => {
+            SignalEvent::PassOn(signal) | SignalEvent::Shared(signal) if signal != Signal::CONT => {
                 return Ok(signal);
             }
             _ => {}
@@ -232,18 +232,18 @@ async fn ending_signal(signals: &Signals) -> io::Result<Signal> {
 }
 
 /// Which end the helper inherits.
-enum End {
+enum PipeEnd {
     Read,
     Write,
 }
 
 /// A pipe of which one end is inherited by the next program that is started.
-fn inherited_pipe(inherited: End) -> io::Result<(OwnedFd, OwnedFd)> {
+fn inherited_pipe(inherited: PipeEnd) -> io::Result<(OwnedFd, OwnedFd)> {
     let (read, write) = io::pipe()?;
     let (read, write) = (OwnedFd::from(read), OwnedFd::from(write));
     let end = match inherited {
-        End::Read => &read,
-        End::Write => &write,
+        PipeEnd::Read => &read,
+        PipeEnd::Write => &write,
     };
     rustix::io::fcntl_setfd(end, rustix::io::FdFlags::empty())?;
     Ok((read, write))
@@ -284,13 +284,13 @@ async fn detach(client: &Client, endpoints: &[Endpoint]) {
     let _ = timeout(DETACH_DEADLINE, detaching).await;
 }
 
-fn not_run(report: Report) -> Ended {
+fn not_run(report: Report) -> RunOutcome {
     match report {
         Report::Failed { exit, what, why, hint } => {
             let failure = Failure { causes: why.into_iter().collect(), hint, ..Failure::new(what) };
-            Ended { exit, failure: Some(failure) }
+            RunOutcome { exit, failure: Some(failure) }
         }
-        Report::Ready => Ended { exit: FAILED, failure: Some(early_failure()) },
+        Report::Ready => RunOutcome { exit: FAILED, failure: Some(early_failure()) },
     }
 }
 

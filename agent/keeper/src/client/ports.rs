@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{ClientError, request};
-use crate::bind::{BINDING, Bound, bind_all};
+use crate::bind::{BINDING, BindOutcome, bind_all};
 use crate::frames::Frames;
 use crate::message::{PortSockets, Request};
 use crate::ports::{HostPort, NotHeld};
@@ -66,19 +66,19 @@ impl Ports {
         let mut bound = Vec::new();
         for (port, became) in binding.expect("binding does not panic") {
             let reason = match became {
-                Bound::Here(sockets) => {
+                BindOutcome::Here(sockets) => {
                     bound.push((port, sockets));
                     continue;
                 }
-                Bound::StillTaken => {
+                BindOutcome::StillTaken => {
                     if !self.refused.contains_key(&port) {
                         self.looked = None;
                     }
                     continue;
                 }
-                Bound::Elsewhere => None,
-                Bound::Taken(owner) => Some(NotHeld::Taken { by: owner.to_string() }),
-                Bound::Failed(error) => Some(NotHeld::Failed { error: error.to_string() }),
+                BindOutcome::Elsewhere => None,
+                BindOutcome::Taken(owner) => Some(NotHeld::Taken { by: owner.to_string() }),
+                BindOutcome::Failed(error) => Some(NotHeld::Failed { error: error.to_string() }),
             };
             match reason {
                 Some(reason) => self.refused.insert(port, reason),

@@ -246,14 +246,14 @@ mod tests {
 
     use super::*;
 
-    struct Served {
+    struct Fixture {
         socket: PathBuf,
         run_dir: PathBuf,
         cancel: CancellationToken,
         _directory: tempfile::TempDir,
     }
 
-    async fn served() -> Served {
+    async fn served() -> Fixture {
         let directory = tempfile::tempdir().expect("a directory");
         let run_dir = directory.path().to_owned();
         let (socket, cancel) = (run_dir.join("plugins/overlayd.sock"), CancellationToken::new());
@@ -262,7 +262,7 @@ mod tests {
         while UnixStream::connect(&socket).await.is_err() {
             tokio::task::yield_now().await;
         }
-        Served { socket, run_dir, cancel, _directory: directory }
+        Fixture { socket, run_dir, cancel, _directory: directory }
     }
 
     async fn post(socket: &Path, method: &str, body: Bytes) -> (StatusCode, Value) {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_an_agent_what_needs_none_is_answered_and_the_rest_is_refused_at_once() {
+    async fn without_an_agent_static_methods_succeed_and_others_fail_at_once() {
         let served = served().await;
         let begun = Instant::now();
         let (status, answer) = post(&served.socket, "Plugin.Activate", Bytes::new()).await;
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whatever_comes_is_answered_and_others_are_served_after_it() {
+    async fn malformed_requests_do_not_stop_the_server() {
         let served = served().await;
         let big = Bytes::from(vec![b' '; BODY + 1]);
         for (method, body, status) in [
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_endpoint_whose_creation_was_cut_short_is_ended() {
+    async fn endpoint_is_deleted_after_an_interrupted_creation() {
         let served = served().await;
         let (heard, mut told) = tokio::sync::mpsc::unbounded_channel();
         // half of an answer is what one that dies over it leaves
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_ended_reaches_the_agent_in_order_and_before_what_is_asked_later() {
+    async fn queued_removals_reach_the_agent_in_order_before_later_calls() {
         let served = served().await;
         for method in ["NetworkDriver.Leave", "NetworkDriver.DeleteEndpoint"] {
             post(&served.socket, method, endpoint()).await;

@@ -22,11 +22,11 @@ use crate::tunnels::{Own, Peer, PeerStatus, Tunnels as Wanted, TunnelsStatus};
 #[derive(Debug)]
 pub(super) struct Tunnels {
     mounts: Mounts,
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<ActiveTunnels>>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct ActiveTunnels {
     wanted: Wanted,
     engine: Engine,
     /// In which namespace each TAP was opened.
@@ -60,9 +60,9 @@ impl Tunnels {
                 if before.wanted.own != wanted.own {
                     before.engine.set_own(own(&wanted.own));
                 }
-                Running { wanted, ..before }
+                ActiveTunnels { wanted, ..before }
             }
-            None => Running::start(wanted, None)?,
+            None => ActiveTunnels::start(wanted, None)?,
         });
         running.set_peers();
         let gone =
@@ -88,7 +88,8 @@ impl Tunnels {
             up.filter_map(|peer| Some((peer.key.0, peer.endpoint?))).collect();
         let inherit = |peer: &Peer| Some((peer.id, (peer.clone(), *heard.get(&peer.key.0)?)));
         let inherited = wanted.peers.iter().filter_map(inherit).collect();
-        *self.lock() = Some(Running { inherited, ..Running::start(wanted.clone(), socket)? });
+        *self.lock() =
+            Some(ActiveTunnels { inherited, ..ActiveTunnels::start(wanted.clone(), socket)? });
         self.apply(Some(wanted))
     }
 
@@ -132,12 +133,12 @@ impl Tunnels {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Running>> {
+    fn lock(&self) -> MutexGuard<'_, Option<ActiveTunnels>> {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Running {
+impl ActiveTunnels {
     fn start(wanted: Wanted, socket: Option<UdpSocket>) -> io::Result<Self> {
         let listen = wanted.own.listen;
         let socket = socket.map_or_else(|| UdpSocket::bind(listen), Ok);

@@ -4,15 +4,15 @@ use api::client::Client;
 use api::types::AttachRequest;
 use serde_json::Value;
 
-use super::config::{Config, Env, Wanted};
+use super::config::{AddOptions, Config, Env};
 use super::error::CniError;
-use super::result::Added;
+use super::result::AddResult;
 
 /// Attaches the container; returns when it can talk.
 pub(super) async fn add(client: &Client, config: &Config, env: &Env) -> Result<Value, CniError> {
     let attachment = env.attachment(config)?;
     let netns = env.netns()?;
-    let wanted = Wanted::read(config, env)?;
+    let wanted = AddOptions::read(config, env)?;
     let request = AttachRequest {
         network: wanted.network,
         name: wanted.name,
@@ -25,5 +25,6 @@ pub(super) async fn add(client: &Client, config: &Config, env: &Env) -> Result<V
         ..AttachRequest::default()
     };
     let attached = crate::attach(&attachment, client, netns, request).await?;
-    Added { attachment: &attachment, netns, attached: &attached, dns: &wanted.dns }.result(config)
+    AddResult { attachment: &attachment, netns, attached: &attached, dns: &wanted.dns }
+        .result(config)
 }

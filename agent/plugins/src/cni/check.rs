@@ -9,22 +9,23 @@ use serde_json::{Map, Value};
 
 use super::config::{Config, Env, bad_config};
 use super::error::{self, CniError};
-use crate::{Attachment, Inside, look, own};
+use crate::{Attachment, InterfaceState, inspect, own};
 
 /// Compares `prevResult` with what the agent knows and what the kernel holds.
 pub(super) async fn check(client: &Client, config: &Config, env: &Env) -> Result<(), CniError> {
     let attachment = env.attachment(config)?;
     let netns = env.netns()?;
-    let told = config.prev_result()?.ok_or_else(|| bad_config("prevResult is missing".into()))?;
-    let told = Told::read(&told, &attachment.ifname, netns)?;
+    let previous =
+        config.prev_result()?.ok_or_else(|| bad_config("prevResult is missing".into()))?;
+    let previous = PrevResult::read(&previous, &attachment.ifname, netns)?;
     let endpoints = own(client).await?;
     let endpoint =
         endpoints.iter().find(|e| Attachment::of(&e.labels).as_ref() == Some(&attachment));
     let endpoint = endpoint.ok_or_else(|| {
         CniError::new(error::UNKNOWN_CONTAINER, "the container is not attached to this network")
     })?;
-    let inside = look(netns, &attachment.ifname)?;
-    let different = differences(&told, endpoint, inside.as_ref());
+    let inside = inspect(netns, &attachment.ifname)?;
+    let different = differences(&previous, endpoint, inside.as_ref());
     if different.is_empty() {
         return Ok(());
     }
@@ -34,12 +35,12 @@ pub(super) async fn check(client: &Client, config: &Config, env: &Env) -> Result
 
 /// What `prevResult` says of this interface.
 #[derive(Debug, Default)]
-pub(super) struct Told {
+pub(super) struct PrevResult {
     pub(super) mac: Option<String>,
     pub(super) ips: Vec<IpNet>,
 }
 
-impl Told {
+impl PrevResult {
     pub(super) fn read(
         result: &Map<String, Value>,
         ifname: &str,
@@ -64,9 +65,9 @@ impl Told {
 
 /// What is not as it was told.
 pub(super) fn differences(
-    told: &Told,
+    previous: &PrevResult,
     endpoint: &Endpoint,
-    inside: Option<&Inside>,
+    inside: Option<&InterfaceState>,
 ) -> Vec<String> {
     let mut different = Vec::new();
     let mut unless = |same: bool, what: String| {
@@ -76,7 +77,7 @@ pub(super) fn differences(
     };
     let detail = endpoint.detail.as_deref().unwrap_or("no more is known");
     unless(endpoint.state == "up", format!("the endpoint is {}: {detail}", endpoint.state));
-    let addresses: Vec<IpAddr> = told.ips.iter().map(IpNet::addr).collect();
+    let addresses: Vec<IpAddr> = previous.ips.iter().map(IpNet::addr).collect();
     for address in &addresses {
         let known = endpoint.ips.contains(address);
         unless(known, format!("{address} is not the endpoint's"));
@@ -88,12 +89,12 @@ pub(super) fn differences(
         unless(false, "the interface is gone".into());
         return different;
     };
-    if let Some(mac) = &told.mac {
+    if let Some(mac) = &previous.mac {
         unless(*mac == endpoint.mac, format!("the endpoint's MAC is {}, not {mac}", endpoint.mac));
         let held = inside.mac.as_deref().unwrap_or("none");
         unless(held == mac, format!("the interface's MAC is {held}, not {mac}"));
     }
-    for address in &told.ips {
+    for address in &previous.ips {
         unless(inside.addresses.contains(address), format!("the interface has no {address}"));
     }
     different

@@ -46,7 +46,7 @@ pub(super) struct Config {
 
 /// What ADD needs besides.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Wanted {
+pub(super) struct AddOptions {
     pub(super) network: String,
     /// The container's own name, where the runtime tells it.
     pub(super) name: Option<String>,
@@ -69,7 +69,7 @@ pub(super) struct Dns {
 
 /// A member of `cni.dev/valid-attachments`.
 #[derive(Debug, Deserialize)]
-pub(super) struct Valid {
+pub(super) struct ValidAttachment {
     #[serde(rename = "containerID")]
     pub(super) container: String,
     pub(super) ifname: String,
@@ -188,7 +188,7 @@ impl Config {
     }
 
     /// GC's list; without the key nothing is known to be left over.
-    pub(super) fn valid_attachments(&self) -> Result<Vec<Valid>, CniError> {
+    pub(super) fn valid_attachments(&self) -> Result<Vec<ValidAttachment>, CniError> {
         if !self.raw.contains_key(VALID_ATTACHMENTS) {
             return Err(bad_config(format!("{VALID_ATTACHMENTS} is missing")));
         }
@@ -196,7 +196,7 @@ impl Config {
     }
 }
 
-impl Wanted {
+impl AddOptions {
     /// Everything that ADD is asked for; what cannot be done is refused.
     pub(super) fn read(config: &Config, env: &Env) -> Result<Self, CniError> {
         let raw = &config.raw;
@@ -302,7 +302,7 @@ impl Dns {
 }
 
 /// The version that stdin speaks, or the newest.
-pub(super) fn said_version(stdin: &[u8]) -> String {
+pub(super) fn requested_version(stdin: &[u8]) -> String {
     let said: Option<Value> = serde_json::from_slice(stdin).ok();
     let said = said.as_ref().and_then(|value| value.get("cniVersion")).and_then(Value::as_str);
     let known = said.filter(|said| VERSIONS.contains(said));

@@ -77,7 +77,7 @@ impl From<PluginError> for CniError {
             PluginError::Agent(_) => REFUSED,
             PluginError::NoNetns { .. } => UNKNOWN_CONTAINER,
             PluginError::Gone { .. } => TRY_AGAIN,
-            PluginError::Look(_) | PluginError::Note(_) => IO,
+            PluginError::Inspect(_) | PluginError::PendingDetach(_) => IO,
         };
         match error {
             PluginError::Agent(error) => error.into(),

@@ -6,20 +6,20 @@ use serde_json::{Map, Value, json};
 
 use super::config::{Config, Dns};
 use super::error::CniError;
-use crate::{Attached, Attachment, NAME_SERVER};
+use crate::{AttachedEndpoint, Attachment, NAME_SERVER};
 
 /// What the result tells.
-pub(super) struct Added<'a> {
+pub(super) struct AddResult<'a> {
     pub(super) attachment: &'a Attachment,
     pub(super) netns: &'a str,
-    pub(super) attached: &'a Attached,
+    pub(super) attached: &'a AttachedEndpoint,
     pub(super) dns: &'a Dns,
 }
 
-impl Added<'_> {
+impl AddResult<'_> {
     /// `prevResult` with this attachment added.
     pub(super) fn result(&self, config: &Config) -> Result<Value, CniError> {
-        let Attached { endpoint, network, inside } = self.attached;
+        let AttachedEndpoint { endpoint, network, inside } = self.attached;
         let mut result = config.prev_result()?.unwrap_or_default();
         result.insert("cniVersion".into(), config.version().into());
         let interfaces = list(&mut result, "interfaces");

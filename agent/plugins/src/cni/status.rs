@@ -19,11 +19,11 @@ pub(super) async fn status(client: &Client, config: &Config) -> Result<(), CniEr
         return Err(CniError::new(error::NOT_AVAILABLE, message).details("overlayd status"));
     }
     let network = client.network(&config.network()?).await.map_err(not_available)?;
-    judged(&status, &network)
+    check_available(&status, &network)
 }
 
 /// Code 50: no container can be added; 51: and those that are there may reach little.
-pub(super) fn judged(status: &Status, network: &NetworkDetail) -> Result<(), CniError> {
+pub(super) fn check_available(status: &Status, network: &NetworkDetail) -> Result<(), CniError> {
     let name = &network.network.name;
     if network.network.state != "active" {
         let message = format!("network {name} is {}", network.network.state);

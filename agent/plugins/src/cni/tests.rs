@@ -11,12 +11,12 @@ use axum::http::StatusCode;
 use axum::routing::{delete, get, post};
 use serde_json::{Value, json};
 
-use super::check::{Told, differences};
-use super::config::{Config, Dns, VERSIONS, Wanted};
-use super::result::Added;
-use super::status::judged;
+use super::check::{PrevResult, differences};
+use super::config::{AddOptions, Config, Dns, VERSIONS};
+use super::result::AddResult;
+use super::status::check_available;
 use super::*;
-use crate::{Attached, Inside, owed};
+use crate::{AttachedEndpoint, InterfaceState, owed};
 
 const MAC: &str = "02:00:5e:10:00:01";
 
@@ -40,9 +40,9 @@ fn config(version: &str, more: Value) -> Vec<u8> {
     config.to_string().into_bytes()
 }
 
-fn wanted(more: Value, args: &str) -> Result<Wanted, CniError> {
+fn wanted(more: Value, args: &str) -> Result<AddOptions, CniError> {
     let env = env(&[("CNI_ARGS", args)]);
-    Wanted::read(&Config::read(&config("1.1.0", more), &env)?, &env)
+    AddOptions::read(&Config::read(&config("1.1.0", more), &env)?, &env)
 }
 
 fn attachment(network: &str, container: &str) -> Attachment {
@@ -68,9 +68,9 @@ fn endpoint(id: &str, node: &str, labels: BTreeMap<String, String>) -> Endpoint 
     }
 }
 
-fn inside() -> Inside {
+fn inside() -> InterfaceState {
     let addresses = ["10.128.0.2/24", "fd00::2/64", "fe80::1/64"];
-    Inside {
+    InterfaceState {
         mac: Some(MAC.into()),
         addresses: addresses.map(|a| a.parse().expect("an address")).to_vec(),
         gateways: ["10.128.0.1", "fd00::1"].map(|a| a.parse().expect("an address")).to_vec(),
@@ -130,20 +130,20 @@ fn listed(endpoints: Vec<Endpoint>, query: &BTreeMap<String, String>) -> Vec<End
     endpoints.into_iter().filter(|endpoint| !own || endpoint.node == "h1").collect()
 }
 
-async fn call(command: &str, socket: &std::path::Path, version: &str, more: Value) -> Answer {
+async fn call(command: &str, socket: &std::path::Path, version: &str, more: Value) -> PluginOutput {
     let env =
         env(&[("CNI_COMMAND", command), ("OVERLAYD_SOCKET", socket.to_str().expect("plain"))]);
     run(&env, &config(version, more)).await
 }
 
-fn code(answer: &Answer) -> u64 {
+fn code(answer: &PluginOutput) -> u64 {
     assert_eq!(answer.code, 1, "{answer:?}");
     let error: Value = serde_json::from_str(&answer.stdout).expect("JSON");
     error["code"].as_u64().expect("a code")
 }
 
 #[tokio::test]
-async fn every_version_is_said_and_answered_in_kind() {
+async fn reply_uses_the_requested_version() {
     for version in VERSIONS {
         let stdin = json!({"cniVersion": version}).to_string();
         let answer = run(&env(&[("CNI_COMMAND", "VERSION")]), stdin.as_bytes()).await;
@@ -170,7 +170,7 @@ async fn commands_are_refused_before_the_version_that_has_them() {
 }
 
 #[tokio::test]
-async fn what_is_malformed_has_the_specifications_codes() {
+async fn malformed_input_gets_the_specified_error_codes() {
     let add = |stdin: Vec<u8>| async move { run(&env(&[("CNI_COMMAND", "ADD")]), &stdin).await };
     assert_eq!(code(&add(b"{".to_vec()).await), 6);
     assert_eq!(code(&add(config("1.1.0", json!({"name": "a b"}))).await), 7);
@@ -189,7 +189,7 @@ async fn what_is_malformed_has_the_specifications_codes() {
 }
 
 #[test]
-fn what_a_runtime_wants_is_gathered_from_all_its_places() {
+fn add_options_are_merged_from_all_sources() {
     let more = json!({
         "service": "shop_web", "labels": {"a": "b"}, "aliases": ["www"],
         "args": {"cni": {"ips": ["10.128.0.7/24"]}}, "capabilities": {"ips": true},
@@ -209,7 +209,7 @@ fn what_a_runtime_wants_is_gathered_from_all_its_places() {
         .expect("all of it can be done");
     assert_eq!(
         got,
-        Wanted {
+        AddOptions {
             network: "app".into(),
             name: Some("p".into()),
             service: Some("shop_web".into()),
@@ -226,7 +226,7 @@ fn what_a_runtime_wants_is_gathered_from_all_its_places() {
 }
 
 #[test]
-fn what_cannot_be_done_is_refused_by_name() {
+fn unsupported_keys_are_rejected_by_name() {
     for (more, key) in [
         (
             json!({"runtimeConfig": {"portMappings": [{"containerPort": 80, "protocol": "sctp"}]}}),
@@ -260,9 +260,9 @@ fn a_result_is_in_the_version_that_was_asked_for() {
         let config = Config::read(&config(version, json!({})), &env(&[])).expect("good");
         let (at, dns) = (attachment("mine", "c1"), Dns::default());
         let endpoint = endpoint("e1", "h1", BTreeMap::new());
-        let attached = Attached { endpoint, network: network(), inside: inside() };
+        let attached = AttachedEndpoint { endpoint, network: network(), inside: inside() };
         let added =
-            Added { attachment: &at, netns: "/run/netns/x", attached: &attached, dns: &dns };
+            AddResult { attachment: &at, netns: "/run/netns/x", attached: &attached, dns: &dns };
         let mut expected = json!({
             "cniVersion": version,
             "interfaces": [{"name": "eth0", "mac": MAC, "sandbox": "/run/netns/x"}],
@@ -288,7 +288,7 @@ fn a_result_is_in_the_version_that_was_asked_for() {
 }
 
 #[test]
-fn a_result_comes_on_top_of_what_was_before() {
+fn result_extends_prev_result() {
     let before = json!({"prevResult": {
         "cniVersion": "1.0.0",
         "interfaces": [{"name": "lo"}, {"name": "x0", "sandbox": "/n"}],
@@ -298,10 +298,11 @@ fn a_result_comes_on_top_of_what_was_before() {
     }});
     let config = Config::read(&config("1.0.0", before), &env(&[])).expect("good");
     let (at, on) = (attachment("mine", "c1"), endpoint("e1", "h1", BTreeMap::new()));
-    let inside = Inside { gateways: Vec::new(), ..inside() };
+    let inside = InterfaceState { gateways: Vec::new(), ..inside() };
     let dns = Dns { domain: Some("d".into()), search: vec!["new".into()], options: Vec::new() };
-    let attached = Attached { endpoint: on.clone(), network: network(), inside: inside.clone() };
-    let added = Added { attachment: &at, netns: "/n", attached: &attached, dns: &dns };
+    let attached =
+        AttachedEndpoint { endpoint: on.clone(), network: network(), inside: inside.clone() };
+    let added = AddResult { attachment: &at, netns: "/n", attached: &attached, dns: &dns };
     let result = added.result(&config).expect("good");
     assert_eq!(result["interfaces"][2]["name"], "eth0");
     assert_eq!(result["ips"][0]["address"], "192.0.2.1/32");
@@ -314,14 +315,16 @@ fn a_result_comes_on_top_of_what_was_before() {
     assert_eq!((&result["dns"], &result["extra"]), (&dns, &json!(1)));
 
     // and CHECK reads it back
-    let told = Told::read(result.as_object().expect("an object"), "eth0", "/n").expect("its own");
-    assert!(differences(&told, &on, Some(&inside)).is_empty());
-    assert_eq!(differences(&told, &on, None), ["the interface is gone"]);
-    let moved = Inside { mac: Some("02:00:00:00:00:01".into()), addresses: Vec::new(), ..inside };
-    assert_eq!(differences(&told, &on, Some(&moved)).len(), 3);
+    let previous =
+        PrevResult::read(result.as_object().expect("an object"), "eth0", "/n").expect("its own");
+    assert!(differences(&previous, &on, Some(&inside)).is_empty());
+    assert_eq!(differences(&previous, &on, None), ["the interface is gone"]);
+    let moved =
+        InterfaceState { mac: Some("02:00:00:00:00:01".into()), addresses: Vec::new(), ..inside };
+    assert_eq!(differences(&previous, &on, Some(&moved)).len(), 3);
     let failed =
         Endpoint { state: "failed".into(), ips: vec!["10.128.0.9".parse().expect("v4")], ..on };
-    assert_eq!(differences(&told, &failed, Some(&moved)).len(), 3 + 4);
+    assert_eq!(differences(&previous, &failed, Some(&moved)).len(), 3 + 4);
 }
 
 #[tokio::test]
@@ -334,7 +337,7 @@ async fn an_add_that_the_agent_refuses_says_why() {
 }
 
 #[tokio::test]
-async fn del_ends_its_own_attachment_here_whatever_else_the_configuration_says() {
+async fn del_detaches_only_its_attachment_even_with_an_invalid_configuration() {
     let (agent, detached) = agent(vec![
         endpoint("mine", "h1", attachment("mine", "c1").labels()),
         endpoint("gone", "h1", attachment("mine", "c1").labels()),
@@ -346,14 +349,14 @@ async fn del_ends_its_own_attachment_here_whatever_else_the_configuration_says()
     for version in VERSIONS {
         let refused_by_add = json!({"ipam": {"type": "x"}, "network": null});
         let answer = call("DEL", &agent.socket, version, refused_by_add).await;
-        assert_eq!(answer, Answer { stdout: String::new(), code: 0 }, "{version}");
+        assert_eq!(answer, PluginOutput { stdout: String::new(), code: 0 }, "{version}");
         let detached = std::mem::take(&mut *detached.lock().expect("no panic"));
         assert_eq!(detached, ["mine", "gone"]);
     }
 }
 
 #[tokio::test]
-async fn del_with_a_dead_agent_leaves_a_note() {
+async fn del_without_an_agent_writes_a_marker() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let answer = call("DEL", &dir.path().join("api.sock"), "1.1.0", json!({})).await;
     assert_eq!(answer.code, 0, "{answer:?}");
@@ -363,7 +366,7 @@ async fn del_with_a_dead_agent_leaves_a_note() {
 }
 
 #[tokio::test]
-async fn gc_ends_what_is_not_listed_and_goes_on_after_a_failure() {
+async fn gc_detaches_unlisted_attachments_and_continues_after_a_failure() {
     let (agent, detached) = agent(vec![
         endpoint("stuck", "h1", attachment("mine", "c0").labels()),
         endpoint("valid", "h1", attachment("mine", "c1").labels()),
@@ -384,21 +387,21 @@ async fn gc_ends_what_is_not_listed_and_goes_on_after_a_failure() {
 async fn status_tells_whether_an_add_can_work() {
     let (agent, _) = agent(Vec::new());
     let answer = call("STATUS", &agent.socket, "1.1.0", json!({})).await;
-    assert_eq!(answer, Answer { stdout: String::new(), code: 0 });
+    assert_eq!(answer, PluginOutput { stdout: String::new(), code: 0 });
     let none = std::path::Path::new("/nonexistent/api.sock");
     assert_eq!(code(&call("STATUS", none, "1.1.0", json!({})).await), 50);
 
     let mut broken = status();
     broken.data_plane.failed = vec!["add vx0: no".into()];
-    assert_eq!(judged(&broken, &network()).expect_err("limited").code, 51);
+    assert_eq!(check_available(&broken, &network()).expect_err("limited").code, 51);
     let mut conflicted = network();
     conflicted.network.state = "conflicted".into();
-    assert_eq!(judged(&status(), &conflicted).expect_err("not usable").code, 50);
+    assert_eq!(check_available(&status(), &conflicted).expect_err("not usable").code, 50);
     let mut full = network();
     full.network.subnets = vec!["10.128.0.0/30".parse().expect("a subnet")];
-    assert!(judged(&status(), &full).is_ok());
+    assert!(check_available(&status(), &full).is_ok());
     full.attached = vec![endpoint("e", "h2", BTreeMap::new())];
-    assert_eq!(judged(&status(), &full).expect_err("full").code, 50);
+    assert_eq!(check_available(&status(), &full).expect_err("full").code, 50);
 }
 
 #[test]
@@ -413,5 +416,5 @@ fn the_example_is_understood() {
     }
     assert_eq!(plugin["type"], "overlayd-cni");
     let config = Config::read(plugin.to_string().as_bytes(), &env(&[])).expect("good");
-    assert_eq!(Wanted::read(&config, &env(&[])).expect("good").network, "app");
+    assert_eq!(AddOptions::read(&config, &env(&[])).expect("good").network, "app");
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::create::Network;
 use super::decode;
-use crate::{Attached, Attachment, NAME_SERVER, Plugin, PortMapping, is_nothing};
+use crate::{AttachedEndpoint, Attachment, NAME_SERVER, Plugin, PortMapping, is_nothing};
 
 /// What netavark tells of a container on one network.
 #[derive(Debug, Deserialize)]
@@ -79,8 +79,8 @@ impl Exec {
 }
 
 /// The status block that Podman shows in `podman inspect`, and writes `/etc/resolv.conf` by.
-pub(super) fn status(ifname: &str, attached: &Attached) -> Value {
-    let Attached { endpoint, network, inside } = attached;
+pub(super) fn status(ifname: &str, attached: &AttachedEndpoint) -> Value {
+    let AttachedEndpoint { endpoint, network, inside } = attached;
     let ours = inside.addresses.iter().filter(|net| endpoint.ips.contains(&net.addr()));
     let subnets = ours.map(|net| {
         let gateway = network.network.gateways.iter().find(|gateway| net.contains(*gateway));

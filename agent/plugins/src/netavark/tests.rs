@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::exec::status;
 use super::*;
-use crate::{Attached, Inside, owed::Owed};
+use crate::{AttachedEndpoint, InterfaceState, owed::Owed};
 
 /// An agent with one network, `app`.
 fn agent() -> Served {
@@ -49,7 +49,7 @@ fn wanted(agent: &Served, more: Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_network_of_podmans_is_the_clusters() {
+async fn create_reports_the_cluster_network() {
     let agent = agent();
     let asked = wanted(&agent, json!({"subnets": [{"subnet": "10.128.0.0/24"}]}));
     let made = call(&["create"], &asked).await.expect("it is there");
@@ -68,7 +68,7 @@ async fn a_network_of_podmans_is_the_clusters() {
 }
 
 #[tokio::test]
-async fn what_the_clusters_network_is_not_is_refused() {
+async fn create_rejects_settings_that_differ_from_the_cluster_network() {
     let agent = agent();
     for (more, why) in [
         (json!({"name": "x"}), "no network x (try: look)"),
@@ -84,7 +84,7 @@ async fn what_the_clusters_network_is_not_is_refused() {
 }
 
 #[tokio::test]
-async fn a_container_is_refused_what_it_cannot_have_and_goes_without_an_agent() {
+async fn setup_rejects_unsupported_requests_and_teardown_needs_no_agent() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let socket = dir.path().join("api.sock");
     let mut exec = json!({
@@ -118,7 +118,7 @@ async fn it_says_what_it_speaks() {
 }
 
 #[test]
-fn the_status_is_what_the_kernel_holds() {
+fn status_block_reports_kernel_state() {
     let endpoint: Endpoint = serde_json::from_value(json!({
         "id": "e", "name": "web", "aliases": [], "network": "app", "node": "h1",
         "ips": ["10.128.0.2"], "mac": "02:00:5e:10:00:01", "labels": {}, "service": null, "ports": [],
@@ -126,8 +126,8 @@ fn the_status_is_what_the_kernel_holds() {
     }))
     .expect("as the API has it");
     let addresses = ["10.128.0.2/24", "fe80::1/64"].map(|a| a.parse().expect("an address"));
-    let inside = Inside { addresses: addresses.to_vec(), ..Inside::default() };
-    let attached = Attached { endpoint, network: network(), inside };
+    let inside = InterfaceState { addresses: addresses.to_vec(), ..InterfaceState::default() };
+    let attached = AttachedEndpoint { endpoint, network: network(), inside };
     let subnets = json!([{"ipnet": "10.128.0.2/24", "gateway": "10.128.0.1"}]);
     assert_eq!(
         status("eth0", &attached),

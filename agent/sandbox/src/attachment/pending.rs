@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_read_back_and_means_its_attachment_only() {
+    fn marker_is_read_back_and_matches_only_its_attachment() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let attachment = |container: &str| Attachment {
             plugin: Plugin::Netavark,
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_run_directory_nothing_is_owed() {
+    fn no_marker_is_written_without_a_run_directory() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let [network, container, ifname] = ["n", "c", "eth0"].map(str::to_owned);
         let attachment = Attachment { plugin: Plugin::Cni, network, container, ifname };

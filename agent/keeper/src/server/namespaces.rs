@@ -16,18 +16,18 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::lives::Lives;
+use super::liveness::Lifetimes;
 use crate::file_id::FileId;
 use crate::message::HOST;
 use crate::sockets::behind;
 
 /// The name servers of all sandboxes, over one copy of the zones and one resolver; and what answers in networks.
 #[derive(Default)]
-pub(super) struct Served {
+pub(super) struct NamespaceServers {
     zones: SharedZones,
     domain: SharedDomain,
     forwarder: Arc<Forwarder>,
-    lives: Arc<Lives>,
+    lives: Arc<Lifetimes>,
     /// Held across the end of a server, so that a sandbox never has two.
     sandboxes: Mutex<BTreeMap<String, Sandbox>>,
 }
@@ -41,7 +41,7 @@ struct Sandbox {
     task: JoinHandle<()>,
 }
 
-impl Served {
+impl NamespaceServers {
     /// The zones that all answer from.
     pub(super) fn zones(&self) -> &SharedZones {
         &self.zones
@@ -53,7 +53,7 @@ impl Served {
     }
 
     /// What endpoints live as long as.
-    pub(super) fn lives(&self) -> &Lives {
+    pub(super) fn lives(&self) -> &Lifetimes {
         &self.lives
     }
 
@@ -195,8 +195,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unmounted_namespace_is_let_go_and_a_mounted_one_kept() {
-        let served = Served::default();
+    async fn unmounted_namespace_is_released_and_a_mounted_one_kept() {
+        let served = NamespaceServers::default();
         let ((gone, gone_id), (kept, kept_id)) = (mounted(), mounted());
         let (at, descriptors) = opened();
         let path = gone.path().to_owned();
@@ -215,7 +215,7 @@ mod tests {
 
     #[tokio::test]
     async fn namespace_that_this_process_does_not_see_is_left_to_the_agent() {
-        let served = Served::default();
+        let served = NamespaceServers::default();
         let (_file, id) = mounted();
         let elsewhere = PathBuf::from("/nonexistent/netns/sb-x");
         served.serve("x".into(), elsewhere, id, opened().1).await.expect("two sockets");
@@ -225,7 +225,7 @@ mod tests {
 
     #[tokio::test]
     async fn new_sockets_replace_the_old_and_dropping_closes_them() {
-        let served = Served::default();
+        let served = NamespaceServers::default();
         let (file, id) = mounted();
         let (first, descriptors) = opened();
         let path = || file.path().to_owned();
@@ -244,7 +244,7 @@ mod tests {
 
     #[tokio::test]
     async fn descriptors_of_another_kind_are_refused_and_the_sandbox_stays_as_it_was() {
-        let served = Served::default();
+        let served = NamespaceServers::default();
         let (file, id) = mounted();
         let path = || file.path().to_owned();
         served.serve("x".into(), path(), id, opened().1).await.expect("two sockets");

@@ -17,9 +17,9 @@ use crate::process::ProcessExt;
 
 /// The endpoints of this host.
 #[derive(Debug, Default)]
-pub(super) struct Lives(Mutex<BTreeMap<EndpointId, (Life, Option<FileId>)>>);
+pub(super) struct Lifetimes(Mutex<BTreeMap<EndpointId, (Life, Option<FileId>)>>);
 
-impl Lives {
+impl Lifetimes {
     /// Takes over what the agent says.
     pub(super) fn apply(&self, change: LivesChange) {
         let mut lives = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -87,7 +87,7 @@ mod tests {
         EndpointId::from_bytes([4; 16]),
     ];
 
-    fn ended(lives: &Lives) -> Vec<EndpointId> {
+    fn ended(lives: &Lifetimes) -> Vec<EndpointId> {
         let question = Asked { nonce: [7; 16], endpoints: IDS.to_vec() };
         let answer = lives.heed(&question.encode()).expect("a question");
         let answer = Asked::decode(&answer).expect("an answer");
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_ends_with_its_process_or_its_namespace() {
+    fn endpoint_expires_with_its_process_or_namespace() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("everywhere");
         let process = Process::of(child.id()).expect("it runs");
@@ -106,7 +106,7 @@ mod tests {
             (IDS[1], by(None, Some(file.path().to_owned()))),
             (IDS[2], by(None, Some("/nonexistent/netns".into()))),
         ];
-        let lives = Lives::default();
+        let lives = Lifetimes::default();
         lives.apply(LivesChange { whole: true, new, ..LivesChange::default() });
         assert_eq!(ended(&lives), []);
 
@@ -122,8 +122,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_question_is_not_answered() {
-        let lives = Lives::default();
+    fn malformed_query_gets_no_reply() {
+        let lives = Lifetimes::default();
         for length in [0, 15, 17, 31, 33, 16 * 62] {
             assert_eq!(lives.heed(&vec![0; length]), None, "{length} bytes");
         }

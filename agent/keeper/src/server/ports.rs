@@ -15,11 +15,11 @@ use crate::ports::HostPort;
 
 /// Sockets of ports that services publish. They are bound, and that is all: nobody else can listen there.
 #[derive(Default)]
-pub(super) struct Held {
+pub(super) struct HeldPorts {
     ports: Mutex<BTreeMap<HostPort, Vec<OwnedFd>>>,
 }
 
-impl Held {
+impl HeldPorts {
     /// Which ports are held.
     pub(super) fn ports(&self) -> BTreeSet<HostPort> {
         self.lock().keys().copied().collect()
@@ -90,7 +90,7 @@ mod tests {
     use std::net::{TcpListener, UdpSocket};
 
     use super::*;
-    use crate::bind::{Bound, bind_all};
+    use crate::bind::{BindOutcome, bind_all};
 
     /// A port on loopback with its socket.
     fn bound(protocol: Protocol) -> (PortSockets, OwnedFd) {
@@ -98,7 +98,8 @@ mod tests {
         let at = free.local_addr().expect("bound");
         drop(free);
         let port = HostPort { protocol, port: at.port(), address: Some(at.ip()) };
-        let Some(Bound::Here(mut sockets)) = bind_all(&BTreeSet::from([port]), true).remove(&port)
+        let Some(BindOutcome::Here(mut sockets)) =
+            bind_all(&BTreeSet::from([port]), true).remove(&port)
         else {
             panic!("{port} was free a moment ago");
         };
@@ -106,8 +107,8 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_held_until_they_are_let_go() {
-        let held = Held::default();
+    fn ports_are_held_until_released() {
+        let held = HeldPorts::default();
         let ((tcp, tcp_socket), (udp, udp_socket)) = (bound(Protocol::Tcp), bound(Protocol::Udp));
         held.hold(&[tcp, udp], vec![tcp_socket, udp_socket]).expect("they fit");
         assert_eq!(held.ports(), BTreeSet::from([tcp.port, udp.port]));
@@ -122,7 +123,7 @@ mod tests {
 
     #[test]
     fn sockets_that_do_not_hold_their_port_are_refused_and_nothing_changes() {
-        let held = Held::default();
+        let held = HeldPorts::default();
         let (ours, socket) = bound(Protocol::Tcp);
         held.hold(&[ours], vec![socket]).expect("it fits");
         let (port, _) = bound(Protocol::Tcp);

@@ -31,18 +31,18 @@ pub enum RunError {
         source: io::Error,
     },
     /// It did not end in time, and was ended.
-    #[error("{program} did not end within {} s", PATIENCE.as_secs())]
-    Slow {
+    #[error("{program} did not end within {} s", TIMEOUT.as_secs())]
+    Timeout {
         /// The program.
         program: String,
     },
     /// It failed.
-    #[error("{program}: {said}")]
+    #[error("{program}: {stderr}")]
     Failed {
         /// The program.
         program: String,
         /// Its last words.
-        said: String,
+        stderr: String,
     },
 }
 
@@ -139,8 +139,8 @@ pub(crate) async fn run(
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let output = match timeout(PATIENCE, child).await {
-        Err(_) => return Err(RunError::Slow { program: named() }),
+    let output = match timeout(TIMEOUT, child).await {
+        Err(_) => return Err(RunError::Timeout { program: named() }),
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
             return Err(RunError::Missing { program: named() });
         }
@@ -150,19 +150,19 @@ pub(crate) async fn run(
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let last = said.lines().rev().map(str::trim).find(|line| !line.is_empty());
-    Err(RunError::Failed { program: named(), said: last.unwrap_or("it failed").to_owned() })
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let last = stderr.lines().rev().map(str::trim).find(|line| !line.is_empty());
+    Err(RunError::Failed { program: named(), stderr: last.unwrap_or("it failed").to_owned() })
 }
 
 async fn json(args: &[&str]) -> Result<Value, RunError> {
     let text = run("nft", args).await?;
     serde_json::from_str(&text)
-        .map_err(|error| RunError::Failed { program: "nft".into(), said: error.to_string() })
+        .map_err(|error| RunError::Failed { program: "nft".into(), stderr: error.to_string() })
 }
 
 /// How long a program may take: one that waits for another's lock needs seconds.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How the names of uplinks begin.
 pub(crate) const UPLINK: &str = "ov-";
 /// How those of ports on a bridge of the host's begin.
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ours_are_told_from_other_devices() {
+    fn overlayd_interfaces_are_recognized() {
         let devices =
             "Inter-|   Receive\n face |bytes\n    lo: 1 2\nov-1a2b: 0 0\n  ov-3: 0\nxov-4: 1\n";
         let uplinks = ["ov-1a2b".to_owned(), "ov-3".to_owned()].into();

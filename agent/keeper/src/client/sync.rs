@@ -22,7 +22,7 @@ use crate::message::{self, LivesChange, Request};
 use crate::{ended, sockets};
 
 /// What the keeper has, as far as we know.
-pub(super) struct Held {
+pub(super) struct SyncState {
     /// The intent whose zones and lives it has; `None` before the first.
     pub(super) told: Option<Arc<KeeperIntent>>,
     /// The intent whose encrypted networks it carries; `None` if it does not carry all.
@@ -37,7 +37,7 @@ pub(super) struct Held {
     pub(super) predecessor: Option<Frames>,
 }
 
-impl Held {
+impl SyncState {
     /// Brings the keeper to what is wanted; returns the sandboxes for which that failed, and why.
     pub(super) async fn bring_to(
         &mut self,
@@ -79,19 +79,22 @@ impl Held {
             }
         }
 
-        let mut places: BTreeMap<String, (&Path, Answers)> = BTreeMap::new();
+        let mut places: BTreeMap<String, (&Path, ServerKind)> = BTreeMap::new();
         let none = OrdMap::new();
         let changed =
             || before.as_ref().map_or(&none, |old| &old.sandboxes).changed(&intent.sandboxes);
         let sandboxes = changed().filter_map(|(name, [_, at])| Some((name, at?)));
-        places.extend(sandboxes.map(|(name, at)| (name.clone(), (at.as_path(), Answers::Names))));
+        places.extend(
+            sandboxes.map(|(name, at)| (name.clone(), (at.as_path(), ServerKind::SandboxDns))),
+        );
         let networks = intent.networks.iter();
         places.extend(
-            networks.map(|(vni, at)| (message::network(*vni), (at.as_path(), Answers::Ends))),
+            networks
+                .map(|(vni, at)| (message::network(*vni), (at.as_path(), ServerKind::Liveness))),
         );
         let host = intent.host.as_ref().map(|host| (message::host(host.listen), host.listen));
         let own = Path::new(message::HOST_NETNS);
-        places.extend(host.iter().map(|(name, at)| (name.clone(), (own, Answers::Host(*at)))));
+        places.extend(host.iter().map(|(name, at)| (name.clone(), (own, ServerKind::Host(*at)))));
         let is_wanted = |name| intent.sandboxes.contains_key(name) || places.contains_key(name);
         let mut gone: Vec<_> = changed().map(|(name, _)| name.clone()).collect();
         let listens = |intent: &KeeperIntent| intent.host.as_ref().map(|host| host.listen);
@@ -123,9 +126,9 @@ impl Held {
             self.drop(frames, name).await?;
             let both = |s: Sockets| vec![s.udp.into(), s.tcp.into()];
             let sockets = match answers {
-                Answers::Names => sockets::open(&opened).await.map(both),
-                Answers::Ends => ended::open(&opened).await.map(|udp| vec![udp.into()]),
-                Answers::Host(at) => sockets::open_here(*at).map(both),
+                ServerKind::SandboxDns => sockets::open(&opened).await.map(both),
+                ServerKind::Liveness => ended::open(&opened).await.map(|udp| vec![udp.into()]),
+                ServerKind::Host(at) => sockets::open_here(*at).map(both),
             };
             let served = match sockets {
                 Ok(sockets) => self.serve(frames, name, netns, id, &sockets).await,
@@ -203,11 +206,11 @@ impl Held {
 
 /// What answers in a namespace.
 #[derive(Clone, Copy)]
-enum Answers {
+enum ServerKind {
     /// A sandbox's name server.
-    Names,
+    SandboxDns,
     /// What has ended on this host, to others.
-    Ends,
+    Liveness,
     /// The name server of this host, at its address.
     Host(SocketAddr),
 }

@@ -12,7 +12,7 @@ use super::PluginError;
 
 /// An interface as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Inside {
+pub struct InterfaceState {
     /// Its MAC.
     pub mac: Option<String>,
     /// Its addresses, link-local ones too.
@@ -22,18 +22,18 @@ pub struct Inside {
 }
 
 /// Looks at an interface; `None` if there is none of this name.
-pub fn look(netns: &str, ifname: &str) -> Result<Option<Inside>, PluginError> {
+pub fn inspect(netns: &str, ifname: &str) -> Result<Option<InterfaceState>, PluginError> {
     let opened = Netns::open(Path::new(netns))
         .map_err(|source| PluginError::NoNetns { netns: netns.to_owned(), source })?;
-    opened.run(|| seen(ifname)).and_then(|seen| seen).map_err(PluginError::Look)
+    opened.run(|| seen(ifname)).and_then(|seen| seen).map_err(PluginError::Inspect)
 }
 
 /// Within the sandbox.
-fn seen(ifname: &str) -> io::Result<Option<Inside>> {
+fn seen(ifname: &str) -> io::Result<Option<InterfaceState>> {
     let Some(mac) = here::mac(ifname)? else { return Ok(None) };
     let addresses = here::addresses()?.into_iter().filter(|(link, _)| link == ifname);
     let routes = here::default_routes().filter(|route| route.link == ifname);
-    Ok(Some(Inside {
+    Ok(Some(InterfaceState {
         mac: Some(mac.to_string()),
         addresses: addresses.map(|(_, address)| address).collect(),
         gateways: routes.map(|route| route.gateway).collect(),
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_loopback_is_seen_and_another_is_not() {
+    fn loopback_is_found_and_a_missing_interface_is_not() {
         let lo = seen("lo").expect("readable").expect("there is one");
         assert_eq!(lo.mac.as_deref(), Some("00:00:00:00:00:00"));
         assert_eq!(seen("none-such").expect("readable"), None);
