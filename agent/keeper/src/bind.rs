@@ -9,8 +9,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use nix::errno::Errno;
 use overlay::kernel::{PortOwner, Transport, port_owners};
+use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 use words::spec::Protocol;
 
@@ -38,7 +38,7 @@ pub(crate) enum BindOutcome {
 pub(crate) fn bind_all(ports: &BTreeSet<HostPort>, look: bool) -> BTreeMap<HostPort, BindOutcome> {
     let tried: Vec<_> = ports.iter().map(|port| (*port, bind(*port))).collect();
     let in_use = |(_, tried): &(HostPort, Result<_, BindError>)| match tried {
-        Err(BindError { key: Some(key), error }) if look && is(error, Errno::EADDRINUSE) => {
+        Err(BindError { key: Some(key), error }) if look && is(error, Errno::ADDRINUSE) => {
             Some(*key)
         }
         _ => None,
@@ -47,14 +47,14 @@ pub(crate) fn bind_all(ports: &BTreeSet<HostPort>, look: bool) -> BTreeMap<HostP
     let became = |(port, tried): (HostPort, Result<Vec<OwnedFd>, BindError>)| {
         let bound = match tried {
             Ok(sockets) => BindOutcome::Here(sockets),
-            Err(BindError { key: Some(key), error }) if is(&error, Errno::EADDRINUSE) => {
+            Err(BindError { key: Some(key), error }) if is(&error, Errno::ADDRINUSE) => {
                 match owners.get(&key) {
                     _ if !look => BindOutcome::StillTaken,
                     Some(owner) => BindOutcome::Taken(owner.clone()),
                     None => bind_over_leftovers(port),
                 }
             }
-            Err(BindError { error, .. }) if is(&error, Errno::EADDRNOTAVAIL) => {
+            Err(BindError { error, .. }) if is(&error, Errno::ADDRNOTAVAIL) => {
                 BindOutcome::Elsewhere
             }
             Err(BindError { error, .. }) => BindOutcome::Failed(error),
@@ -99,7 +99,7 @@ fn bind(port: HostPort) -> Result<Vec<OwnedFd>, BindError> {
 fn bind_over_leftovers(port: HostPort) -> BindOutcome {
     match bind_with(port, true) {
         Ok(sockets) => BindOutcome::Here(sockets),
-        Err(BindError { error, .. }) if is(&error, Errno::EADDRINUSE) => {
+        Err(BindError { error, .. }) if is(&error, Errno::ADDRINUSE) => {
             BindOutcome::Taken(PortOwner::Unseen)
         }
         Err(BindError { error, .. }) => BindOutcome::Failed(error),
@@ -116,7 +116,7 @@ fn bind_with(port: HostPort, over_leftovers: bool) -> Result<Vec<OwnedFd>, BindE
         match socket(transport, at, over_leftovers) {
             Ok(socket) => sockets.push(socket),
             // a host without IPv6
-            Err(error) if is(&error, Errno::EAFNOSUPPORT) && port.address.is_none() => {}
+            Err(error) if is(&error, Errno::AFNOSUPPORT) && port.address.is_none() => {}
             Err(error) => return Err(BindError { key: Some((transport, at)), error }),
         }
     }
@@ -148,7 +148,7 @@ fn socket(transport: Transport, at: SocketAddr, over_leftovers: bool) -> io::Res
 }
 
 fn is(error: &io::Error, errno: Errno) -> bool {
-    error.raw_os_error() == Some(errno as i32)
+    error.raw_os_error() == Some(errno.raw_os_error())
 }
 
 #[cfg(test)]

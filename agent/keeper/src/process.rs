@@ -138,7 +138,7 @@ mod tests {
         let (tell, told) = std::sync::mpsc::channel();
         let (end, ending) = std::sync::mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
-            tell.send(nix::unistd::gettid().as_raw()).expect("someone listens");
+            tell.send(rustix::thread::gettid().as_raw_pid()).expect("someone listens");
             let _ = ending.recv();
         });
         let tid = told.recv().expect("it tells").unsigned_abs();

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, UdpSocket};
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use dns::{SandboxView, Zone, Zones};
 use keeper::client::{self, KeeperIntent, KeeperStatus, Options};
 use keeper::server;
-use nix::sched::{CloneFlags, setns};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
@@ -30,16 +31,12 @@ const SOCKET: &str = "127.0.0.11:65053";
 struct Namespace(String);
 
 impl Namespace {
-    /// `None`, with a word on stderr, if this process may not make one.
-    fn new(name: &str) -> Option<Self> {
-        if !nix::unistd::Uid::effective().is_root() {
-            eprintln!("not run: needs root to make a network namespace");
-            return None;
-        }
+    fn new(name: &str) -> Self {
+        assert!(rustix::process::geteuid().is_root(), "needs root");
         let namespace = Self(format!("ovt-{name}-{}", std::process::id()));
         ip(&["netns", "add", &namespace.0]);
         ip(&["-n", &namespace.0, "link", "set", "lo", "up"]);
-        Some(namespace)
+        namespace
     }
 
     fn path(&self) -> PathBuf {
@@ -50,7 +47,7 @@ impl Namespace {
     fn inside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let file = File::open(self.path()).unwrap();
         let thread = thread::spawn(move || {
-            setns(file, CloneFlags::CLONE_NEWNET).unwrap();
+            move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
             work()
         });
         thread.join().unwrap()
@@ -223,8 +220,9 @@ fn web(host: u8) -> IpAddr {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn dns_survives_the_agent_and_follows_the_next_one() {
-    let Some(namespace) = Namespace::new("gone") else { return };
+    let namespace = Namespace::new("gone");
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
     Keeper::listens(dir.path()).await;
@@ -253,8 +251,9 @@ async fn dns_survives_the_agent_and_follows_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn sandbox_removed_from_the_intent_is_released() {
-    let (Some(one), Some(two)) = (Namespace::new("one"), Namespace::new("two")) else { return };
+    let (one, two) = (Namespace::new("one"), Namespace::new("two"));
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
     Keeper::listens(dir.path()).await;
@@ -275,8 +274,9 @@ async fn sandbox_removed_from_the_intent_is_released() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn sandbox_that_came_back_in_another_namespace_is_served_there() {
-    let (Some(old), Some(new)) = (Namespace::new("old"), Namespace::new("new")) else { return };
+    let (old, new) = (Namespace::new("old"), Namespace::new("new"));
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
     Keeper::listens(dir.path()).await;
@@ -290,8 +290,9 @@ async fn sandbox_that_came_back_in_another_namespace_is_served_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn restarted_keeper_gets_the_full_state() {
-    let Some(namespace) = Namespace::new("lost") else { return };
+    let namespace = Namespace::new("lost");
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
     Keeper::listens(dir.path()).await;
@@ -308,8 +309,9 @@ async fn restarted_keeper_gets_the_full_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn sockets_open_before_lo_is_up_and_a_taken_port_is_retried() {
-    let Some(namespace) = Namespace::new("down") else { return };
+    let namespace = Namespace::new("down");
     ip(&["-n", &namespace.0, "link", "set", "lo", "down"]);
     let dir = tempfile::tempdir().unwrap();
     let keeper = Keeper::start(dir.path());
