@@ -1,4 +1,4 @@
-//! Runs the programs that show and change firewalls, in this process's network namespace. None of them has to be there.
+//! Runs `nft`, `iptables`, `ufw` and `firewall-cmd` in this process's network namespace. All of them are optional.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::ruleset::{Kind, Table};
 use super::{iptables, nft};
 
-/// Why a program did not do what it was asked.
+/// Why a firewall command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// It is not installed.
@@ -27,11 +27,11 @@ pub enum RunError {
     Run {
         /// The program.
         program: String,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// It did not end in time, and was ended.
-    #[error("{program} did not end within {} s", TIMEOUT.as_secs())]
+    /// It timed out and was killed.
+    #[error("{program} timed out after {} s", TIMEOUT.as_secs())]
     Timeout {
         /// The program.
         program: String,
@@ -41,7 +41,7 @@ pub enum RunError {
     Failed {
         /// The program.
         program: String,
-        /// Its last words.
+        /// The last line of its error output.
         stderr: String,
     },
 }
@@ -80,7 +80,7 @@ pub(crate) async fn tables() -> Result<Vec<Table>, RunError> {
     Ok(tables)
 }
 
-/// Interfaces of ours in this namespace that others' rules may be about.
+/// overlayd's interfaces in this namespace whose traffic other firewalls can filter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interfaces {
     /// Uplinks of networks, by name.
@@ -90,7 +90,7 @@ pub struct Interfaces {
 }
 
 impl Interfaces {
-    /// As they are now.
+    /// Reads the current interfaces.
     pub fn here() -> Self {
         Self::of(&std::fs::read_to_string("/proc/self/net/dev").unwrap_or_default())
     }
@@ -152,7 +152,10 @@ pub(crate) async fn run(
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     let last = stderr.lines().rev().map(str::trim).find(|line| !line.is_empty());
-    Err(RunError::Failed { program: named(), stderr: last.unwrap_or("it failed").to_owned() })
+    Err(RunError::Failed {
+        program: named(),
+        stderr: last.unwrap_or("failed without an error message").to_owned(),
+    })
 }
 
 async fn json(args: &[&str]) -> Result<Value, RunError> {

@@ -1,4 +1,4 @@
-//! Reads what `iptables-save` prints, of either kind.
+//! Parses the output of `iptables-save`, from the nft or the legacy backend, into the ruleset model.
 
 use std::collections::BTreeSet;
 

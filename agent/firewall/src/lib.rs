@@ -19,12 +19,12 @@ use keeper::ports::HostPort;
 use plan::FirewallState;
 use ruleset::{Action, Hook, Match, Packet, Rule, Table};
 
-/// How other firewalls stand to what overlayd forwards.
+/// How the host's other firewalls affect the traffic that overlayd forwards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallStatus {
-    /// Chains that drop it.
+    /// The chains that drop forwarded traffic.
     pub blocked: Vec<Blocked>,
-    /// Rules about published ports that never see what comes for them.
+    /// The input rules for published ports. They have no effect, because that traffic is forwarded.
     pub bypassed: Vec<Bypassed>,
     /// Commands that failed, and why.
     pub failed: Vec<String>,
@@ -37,13 +37,13 @@ pub struct Blocked {
     pub table: String,
     /// Its name.
     pub chain: String,
-    /// What of it.
+    /// The kinds of traffic that it drops.
     pub what: String,
-    /// What would let it pass.
+    /// A command that would allow the traffic.
     pub command: String,
 }
 
-/// A rule about what this host receives that names a published port.
+/// An input rule that restricts a published port, and that forwarded traffic bypasses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bypassed {
     /// Its table.
@@ -54,14 +54,14 @@ pub struct Bypassed {
     pub port: HostPort,
 }
 
-/// Removes what is ours from other firewalls. Says how many things there were, and what could not be removed.
+/// Removes overlayd's rules from other firewalls. Returns the number of removals, and the failures.
 pub async fn remove(run_dir: &Path) -> (usize, Vec<String>) {
     let Ok(tables) = commands::tables().await else { return (0, Vec::new()) };
     let (steps, failed) = apply_plan(run_dir, tables, &Interfaces::default()).await;
     (steps - failed.len(), failed)
 }
 
-/// What blocks, as things are.
+/// The chains that currently drop traffic that overlayd forwards.
 ///
 /// # Errors
 /// The rules cannot be listed.
@@ -73,8 +73,8 @@ pub async fn blocked() -> Result<Vec<Blocked>, RunError> {
     ))
 }
 
-/// One pass: looks, changes what is to be changed for these interfaces, and says what is left. Unless it may add anything, it removes
-/// what was added. `held` are published ports.
+/// Reconciles the other firewalls for these interfaces once, and reports the remaining problems. If `may_add` is false, it
+/// removes overlayd's rules. `held` are the published ports.
 pub async fn settle(
     run_dir: &Path,
     may_add: bool,
@@ -107,7 +107,7 @@ pub async fn settle(
     FirewallStatus { blocked, bypassed: bypassed_in(&tables, held), failed }
 }
 
-/// Takes the steps that are needed. Says how many, and which failed.
+/// Plans and runs the commands. Returns their number, and the failures.
 async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (usize, Vec<String>) {
     let file = run_dir.join(PLACED);
     let ufw_added = match plan::may_be_in_ufw(&tables, ours) {
@@ -126,7 +126,7 @@ async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (u
     for step in steps {
         match commands::run(step.program, &step.args).await {
             Ok(_) => {
-                info!(command = %step, "another firewall is changed");
+                info!(command = %step, "updated the host's firewall");
                 done.push(step);
             }
             // its owner is not at home, as in a container with the host's network: then the chain that drops is named
@@ -169,10 +169,10 @@ fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Ve
                 |link: &String| drops(Packet { from: outside, to: link, states: &["new", "dnat"] });
             let mut what = Vec::new();
             if uplinks.iter().any(leaving) {
-                what.push("what networks send out");
+                what.push("outbound traffic from networks");
             }
             if uplinks.iter().any(coming) {
-                what.push("what comes for published ports");
+                what.push("inbound traffic to published ports");
             }
             if !what.is_empty() {
                 found.push(Blocked {
@@ -207,7 +207,7 @@ fn bypassed_in(tables: &[Table], held: &BTreeSet<HostPort>) -> Vec<Bypassed> {
     found.into_iter().collect()
 }
 
-/// Whether a rule means to keep some from a port: it names the port, and does more than let everyone in.
+/// Whether a rule restricts a port: it matches the port and is not an unconditional accept.
 fn names(rule: &Rule, port: &HostPort) -> bool {
     let here = |found: &Match| match found {
         Match::Port(ports) => ports.iter().any(|(a, b)| (*a..=*b).contains(&port.port)),
@@ -223,7 +223,7 @@ fn names(rule: &Rule, port: &HostPort) -> bool {
         && !(rule.action == Action::Accept && rule.matches.iter().all(plain))
 }
 
-/// In the run dir: uplinks that were put into a zone of firewalld, which has no comments there.
+/// The file in the run directory that lists the uplinks added to a firewalld zone. Zone members cannot carry a comment.
 pub const PLACED: &str = "firewalld";
 
 #[cfg(test)]
@@ -251,11 +251,14 @@ mod tests {
         let [blocked] = &found(docker(""))[..] else { panic!("one") };
         assert_eq!(blocked.table, "ip filter (iptables-nft)");
         assert_eq!(blocked.chain, "FORWARD");
-        assert_eq!(blocked.what, "what networks send out and what comes for published ports");
+        assert_eq!(
+            blocked.what,
+            "outbound traffic from networks and inbound traffic to published ports"
+        );
         assert!(blocked.command.starts_with("iptables-nft -I DOCKER-USER -i ov-+ -j ACCEPT"));
         assert_eq!(found(docker(OURS)), []);
         let half = "-A DOCKER-USER -i ov-+ -j ACCEPT\n";
-        assert_eq!(found(docker(half))[0].what, "what comes for published ports");
+        assert_eq!(found(docker(half))[0].what, "inbound traffic to published ports");
         let operators = "-A DOCKER-USER -j DROP\n";
         assert_eq!(found(docker(&format!("{operators}{OURS}"))).len(), 1);
     }
@@ -267,7 +270,7 @@ mod tests {
         let [blocked] = &found(nft::read("inet", "firewalld", &listing))[..] else { panic!("one") };
         assert_eq!(
             (blocked.chain.as_str(), blocked.what.as_str()),
-            ("filter_FORWARD", "what networks send out")
+            ("filter_FORWARD", "outbound traffic from networks")
         );
         assert!(blocked.command.starts_with("firewall-cmd --zone=trusted"));
         let text = include_str!("testdata/ufw-v6.save");
@@ -295,7 +298,7 @@ mod tests {
         assert_eq!(bypassed("INPUT -p udp -m multiport --dports 53,123 -j REJECT"), ["53/udp"]);
         assert!(
             bypassed("INPUT -p tcp -m tcp --dport 8080 -j ACCEPT").is_empty(),
-            "it lets all in"
+            "it accepts all sources"
         );
         assert!(bypassed("INPUT -p udp -m udp --dport 8080 -j DROP").is_empty());
         assert!(bypassed("FORWARD -p tcp -m tcp --dport 8080 -j DROP").is_empty());

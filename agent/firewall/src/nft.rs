@@ -1,4 +1,4 @@
-//! Reads what `nft -j list` prints.
+//! Parses the output of `nft -j list` into the ruleset model.
 
 use std::collections::BTreeSet;
 

@@ -1,14 +1,14 @@
-//! What others' firewalls lack, or have too much, of our accepts: each in the place that its owner documents.
+//! Plans the commands that add or remove overlayd's accept rules, in the place that each firewall documents for such rules.
 //!
-//! | owner | seen by | where | marked by |
+//! | Firewall | Detected by | Placement | Marked by |
 //! |---|---|---|---|
-//! | Docker | a chain `DOCKER-USER` | in it, after what the operator has there, before its last `RETURN` | comment `overlayd` |
-//! | firewalld | its table, `inet firewalld` | uplinks in zone `trusted`, at run time only | a list in the run dir |
-//! | ufw | a chain `ufw-user-forward` | `ufw route allow` | comment `overlayd` |
+//! | Docker | chain `DOCKER-USER` | in that chain, after the operator's rules and before its last `RETURN` | comment `overlayd` |
+//! | firewalld | table `inet firewalld` | uplinks in zone `trusted`, runtime configuration only | a list in the run directory |
+//! | ufw | chain `ufw-user-forward` | `ufw route allow` | comment `overlayd` |
 //!
-//! A zone or policy of our own would be tidier in firewalld, but it makes neither at run time, and a reload for one would undo
-//! whatever else the operator did at run time. `trusted` lets workloads reach this host's own ports as well: who does not want
-//! that puts the uplinks into another zone, where they are left.
+//! firewalld cannot create a zone or policy at runtime, and a reload would discard the operator's runtime changes, so overlayd
+//! uses `trusted`. That zone also lets workloads reach the host's own ports. To prevent that, move the uplinks to another zone;
+//! overlayd leaves them there.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,18 +24,19 @@ pub(crate) struct Step {
     pub(crate) args: Vec<String>,
 }
 
-/// What is there.
+/// The observed state of the host's firewalls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FirewallState {
-    /// Tables of others.
+    /// The tables that overlayd does not own.
     pub(crate) tables: Vec<Table>,
-    /// What `ufw show added` prints; empty if nobody had to ask.
+    /// The output of `ufw show added`; empty if it was not needed.
     pub(crate) ufw_added: String,
     /// The uplinks that this host has put into a zone of firewalld.
     pub(crate) placed: BTreeSet<String>,
 }
 
-/// The steps that bring others' firewalls to let what passes these interfaces through; with none, that remove what is ours.
+/// The commands that make other firewalls accept traffic on these interfaces. Without interfaces, they remove overlayd's
+/// rules.
 pub(crate) fn plan(seen: &FirewallState, ours: &Interfaces) -> Vec<Step> {
     let uplinks = &ours.uplinks;
     let mut steps = Vec::new();
@@ -141,7 +142,7 @@ fn firewalld(table: &Table, uplinks: &BTreeSet<String>, placed: &BTreeSet<String
     missing.map(|link| step("add", link)).chain(stale.map(|link| step("remove", link))).collect()
 }
 
-/// The zone of firewalld that an interface stands in, by the rule that leads there.
+/// The firewalld zone of an interface, according to the rule that dispatches to it.
 fn zone<'t>(table: &'t Table, link: &str) -> Option<&'t str> {
     let stands = Match::In(Links::named(link));
     let chain = table.chains.get("filter_FORWARD_ZONES")?;

@@ -1,12 +1,11 @@
-//! What rules of others come to: a small model of base chains on the forward and input hooks, whoever's they are, and where an
-//! ordinary packet ends in them.
+//! A small model of other firewalls' forward and input chains, which computes the verdict for a typical packet.
 //!
-//! A match that is not understood may hold or not: its rule then decides nothing here, since it is about some packets only.
+//! A rule with a match that the model does not know applies to only some packets, so it is skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// A table of somebody.
+/// A table that overlayd does not own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Table {
     /// Who writes and reads it.

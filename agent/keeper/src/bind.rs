@@ -1,8 +1,8 @@
-//! Binds ports of this host for nobody: whoever holds these sockets keeps others from listening there, and answers nothing.
+//! Reserves host ports by binding sockets that never serve traffic.
 //!
-//! Proof that this is enough: a TCP socket that is bound and does not listen refuses connections like no socket at all; what
-//! reaches a UDP socket stays unread in the smallest buffer there is. Another server's bind fails, on the wildcard and on each
-//! address of it, with `SO_REUSEADDR` and `SO_REUSEPORT` too (tests below).
+//! A bound TCP socket that does not listen refuses connections as if there were no socket. Datagrams for a UDP socket stay unread
+//! in a minimal buffer. Another server's bind fails on the wildcard and on each specific address, even with `SO_REUSEADDR` and
+//! `SO_REUSEPORT`. The tests below check this.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,14 +19,14 @@ use crate::ports::HostPort;
 /// Held while ports are bound that are not the keeper's yet: two who try the same port at once would be in each other's way.
 pub(crate) static BINDING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// What became of a port.
+/// The result of binding a port.
 #[derive(Debug)]
 pub(crate) enum BindOutcome {
     /// Its sockets: one per family.
     Here(Vec<OwnedFd>),
-    /// Somebody has it.
+    /// It is in use by this owner.
     Taken(PortOwner),
-    /// Somebody has it, and it was not looked who.
+    /// It is in use, and the owner was not looked up.
     StillTaken,
     /// Its address is not of this host.
     Elsewhere,
@@ -64,7 +64,7 @@ pub(crate) fn bind_all(ports: &BTreeSet<HostPort>, look: bool) -> BTreeMap<HostP
     tried.into_iter().map(became).collect()
 }
 
-/// Those of these ports that somebody seems to have. Nothing is bound: that would be in the way of a server that starts.
+/// The ports that appear to be in use. Nothing is bound, because that could make a starting server fail.
 pub(crate) fn seem_taken(ports: &BTreeSet<HostPort>) -> BTreeSet<HostPort> {
     let keys = |port: &HostPort| {
         let transport = transport(port.protocol);
@@ -94,8 +94,7 @@ fn bind(port: HostPort) -> Result<Vec<OwnedFd>, BindError> {
     bind_with(port, false)
 }
 
-/// Nobody that can be seen has the port: then it may be connections of a server that has ended, which keep it for a minute.
-/// `SO_REUSEADDR` binds beside those, and beside nothing that listens.
+/// Binds a port that no visible process owns. Connections of a server that has exited can occupy it for a minute.
 fn bind_over_leftovers(port: HostPort) -> BindOutcome {
     match bind_with(port, true) {
         Ok(sockets) => BindOutcome::Here(sockets),
@@ -108,7 +107,7 @@ fn bind_over_leftovers(port: HostPort) -> BindOutcome {
 
 fn bind_with(port: HostPort, over_leftovers: bool) -> Result<Vec<OwnedFd>, BindError> {
     let Some(transport) = transport(port.protocol) else {
-        let error = io::Error::new(io::ErrorKind::Unsupported, "SCTP ports are not published");
+        let error = io::Error::new(io::ErrorKind::Unsupported, "SCTP ports cannot be published");
         return Err(BindError { key: None, error });
     };
     let mut sockets = Vec::new();
@@ -207,7 +206,8 @@ mod tests {
                 }
             }
             if protocol == Protocol::Tcp {
-                let client = TcpStream::connect((V4, port.port)).expect_err("nobody listens");
+                let client =
+                    TcpStream::connect((V4, port.port)).expect_err("the socket does not listen");
                 assert_eq!(client.kind(), io::ErrorKind::ConnectionRefused);
             }
             drop(sockets);

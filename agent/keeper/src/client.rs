@@ -1,4 +1,4 @@
-//! The agent's side: the task that keeps the keeper right, and what the CLI asks of it.
+//! The keeper's client: the agent task that reconciles the keeper with its intent, and the CLI's query and stop requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -44,46 +44,46 @@ use crate::tunnels::{Tunnels, TunnelsStatus};
 use crate::upgrade::{UpgradeLock, step};
 use crate::{in_use, process};
 
-/// What the keeper should hold.
+/// The desired state of the keeper.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeeperIntent {
-    /// The zones.
+    /// The DNS zones that sandboxes query.
     pub zones: Arc<Zones>,
-    /// What this host is answered, if it is.
+    /// The host's own DNS server, if it has one.
     pub host: Option<Arc<HostNames>>,
-    /// Where the namespace of each sandbox is mounted that has a name server.
+    /// The namespace mount of each sandbox that has a DNS server.
     pub sandboxes: OrdMap<String, PathBuf>,
     /// Where the namespace of each network is mounted, by VNI.
     pub networks: BTreeMap<u32, PathBuf>,
     /// The encrypted networks, if there are any.
     pub tunnels: Option<Tunnels>,
-    /// What each endpoint of this host lives as long as.
+    /// What the lifetime of each local endpoint is tied to.
     pub lives: OrdMap<EndpointId, Life>,
-    /// The ports of the host that nobody else may listen on.
+    /// The host ports to reserve.
     pub ports: BTreeSet<HostPort>,
-    /// Further ones, which container engines hold themselves: they are none of the keeper's business.
+    /// Published ports that a container engine binds itself. The keeper does not hold them.
     pub reserved: BTreeSet<HostPort>,
 }
 
-/// The names that this host is answered.
+/// The configuration and records of the host's DNS server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostNames {
-    /// Where its name server listens.
+    /// The address to listen on.
     pub listen: SocketAddr,
-    /// Every network's names; the sandboxes in it count for nothing.
+    /// The records of all networks. The per-sandbox views are ignored.
     pub zones: Zones,
-    /// What the domain has beside them.
+    /// The domain's other settings.
     pub settings: DomainSettings,
 }
 
-/// How it stands with the keeper.
+/// The keeper's state as the agent last saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeeperStatus {
-    /// Whether it answers, in our version of the protocol.
+    /// Whether the keeper is connected and uses this protocol version.
     pub connected: bool,
     /// The sandboxes that it serves, each with its namespace.
     pub serving: OrdMap<String, FileId>,
-    /// Why this host is not answered, if it should be.
+    /// Why the host's DNS server is not running, if it is configured.
     pub host_refused: Option<String>,
     /// The ports that it holds.
     pub held: BTreeSet<HostPort>,
@@ -91,7 +91,7 @@ pub struct KeeperStatus {
     pub refused: BTreeMap<HostPort, NotHeld>,
     /// The encrypted networks that it carries, by VNI.
     pub carried: BTreeSet<u32>,
-    /// The version of overlayd of a keeper that speaks another protocol. It goes on with the zones it has.
+    /// The overlayd version of a keeper with another protocol version. It keeps serving its last zones.
     pub version_mismatch: Option<String>,
     /// Why a keeper of another build could not be replaced. It keeps running, and the agent tries again.
     pub upgrade_error: Option<String>,
@@ -99,7 +99,7 @@ pub struct KeeperStatus {
     pub error: Option<String>,
 }
 
-/// Why the keeper does not do what it was asked.
+/// Why a request to the keeper failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// It cannot be reached.
@@ -109,39 +109,39 @@ pub enum ClientError {
     #[error(transparent)]
     Launch(#[from] LaunchError),
     /// The connection broke. What was asked may be done or not.
-    #[error("lost the keeper")]
+    #[error("lost the connection to the keeper")]
     Frame(#[from] FrameError),
     /// It closed the connection. What was asked may be done or not.
     #[error("the keeper closed the connection")]
     Closed,
-    /// It is there, but says nothing.
-    #[error("the keeper does not answer")]
+    /// It did not reply in time.
+    #[error("the keeper did not respond in time")]
     Timeout,
-    /// It says something else than what was asked.
-    #[error("the keeper answers something else")]
+    /// The reply does not match the request.
+    #[error("the keeper sent an unexpected reply")]
     UnexpectedReply,
     /// The sandbox's namespace is not there.
     #[error(transparent)]
     Namespace(#[from] NetnsError),
     /// The sockets cannot be opened inside the sandbox.
-    #[error("cannot open its sockets")]
+    #[error("cannot open the sockets")]
     Open(#[source] io::Error),
-    /// It does not want to. Nothing was changed.
-    #[error("the keeper refuses: {reason}")]
+    /// It rejected the request and changed nothing.
+    #[error("the keeper rejected the request: {reason}")]
     Refused {
-        /// Why.
+        /// The cause.
         reason: String,
     },
     /// It speaks another version of the protocol.
-    #[error("the keeper is of another version, {build}")]
+    #[error("the keeper (overlayd {build}) uses another protocol version")]
     Version {
         /// Its version of overlayd.
         build: String,
     },
-    /// It does not end.
-    #[error("the keeper, process {pid}, does not end")]
+    /// It did not exit.
+    #[error("the keeper (pid {pid}) did not exit")]
     Stuck {
-        /// Its process.
+        /// The keeper's pid.
         pid: i32,
     },
 }
@@ -172,11 +172,11 @@ impl Options {
     }
 }
 
-/// Keeps the keeper of a run dir as `intent` says, until cancelled; leaves it running then.
+/// Reconciles the keeper of a run directory with `intent` until cancelled. The keeper keeps running afterwards.
 ///
-/// Level-triggered: whatever the keeper has when it is met, after this it has what it should. Starts one if none
-/// answers, and replaces one of another build. While the intent is `None`, which means not known yet, nothing is
-/// changed: an agent that has just started must not take the names of its sandboxes for gone.
+/// It is level-triggered, so the keeper's initial state does not matter. It starts a keeper if none responds, and replaces
+/// one of another build. Nothing changes while the intent is `None` (not yet known), so a starting agent does not interrupt
+/// DNS.
 pub async fn run(
     options: Options,
     intent: watch::Receiver<Option<Arc<KeeperIntent>>>,
@@ -212,25 +212,25 @@ pub(crate) async fn visit(run_dir: &Path) -> Result<Option<KeeperHello>, ClientE
     Ok(Some(greet(stream, Role::Visitor).await?.1))
 }
 
-/// What a keeper says of itself.
+/// The state that a keeper reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeeperAnswer {
     /// Whether it speaks our version of the protocol.
     pub speaks_ours: bool,
     /// Its version of overlayd.
     pub build: String,
-    /// Its process.
+    /// The keeper's pid.
     pub pid: u32,
     /// The sandboxes that it serves.
     pub serving: BTreeSet<String>,
     /// The ports that it holds.
     pub holding: BTreeSet<HostPort>,
-    /// How it goes with encrypted networks, if there are any.
+    /// The state of the tunnels, if there are encrypted networks.
     pub tunnels: Option<TunnelsStatus>,
 }
 
-/// Ends the keeper of a run dir, and waits until its process is gone. Says whether there was one. One that does not
-/// answer is killed.
+/// Stops the keeper of a run directory and waits for it to exit. Kills it if it does not respond. Returns whether one was
+/// running.
 ///
 /// # Errors
 /// It cannot be reached, or does not end.
@@ -244,8 +244,10 @@ pub async fn stop(run_dir: &Path) -> Result<bool, ClientError> {
     };
     match asked.await {
         Ok(()) if process.ended().await => return Ok(true),
-        Ok(()) => warn!("keeper does not end: it is killed"),
-        Err(error) => warn!(error = %Chain(&error), "keeper is killed"),
+        Ok(()) => warn!("keeper did not exit after the stop request; killing it"),
+        Err(error) => {
+            warn!(error = %Chain(&error), "cannot send the stop request; killing the keeper")
+        }
     }
     process.kill().await.map(|()| true)
 }
@@ -343,7 +345,8 @@ impl Client {
         }
     }
 
-    /// Without a keeper anybody can have a published port; then it is that process's, and no connection of its clients must go astray.
+    /// The published ports that other processes took while no keeper was running. Their clients' connections must not be
+    /// redirected.
     async fn taken_meanwhile(&self) -> BTreeMap<HostPort, NotHeld> {
         let wanted = self.intent.borrow().as_ref().map(|intent| intent.ports.clone());
         let taken = in_use::taken(wanted.unwrap_or_default()).await.into_iter();
@@ -379,7 +382,7 @@ impl Client {
         let keeper = pid.and_then(|pid| process::Process::of(pid).ok());
         let greeted = greet(stream, Role::Agent).await;
         if matches!(greeted, Err(ClientError::Timeout)) {
-            warn!("the keeper hangs: it is killed, and another one started");
+            warn!("keeper is unresponsive; killing and restarting it");
             kill(run_dir).await?;
         }
         let (mut frames, hello) = greeted?;
@@ -414,7 +417,7 @@ impl Client {
     ) {
         let options = self.options.clone();
         let outcome = async {
-            let (ours, theirs) = UnixStream::pair().map_err(step("make a socket pair"))?;
+            let (ours, theirs) = UnixStream::pair().map_err(step("create a socket pair"))?;
             let meanwhile = async {
                 // The outcome explains a failure, and the next session applies what is left.
                 if let Ok((mut frames, hello)) = greet(ours, Role::Agent).await {
@@ -455,7 +458,7 @@ impl Client {
             predecessor,
         };
         let (serving, holding) = (held.serving.len(), held.ports.held.len());
-        info!(pid = hello.pid, serving, holding, "keeper answers");
+        info!(pid = hello.pid, serving, holding, "connected to the keeper");
         loop {
             let intent = self.current_intent();
             let failures = match intent.clone() {
@@ -506,9 +509,9 @@ impl Client {
             }
             match (&status.error, &new.error) {
                 (old, Some(error)) if old.as_ref() != Some(error) => {
-                    warn!(error, "keeper is not as it should be");
+                    warn!(error, "keeper is out of sync");
                 }
-                (Some(_), None) => info!("keeper is as it should be"),
+                (Some(_), None) => info!("keeper is in sync"),
                 _ => {}
             }
             *status = Arc::new(new);
@@ -525,8 +528,8 @@ fn summary(failures: &BTreeMap<String, ClientError>) -> Option<String> {
         more => format!(" (and {more} more)"),
     };
     let what = match sandbox.as_str() {
-        ENCRYPTED => "encrypted networks are cut off".to_owned(),
-        sandbox => format!("nothing answers in sandbox {sandbox}"),
+        ENCRYPTED => "encrypted networks are down".to_owned(),
+        sandbox => format!("cannot serve sandbox {sandbox}"),
     };
     Some(format!("{what}: {}{more}", Chain(error)))
 }
@@ -589,7 +592,7 @@ const ENCRYPTED: &str = "net/encrypted";
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// How long after an attempt that failed the next one comes.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// How often a port that somebody has is tried.
+/// How often to retry a port that is in use.
 const PORTS_AGAIN: Duration = Duration::from_secs(2);
 /// How often the namespaces are looked at although nothing changed.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);

@@ -1,9 +1,11 @@
-//! What Docker says to a network and IPAM plugin, and what is answered: JSON in, JSON out, nothing else.
+//! The messages of Docker's network driver and IPAM plugin protocols. This module does no I/O.
 //!
-//! Docker posts to `/<method>` on the plugin's socket (`libnetwork/docs/remote.md`, `ipam.md`). A method that is not known must be answered
-//! with 404; a failure is `{"Err": "…"}`. Three kinds of methods: the [keeper](crate) answers the first from what it knows
-//! ([`at_once`]); the second end something, are answered at once too, and reach the agent when it lives ([`is_an_end`]); the third are the
-//! agent's ([`parse`]).
+//! Docker posts to `/<method>` on the plugin socket (`libnetwork/docs/remote.md`, `ipam.md`). An unknown method must get a 404, and
+//! a failure is `{"Err": "…"}`. There are three kinds of methods:
+//!
+//! - Static ones, which the [keeper](crate) answers itself ([`at_once`]).
+//! - Removals, which the keeper acknowledges immediately and delivers to the agent when it is running ([`is_an_end`]).
+//! - All others, which the agent answers ([`parse`]).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,42 +20,43 @@ use words::EndpointId;
 
 /// Name of the driver, which is the name of the plugin's socket.
 pub const DRIVER: &str = "overlayd";
-/// The label by which a network that this node has made in Docker names the cluster's. No option, since Compose compares those.
+/// The label that links a Docker network created by this node to its cluster network. It is not an option, because Compose
+/// compares options.
 pub const NETWORK: &str = "overlayd.network";
-/// The option that has a network encrypted, as Docker's own overlay networks have it.
+/// The option that encrypts a network, as for Docker's overlay driver.
 pub const ENCRYPTED: &str = "encrypted";
 /// The option that sets a network's MTU.
 pub const MTU: &str = "com.docker.network.driver.mtu";
 
-/// The method that takes a container's ports from its endpoint.
+/// The method that unpublishes a container's ports.
 pub const UNPUBLISH: &str = "NetworkDriver.RevokeExternalConnectivity";
 
-/// A call that is the agent's to answer.
+/// A call that the agent handles.
 #[derive(Debug, PartialEq)]
 pub enum Call {
-    /// A network is made.
+    /// Create a network.
     CreateNetwork(CreateNetwork),
-    /// A network goes.
+    /// Delete a network.
     DeleteNetwork(NetworkRef),
-    /// A container's endpoint is made.
+    /// Create a container's endpoint.
     CreateEndpoint(CreateEndpoint),
-    /// The endpoint gets into its sandbox.
+    /// Add the endpoint to its sandbox.
     Join(Join),
-    /// Its ports are published.
+    /// Publish the endpoint's ports.
     Publish(Publish),
-    /// They are not any more.
+    /// Unpublish the endpoint's ports.
     Unpublish(EndpointRef),
-    /// It leaves the sandbox.
+    /// Remove the endpoint from its sandbox.
     Leave(EndpointRef),
-    /// It goes.
+    /// Delete the endpoint.
     DeleteEndpoint(EndpointRef),
-    /// A subnet is wanted.
+    /// Allocate a subnet.
     RequestPool(RequestPool),
-    /// It is not needed any more.
+    /// Release the allocation.
     ReleasePool(PoolRef),
-    /// An address is wanted.
+    /// Allocate an address.
     RequestAddress(AddressRef),
-    /// It is not needed any more.
+    /// Release the allocation.
     ReleaseAddress(AddressRef),
 }
 
@@ -81,10 +84,10 @@ pub struct CreateNetwork {
     /// With what the user gave under `com.docker.network.generic`.
     #[serde(rename = "Options", default, deserialize_with = "or_default")]
     pub options: BTreeMap<String, Value>,
-    /// Where its addresses come from, IPv4.
+    /// The IPv4 pools.
     #[serde(rename = "IPv4Data", default, deserialize_with = "or_default")]
     pub ipv4: Vec<PoolData>,
-    /// Likewise, IPv6.
+    /// The IPv6 pools.
     #[serde(rename = "IPv6Data", default, deserialize_with = "or_default")]
     pub ipv6: Vec<PoolData>,
 }
@@ -100,7 +103,7 @@ pub struct PoolData {
     pub pool: String,
 }
 
-/// A network.
+/// The body of a call that names a network.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct NetworkRef {
     /// Docker's id of it.
@@ -111,7 +114,7 @@ pub struct NetworkRef {
 /// `NetworkDriver.CreateEndpoint`.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct CreateEndpoint {
-    /// Which endpoint.
+    /// The endpoint that the call applies to.
     #[serde(flatten)]
     pub at: EndpointRef,
     /// What Docker has chosen for it.
@@ -122,7 +125,7 @@ pub struct CreateEndpoint {
 /// `NetworkDriver.ProgramExternalConnectivity`.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct Publish {
-    /// Which endpoint.
+    /// The endpoint that the call applies to.
     #[serde(flatten)]
     pub at: EndpointRef,
     /// With the ports of its container.
@@ -131,10 +134,10 @@ pub struct Publish {
 }
 
 impl Publish {
-    /// Ports of the host that are to lead to it.
+    /// The host ports to forward to the endpoint.
     ///
     /// # Errors
-    /// They are not understood.
+    /// The port bindings cannot be parsed.
     pub fn ports(&self) -> Result<Vec<PortRequest>, serde_json::Error> {
         let given = self.options.get("com.docker.network.portmap").cloned().unwrap_or_default();
         let bindings: Option<Vec<PortBinding>> = serde_json::from_value(given)?;
@@ -142,7 +145,7 @@ impl Publish {
     }
 }
 
-/// A port of the container, and those of the host that may lead to it (`types.PortBinding` of libnetwork).
+/// A container port and the host ports that may forward to it (libnetwork's `types.PortBinding`).
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct PortBinding {
@@ -206,7 +209,7 @@ pub struct EndpointRef {
 /// `NetworkDriver.Join`.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct Join {
-    /// Which endpoint.
+    /// The endpoint that the call applies to.
     #[serde(flatten)]
     pub at: EndpointRef,
     /// Where the sandbox's namespace will be mounted, some time after the answer.
@@ -231,7 +234,7 @@ pub struct RequestPool {
     pub v6: bool,
 }
 
-/// A pool.
+/// The body of a call that names an address pool.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct PoolRef {
     /// Our id of it.
@@ -262,30 +265,30 @@ impl AddressRef {
     /// The address that is asked for; `None` if any will do.
     ///
     /// # Errors
-    /// It is none.
+    /// It is not an IP address.
     pub fn wanted(&self) -> Result<Option<IpAddr>, std::net::AddrParseError> {
         let bare = self.address.split('/').next().unwrap_or_default();
         if bare.is_empty() { Ok(None) } else { bare.parse().map(Some) }
     }
 }
 
-/// Why a call is not understood.
+/// Why a call cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
     /// No such method: 404.
-    #[error("no method {0}")]
+    #[error("unknown method {0}")]
     Unknown(String),
     /// Its body is not what it should be.
-    #[error("the body of {method} is not understood")]
+    #[error("cannot parse the body of {method}")]
     Body {
         /// The method.
         method: String,
-        /// Why.
+        /// The cause.
         source: serde_json::Error,
     },
 }
 
-/// The answer to a method that needs nobody; `None` if it needs the agent, or is not known.
+/// The static reply to a method; `None` if the method needs the agent or is unknown.
 pub fn at_once(method: &str) -> Option<Value> {
     Some(match method {
         "Plugin.Activate" => json!({ "Implements": ["NetworkDriver", "IpamDriver"] }),
@@ -306,7 +309,7 @@ pub fn at_once(method: &str) -> Option<Value> {
     })
 }
 
-/// Whether a method ends something: nobody has to wait until it is done, and it cannot fail.
+/// Whether a method is a removal, which can be acknowledged before it is done and cannot fail.
 pub fn is_an_end(method: &str) -> bool {
     matches!(
         method,
@@ -343,7 +346,7 @@ pub fn parse(method: &str, body: &[u8]) -> Result<Call, ParseError> {
     }
 }
 
-/// A failure, as Docker shows it to whoever asked: network drivers and plugins say `Err`, IPAM drivers `Error`.
+/// A failure reply. Docker reads `Err` from network drivers and plugins, and `Error` from IPAM drivers.
 pub fn failure(message: impl std::fmt::Display) -> Value {
     let message = message.to_string();
     json!({ "Err": message, "Error": message })
@@ -355,7 +358,7 @@ pub struct Joined {
     /// The interface that Docker moves, and what it calls it.
     #[serde(rename = "InterfaceName")]
     pub interface: InterfaceName,
-    /// With one, Docker adds none of its own bridge.
+    /// The IPv4 gateway. If there is one, Docker does not add its own gateway bridge.
     #[serde(rename = "Gateway", skip_serializing_if = "Option::is_none")]
     pub gateway: Option<IpAddr>,
     /// The same for IPv6.
@@ -369,7 +372,7 @@ pub struct InterfaceName {
     /// Its name in the host's namespace.
     #[serde(rename = "SrcName")]
     pub source: String,
-    /// In the sandbox, before a number.
+    /// The prefix of its name in the sandbox. Docker appends a number.
     #[serde(rename = "DstPrefix")]
     pub prefix: String,
 }
@@ -395,7 +398,8 @@ pub fn half(docker_id: &str) -> Option<[u8; 16]> {
 
 fn endpoint_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<EndpointId, D::Error> {
     let text = String::deserialize(deserializer)?;
-    endpoint(&text).ok_or_else(|| serde::de::Error::custom(format!("{text:?} is no endpoint's id")))
+    endpoint(&text)
+        .ok_or_else(|| serde::de::Error::custom(format!("{text:?} is not a valid endpoint ID")))
 }
 
 /// An address, or empty text.

@@ -1,13 +1,13 @@
-//! Which endpoints of a host have ended, while its agent is dead and cannot withdraw them.
+//! The liveness protocol, by which other hosts learn which endpoints have exited while this host's agent is down.
 //!
-//! The agent tells the keeper what each endpoint lives as long as. Other hosts ask through the tunnel, and the keeper looks then.
+//! The agent tells the keeper what each endpoint's lifetime is tied to. The keeper checks that when a query arrives.
 //!
 //! ```text
-//!   question: nonce, 16 bytes; then ids of endpoints, 16 bytes each, at most 60
-//!   answer:   the same nonce; then those of them that have ended
+//!   query: a 16-byte nonce, then at most 60 endpoint IDs of 16 bytes each
+//!   reply: the same nonce, then the IDs of those that have exited
 //! ```
-//! Over UDP, at the address of the host's router in a network, in the namespace that is the network's own. An answer is never longer
-//! than its question, and says nothing about ids that the asker does not know.
+//! Queries go over UDP to the host's router address, in the network's own namespace. A reply is never longer than its query, and
+//! reveals nothing about IDs that the sender did not already know.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -32,23 +32,23 @@ pub(super) async fn open(netns: &Netns) -> io::Result<std::net::UdpSocket> {
     netns.spawn(|| std::net::UdpSocket::bind(LISTENS)).await?
 }
 
-/// A question, or an answer.
+/// A liveness query or its reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// Tells the answer to one question from others.
+    /// Matches a reply to its query.
     pub nonce: [u8; NONCE],
     /// The endpoints asked about, or those that have ended.
     pub endpoints: Vec<EndpointId>,
 }
 
 impl Asked {
-    /// As it goes over the wire.
+    /// Encodes the datagram.
     pub fn encode(&self) -> Vec<u8> {
         let ids = self.endpoints.iter().flat_map(|id| id.as_bytes());
         self.nonce.iter().chain(ids).copied().collect()
     }
 
-    /// Reads one; `None` if it is none.
+    /// Decodes a datagram; `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (nonce, ids) = bytes.split_first_chunk::<NONCE>()?;
         let (ids, rest) = ids.as_chunks::<{ EndpointId::LEN }>();
@@ -57,12 +57,12 @@ impl Asked {
     }
 }
 
-/// Where a host answers, in a network's own namespace.
+/// The UDP port for liveness queries, in a network's namespace.
 pub const PORT: u16 = 7949;
 /// The address of that socket.
 pub(crate) const LISTENS: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), PORT);
-/// Ids in one question: it fits the least MTU of IPv6 (RFC 8200, section 5), 1,280 bytes.
+/// The most IDs in one query. That many fit IPv6's minimum MTU of 1,280 bytes (RFC 8200, section 5).
 pub const AT_ONCE: usize = 60;
-/// Bytes that hold any question, and show a longer one.
+/// The receive buffer size. It is larger than any valid query, so an oversized one is detected.
 pub const BUFFER: usize = 1_280;
 const NONCE: usize = 16;

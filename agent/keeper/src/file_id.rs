@@ -1,4 +1,4 @@
-//! Which file a path stands for.
+//! Identifies a file or namespace by its device and inode numbers.
 
 use std::fs;
 use std::io;
@@ -9,8 +9,8 @@ use std::path::Path;
 use rustix::fs::fstat;
 use serde::{Deserialize, Serialize};
 
-/// Tells files apart, such as those that namespaces are mounted as: no other file has it while this one is in use, as a
-/// namespace is while a socket in it is open. The default is none.
+/// The identity of a file or namespace. It is unique while the file is in use, and an open socket keeps its namespace in use.
+/// The default value matches no file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileId {
     dev: u64,
@@ -18,7 +18,7 @@ pub struct FileId {
 }
 
 impl FileId {
-    /// Looks at the file at a path.
+    /// The identity of the file at `path`.
     ///
     /// # Errors
     /// Of `stat(2)`.

@@ -1,4 +1,4 @@
-//! Frames of JSON and descriptors on a unix stream socket. The README has the diagram.
+//! Sends and receives frames of JSON and file descriptors on a Unix stream socket. The README shows the format.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -16,26 +16,26 @@ use serde::de::DeserializeOwned;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-/// Why no frame came or went. The connection is of no more use.
+/// Why a frame could not be sent or received. The connection is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The socket failed.
     #[error("the connection failed")]
     Io(#[from] io::Error),
     /// The other side closed in the middle of a frame.
-    #[error("the connection ended inside a frame")]
+    #[error("the connection closed in the middle of a frame")]
     Cut,
     /// A frame is longer than any that makes sense.
-    #[error("a frame of {len_bytes} bytes, where {LIMIT_BYTES} are the limit")]
+    #[error("a frame of {len_bytes} bytes exceeds the limit of {LIMIT_BYTES} bytes")]
     TooLong {
         /// Its length.
         len_bytes: usize,
     },
     /// A frame has other descriptors than it says.
-    #[error("a frame's descriptors are not those it mentions")]
+    #[error("the file descriptors received do not match the frame's header")]
     Descriptors,
     /// A frame does not hold what it should.
-    #[error("a frame that makes no sense")]
+    #[error("invalid JSON message in a frame")]
     Json(#[from] serde_json::Error),
 }
 

@@ -1,4 +1,4 @@
-//! Whether somebody else has ports of this host, asked before a service or an endpoint publishes them.
+//! Checks whether host ports are in use, before a service or an endpoint publishes them.
 
 use std::collections::BTreeSet;
 
@@ -7,26 +7,27 @@ use serde::{Deserialize, Serialize};
 use crate::bind::{BINDING, BindOutcome, bind_all, seem_taken};
 use crate::ports::HostPort;
 
-/// A port that somebody has.
+/// A host port that is in use, and its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortInUse {
     /// The port.
     pub port: HostPort,
-    /// Process name and pid, `nginx (pid 123)`, or what has it of ours: `endpoint app/web`.
+    /// The owner: a process, as in `nginx (pid 123)`, or an overlayd object, as in `endpoint app/web`.
     pub by: String,
-    /// The project of Compose's whose container has it, if that is known.
+    /// The Compose project of the container that uses it, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
 }
 
 impl PortInUse {
-    /// Whether Docker has it for a container, on a network of its own.
+    /// Whether Docker publishes it for a container on one of Docker's own networks.
     pub fn is_dockers(&self) -> bool {
         self.by.starts_with("docker-proxy ")
     }
 }
 
-/// Which of these ports somebody else has here than our own keeper, which holds `held`, or will again.
+/// Returns the ports that a process other than the keeper uses. `held` are the ports that the keeper holds or will hold
+/// again.
 pub async fn by_others(
     ports: impl IntoIterator<Item = HostPort>,
     held: &BTreeSet<HostPort>,
@@ -38,10 +39,11 @@ pub async fn by_others(
     taken(ports.into_iter().filter(|port| !ours(port)).take(PORTS_ASKED).collect()).await
 }
 
-/// Which of these ports somebody has, and who.
+/// Returns the ports that a process other than the keeper uses. `held` are the ports that the keeper holds or will hold
+/// again.
 pub(crate) async fn taken(asked: BTreeSet<HostPort>) -> Vec<PortInUse> {
     let looking = tokio::task::spawn_blocking(move || seem_taken(&asked));
-    let seem = looking.await.expect("looking does not panic");
+    let seem = looking.await.expect("the port lookup does not panic");
     if seem.is_empty() {
         return Vec::new();
     }
@@ -60,7 +62,7 @@ pub(crate) async fn taken(asked: BTreeSet<HostPort>) -> Vec<PortInUse> {
         }
         in_use
     });
-    trying.await.expect("trying does not panic")
+    trying.await.expect("the trial bind does not panic")
 }
 
 /// Ports in one question; a service publishes no more.
@@ -98,7 +100,7 @@ mod tests {
         let within = std::time::Duration::from_secs(10);
         let alone =
             tokio::time::timeout(within, by_others(asked[1..].to_vec(), &BTreeSet::new())).await;
-        assert_eq!(alone.expect("nobody is waited for"), []);
+        assert_eq!(alone.expect("the check does not block"), []);
         drop(binding);
 
         let held = BTreeSet::from([HostPort { address: Some([127, 0, 0, 1].into()), ..*port }]);

@@ -1,4 +1,4 @@
-//! Starts a keeper where none runs.
+//! Starts a keeper process if none is running.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -12,27 +12,27 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-/// Why no keeper was started. Nothing is left of an attempt but lines in its log.
+/// Why the keeper could not be started. A failed attempt leaves only lines in the log.
 #[derive(Debug, thiserror::Error)]
 pub enum LaunchError {
     /// The agent is a unit of systemd, and its children die with it, so a keeper must be a unit of its own.
     #[error(
-        "no keeper runs; under systemd it is a unit of its own: systemctl start overlayd-keeper"
+        "the keeper is not running; under systemd, start it with `systemctl start overlayd-keeper`"
     )]
     OwnUnit,
     /// The process or its log cannot be made.
     #[error("cannot start the keeper")]
     Spawn(#[source] io::Error),
     /// It ended at once.
-    #[error("the keeper ended at once ({status}); see {}", log.display())]
+    #[error("the keeper exited during startup ({status}); see {}", log.display())]
     Ended {
-        /// How.
+        /// The exit status.
         status: String,
         /// Where it says why.
         log: PathBuf,
     },
     /// It does not answer.
-    #[error("the keeper did not answer within {} s; see {}", ANSWER_WITHIN.as_secs(), log.display())]
+    #[error("the keeper did not respond within {} s; see {}", ANSWER_WITHIN.as_secs(), log.display())]
     Silent {
         /// Where it may say why.
         log: PathBuf,
@@ -101,7 +101,7 @@ pub(crate) fn configure(
     Ok(())
 }
 
-/// Opens the log to append to; one that has grown too long starts anew.
+/// Opens the log for appending. A log that has grown too long is restarted.
 fn open_log(path: &Path) -> io::Result<File> {
     let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
     if file.metadata()?.len() > LOG_LIMIT_BYTES {
@@ -113,8 +113,8 @@ fn open_log(path: &Path) -> io::Result<File> {
 async fn reap(mut child: Child) {
     match child.wait().await {
         Ok(status) if status.success() => {}
-        Ok(status) => warn!(%status, "keeper ended"),
-        Err(error) => warn!(%error, "keeper is lost"),
+        Ok(status) => warn!(%status, "keeper exited"),
+        Err(error) => warn!(%error, "cannot wait for the keeper process"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! What agent and keeper say to each other. The README has the ladder.
+//! The messages of the protocol between the agent and the keeper. The README shows a typical exchange.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -131,7 +131,7 @@ pub(crate) enum Reply {
     Done,
     /// It is not done, and why.
     Refused {
-        /// For people.
+        /// A human-readable reason.
         reason: String,
     },
 }
@@ -164,7 +164,7 @@ pub(crate) struct KeeperHello {
     pub(crate) protocol: u32,
     /// Its version of overlayd.
     pub(crate) build: String,
-    /// Its process.
+    /// The keeper's pid.
     pub(crate) pid: u32,
     /// The sandboxes it serves, and which namespace each one's sockets live in.
     #[serde(default)]

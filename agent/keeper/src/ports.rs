@@ -1,4 +1,4 @@
-//! Ports of the host, as they are held.
+//! Host ports that the keeper reserves, and the reasons why it cannot.
 
 use std::fmt;
 
@@ -7,14 +7,14 @@ pub use keeper_types::HostPort;
 /// Why a published port is not held here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotHeld {
-    /// Somebody has it.
+    /// Another process uses it.
     Taken {
         /// Process name and pid: `nginx (pid 123)`.
         by: String,
     },
-    /// It may succeed the next time.
+    /// Binding it or passing it to the keeper failed. A retry may succeed.
     Failed {
-        /// What the kernel or the keeper says.
+        /// The error from the kernel or the keeper.
         error: String,
     },
 }
@@ -23,7 +23,7 @@ impl fmt::Display for NotHeld {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Taken { by } => write!(f, "taken by {by}"),
-            Self::Failed { error } => write!(f, "cannot be held: {error}"),
+            Self::Failed { error } => write!(f, "cannot be reserved: {error}"),
         }
     }
 }

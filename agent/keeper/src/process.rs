@@ -1,4 +1,4 @@
-//! Processes that endpoints live as long as.
+//! Identifies processes through `/proc`, and waits for their exit with pidfds.
 
 use std::fs;
 use std::io;
@@ -86,7 +86,7 @@ impl ProcessExt for Process {
     }
 }
 
-/// A descriptor of the process that has this pid; `None` if there is none.
+/// Opens a pidfd for the process with this pid; `None` if there is none.
 ///
 /// # Errors
 /// Of `pidfd_open(2)`.

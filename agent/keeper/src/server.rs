@@ -1,4 +1,4 @@
-//! The keeper's process: the socket, and what is said over it.
+//! The keeper process: takes the lock, listens on the control socket, and handles requests.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
@@ -40,11 +40,11 @@ use super::sockets::LISTENS;
 use crate::file_id::FileId;
 use crate::upgrade::{DETACH, STAGE, TAKE_OVER, UpgradeError};
 
-/// Why there is no keeper. Nothing of a running one was touched.
+/// Why the keeper could not start. A keeper that is already running is not affected.
 #[derive(Debug, thiserror::Error)]
 pub enum KeeperError {
     /// One runs already.
-    #[error("a keeper runs already in {}", run_dir.display())]
+    #[error("a keeper is already running in {}", run_dir.display())]
     Running {
         /// The run dir.
         run_dir: PathBuf,
@@ -54,7 +54,7 @@ pub enum KeeperError {
     File {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// The process cannot be set up.
@@ -65,7 +65,8 @@ pub enum KeeperError {
     Upgrade(#[from] UpgradeError),
 }
 
-/// Is the keeper of a run dir, with Docker's plugin if it has a socket, until `stop`, SIGTERM or SIGINT: the whole life of the `overlayd keeper` process.
+/// The main function of `overlayd keeper`. Runs until a `stop` request, SIGTERM or SIGINT, and serves Docker's plugin if its
+/// socket is given.
 ///
 /// # Errors
 /// There is one already, or the run dir cannot be used.
@@ -126,7 +127,8 @@ pub async fn run(run_dir: &Path, plugin: Option<PathBuf>) -> Result<(), KeeperEr
     Ok(())
 }
 
-/// Does something that Docker asks the plugin about, and serves it meanwhile if no keeper does: Docker would wait for each answer.
+/// Runs work that makes Docker call the plugin. If no keeper serves the plugin, serves it meanwhile, because Docker would
+/// wait on each call.
 pub async fn with_plugin<T>(socket: &Path, run_dir: &Path, work: impl Future<Output = T>) -> T {
     if UnixStream::connect(socket).await.is_ok() {
         return work.await;
@@ -140,7 +142,7 @@ pub async fn with_plugin<T>(socket: &Path, run_dir: &Path, work: impl Future<Out
     tokio::join!(plugin::run(socket, None, run_dir, cancel.clone()), work).1
 }
 
-/// Is the keeper of a run dir until cancelled or told to stop.
+/// Serves a run directory until cancelled or asked to stop.
 ///
 /// # Errors
 /// There is one already, or the run dir cannot be used.
@@ -154,7 +156,7 @@ pub async fn serve(run_dir: &Path, cancel: CancellationToken) -> Result<(), Keep
 /// Serves clients until the keeper is stopped, then closes its sockets.
 async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: Listener) {
     let path = run_dir.join(SOCKET);
-    info!(socket = %path.display(), build = BUILD, "keeper serves");
+    info!(socket = %path.display(), build = BUILD, "keeper is ready");
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         warn!(%error, "cannot tell systemd that the keeper is ready");
     }
@@ -171,14 +173,14 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
                 _ = check.tick() => { // cancel-safe: the next tick comes
                     keeper.served.drop_unmounted(|| keeper.has_agent()).await;
                     if !is_ours(lock, run_dir) {
-                        warn!("the run dir is another's now: this keeper can be told nothing more, and ends");
+                        warn!("the lock file in the run directory was removed or replaced; exiting");
                         break None;
                     }
                     if !listener.is_at(&path) {
-                        warn!("the socket was removed, and is made anew");
+                        warn!("the control socket was removed; recreating it");
                         match Listener::bind(&path) {
                             Ok(fresh) => listener = fresh,
-                            Err(error) => warn!(error = %Chain(&error), "and that failed"),
+                            Err(error) => warn!(error = %Chain(&error), "cannot recreate the control socket"),
                         }
                     }
                 }
@@ -187,7 +189,7 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
                 accepted = listener.socket.accept() => match accepted { // cancel-safe: a connection stays in the backlog
                     Ok((stream, _)) => break Some(stream),
                     Err(error) => {
-                        warn!(%error, "cannot accept");
+                        warn!(%error, "cannot accept a connection");
                         sleep(PAUSE).await;
                     }
                 },
@@ -207,7 +209,7 @@ async fn accept(keeper: Arc<Keeper>, run_dir: &Path, lock: &File, mut listener: 
     let _ = timeout(LAST_WORDS, async { while connections.join_next().await.is_some() {} }).await;
     keeper.served.drop_all().await;
     keeper.held.release_all();
-    info!("keeper ended");
+    info!("keeper stopped");
 }
 
 /// What all connections share.
@@ -241,8 +243,8 @@ impl Keeper {
     /// Speaks with one client until it closes or breaks the rules.
     async fn converse(self: Arc<Self>, stream: UnixStream, number: u64) {
         match self.listen(Frames::new(stream), number).await {
-            Ok(()) => debug!(number, "client gone"),
-            Err(error) => warn!(number, error = %Chain(&error), "client dropped"),
+            Ok(()) => debug!(number, "client disconnected"),
+            Err(error) => warn!(number, error = %Chain(&error), "client connection failed"),
         }
     }
 
@@ -277,7 +279,7 @@ impl Keeper {
             let is_agent = speaks && self.agent.load(Ordering::SeqCst) == number;
             let reply = match request {
                 Request::Stop => {
-                    info!("told to stop");
+                    info!("received a stop request");
                     frames.send(&Reply::Done, &[]).await?;
                     self.stop.cancel();
                     return Ok(());
@@ -286,7 +288,9 @@ impl Keeper {
                     reason: "the host's DNS server stays open until the agent has started".into(),
                 },
                 request if is_agent => self.heed(request, descriptors).await,
-                _ => Reply::Refused { reason: "only the agent that came last may say that".into() },
+                _ => Reply::Refused {
+                    reason: "only the most recently connected agent may send this request".into(),
+                },
             };
             frames.send(&reply, &[]).await?;
         }
@@ -309,7 +313,11 @@ impl Keeper {
     async fn heed(&self, request: Request, descriptors: Vec<OwnedFd>) -> Reply {
         match request {
             Request::Zones(change) => {
-                debug!(networks = change.networks.len(), whole = change.whole, "zones change");
+                debug!(
+                    networks = change.networks.len(),
+                    whole = change.whole,
+                    "updating DNS zones"
+                );
                 self.served.zones().apply(change);
             }
             Request::Domain { zones, settings } => self.served.domain().apply(zones, settings),
@@ -333,7 +341,9 @@ impl Keeper {
             }
             Request::Release { ports } => self.held.release(&ports),
             Request::Hello(_) | Request::Stop => {
-                return Reply::Refused { reason: "not now".into() };
+                return Reply::Refused {
+                    reason: "unexpected request at this point in the session".into(),
+                };
             }
         }
         Reply::Done
@@ -501,7 +511,7 @@ mod tests {
     async fn keeper_detects_a_replaced_socket_or_lock_file() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join(SOCKET);
-        let held = lock(dir.path()).expect("nobody has it");
+        let held = lock(dir.path()).expect("the lock is free");
         let listener = Listener::bind(&path).expect("nothing is in the way");
         assert!(is_ours(&held, dir.path()) && listener.is_at(&path));
 

@@ -1,7 +1,8 @@
-//! Opens a sandbox's name server sockets: inside its namespace, so that they are of the sandbox whoever holds them.
+//! Opens a sandbox's DNS sockets inside its network namespace. They stay in that namespace whichever process holds them.
 //!
-//! They are not at the port where they are asked: a rule in the sandbox leads there. So a name server of the sandbox's own can have port 53 of
-//! all addresses, and our rule stands before that of a container engine, whose name server is asked for what is not ours.
+//! The sockets are not bound to port 53: a NAT rule in the sandbox redirects queries to them. A DNS server in the sandbox can
+//! therefore bind port 53 on all addresses. The rule precedes the container engine's, and queries for names that overlayd does not
+//! know are forwarded to the engine's DNS server.
 
 use std::fs::File;
 use std::io::{self, Read};

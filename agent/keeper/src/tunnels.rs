@@ -1,4 +1,4 @@
-//! Encrypted networks, as the agent asks for them and as they are.
+//! The desired and observed state of the userspace WireGuard tunnels for encrypted networks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,21 +7,21 @@ pub use keeper_types::{Own, Peer, Tunnels};
 use serde::{Deserialize, Serialize};
 use words::SealPublicKey;
 
-/// How it goes.
+/// The state of all tunnels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelsStatus {
     /// Each tunnel.
     pub peers: Vec<PeerStatus>,
-    /// Frames and datagrams that were not carried, by reason.
+    /// Counts of dropped frames and datagrams, by reason.
     pub drops: BTreeMap<String, u64>,
 }
 
-/// One tunnel.
+/// The state of the tunnel to one peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
     /// The other host's key.
     pub key: SealPublicKey,
-    /// Where it was heard from last.
+    /// The address that the peer's last packet came from.
     pub endpoint: Option<SocketAddr>,
     /// Seconds since the last handshake; `None` without one, or if its keys are used up.
     pub handshake_seconds: Option<u64>,

@@ -1,6 +1,6 @@
-//! What the agent and the successor share when one keeper replaces another. The README has the sequence.
+//! The types that the agent and the new keeper (the successor) share during a keeper upgrade. The README has the sequence.
 //!
-//! The old keeper, the predecessor, takes no part: its descriptors are copied out of its process. So one mechanism
+//! The old keeper (the predecessor) does not cooperate: its descriptors are copied out of its process. The same mechanism therefore
 //! replaces a keeper of any build, older or newer.
 
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub enum UpgradeError {
     Step {
         /// The step, as a verb phrase.
         step: &'static str,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// The kernel denies access to the old keeper's process.
@@ -43,7 +43,7 @@ pub enum UpgradeError {
     )]
     Denied,
     /// A successor would run in the agent's container, and exit with it.
-    #[error("it runs in another container than the agent")]
+    #[error("it runs in a different container from the agent")]
     OtherContainer,
     /// systemd would stop the successor as soon as the old main process exits.
     #[error("its systemd unit is not of Type=notify")]

@@ -1,4 +1,4 @@
-//! Agent's client and keeper end to end: names inside a real network namespace, over sockets that were handed over.
+//! Tests the client and the keeper together, with DNS queries in real network namespaces.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::fs::File;

@@ -1,11 +1,11 @@
-//! This binary as an engine's plugin: the environment, arguments and stdin ask.
+//! The entry point of the plugins: reads the request from the environment, the arguments and stdin.
 
 use std::io::{self, Read};
 
 use crate::{Plugin, PluginOutput};
 use crate::{cni, netavark};
 
-/// Does what the engine started this process for.
+/// Handles the one request that the engine started this process for.
 ///
 /// # Errors
 /// Nothing can be read from `stdin`.

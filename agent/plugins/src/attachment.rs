@@ -1,4 +1,4 @@
-//! One container's interface on one network of an engine.
+//! Attaches a container's network namespace to a network, for both plugins.
 
 use std::os::unix::process::parent_id;
 
@@ -9,18 +9,18 @@ use api::types::{AttachRequest, Endpoint, NetworkDetail, RESERVED_BY};
 use super::owed::Owed;
 use super::{Attachment, InterfaceState, Plugin, PluginError, inspect, own, release};
 
-/// An attachment that stands.
+/// A completed attachment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttachedEndpoint {
-    /// As the agent has it.
+    /// The endpoint as the agent reports it.
     pub endpoint: Endpoint,
     /// Its network.
     pub network: NetworkDetail,
-    /// As the kernel has it.
+    /// The interface as the kernel reports it.
     pub inside: InterfaceState,
 }
 
-/// Attaches the container's namespace; returns when it can talk. `request` says what it is to be beside that.
+/// Attaches the container's namespace with the options in `request`. Returns when the endpoint is ready.
 pub async fn attach(
     attachment: &Attachment,
     client: &Client,
@@ -55,7 +55,7 @@ pub async fn attach(
     attached
 }
 
-/// Whether the container has its ports by another network: engines ask for them on each.
+/// Whether the container's ports are already published on another network. Engines request them on each.
 async fn is_published(attachment: &Attachment, client: &Client) -> Result<bool, ClientError> {
     let is_it = |one: Attachment| {
         (one.plugin, &one.container) == (attachment.plugin, &attachment.container)
@@ -76,7 +76,8 @@ async fn describe(
     Ok(AttachedEndpoint { endpoint: endpoint.clone(), network, inside })
 }
 
-/// The container's name and id, which no one chose for a network, are names where they can be; aliases have to.
+/// Uses the container's name and ID as DNS names if they are valid ones. Aliases are always passed on, so an invalid one
+/// fails.
 fn set_names(attachment: &Attachment, request: &mut AttachRequest) {
     let id = if attachment.container.len() == FULL_ID_LEN {
         &attachment.container[..SHORT_ID_LEN]
@@ -91,8 +92,8 @@ fn set_names(attachment: &Attachment, request: &mut AttachRequest) {
     request.aliases.dedup();
 }
 
-/// Whether the engine that calls holds published ports itself, as Podman does: before 5 once the plugin has ended, since then before
-/// it is called.
+/// Whether the calling engine binds published ports itself. Podman does: before version 5 after the plugin exits, and since
+/// then before it calls the plugin.
 fn engine_reserves_ports(plugin: Plugin) -> bool {
     match plugin {
         Plugin::Cni => {
@@ -103,7 +104,7 @@ fn engine_reserves_ports(plugin: Plugin) -> bool {
     }
 }
 
-/// A container's name is its own on one host only: the second one on a network has it as an alias, which gives way to a name.
+/// Attaches an endpoint. Container names are unique only per host, so a name that is taken on the network becomes an alias.
 pub async fn attach_under_some_name(
     client: &Client,
     mut request: AttachRequest,
@@ -117,7 +118,7 @@ pub async fn attach_under_some_name(
     }
 }
 
-/// The process whose namespace a path means: some engines tell nobody when it ends.
+/// The pid in a `/proc/PID/ns/net` path. Some engines do not report when that process exits.
 fn process_of(netns: &str) -> Option<u32> {
     netns.strip_prefix("/proc/")?.strip_suffix("/ns/net")?.parse().ok()
 }

@@ -1,12 +1,12 @@
-//! The CNI plugin `overlayd-cni` (CNI specification 1.1): a client of the agent, the same binary under another name.
+//! The CNI plugin `overlayd-cni` (CNI specification 1.1).
 //!
 //! ```text
-//! ADD     attach the namespace as CNI_IFNAME; what the kernel then holds is the result
-//! DEL     detach whatever carries this attachment's labels; with the agent dead, leave it a note
-//! CHECK   prevResult against the agent's endpoint, and against the kernel
-//! GC      detach what carries this CNI network's label on this node and is not listed
-//! STATUS  can an ADD work?
-//! VERSION what is spoken
+//! ADD     attach the namespace as CNI_IFNAME, and report the kernel's state as the result
+//! DEL     detach the endpoints with this attachment's labels; record a pending detach if the agent is down
+//! CHECK   compare prevResult with the agent's endpoint and with the kernel
+//! GC      detach this node's endpoints of this CNI network that are not listed as valid
+//! STATUS  report whether an ADD can succeed
+//! VERSION list the supported versions
 //! ```
 
 mod add;
@@ -28,7 +28,7 @@ pub use config::Env;
 use config::{Command, Config};
 use error::CniError;
 
-/// Does what the environment asks for, with the configuration that came by stdin.
+/// Runs the command in `CNI_COMMAND` with the configuration from stdin.
 pub async fn run(env: &Env, stdin: &[u8]) -> PluginOutput {
     match answer(env, stdin).await {
         Ok(Some(value)) => PluginOutput { stdout: format!("{value:#}\n"), code: 0 },

@@ -1,4 +1,4 @@
-//! Why an attachment is not as an engine wants it.
+//! The errors that both plugins share.
 
 use std::io;
 
@@ -6,31 +6,31 @@ use api::client::ClientError;
 use api::error::{Chain, Failure};
 use overlay::kernel::netns::NetnsError;
 
-/// Why a plugin could not do its part.
+/// Why a plugin operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PluginError {
-    /// The agent does not answer, or refuses.
+    /// The agent is unreachable or rejected the request.
     #[error(transparent)]
     Agent(#[from] ClientError),
-    /// What the engine names is no network namespace.
-    #[error("{netns} is no network namespace")]
+    /// The path from the engine is not a network namespace.
+    #[error("{netns} is not a network namespace")]
     NoNetns {
         /// The path.
         netns: String,
-        /// Why.
+        /// The cause.
         source: NetnsError,
     },
-    /// The interface went while it was made. Nothing is left.
-    #[error("{ifname} is gone already")]
+    /// The interface was removed during setup. Nothing is left.
+    #[error("interface {ifname} was removed during setup")]
     Gone {
         /// Its name.
         ifname: String,
     },
-    /// The interface may be there.
-    #[error("the sandbox cannot be looked into")]
+    /// The interface's state cannot be read. It may exist.
+    #[error("cannot inspect the container's network namespace")]
     Inspect(#[source] io::Error),
-    /// The agent may not learn of an end.
-    #[error("notes to the agent cannot be kept")]
+    /// A pending detach cannot be recorded or cleared, so the agent may miss it.
+    #[error("cannot update the pending detaches in the agent's run directory")]
     PendingDetach(#[from] io::Error),
 }
 

@@ -1,4 +1,4 @@
-//! What the kernel holds for an interface in a sandbox.
+//! Reads an interface's MAC address, IP addresses and default routes from a container's network namespace.
 
 use std::io;
 use std::net::IpAddr;
@@ -10,25 +10,25 @@ use overlay::kernel::netns::Netns;
 
 use super::PluginError;
 
-/// An interface as it is.
+/// An interface as the kernel reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InterfaceState {
     /// Its MAC.
     pub mac: Option<String>,
     /// Its addresses, link-local ones too.
     pub addresses: Vec<IpNet>,
-    /// Gateways of default routes by it, in the main table.
+    /// The gateways of its default routes in the main table.
     pub gateways: Vec<IpAddr>,
 }
 
-/// Looks at an interface; `None` if there is none of this name.
+/// Reads the state of an interface; `None` if it does not exist.
 pub fn inspect(netns: &str, ifname: &str) -> Result<Option<InterfaceState>, PluginError> {
     let opened = Netns::open(Path::new(netns))
         .map_err(|source| PluginError::NoNetns { netns: netns.to_owned(), source })?;
     opened.run(|| seen(ifname)).and_then(|seen| seen).map_err(PluginError::Inspect)
 }
 
-/// Within the sandbox.
+/// Reads the state in the calling thread's namespace.
 fn seen(ifname: &str) -> io::Result<Option<InterfaceState>> {
     let Some(mac) = here::mac(ifname)? else { return Ok(None) };
     let addresses = here::addresses()?.into_iter().filter(|(link, _)| link == ifname);

@@ -24,7 +24,7 @@ pub mod owed {
     pub use sandbox::attachment::Owed;
 }
 
-/// What goes to stdout, and the exit code.
+/// A plugin's standard output and exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PluginOutput {
     /// JSON, or nothing.
@@ -33,7 +33,7 @@ pub struct PluginOutput {
     pub code: u8,
 }
 
-/// Whether a setting says nothing, however it says that.
+/// Whether a setting is null, false or empty.
 pub fn is_nothing(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -44,7 +44,7 @@ pub fn is_nothing(value: &Value) -> bool {
     }
 }
 
-/// Where a sandbox asks for names.
+/// The address of the DNS server in every sandbox.
 pub const NAME_SERVER: &str = "127.0.0.11";
-/// Where the agent is asked, if nothing else is said.
+/// The default path of the agent's API socket.
 pub const SOCKET: &str = "/run/overlayd/api.sock";

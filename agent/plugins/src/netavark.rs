@@ -1,10 +1,10 @@
-//! The netavark plugin `overlayd-netavark` (netavark's `plugin-API.md`, version 1.0.0): networks of the cluster for Podman.
+//! The netavark plugin `overlayd-netavark`, for Podman (netavark's `plugin-API.md`, version 1.0.0).
 //!
 //! ```text
-//! create          a network of Podman's stands for one of the cluster that is there
-//! setup NETNS     attach the namespace; what the kernel then holds is the answer
-//! teardown NETNS  detach it; with the agent dead, leave it a note
-//! info            what is spoken
+//! create          map a Podman network to an existing cluster network
+//! setup NETNS     attach the namespace, and report the kernel's state
+//! teardown NETNS  detach it; record a pending detach if the agent is down
+//! info            print the plugin and API versions
 //! ```
 
 mod create;
@@ -20,10 +20,10 @@ use serde_json::json;
 
 use crate::PluginOutput;
 
-/// Does what the arguments ask for, with what `read` gives of stdin.
+/// Runs the subcommand in `args`. `read` supplies stdin.
 ///
 /// # Errors
-/// `read`'s.
+/// `read` fails.
 pub async fn run(
     args: &[String],
     read: impl FnOnce() -> io::Result<Vec<u8>>,
@@ -36,7 +36,7 @@ pub async fn run(
         ["create"] => create::create(&read()?).await.map(Some),
         ["setup", netns] => exec::setup(netns, &read()?).await.map(Some),
         ["teardown", _] => exec::teardown(&read()?).await.map(|()| None),
-        _ => Err(Failure::new(format!("{:?} is not understood", args.join(" ")))
+        _ => Err(Failure::new(format!("unknown command {:?}", args.join(" ")))
             .hint("create, setup NETNS, teardown NETNS, or info")),
     };
     Ok(match answer {
@@ -58,7 +58,7 @@ fn shown(error: &Failure) -> String {
 
 fn decode<T: DeserializeOwned>(stdin: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(stdin)
-        .map_err(|error| Failure::new("what netavark asks is not understood").because_of(error))
+        .map_err(|error| Failure::new("cannot parse netavark's request").because_of(error))
 }
 
 const API_VERSION: &str = "1.0.0";

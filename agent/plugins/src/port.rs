@@ -1,9 +1,9 @@
-//! Ports of the host that an engine wants to lead to a container.
+//! Converts an engine's port mappings to requests for published ports.
 
 use api::types::{PortRequest, Protocol, Published};
 use serde::Deserialize;
 
-/// Ports as CNI and netavark have them; they differ in how they write their parts.
+/// A port mapping in CNI's or netavark's format.
 #[derive(Debug, Deserialize)]
 pub struct PortMapping {
     /// 0 for any that is free.
@@ -11,30 +11,30 @@ pub struct PortMapping {
     host_port: u16,
     #[serde(alias = "containerPort")]
     container_port: u16,
-    /// `tcp` if it is not said; several with commas between them.
+    /// A comma-separated list. The default is `tcp`.
     #[serde(default)]
     protocol: String,
     /// Empty for all.
     #[serde(default, alias = "hostIP")]
     host_ip: String,
-    /// How many ports follow each other.
+    /// The number of consecutive ports.
     #[serde(default)]
     range: u16,
 }
 
-/// Why a mapping cannot be asked for.
+/// Why a port mapping is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PortMappingError {
-    /// The protocol is not carried.
-    #[error("ports of {0} are not published")]
+    /// The protocol is neither TCP nor UDP.
+    #[error("cannot publish {0} ports: only tcp and udp are supported")]
     Protocol(String),
-    /// The address is none.
-    #[error("{0:?} is no address to publish a port on")]
+    /// The host IP cannot be parsed.
+    #[error("invalid host IP {0:?} in a port mapping")]
     Address(String),
 }
 
 impl PortMapping {
-    /// What it asks for, by protocol.
+    /// One request per protocol.
     ///
     /// # Errors
     /// See [`PortMappingError`].

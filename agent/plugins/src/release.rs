@@ -1,4 +1,4 @@
-//! Attachments end, with a dead agent too.
+//! Detaches containers, also while the agent is down.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::owed::Owed;
 use super::{Attachment, PluginError};
 
-/// Detaches a container, if it is attached. What the agent does not do now, it does when it can: an engine asks once.
+/// Detaches a container if it is attached. An engine asks only once, so a failure is recorded as a pending detach.
 pub async fn end(client: &Client, attachment: &Attachment) -> Result<(), PluginError> {
     let owed = Owed::of(attachment, client);
     match release(client, |one| one == attachment).await {
@@ -18,7 +18,7 @@ pub async fn end(client: &Client, attachment: &Attachment) -> Result<(), PluginE
     }
 }
 
-/// Detaches every attachment of this host that is meant; goes on after a refusal, and answers the first.
+/// Detaches this host's attachments that `is_meant` selects. Continues after an error and returns the first one.
 pub async fn release(
     client: &Client,
     is_meant: impl Fn(&Attachment) -> bool,
@@ -39,7 +39,7 @@ pub async fn release(
     refused.map_or(Ok(()), Err)
 }
 
-/// This host's endpoints. An agent that is just starting is waited for; one without a cluster has none.
+/// This host's endpoints. Waits for an agent that is starting. A node outside a cluster has none.
 pub async fn own(client: &Client) -> Result<Vec<Endpoint>, ClientError> {
     let until = Instant::now() + STARTUP_TIMEOUT;
     loop {

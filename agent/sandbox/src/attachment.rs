@@ -8,7 +8,7 @@ use std::path::Path;
 
 pub use pending::Owed;
 
-/// A plugin that this binary is.
+/// A container engine plugin that the `overlayd` binary can run as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Plugin {
     /// `overlayd-cni`: containerd, nerdctl, Podman before 5.
@@ -17,10 +17,10 @@ pub enum Plugin {
     Netavark,
 }
 
-/// What tells one attachment from all others of this host.
+/// Identifies one interface of one container on this host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Attachment {
-    /// Who was asked for it.
+    /// The plugin that created it.
     pub plugin: Plugin,
     /// The engine's name of the network.
     pub network: String,
@@ -31,10 +31,10 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// The attachment that an engine means.
+    /// Validates the names that an engine passed.
     ///
     /// # Errors
-    /// What cannot be a name: names go into that of a file, too.
+    /// Returns the first invalid name. The names become part of a file name.
     pub fn new(
         plugin: Plugin,
         network: &str,
@@ -63,7 +63,7 @@ impl Attachment {
         labels.map(|(key, value)| (key, value.clone())).collect()
     }
 
-    /// Which attachment an endpoint with these labels is, if any.
+    /// The attachment that an endpoint's labels identify, if any.
     pub fn of(labels: &BTreeMap<String, String>) -> Option<Self> {
         Plugin::ALL.into_iter().find_map(|plugin| {
             let [network, container, ifname] = plugin.labels().map(|key| labels.get(&key).cloned());
@@ -74,7 +74,7 @@ impl Attachment {
 }
 
 impl Plugin {
-    /// The plugin that the binary is called as, if it is one.
+    /// The plugin that the program name (`argv[0]`) selects, if any.
     pub fn called_as(program: Option<&OsStr>) -> Option<Self> {
         let name = Path::new(program?).file_name()?.to_str()?.strip_prefix("overlayd-")?;
         Self::ALL.into_iter().find(|plugin| plugin.word() == name)
@@ -84,7 +84,7 @@ impl Plugin {
         ["network", "container", "ifname"].map(|what| format!("overlayd.{}.{what}", self.word()))
     }
 
-    /// Its name, without ours before it.
+    /// The plugin's name without the `overlayd-` prefix.
     fn word(self) -> &'static str {
         match self {
             Self::Cni => "cni",
@@ -95,7 +95,7 @@ impl Plugin {
     const ALL: [Self; 2] = [Self::Cni, Self::Netavark];
 }
 
-/// As engines have container ids and network names.
+/// Whether `text` is a valid container ID or network name.
 pub fn is_identifier(text: &str) -> bool {
     text.len() <= 100
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())

@@ -1,17 +1,17 @@
-//! Health checks of what `overlayd run` has started: commands beside its command, with no more than that has.
+//! Runs command health checks for a sandbox of `overlayd run`, with no more privileges than its command has.
 //!
 //! ```text
 //!      agent                    overlayd run                      overlayd sandbox-check
 //!        |-- the check's command --->|                                       |
-//!        |                           | the command has what it was           |
-//!        |                           | started with, but for privileges      |
-//!        |                           |-- starts, as it did the command ----->| enters the command's namespaces,
-//!        |                           |                                       | has its user and capabilities,
-//!        |                           |<------------- output, exit -----------| becomes the check
-//!        |<-- how it ended ----------|
+//!        |                           | verifies that the command's           |
+//!        |                           | confinement is unchanged              |
+//!        |                           |-- starts ---------------------------->| enters the command's namespaces,
+//!        |                           |                                       | takes its user and capabilities,
+//!        |                           |<------------- output, exit -----------| executes the check
+//!        |<-- result ----------------|
 //! ```
-//! So control group, seccomp filter, limits and environment are the command's own: they come from the same process. A command
-//! that went on to confine itself in a way that cannot be taken on from outside has no checks.
+//! The check and the command have the same parent, so they inherit the same cgroup, seccomp filter, limits and environment.
+//! Checks are refused if the command has since confined itself in a way that cannot be copied from outside.
 
 use gossip::service::EndpointHealth;
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 use super::ENDPOINT_VARIABLE;
 
-/// How a command ended.
+/// The result of a health check command.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Done {
     /// Its exit status; `None` if a signal ended it.
@@ -46,7 +46,7 @@ pub struct Done {
     pub output: Vec<u8>,
 }
 
-/// Adds to what is kept of an output what there is room for.
+/// Appends `more` to the captured output, up to the size limit.
 pub fn keep(kept: &mut Vec<u8>, more: &[u8]) {
     let room = KEPT.saturating_sub(kept.len());
     kept.extend(more.iter().take(room));
@@ -58,7 +58,7 @@ pub(super) struct Checks {
     socket: PathBuf,
     /// The command.
     pid: u32,
-    /// What it was started with.
+    /// The command's confinement when it was started.
     confined: Confinement,
     /// The pids of the running checks.
     running: Mutex<BTreeSet<u32>>,
@@ -72,7 +72,7 @@ pub fn check_socket(run_dir: &Path, pid: u32) -> PathBuf {
     run_dir.join(DIRECTORY).join(pid.to_string())
 }
 
-/// Removes what those leave behind that are killed.
+/// Removes the check sockets that killed `overlayd run` processes left behind.
 ///
 /// # Errors
 /// It cannot be removed.
@@ -152,8 +152,8 @@ impl Checks {
         let differs = self.confined.iter().zip(&now).find(|(before, now)| before != now);
         if let Some(((what, _), _)) = differs {
             return Err(format!(
-                "what runs there has a {what} of its own by now, which a check would not have; \
-                 use `tcp` or `http`"
+                "the command now has a {what} of its own, which a health check cannot share; \
+                 use a `tcp` or `http` check"
             ));
         }
         let (mut group, output) = self.start(command, endpoint).map_err(failed)?;
@@ -274,7 +274,7 @@ fn confinement(pid: u32) -> io::Result<Confinement> {
     }
     let root = fs::metadata(process.join("root"))?;
     found.push(("root directory", format!("{}:{}", root.dev(), root.ino())));
-    found.push(("control group", fs::read_to_string(process.join("cgroup"))?));
+    found.push(("cgroup", fs::read_to_string(process.join("cgroup"))?));
     // there is none without a security module
     let label = fs::read_to_string(process.join("attr/current")).unwrap_or_default();
     found.push(("security label", label));
@@ -295,7 +295,7 @@ pub struct CheckArgs {
     command: Vec<OsString>,
 }
 
-/// Becomes a check, or returns the exit code that says why not. Call it before any thread is started.
+/// Executes a check, or returns an exit code if that fails. Call it before any thread is started.
 pub fn check(args: &CheckArgs) -> u8 {
     let error = match become_check(args) {
         Ok(never) => match never {},
@@ -318,13 +318,13 @@ fn become_check(args: &CheckArgs) -> io::Result<Infallible> {
 const DIRECTORY: &str = "checks";
 const PAUSE: Duration = Duration::from_millis(100);
 const NAMESPACES: [(&str, &str); 7] = [
-    ("control group namespace", "cgroup"),
+    ("cgroup namespace", "cgroup"),
     ("IPC namespace", "ipc"),
     ("mount namespace", "mnt"),
     ("network namespace", "net"),
-    ("process namespace", "pid"),
+    ("PID namespace", "pid"),
     ("user namespace", "user"),
-    ("host name", "uts"),
+    ("UTS namespace", "uts"),
 ];
 /// Bytes that a pipe holds.
 const PIPE: usize = 64 * 1024;

@@ -1,4 +1,4 @@
-//! The helper's side: prepares the sandbox, waits until it is attached, becomes the command.
+//! The helper process: creates the sandbox, waits until it is attached, and executes the command.
 
 use std::ffi::{CString, OsString};
 use std::fs::{File, OpenOptions};
@@ -39,14 +39,15 @@ pub struct ExecArgs {
     pub(super) command: Vec<OsString>,
 }
 
-/// Becomes the command, or returns the exit code that says why not. Call it before any thread is started.
+/// Executes the command, or returns an exit code if that fails. With `--watchdog`, runs the watchdog instead. Call it before
+/// any thread is started.
 pub fn exec(args: &ExecArgs) -> u8 {
     if !args.watchdog.is_empty() {
         return reaper::watchdog(&args.watchdog).map_or(FAILED, |()| 0);
     }
     let Ok(mut pipes) = Pipes::open(args) else {
         // Someone typed this command.
-        eprintln!("error: `overlayd sandbox-exec` is a part of `overlayd run`");
+        eprintln!("error: `overlayd sandbox-exec` is internal; use `overlayd run`");
         return FAILED;
     };
     let report = match become_command(args, &mut pipes) {
@@ -66,7 +67,7 @@ pub fn exec(args: &ExecArgs) -> u8 {
 /// Why the helper does not become the command.
 #[derive(Debug)]
 enum ExecError {
-    /// The other side has ended or given up.
+    /// `overlayd run` has exited or closed its pipe.
     Abandoned,
     /// Something failed.
     Failed(Report),
@@ -83,7 +84,7 @@ fn become_command(
     pipes: &mut Pipes,
 ) -> Result<std::convert::Infallible, ExecError> {
     set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|errno| failed("cannot tie the sandbox to `overlayd run`", errno))?;
+        .map_err(|errno| failed("cannot set the sandbox's parent-death signal", errno))?;
     if getppid().map(Pid::as_raw_pid) != args.parent {
         // It ended before the line above.
         return Err(ExecError::Abandoned);
@@ -93,7 +94,7 @@ fn become_command(
 
     let namespaces = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
     nix::sched::unshare(namespaces)
-        .map_err(|errno| failed("cannot make namespaces", errno.desc()))?;
+        .map_err(|errno| failed("cannot create the sandbox's namespaces", errno.desc()))?;
     raise_loopback().map_err(|error| failed("cannot bring up the loopback device", error))?;
     mounts::prepare(&args.names).map_err(|error| {
         ExecError::Failed(Report::Failed {
@@ -109,13 +110,13 @@ fn become_command(
 
     rustix::system::sethostname(args.names.hostname.as_ref().unwrap_or(&go.hostname).as_bytes())
         .map_err(|errno| failed("cannot set the sandbox's host name", errno))?;
-    signals::release().map_err(|errno| failed("cannot take signals", errno.desc()))?;
+    signals::release().map_err(|errno| failed("cannot unblock signals", errno.desc()))?;
     let endpoint = go.endpoint.map(|id| (ENDPOINT_VARIABLE, id));
     let error = Command::new(&path).arg0(program).args(arguments).envs(endpoint).exec();
     Err(not_executable(Path::new(program), &error).into())
 }
 
-/// Becomes a command where this process is, or says why not.
+/// Executes a command in the current namespaces. Returns only if that fails.
 pub(super) fn execute(command: &[OsString]) -> Report {
     let (program, arguments) = command.split_first().expect("clap requires one");
     let become_it = |path| Command::new(path).arg0(program).args(arguments).exec();
@@ -175,7 +176,7 @@ fn not_executable(program: &Path, error: &io::Error) -> Report {
         exit,
         what: format!("cannot execute {}", program.display()),
         why: Some(error.to_string()),
-        hint: Some("check that it is a program, and that its interpreter exists".to_owned()),
+        hint: Some("check that the file is executable and that its interpreter exists".to_owned()),
     }
 }
 
@@ -190,7 +191,7 @@ struct Pipes {
 }
 
 impl Pipes {
-    /// Opens the inherited descriptors anew, which makes them close on exec, and closes the inherited ones.
+    /// Reopens the inherited descriptors with close-on-exec set, and closes the originals.
     fn open(args: &ExecArgs) -> io::Result<Self> {
         let (go_fd, report_fd) = args.go.zip(args.report).ok_or(io::ErrorKind::InvalidInput)?;
         let path = |fd: i32| format!("/proc/self/fd/{fd}");
@@ -228,7 +229,7 @@ mod tests {
     fn exit_of(report: Report) -> u8 {
         match report {
             Report::Failed { exit, .. } => exit,
-            Report::Ready => panic!("it is not"),
+            Report::Ready => panic!("expected a failure"),
         }
     }
 

@@ -26,29 +26,29 @@ pub const NOT_EXECUTABLE: u8 = 126;
 /// Exit code when there is no such command.
 pub const NOT_FOUND: u8 = 127;
 
-/// The environment variable that tells a command, and all that it starts, which endpoint it runs on.
+/// The environment variable that holds the endpoint's ID in the command and its descendants.
 pub const ENDPOINT_VARIABLE: &str = "OVERLAYD_ENDPOINT";
 
-/// A line from the helper.
+/// A message from the helper to `overlayd run`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Report {
-    /// The namespaces are there; attach this pid.
+    /// The namespaces exist, and the helper's pid can be attached.
     Ready,
-    /// It will not become the command.
+    /// The command cannot be started.
     Failed {
-        /// The exit code that says so.
+        /// The exit code for `overlayd run`.
         exit: u8,
         /// What failed.
         what: String,
-        /// Why.
+        /// The cause.
         why: Option<String>,
         /// What to do.
         hint: Option<String>,
     },
 }
 
-/// The line to the helper that lets it go on.
+/// The message that tells the helper to execute the command.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StartMessage {
     /// The sandbox's host name.

@@ -1,4 +1,4 @@
-//! A sandbox's own view of the file system: its `/etc/resolv.conf`, and no way around it.
+//! Sets up a sandbox's mounts: its own `/sys`, `/etc/resolv.conf` and `/etc/hosts`, and masks over the host's resolver sockets.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -16,18 +16,18 @@ use super::Names;
 /// Why the sandbox's mounts cannot be made. They vanish with the mount namespace.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MountError {
-    /// The mounts of the host cannot be told from those of the sandbox.
-    #[error("cannot keep the sandbox's mounts to itself")]
+    /// Mount propagation to the host cannot be turned off.
+    #[error("cannot isolate the sandbox's mounts from the host")]
     Private(#[source] io::Error),
-    /// There is nothing to put the sandbox's own file over.
-    #[error("this host has no {RESOLV_CONF} that could be replaced in the sandbox")]
+    /// There is no file to mount the sandbox's own over.
+    #[error("cannot mount the sandbox's DNS settings because this host has no {RESOLV_CONF}")]
     NoResolvConf(#[source] io::Error),
     /// The sandbox's own file cannot be made or put in place.
-    #[error("cannot give the sandbox its own {}", path.display())]
+    #[error("cannot mount {} in the sandbox", path.display())]
     Place {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// `/sys` cannot be replaced.
@@ -38,7 +38,7 @@ pub(super) enum MountError {
 impl MountError {
     pub(super) fn hint(&self) -> Option<&'static str> {
         match self {
-            Self::NoResolvConf(_) => Some("make an empty one: `touch /etc/resolv.conf`"),
+            Self::NoResolvConf(_) => Some("create an empty file: `touch /etc/resolv.conf`"),
             _ => None,
         }
     }

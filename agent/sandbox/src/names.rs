@@ -1,22 +1,22 @@
-//! What `overlayd run` says about names in the sandbox, as `docker run` has it. The helper takes the same arguments.
+//! The host name and DNS options of `overlayd run`, which follow `docker run`. The helper takes the same arguments.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// Names in a sandbox, beside those of its networks.
+/// A sandbox's host name, `/etc/hosts` entries and resolver settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Names {
     /// The sandbox's host name [default: the endpoint's name]
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     pub(super) hostname: Option<String>,
-    /// A name of an address, for the sandbox's /etc/hosts
+    /// Add an entry to the sandbox's /etc/hosts
     #[arg(long = "add-host", value_name = "NAME:IP")]
     pub(super) hosts: Vec<HostLine>,
-    /// A domain that short names are looked for in, instead of this host's; `.` for none
+    /// DNS search domain to use instead of this host's; `.` for none
     #[arg(long = "dns-search", value_name = "DOMAIN", value_parser = word)]
     pub(super) search: Vec<String>,
-    /// An option of the sandbox's resolv.conf, such as timeout:1
+    /// Add an option to the sandbox's resolv.conf, such as timeout:1
     #[arg(long = "dns-option", alias = "dns-opt", value_name = "OPTION", value_parser = word)]
     pub(super) options: Vec<String>,
 }
@@ -29,7 +29,7 @@ pub(super) struct HostLine {
 }
 
 impl Names {
-    /// The arguments that say the same.
+    /// The same options as command-line arguments for the helper.
     pub(super) fn arguments(&self) -> Vec<String> {
         let hostname = self.hostname.iter().map(|name| format!("--hostname={name}"));
         let hosts = self
@@ -70,7 +70,9 @@ fn host_name(text: &str) -> Result<String, String> {
     let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric());
     match fits && starts {
         true => Ok(text.to_owned()),
-        false => Err(format!("{text:?} is no host name: letters, digits, - and ., at most 64")),
+        false => Err(format!(
+            "{text:?} is not a valid host name: use up to 64 letters, digits, '-', '_' and '.', starting with a letter or digit"
+        )),
     }
 }
 
@@ -78,7 +80,9 @@ fn host_name(text: &str) -> Result<String, String> {
 fn word(text: &str) -> Result<String, String> {
     match !text.is_empty() && text.len() <= 255 && text.chars().all(|c| c.is_ascii_graphic()) {
         true => Ok(text.to_owned()),
-        false => Err(format!("{text:?} is not one word")),
+        false => {
+            Err(format!("{text:?} must be 1 to 255 printable ASCII characters without spaces"))
+        }
     }
 }
 

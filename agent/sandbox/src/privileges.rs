@@ -1,4 +1,4 @@
-//! Joins a process where it is, with no more privileges than it has.
+//! Enters the namespaces of a sandbox's command and drops privileges to match it.
 
 use std::fs::{self, File};
 use std::io;
@@ -37,7 +37,7 @@ pub(super) fn join(pid: u32) -> io::Result<()> {
     privileges.take()
 }
 
-/// Who a process is, and what it may do.
+/// A process's credentials and capabilities.
 #[derive(Debug, PartialEq, Eq)]
 struct Privileges {
     uid: Uid,
@@ -74,7 +74,7 @@ impl Privileges {
         })
     }
 
-    /// Makes them the calling thread's, for good.
+    /// Applies them to the calling thread permanently.
     fn take(self) -> io::Result<()> {
         for bit in 0..u64::BITS {
             let capability = CapabilitySet::from_bits_retain(1 << bit);

@@ -1,4 +1,4 @@
-//! Signals as a stream: those to pass on to the command, and its end.
+//! Receives signals through a signalfd: those to forward to the command, and SIGCHLD.
 
 use std::io;
 
@@ -12,13 +12,13 @@ use tokio::io::unix::AsyncFd;
 pub(super) enum SignalEvent {
     /// A child changed its state.
     Child,
-    /// Someone sent this to us and means the command.
+    /// Another process sent this signal. It is forwarded to the command.
     PassOn(Signal),
-    /// The terminal sent this to its foreground processes: the command has its own.
+    /// The terminal sent this signal to the foreground process group, so the command has received it too.
     Shared(Signal),
 }
 
-/// Takes signals from the calling thread. Threads and programs that it starts inherit that: see [`release`].
+/// Blocks signals in the calling thread and reads them. New threads and processes inherit the mask: see [`release`].
 pub(super) struct Signals(AsyncFd<SignalFd>);
 
 impl Signals {
@@ -51,7 +51,7 @@ impl Signals {
     }
 }
 
-/// Gives back to the calling thread what [`Signals::take`] took from the one that started it.
+/// Unblocks the signals that [`Signals::take`] blocked in the parent.
 pub(super) fn release() -> nix::Result<()> {
     taken().thread_unblock()
 }

@@ -1,4 +1,4 @@
-//! The side of `overlayd run`: starts the helper, has it attached, stays until the command ends.
+//! The `overlayd run` process: starts the helper, attaches it, and supervises the command until it exits.
 
 use std::ffi::OsString;
 use std::io;
@@ -22,7 +22,7 @@ use super::reaper::Reaper;
 use super::signals::{SignalEvent, Signals};
 use super::{FAILED, Names, Report, StartMessage};
 
-/// How `overlayd run` ended.
+/// The result of `overlayd run`.
 #[derive(Debug)]
 pub struct RunOutcome {
     /// The command's exit code, 128 + n if signal n ended it, or 125 to 127 if it did not run.
@@ -31,8 +31,9 @@ pub struct RunOutcome {
     pub failure: Option<Failure>,
 }
 
-/// Runs `command` in a sandbox attached as `requests` say, or to nothing, and stays until it ends. If it serves others and is told to end (SIGTERM),
-/// that is passed on `drain` after no new flows go to it. Only root may.
+/// Runs `command` in a sandbox with one endpoint per request, waits for it to exit, and terminates the processes that it left
+/// behind. If the command is a backend, the first SIGTERM is forwarded `drain` after new connections have stopped. Needs
+/// root.
 ///
 /// Call it on the process's first thread: the command dies when the thread that started it does.
 ///
@@ -46,8 +47,8 @@ pub async fn run(
     command: &[OsString],
 ) -> anyhow::Result<RunOutcome> {
     if !geteuid().is_root() {
-        return Err(Failure::new("only root may run a command in a sandbox")
-            .because_of("making network namespaces needs its powers")
+        return Err(Failure::new("`overlayd run` needs root")
+            .because_of("creating a network namespace requires root privileges")
             .hint("use sudo")
             .into());
     }
@@ -120,7 +121,7 @@ pub async fn run(
     }
 }
 
-/// Becomes `command` on the host as it is, in no sandbox. Returns only if it cannot be run.
+/// Replaces this process with `command`, without a sandbox. Returns only if that fails.
 pub fn run_here(command: &[OsString]) -> RunOutcome {
     not_run(execute(command))
 }
@@ -168,11 +169,12 @@ impl Helper {
         let go = StartMessage { hostname, endpoint: endpoint.map(|endpoint| endpoint.id.clone()) };
         let mut line = serde_json::to_vec(&go)?;
         line.push(b'\n');
-        let mut pipe = self.go.take().expect("it goes once");
+        let mut pipe = self.go.take().expect("the start message is sent once");
         pipe.write_all(&line).await.map_err(|_| early_end())
     }
 
-    /// Waits for the command's end, and passes signals on to it; the first SIGTERM once it is `drained`, unless a second one comes.
+    /// Waits for the command to exit and forwards signals to it. The first SIGTERM is delayed until `drained` completes or a
+    /// second one arrives.
     async fn wait(
         &mut self,
         signals: &Signals,
@@ -299,9 +301,8 @@ fn early_end() -> anyhow::Error {
 }
 
 fn early_failure() -> Failure {
-    Failure::new("the sandbox's helper ended early").hint(
-        "something killed it: `dmesg` names the kernel's out-of-memory killer, if it was that",
-    )
+    Failure::new("the sandbox's helper process exited before it started the command")
+        .hint("it was probably killed; check `dmesg` for the out-of-memory killer")
 }
 
 /// As a shell reports it.

@@ -1,4 +1,4 @@
-//! The host's ports that the keeper holds: bound here, handed over, and tried again where somebody has them.
+//! Binds published host ports, passes the sockets to the keeper, and retries ports that are in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsFd;
@@ -101,7 +101,8 @@ impl Ports {
                 self.held.extend(bound.iter().map(|(port, _)| *port));
             }
             Err(ClientError::Refused { reason }) => {
-                let failed = NotHeld::Failed { error: format!("the keeper refuses: {reason}") };
+                let failed =
+                    NotHeld::Failed { error: format!("the keeper rejected the request: {reason}") };
                 self.refused.extend(bound.iter().map(|(port, _)| (*port, failed.clone())));
             }
             Err(error) => return Err(error),

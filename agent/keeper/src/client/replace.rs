@@ -67,12 +67,15 @@ impl Attempts {
     pub(super) fn record(&mut self, outcome: Result<Process, UpgradeError>) {
         match outcome {
             Ok(successor) => {
-                info!(pid = successor.pid, "keeper replaced by one of this build");
+                info!(pid = successor.pid, "replaced the keeper with this build");
                 *self = Self { successor: Some(successor), ..Self::default() };
             }
             Err(error) => {
                 let error = Chain(&error).to_string();
-                warn!(error, "cannot replace the keeper of another build; it keeps running");
+                warn!(
+                    error,
+                    "cannot replace the keeper with this build; the old keeper keeps running"
+                );
                 self.error = Some(error);
                 let backoff =
                     self.backoff.map_or(FIRST_BACKOFF, |last| LONGEST_BACKOFF.min(last * 2));

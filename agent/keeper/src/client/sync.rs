@@ -1,4 +1,4 @@
-//! What the keeper has, and what it is told so that it has what it should.
+//! Tracks the keeper's current state, and sends the requests that bring it to the intent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use crate::frames::Frames;
 use crate::message::{self, LivesChange, Request};
 use crate::{ended, sockets};
 
-/// What the keeper has, as far as we know.
+/// The keeper's state, according to the requests that it has acknowledged.
 pub(super) struct SyncState {
     /// The intent whose zones and lives it has; `None` before the first.
     pub(super) told: Option<Arc<KeeperIntent>>,
@@ -204,12 +204,12 @@ impl SyncState {
     }
 }
 
-/// What answers in a namespace.
+/// The kind of server in a namespace.
 #[derive(Clone, Copy)]
 enum ServerKind {
     /// A sandbox's name server.
     SandboxDns,
-    /// What has ended on this host, to others.
+    /// The responder for liveness queries from other hosts.
     Liveness,
     /// The name server of this host, at its address.
     Host(SocketAddr),

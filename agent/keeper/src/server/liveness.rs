@@ -1,4 +1,4 @@
-//! What endpoints live as long as, and whether they have ended.
+//! Answers liveness queries by checking whether each endpoint's process and namespace still exist.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -52,7 +52,7 @@ impl Lifetimes {
                 Err(error) => Err(error),
             };
             if let Err(error) = answered {
-                debug!(%error, "a question about ends is not answered");
+                debug!(%error, "cannot answer a liveness query");
                 sleep(PAUSE).await;
             }
         }

@@ -1,4 +1,4 @@
-//! The sandboxes and networks that are served.
+//! Runs a server for each namespace: DNS for sandboxes and the host, and the liveness responder for networks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +21,7 @@ use crate::file_id::FileId;
 use crate::message::HOST;
 use crate::sockets::behind;
 
-/// The name servers of all sandboxes, over one copy of the zones and one resolver; and what answers in networks.
+/// The servers of all namespaces. The DNS servers share one copy of the zones and one forwarder.
 #[derive(Default)]
 pub(super) struct NamespaceServers {
     zones: SharedZones,
@@ -99,7 +99,7 @@ impl NamespaceServers {
         let task = tokio::spawn(answering);
         // In another mount namespace the path is another file, or none: then only the agent can tell when it is over.
         let mount = FileId::of(&netns).is_ok_and(|seen| seen == id).then_some(netns);
-        info!(sandbox, "sandbox is served");
+        info!(sandbox, "serving sandbox");
         sandboxes.insert(sandbox, Sandbox { id, mount, cancel, task });
         Ok(())
     }
@@ -109,14 +109,14 @@ impl NamespaceServers {
         let mut sandboxes = self.sandboxes.lock().await;
         if let Some(old) = sandboxes.remove(sandbox) {
             old.end().await;
-            info!(sandbox, "sandbox is no more served");
+            info!(sandbox, "stopped serving sandbox");
         }
     }
 
     /// Closes the sockets of sandboxes whose namespace is mounted no more, unless an agent is there to decide that.
     ///
-    /// A socket keeps its namespace alive. The agent says when a sandbox is over, but it may be dead for good, and
-    /// somebody may have cleaned up by hand: what was unmounted must not live on because of us.
+    /// A socket keeps its namespace alive. The agent normally drops a sandbox, but it may be down permanently and an operator
+    /// may have unmounted the namespace manually. The keeper must not keep that namespace alive.
     pub(super) async fn drop_unmounted(&self, agent_is_there: impl Fn() -> bool) {
         let mut sandboxes = self.sandboxes.lock().await;
         // Asked under the lock: an agent that comes now sees in `ids` what this leaves.
@@ -129,7 +129,7 @@ impl NamespaceServers {
         };
         for (name, sandbox) in sandboxes.extract_if(.., |_, sandbox| gone(sandbox)) {
             sandbox.end().await;
-            info!(sandbox = name, "namespace is unmounted: sandbox is no more served");
+            info!(sandbox = name, "stopped serving sandbox because its namespace was unmounted");
         }
     }
 
@@ -150,9 +150,14 @@ impl Sandbox {
     }
 }
 
-/// Makes sockets of the descriptors that somebody sent: a datagram socket, and a stream socket that listens if there is a second.
+/// Converts the received descriptors to a datagram socket and, if there is a second one, a listening stream socket.
 fn sockets(descriptors: Vec<OwnedFd>) -> io::Result<(net::UdpSocket, Option<net::TcpListener>)> {
-    let refused = || io::Error::new(io::ErrorKind::InvalidInput, "not the sockets of a server");
+    let refused = || {
+        io::Error::new(
+            io::ErrorKind::InvalidInput,
+            "the descriptors are not the expected server sockets",
+        )
+    };
     let mut descriptors = descriptors.into_iter();
     let (udp, tcp) = (descriptors.next().ok_or_else(refused)?, descriptors.next());
     let listens = |tcp: &OwnedFd| {

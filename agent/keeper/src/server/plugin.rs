@@ -1,11 +1,11 @@
-//! Docker's plugin socket: up before Docker is and before the agent is, so that a container can always end, and one that cannot start is told
-//! why at once.
+//! Serves Docker's plugin socket. It is available before Docker and the agent start, so a container can always stop, and one that
+//! cannot start gets an error immediately.
 //!
 //! ```text
-//!   Docker --- POST /Join ---> keeper --- POST /docker/Join ---> agent      its answer, or why there is none
-//!          --- POST /Leave --> keeper: done                                 one after the other, as soon as the agent is there
+//!   Docker --- POST /Join ---> keeper --- POST /docker/Join ---> agent      the agent's reply, or an error
+//!          --- POST /Leave --> keeper: done                                 queued, and delivered to the agent in order
 //! ```
-//! What ends something waits in memory while the agent is dead. If the keeper dies too, the agent finds out by looking at what Docker has.
+//! Removals are queued in memory while the agent is down. If the keeper also exits, the agent recovers them from Docker's state.
 
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, Permissions};
@@ -53,12 +53,12 @@ pub(super) async fn run(
         loop {
             match inherited.take().map_or_else(|| bind(socket), |copy| adopt(copy, socket)) {
                 Ok((listener, id)) => {
-                    info!(socket = %socket.display(), "Docker's plugin is served");
+                    info!(socket = %socket.display(), "serving the Docker plugin");
                     serve(&plugin, listener, socket, id).await;
-                    warn!("the plugin's socket was lost, and is made anew");
+                    warn!("the Docker plugin socket was lost; recreating it");
                 }
                 Err(error) => {
-                    warn!(socket = %socket.display(), %error, "Docker's plugin cannot be served");
+                    warn!(socket = %socket.display(), %error, "cannot serve the Docker plugin");
                     sleep(AGAIN).await;
                 }
             }
@@ -147,10 +147,12 @@ impl Plugin {
                     sleep(AGAIN).await;
                     continue;
                 }
-                Err(error) => warn!(method, error = %Chain(&error), "the agent does not end it"),
+                Err(error) => {
+                    warn!(method, error = %Chain(&error), "the agent failed to handle a queued Docker call")
+                }
                 Ok(answer) => {
                     if let Some(reason) = answer.get("Err").filter(|e| e.as_str() != Some("")) {
-                        warn!(method, %reason, "the agent does not end it");
+                        warn!(method, %reason, "the agent failed to handle a queued Docker call");
                     }
                 }
             }
@@ -163,11 +165,12 @@ impl Plugin {
     }
 }
 
-/// For whoever started a container.
+/// The error that Docker shows to the user. It must contain the driver name, `overlayd`: the agent looks for that in a
+/// container's error to find the containers to restart.
 fn unanswered(error: &ClientError) -> String {
     match error {
         ClientError::NotRunning { .. } => {
-            "overlayd's agent does not run on this host (systemctl start overlayd)".into()
+            "the overlayd agent is not running on this host (try: systemctl start overlayd)".into()
         }
         error => format!("overlayd: {}", Chain(error)),
     }
@@ -201,7 +204,7 @@ async fn serve(plugin: &Arc<Plugin>, listener: UnixListener, socket: &Path, id: 
     let router = router(plugin.clone());
     tokio::select! {
         () = lost => {}
-        Err(error) = async { axum::serve(listener, router).await } => warn!(%error, "cannot serve"),
+        Err(error) = async { axum::serve(listener, router).await } => warn!(%error, "the Docker plugin server failed"),
     }
 }
 
@@ -220,7 +223,7 @@ async fn request(State(plugin): State<Arc<Plugin>>, request: Request) -> Respons
             Err(error) => (StatusCode::PAYLOAD_TOO_LARGE, failure(error)),
         }
     } else {
-        (StatusCode::NOT_FOUND, failure(format!("no {} {method}", request.method())))
+        (StatusCode::NOT_FOUND, failure(format!("unknown method: {} {method}", request.method())))
     };
     ([(CONTENT_TYPE, "application/vnd.docker.plugins.v1.1+json")], (status, answer.to_string()))
         .into_response()
@@ -298,7 +301,7 @@ mod tests {
         }
         let (_, answer) = post(&served.socket, "NetworkDriver.Join", endpoint()).await;
         let reason = answer["Err"].as_str().expect("a reason");
-        assert!(reason.contains("agent does not run"), "{reason}");
+        assert!(reason.contains("agent is not running"), "{reason}");
         assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
         served.cancel.cancel();
     }

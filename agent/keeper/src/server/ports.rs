@@ -1,4 +1,4 @@
-//! The host's ports that are held.
+//! Holds the bound sockets that reserve published host ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,7 +13,7 @@ use words::spec::Protocol;
 use crate::message::PortSockets;
 use crate::ports::HostPort;
 
-/// Sockets of ports that services publish. They are bound, and that is all: nobody else can listen there.
+/// The sockets of published ports. They are only bound, which keeps other processes from listening there.
 #[derive(Default)]
 pub(super) struct HeldPorts {
     ports: Mutex<BTreeMap<HostPort, Vec<OwnedFd>>>,
@@ -30,8 +30,12 @@ impl HeldPorts {
     /// # Errors
     /// A socket is not one that holds its port; then nothing has changed.
     pub(super) fn hold(&self, ports: &[PortSockets], descriptors: Vec<OwnedFd>) -> io::Result<()> {
-        let refused =
-            || io::Error::new(io::ErrorKind::InvalidInput, "not the sockets of these ports");
+        let refused = || {
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "the sockets do not match the requested ports",
+            )
+        };
         let mut descriptors = descriptors.into_iter();
         let mut fresh = Vec::new();
         for PortSockets { port, count } in ports {
@@ -49,9 +53,9 @@ impl HeldPorts {
             return Err(refused());
         }
         if let [(port, _)] = fresh.as_slice() {
-            info!(%port, "port is held");
+            info!(%port, "reserved port");
         } else {
-            info!(ports = fresh.len(), "ports are held");
+            info!(ports = fresh.len(), "reserved ports");
         }
         self.lock().extend(fresh);
         Ok(())
@@ -60,7 +64,7 @@ impl HeldPorts {
     /// Lets go of ports; their sockets are closed when this returns.
     pub(super) fn release(&self, ports: &BTreeSet<HostPort>) {
         self.lock().retain(|port, _| !ports.contains(port));
-        info!(ports = ports.len(), "ports are let go");
+        info!(ports = ports.len(), "released ports");
     }
 
     /// Lets go of all.
@@ -69,11 +73,11 @@ impl HeldPorts {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<HostPort, Vec<OwnedFd>>> {
-        self.ports.lock().expect("no one panics while changing it")
+        self.ports.lock().expect("the lock is not poisoned")
     }
 }
 
-/// Where a socket of this protocol is bound that serves nobody.
+/// The local address of a socket of this protocol that is only bound.
 fn bound_at(socket: impl AsFd, protocol: Protocol) -> io::Result<SocketAddr> {
     let kind = match protocol {
         Protocol::Tcp => SocketType::STREAM,

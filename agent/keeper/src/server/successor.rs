@@ -174,7 +174,7 @@ async fn adopt_servers(
             None => Err(io::ErrorKind::NotFound.into()),
         };
         if let Err(error) = served {
-            warn!(sandbox = name, %error, "cannot take over its sockets; the agent opens new ones");
+            warn!(sandbox = name, %error, "cannot take over the sandbox's sockets; the agent opens new ones");
         }
     }
 }
@@ -193,7 +193,7 @@ fn adopt_ports(
 ) -> io::Result<()> {
     let (mut ports, mut descriptors) = (Vec::new(), Vec::new());
     for port in &hello.holding {
-        let kind = if port.protocol == Protocol::Udp { Kind::Datagram } else { Kind::BindOutcome };
+        let kind = if port.protocol == Protocol::Udp { Kind::Datagram } else { Kind::Bound };
         let copy = |at: SocketAddr| inventory.socket(netns, kind, at);
         let sockets: Vec<_> = port.sockets().filter_map(copy).collect();
         let count = u8::try_from(sockets.len()).expect("one per family");

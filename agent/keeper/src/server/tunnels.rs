@@ -1,4 +1,4 @@
-//! Encrypted networks: the thread that carries them lives here, and so do they while the agent is dead.
+//! Runs the userspace WireGuard thread for encrypted networks, which keeps forwarding while the agent is down.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -16,7 +16,7 @@ use wireguard::{Engine, PublicKey, StaticSecret};
 use words::{NodeId, SealPublicKey};
 
 use crate::file_id::FileId;
-use crate::tunnels::{Own, Peer, PeerStatus, Tunnels as Wanted, TunnelsStatus};
+use crate::tunnels::{Own, Peer, PeerStatus, Tunnels as TunnelsConfig, TunnelsStatus};
 
 /// The tunnels of this host, if it has any.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(super) struct Tunnels {
 
 #[derive(Debug)]
 struct ActiveTunnels {
-    wanted: Wanted,
+    wanted: TunnelsConfig,
     engine: Engine,
     /// In which namespace each TAP was opened.
     opened: BTreeMap<u32, FileId>,
@@ -45,15 +45,15 @@ impl Tunnels {
     ///
     /// # Errors
     /// The port is taken, or a TAP cannot be opened. The others are carried.
-    pub(super) fn apply(&self, wanted: Option<Wanted>) -> io::Result<()> {
+    pub(super) fn apply(&self, wanted: Option<TunnelsConfig>) -> io::Result<()> {
         let mut running = self.lock();
         let Some(wanted) = wanted else {
             if running.take().is_some() {
-                info!("no encrypted networks any more");
+                info!("stopped WireGuard because no encrypted networks remain");
             }
             return Ok(());
         };
-        let place = |wanted: &Wanted| (wanted.own.listen, wanted.own.port);
+        let place = |wanted: &TunnelsConfig| (wanted.own.listen, wanted.own.port);
         let before = running.take().filter(|running| place(&running.wanted) == place(&wanted));
         let running = running.insert(match before {
             Some(before) => {
@@ -79,7 +79,7 @@ impl Tunnels {
     /// As [`Self::apply`].
     pub(super) fn adopt(
         &self,
-        wanted: Wanted,
+        wanted: TunnelsConfig,
         socket: Option<UdpSocket>,
         status: &TunnelsStatus,
     ) -> io::Result<()> {
@@ -93,17 +93,17 @@ impl Tunnels {
         self.apply(Some(wanted))
     }
 
-    /// Opens anew what was lost: somebody may have removed a TAP, and the agent made it again. Blocks for a moment.
+    /// Reopens lost devices, such as a TAP that was deleted and that the agent recreated. Blocks briefly.
     pub(super) fn mend(&self) {
         let mut running = self.lock();
         let Some(now) = running.as_mut() else { return };
         if now.engine.status().is_none() {
-            warn!("encrypted networks were cut off: they are carried anew");
+            warn!("WireGuard forwarding stopped; restarting it");
             let wanted = now.wanted.clone();
             *running = None;
             drop(running);
             if let Err(error) = self.apply(Some(wanted)) {
-                warn!(error = %Chain(&error), "and that failed");
+                warn!(error = %Chain(&error), "cannot restart WireGuard forwarding");
             }
             return;
         }
@@ -139,7 +139,7 @@ impl Tunnels {
 }
 
 impl ActiveTunnels {
-    fn start(wanted: Wanted, socket: Option<UdpSocket>) -> io::Result<Self> {
+    fn start(wanted: TunnelsConfig, socket: Option<UdpSocket>) -> io::Result<Self> {
         let listen = wanted.own.listen;
         let socket = socket.map_or_else(|| UdpSocket::bind(listen), Ok);
         let socket = socket.map_err(|error| match error.kind() {
@@ -151,7 +151,7 @@ impl ActiveTunnels {
             _ => error,
         })?;
         let engine = Engine::start(own(&wanted.own), socket)?;
-        info!(%listen, "encrypted networks are carried");
+        info!(%listen, "started WireGuard for encrypted networks");
         Ok(Self { wanted, engine, opened: BTreeMap::new(), inherited: BTreeMap::new() })
     }
 
@@ -240,7 +240,7 @@ mod tests {
         let (inherited, advertised, nat, moved) = (bind(), bind(), bind(), bind());
         let (listen, address) = (at(&inherited), Ipv6Addr::LOCALHOST);
         let key = SealPublicKey(PublicKey::from(&StaticSecret::from([2; 32])).to_bytes());
-        let wanted = |endpoint| Wanted {
+        let wanted = |endpoint| TunnelsConfig {
             own: Own { secret: Secret([1; 32]), address, listen, port: 7950 },
             peers: vec![Peer {
                 id: NodeId::from_bytes([3; NodeId::LEN]),

@@ -22,7 +22,7 @@ pub(crate) enum Kind {
     /// TCP, listening.
     Listener,
     /// TCP, only bound: a published port.
-    BindOutcome,
+    Bound,
 }
 
 /// Copies of descriptors, each with its number in the predecessor. Those that are not taken are closed with it.
@@ -61,7 +61,7 @@ impl Inventory {
             let kind = match socket.r#type()? {
                 Type::DGRAM => Kind::Datagram,
                 _ if listens => Kind::Listener,
-                _ => Kind::BindOutcome,
+                _ => Kind::Bound,
             };
             let netns = FileId::of_open(Netns::of_socket(&copy)?)?;
             self.ip.insert((netns, kind, address), (number, copy));

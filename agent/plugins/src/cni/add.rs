@@ -1,4 +1,4 @@
-//! ADD.
+//! The CNI ADD command: attaches a container.
 
 use api::client::Client;
 use api::types::AttachRequest;
@@ -8,7 +8,7 @@ use super::config::{AddOptions, Config, Env};
 use super::error::CniError;
 use super::result::AddResult;
 
-/// Attaches the container; returns when it can talk.
+/// Attaches the container. Returns when the endpoint is ready.
 pub(super) async fn add(client: &Client, config: &Config, env: &Env) -> Result<Value, CniError> {
     let attachment = env.attachment(config)?;
     let netns = env.netns()?;

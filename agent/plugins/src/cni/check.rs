@@ -1,4 +1,4 @@
-//! CHECK.
+//! The CNI CHECK command: verifies that an attachment still matches the result of ADD.
 
 use std::net::IpAddr;
 
@@ -29,7 +29,7 @@ pub(super) async fn check(client: &Client, config: &Config, env: &Env) -> Result
     if different.is_empty() {
         return Ok(());
     }
-    let message = format!("{} is not as it was added", attachment.ifname);
+    let message = format!("interface {} does not match prevResult", attachment.ifname);
     Err(CniError::new(error::DIFFERS, message).details(different.join("; ")))
 }
 
@@ -56,14 +56,14 @@ impl PrevResult {
             let address = ip["address"].as_str().unwrap_or_default();
             address
                 .parse()
-                .map_err(|_| bad_config(format!("prevResult has an address {address:?}")))
+                .map_err(|_| bad_config(format!("prevResult has an invalid address {address:?}")))
         });
         let mac = interface["mac"].as_str().map(str::to_lowercase);
         Ok(Self { mac, ips: parsed.collect::<Result<_, _>>()? })
     }
 }
 
-/// What is not as it was told.
+/// The differences between `prevResult` and the current state.
 pub(super) fn differences(
     previous: &PrevResult,
     endpoint: &Endpoint,
@@ -75,15 +75,15 @@ pub(super) fn differences(
             different.push(what);
         }
     };
-    let detail = endpoint.detail.as_deref().unwrap_or("no more is known");
+    let detail = endpoint.detail.as_deref().unwrap_or("no details");
     unless(endpoint.state == "up", format!("the endpoint is {}: {detail}", endpoint.state));
     let addresses: Vec<IpAddr> = previous.ips.iter().map(IpNet::addr).collect();
     for address in &addresses {
         let known = endpoint.ips.contains(address);
-        unless(known, format!("{address} is not the endpoint's"));
+        unless(known, format!("the endpoint does not have address {address}"));
     }
     for address in endpoint.ips.iter().filter(|address| !addresses.contains(address)) {
-        unless(false, format!("{address} is the endpoint's, but not in prevResult"));
+        unless(false, format!("the endpoint's address {address} is missing from prevResult"));
     }
     let Some(inside) = inside else {
         unless(false, "the interface is gone".into());
@@ -95,7 +95,10 @@ pub(super) fn differences(
         unless(held == mac, format!("the interface's MAC is {held}, not {mac}"));
     }
     for address in &previous.ips {
-        unless(inside.addresses.contains(address), format!("the interface has no {address}"));
+        unless(
+            inside.addresses.contains(address),
+            format!("the interface does not have address {address}"),
+        );
     }
     different
 }

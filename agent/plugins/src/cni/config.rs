@@ -1,6 +1,6 @@
-//! What a runtime asks: the environment, and the configuration on stdin.
+//! Parses a CNI request: the environment variables, and the network configuration on stdin.
 //!
-//! DEL and GC read only what they need, so that an attachment whose configuration ADD refused can still be deleted.
+//! DEL and GC read only the keys that they need, so an attachment whose configuration ADD rejected can still be deleted.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,10 +14,10 @@ use serde_json::{Map, Value};
 use super::error::{self, CniError};
 use crate::{Attachment, Plugin, PortMapping, SOCKET, is_identifier, is_nothing};
 
-/// Spoken versions, oldest first.
+/// The supported versions, oldest first.
 pub(super) const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
-/// The environment's variables that matter.
+/// The environment variables of a CNI request.
 #[derive(Clone, Debug, Default)]
 pub struct Env(BTreeMap<String, String>);
 
@@ -44,7 +44,7 @@ pub(super) struct Config {
     raw: Map<String, Value>,
 }
 
-/// What ADD needs besides.
+/// The settings that only ADD reads.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct AddOptions {
     pub(super) network: String,
@@ -76,14 +76,14 @@ pub(super) struct ValidAttachment {
 }
 
 impl Env {
-    /// Of this process.
+    /// Reads this process's environment.
     pub fn of_process() -> Self {
         Self::new(std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         }))
     }
 
-    /// These variables.
+    /// Uses the given variables.
     pub fn new(variables: impl IntoIterator<Item = (String, String)>) -> Self {
         Self(variables.into_iter().collect())
     }
@@ -96,15 +96,16 @@ impl Env {
             "GC" => Ok(Command::Gc),
             "STATUS" => Ok(Command::Status),
             "VERSION" => Ok(Command::Version),
-            other => Err(bad_environment(format!("CNI_COMMAND is {other:?}"))),
+            other => Err(bad_environment(format!("unknown CNI_COMMAND {other:?}"))),
         }
     }
 
     /// Which attachment of the configured network is meant.
     pub(super) fn attachment(&self, config: &Config) -> Result<Attachment, CniError> {
         let (container, ifname) = (self.required("CNI_CONTAINERID")?, self.required("CNI_IFNAME")?);
-        Attachment::new(Plugin::Cni, &config.name, container, ifname)
-            .map_err(|bad| bad_environment(format!("{bad:?} cannot name what is attached")))
+        Attachment::new(Plugin::Cni, &config.name, container, ifname).map_err(|bad| {
+            bad_environment(format!("invalid container ID or interface name {bad:?}"))
+        })
     }
 
     pub(super) fn netns(&self) -> Result<&str, CniError> {
@@ -116,15 +117,17 @@ impl Env {
         let text = self.0.get("CNI_ARGS").map_or("", String::as_str);
         let mut args = BTreeMap::new();
         for pair in text.split(';').filter(|pair| !pair.is_empty()) {
-            let (key, value) = pair
-                .split_once('=')
-                .ok_or_else(|| bad_environment(format!("CNI_ARGS has {pair:?}")))?;
+            let (key, value) = pair.split_once('=').ok_or_else(|| {
+                bad_environment(format!("CNI_ARGS entry {pair:?} is not KEY=VALUE"))
+            })?;
             args.insert(key, value);
         }
         let lenient = args.get("IgnoreUnknown").is_some_and(|v| ["1", "true"].contains(v));
         let unknown = args.keys().find(|key| !["IP", "MAC", POD, "IgnoreUnknown"].contains(key));
         match unknown {
-            Some(key) if !lenient => Err(bad_environment(format!("CNI_ARGS has an unknown {key}"))),
+            Some(key) if !lenient => {
+                Err(bad_environment(format!("CNI_ARGS has an unknown key {key}")))
+            }
             _ => Ok(args),
         }
     }
@@ -138,17 +141,20 @@ impl Env {
 impl Config {
     pub(super) fn read(stdin: &[u8], env: &Env) -> Result<Self, CniError> {
         let raw: Map<String, Value> = serde_json::from_slice(stdin).map_err(|error| {
-            CniError::new(error::UNDECODABLE, "the configuration is no JSON object")
+            CniError::new(error::UNDECODABLE, "the network configuration is not a JSON object")
                 .details(error.to_string())
         })?;
         let said = raw.get("cniVersion").and_then(Value::as_str).unwrap_or("0.1.0");
         let version = VERSIONS.iter().position(|known| *known == said).ok_or_else(|| {
-            CniError::new(error::INCOMPATIBLE_VERSION, format!("version {said} is not spoken"))
-                .details(format!("spoken are {}", VERSIONS.join(", ")))
+            CniError::new(
+                error::INCOMPATIBLE_VERSION,
+                format!("CNI version {said} is not supported"),
+            )
+            .details(format!("supported versions: {}", VERSIONS.join(", ")))
         })?;
         let name: String = required(&raw, "name")?;
         if !is_identifier(&name) {
-            return Err(bad_config(format!("{name:?} cannot name a CNI network")));
+            return Err(bad_config(format!("invalid CNI network name {name:?}")));
         }
         let socket = optional::<PathBuf>(&raw, "socket")?
             .or_else(|| env.0.get("OVERLAYD_SOCKET").map(PathBuf::from))
@@ -166,8 +172,9 @@ impl Config {
         if self.at_least(since) {
             return Ok(());
         }
-        let message = format!("version {} has no such command", self.version());
-        Err(CniError::new(error::INCOMPATIBLE_VERSION, message).details(format!("since {since}")))
+        let message = format!("CNI version {} does not have this command", self.version());
+        Err(CniError::new(error::INCOMPATIBLE_VERSION, message)
+            .details(format!("it needs version {since} or later")))
     }
 
     pub(super) fn version(&self) -> &'static str {
@@ -254,7 +261,7 @@ impl AddOptions {
         for text in ips {
             let address = text.split('/').next().unwrap_or_default().parse();
             let address =
-                address.map_err(|_| bad_config(format!("{text:?} is no address to ask for")))?;
+                address.map_err(|_| bad_config(format!("invalid IP address {text:?}")))?;
             if !wanted.ips.contains(&address) {
                 wanted.ips.push(address);
             }
@@ -291,7 +298,7 @@ impl Dns {
                 }
                 _ if key == servers => {
                     return Err(CniError::unsupported(&format!("{place}.{servers}"), value).details(
-                        "a sandbox asks 127.0.0.11, which passes on what is not overlayd's to the host's servers",
+                        "containers use the DNS server at 127.0.0.11, which forwards external names to the host's resolvers",
                     ));
                 }
                 other => return Err(CniError::unsupported(&format!("{place}.{other}"), value)),
@@ -301,7 +308,7 @@ impl Dns {
     }
 }
 
-/// The version that stdin speaks, or the newest.
+/// The version in the configuration if it is supported, otherwise the newest.
 pub(super) fn requested_version(stdin: &[u8]) -> String {
     let said: Option<Value> = serde_json::from_slice(stdin).ok();
     let said = said.as_ref().and_then(|value| value.get("cniVersion")).and_then(Value::as_str);
@@ -319,7 +326,7 @@ fn optional<T: DeserializeOwned>(
 ) -> Result<Option<T>, CniError> {
     let value = from.get(key).cloned().unwrap_or_default();
     serde_json::from_value(value)
-        .map_err(|error| bad_config(format!("{key} is not understood")).details(error.to_string()))
+        .map_err(|error| bad_config(format!("invalid value for {key}")).details(error.to_string()))
 }
 
 fn bad_environment(message: String) -> CniError {

@@ -1,4 +1,4 @@
-//! Errors as the specification has them (CNI specification 1.1, section 5, "Error").
+//! CNI error results and their codes (CNI specification 1.1, section 5, "Error").
 
 use std::error::Error as _;
 

@@ -1,4 +1,4 @@
-//! The result of an ADD, in the version that was asked for, on top of what earlier plugins have done.
+//! Builds the result of ADD in the requested CNI version, extending the result of earlier plugins.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use super::config::{Config, Dns};
 use super::error::CniError;
 use crate::{AttachedEndpoint, Attachment, NAME_SERVER};
 
-/// What the result tells.
+/// The inputs to the result of ADD.
 pub(super) struct AddResult<'a> {
     pub(super) attachment: &'a Attachment,
     pub(super) netns: &'a str,
@@ -59,7 +59,7 @@ impl AddResult<'_> {
         if !dns.is_object() {
             *dns = json!({});
         }
-        let dns = dns.as_object_mut().expect("made one");
+        let dns = dns.as_object_mut().expect("the type was just checked");
         list(dns, "nameservers").insert(0, NAME_SERVER.into());
         if let Some(domain) = &self.dns.domain {
             dns.insert("domain".into(), domain.clone().into());
@@ -78,5 +78,5 @@ fn list<'a>(map: &'a mut Map<String, Value>, key: &str) -> &'a mut Vec<Value> {
     if !value.is_array() {
         *value = json!([]);
     }
-    value.as_array_mut().expect("made one")
+    value.as_array_mut().expect("the type was just checked")
 }

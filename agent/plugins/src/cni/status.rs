@@ -1,4 +1,4 @@
-//! STATUS.
+//! The CNI STATUS command: reports whether an ADD can succeed.
 
 use api::client::Client;
 use api::types::{NetworkDetail, Status};
@@ -15,14 +15,14 @@ pub(super) async fn status(client: &Client, config: &Config) -> Result<(), CniEr
     };
     let status = client.status().await.map_err(not_available)?;
     if status.phase != "joined" {
-        let message = format!("this host is in no cluster: {}", status.phase);
+        let message = format!("this host is not a cluster member (state: {})", status.phase);
         return Err(CniError::new(error::NOT_AVAILABLE, message).details("overlayd status"));
     }
     let network = client.network(&config.network()?).await.map_err(not_available)?;
     check_available(&status, &network)
 }
 
-/// Code 50: no container can be added; 51: and those that are there may reach little.
+/// Code 50 means that no container can be added. Code 51 adds that existing containers may have limited connectivity.
 pub(super) fn check_available(status: &Status, network: &NetworkDetail) -> Result<(), CniError> {
     let name = &network.network.name;
     if network.network.state != "active" {

@@ -1,4 +1,4 @@
-//! Every command in every version, against an agent that is a script.
+//! Tests the CNI plugin against a fake agent.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! `create`.
+//! The netavark `create` command: maps a Podman network to an existing cluster network.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 use super::decode;
 use crate::{SOCKET, is_nothing};
 
-/// A network of Podman's, as far as it matters.
+/// The fields of a Podman network that the plugin reads.
 #[derive(Debug, Deserialize)]
 pub(super) struct Network {
     pub(super) name: String,
@@ -63,8 +63,8 @@ impl Network {
     pub(super) fn client(&self) -> Result<Client, Failure> {
         let options = self.options.iter().flatten();
         if let Some((key, _)) = options.clone().find(|(key, _)| !OPTIONS.contains(&key.as_str())) {
-            return Err(Failure::new(format!("option {key} is not known"))
-                .because_of(format!("there are {}", OPTIONS.join(" and "))));
+            return Err(Failure::new(format!("unknown option {key}"))
+                .because_of(format!("the supported options are {}", OPTIONS.join(" and "))));
         }
         let socket = self.option("socket").map(PathBuf::from);
         let socket = socket.or_else(|| std::env::var_os("OVERLAYD_SOCKET").map(PathBuf::from));
@@ -84,12 +84,12 @@ impl Network {
                 let there: Vec<_> = there.iter().map(IpNet::to_string).collect();
                 return Err(Failure::new(format!("network {name} has no subnet {subnet}"))
                     .because_of(format!("it has {}", there.join(" and ")))
-                    .hint("leave --subnet out"));
+                    .hint("omit --subnet"));
             }
         }
         if self.internal && !network.network.internal {
             return Err(Failure::new(format!("network {name} is not internal"))
-                .hint("overlayd network create --internal makes one that is"));
+                .hint("create an internal network with `overlayd network create --internal`"));
         }
         Ok(())
     }

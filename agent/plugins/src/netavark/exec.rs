@@ -1,4 +1,4 @@
-//! `setup` and `teardown`.
+//! The netavark `setup` and `teardown` commands: attach and detach a container.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use super::create::Network;
 use super::decode;
 use crate::{AttachedEndpoint, Attachment, NAME_SERVER, Plugin, PortMapping, is_nothing};
 
-/// What netavark tells of a container on one network.
+/// The input of `setup` and `teardown`: one container on one network.
 #[derive(Debug, Deserialize)]
 struct Exec {
     container_id: String,
@@ -35,17 +35,20 @@ struct Options {
     options: Value,
 }
 
-/// Attaches the container; returns when it can talk.
+/// Attaches the container. Returns when the endpoint is ready.
 pub(super) async fn setup(netns: &str, stdin: &[u8]) -> Result<Value, Failure> {
     let exec: Exec = decode(stdin)?;
     let options = &exec.network_options;
     if !is_nothing(&options.options) {
-        return Err(Failure::new(format!("options are not known: {}", options.options)));
+        return Err(Failure::new(format!(
+            "per-container network options are not supported: {}",
+            options.options
+        )));
     }
     let ports = exec.port_mappings.iter().flatten().map(PortMapping::requests);
     let ports: Vec<_> = ports
         .collect::<Result<_, _>>()
-        .map_err(|error| Failure::new("its ports cannot be published").because_of(error))?;
+        .map_err(|error| Failure::new("cannot publish the container's ports").because_of(error))?;
     let request = AttachRequest {
         network: exec.network.cluster_name().to_owned(),
         name: Some(exec.container_name.clone()),
@@ -74,7 +77,9 @@ impl Exec {
             &self.container_id,
             &self.network_options.interface_name,
         )
-        .map_err(|bad| Failure::new(format!("{bad:?} cannot name what is attached")))
+        .map_err(|bad| {
+            Failure::new(format!("invalid network name, container ID or interface name {bad:?}"))
+        })
     }
 }
 

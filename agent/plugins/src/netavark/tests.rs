@@ -1,4 +1,4 @@
-//! The JSON protocol, against an agent that is a script.
+//! Tests the netavark plugin against a fake agent.
 
 use api::testing::{Served, network, serve};
 use api::types::Endpoint;
@@ -74,9 +74,9 @@ async fn create_rejects_settings_that_differ_from_the_cluster_network() {
         (json!({"name": "x"}), "no network x (try: look)"),
         (json!({"subnets": [{"subnet": "10.1.0.0/24"}]}), "network app has no subnet 10.1.0.0/24"),
         (json!({"internal": true}), "network app is not internal"),
-        (json!({"options": {"mtu": "9000"}}), "option mtu is not known"),
+        (json!({"options": {"mtu": "9000"}}), "unknown option mtu"),
         (json!({"network_interface": "eth0"}), "network_interface is not supported"),
-        (json!({"name": 1}), "what netavark asks is not understood"),
+        (json!({"name": 1}), "cannot parse netavark's request"),
     ] {
         let error = call(&["create"], &wanted(&agent, more)).await.expect_err(why);
         assert!(error.starts_with(why), "{error}");
@@ -95,7 +95,7 @@ async fn setup_rejects_unsupported_requests_and_teardown_needs_no_agent() {
     });
     let netns = "/proc/thread-self/ns/net";
     let error = call(&["setup", netns], &exec).await.expect_err("ports");
-    assert!(error.contains("ports of sctp are not published"), "{error}");
+    assert!(error.contains("cannot publish sctp ports"), "{error}");
     exec["port_mappings"] = Value::Null;
     let error = call(&["setup", netns], &exec).await.expect_err("no agent");
     assert!(error.contains("the agent is not running"), "{error}");
@@ -108,7 +108,7 @@ async fn setup_rejects_unsupported_requests_and_teardown_needs_no_agent() {
 #[tokio::test]
 async fn it_says_what_it_speaks() {
     for args in [&[][..], &["info"]] {
-        let read = || -> io::Result<Vec<u8>> { panic!("nobody writes to it") };
+        let read = || -> io::Result<Vec<u8>> { panic!("stdin must not be read") };
         let args: Vec<_> = args.iter().map(|arg: &&str| (*arg).to_owned()).collect();
         let answer = run(&args, read).await.expect("nothing is read");
         let said: Value = serde_json::from_str(&answer.stdout).expect("JSON");

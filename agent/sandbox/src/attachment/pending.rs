@@ -1,8 +1,8 @@
-//! Ends that the agent did not answer to: a note for each, as a file in `<run-dir>/detach`.
+//! Detaches that the agent has not yet carried out: one marker file each in `<run-dir>/detach`.
 //!
-//! The agent's own mount keeps a namespace alive that its container has left, so nothing else would tell it. It reads the notes
-//! when it starts and now and then, and the same attachment made anew settles its own first. A reboot clears the run
-//! directory, and the endpoints with it.
+//! The agent's bind mount keeps a namespace alive after its container has exited, so the agent cannot detect the exit itself. It
+//! reads the markers at startup and periodically. A plugin that creates the same attachment again completes its pending detach
+//! first. A reboot clears both the run directory and the endpoints.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,16 +12,16 @@ use api::client::Client;
 
 use super::{Attachment, Plugin};
 
-/// A note to the next agent: endpoints of this node with all these labels are to end.
+/// A pending detach: the agent must remove this node's endpoints that have all these labels.
 #[derive(Debug)]
 pub struct Owed {
     path: PathBuf,
-    /// The labels.
+    /// The labels of the attachment.
     pub labels: BTreeMap<String, String>,
 }
 
 impl Owed {
-    /// The note that an attachment has, once written.
+    /// The marker for an attachment. It does not exist until it is written.
     pub fn of(attachment: &Attachment, client: &Client) -> Self {
         Self::in_dir(attachment, client.socket().parent().unwrap_or(Path::new("/")))
     }
@@ -32,7 +32,7 @@ impl Owed {
         Self { path: run_dir.join(DIRECTORY).join(name), labels: attachment.labels() }
     }
 
-    /// All that are written.
+    /// Lists the existing markers.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -57,7 +57,7 @@ impl Owed {
         Ok(all)
     }
 
-    /// Writes it; where there is no run directory there is no agent to owe anything.
+    /// Creates the marker file. Does nothing without a run directory, because then no agent has endpoints.
     ///
     /// # Errors
     /// It cannot be written.
@@ -70,12 +70,12 @@ impl Owed {
         std::fs::write(&self.path, [])
     }
 
-    /// Whether it is written.
+    /// Whether the marker file exists.
     pub fn is_written(&self) -> bool {
         self.path.exists()
     }
 
-    /// It is done.
+    /// Removes the marker file after the detach has completed.
     ///
     /// # Errors
     /// It cannot be removed.
@@ -86,7 +86,7 @@ impl Owed {
         }
     }
 
-    /// Removes all, and their directory.
+    /// Removes all markers and their directory.
     ///
     /// # Errors
     /// They cannot be removed.
@@ -97,7 +97,7 @@ impl Owed {
         }
     }
 
-    /// Whether an endpoint with these labels is meant.
+    /// Whether this detach applies to an endpoint with these labels.
     pub fn means(&self, labels: &BTreeMap<String, String>) -> bool {
         self.labels.iter().all(|(key, value)| labels.get(key) == Some(value))
     }
