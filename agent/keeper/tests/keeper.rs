@@ -321,7 +321,7 @@ async fn sockets_open_before_lo_is_up_and_a_taken_port_is_retried() {
     ip(&["-n", &namespace.0, "link", "set", "lo", "up"]);
     assert_eq!(namespace.resolve_web().unwrap(), web(2));
 
-    let Some(taken) = Namespace::new("taken") else { return };
+    let taken = Namespace::new("taken");
     let squatter = taken.inside(|| UdpSocket::bind("0.0.0.0:65053")).unwrap();
     agent.want(intent(2, &[("s", &namespace), ("t", &taken)]));
     agent
