@@ -3,7 +3,10 @@
 //! Own records take the way prepare, disk, commit: nothing leaves the node before the disk has it. Records of others are
 //! written behind. One write is under way at a time; what queues up meanwhile shares the next.
 
+mod address_proof;
+mod joining;
 mod pace;
+mod removal;
 mod writing;
 
 use std::collections::BTreeMap;
@@ -12,33 +15,32 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 use words::NodeId;
 
+pub(super) use self::address_proof::vouch;
 pub(super) use self::pace::Pace;
+pub(super) use self::removal::put_out_by;
 pub(super) use self::writing::Writes;
 use self::writing::{Write, durable};
-use super::command::{Admission, Admitted, Command};
-use super::contacts::{Contacts, Sought};
+use super::command::Command;
+use super::contacts::Contacts;
 use super::disk::{Disk, DiskError};
 use super::join::unix_ms;
 use super::peers::{Event, Peers};
-use super::places::{Met, usable};
+use super::places::Met;
 use super::snapshot::Snapshot;
 use super::socket::Socket;
 use super::witness::Witness;
-use crate::body::{Kind, NodeFacts, Role};
-use crate::keys::PublicKey;
+use crate::body::NodeFacts;
 use crate::members::Members;
-use crate::record::Record;
 use crate::replica::{OwnLog, Replica, ReplicaEvent, Transmit, What};
 use crate::sealed::{Opened, Sealer};
 use crate::state::ClusterState;
 use crate::sync::rounds::CaughtUp;
-use crate::trust::TokenOffer;
 
 /// Why gossip ended without having been asked to.
 #[derive(Debug, thiserror::Error)]
@@ -417,212 +419,6 @@ impl Actor {
         self.want_own();
         self.seek();
     }
-
-    /// Notes that this node is no member any more: at once if it was removed itself; if only the one was that let it in, and
-    /// others had not heard of that by then, after a while in which another manager may let it in.
-    fn follow_removal(&mut self, state: &ClusterState) {
-        let me = self.replica.node();
-        if self.published.removed.borrow().is_some() {
-            return;
-        }
-        let with = || {
-            let issuer = *self.issuers.iter().find(|issuer| state.is_silenced(**issuer))?;
-            let name = state.node_name(issuer);
-            Some(match removed_by(state, issuer) {
-                Some(by) => format!("{by}, with {name}, which had let it in"),
-                None => {
-                    let by = state.nodes.get(&issuer)?.demoted_by.iter().copied();
-                    let by = state.node_names(by).join(", ");
-                    format!("{by}, who had made a worker of {name} before that let it in")
-                }
-            })
-        };
-        let by = match state.nodes.contains_key(&me) {
-            true => None,
-            false => put_out_by(state, me).or_else(|| {
-                let since = self.orphaned.unwrap_or_else(Instant::now);
-                with().filter(|_| since.elapsed() >= ORPHANED)
-            }),
-        };
-        self.orphaned = match state.nodes.contains_key(&me) {
-            true => None,
-            false => self.orphaned.or_else(|| Some(Instant::now())),
-        };
-        if let Some(by) = by {
-            warn!(%by, "this node was removed from its cluster");
-            self.published.removed.send_replace(Some(by));
-        }
-    }
-
-    /// Lets in again, as a manager, the workers that it knew as members until it heard of the removal or demotion of whoever
-    /// had let them in, too late for who did that to know.
-    fn readmit(&mut self, state: &ClusterState) {
-        let before = self.published.state.borrow().clone();
-        let me = state.nodes.get(&self.replica.node());
-        if me.is_none_or(|me| me.role != Role::Manager) {
-            return;
-        }
-        let just_silenced = |node| state.is_silenced(node) && !before.is_silenced(node);
-        for node in before.nodes.values().filter(|node| node.role == Role::Worker) {
-            let is_out = state.nodes.contains_key(&node.id) || state.removed.contains_key(&node.id);
-            if let Some((by, via)) = node.admitted_by
-                && !is_out
-                && just_silenced(by)
-            {
-                let (reply, _nobody) = oneshot::channel();
-                let admission = Admission::Direct { key: node.key, role: node.role, via };
-                self.writes.queue.push_back(Write::Admit(admission, reply));
-            }
-        }
-    }
-
-    /// Looks for members that are not spoken with at the best of their addresses, and for anybody at all if there is no connection.
-    fn seek(&mut self) {
-        if self.published.removed.borrow().is_some() {
-            return;
-        }
-        let state = self.published.state.borrow().clone();
-        let me = self.replica.node();
-        let sought = state.nodes.values().filter(|node| node.id != me).filter_map(|node| {
-            let facts = node.facts.as_ref()?;
-            let proved = self.proved.get(&node.id).into_iter().flatten();
-            if proved.clone().next() == Some(&facts.advertise.ip()) {
-                return None;
-            }
-            let is_new = proved.clone().next().is_none();
-            let mut addresses = usable(&self.facts, facts);
-            let rank = |proved: &IpAddr| addresses.iter().position(|said| said.ip() == *proved);
-            let at = proved.filter_map(rank).next();
-            addresses.truncate(at.unwrap_or(addresses.len()));
-            let sought = Sought { addresses, is_known: at.is_some(), is_new };
-            (!sought.addresses.is_empty()).then_some((node.id, sought))
-        });
-        for node in self.contacts.seek(Instant::now(), &self.peers, sought) {
-            self.replica.greet(node);
-        }
-    }
-
-    /// `node` proved to be at `address`.
-    fn prove(&mut self, node: NodeId, address: SocketAddr, how: Met) {
-        let used = self.peers.heard(node, address, how).ip();
-        let address = address.ip();
-        let proved = self.proved.entry(node).or_default();
-        if proved.first() == Some(&used) && proved.contains(&address) {
-            return;
-        }
-        // If that is behind, the next one lets the address count.
-        let state = self.published.state.borrow().clone();
-        let facts = state.nodes.get(&node).and_then(|node| node.facts.as_ref());
-        // one that speaks now from here and now from there would have the disk written each time
-        let is_said = facts.is_some_and(|facts| facts.addresses().any(|said| said.ip() == used));
-        if proved.contains(&address) && !is_said {
-            return;
-        }
-        debug!(node = %node.short(), %address, %used, "address proved");
-        // the one that is used comes first, also after a restart
-        for (proof, at) in [address, used].into_iter().zip(unix_ms()..) {
-            proved.retain(|known| *known != proof);
-            proved.insert(0, proof);
-            self.disk.remember(node, proof, at);
-        }
-        for dropped in proved.drain(MAX_PROVED.min(proved.len())..) {
-            self.disk.forget_address(node, dropped);
-        }
-        self.vouch(&state, node);
-    }
-
-    /// Lets addresses count that a node both says and has proved.
-    fn vouch(&mut self, state: &ClusterState, node: NodeId) {
-        let proved = self.proved.get(&node).map(Vec::as_slice).unwrap_or_default();
-        vouch(&mut self.replica, state, &self.facts, node, proved);
-    }
-
-    /// What a new member needs to start: its passport; the managers' passports and facts.
-    fn admitted(&mut self, node: NodeId) -> Option<Admitted> {
-        let state = self.replica.state();
-        let store = self.replica.store();
-        let passport = store.passport_of(node)?;
-        let mut records: Vec<Record> = Vec::new();
-        for manager in state.managers().take(MAX_MANAGERS_TOLD) {
-            let chain = store.passport_of(manager.id).map(|passport| passport.0);
-            let facts = store.log(manager.id).map(|log| log.of_kind(Kind::NodeFacts));
-            for record in chain.into_iter().flatten().chain(facts.into_iter().flatten().cloned()) {
-                if !records.contains(&record) {
-                    records.push(record);
-                }
-            }
-        }
-        Some(Admitted { passport, records, manager: self.replica.node() })
-    }
-
-    fn offer(&mut self, token: PublicKey) -> Option<Box<TokenOffer>> {
-        let state = self.replica.state();
-        let minter = state.tokens.get(&token)?.minted_by;
-        let store = self.replica.store();
-        let key = (Kind::Token as u16, token.0.to_vec());
-        Some(Box::new(TokenOffer {
-            passport: store.passport_of(self.replica.node())?,
-            minter: store.passport_of(minter)?,
-            record: store.log(minter)?.get(&key)?.clone(),
-        }))
-    }
-
-    /// Every removal and demotion of these nodes, with the passports of those who wrote them, behind this node's own.
-    fn removals(&self, nodes: &[NodeId]) -> Vec<Record> {
-        let store = self.replica.store();
-        let passport = |node| store.passport_of(node).map(|p| p.0).unwrap_or_default();
-        let mut found = passport(self.replica.node());
-        for (origin, log) in store.logs() {
-            let of_them = |record: &&Record| nodes.iter().any(|n| record.key() == n.as_bytes());
-            let removals = log.of_kind(Kind::Removal).chain(log.of_kind(Kind::Demotion));
-            let removals: Vec<_> = removals.filter(of_them).cloned().collect();
-            if !removals.is_empty() && found.len() < MAX_REMOVALS_TOLD {
-                for record in passport(origin).into_iter().chain(removals) {
-                    if !found.contains(&record) {
-                        found.push(record);
-                    }
-                }
-            }
-        }
-        found
-    }
-}
-
-/// Lets those of the addresses that a node has `proved` count that it says too.
-pub(super) fn vouch(
-    replica: &mut Replica,
-    state: &ClusterState,
-    own: &NodeFacts,
-    node: NodeId,
-    proved: &[IpAddr],
-) {
-    let Some(facts) = state.nodes.get(&node).and_then(|node| node.facts.as_ref()) else { return };
-    let said = usable(own, facts);
-    let is_said = |proved: &&IpAddr| said.iter().any(|said| said.ip() == **proved);
-    let mut known = proved.iter().filter(is_said).copied();
-    if let Some(address) = known.next() {
-        replica.verified_address(node, address, known.collect());
-    }
-}
-
-/// Who removed `node`, by name; `None` if nobody did.
-fn removed_by(state: &ClusterState, node: NodeId) -> Option<String> {
-    let removed = state.removed.get(&node)?;
-    Some(state.node_names(removed.by.iter().copied()).join(", "))
-}
-
-/// The same of this node, which may have left.
-pub(super) fn put_out_by(state: &ClusterState, me: NodeId) -> Option<String> {
-    let has_left = state.removed.get(&me)?.by.contains(&me);
-    if has_left { Some("its own request".into()) } else { removed_by(state, me) }
 }
 
 const TICK: Duration = Duration::from_secs(1);
-/// How long other managers may take to let in again whom a removed one had let in.
-const ORPHANED: Duration = Duration::from_secs(5);
-/// Addresses remembered of one node.
-const MAX_PROVED: usize = 4;
-/// Managers that a new member is told of.
-const MAX_MANAGERS_TOLD: usize = 16;
-/// Records that one who was removed is told, about.
-const MAX_REMOVALS_TOLD: usize = 64;

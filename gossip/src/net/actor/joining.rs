@@ -1,0 +1,45 @@
+//! Collects the records that a joining node needs: the offer for its token, and its first records once it is admitted.
+
+use words::NodeId;
+
+use super::Actor;
+use crate::body::Kind;
+use crate::keys::PublicKey;
+use crate::net::command::Admitted;
+use crate::record::Record;
+use crate::trust::TokenOffer;
+
+impl Actor {
+    /// What a new member needs to start: its passport; the managers' passports and facts.
+    pub(super) fn admitted(&mut self, node: NodeId) -> Option<Admitted> {
+        let state = self.replica.state();
+        let store = self.replica.store();
+        let passport = store.passport_of(node)?;
+        let mut records: Vec<Record> = Vec::new();
+        for manager in state.managers().take(MAX_MANAGERS_TOLD) {
+            let chain = store.passport_of(manager.id).map(|passport| passport.0);
+            let facts = store.log(manager.id).map(|log| log.of_kind(Kind::NodeFacts));
+            for record in chain.into_iter().flatten().chain(facts.into_iter().flatten().cloned()) {
+                if !records.contains(&record) {
+                    records.push(record);
+                }
+            }
+        }
+        Some(Admitted { passport, records, manager: self.replica.node() })
+    }
+
+    pub(super) fn offer(&mut self, token: PublicKey) -> Option<Box<TokenOffer>> {
+        let state = self.replica.state();
+        let minter = state.tokens.get(&token)?.minted_by;
+        let store = self.replica.store();
+        let key = (Kind::Token as u16, token.0.to_vec());
+        Some(Box::new(TokenOffer {
+            passport: store.passport_of(self.replica.node())?,
+            minter: store.passport_of(minter)?,
+            record: store.log(minter)?.get(&key)?.clone(),
+        }))
+    }
+}
+
+/// Managers that a new member is told of.
+const MAX_MANAGERS_TOLD: usize = 16;

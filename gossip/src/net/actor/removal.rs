@@ -1,0 +1,112 @@
+//! Reacts to removals and demotions: detects that this node is no longer a member, readmits workers whose admission became
+//! invalid, and collects the records that prove a removal.
+
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+use tracing::warn;
+use words::NodeId;
+
+use super::Actor;
+use super::writing::Write;
+use crate::body::{Kind, Role};
+use crate::net::command::Admission;
+use crate::record::Record;
+use crate::state::ClusterState;
+
+impl Actor {
+    /// Notes that this node is no member any more: at once if it was removed itself; if only the one was that let it in, and
+    /// others had not heard of that by then, after a while in which another manager may let it in.
+    pub(super) fn follow_removal(&mut self, state: &ClusterState) {
+        let me = self.replica.node();
+        if self.published.removed.borrow().is_some() {
+            return;
+        }
+        let with = || {
+            let issuer = *self.issuers.iter().find(|issuer| state.is_silenced(**issuer))?;
+            let name = state.node_name(issuer);
+            Some(match removed_by(state, issuer) {
+                Some(by) => format!("{by}, with {name}, which had let it in"),
+                None => {
+                    let by = state.nodes.get(&issuer)?.demoted_by.iter().copied();
+                    let by = state.node_names(by).join(", ");
+                    format!("{by}, who had made a worker of {name} before that let it in")
+                }
+            })
+        };
+        let by = match state.nodes.contains_key(&me) {
+            true => None,
+            false => put_out_by(state, me).or_else(|| {
+                let since = self.orphaned.unwrap_or_else(Instant::now);
+                with().filter(|_| since.elapsed() >= ORPHANED)
+            }),
+        };
+        self.orphaned = match state.nodes.contains_key(&me) {
+            true => None,
+            false => self.orphaned.or_else(|| Some(Instant::now())),
+        };
+        if let Some(by) = by {
+            warn!(%by, "this node was removed from its cluster");
+            self.published.removed.send_replace(Some(by));
+        }
+    }
+
+    /// Lets in again, as a manager, the workers that it knew as members until it heard of the removal or demotion of whoever
+    /// had let them in, too late for who did that to know.
+    pub(super) fn readmit(&mut self, state: &ClusterState) {
+        let before = self.published.state.borrow().clone();
+        let me = state.nodes.get(&self.replica.node());
+        if me.is_none_or(|me| me.role != Role::Manager) {
+            return;
+        }
+        let just_silenced = |node| state.is_silenced(node) && !before.is_silenced(node);
+        for node in before.nodes.values().filter(|node| node.role == Role::Worker) {
+            let is_out = state.nodes.contains_key(&node.id) || state.removed.contains_key(&node.id);
+            if let Some((by, via)) = node.admitted_by
+                && !is_out
+                && just_silenced(by)
+            {
+                let (reply, _nobody) = oneshot::channel();
+                let admission = Admission::Direct { key: node.key, role: node.role, via };
+                self.writes.queue.push_back(Write::Admit(admission, reply));
+            }
+        }
+    }
+
+    /// Every removal and demotion of these nodes, with the passports of those who wrote them, behind this node's own.
+    pub(super) fn removals(&self, nodes: &[NodeId]) -> Vec<Record> {
+        let store = self.replica.store();
+        let passport = |node| store.passport_of(node).map(|p| p.0).unwrap_or_default();
+        let mut found = passport(self.replica.node());
+        for (origin, log) in store.logs() {
+            let of_them = |record: &&Record| nodes.iter().any(|n| record.key() == n.as_bytes());
+            let removals = log.of_kind(Kind::Removal).chain(log.of_kind(Kind::Demotion));
+            let removals: Vec<_> = removals.filter(of_them).cloned().collect();
+            if !removals.is_empty() && found.len() < MAX_REMOVALS_TOLD {
+                for record in passport(origin).into_iter().chain(removals) {
+                    if !found.contains(&record) {
+                        found.push(record);
+                    }
+                }
+            }
+        }
+        found
+    }
+}
+
+/// Who removed `node`, by name; `None` if nobody did.
+fn removed_by(state: &ClusterState, node: NodeId) -> Option<String> {
+    let removed = state.removed.get(&node)?;
+    Some(state.node_names(removed.by.iter().copied()).join(", "))
+}
+
+/// The same of this node, which may have left.
+pub(in crate::net) fn put_out_by(state: &ClusterState, me: NodeId) -> Option<String> {
+    let has_left = state.removed.get(&me)?.by.contains(&me);
+    if has_left { Some("its own request".into()) } else { removed_by(state, me) }
+}
+
+/// How long other managers may take to let in again whom a removed one had let in.
+const ORPHANED: Duration = Duration::from_secs(5);
+/// Records that one who was removed is told, about.
+const MAX_REMOVALS_TOLD: usize = 64;
