@@ -112,3 +112,39 @@ fn cached<B: Body>(record: &Record) -> Option<&(Arc<B>, Fields)> {
     let decode = || extension::decode::<B>(record.value()).ok();
     record.read_once(|| decode().map(|(body, unknown)| (Arc::new(body), unknown))).as_ref()
 }
+
+/// A kind without an extension. Further methods of [`Body`] may follow its key.
+macro_rules! body {
+    ($name:ty, $kind:ident, |$this:ident| $key:expr $(, $($method:item)+)?) => {
+        impl $crate::extension::Extension for $name {}
+
+        impl $crate::body::Body for $name {
+            const KIND: $crate::body::Kind = $crate::body::Kind::$kind;
+
+            fn key(&self) -> Vec<u8> {
+                let $this = self;
+                $key
+            }
+
+            $($($method)+)?
+        }
+    };
+}
+
+macro_rules! on_unsupported {
+    ($action:ident) => {
+        fn on_unsupported(&self, _record: &Record) -> OnUnsupported {
+            OnUnsupported::$action
+        }
+    };
+}
+
+macro_rules! revision {
+    () => {
+        fn revision(&self) -> Option<u64> {
+            Some(self.revision)
+        }
+    };
+}
+
+pub(super) use {body, on_unsupported, revision};

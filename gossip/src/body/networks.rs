@@ -7,6 +7,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use words::{Hash, NetworkId, NodeId};
 
+use super::codec::{body, on_unsupported};
 use super::{Body, Kind, OnUnsupported};
 use crate::extension::{self, Fields, extension};
 use crate::level::Level;
@@ -210,3 +211,5 @@ pub struct NetworkRemoval {
     /// The network.
     pub network: NetworkId,
 }
+
+body!(NetworkRemoval, NetworkRemoval, |it| it.network.as_bytes().to_vec(), on_unsupported!(Apply););

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::codec::body;
 use super::{Body, Kind};
 use crate::extension::extension;
 use crate::keys::SealPublicKey;
@@ -91,3 +92,7 @@ impl Body for NodeFacts {
         Vec::new()
     }
 }
+
+body!(Surroundings, Surroundings, |_this| Vec::new());
+body!(Lease, Lease, |_this| Vec::new());
+body!(TunnelKey, TunnelKey, |_this| Vec::new());

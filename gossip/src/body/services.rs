@@ -8,6 +8,7 @@ use words::spec::check::{MAX_LEN, name_error, result, spec_errors};
 use words::spec::{EndpointMode, ServiceSpec, SpecError};
 use words::{EndpointId, NetworkId, NodeId, ServiceId};
 
+use super::codec::{body, on_unsupported, revision};
 use super::{Body, Kind, OnUnsupported};
 use crate::extension::extension;
 use crate::hlc::Hlc;
@@ -220,6 +221,11 @@ impl EndpointHealth {
 }
 
 const _: () = assert!(MAX_LEN + 16 * 1024 <= Record::MAX_VALUE);
+
+body!(EndpointHealth, EndpointHealth, |this| this.endpoint.as_bytes().to_vec());
+body!(ServiceRemoval, ServiceRemoval, |it| it.service.as_bytes().to_vec(), on_unsupported!(Apply););
+body!(Drain, Drain, |this| this.node.as_bytes().to_vec(), revision!(););
+body!(Home, Home, |this| this.service.clone().into_bytes(), revision!(););
 
 #[cfg(test)]
 mod tests {

@@ -1,0 +1,135 @@
+//! The records that decide membership: the genesis, admissions, removals and join tokens.
+
+use ipnet::{Ipv4Net, Ipv6Net};
+use serde::{Deserialize, Serialize};
+use words::{Hash, NodeId};
+
+use super::codec::{body, on_unsupported};
+use super::{Body, Kind, OnUnsupported};
+use crate::extension::extension;
+use crate::keys::PublicKey;
+use crate::record::Record;
+
+/// An address family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Family {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+/// What a node may write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Its own records and cluster scope.
+    Manager,
+    /// Its own records.
+    Worker,
+}
+
+/// The first record of a cluster. The cluster's id is the SHA-256 of the encoded value. Key: empty.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Genesis {
+    /// The cluster's name, a label.
+    pub name: String,
+    /// Key of the first manager, which signs this record.
+    pub manager: PublicKey,
+    /// Key that outranks every manager; its private half is kept offline.
+    pub recovery: PublicKey,
+    /// Family of every underlay address.
+    pub underlay: Family,
+    /// UDP port of plain VXLAN.
+    pub vxlan_port: u16,
+    /// UDP port of WireGuard.
+    pub wireguard_port: u16,
+    /// UDP port of VXLAN inside WireGuard.
+    pub encrypted_port: u16,
+    /// Pool that IPv4 subnets are taken from.
+    pub pool4: Ipv4Net,
+    /// Prefix length of an IPv4 subnet taken from the pool.
+    pub pool4_prefix: u8,
+    /// The cluster's unique local prefix, a /48 (RFC 4193). Networks take /64s; subnet `ffff` is for uplinks.
+    pub ula: Ipv6Net,
+    /// Where in the VNI space this cluster begins to count.
+    pub vni_offset: u32,
+    /// Random.
+    pub nonce: [u8; 16],
+}
+
+/// How a node was let in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Via {
+    /// By the token with this public key.
+    Token(PublicKey),
+    /// By a person who typed the joiner's code.
+    Approval,
+}
+
+/// Lets a node in. Written by a manager. Key: the node's id.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admission {
+    /// Key of the admitted node.
+    pub key: PublicKey,
+    /// What it may write.
+    pub role: Role,
+    /// How it was let in.
+    pub via: Via,
+    /// Hash of the issuer's previous authority record (kinds 1 to 3, and 5).
+    pub previous: Option<Hash>,
+}
+
+/// Puts a node out, for ever. Written by a manager, or by the node itself on leaving. Key: the node's id.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removal {
+    /// The removed node.
+    pub node: NodeId,
+    /// Epoch, version and hash of the last record of it that the remover knew.
+    pub head: Option<(u64, u64, Hash)>,
+    /// Hash of the issuer's previous authority record (kinds 1 to 3, and 5).
+    pub previous: Option<Hash>,
+    /// Hashes of the last authority records of it that the remover knew: they and all before them stay. One, unless its
+    /// log has forked. `None` in older records, by which everything up to `head` stays.
+    #[serde(skip)]
+    pub tips: Option<Vec<Hash>>,
+}
+
+impl Body for Removal {
+    const KIND: Kind = Kind::Removal;
+
+    fn key(&self) -> Vec<u8> {
+        self.node.as_bytes().to_vec()
+    }
+
+    fn on_unsupported(&self, _record: &Record) -> OnUnsupported {
+        OnUnsupported::Apply
+    }
+}
+
+extension!(Removal, positional: [tips as present]);
+
+/// A join token: only its public half is shared. Key: the public key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenBody {
+    /// Its public key.
+    pub key: PublicKey,
+    /// What it lets in.
+    pub role: Role,
+    /// Unix milliseconds after which it is refused.
+    pub expires_unix_ms: u64,
+    /// How many nodes it lets in; `None` is no limit.
+    pub uses: Option<u32>,
+}
+
+/// Ends a token. Key: its public key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenRevocation {
+    /// The token's public key.
+    pub key: PublicKey,
+}
+
+body!(Genesis, Genesis, |_this| Vec::new());
+body!(Admission, Admission, |this| this.key.id().as_bytes().to_vec());
+body!(TokenBody, Token, |this| this.key.0.to_vec(), on_unsupported!(Reject););
+body!(TokenRevocation, TokenRevocation, |this| this.key.0.to_vec(), on_unsupported!(Apply););

@@ -1,0 +1,27 @@
+//! The encoding of the two cluster-wide singletons: the settings and the protocol level.
+
+use super::codec::body;
+use super::{Body, Kind};
+use crate::extension::extension;
+use crate::level::{ClusterLevel, Level};
+use crate::settings::Settings;
+
+extension!(Settings, positional: [encrypted as plain]);
+
+impl Body for Settings {
+    const KIND: Kind = Kind::Settings;
+
+    fn key(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn revision(&self) -> Option<u64> {
+        Some(self.revision)
+    }
+
+    fn level(&self) -> Level {
+        if self.encrypted { Level::ENCRYPTION } else { Level::FIRST }
+    }
+}
+
+body!(ClusterLevel, ClusterLevel, |_this| Vec::new());

@@ -1,0 +1,128 @@
+//! The IPAM records: range grants, which move address ranges between nodes, and the reclamation of removed nodes' ranges.
+
+use serde::{Deserialize, Serialize};
+use words::{Hash, NetworkId, NodeId};
+
+use super::codec::body;
+use super::{Body, Kind};
+use crate::extension::{Extension, Reader};
+use crate::keys::{NodeKey, PublicKey, Signature};
+use crate::wire::{self, DecodeError};
+
+/// An index space whose ownership moves by deeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum RingId {
+    /// VNIs: the index is the VNI.
+    Vnis,
+    /// IPv4 subnets of the default pool: index 0 is the pool's first subnet.
+    Subnets4,
+    /// IPv6 /64s of the cluster's /48: the index is the 16-bit subnet number.
+    Subnets6,
+    /// IPv4 addresses of a network: the index is the offset from the network address.
+    Addresses4(NetworkId),
+    /// IPv6 addresses of a network: the index is the offset from the subnet's first address.
+    Addresses6(NetworkId),
+}
+
+/// Moves a range of a ring from one node to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeedBody {
+    /// The ring.
+    pub ring: RingId,
+    /// First index.
+    pub first: u128,
+    /// Last index, inclusive.
+    pub last: u128,
+    /// The donor, which signs.
+    pub from: NodeId,
+    /// The recipient.
+    pub to: NodeId,
+    /// The deed by which the donor holds the range; `None` if as the ring's root.
+    pub parent: Option<Hash>,
+    /// The donor's epoch when it signed.
+    pub epoch: u64,
+    /// The donor's deed counter within the epoch: orders two deeds cut from one parent.
+    pub serial: u64,
+}
+
+impl DeedBody {
+    /// What other deeds name as their parent: SHA-256 over the encoded deed.
+    pub fn id(&self) -> Hash {
+        Hash::of(&[&wire::encode(self)])
+    }
+}
+
+/// A deed with its donor's signature: it stands in the donor's log, and copied in the recipient's. Key: its hash.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SignedDeed {
+    /// What is moved.
+    pub deed: DeedBody,
+    /// The donor's, over the domain separator and the encoded deed.
+    pub signature: Signature,
+}
+
+impl SignedDeed {
+    /// Signs a deed as its donor.
+    pub fn sign(deed: DeedBody, donor: &NodeKey) -> Self {
+        let signature = donor.sign(&Self::message(&deed));
+        Self { deed, signature }
+    }
+
+    /// Whether `donor` is the deed's donor and signed it.
+    pub fn verify(&self, donor: &PublicKey) -> bool {
+        donor.id() == self.deed.from && donor.verifies(&Self::message(&self.deed), &self.signature)
+    }
+
+    /// See [`DeedBody::id`].
+    pub fn id(&self) -> Hash {
+        self.deed.id()
+    }
+
+    fn message(deed: &DeedBody) -> Vec<u8> {
+        [DEED_DOMAIN, &wire::encode(deed)].concat()
+    }
+}
+
+/// A grant is copied between logs, and its signature covers only the core. Every build must agree on who owns a range, so all ignore
+/// its extension.
+impl Extension for SignedDeed {
+    fn read_extension(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        reader.skip();
+        Ok(())
+    }
+}
+
+impl Body for SignedDeed {
+    const KIND: Kind = Kind::Deed;
+
+    fn key(&self) -> Vec<u8> {
+        self.id().as_bytes().to_vec()
+    }
+}
+
+/// Says that of what removed nodes gave away this node uses nothing but what stands in its log by now, and who may have the rest. Key: empty.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReclaimPromise {
+    /// [Which nodes](crate::ClusterState::removed_digest) are removed, as it knows.
+    pub removed: Hash,
+    /// The manager that may have it.
+    pub heir: NodeId,
+}
+
+/// Moves what removed nodes held to who may have it, by the word of the manager that writes this: every member had promised that to it. Key:
+/// SHA-256 of the encoded value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reclaimed {
+    /// As a removed donor would have signed them.
+    pub deeds: Vec<DeedBody>,
+}
+
+impl Reclaimed {
+    /// Deeds that fit into a record, and from there into what a remover [keeps](Kind::Kept) of it.
+    pub const MAX: usize = 256;
+}
+
+body!(ReclaimPromise, ReclaimPromise, |_this| Vec::new());
+body!(Reclaimed, Reclaimed, |this| Hash::of(&[&wire::encode(this)]).as_bytes().to_vec());
+
+const DEED_DOMAIN: &[u8] = b"ovl-deed1";

@@ -1,0 +1,112 @@
+//! The registry of record kinds: their numbers, and the type of each kind's value.
+
+use std::ops::RangeInclusive;
+
+/// The kinds of record this version understands; others are stored and relayed unread, but see [`Kind::MUST_UNDERSTAND`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u16)]
+pub enum Kind {
+    /// [`Genesis`](super::Genesis).
+    Genesis = 1,
+    /// [`Admission`](super::Admission).
+    Admission = 2,
+    /// [`Removal`](super::Removal).
+    Removal = 3,
+    /// [`SignedDeed`](super::SignedDeed).
+    Deed = 4,
+    /// [`Removal`](super::Removal) of a manager from among the managers alone: it stays, as a worker.
+    Demotion = 5,
+    /// [`NodeFacts`](super::NodeFacts).
+    NodeFacts = 16,
+    /// [`Participation`](super::Participation).
+    Participation = 17,
+    /// [`EndpointBody`](super::EndpointBody).
+    Endpoint = 18,
+    /// [`EndpointHealth`](super::EndpointHealth).
+    EndpointHealth = 19,
+    /// [`Fork`](crate::Fork).
+    Fork = 20,
+    /// [`Surroundings`](super::Surroundings).
+    Surroundings = 21,
+    /// [`ReclaimPromise`](super::ReclaimPromise).
+    ReclaimPromise = 22,
+    /// [`Lease`](super::Lease).
+    Lease = 23,
+    /// [`TunnelKey`](super::TunnelKey).
+    TunnelKey = 24,
+    /// [`TokenBody`](super::TokenBody).
+    Token = 32,
+    /// [`TokenRevocation`](super::TokenRevocation).
+    TokenRevocation = 33,
+    /// [`NetworkBody`](super::NetworkBody).
+    Network = 34,
+    /// [`NetworkSettings`](super::NetworkSettings).
+    NetworkSettings = 35,
+    /// [`NetworkRemoval`](super::NetworkRemoval).
+    NetworkRemoval = 36,
+    /// [`ServiceBody`](super::ServiceBody).
+    Service = 37,
+    /// [`ServiceRemoval`](super::ServiceRemoval).
+    ServiceRemoval = 38,
+    /// [`Drain`](super::Drain).
+    Drain = 39,
+    /// [`Settings`](crate::Settings).
+    Settings = 40,
+    /// [`NameHolders`](super::NameHolders).
+    NameHolders = 41,
+    /// Another record of cluster scope, whole: what a removed manager had written, as its remover keeps it. Key: its hash.
+    Kept = 42,
+    /// [`Reclaimed`](super::Reclaimed).
+    Reclaimed = 43,
+    /// [`PolicyBody`](super::PolicyBody).
+    Policy = 44,
+    /// [`Home`](super::Home).
+    Home = 45,
+    /// [`ClusterLevel`](crate::ClusterLevel).
+    ClusterLevel = 46,
+}
+
+impl Kind {
+    /// The numbers for new kinds that restrict something. A node that does not know such a kind [suspends](super::OnUnsupported::SuspendAll) all networks.
+    pub const MUST_UNDERSTAND: RangeInclusive<u16> = 0x8000..=u16::MAX;
+
+    /// What is chained.
+    pub(crate) const CHAIN: [Self; 4] =
+        [Self::Genesis, Self::Admission, Self::Removal, Self::Demotion];
+
+    /// The kind with this number, if known.
+    pub fn from_u16(kind: u16) -> Option<Self> {
+        Some(match kind {
+            1 => Self::Genesis,
+            2 => Self::Admission,
+            3 => Self::Removal,
+            4 => Self::Deed,
+            5 => Self::Demotion,
+            16 => Self::NodeFacts,
+            17 => Self::Participation,
+            18 => Self::Endpoint,
+            19 => Self::EndpointHealth,
+            20 => Self::Fork,
+            21 => Self::Surroundings,
+            22 => Self::ReclaimPromise,
+            23 => Self::Lease,
+            24 => Self::TunnelKey,
+            32 => Self::Token,
+            33 => Self::TokenRevocation,
+            34 => Self::Network,
+            35 => Self::NetworkSettings,
+            36 => Self::NetworkRemoval,
+            37 => Self::Service,
+            38 => Self::ServiceRemoval,
+            39 => Self::Drain,
+            40 => Self::Settings,
+            41 => Self::NameHolders,
+            42 => Self::Kept,
+            43 => Self::Reclaimed,
+            44 => Self::Policy,
+            45 => Self::Home,
+            46 => Self::ClusterLevel,
+            _ => return None,
+        })
+    }
+}
