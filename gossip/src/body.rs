@@ -19,6 +19,7 @@ pub use codec::{Body, OnUnsupported};
 pub use endpoints::{EndpointBody, NameHolders, Participation};
 pub use ipam::{DeedBody, ReclaimPromise, Reclaimed, RingId, SignedDeed};
 pub use kind::Kind;
+pub(crate) use kind::with_body_type;
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
 pub use nodes::{Lease, NodeFacts, Surroundings, TunnelKey};
 pub use policies::PolicyBody;

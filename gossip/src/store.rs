@@ -130,6 +130,11 @@ impl Store {
         Ok(store)
     }
 
+    /// Whether the store holds the log of `node`.
+    pub(crate) fn has_log_of(&self, node: NodeId) -> bool {
+        self.log(node).is_some_and(|log| has_log_of(log.of_kind(Kind::NodeFacts), node))
+    }
+
     /// The cluster.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
@@ -530,6 +535,11 @@ fn outlives(admitted: &BTreeMap<NodeId, Admitted>, record: &Record) -> bool {
 /// The admission in a record, if it is one and well formed.
 pub(crate) fn admission_in(record: &Record) -> Option<&Admission> {
     Admission::read(record).filter(|admission| admission.key() == record.key()).map(|a| &**a)
+}
+
+/// Whether `records` include the log of `node`. Every node writes its facts first, so that record stands for the log.
+pub(crate) fn has_log_of<'a>(records: impl IntoIterator<Item = &'a Record>, node: NodeId) -> bool {
+    records.into_iter().any(|record| record.origin == node && record.kind == Kind::NodeFacts as u16)
 }
 
 /// Records of nodes that are not admitted (yet). Unverified, so bounded.

@@ -110,3 +110,42 @@ impl Kind {
         })
     }
 }
+
+/// Calls the generic `$function` with the value type of `$kind`. [`Kind::Kept`] holds a whole record and has no such type, so it
+/// evaluates to `$kept`.
+macro_rules! with_body_type {
+    ($kind:expr, $($function:ident)::+($($argument:expr),*), else $kept:expr) => {
+        match $kind {
+            Kind::Genesis => $($function)::+::<$crate::body::Genesis>($($argument),*),
+            Kind::Admission => $($function)::+::<$crate::body::Admission>($($argument),*),
+            Kind::Removal | Kind::Demotion => $($function)::+::<$crate::body::Removal>($($argument),*),
+            Kind::Deed => $($function)::+::<$crate::body::SignedDeed>($($argument),*),
+            Kind::NodeFacts => $($function)::+::<$crate::body::NodeFacts>($($argument),*),
+            Kind::Participation => $($function)::+::<$crate::body::Participation>($($argument),*),
+            Kind::Endpoint => $($function)::+::<$crate::body::EndpointBody>($($argument),*),
+            Kind::EndpointHealth => $($function)::+::<$crate::body::EndpointHealth>($($argument),*),
+            Kind::Fork => $($function)::+::<$crate::Fork>($($argument),*),
+            Kind::Surroundings => $($function)::+::<$crate::body::Surroundings>($($argument),*),
+            Kind::ReclaimPromise => $($function)::+::<$crate::body::ReclaimPromise>($($argument),*),
+            Kind::Lease => $($function)::+::<$crate::body::Lease>($($argument),*),
+            Kind::TunnelKey => $($function)::+::<$crate::body::TunnelKey>($($argument),*),
+            Kind::Token => $($function)::+::<$crate::body::TokenBody>($($argument),*),
+            Kind::TokenRevocation => $($function)::+::<$crate::body::TokenRevocation>($($argument),*),
+            Kind::Network => $($function)::+::<$crate::body::NetworkBody>($($argument),*),
+            Kind::NetworkSettings => $($function)::+::<$crate::body::NetworkSettings>($($argument),*),
+            Kind::NetworkRemoval => $($function)::+::<$crate::body::NetworkRemoval>($($argument),*),
+            Kind::Service => $($function)::+::<$crate::body::ServiceBody>($($argument),*),
+            Kind::ServiceRemoval => $($function)::+::<$crate::body::ServiceRemoval>($($argument),*),
+            Kind::Drain => $($function)::+::<$crate::body::Drain>($($argument),*),
+            Kind::Settings => $($function)::+::<$crate::Settings>($($argument),*),
+            Kind::NameHolders => $($function)::+::<$crate::body::NameHolders>($($argument),*),
+            Kind::Reclaimed => $($function)::+::<$crate::body::Reclaimed>($($argument),*),
+            Kind::Policy => $($function)::+::<$crate::body::PolicyBody>($($argument),*),
+            Kind::Home => $($function)::+::<$crate::body::Home>($($argument),*),
+            Kind::ClusterLevel => $($function)::+::<$crate::ClusterLevel>($($argument),*),
+            Kind::Kept => $kept,
+        }
+    };
+}
+
+pub(crate) use with_body_type;

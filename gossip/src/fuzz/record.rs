@@ -67,40 +67,11 @@ fn envelope(bytes: &[u8]) -> bool {
 
 fn body(record: &Record) -> bool {
     let Some(kind) = Kind::from_u16(record.kind) else { return false };
-    match kind {
-        Kind::Genesis => round_trip::<Genesis>(record),
-        Kind::Admission => round_trip::<Admission>(record),
-        Kind::Removal | Kind::Demotion => round_trip::<Removal>(record),
-        Kind::Deed => round_trip::<SignedDeed>(record),
-        Kind::NodeFacts => round_trip::<NodeFacts>(record),
-        Kind::Participation => round_trip::<Participation>(record),
-        Kind::Endpoint => round_trip::<EndpointBody>(record),
-        Kind::EndpointHealth => round_trip::<EndpointHealth>(record),
-        Kind::Fork => round_trip::<Fork>(record),
-        Kind::Surroundings => round_trip::<Surroundings>(record),
-        Kind::ReclaimPromise => round_trip::<ReclaimPromise>(record),
-        Kind::Lease => round_trip::<Lease>(record),
-        Kind::TunnelKey => round_trip::<TunnelKey>(record),
-        Kind::Token => round_trip::<TokenBody>(record),
-        Kind::TokenRevocation => round_trip::<TokenRevocation>(record),
-        Kind::Network => round_trip::<NetworkBody>(record),
-        Kind::NetworkSettings => round_trip::<NetworkSettings>(record),
-        Kind::NetworkRemoval => round_trip::<NetworkRemoval>(record),
-        Kind::Service => {
-            // Every node validates the services that it receives.
-            let _ = ServiceBody::decode(record).map(|service| service.check());
-            round_trip::<ServiceBody>(record)
-        }
-        Kind::ServiceRemoval => round_trip::<ServiceRemoval>(record),
-        Kind::Drain => round_trip::<Drain>(record),
-        Kind::Settings => round_trip::<Settings>(record),
-        Kind::NameHolders => round_trip::<NameHolders>(record),
-        Kind::Kept => envelope(record.value()),
-        Kind::Reclaimed => round_trip::<Reclaimed>(record),
-        Kind::Policy => round_trip::<PolicyBody>(record),
-        Kind::Home => round_trip::<Home>(record),
-        Kind::ClusterLevel => round_trip::<ClusterLevel>(record),
+    if kind == Kind::Service {
+        // Every node validates the services that it receives.
+        let _ = ServiceBody::decode(record).map(|service| service.check());
     }
+    with_body_type!(kind, round_trip(record), else envelope(record.value()))
 }
 
 /// A manager that rewrites a value must not change its meaning, its key or its unknown fields.

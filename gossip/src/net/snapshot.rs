@@ -8,7 +8,7 @@ use words::{ClusterId, NodeId};
 use crate::body::Kind;
 use crate::genesis;
 use crate::record::Record;
-use crate::store::Store;
+use crate::store::{Store, has_log_of};
 use crate::trust::Passport;
 
 /// The content of a node's database at one moment.
@@ -30,10 +30,9 @@ impl Snapshot {
         Self { records, addresses }
     }
 
-    /// Whether `node` has written here. Every node's first write is its facts.
+    /// Whether the database holds the log of `node`.
     pub fn has_log_of(&self, node: NodeId) -> bool {
-        let facts = |record: &Record| record.kind == Kind::NodeFacts as u16;
-        self.records.iter().any(|record| record.origin == node && facts(record))
+        has_log_of(&self.records, node)
     }
 
     /// Rebuilds the admission chain of `node` in `cluster` from the records.

@@ -3,12 +3,10 @@
 use words::NodeId;
 
 use super::{PrepareError, Replica, ReplicaEvent};
-use crate::body::*;
+use crate::body::{Body, Kind, with_body_type};
 use crate::extension;
-use crate::fork::Fork;
 use crate::level::{ClusterLevel, Level};
 use crate::record::{Draft, is_cluster_scope};
-use crate::settings::Settings;
 
 impl Replica {
     /// Checks a draft against the cluster's level, and copies into it the unknown fields of the record that it replaces.
@@ -19,43 +17,18 @@ impl Replica {
         if is_blind && is_cluster_scope(draft.kind) && kind != Kind::ClusterLevel {
             return Err(PrepareError::Unsupported);
         }
-        match kind {
-            // Facts describe the running build, so they inherit nothing. A kept record is copied whole.
-            Kind::NodeFacts | Kind::Kept => Ok(draft),
-            Kind::Demotion => {
-                // Repeating a demotion that already applies is part of this node's own upkeep, which must not fail.
-                if self.state.managers().any(|node| node.id.as_bytes()[..] == draft.key) {
-                    self.state.require_level(Level::ENCRYPTION)?;
-                }
-                self.checked::<Removal>(draft)
-            }
-            Kind::Genesis => self.checked::<Genesis>(draft),
-            Kind::Admission => self.checked::<Admission>(draft),
-            Kind::Removal => self.checked::<Removal>(draft),
-            Kind::Deed => self.checked::<SignedDeed>(draft),
-            Kind::Participation => self.checked::<Participation>(draft),
-            Kind::Endpoint => self.checked::<EndpointBody>(draft),
-            Kind::EndpointHealth => self.checked::<EndpointHealth>(draft),
-            Kind::Fork => self.checked::<Fork>(draft),
-            Kind::Surroundings => self.checked::<Surroundings>(draft),
-            Kind::ReclaimPromise => self.checked::<ReclaimPromise>(draft),
-            Kind::Lease => self.checked::<Lease>(draft),
-            Kind::TunnelKey => self.checked::<TunnelKey>(draft),
-            Kind::Token => self.checked::<TokenBody>(draft),
-            Kind::TokenRevocation => self.checked::<TokenRevocation>(draft),
-            Kind::Network => self.checked::<NetworkBody>(draft),
-            Kind::NetworkSettings => self.checked::<NetworkSettings>(draft),
-            Kind::NetworkRemoval => self.checked::<NetworkRemoval>(draft),
-            Kind::Service => self.checked::<ServiceBody>(draft),
-            Kind::ServiceRemoval => self.checked::<ServiceRemoval>(draft),
-            Kind::Drain => self.checked::<Drain>(draft),
-            Kind::Settings => self.checked::<Settings>(draft),
-            Kind::NameHolders => self.checked::<NameHolders>(draft),
-            Kind::Reclaimed => self.checked::<Reclaimed>(draft),
-            Kind::Policy => self.checked::<PolicyBody>(draft),
-            Kind::Home => self.checked::<Home>(draft),
-            Kind::ClusterLevel => self.checked::<ClusterLevel>(draft),
+        // Facts describe the running build, so they inherit nothing.
+        if kind == Kind::NodeFacts {
+            return Ok(draft);
         }
+        // Repeating a demotion that already applies is part of this node's own upkeep, which must not fail.
+        if kind == Kind::Demotion
+            && self.state.managers().any(|node| node.id.as_bytes()[..] == draft.key)
+        {
+            self.state.require_level(Level::ENCRYPTION)?;
+        }
+        // A kept record is copied whole.
+        with_body_type!(kind, Self::checked(self, draft), else Ok(draft))
     }
 
     fn checked<B: Body>(&self, draft: Draft) -> Result<Draft, PrepareError> {

@@ -232,11 +232,6 @@ impl Replica {
         self.store.guard(None);
     }
 
-    /// Whether a node's first write, its facts, is held.
-    fn has_log_of(&self, node: NodeId) -> bool {
-        self.store.log(node).is_some_and(|log| log.of_kind(Kind::NodeFacts).next().is_some())
-    }
-
     /// `peer` has shown all that it has of this log.
     pub(super) fn own_answered(&mut self, now: Instant, peer: NodeId) {
         if let Some(asking) = &mut self.asking {
@@ -278,7 +273,7 @@ impl Replica {
         }
         let is_lost = asking.disk == DiskState::Lost;
         // A peer that has lost its database too has nothing to show.
-        if is_lost && !asking.answered.iter().any(|peer| self.has_log_of(*peer)) {
+        if is_lost && !asking.answered.iter().any(|peer| self.store.has_log_of(*peer)) {
             return;
         }
         // The recovered endpoints are only valid with their networks, which are in other logs.
@@ -310,7 +305,7 @@ impl Replica {
     /// # Errors
     /// The disk holds none of this node's records.
     pub fn trust_disk(&mut self) -> Result<(), EmptyLog> {
-        let has_log = self.has_log_of(self.node);
+        let has_log = self.store.has_log_of(self.node);
         match &mut self.asking {
             Some(asking) if asking.disk == DiskState::Lost || !has_log => return Err(EmptyLog),
             Some(asking) if asking.disk == DiskState::Doubted => {
