@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tracing::debug;
-use words::NodeId;
+use words::{Backoff, NodeId};
 
 use super::hello::DialError;
 use super::link::Link;
@@ -33,7 +33,8 @@ pub(super) struct Sought {
 
 struct Pause {
     until: Instant,
-    next: Duration,
+    /// How many pauses were started.
+    count: u32,
 }
 
 impl Contacts {
@@ -65,7 +66,7 @@ impl Contacts {
         }
         if peers.any_open() {
             self.again = Pause::over(now);
-        } else if self.again.take(now, MAX_PAUSE) {
+        } else if self.again.take(now, REDIAL) {
             for address in self.given.iter().copied() {
                 let peers = peers.clone();
                 spawn(async move { peers.dial(address, None).await });
@@ -90,46 +91,47 @@ impl Contacts {
             let is_new = pause.is_none();
             let mut pause = pause.map_or(Pause::over(now), |(_, pause)| pause);
             let may_dial = dialled.len() < MAX_BEGUN;
-            let is_due = if sought.is_new && sought.addresses.len() == 1 && pause.next <= GREETED {
-                if greeted.len() < MAX_GREETED && pause.take(now, MAX_PAUSE) {
+            let is_due = if sought.is_new && sought.addresses.len() == 1 && pause.count < GREETINGS
+            {
+                if greeted.len() < MAX_GREETED && pause.take(now, REDIAL) {
                     greeted.push(node);
                 }
                 false
             } else if sought.is_known {
-                let first = Pause { until: now, next: FIRST_LOOK };
-                let better = self.better.entry(node).or_insert(first);
+                let better = self.better.entry(node).or_insert(Pause::over(now));
                 if is_new {
-                    better.begin(now, MAX_LOOK);
+                    better.begin(now, BETTER_ADDRESS);
                 }
-                may_dial && better.take(now, MAX_LOOK)
+                may_dial && better.take(now, BETTER_ADDRESS)
             } else {
-                may_dial && pause.take(now, MAX_PAUSE)
+                may_dial && pause.take(now, REDIAL)
             };
             dialled.extend(is_due.then_some(node));
             self.sought.insert(node, (sought, pause));
         }
-        self.better.retain(|_, pause| now.saturating_duration_since(pause.until) < MAX_LOOK);
+        self.better
+            .retain(|_, pause| now.saturating_duration_since(pause.until) < BETTER_ADDRESS.max);
         (dialled, greeted)
     }
 }
 
 impl Pause {
     fn over(now: Instant) -> Self {
-        Self { until: now, next: MIN_PAUSE }
+        Self { until: now, count: 0 }
     }
 
     /// Whether it is over; begins a longer one then.
-    fn take(&mut self, now: Instant, longest: Duration) -> bool {
+    fn take(&mut self, now: Instant, backoff: Backoff) -> bool {
         let over = now >= self.until;
         if over {
-            self.begin(now, longest);
+            self.begin(now, backoff);
         }
         over
     }
 
-    fn begin(&mut self, now: Instant, longest: Duration) {
-        self.until = now + self.next;
-        self.next = (self.next * 2).min(longest);
+    fn begin(&mut self, now: Instant, backoff: Backoff) {
+        self.until = now + backoff.delay(self.count);
+        self.count = self.count.saturating_add(1);
     }
 }
 
@@ -145,14 +147,12 @@ fn spawn(dialling: impl Future<Output = Result<Arc<Link>, DialError>> + Send + '
 const MAX_BEGUN: usize = 8;
 /// Members greeted at once: their answers fit the budget for datagrams from new addresses.
 const MAX_GREETED: usize = 64;
-/// The pause after the last greeting, the third.
-const GREETED: Duration = Duration::from_secs(4);
-const MIN_PAUSE: Duration = Duration::from_secs(1);
-const MAX_PAUSE: Duration = Duration::from_secs(15);
-/// A better address may lead nowhere from here, or to strangers, or fail again and again: it is tried now and then, and is to stay whole for longer
-/// each time.
-const FIRST_LOOK: Duration = Duration::from_secs(10);
-const MAX_LOOK: Duration = Duration::from_secs(3600);
+/// Greetings by datagram before a new member is dialled instead.
+const GREETINGS: u32 = 3;
+const REDIAL: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(15) };
+/// A preferred address may be unreachable from here, belong to another host, or flap. It is retried rarely, and less often each time.
+const BETTER_ADDRESS: Backoff =
+    Backoff { first: Duration::from_secs(10), max: Duration::from_secs(3600) };
 
 #[cfg(test)]
 mod tests {

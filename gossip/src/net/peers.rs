@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::debug;
-use words::NodeId;
+use words::{Backoff, NodeId};
 
 use super::admission::Admissions;
 use super::command::{CallError, LeaveError, RpcCall};
@@ -98,7 +98,7 @@ struct Table {
 
 struct Rest {
     until: Instant,
-    pause: Duration,
+    failures: u32,
 }
 
 impl Peers {
@@ -174,9 +174,9 @@ impl Peers {
             Err(error) => {
                 debug!(node = %to.short(), error = error as &dyn std::error::Error, "cannot dial");
                 let mut table = self.table();
-                let rest = table.resting.entry(to).or_insert(Rest { until: now, pause: MIN_REST });
-                rest.until = Instant::now() + rest.pause;
-                rest.pause = (rest.pause * 2).min(MAX_REST);
+                let rest = table.resting.entry(to).or_insert(Rest { until: now, failures: 0 });
+                rest.until = Instant::now() + REDIAL.delay(rest.failures);
+                rest.failures = rest.failures.saturating_add(1);
             }
         }
         dialled
@@ -522,5 +522,4 @@ const MAX_DIALS: usize = 16;
 const MAX_TOLD: usize = 8;
 /// From one address of a node to the next (RFC 8305, section 8).
 const NEXT: Duration = Duration::from_millis(250);
-const MIN_REST: Duration = Duration::from_millis(500);
-const MAX_REST: Duration = Duration::from_secs(8);
+const REDIAL: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(8) };

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod backoff;
 mod changed;
 pub mod checksum;
 mod id;
@@ -9,6 +10,7 @@ mod mac;
 mod size;
 pub mod spec;
 
+pub use backoff::Backoff;
 pub use changed::{Diff, side_by_side};
 pub use id::{
     ClusterId, EndpointId, Hash, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,
