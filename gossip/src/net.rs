@@ -10,6 +10,7 @@
 
 mod actor;
 mod admission;
+mod clock;
 mod command;
 mod contacts;
 mod disk;
@@ -34,6 +35,7 @@ mod tls;
 mod witness;
 
 pub use actor::NetError;
+pub use clock::unix_ms;
 pub use command::{
     AdmitError, Admitted, ApproveError, CallError, LeaveError, PendingJoin, RpcCall, WriteError,
 };

@@ -16,7 +16,7 @@
 //! Any answer may be a refusal. What the messages prove is in [`trust`](crate::trust).
 
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use quinn::{RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use words::{ClusterId, NodeId};
 
+use super::clock::unix_ms;
 use super::command::Admitted;
 use super::frame::{self, FrameError};
 use super::hello::{self, DONE, DialError, Dialled, Hello};
@@ -379,12 +380,6 @@ async fn hear(receive: &mut RecvStream, patience: Duration) -> Result<ToJoiner, 
 async fn report(progress: &mpsc::Sender<JoinStep>, step: JoinStep) {
     // Nobody may be watching.
     let _ = progress.send(step).await;
-}
-
-/// The time of day in Unix milliseconds.
-pub(super) fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Longest message of the exchange in bytes: a passport, and records to begin with.

@@ -11,10 +11,10 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::admission;
+use super::clock::unix_ms;
 use super::command::RpcCall;
 use super::frame::FrameError;
 use super::hello::{self, DIAL, DONE, Heard, Hello, HelloRefusal, HelloReply, REFUSED, REMOVED};
-use super::join::unix_ms;
 use super::levels;
 use super::link::{self, Link, MAX_CALL, NOT_SERVED, Purpose};
 use super::peers::{Event, Peers};

@@ -1,10 +1,10 @@
 //! Letting nodes in.
 
-use gossip::net::{ApproveError, DialError, JoinError, JoinHow, WriteError};
+use gossip::net::{ApproveError, DialError, JoinError, JoinHow, WriteError, unix_ms};
 use gossip::trust::{ApprovalRefusal, TokenRefusal};
 use gossip::{Body, ClusterId, JoinToken, OwnLog, Role, TokenRevocation, Via};
 
-use crate::node::{Host, unix_ms, until};
+use crate::node::{Host, until};
 
 #[tokio::test]
 async fn a_token_lets_a_node_in_and_records_flow_both_ways() {

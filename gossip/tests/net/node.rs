@@ -8,7 +8,7 @@ use std::time::Duration;
 use gossip::genesis::{self, GenesisParams};
 use gossip::net::{
     self, Admitted, Config, Handle, Identity, JoinError, JoinHello, JoinHow, JoinStep, NetError,
-    RpcCall, Socket, StartError,
+    RpcCall, Socket, StartError, unix_ms,
 };
 use gossip::{
     Body, ClusterState, Hlc, JoinToken, Members, NodeId, NodeKey, Passport, Record, Role, SealKey,
@@ -238,11 +238,6 @@ pub(crate) async fn until<T: Debug>(
 ) {
     let waited = timeout(LONG, watched.wait_for(condition)).await.map(|found| found.is_ok());
     assert!(matches!(waited, Ok(true)), "{what}: {:#?}", *watched.borrow());
-}
-
-pub(crate) fn unix_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.expect("after 1970").as_millis() as u64
 }
 
 /// Answers every call with who asked, and what.

@@ -9,8 +9,8 @@ use words::NodeId;
 
 use super::Actor;
 use crate::body::NodeFacts;
+use crate::net::clock::unix_ms;
 use crate::net::contacts::Sought;
-use crate::net::join::unix_ms;
 use crate::net::places::{Met, usable};
 use crate::replica::Replica;
 use crate::state::ClusterState;

@@ -10,8 +10,8 @@ use words::NodeId;
 
 use super::Actor;
 use crate::body::{Body, Role};
+use crate::net::clock::unix_ms;
 use crate::net::command::{Admission, AdmitError, Admitted, WriteError};
-use crate::net::join::unix_ms;
 use crate::record::{Draft, Record};
 use crate::replica::OwnLog;
 use crate::state::ClusterState;
