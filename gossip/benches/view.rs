@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use gossip::view::derive;
 use gossip::{Body, EndpointId, Participation, Record, Replica, ReplicaConfig, Role, Store};
-use gossip::{Passport, What};
+use gossip::{Passport, Payload};
 use support::{Writer, endpoint, network};
 
 fn main() {
@@ -72,7 +72,7 @@ fn row(nodes: u32, each: u32) {
         let record = pushes.next().expect("as many as rounds");
         replica.handle_push(now, 20, from, vec![record]);
         while let Some(transmit) = replica.poll_transmit() {
-            assert!(!matches!(transmit.what, What::Request(_)));
+            assert!(!matches!(transmit.what, Payload::Request(_)));
         }
         while replica.poll_event().is_some() {}
         replica.state()

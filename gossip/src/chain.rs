@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use words::Hash;
 
 use crate::body::{Admission, Body, Kind, Removal};
-use crate::log::{At, Log};
+use crate::log::{Log, LogPosition};
 use crate::record::{Draft, Record};
 
 /// What each well-formed authority record held of one log follows, by its hash.
@@ -17,7 +17,7 @@ use crate::record::{Draft, Record};
 pub(crate) struct Chain(BTreeMap<Hash, Link>);
 
 struct Link {
-    at: At,
+    at: LogPosition,
     previous: Option<Hash>,
 }
 

@@ -29,7 +29,7 @@ pub struct Fields {
 }
 
 /// Encoded values by tag.
-type Tagged = BTreeMap<u32, Vec<u8>>;
+type TaggedValues = BTreeMap<u32, Vec<u8>>;
 
 impl Fields {
     /// One field. This build declares its own in `extension!`, so this is for simulating another build.
@@ -47,13 +47,13 @@ impl Fields {
         self.must_understand
     }
 
-    fn of(tagged: &Tagged) -> Self {
+    fn of(tagged: &TaggedValues) -> Self {
         let encoded = tagged.iter().flat_map(|field| wire::encode(&field)).collect();
         Self { encoded, must_understand: tagged.keys().copied().find(|tag| tag % 2 == 1) }
     }
 
-    fn tagged(&self) -> Tagged {
-        let mut reader = Reader { rest: &self.encoded, tagged: Tagged::new() };
+    fn tagged(&self) -> TaggedValues {
+        let mut reader = Reader { rest: &self.encoded, tagged: TaggedValues::new() };
         reader.index_tagged().expect("they were encoded from a valid list");
         reader.tagged
     }
@@ -133,7 +133,7 @@ pub(crate) fn decode<B: DeserializeOwned + Extension>(
     value: &[u8],
 ) -> Result<(B, Fields), DecodeError> {
     let (mut body, extension) = wire::decode_and_tail::<B, { Record::MAX_VALUE }>(value)?;
-    let mut reader = Reader { rest: extension.unwrap_or_default(), tagged: Tagged::new() };
+    let mut reader = Reader { rest: extension.unwrap_or_default(), tagged: TaggedValues::new() };
     body.read_extension(&mut reader)?;
     reader.index_tagged()?;
     Ok((body, Fields::of(&reader.tagged)))
@@ -149,7 +149,7 @@ pub struct Writer {
     positional: Vec<u8>,
     /// Whether a positional field differs from what its absence means.
     has_positional: bool,
-    tagged: Tagged,
+    tagged: TaggedValues,
 }
 
 impl Writer {
@@ -182,7 +182,7 @@ impl Writer {
 pub struct Reader<'a> {
     rest: &'a [u8],
     /// The tagged fields that have not been read.
-    tagged: Tagged,
+    tagged: TaggedValues,
 }
 
 impl Reader<'_> {

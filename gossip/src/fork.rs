@@ -11,7 +11,7 @@ use words::{Hash, NodeId};
 use crate::body::{Body, Kind};
 use crate::extension::Extension;
 use crate::keys::PublicKey;
-use crate::log::At;
+use crate::log::LogPosition;
 use crate::record::Record;
 
 /// Two different records that one key signed for one place of its log. Key: the node's id.
@@ -44,7 +44,7 @@ impl Fork {
     }
 
     /// Where.
-    pub fn at(&self) -> At {
+    pub fn at(&self) -> LogPosition {
         self.first.at()
     }
 

@@ -53,20 +53,20 @@ pub use hlc::Hlc;
 pub use keys::{KeyError, NodeKey, PublicKey, SealKey, Signature};
 pub use level::{ClusterLevel, Level};
 pub use live::LiveSet;
-pub use log::{At, Log};
+pub use log::{Log, LogPosition};
 pub use members::{Member, MemberState, Members};
 pub use record::{Draft, Record, RecordError, RecordKey, Stamp};
 pub use replica::{
-    EmptyLog, OwnLog, PrepareError, RecoverError, Replica, ReplicaConfig, ReplicaError,
-    ReplicaEvent, Transmit, What,
+    EmptyLog, OwnLog, Payload, PrepareError, RecoverError, Replica, ReplicaConfig, ReplicaError,
+    ReplicaEvent, Transmit,
 };
-pub use sealed::{Opened, SealSession, SealToken, Sealer};
+pub use sealed::{OpenOutcome, SealSession, SealToken, Sealer};
 pub use settings::{ParseWorkersMayError, Settings, WorkersMay};
 pub use state::{
     ClusterState, Compatibility, Deed, Endpoint, Endpoints, Forked, LevelError, Network, Node,
     Refused, RemovedNode, Tag, Token, Unsupported,
 };
-pub use store::{Inserted, Rejection, Store};
+pub use store::{InsertOutcome, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};
 pub use trust::{Applicant, JoinToken, Passport, VerifiedPassport};
 pub use words::spec::{ParsePartyError, Party};

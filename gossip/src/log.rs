@@ -43,11 +43,11 @@ pub struct Log {
 }
 
 /// Epoch and version: a place in a log.
-pub type At = (u64, u64);
+pub type LogPosition = (u64, u64);
 
 /// What [`Log::insert`] did.
 #[derive(Debug)]
-pub(crate) enum Placed {
+pub(crate) enum Placement {
     /// It stands at its key, in place of the one given.
     New(Option<Record>),
     /// Superseded already, kept until the log is complete past it.
@@ -65,7 +65,7 @@ impl Log {
     }
 
     /// Up to where everything live is held; zeros if nothing is proved.
-    pub fn complete(&self) -> At {
+    pub fn complete(&self) -> LogPosition {
         self.complete_head.as_ref().map_or((0, 0), Record::at)
     }
 
@@ -122,20 +122,20 @@ impl Log {
     }
 
     /// The live records above `at`, in order.
-    pub fn above(&self, at: At) -> Vec<&Record> {
+    pub fn above(&self, at: LogPosition) -> Vec<&Record> {
         self.range(at, (u64::MAX, u64::MAX))
     }
 
     /// The records that were live as of `to` and stand above `after`, in order: the range (`after`, `to`]. Everything
     /// there is if the log is complete up to `to`.
-    pub fn range(&self, after: At, to: At) -> Vec<&Record> {
+    pub fn range(&self, after: LogPosition, to: LogPosition) -> Vec<&Record> {
         let mut found: Vec<_> = self.live_as_of(to).filter(|record| record.at() > after).collect();
         found.sort_by_key(|record| record.at());
         found
     }
 
     /// All that stands above `at`, in order, with tombstones, and the head in any case.
-    pub(crate) fn unproved(&self, at: At) -> Vec<&Record> {
+    pub(crate) fn unproved(&self, at: LogPosition) -> Vec<&Record> {
         let standing = self.chains.values().filter_map(|chain| chain.last());
         let mut found: Vec<_> = standing.filter(|record| record.at() > at).collect();
         found.sort_by_key(|record| record.at());
@@ -166,7 +166,7 @@ impl Log {
 
     /// The live set as of `at`, for comparison with the live root of the record there. Meaningful from the complete
     /// head upward.
-    pub fn live_set_at(&self, at: At) -> LiveSet {
+    pub fn live_set_at(&self, at: LogPosition) -> LiveSet {
         match &self.head {
             Some(head) if head.at() > at => self.live_as_of(at).collect(),
             _ => self.live.clone(),
@@ -232,9 +232,9 @@ impl Log {
 
     /// Adds to a closed log. Where two authority records claim one place the higher one stands, whichever came first, and
     /// the other is a stray.
-    fn unite(&mut self, record: Record) -> Placed {
+    fn unite(&mut self, record: Record) -> Placement {
         if self.holds(&record) {
-            return Placed::Known;
+            return Placement::Known;
         }
         let standing = self.get(&record.record_key()).filter(|_| record.is_authority()).cloned();
         if let Some(standing) = standing {
@@ -246,7 +246,7 @@ impl Log {
         self.place(record)
     }
 
-    pub(crate) fn insert(&mut self, record: Record) -> Placed {
+    pub(crate) fn insert(&mut self, record: Record) -> Placement {
         if self.closed {
             return self.unite(record);
         }
@@ -257,7 +257,7 @@ impl Log {
     }
 
     /// Takes a record that a proved listing names, also below the complete head: the origin has taken its log up anew.
-    pub(crate) fn insert_listed(&mut self, record: Record) -> Placed {
+    pub(crate) fn insert_listed(&mut self, record: Record) -> Placement {
         self.place(record)
     }
 
@@ -267,9 +267,9 @@ impl Log {
     }
 
     /// What is below a complete head and not covered by it is dead, unless it is permanent.
-    fn set_aside(&mut self, record: Record) -> Placed {
+    fn set_aside(&mut self, record: Record) -> Placement {
         if !record.is_authority() || record.bytes().len() > MAX_STRAY || self.holds(&record) {
-            return Placed::Known;
+            return Placement::Known;
         }
         let hash = record.hash();
         self.strays.insert(hash, record);
@@ -277,19 +277,19 @@ impl Log {
             // The same ones everywhere, whatever the order of arrival.
             self.strays.pop_last();
         }
-        if self.strays.contains_key(&hash) { Placed::New(None) } else { Placed::Known }
+        if self.strays.contains_key(&hash) { Placement::New(None) } else { Placement::Known }
     }
 
-    fn place(&mut self, record: Record) -> Placed {
+    fn place(&mut self, record: Record) -> Placement {
         let chain = self.chains.entry(record.record_key()).or_default();
         let at = match chain.binary_search_by(|held| order(held, &record)) {
-            Ok(_) => return Placed::Known,
+            Ok(_) => return Placement::Known,
             Err(at) => at,
         };
         let before = at.checked_sub(1).map(|before| chain[before].clone());
         let stands = at == chain.len();
         if !stands && self.dead.reaches(MAX_DEAD) {
-            return Placed::Known;
+            return Placement::Known;
         }
         chain.insert(at, record.clone());
         if has_dead(chain) {
@@ -307,10 +307,10 @@ impl Log {
             self.head = Some(record.clone());
         }
         if !stands {
-            return Placed::Stale;
+            return Placement::Stale;
         }
         self.live.apply(&record);
-        Placed::New(before)
+        Placement::New(before)
     }
 
     /// The live set once the strays stand in the log again.
@@ -365,7 +365,7 @@ impl Log {
     }
 
     /// Drops what is superseded at or below `at`, and the tombstones there that become holes.
-    fn drop_dead(&mut self, at: At) -> Vec<Record> {
+    fn drop_dead(&mut self, at: LogPosition) -> Vec<Record> {
         let mut dropped = Vec::new();
         self.dying.retain(|key| {
             let Some(chain) = self.chains.get_mut(key) else { return false };
@@ -423,12 +423,12 @@ impl Log {
     }
 
     /// What stood at each key as of `at`, tombstones too.
-    pub(crate) fn standing_as_of(&self, at: At) -> impl Iterator<Item = &Record> {
+    pub(crate) fn standing_as_of(&self, at: LogPosition) -> impl Iterator<Item = &Record> {
         let chains = self.chains.values();
         chains.filter_map(move |chain| chain.iter().rfind(|record| record.at() <= at))
     }
 
-    fn live_as_of(&self, at: At) -> impl Iterator<Item = &Record> {
+    fn live_as_of(&self, at: LogPosition) -> impl Iterator<Item = &Record> {
         self.standing_as_of(at).filter(|record| record.is_lasting())
     }
 }
@@ -457,7 +457,7 @@ mod tests {
     use crate::record::{Draft, Stamp};
 
     const ENDPOINT: u16 = Kind::Endpoint as u16;
-    const DEED: u16 = Kind::Deed as u16;
+    const DEED: u16 = Kind::RangeGrant as u16;
     const SETTINGS: u16 = Kind::NetworkSettings as u16;
 
     /// Consecutive records of one log.
@@ -518,7 +518,10 @@ mod tests {
         assert_eq!(log.mark_complete(&records[1]), [records[0].clone()]);
         assert_eq!(log.head(), Some(&records[1]));
         assert_eq!(log.live().count(), 0);
-        assert!(matches!(log.insert(records[0].clone()), Placed::Known), "nothing is resurrected");
+        assert!(
+            matches!(log.insert(records[0].clone()), Placement::Known),
+            "nothing is resurrected"
+        );
 
         log.insert(records[2].clone());
         log.insert(records[3].clone());

@@ -9,6 +9,7 @@
 //! ```
 
 mod actor;
+mod addresses;
 mod admission;
 mod clock;
 mod command;
@@ -25,7 +26,6 @@ mod join;
 mod levels;
 mod link;
 mod peers;
-mod places;
 pub mod rpc;
 mod serve;
 mod snapshot;
@@ -35,16 +35,16 @@ mod tls;
 mod witness;
 
 pub use actor::NetError;
+pub use addresses::source_toward;
 pub use clock::unix_ms;
 pub use command::{
-    AdmitError, Admitted, ApproveError, CallError, LeaveError, PendingJoin, RpcCall, WriteError,
+    AdmitError, ApproveError, CallError, JoinBundle, LeaveError, PendingJoin, RpcCall, WriteError,
 };
 pub use disk::{DiskError, keep_damaged, read_database, write_database};
 pub use frame::FrameError;
 pub use handle::Handle;
 pub use hello::{DialError, HelloRefusal};
 pub use join::{JoinError, JoinHello, JoinHow, JoinStep, join};
-pub use places::source_toward;
 pub use snapshot::Snapshot;
 pub use socket::{BindError, Socket};
 pub use start::{Config, StartError, start};

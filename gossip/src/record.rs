@@ -53,7 +53,7 @@ pub struct Stamp {
 pub struct Record {
     bytes: Bytes,
     /// What was found in the bytes, for all clones: a node judges all its records again at each change, and there may be tens of thousands.
-    found: Arc<Found>,
+    found: Arc<DecodeCache>,
     /// Who wrote and signed it.
     pub origin: NodeId,
     /// The origin's epoch: raised when its disk was restored or cloned.
@@ -72,7 +72,7 @@ pub struct Record {
 }
 
 #[derive(Default)]
-struct Found {
+struct DecodeCache {
     hash: OnceLock<Hash>,
     /// Its type follows from the kind.
     body: OnceLock<Box<dyn Any + Send + Sync>>,

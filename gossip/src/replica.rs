@@ -25,8 +25,8 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use words::NodeId;
 
-use self::history::Returned;
-use self::own::Asking;
+use self::history::ReturnedRecords;
+use self::own::OwnLogQuery;
 pub use self::own::{EmptyLog, OwnLog};
 pub use self::writing::{PrepareError, RecoverError};
 use crate::chain::is_chained;
@@ -40,7 +40,7 @@ use crate::state::ClusterState;
 use crate::store::Store;
 use crate::swim::Swim;
 use crate::sync::push::Neighbours;
-use crate::sync::rounds::{Candidates, CaughtUp, Rounds};
+use crate::sync::rounds::{Candidates, Rounds, SyncTimes};
 use crate::sync::session::Step;
 use crate::sync::{SyncReply, SyncRequest, answer, message};
 use crate::trust::Passport;
@@ -55,12 +55,12 @@ pub struct Replica {
     /// The versions that were prepared and not yet committed.
     prepared: Option<(u64, u64)>,
     /// While this node does not know whether its disk holds all of its own log.
-    asking: Option<Asking>,
+    asking: Option<OwnLogQuery>,
     /// The next write opens a higher epoch.
     raise: bool,
-    returned: Returned,
+    returned: ReturnedRecords,
     state: Arc<ClusterState>,
-    derived: view::Memory,
+    derived: view::ViewCache,
     state_is_stale: bool,
     state_event: bool,
     swim: Swim,
@@ -99,12 +99,12 @@ pub struct Transmit {
     /// To whom.
     pub to: NodeId,
     /// What.
-    pub what: What,
+    pub what: Payload,
 }
 
 /// What is to be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum Payload {
     /// New records, one way; see [`encode_push`](crate::sync::encode_push). May be lost.
     Push(Vec<Record>),
     /// A question. The driver hands in the answer, or that there was none.
@@ -158,7 +158,7 @@ impl Replica {
         let hlc = newest.fold(Hlc::default(), |hlc, seen| hlc.observe(seen, unix_ms));
         let mut rng = StdRng::seed_from_u64(seed);
         let node = key.id();
-        let mut derived = view::Memory::default();
+        let mut derived = view::ViewCache::default();
         let mut replica = Self {
             key,
             node,
@@ -166,7 +166,7 @@ impl Replica {
             prepared: None,
             asking: None,
             raise: false,
-            returned: Returned::default(),
+            returned: ReturnedRecords::default(),
             state: Arc::new(view::derive_again(&store, &mut derived)),
             derived,
             state_is_stale: false,
@@ -205,7 +205,7 @@ impl Replica {
     }
 
     /// When each member was last asked whose knowledge this node then got, all of it.
-    pub(crate) fn caught_up(&self) -> &CaughtUp {
+    pub(crate) fn caught_up(&self) -> &SyncTimes {
         self.rounds.caught_up()
     }
 
@@ -307,7 +307,7 @@ impl Replica {
         reply
     }
 
-    /// Takes the answer to a [`What::Request`].
+    /// Takes the answer to a [`Payload::Request`].
     pub fn handle_reply(&mut self, now: Instant, unix_ms: u64, from: NodeId, reply: SyncReply) {
         if !self.hears(now, from) {
             return;
@@ -323,17 +323,17 @@ impl Replica {
         self.took(now, unix_ms, inserted, dropped);
         if let Some(to) = lost.first().map(|record| record.origin).filter(|to| self.is_peer(*to)) {
             // What does not fit into one message goes in a later round.
-            self.transmits.push_back(Transmit { to, what: What::Push(message::fill(&lost).0) });
+            self.transmits.push_back(Transmit { to, what: Payload::Push(message::fill(&lost).0) });
         }
         if own_answered {
             self.own_answered(now, from);
         }
         if let Some(request) = next {
-            self.transmits.push_back(Transmit { to: from, what: What::Request(request) });
+            self.transmits.push_back(Transmit { to: from, what: Payload::Request(request) });
         }
     }
 
-    /// A [`What::Request`] to `to` was not answered.
+    /// A [`Payload::Request`] to `to` was not answered.
     pub fn handle_failed(&mut self, now: Instant, to: NodeId) {
         self.rounds.handle_failed(now, to);
     }
@@ -361,7 +361,7 @@ impl Replica {
             Candidates { alive: self.worth_asking(alive), all: self.worth_asking(all) };
         let round = self.rounds.handle_timeout(now, &self.store, &candidates, &mut self.rng);
         if let Some((to, request)) = round {
-            self.transmits.push_back(Transmit { to, what: What::Request(request) });
+            self.transmits.push_back(Transmit { to, what: Payload::Request(request) });
         }
     }
 
@@ -403,7 +403,7 @@ impl Replica {
         if self.peers.contains_key(&node)
             && let Some(request) = self.rounds.start_with(now, &self.store, node)
         {
-            self.transmits.push_back(Transmit { to: node, what: What::Request(request) });
+            self.transmits.push_back(Transmit { to: node, what: Payload::Request(request) });
         }
     }
 
@@ -466,7 +466,7 @@ impl Replica {
             left = &left[part.len()..];
             for to in self.neighbours.draw(now, &pool, from, &mut self.rng) {
                 if !self.withholds_from(to) {
-                    self.transmits.push_back(Transmit { to, what: What::Push(part.clone()) });
+                    self.transmits.push_back(Transmit { to, what: Payload::Push(part.clone()) });
                 }
             }
         }
@@ -575,7 +575,7 @@ impl Replica {
 
     fn send_swim(&mut self) {
         while let Some((to, packet)) = self.swim.poll_transmit() {
-            self.transmits.push_back(Transmit { to, what: What::Swim(packet) });
+            self.transmits.push_back(Transmit { to, what: Payload::Swim(packet) });
         }
     }
 

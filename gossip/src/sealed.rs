@@ -34,8 +34,8 @@ use std::time::Instant;
 use words::{ClusterId, Hash, NodeId};
 use zeroize::Zeroizing;
 
-use self::budget::Budget;
-use self::pair::{Pair, ProcessSalt, Way};
+use self::budget::TokenBucket;
+use self::pair::{Direction, Pair, ProcessSalt};
 use self::window::Window;
 use crate::keys::{SealKey, SealPublicKey};
 
@@ -50,12 +50,12 @@ pub struct Sealer {
     /// Datagrams sealed so far, to anybody.
     sealed: u64,
     peers: BTreeMap<NodeId, Peer>,
-    strangers: Budget,
+    strangers: TokenBucket,
 }
 
 /// What a datagram turned out to be.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Opened {
+pub enum OpenOutcome {
     /// A SWIM packet. Its sender proved just now that it gets what is sent to the address this came from.
     Swim {
         /// Whose key sealed it.
@@ -84,8 +84,8 @@ struct Peer {
     /// How many sessions of this peer were accepted: part of a token, so that no earlier session comes back.
     accepted: u64,
     address: Option<SocketAddr>,
-    opens: Budget,
-    hellos: Budget,
+    opens: TokenBucket,
+    hellos: TokenBucket,
 }
 
 #[derive(Default)]
@@ -111,7 +111,7 @@ impl Sealer {
         let mut session = [0; 8];
         session.copy_from_slice(&derive(b"ovl-session1")[..8]);
         let secret = Zeroizing::new(derive(b"ovl-tokens1"));
-        let strangers = Budget::new(STRANGER_OPENS_PER_SEC, STRANGER_OPENS_BURST);
+        let strangers = TokenBucket::new(STRANGER_OPENS_PER_SEC, STRANGER_OPENS_BURST);
         let mut salt = ProcessSalt::default();
         salt.copy_from_slice(&derive(b"ovl-salt1")[..16]);
         let (sealed, peers) = (0, BTreeMap::new());
@@ -157,11 +157,11 @@ impl Sealer {
     }
 
     /// Opens a datagram that came from the address `from`.
-    pub fn open(&mut self, now: Instant, from: SocketAddr, datagram: &[u8]) -> Opened {
-        self.try_open(now, from, datagram).unwrap_or(Opened::Nothing)
+    pub fn open(&mut self, now: Instant, from: SocketAddr, datagram: &[u8]) -> OpenOutcome {
+        self.try_open(now, from, datagram).unwrap_or(OpenOutcome::Nothing)
     }
 
-    fn try_open(&mut self, now: Instant, from: SocketAddr, datagram: &[u8]) -> Option<Opened> {
+    fn try_open(&mut self, now: Instant, from: SocketAddr, datagram: &[u8]) -> Option<OpenOutcome> {
         if datagram.len() > MAX_DATAGRAM || datagram.get(..2)? != [FIRST_BYTE, VERSION] {
             return None;
         }
@@ -176,7 +176,7 @@ impl Sealer {
         if !budget.take(now) {
             return None;
         }
-        let way = Way { cluster: &self.cluster, from: sender, to: self.node };
+        let way = Direction { cluster: &self.cluster, from: sender, to: self.node };
         let pair = peer.pair.get_or_insert_with(|| Pair::new(&self.key, &peer.key));
         let inner = pair.open(&way, salt, counter, header, sealed)?;
         match inner.split_first()? {
@@ -193,7 +193,7 @@ impl Sealer {
         sender: NodeId,
         inner: &[u8],
         len: usize,
-    ) -> Option<Opened> {
+    ) -> Option<OpenOutcome> {
         let (session, rest) = inner.split_first_chunk::<8>()?;
         let (token, rest) = rest.split_first_chunk::<8>()?;
         let (counter, payload) = rest.split_first_chunk::<8>()?;
@@ -204,7 +204,9 @@ impl Sealer {
             if len < HELLO_LEN || !peer.hellos.take(now) {
                 return None;
             }
-            return Some(Opened::Reply(vec![self.hello(sender, *session, counter, expected)?]));
+            return Some(OpenOutcome::Reply(vec![
+                self.hello(sender, *session, counter, expected)?,
+            ]));
         }
         if peer.receiving.as_ref().is_none_or(|r| r.session != *session) {
             let accepted = peer.accepted;
@@ -213,10 +215,10 @@ impl Sealer {
         }
         let fresh = peer.receiving.as_mut()?.window.take(counter);
         peer.address = Some(from);
-        fresh.then(|| Opened::Swim { from: sender, payload: payload.to_vec() })
+        fresh.then(|| OpenOutcome::Swim { from: sender, payload: payload.to_vec() })
     }
 
-    fn open_hello(&mut self, sender: NodeId, inner: &[u8]) -> Option<Opened> {
+    fn open_hello(&mut self, sender: NodeId, inner: &[u8]) -> Option<OpenOutcome> {
         let (_their_session, rest) = inner.split_first_chunk::<8>()?;
         let (asker, rest) = rest.split_first_chunk::<8>()?;
         let (counter, rest) = rest.split_first_chunk::<8>()?;
@@ -238,7 +240,7 @@ impl Sealer {
             sending.counter += 1;
             datagrams.extend(self.seal_swim(sender, counter, &payload));
         }
-        Some(Opened::Reply(datagrams))
+        Some(OpenOutcome::Reply(datagrams))
     }
 
     /// The token for one session of a peer at one address. Not kept anywhere, so asking costs no memory. An accepted
@@ -282,7 +284,7 @@ impl Sealer {
         self.sealed += 1;
         let (node, number) = (self.node.as_bytes().as_slice(), counter.to_le_bytes());
         let header = [&[FIRST_BYTE, VERSION], node, &self.salt, &number].concat();
-        let way = Way { cluster: &self.cluster, from: self.node, to };
+        let way = Direction { cluster: &self.cluster, from: self.node, to };
         let peer = self.peers.get_mut(&to)?;
         let pair = peer.pair.get_or_insert_with(|| Pair::new(&self.key, &peer.key));
         pair.seal(&way, &self.salt, counter, &header, inner.concat())
@@ -298,8 +300,8 @@ impl Peer {
             receiving: None,
             accepted: 0,
             address: None,
-            opens: Budget::new(PEER_OPENS_PER_SEC, PEER_OPENS_BURST),
-            hellos: Budget::new(HELLOS_PER_SEC, HELLOS_BURST),
+            opens: TokenBucket::new(PEER_OPENS_PER_SEC, PEER_OPENS_BURST),
+            hellos: TokenBucket::new(HELLOS_PER_SEC, HELLOS_BURST),
         }
     }
 }

@@ -12,7 +12,7 @@
 pub use crate::body::{
     Claim, Drain, EndpointHealth, Health, Home, ServiceBody, ServiceNetwork, ServiceRemoval, Since,
 };
-pub use crate::state::{Backend, Claimed, Contested, Ineligible, PortOnNode, Service, VipClaim};
+pub use crate::state::{Backend, ClaimSubject, Claimed, Ineligible, PortOnNode, Service, VipClaim};
 pub use words::spec::{
     Affinity, EndpointMode, Exposed, External, HealthCheck, HealthGate, PortsByNumber, Probe,
     Protocol, PublishMode, PublishedPort, Selector, ServiceSpec, SourceIp, SpecError, Weight,

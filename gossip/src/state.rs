@@ -19,14 +19,14 @@ use crate::body::{
 };
 use crate::hlc::Hlc;
 use crate::keys::{PublicKey, SealPublicKey};
-use crate::log::At;
+use crate::log::LogPosition;
 use crate::record::Record;
 use crate::settings::Settings;
 
 pub use backends::{Backend, Ineligible};
 pub use endpoints::Endpoints;
 pub use levels::{Compatibility, LevelError, Unsupported};
-pub use services::{Claimed, Contested, PortOnNode, Service, VipClaim};
+pub use services::{ClaimSubject, Claimed, PortOnNode, Service, VipClaim};
 pub use tags::Tag;
 
 /// What this node's records, all together, say. Equal stores give equal states, whatever the order of arrival.
@@ -135,7 +135,7 @@ pub struct RemovedNode {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forked {
     /// The highest place for which it signed two records.
-    pub at: At,
+    pub at: LogPosition,
     /// Where those who found it had met the node.
     pub addresses: BTreeSet<IpAddr>,
 }

@@ -19,7 +19,7 @@ use crate::chain::Chain;
 use crate::fork::Fork;
 use crate::genesis::{self, GenesisError};
 use crate::keys::PublicKey;
-use crate::log::{Log, MAX_STRAY, Placed};
+use crate::log::{Log, MAX_STRAY, Placement};
 use crate::record::Record;
 use crate::size::tolerated;
 use crate::state::Refused;
@@ -29,9 +29,9 @@ use crate::state::Refused;
 pub struct Store {
     cluster: ClusterId,
     genesis: Genesis,
-    admitted: BTreeMap<NodeId, Admitted>,
+    admitted: BTreeMap<NodeId, AdmittedNode>,
     logs: BTreeMap<NodeId, Log>,
-    waiting: Waiting,
+    waiting: UnadmittedRecords,
     rejected: BTreeSet<Refused>,
     /// The node whose log nobody else may add to.
     guarded: Option<NodeId>,
@@ -49,7 +49,7 @@ pub struct Store {
 /// What [`Store::insert`] did with a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Inserted {
+pub enum InsertOutcome {
     /// It stands now.
     New {
         /// What stood at its key before.
@@ -81,7 +81,7 @@ pub enum Rejection {
 }
 
 #[derive(Clone, Debug)]
-struct Admitted {
+struct AdmittedNode {
     key: PublicKey,
     manager: bool,
 }
@@ -97,7 +97,7 @@ impl Store {
             cluster,
             admitted: BTreeMap::new(),
             logs: BTreeMap::new(),
-            waiting: Waiting::default(),
+            waiting: UnadmittedRecords::default(),
             rejected: BTreeSet::new(),
             guarded: None,
             foreign: None,
@@ -108,7 +108,7 @@ impl Store {
             genesis: body,
         };
         let manager = store.genesis.manager;
-        store.admitted.insert(manager.id(), Admitted { key: manager, manager: true });
+        store.admitted.insert(manager.id(), AdmittedNode { key: manager, manager: true });
         store.logs.entry(manager.id()).or_default().insert(genesis);
         Ok(store)
     }
@@ -146,25 +146,25 @@ impl Store {
     }
 
     /// Takes a record, or keeps it aside, or refuses it.
-    pub fn insert(&mut self, record: Record) -> Inserted {
+    pub fn insert(&mut self, record: Record) -> InsertOutcome {
         self.take(record, Log::insert)
     }
 
-    fn take(&mut self, record: Record, insert: fn(&mut Log, Record) -> Placed) -> Inserted {
+    fn take(&mut self, record: Record, insert: fn(&mut Log, Record) -> Placement) -> InsertOutcome {
         if self.key_of(record.origin).is_none() {
             return match self.waiting.push(&record) {
-                true => Inserted::Waiting,
+                true => InsertOutcome::Waiting,
                 false => self.refuse(&record, Rejection::WaitingFull),
             };
         }
         match self.place(&record, insert) {
-            Ok(Placed::New(superseded)) => {
+            Ok(Placement::New(superseded)) => {
                 let released = self.release(&record);
-                Inserted::New { superseded, released }
+                InsertOutcome::New { superseded, released }
             }
-            Ok(Placed::Stale) => Inserted::Stale,
-            Ok(Placed::Known) => Inserted::Known,
-            Ok(Placed::Overfull) => Inserted::Overfull,
+            Ok(Placement::Stale) => InsertOutcome::Stale,
+            Ok(Placement::Known) => InsertOutcome::Known,
+            Ok(Placement::Overfull) => InsertOutcome::Overfull,
             Err(rejection) => self.refuse(&record, rejection),
         }
     }
@@ -187,7 +187,7 @@ impl Store {
     pub(crate) fn insert_pushed(&mut self, records: Vec<Record>) -> (Vec<Record>, bool) {
         let mut new = Vec::new();
         let sound = self.admissions_first(records, |store, record| {
-            store.insert_into(record, &mut new) != Inserted::Refused(Rejection::Forged)
+            store.insert_into(record, &mut new) != InsertOutcome::Refused(Rejection::Forged)
         });
         (new, !sound)
     }
@@ -352,7 +352,7 @@ impl Store {
         let complete = self.log(own).map_or((0, 0), Log::complete);
         let (mut inserted, new): (Vec<_>, Vec<_>) =
             records.into_iter().partition(|record| record.at() <= complete);
-        inserted.retain(|it| matches!(self.insert_listed(it.clone()), Inserted::New { .. }));
+        inserted.retain(|it| matches!(self.insert_listed(it.clone()), InsertOutcome::New { .. }));
         inserted.extend(self.insert_all(new));
         self.unbounded = false;
         self.guarded = guarded;
@@ -387,7 +387,7 @@ impl Store {
     }
 
     /// Takes a record that a listing names which its head proved.
-    pub(crate) fn insert_listed(&mut self, record: Record) -> Inserted {
+    pub(crate) fn insert_listed(&mut self, record: Record) -> InsertOutcome {
         if let Some(log) = self.logs.get_mut(&record.origin) {
             log.readmit(&record);
         }
@@ -411,9 +411,9 @@ impl Store {
         self.rejected.iter()
     }
 
-    fn insert_into(&mut self, record: Record, new: &mut Vec<Record>) -> Inserted {
+    fn insert_into(&mut self, record: Record, new: &mut Vec<Record>) -> InsertOutcome {
         let inserted = self.insert(record.clone());
-        if let Inserted::New { released, .. } = &inserted {
+        if let InsertOutcome::New { released, .. } = &inserted {
             new.push(record);
             new.extend(released.iter().cloned());
         }
@@ -424,18 +424,18 @@ impl Store {
     fn place(
         &mut self,
         record: &Record,
-        insert: fn(&mut Log, Record) -> Placed,
-    ) -> Result<Placed, Rejection> {
+        insert: fn(&mut Log, Record) -> Placement,
+    ) -> Result<Placement, Rejection> {
         if self.log(record.origin).is_some_and(|log| log.holds(record)) {
-            return Ok(Placed::Known);
+            return Ok(Placement::Known);
         }
         let closed = self.is_closed(record.origin);
         let is_needed = || !closed || outlives(&self.admitted, record);
         if self.strangers.contains(&record.origin) || !is_needed() {
-            return Ok(Placed::Known);
+            return Ok(Placement::Known);
         }
         if !self.unbounded && self.is_overfull(record.origin) {
-            return Ok(Placed::Overfull);
+            return Ok(Placement::Overfull);
         }
         if !self.key_of(record.origin).is_some_and(|key| record.verify(&key)) {
             return Err(Rejection::Forged);
@@ -447,7 +447,7 @@ impl Store {
             if self.foreign.as_ref().is_none_or(|foreign| foreign.at() < record.at()) {
                 self.foreign = Some(record.clone());
             }
-            return Ok(Placed::Known);
+            return Ok(Placement::Known);
         }
         Ok(insert(log, record.clone()))
     }
@@ -463,11 +463,11 @@ impl Store {
         }
     }
 
-    fn refuse(&mut self, record: &Record, rejection: Rejection) -> Inserted {
+    fn refuse(&mut self, record: &Record, rejection: Rejection) -> InsertOutcome {
         if self.rejected.len() < MAX_REJECTED {
             self.rejected.insert(Refused::new(record, rejection.to_string()));
         }
-        Inserted::Refused(rejection)
+        InsertOutcome::Refused(rejection)
     }
 
     /// Takes what waited for `admission`, and for what that admits in turn.
@@ -483,7 +483,7 @@ impl Store {
             }
             for waiting in self.waiting.take(node) {
                 match self.place(&waiting, Log::insert) {
-                    Ok(Placed::New(_)) => {
+                    Ok(Placement::New(_)) => {
                         queue.push_back(waiting.clone());
                         released.push(waiting);
                     }
@@ -508,7 +508,7 @@ impl Store {
             Some(admitted) if admitted.manager || !manager => return None,
             Some(admitted) => admitted.manager = true,
             None => {
-                self.admitted.insert(node, Admitted { key: admission.key, manager });
+                self.admitted.insert(node, AdmittedNode { key: admission.key, manager });
             }
         }
         Some((node, manager))
@@ -516,13 +516,13 @@ impl Store {
 }
 
 /// Whether a record is needed once its origin was removed.
-fn outlives(admitted: &BTreeMap<NodeId, Admitted>, record: &Record) -> bool {
+fn outlives(admitted: &BTreeMap<NodeId, AdmittedNode>, record: &Record) -> bool {
     let manager = admitted.get(&record.origin).is_some_and(|admitted| admitted.manager);
     match Kind::from_u16(record.kind) {
         Some(Kind::Genesis | Kind::Admission | Kind::Removal | Kind::Demotion) => {
             record.bytes().len() <= MAX_STRAY
         }
-        Some(Kind::Deed) => {
+        Some(Kind::RangeGrant) => {
             let is_its_key = |deed: &Arc<SignedDeed>| deed.key() == record.key();
             record.bytes().len() <= MAX_STRAY && SignedDeed::read(record).is_some_and(is_its_key)
         }
@@ -544,13 +544,13 @@ pub(crate) fn has_log_of<'a>(records: impl IntoIterator<Item = &'a Record>, node
 
 /// Records of nodes that are not admitted (yet). Unverified, so bounded.
 #[derive(Clone, Debug, Default)]
-struct Waiting {
+struct UnadmittedRecords {
     records: BTreeMap<NodeId, Vec<Record>>,
     count: usize,
     len_bytes: usize,
 }
 
-impl Waiting {
+impl UnadmittedRecords {
     /// Whether there was room for it.
     fn push(&mut self, record: &Record) -> bool {
         let of_origin = self.records.get(&record.origin);

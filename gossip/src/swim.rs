@@ -24,7 +24,7 @@ use rand::rngs::StdRng;
 use words::NodeId;
 
 pub(crate) use self::identity::SwimId;
-use self::meeting::Unmet;
+use self::meeting::UnheardMember;
 use self::packet::{PacketError, WireCodec};
 use crate::members::MemberState;
 
@@ -35,7 +35,7 @@ pub(crate) struct Swim {
     /// The admitted nodes other than this one, as they were last shown.
     peers: BTreeMap<NodeId, MemberState>,
     /// Those of them that are waited for.
-    unmet: BTreeMap<NodeId, Unmet>,
+    unmet: BTreeMap<NodeId, UnheardMember>,
     waits_until: Instant,
     /// Whether this process has yet to learn from anybody who else there is.
     is_new: bool,

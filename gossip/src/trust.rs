@@ -3,19 +3,19 @@
 //! A node is let in by a manager's signature, which it gets by a [token](JoinToken) or by a person's
 //! [approval](PendingJoins). Everything here is pure; the messages travel as `net` sees fit, directly or relayed.
 
+mod admission_chain;
 mod applicant;
 mod approval;
 mod joiner;
-mod passport;
 mod pending;
 mod token;
 
+pub use admission_chain::{AdmissionChainError, MembershipStatus, Passport, VerifiedPassport};
 pub use applicant::{Applicant, NameError};
 pub use approval::{
     ApprovalRefusal, Challenge, Commitment, JoinCode, ParseCodeError, Reveal, RevealAccepted,
 };
-pub use joiner::{Awaiting, Committed, ExchangeError};
-pub use passport::{Bearer, Passport, PassportError, VerifiedPassport};
+pub use joiner::{CommittedJoiner, ExchangeError, RevealedJoiner};
 #[cfg(feature = "net")]
 pub(crate) use pending::site;
 pub use pending::{DecideError, PendingJoin, PendingJoins, PendingSummary, Source};

@@ -47,21 +47,21 @@ use authority::Authority;
 
 /// What the records of `store` say, all together, from scratch.
 pub fn derive(store: &Store) -> ClusterState {
-    derive_again(store, &mut Memory::default())
+    derive_again(store, &mut ViewCache::default())
 }
 
 /// What one derivation leaves for the next, which need not be of the same store.
 #[derive(Debug, Default)]
-pub struct Memory {
-    checked: Checked,
-    endpoints: endpoints::Judged,
+pub struct ViewCache {
+    checked: SignatureCache,
+    endpoints: endpoints::EndpointCache,
 }
 
 /// What signatures were verified, and whether they hold: that costs more than all the rest, and never changes.
 #[derive(Debug, Default)]
-struct Checked(BTreeMap<Hash, bool>);
+struct SignatureCache(BTreeMap<Hash, bool>);
 
-impl Checked {
+impl SignatureCache {
     /// Whether what is named by `id` holds, as found before or now.
     fn remember(&mut self, before: &Self, id: Hash, check: impl FnOnce() -> bool) -> bool {
         let known = before.0.get(&id).or_else(|| self.0.get(&id)).copied();
@@ -72,7 +72,7 @@ impl Checked {
 }
 
 /// [`derive()`], with the help of what was found the last time. The result is the same.
-pub fn derive_again(store: &Store, memory: &mut Memory) -> ClusterState {
+pub fn derive_again(store: &Store, memory: &mut ViewCache) -> ClusterState {
     let checked = &mut memory.checked;
     let before = std::mem::take(checked);
     let authority = Authority::judge(store);
@@ -123,10 +123,10 @@ pub(crate) fn members(store: &Store) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
 }
 
 /// Of a removed node its last record, and its last authority records.
-pub(crate) type Known = (Option<(u64, u64, Hash)>, Option<Vec<Hash>>);
+pub(crate) type KnownHead = (Option<(u64, u64, Hash)>, Option<Vec<Hash>>);
 
 /// What a further removal of a node says that it knew, if it is removed or demoted already.
-pub(crate) fn known_of_removed(store: &Store) -> impl Fn(NodeId) -> Option<Known> {
+pub(crate) fn known_of_removed(store: &Store) -> impl Fn(NodeId) -> Option<KnownHead> {
     let authority = Authority::judge(store);
     move |node| authority.known(node)
 }
@@ -322,10 +322,14 @@ impl<'a> View<'a> {
     }
 
     /// Deeds are judged by their donor's signature alone, wherever they stand.
-    fn deeds(&mut self, before: &Checked, checked: &mut Checked) -> BTreeMap<Hash, Deed> {
+    fn deeds(
+        &mut self,
+        before: &SignatureCache,
+        checked: &mut SignatureCache,
+    ) -> BTreeMap<Hash, Deed> {
         let mut deeds: BTreeMap<Hash, Deed> = BTreeMap::new();
         for (origin, log) in self.store.logs() {
-            for record in log.of_kind(Kind::Deed) {
+            for record in log.of_kind(Kind::RangeGrant) {
                 let Some((_, signed)) = self.decoded::<SignedDeed>(record) else { continue };
                 let id = signed.id();
                 if let Some(known) = deeds.get_mut(&id)
@@ -424,7 +428,7 @@ mod tests {
             let record = live.sign(&key, stamp, &signed.draft()).expect("short");
             let _ = store.insert(record);
         }
-        let mut memory = Memory::default();
+        let mut memory = ViewCache::default();
         let first = derive_again(&store, &mut memory);
         assert_eq!(
             memory.checked.0.values().copied().collect::<BTreeSet<_>>(),

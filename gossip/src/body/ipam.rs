@@ -93,7 +93,7 @@ impl Extension for SignedDeed {
 }
 
 impl Body for SignedDeed {
-    const KIND: Kind = Kind::Deed;
+    const KIND: Kind = Kind::RangeGrant;
 
     fn key(&self) -> Vec<u8> {
         self.id().as_bytes().to_vec()
@@ -123,6 +123,6 @@ impl Reclaimed {
 }
 
 body!(ReclaimPromise, ReclaimPromise, |_this| Vec::new());
-body!(Reclaimed, Reclaimed, |this| Hash::of(&[&wire::encode(this)]).as_bytes().to_vec());
+body!(Reclaimed, Reclamation, |this| Hash::of(&[&wire::encode(this)]).as_bytes().to_vec());
 
 const DEED_DOMAIN: &[u8] = b"ovl-deed1";

@@ -13,7 +13,7 @@ pub enum Kind {
     /// [`Removal`](super::Removal).
     Removal = 3,
     /// [`SignedDeed`](super::SignedDeed).
-    Deed = 4,
+    RangeGrant = 4,
     /// [`Removal`](super::Removal) of a manager from among the managers alone: it stays, as a worker.
     Demotion = 5,
     /// [`NodeFacts`](super::NodeFacts).
@@ -27,7 +27,7 @@ pub enum Kind {
     /// [`Fork`](crate::Fork).
     Fork = 20,
     /// [`Surroundings`](super::Surroundings).
-    Surroundings = 21,
+    HostNetworks = 21,
     /// [`ReclaimPromise`](super::ReclaimPromise).
     ReclaimPromise = 22,
     /// [`Lease`](super::Lease).
@@ -57,11 +57,11 @@ pub enum Kind {
     /// Another record of cluster scope, whole: what a removed manager had written, as its remover keeps it. Key: its hash.
     Kept = 42,
     /// [`Reclaimed`](super::Reclaimed).
-    Reclaimed = 43,
+    Reclamation = 43,
     /// [`PolicyBody`](super::PolicyBody).
     Policy = 44,
     /// [`Home`](super::Home).
-    Home = 45,
+    PinnedNode = 45,
     /// [`ClusterLevel`](crate::ClusterLevel).
     ClusterLevel = 46,
 }
@@ -80,14 +80,14 @@ impl Kind {
             1 => Self::Genesis,
             2 => Self::Admission,
             3 => Self::Removal,
-            4 => Self::Deed,
+            4 => Self::RangeGrant,
             5 => Self::Demotion,
             16 => Self::NodeFacts,
             17 => Self::Participation,
             18 => Self::Endpoint,
             19 => Self::EndpointHealth,
             20 => Self::Fork,
-            21 => Self::Surroundings,
+            21 => Self::HostNetworks,
             22 => Self::ReclaimPromise,
             23 => Self::Lease,
             24 => Self::TunnelKey,
@@ -102,9 +102,9 @@ impl Kind {
             40 => Self::Settings,
             41 => Self::NameHolders,
             42 => Self::Kept,
-            43 => Self::Reclaimed,
+            43 => Self::Reclamation,
             44 => Self::Policy,
-            45 => Self::Home,
+            45 => Self::PinnedNode,
             46 => Self::ClusterLevel,
             _ => return None,
         })
@@ -119,13 +119,13 @@ macro_rules! with_body_type {
             Kind::Genesis => $($function)::+::<$crate::body::Genesis>($($argument),*),
             Kind::Admission => $($function)::+::<$crate::body::Admission>($($argument),*),
             Kind::Removal | Kind::Demotion => $($function)::+::<$crate::body::Removal>($($argument),*),
-            Kind::Deed => $($function)::+::<$crate::body::SignedDeed>($($argument),*),
+            Kind::RangeGrant => $($function)::+::<$crate::body::SignedDeed>($($argument),*),
             Kind::NodeFacts => $($function)::+::<$crate::body::NodeFacts>($($argument),*),
             Kind::Participation => $($function)::+::<$crate::body::Participation>($($argument),*),
             Kind::Endpoint => $($function)::+::<$crate::body::EndpointBody>($($argument),*),
             Kind::EndpointHealth => $($function)::+::<$crate::body::EndpointHealth>($($argument),*),
             Kind::Fork => $($function)::+::<$crate::Fork>($($argument),*),
-            Kind::Surroundings => $($function)::+::<$crate::body::Surroundings>($($argument),*),
+            Kind::HostNetworks => $($function)::+::<$crate::body::Surroundings>($($argument),*),
             Kind::ReclaimPromise => $($function)::+::<$crate::body::ReclaimPromise>($($argument),*),
             Kind::Lease => $($function)::+::<$crate::body::Lease>($($argument),*),
             Kind::TunnelKey => $($function)::+::<$crate::body::TunnelKey>($($argument),*),
@@ -139,9 +139,9 @@ macro_rules! with_body_type {
             Kind::Drain => $($function)::+::<$crate::body::Drain>($($argument),*),
             Kind::Settings => $($function)::+::<$crate::Settings>($($argument),*),
             Kind::NameHolders => $($function)::+::<$crate::body::NameHolders>($($argument),*),
-            Kind::Reclaimed => $($function)::+::<$crate::body::Reclaimed>($($argument),*),
+            Kind::Reclamation => $($function)::+::<$crate::body::Reclaimed>($($argument),*),
             Kind::Policy => $($function)::+::<$crate::body::PolicyBody>($($argument),*),
-            Kind::Home => $($function)::+::<$crate::body::Home>($($argument),*),
+            Kind::PinnedNode => $($function)::+::<$crate::body::Home>($($argument),*),
             Kind::ClusterLevel => $($function)::+::<$crate::ClusterLevel>($($argument),*),
             Kind::Kept => $kept,
         }

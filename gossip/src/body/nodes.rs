@@ -93,6 +93,6 @@ impl Body for NodeFacts {
     }
 }
 
-body!(Surroundings, Surroundings, |_this| Vec::new());
+body!(Surroundings, HostNetworks, |_this| Vec::new());
 body!(Lease, Lease, |_this| Vec::new());
 body!(TunnelKey, TunnelKey, |_this| Vec::new());

@@ -225,7 +225,7 @@ const _: () = assert!(MAX_LEN + 16 * 1024 <= Record::MAX_VALUE);
 body!(EndpointHealth, EndpointHealth, |this| this.endpoint.as_bytes().to_vec());
 body!(ServiceRemoval, ServiceRemoval, |it| it.service.as_bytes().to_vec(), on_unsupported!(Apply););
 body!(Drain, Drain, |this| this.node.as_bytes().to_vec(), revision!(););
-body!(Home, Home, |this| this.service.clone().into_bytes(), revision!(););
+body!(Home, PinnedNode, |this| this.service.clone().into_bytes(), revision!(););
 
 #[cfg(test)]
 mod tests {

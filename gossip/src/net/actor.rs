@@ -21,26 +21,26 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 use words::NodeId;
 
-pub(super) use self::address_proof::vouch;
+pub(super) use self::address_proof::trust_addresses;
 pub(super) use self::pace::Pace;
-pub(super) use self::removal::put_out_by;
+pub(super) use self::removal::own_removal_cause;
 pub(super) use self::writing::Writes;
 use self::writing::{Write, durable};
+use super::addresses::ContactKind;
 use super::clock::unix_ms;
 use super::command::Command;
 use super::contacts::Contacts;
 use super::disk::{Disk, DiskError};
 use super::peers::{Event, Peers};
-use super::places::Met;
 use super::snapshot::Snapshot;
 use super::socket::Socket;
 use super::witness::Witness;
 use crate::body::NodeFacts;
 use crate::members::Members;
-use crate::replica::{OwnLog, Replica, ReplicaEvent, Transmit, What};
-use crate::sealed::{Opened, Sealer};
+use crate::replica::{OwnLog, Payload, Replica, ReplicaEvent, Transmit};
+use crate::sealed::{OpenOutcome, Sealer};
 use crate::state::ClusterState;
-use crate::sync::rounds::CaughtUp;
+use crate::sync::rounds::SyncTimes;
 
 /// Why gossip ended without having been asked to.
 #[derive(Debug, thiserror::Error)]
@@ -69,17 +69,17 @@ pub(super) struct Actor {
     pub(super) orphaned: Option<Instant>,
     pub(super) writes: Writes,
     pub(super) sends: Arc<Semaphore>,
-    pub(super) published: Published,
+    pub(super) published: Outputs,
     pub(super) pace: Pace,
 }
 
 /// What the actor shows.
-pub(super) struct Published {
+pub(super) struct Outputs {
     pub(super) state: watch::Sender<Arc<ClusterState>>,
     pub(super) members: watch::Sender<Arc<Members>>,
     pub(super) removed: watch::Sender<Option<String>>,
     pub(super) own_log: watch::Sender<OwnLog>,
-    pub(super) caught_up: watch::Sender<CaughtUp>,
+    pub(super) caught_up: watch::Sender<SyncTimes>,
 }
 
 /// What comes to the actor.
@@ -240,17 +240,17 @@ impl Actor {
     fn open(&mut self, from: SocketAddr, datagram: &[u8]) {
         let now = Instant::now();
         match self.sealer.open(now, from, datagram) {
-            Opened::Swim { from: node, payload } => {
-                self.prove(node, from, Met::InPassing);
-                self.peers.rested(node);
+            OpenOutcome::Swim { from: node, payload } => {
+                self.prove(node, from, ContactKind::InPassing);
+                self.peers.clear_backoff(node);
                 self.replica.handle_swim(now, node, &payload);
             }
-            Opened::Reply(datagrams) => {
+            OpenOutcome::Reply(datagrams) => {
                 for datagram in datagrams {
                     self.socket.send(from, &datagram);
                 }
             }
-            Opened::Nothing => {}
+            OpenOutcome::Nothing => {}
         }
     }
 
@@ -323,17 +323,17 @@ impl Actor {
         self.want_own();
     }
 
-    fn transmit(&mut self, to: NodeId, what: What) {
+    fn transmit(&mut self, to: NodeId, what: Payload) {
         let (request, records) = match what {
-            What::Swim(packet) => {
+            Payload::Swim(packet) => {
                 let address = self.peers.address_of(to);
                 if let Some((address, sealed)) = address.zip(self.sealer.seal(to, &packet)) {
                     self.socket.send(address, &sealed);
                 }
                 return;
             }
-            What::Request(request) => (Some(request), Vec::new()),
-            What::Push(records) => (None, records),
+            Payload::Request(request) => (Some(request), Vec::new()),
+            Payload::Push(records) => (None, records),
         };
         let Ok(place) = self.sends.clone().try_acquire_owned() else {
             debug!(node = %to.short(), "too much to send at once");
@@ -387,7 +387,7 @@ impl Actor {
         }
         let proved: Vec<_> = self.proved.keys().copied().collect();
         for node in proved {
-            self.vouch(&state, node);
+            self.trust_addresses(&state, node);
         }
         self.follow_removal(&state);
         self.readmit(&state);

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use words::{ClusterId, NodeId};
 
-use super::command::{self, Admission, AdmitError, Admitted, ApproveError, Command, PendingJoin};
+use super::command::{self, Admission, AdmitError, ApproveError, Command, JoinBundle, PendingJoin};
 use super::frame::{self, FrameError};
 use super::join::{FromJoiner, MAX_JOIN, REMINDER, ToJoiner};
 use super::link::Purpose;
@@ -34,24 +34,24 @@ struct Inner {
     name: String,
     passport: Passport,
     commands: mpsc::Sender<Command>,
-    book: Mutex<Book>,
+    book: Mutex<ApprovalQueue>,
 }
 
 /// The requests that wait here for a person.
-struct Book {
+struct ApprovalQueue {
     pending: PendingJoins,
-    visitors: BTreeMap<Commitment, Visitor>,
+    visitors: BTreeMap<Commitment, WaitingJoiner>,
 }
 
 /// Who waits for a decision.
-struct Visitor {
+struct WaitingJoiner {
     shown: PendingJoin,
     since: Instant,
     decision: oneshot::Sender<Decision>,
 }
 
 enum Decision {
-    Admitted(Box<Admitted>),
+    Admitted(Box<JoinBundle>),
     Rejected,
 }
 
@@ -64,13 +64,13 @@ impl Admissions {
         commands: mpsc::Sender<Command>,
     ) -> Self {
         let pending = PendingJoins::new(cluster);
-        let book = Mutex::new(Book { pending, visitors: BTreeMap::new() });
+        let book = Mutex::new(ApprovalQueue { pending, visitors: BTreeMap::new() });
         Self(Arc::new(Inner { key, name, passport, commands, book }))
     }
 
     pub(super) fn pending(&self) -> Vec<PendingJoin> {
         let book = self.book();
-        let mut pending: Vec<_> = book.visitors.values().map(Visitor::shown).collect();
+        let mut pending: Vec<_> = book.visitors.values().map(WaitingJoiner::shown).collect();
         pending.sort_by(|a, b| (&a.name, a.node).cmp(&(&b.name, b.node)));
         pending
     }
@@ -101,7 +101,7 @@ impl Admissions {
         Ok(shown)
     }
 
-    fn decide(&self, code: JoinCode) -> Result<(Request, Visitor), ApproveError> {
+    fn decide(&self, code: JoinCode) -> Result<(Request, WaitingJoiner), ApproveError> {
         let mut book = self.book();
         let request = book.pending.decide(Instant::now(), code).map_err(ApproveError::Decide)?;
         let visitor = book.visitors.remove(&request.commitment).ok_or(ApproveError::Gone)?;
@@ -139,12 +139,12 @@ impl Admissions {
         }
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
+    fn book(&self) -> MutexGuard<'_, ApprovalQueue> {
         self.0.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Visitor {
+impl WaitingJoiner {
     fn shown(&self) -> PendingJoin {
         let expires = PendingJoins::LIFETIME.saturating_sub(self.since.elapsed());
         PendingJoin { expires, ..self.shown.clone() }
@@ -203,7 +203,7 @@ pub(super) async fn serve(
             say(send, &ToJoiner::NoManager).await?;
         }
         (_, FromJoiner::Token(_) | FromJoiner::Reveal(_)) => {
-            return Err(FrameError::lost(OutOfTurn));
+            return Err(FrameError::lost(UnexpectedMessage));
         }
     }
     send.finish().map_err(FrameError::lost)
@@ -250,9 +250,9 @@ async fn approval(
         Err(refusal) => return say(send, &ToJoiner::ApprovalRefused(refusal)).await,
     }
     // Whatever ends this exchange, the request does not outlive it.
-    let _leaves = Leaves { admissions, commitment };
+    let _leaves = QueueGuard { admissions, commitment };
     let FromJoiner::Reveal(reveal) = next(receive).await? else {
-        return Err(FrameError::lost(OutOfTurn));
+        return Err(FrameError::lost(UnexpectedMessage));
     };
     let (applicant, state) = (reveal.applicant.key, peers.state());
     let (decision, decided) = oneshot::channel();
@@ -269,7 +269,7 @@ async fn approval(
                 address: from,
                 expires: PendingJoins::LIFETIME,
             };
-            let visitor = Visitor { shown, since: Instant::now(), decision };
+            let visitor = WaitingJoiner { shown, since: Instant::now(), decision };
             book.visitors.insert(commitment, visitor);
             Ok(accepted)
         })
@@ -314,19 +314,19 @@ async fn attend(
             // The joiner has nothing more to say: if this returns, it is gone. Cancel-safe: it reads nothing.
             read = receive.read(&mut nothing) => {
                 read.map_err(FrameError::lost)?;
-                return Err(FrameError::lost(OutOfTurn));
+                return Err(FrameError::lost(UnexpectedMessage));
             }
         }
     }
 }
 
 /// Takes a request out of the book when its exchange ends.
-struct Leaves<'a> {
+struct QueueGuard<'a> {
     admissions: &'a Admissions,
     commitment: Commitment,
 }
 
-impl Drop for Leaves<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         let mut book = self.admissions.book();
         book.pending.abandon(self.commitment);
@@ -408,7 +408,7 @@ async fn next(receive: &mut RecvStream) -> Result<FromJoiner, FrameError> {
 /// A message that the exchange has no place for.
 #[derive(Debug, thiserror::Error)]
 #[error("a message out of turn")]
-struct OutOfTurn;
+struct UnexpectedMessage;
 
 /// How long each side may take for its next message.
 const TURN: Duration = Duration::from_secs(5);

@@ -45,7 +45,7 @@ pub struct PendingJoin {
 
 /// What a node that was let in needs to start.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Admitted {
+pub struct JoinBundle {
     /// Its proof of membership.
     pub passport: Passport,
     /// Records to begin with: who the managers are, and where.
@@ -154,7 +154,7 @@ pub enum LeaveError {
 /// What the actor is asked to do.
 pub(super) enum Command {
     Write { drafts: Vec<Draft>, reply: oneshot::Sender<Result<Arc<ClusterState>, WriteError>> },
-    Admit { admission: Admission, reply: oneshot::Sender<Result<Admitted, AdmitError>> },
+    Admit { admission: Admission, reply: oneshot::Sender<Result<JoinBundle, AdmitError>> },
     Remove { node: NodeId, reply: oneshot::Sender<Result<Arc<ClusterState>, WriteError>> },
     Demote { node: NodeId, reply: oneshot::Sender<Result<Arc<ClusterState>, WriteError>> },
     Leave { reply: oneshot::Sender<Result<Vec<Record>, WriteError>> },
@@ -178,7 +178,7 @@ pub(super) async fn admit(
     key: PublicKey,
     role: Role,
     via: Via,
-) -> Result<Admitted, AdmitError> {
+) -> Result<JoinBundle, AdmitError> {
     let admission = Admission::Direct { key, role, via };
     let asked = ask(commands, |reply| Command::Admit { admission, reply }).await;
     asked.unwrap_or(Err(AdmitError::Write(WriteError::Ended)))

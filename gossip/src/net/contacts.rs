@@ -15,15 +15,15 @@ use super::peers::Peers;
 /// Where to look, and when to look again.
 pub(super) struct Contacts {
     given: Vec<SocketAddr>,
-    again: Pause,
-    sought: BTreeMap<NodeId, (Sought, Pause)>,
+    again: RetryTimer,
+    sought: BTreeMap<NodeId, (DialTarget, RetryTimer)>,
     /// For members that are or were spoken with at a worse address, how long a better one is left alone: longer each time, as long as it goes on.
-    better: BTreeMap<NodeId, Pause>,
+    better: BTreeMap<NodeId, RetryTimer>,
 }
 
 /// A member that may be at these addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Sought {
+pub(super) struct DialTarget {
     pub(super) addresses: Vec<SocketAddr>,
     /// Whether it is spoken with at another one, which is not as good.
     pub(super) is_known: bool,
@@ -31,7 +31,7 @@ pub(super) struct Sought {
     pub(super) is_new: bool,
 }
 
-struct Pause {
+struct RetryTimer {
     until: Instant,
     /// How many pauses were started.
     count: u32,
@@ -42,7 +42,7 @@ impl Contacts {
     pub(super) fn new(given: Vec<SocketAddr>) -> Self {
         Self {
             given,
-            again: Pause::over(Instant::now()),
+            again: RetryTimer::over(Instant::now()),
             sought: BTreeMap::new(),
             better: BTreeMap::new(),
         }
@@ -57,7 +57,7 @@ impl Contacts {
         &mut self,
         now: Instant,
         peers: &Peers,
-        sought: impl Iterator<Item = (NodeId, Sought)>,
+        sought: impl Iterator<Item = (NodeId, DialTarget)>,
     ) -> Vec<NodeId> {
         let (dialled, greeted) = self.due(now, sought);
         for node in dialled {
@@ -65,7 +65,7 @@ impl Contacts {
             spawn(async move { peers.dial_each(&addresses, node).await });
         }
         if peers.any_open() {
-            self.again = Pause::over(now);
+            self.again = RetryTimer::over(now);
         } else if self.again.take(now, REDIAL) {
             for address in self.given.iter().copied() {
                 let peers = peers.clone();
@@ -79,7 +79,7 @@ impl Contacts {
     fn due(
         &mut self,
         now: Instant,
-        sought: impl Iterator<Item = (NodeId, Sought)>,
+        sought: impl Iterator<Item = (NodeId, DialTarget)>,
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let mut known = std::mem::take(&mut self.sought);
         let (mut dialled, mut greeted) = (Vec::new(), Vec::new());
@@ -89,7 +89,7 @@ impl Contacts {
         for (node, sought) in sought {
             let pause = known.remove(&node).filter(|(before, _)| *before == sought);
             let is_new = pause.is_none();
-            let mut pause = pause.map_or(Pause::over(now), |(_, pause)| pause);
+            let mut pause = pause.map_or(RetryTimer::over(now), |(_, pause)| pause);
             let may_dial = dialled.len() < MAX_BEGUN;
             let is_due = if sought.is_new && sought.addresses.len() == 1 && pause.count < GREETINGS
             {
@@ -98,7 +98,7 @@ impl Contacts {
                 }
                 false
             } else if sought.is_known {
-                let better = self.better.entry(node).or_insert(Pause::over(now));
+                let better = self.better.entry(node).or_insert(RetryTimer::over(now));
                 if is_new {
                     better.begin(now, BETTER_ADDRESS);
                 }
@@ -115,7 +115,7 @@ impl Contacts {
     }
 }
 
-impl Pause {
+impl RetryTimer {
     fn over(now: Instant) -> Self {
         Self { until: now, count: 0 }
     }
@@ -164,7 +164,7 @@ mod tests {
     fn each_has_its_turn_however_many_never_answer() {
         let (mut contacts, start) = (Contacts::new(Vec::new()), Instant::now());
         let addresses = vec![([192, 0, 2, 1], 7947).into()];
-        let sought = Sought { addresses, is_known: false, is_new: false };
+        let sought = DialTarget { addresses, is_known: false, is_new: false };
         let all = || (0..200).map(|n| (NodeId::from_bytes([n; 16]), sought.clone()));
         let mut tried = BTreeSet::new();
         for second in 0..200 / MAX_BEGUN as u64 {

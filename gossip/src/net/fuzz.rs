@@ -18,7 +18,7 @@ use crate::hlc::Hlc;
 use crate::keys::NodeKey;
 use crate::live::LiveSet;
 use crate::record::{Draft, Record, Stamp};
-use crate::replica::{Replica, ReplicaConfig, What};
+use crate::replica::{Payload, Replica, ReplicaConfig};
 use crate::sync::{SyncReply, SyncRequest, decode_push, encode_push};
 use crate::trust::{ApprovalRefusal, Commitment, Passport, TokenRefusal};
 use crate::wire;
@@ -133,7 +133,7 @@ fn typed(kind: u8, message: &impl Serialize) -> Vec<u8> {
 fn sync_round(manager: &mut Replica) -> Vec<Vec<u8>> {
     let (mut worker, mut replies) = (syncing_worker(), Vec::new());
     while let Some(transmit) = worker.poll_transmit() {
-        if let What::Request(request) = transmit.what {
+        if let Payload::Request(request) = transmit.what {
             let reply = manager.handle_request(Instant::now(), worker.node(), request);
             replies.push(typed(REPLY, &reply));
             worker.handle_reply(Instant::now(), UNIX_MS, manager_id(), reply);

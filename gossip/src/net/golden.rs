@@ -6,7 +6,7 @@ use std::time::Instant;
 use foca::{Header, Member, Message, State};
 use words::{ClusterId, Hash, NodeId};
 
-use super::command::Admitted;
+use super::command::JoinBundle;
 use super::hello::{Hello, HelloRefusal, HelloReply, MemberHello};
 use super::join::{FromJoiner, ToJoiner};
 use super::link::encode_answer;
@@ -59,7 +59,7 @@ fn the_join_exchange_keeps_its_bytes() {
     ];
     variants("from-joiner", &from_joiner);
     let offer = TokenOffer { passport: passport(), minter: passport(), record: genesis() };
-    let admitted = Admitted { passport: passport(), records: vec![genesis()], manager: NODE };
+    let admitted = JoinBundle { passport: passport(), records: vec![genesis()], manager: NODE };
     let to_joiner = [
         ToJoiner::Offer(Box::new(offer)),
         ToJoiner::TokenRefused(TokenRefusal::Expired),
@@ -156,9 +156,11 @@ fn encrypted_datagrams_keep_their_bytes() {
         check(&format!("datagram.{sent}"), &datagram);
         sent += 1;
         match ends[to].open(now, ([192, 0, 2, 1], 7947).into(), &datagram) {
-            Opened::Swim { payload, .. } => received.push(payload),
-            Opened::Reply(replies) => in_flight.extend(replies.into_iter().map(|r| (1 - to, r))),
-            Opened::Nothing => {}
+            OpenOutcome::Swim { payload, .. } => received.push(payload),
+            OpenOutcome::Reply(replies) => {
+                in_flight.extend(replies.into_iter().map(|r| (1 - to, r)))
+            }
+            OpenOutcome::Nothing => {}
         }
     }
     assert_eq!(received, [payload]);

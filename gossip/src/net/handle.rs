@@ -10,7 +10,7 @@ use words::{ClusterId, NodeId};
 
 use super::admission::Admissions;
 use super::command::{
-    AdmitError, Admitted, ApproveError, CallError, Command, LeaveError, PendingJoin, WriteError,
+    AdmitError, ApproveError, CallError, Command, JoinBundle, LeaveError, PendingJoin, WriteError,
     admit, ask,
 };
 use super::hello::DialError;
@@ -23,7 +23,7 @@ use crate::members::Members;
 use crate::record::Draft;
 use crate::replica::{EmptyLog, OwnLog, RecoverError};
 use crate::state::ClusterState;
-use crate::sync::rounds::CaughtUp;
+use crate::sync::rounds::SyncTimes;
 use crate::trust::JoinCode;
 
 /// The way to a running gossip. Cheap to clone.
@@ -36,7 +36,7 @@ pub struct Handle {
     pub(super) members: watch::Receiver<Arc<Members>>,
     pub(super) removed: watch::Receiver<Option<String>>,
     pub(super) own_log: watch::Receiver<OwnLog>,
-    pub(super) caught_up: watch::Receiver<CaughtUp>,
+    pub(super) caught_up: watch::Receiver<SyncTimes>,
     pub(super) peers: Peers,
     pub(super) admissions: Admissions,
 }
@@ -104,7 +104,7 @@ impl Handle {
         key: PublicKey,
         role: Role,
         via: Via,
-    ) -> Result<Admitted, AdmitError> {
+    ) -> Result<JoinBundle, AdmitError> {
         admit(&self.commands, key, role, via).await
     }
 

@@ -26,7 +26,7 @@ use crate::keys::{PublicKey, SealPublicKey};
 use crate::level::Level;
 use crate::record::Record;
 use crate::sealed::SealSession;
-use crate::trust::{Passport, PassportError, VerifiedPassport};
+use crate::trust::{AdmissionChainError, Passport, VerifiedPassport};
 
 /// What the one who dialled says first.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -105,7 +105,7 @@ pub enum DialError {
     },
     /// It did not answer a moment ago and is not tried again yet.
     #[error("node {} did not answer a moment ago", node.short())]
-    Resting {
+    InBackoff {
         /// The node.
         node: NodeId,
     },
@@ -135,7 +135,7 @@ pub enum DialError {
         /// Where.
         address: SocketAddr,
         /// What is wrong with it.
-        source: PassportError,
+        source: AdmissionChainError,
     },
     /// It shows the passport of another key than its own.
     #[error("the node at {address} shows another node's passport")]
@@ -221,7 +221,7 @@ impl VerifiedPeer {
     ///
     /// # Errors
     /// The passport does not hold, or not for this key (`None`).
-    fn check(hello: MemberHello, key: PublicKey) -> Result<Self, Option<PassportError>> {
+    fn check(hello: MemberHello, key: PublicKey) -> Result<Self, Option<AdmissionChainError>> {
         let MemberHello { passport, seal, session } = hello;
         let verified = passport.verify().map_err(Some)?;
         if verified.key != key {
@@ -241,7 +241,7 @@ pub(super) async fn dial(
     socket: &Socket,
     address: SocketAddr,
     hello: &Hello,
-) -> Result<Dialled, DialError> {
+) -> Result<DialOutcome, DialError> {
     let unreachable = |_| DialError::Unreachable { address, after: DIAL };
     let connecting = match socket.connect(address) {
         Ok(connecting) => connecting,
@@ -274,13 +274,13 @@ pub(super) async fn dial(
     };
     match reply {
         HelloReply::Member(hello) => match VerifiedPeer::check(hello, key) {
-            Ok(peer) => Ok(Dialled::Peer(connection, Box::new(peer))),
+            Ok(peer) => Ok(DialOutcome::Peer(connection, Box::new(peer))),
             Err(Some(source)) => refused(DialError::BadPassport { address, source }),
             Err(None) => refused(DialError::NotThePeer { address }),
         },
         HelloReply::Removed(records) => {
             connection.close(DONE, b"");
-            Ok(Dialled::Removed(key, records))
+            Ok(DialOutcome::Removed(key, records))
         }
         HelloReply::Refused(HelloRefusal::OtherCluster(found)) => {
             refused(DialError::OtherCluster { address, found })
@@ -290,7 +290,7 @@ pub(super) async fn dial(
 }
 
 /// What came of dialling.
-pub(super) enum Dialled {
+pub(super) enum DialOutcome {
     /// A peer that answered.
     Peer(Connection, Box<VerifiedPeer>),
     /// This node was removed, says who holds this key, by these records.
@@ -298,7 +298,7 @@ pub(super) enum Dialled {
 }
 
 /// What came in.
-pub(super) enum Heard {
+pub(super) enum IncomingHello {
     /// A member, verified but not yet looked for among removals.
     Member(Box<VerifiedPeer>),
     /// One who wants to join.
@@ -312,16 +312,16 @@ pub(super) enum Heard {
 pub(super) async fn listen(
     connection: &Connection,
     cluster: ClusterId,
-) -> Result<(Heard, quinn::SendStream), FrameError> {
+) -> Result<(IncomingHello, quinn::SendStream), FrameError> {
     let (mut send, mut receive) = connection.accept_bi().await.map_err(FrameError::lost)?;
     let hello = frame::read::<Hello, MAX_HELLO>(&mut receive).await?;
-    let Hello::Member(hello) = hello else { return Ok((Heard::Guest, send)) };
+    let Hello::Member(hello) = hello else { return Ok((IncomingHello::Guest, send)) };
     // Before the signatures: a passport of one's own making costs us nothing.
     let ours = hello.passport.genesis().is_some_and(|first| genesis::cluster_of(first) == cluster);
     let refusal = if ours {
         let checked = peer_key(connection).and_then(|key| VerifiedPeer::check(hello, key).ok());
         match checked {
-            Some(peer) => return Ok((Heard::Member(Box::new(peer)), send)),
+            Some(peer) => return Ok((IncomingHello::Member(Box::new(peer)), send)),
             None => HelloRefusal::Invalid,
         }
     } else {

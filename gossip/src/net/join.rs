@@ -25,17 +25,17 @@ use tokio::time::timeout;
 use words::{ClusterId, NodeId};
 
 use super::clock::unix_ms;
-use super::command::Admitted;
+use super::command::JoinBundle;
 use super::frame::{self, FrameError};
-use super::hello::{self, DONE, DialError, Dialled, Hello};
+use super::hello::{self, DONE, DialError, DialOutcome, Hello};
 use super::link::{self, Purpose};
 use super::socket::Socket;
 use crate::body::Role;
 use crate::keys::PublicKey;
 use crate::trust::{
-    Applicant, ApprovalRefusal, Challenge, Commitment, Committed, ExchangeError, JoinToken,
-    NameError, OfferError, PassportError, Reveal, RevealAccepted, TokenOffer, TokenProof,
-    TokenRefusal,
+    AdmissionChainError, Applicant, ApprovalRefusal, Challenge, Commitment, CommittedJoiner,
+    ExchangeError, JoinToken, NameError, OfferError, Reveal, RevealAccepted, TokenOffer,
+    TokenProof, TokenRefusal,
 };
 
 /// How to be let in.
@@ -116,7 +116,7 @@ pub enum JoinError {
     OutOfTurn,
     /// The passport received does not hold.
     #[error("the passport received does not hold")]
-    Passport(#[source] PassportError),
+    Passport(#[source] AdmissionChainError),
     /// The passport received is of another cluster or for another key.
     #[error("the passport received is not ours")]
     NotOurs,
@@ -232,7 +232,7 @@ pub(super) enum ToJoiner {
     Waiting,
     ApprovalRefused(ApprovalRefusal),
     NoManager,
-    Admitted(Box<Admitted>),
+    Admitted(Box<JoinBundle>),
 }
 
 /// Asks `peer` to be let into its cluster. The socket must not be running a cluster already.
@@ -245,12 +245,12 @@ pub async fn join(
     how: JoinHow,
     hello: JoinHello,
     progress: mpsc::Sender<JoinStep>,
-) -> Result<Admitted, JoinError> {
+) -> Result<JoinBundle, JoinError> {
     let identity = socket.identity();
     let applicant =
         Applicant::new(&identity.key, &identity.seal, &hello.name).map_err(JoinError::Name)?;
     let dialled = hello::dial(socket, peer, &Hello::Guest).await.map_err(JoinError::Peer)?;
-    let Dialled::Peer(connection, member) = dialled else {
+    let DialOutcome::Peer(connection, member) = dialled else {
         return Err(JoinError::OutOfTurn);
     };
     let cluster = member.verified.cluster;
@@ -288,7 +288,7 @@ impl Joiner<'_> {
         &mut self,
         (mut send, mut receive): (SendStream, RecvStream),
         token: &JoinToken,
-    ) -> Result<Admitted, JoinError> {
+    ) -> Result<JoinBundle, JoinError> {
         if token.cluster() != self.cluster {
             return Err(JoinError::OtherCluster { expected: token.cluster(), found: self.cluster });
         }
@@ -311,8 +311,8 @@ impl Joiner<'_> {
         &mut self,
         (mut send, mut receive): (SendStream, RecvStream),
         progress: &mpsc::Sender<JoinStep>,
-    ) -> Result<Admitted, JoinError> {
-        let committed = Committed::new(self.applicant.clone(), Role::Worker, rand::random());
+    ) -> Result<JoinBundle, JoinError> {
+        let committed = CommittedJoiner::new(self.applicant.clone(), Role::Worker, rand::random());
         say(&mut send, &FromJoiner::Commitment(committed.commitment())).await?;
         let challenge = match hear(&mut receive, RELAYED_TURN).await? {
             ToJoiner::Challenge(challenge) => challenge,
@@ -347,7 +347,7 @@ impl Joiner<'_> {
     }
 
     /// Checks that what was received lets this very node into this very cluster.
-    fn check(&self, admitted: Admitted) -> Result<Admitted, JoinError> {
+    fn check(&self, admitted: JoinBundle) -> Result<JoinBundle, JoinError> {
         let verified = admitted.passport.verify().map_err(JoinError::Passport)?;
         let ours = verified.cluster == self.cluster && verified.key == self.applicant.key;
         if ours { Ok(admitted) } else { Err(JoinError::NotOurs) }

@@ -70,9 +70,9 @@ impl Purpose {
 }
 
 /// Keeps a link from being dropped as the least recently used.
-pub(super) struct InUse<'a>(&'a Link);
+pub(super) struct UseGuard<'a>(&'a Link);
 
-impl Drop for InUse<'_> {
+impl Drop for UseGuard<'_> {
     fn drop(&mut self) {
         self.0.touch();
         self.0.busy.fetch_sub(1, Ordering::Relaxed);
@@ -80,9 +80,9 @@ impl Drop for InUse<'_> {
 }
 
 /// Takes a request back once nobody waits for its answer: sent into a partition it would arrive when that heals, and be carried out.
-struct Revocable(SendStream);
+struct CancelOnDrop(SendStream);
 
-impl Drop for Revocable {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         // In vain where it has arrived.
         let _ = self.0.reset(REVOKED);
@@ -151,9 +151,9 @@ impl Link {
         (self.busy.load(Ordering::Relaxed) == 0).then_some(used)
     }
 
-    pub(super) fn in_use(&self) -> InUse<'_> {
+    pub(super) fn in_use(&self) -> UseGuard<'_> {
         self.busy.fetch_add(1, Ordering::Relaxed);
-        InUse(self)
+        UseGuard(self)
     }
 
     pub(super) fn touch(&self) {
@@ -207,7 +207,7 @@ impl Link {
     ) -> Result<Bytes, FrameError> {
         let ask = async {
             let (send, mut receive) = self.open(Purpose::Call).await?;
-            let mut send = Revocable(send);
+            let mut send = CancelOnDrop(send);
             frame::write_bytes(&mut send.0, request).await?;
             send.0.finish().map_err(FrameError::lost)?;
             frame::read_bytes(&mut receive, MAX_CALL).await

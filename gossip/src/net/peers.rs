@@ -13,13 +13,13 @@ use tokio::time::sleep;
 use tracing::debug;
 use words::{Backoff, NodeId};
 
+use super::addresses::{ContactKind, PeerAddresses, usable};
 use super::admission::Admissions;
 use super::command::{CallError, LeaveError, RpcCall};
 use super::frame::FrameError;
-use super::hello::{self, DONE, DialError, Dialled, Hello, REMOVED, VerifiedPeer};
+use super::hello::{self, DONE, DialError, DialOutcome, Hello, REMOVED, VerifiedPeer};
 use super::levels;
 use super::link::Link;
-use super::places::{Met, Places, usable};
 use super::serve;
 use super::socket::Socket;
 use super::tls::widen;
@@ -29,12 +29,12 @@ use crate::members::{MemberState, Members};
 use crate::record::Record;
 use crate::state::ClusterState;
 use crate::sync::{SyncReply, SyncRequest};
-use crate::trust::Bearer;
+use crate::trust::MembershipStatus;
 
 /// What the connections tell the actor.
 pub(super) enum Event {
     /// A peer proved who it is, at this address and level.
-    Connected(Box<VerifiedPeer>, SocketAddr, Met, Level),
+    Connected(Box<VerifiedPeer>, SocketAddr, ContactKind, Level),
     /// A peer was refused, because its level is below the cluster's.
     Outdated(NodeId, Level),
     /// Records came.
@@ -91,12 +91,12 @@ struct Table {
     links: BTreeMap<NodeId, Vec<Arc<Link>>>,
     /// One dial at a time for each node.
     dials: BTreeMap<NodeId, Arc<tokio::sync::Mutex<()>>>,
-    resting: BTreeMap<NodeId, Rest>,
-    places: Places,
+    in_backoff: BTreeMap<NodeId, DialBackoff>,
+    places: PeerAddresses,
     stopping: bool,
 }
 
-struct Rest {
+struct DialBackoff {
     until: Instant,
     failures: u32,
 }
@@ -165,26 +165,27 @@ impl Peers {
             return Ok(link);
         }
         let now = Instant::now();
-        if !urgent && self.table().resting.get(&to).is_some_and(|rest| rest.until > now) {
-            return Err(DialError::Resting { node: to });
+        if !urgent && self.table().in_backoff.get(&to).is_some_and(|backoff| backoff.until > now) {
+            return Err(DialError::InBackoff { node: to });
         }
         let dialled = self.dial_each(&self.ways_to(to), to).await;
         match &dialled {
-            Ok(_) => self.rested(to),
+            Ok(_) => self.clear_backoff(to),
             Err(error) => {
                 debug!(node = %to.short(), error = error as &dyn std::error::Error, "cannot dial");
                 let mut table = self.table();
-                let rest = table.resting.entry(to).or_insert(Rest { until: now, failures: 0 });
-                rest.until = Instant::now() + REDIAL.delay(rest.failures);
-                rest.failures = rest.failures.saturating_add(1);
+                let backoff =
+                    table.in_backoff.entry(to).or_insert(DialBackoff { until: now, failures: 0 });
+                backoff.until = Instant::now() + REDIAL.delay(backoff.failures);
+                backoff.failures = backoff.failures.saturating_add(1);
             }
         }
         dialled
     }
 
     /// The node is heard of again: dial it when needed.
-    pub(super) fn rested(&self, node: NodeId) {
-        self.table().resting.remove(&node);
+    pub(super) fn clear_backoff(&self, node: NodeId) {
+        self.table().in_backoff.remove(&node);
     }
 
     /// Dials a node at one address after the other, each a moment after the one before, until it answers.
@@ -220,8 +221,8 @@ impl Peers {
     ) -> Result<Arc<Link>, DialError> {
         let _slot = self.0.dialling.acquire().await.map_err(|_| DialError::Stopping)?;
         let (connection, peer) = match hello::dial(&self.0.socket, address, self.hello()).await? {
-            Dialled::Peer(connection, peer) => (connection, peer),
-            Dialled::Removed(key, records) => {
+            DialOutcome::Peer(connection, peer) => (connection, peer),
+            DialOutcome::Removed(key, records) => {
                 let (by, (sender, proved)) = (key.id(), oneshot::channel());
                 self.tell(Event::Removed { by, records, proved: sender }).await;
                 return Err(match proved.await {
@@ -236,7 +237,10 @@ impl Peers {
             Some(DialError::OtherCluster { address, found: peer.verified.cluster })
         } else if found == self.0.node {
             Some(DialError::OtherNode { address, expected: expected.unwrap_or(found), found })
-        } else if matches!(peer.verified.bearer(&state), Bearer::Removed | Bearer::TooLate) {
+        } else if matches!(
+            peer.verified.bearer(&state),
+            MembershipStatus::Removed | MembershipStatus::TooLate
+        ) {
             Some(DialError::PeerRemoved { address, node: found })
         } else {
             None
@@ -248,7 +252,10 @@ impl Peers {
         if self.refuses_outdated(&connection, found).await {
             return Err(DialError::PeerOutdated { address });
         }
-        let link = self.welcome(connection, peer, Met::Dialled).await.ok_or(DialError::Stopping)?;
+        let link = self
+            .welcome(connection, peer, ContactKind::Dialled)
+            .await
+            .ok_or(DialError::Stopping)?;
         match expected.filter(|expected| *expected != found) {
             // Another member has the address now. Its connection is kept: hosts that all moved may find each other by no other way.
             Some(expected) => Err(DialError::OtherNode { address, expected, found }),
@@ -261,11 +268,11 @@ impl Peers {
         &self,
         connection: Connection,
         peer: Box<VerifiedPeer>,
-        how: Met,
+        how: ContactKind,
     ) -> Option<Arc<Link>> {
         widen(&connection);
         let link = Arc::new(Link::new(connection, &peer));
-        self.rested(link.node);
+        self.clear_backoff(link.node);
         if !self.register(link.clone()) {
             link.connection.close(DONE, b"");
             return None;
@@ -314,7 +321,7 @@ impl Peers {
                 link.connection.close(REMOVED, b"removed from the cluster");
             }
             table.dials.remove(&node);
-            table.resting.remove(&node);
+            table.in_backoff.remove(&node);
             table.places.forget(node);
         }
     }
@@ -350,7 +357,7 @@ impl Peers {
     }
 
     /// `node` has proved that it speaks from there. Returns where it is spoken with.
-    pub(super) fn heard(&self, node: NodeId, from: SocketAddr, how: Met) -> SocketAddr {
+    pub(super) fn heard(&self, node: NodeId, from: SocketAddr, how: ContactKind) -> SocketAddr {
         let said = self.said_by(node);
         self.table().places.heard(Instant::now(), node, &said, from, how)
     }
@@ -360,7 +367,7 @@ impl Peers {
         let said = self.said_by(node);
         let known = |proved: &IpAddr| said.iter().find(|said| said.ip() == *proved);
         if let Some(address) = proved.iter().find_map(known) {
-            self.heard(node, *address, Met::Dialled);
+            self.heard(node, *address, ContactKind::Dialled);
         }
     }
 

@@ -10,35 +10,37 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
+use super::addresses::ContactKind;
 use super::admission;
 use super::clock::unix_ms;
 use super::command::RpcCall;
 use super::frame::FrameError;
-use super::hello::{self, DIAL, DONE, Heard, Hello, HelloRefusal, HelloReply, REFUSED, REMOVED};
+use super::hello::{
+    self, DIAL, DONE, Hello, HelloRefusal, HelloReply, IncomingHello, REFUSED, REMOVED,
+};
 use super::levels;
 use super::link::{self, Link, MAX_CALL, NOT_SERVED, Purpose};
 use super::peers::{Event, Peers};
-use super::places::Met;
-use crate::sealed::budget::Budget;
+use crate::sealed::budget::TokenBucket;
 use crate::sync::SyncRequest;
-use crate::trust::{Bearer, site};
+use crate::trust::{MembershipStatus, site};
 
 /// Takes connections until `incoming` is closed. Handshakes under way, and guests, are limited.
 pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>) {
-    let handshakes = Arc::new(Places::new(MAX_HANDSHAKES));
+    let handshakes = Arc::new(Slots::new(MAX_HANDSHAKES));
     let guests = Arc::new(Guests::default());
     while let Some(incoming) = incoming.recv().await {
         let from = incoming.remote_address();
         let place = match handshakes.enter(from.ip(), incoming.remote_address_validated()) {
-            Entrance::Place(place) => place,
-            Entrance::Validate => {
+            SlotOutcome::Place(place) => place,
+            SlotOutcome::Validate => {
                 // From where it says it is, it comes again with a token of ours. It cannot fail for an unvalidated
                 // address.
                 let _ = incoming.retry();
                 continue;
             }
             // It is not answered, and sends again.
-            Entrance::Full => {
+            SlotOutcome::Full => {
                 incoming.ignore();
                 continue;
             }
@@ -77,13 +79,13 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
         }
     };
     let (peer, mut reply) = match heard {
-        (Heard::Guest, reply) => return Ok(Some(Guest { connection, reply })),
-        (Heard::Member(peer), reply) => (peer, reply),
+        (IncomingHello::Guest, reply) => return Ok(Some(Guest { connection, reply })),
+        (IncomingHello::Member(peer), reply) => (peer, reply),
     };
     let node = peer.node();
     let refusal = match peer.verified.bearer(&state) {
         _ if node == peers.node() => HelloReply::Refused(HelloRefusal::Invalid),
-        Bearer::Member | Bearer::Newcomer => {
+        MembershipStatus::Member | MembershipStatus::Newcomer => {
             if peers.refuses_outdated(&connection, node).await {
                 return Ok(None);
             }
@@ -91,11 +93,11 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
                 unreachable!("a member says hello as one")
             };
             hello::answer(&mut reply, &HelloReply::Member(own.clone())).await?;
-            peers.welcome(connection, peer, Met::InPassing).await;
+            peers.welcome(connection, peer, ContactKind::InPassing).await;
             return Ok(None);
         }
-        Bearer::Doubtful => HelloReply::Refused(HelloRefusal::Doubtful),
-        Bearer::Removed | Bearer::TooLate => {
+        MembershipStatus::Doubtful => HelloReply::Refused(HelloRefusal::Doubtful),
+        MembershipStatus::Removed | MembershipStatus::TooLate => {
             let (sender, records) = oneshot::channel();
             let chain = [node].into_iter().chain(peer.verified.issuers);
             let of = chain.filter(|node| state.is_silenced(*node)).collect();
@@ -208,10 +210,10 @@ async fn call(
     peers.tell(Event::Heard { from: link.node }).await;
     let (reply, answer) = oneshot::channel();
     let call = RpcCall { from: link.node, request, reply };
-    peers.rpc().send(call).await.map_err(|_| FrameError::lost(Unanswered))?;
+    peers.rpc().send(call).await.map_err(|_| FrameError::lost(NoHandler))?;
     let answer = tokio::select! {
         // Cancel-safe: the call is dropped with its asker.
-        _ = send.stopped() => return Err(FrameError::lost(Unanswered)),
+        _ = send.stopped() => return Err(FrameError::lost(NoHandler)),
         answer = answer => answer.map_err(FrameError::lost)?,
     };
     if answer.len() > MAX_CALL {
@@ -222,7 +224,7 @@ async fn call(
 
 /// Serves the join exchange to one who has no passport yet: one exchange, and then the connection is over. It has its
 /// place among the handshakes until it has one among the guests.
-async fn serve_guest(peers: &Peers, guest: Guest, handshake: Place, guests: &Guests) {
+async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Guests) {
     let Guest { connection, mut reply } = guest;
     let from = connection.remote_address();
     let (place, level) = (guests.enter(from.ip()), peers.state().level());
@@ -244,7 +246,7 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Place, guests: &Gue
             Some(Purpose::Join) => {
                 admission::serve(peers, from, false, &mut send, &mut receive).await
             }
-            _ => Err(FrameError::lost(Unanswered)),
+            _ => Err(FrameError::lost(NoHandler)),
         }
     };
     if let Err(error) = served.await {
@@ -260,48 +262,48 @@ async fn patiently<T>(work: impl Future<Output = Result<T, FrameError>>) -> Resu
 }
 
 /// Places for so many at a time in all, and a quarter of them for one site, so that one host cannot shut others out.
-struct Places {
+struct Slots {
     taken: Mutex<BTreeMap<IpAddr, usize>>,
     limit: usize,
 }
 
 /// What becomes of one who wants in.
-enum Entrance {
-    Place(Place),
+enum SlotOutcome {
+    Place(Slot),
     /// It has to prove its address first: nobody takes places in another's name.
     Validate,
     Full,
 }
 
 /// A place that is taken.
-struct Place {
-    places: Arc<Places>,
+struct Slot {
+    places: Arc<Slots>,
     site: IpAddr,
 }
 
-impl Places {
+impl Slots {
     fn new(limit: usize) -> Self {
         Self { taken: Mutex::default(), limit }
     }
 
-    fn enter(self: &Arc<Self>, from: IpAddr, validated: bool) -> Entrance {
+    fn enter(self: &Arc<Self>, from: IpAddr, validated: bool) -> SlotOutcome {
         let (site, share) = (site(from), self.limit / 4);
         let mut places = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let taken: usize = places.values().sum();
         let by_it = places.get(&site).copied().unwrap_or_default();
         if taken >= self.limit || by_it >= share {
-            return Entrance::Full;
+            return SlotOutcome::Full;
         }
         let crowded = taken >= self.limit / 2 || by_it >= share / 2;
         if crowded && !validated {
-            return Entrance::Validate;
+            return SlotOutcome::Validate;
         }
         *places.entry(site).or_default() += 1;
-        Entrance::Place(Place { places: self.clone(), site })
+        SlotOutcome::Place(Slot { places: self.clone(), site })
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         let mut places = self.places.taken.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = places.get_mut(&self.site) {
@@ -315,32 +317,32 @@ impl Drop for Place {
 
 /// Those who have no passport: so many at a time, and so many a second; of both, one site has its share.
 struct Guests {
-    places: Arc<Places>,
+    places: Arc<Slots>,
     rate: Mutex<Rate>,
 }
 
 struct Rate {
-    all: Budget,
+    all: TokenBucket,
     /// Of those who came lately.
-    sites: BTreeMap<IpAddr, Budget>,
+    sites: BTreeMap<IpAddr, TokenBucket>,
 }
 
 impl Default for Guests {
     fn default() -> Self {
-        let all = Budget::new(GUESTS_PER_SEC, GUESTS_BURST);
+        let all = TokenBucket::new(GUESTS_PER_SEC, GUESTS_BURST);
         let rate = Mutex::new(Rate { all, sites: BTreeMap::new() });
-        Self { places: Arc::new(Places::new(MAX_GUESTS)), rate }
+        Self { places: Arc::new(Slots::new(MAX_GUESTS)), rate }
     }
 }
 
 impl Guests {
-    fn enter(&self, from: IpAddr) -> Option<Place> {
-        let Entrance::Place(place) = self.places.enter(from, true) else { return None };
+    fn enter(&self, from: IpAddr) -> Option<Slot> {
+        let SlotOutcome::Place(place) = self.places.enter(from, true) else { return None };
         let mut rate = self.rate.lock().unwrap_or_else(PoisonError::into_inner);
         if rate.sites.len() >= MAX_SITES {
             rate.sites.clear();
         }
-        let fresh = || Budget::new(GUESTS_PER_SEC / 4, GUESTS_BURST / 4);
+        let fresh = || TokenBucket::new(GUESTS_PER_SEC / 4, GUESTS_BURST / 4);
         let now = Instant::now();
         let may = rate.sites.entry(place.site).or_insert_with(fresh).take(now);
         (may && rate.all.take(now)).then_some(place)
@@ -350,7 +352,7 @@ impl Guests {
 /// Nobody answers a call.
 #[derive(Debug, thiserror::Error)]
 #[error("nobody answers")]
-struct Unanswered;
+struct NoHandler;
 
 /// Handshakes under way, at most.
 const MAX_HANDSHAKES: usize = 64;
@@ -371,17 +373,17 @@ mod tests {
 
     #[test]
     fn one_host_cannot_take_all_places_nor_those_of_another() {
-        let handshakes = Arc::new(Places::new(MAX_HANDSHAKES));
+        let handshakes = Arc::new(Slots::new(MAX_HANDSHAKES));
         let share = MAX_HANDSHAKES / 4;
         let mut held = Vec::new();
         let mut enter = |from: &str, validated| match handshakes
             .enter(from.parse().expect("an address"), validated)
         {
-            Entrance::Place(place) => {
+            SlotOutcome::Place(place) => {
                 held.push(place);
                 true
             }
-            Entrance::Validate | Entrance::Full => false,
+            SlotOutcome::Validate | SlotOutcome::Full => false,
         };
         let forged = (0..100).filter(|_| enter("192.0.2.1", false)).count();
         assert_eq!(forged, share / 2);

@@ -148,7 +148,7 @@ impl Socket {
     pub(super) fn attach(&self) -> Inlet {
         let (incoming, incoming_rx) = mpsc::channel(INCOMING_QUEUE);
         let (datagrams, datagrams_rx) = mpsc::channel(DATAGRAM_QUEUE);
-        *self.shared.outlet.lock() = Some(Attached { incoming, datagrams });
+        *self.shared.outlet.lock() = Some(Attachment { incoming, datagrams });
         Inlet { incoming: incoming_rx, datagrams: datagrams_rx }
     }
 }
@@ -191,15 +191,15 @@ pub enum BindError {
 }
 
 #[derive(Default)]
-struct Outlet(Mutex<Option<Attached>>);
+struct Outlet(Mutex<Option<Attachment>>);
 
-struct Attached {
+struct Attachment {
     incoming: mpsc::Sender<quinn::Incoming>,
     datagrams: mpsc::Sender<(SocketAddr, Bytes)>,
 }
 
 impl Outlet {
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Attached>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Attachment>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -12,7 +12,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::Identity;
-use super::actor::{Actor, Inputs, NetError, Pace, Published, Writes, put_out_by, vouch};
+use super::actor::{
+    Actor, Inputs, NetError, Outputs, Pace, Writes, own_removal_cause, trust_addresses,
+};
 use super::admission::Admissions;
 use super::clock::unix_ms;
 use super::command::RpcCall;
@@ -29,7 +31,7 @@ use crate::level::Level;
 use crate::record::Record;
 use crate::replica::{OwnLog, Replica, ReplicaConfig, ReplicaError};
 use crate::sealed::Sealer;
-use crate::trust::{Passport, PassportError};
+use crate::trust::{AdmissionChainError, Passport};
 
 /// What a member is started with.
 #[derive(Debug)]
@@ -67,7 +69,7 @@ pub struct Config {
 pub enum StartError {
     /// The passport does not hold.
     #[error("this node's passport does not hold")]
-    Passport(#[source] PassportError),
+    Passport(#[source] AdmissionChainError),
     /// The passport is for another key, or the socket proves another.
     #[error("this node's passport is for another key")]
     NotOurs,
@@ -133,7 +135,7 @@ pub async fn start(
     // Before anyone looks: who follows the members would take their tunnels away, if only for a moment.
     let known = replica.state();
     for (node, proved) in &saved.addresses {
-        vouch(&mut replica, &known, &facts, *node, proved);
+        trust_addresses(&mut replica, &known, &facts, *node, proved);
     }
     if replica.own_log() == OwnLog::Asking {
         info!("asking other members for this node's own log, since the host was booted");
@@ -146,7 +148,7 @@ pub async fn start(
     let (events, events_rx) = mpsc::channel(QUEUE);
     let (state_tx, state) = watch::channel(replica.state());
     let (members_tx, members) = watch::channel(replica.members());
-    let (removed_tx, removed) = watch::channel(put_out_by(&state.borrow(), node));
+    let (removed_tx, removed) = watch::channel(own_removal_cause(&state.borrow(), node));
     let (own_log_tx, own_log) = watch::channel(replica.own_log());
     let (caught_up_tx, caught_up) = watch::channel(Arc::default());
     let admissions = Admissions::new(cluster, key, config.name, passport.clone(), commands.clone());
@@ -183,7 +185,7 @@ pub async fn start(
         writes: Writes::default(),
         sends: Arc::new(Semaphore::new(MAX_SENDS)),
         pace: Pace::default(),
-        published: Published {
+        published: Outputs {
             state: state_tx,
             members: members_tx,
             removed: removed_tx,

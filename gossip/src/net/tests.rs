@@ -12,7 +12,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use words::NodeId;
 
 use super::frame::{self, FrameError};
-use super::hello::{self, Dialled, Hello, HelloRefusal, HelloReply, MemberHello};
+use super::hello::{self, DialOutcome, Hello, HelloRefusal, HelloReply, MemberHello};
 use super::link::{self, Purpose};
 use super::tls::TlsConfig;
 use super::{Config, DialError, Handle, Identity, Socket, start};
@@ -92,7 +92,7 @@ async fn still_lets_in(member: &Member) {
     joined.expect("a good token");
 }
 
-fn refused(reply: Result<Dialled, DialError>) -> Option<HelloRefusal> {
+fn refused(reply: Result<DialOutcome, DialError>) -> Option<HelloRefusal> {
     match reply {
         Err(DialError::Rejected { refusal, .. }) => Some(refusal),
         _ => None,
@@ -124,7 +124,7 @@ async fn an_earlier_version_is_asked_for_one_log_at_a_time() {
     let passport = admit(&old).await.expect("a manager").passport;
     let hello = Hello::Member(MemberHello { passport, seal: old.seal.public(), session: [0; 8] });
     let socket = bind(&old);
-    let Ok(Dialled::Peer(connection, _)) = hello::dial(&socket, a.at, &hello).await else {
+    let Ok(DialOutcome::Peer(connection, _)) = hello::dial(&socket, a.at, &hello).await else {
         panic!("not welcome")
     };
     let asked = async || {
@@ -174,7 +174,7 @@ async fn a_guest_is_served_the_join_exchange_only() {
     let socket = bind(&identity());
     for purpose in [Purpose::Sync, Purpose::Call, Purpose::RelayedJoin] {
         let dialled = hello::dial(&socket, a.at, &Hello::Guest).await.expect("welcome");
-        let Dialled::Peer(connection, _) = dialled else { panic!("nobody was removed") };
+        let DialOutcome::Peer(connection, _) = dialled else { panic!("nobody was removed") };
         let (mut send, mut receive) = link::open(&connection, purpose).await.expect("open");
         let request = SyncRequest::Compare { digest: [0; 16] };
         frame::write_bytes(&mut send, request.encode().into()).await.expect("open");
@@ -183,7 +183,7 @@ async fn a_guest_is_served_the_join_exchange_only() {
     }
     // It gets no stream to push on.
     let dialled = hello::dial(&socket, a.at, &Hello::Guest).await.expect("welcome");
-    let Dialled::Peer(connection, _) = dialled else { panic!("nobody was removed") };
+    let DialOutcome::Peer(connection, _) = dialled else { panic!("nobody was removed") };
     let push = timeout(SOON, connection.open_uni()).await.expect("over soon");
     assert!(matches!(push, Err(ConnectionError::ApplicationClosed(_))), "{push:?}");
     still_lets_in(&a).await;
@@ -275,7 +275,7 @@ async fn a_removed_key_gets_the_proof_of_its_removal_and_nothing_more() {
         "{closed:?}"
     );
     let dialled = hello::dial(&socket, a.at, &hello).await.expect("an answer");
-    let Dialled::Removed(_, records) = dialled else { panic!("it was removed") };
+    let DialOutcome::Removed(_, records) = dialled else { panic!("it was removed") };
     let removal = records.last().expect("a proof");
     let passport = Passport(records[..records.len() - 1].to_vec()).verify().expect("a manager's");
     assert!(removal.verify(&passport.key) && passport.role == Role::Manager);
@@ -326,7 +326,7 @@ async fn admitted(a: &Member) -> Puppet {
         session: rand::random(),
     });
     let dialled = hello::dial(&socket, a.at, &hello).await.expect("welcome");
-    let Dialled::Peer(connection, peer) = dialled else { panic!("nobody was removed") };
+    let DialOutcome::Peer(connection, peer) = dialled else { panic!("nobody was removed") };
     assert_eq!(peer.node(), a.handle.id());
     Puppet { node: own.key.id(), hello, socket, connection }
 }

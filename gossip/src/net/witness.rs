@@ -15,7 +15,7 @@ use std::{fs, io};
 use tracing::warn;
 use words::NodeId;
 
-use crate::log::At;
+use crate::log::LogPosition;
 
 /// The file, and what was written to it last.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(super) struct Witness {
     /// The boot id of this host; nobody is believed if it is not known.
     boot: Option<[u8; 16]>,
     node: NodeId,
-    last: Option<At>,
+    last: Option<LogPosition>,
     unconfirmed: bool,
     failing: bool,
 }
@@ -46,7 +46,7 @@ impl Witness {
     }
 
     /// Whether a disk whose log ends at `head` is not older than what this boot has seen.
-    pub(super) fn judge(&self, head: At) -> Verdict {
+    pub(super) fn judge(&self, head: LogPosition) -> Verdict {
         let text = fs::read_to_string(&self.path).unwrap_or_default();
         let words: Vec<_> = text.split_whitespace().collect();
         let (verdict, [boot, node, epoch, version]) = match words[..] {
@@ -56,7 +56,7 @@ impl Witness {
         };
         let is_ours =
             self.boot.is_some_and(|own| hex(own) == boot) && node == self.node.to_string();
-        let seen: Option<At> = epoch.parse().ok().zip(version.parse().ok());
+        let seen: Option<LogPosition> = epoch.parse().ok().zip(version.parse().ok());
         if is_ours && seen.is_some_and(|seen| seen <= head) { verdict } else { Verdict::Unknown }
     }
 
@@ -70,7 +70,7 @@ impl Witness {
     }
 
     /// This node's log is durable up to `head`.
-    pub(super) fn saw(&mut self, head: At) {
+    pub(super) fn saw(&mut self, head: LogPosition) {
         if self.last == Some(head) {
             return;
         }
@@ -86,7 +86,7 @@ impl Witness {
         }
     }
 
-    fn write(&self, (epoch, version): At) -> io::Result<()> {
+    fn write(&self, (epoch, version): LogPosition) -> io::Result<()> {
         let Some(boot) = self.boot.map(hex) else { return Ok(()) };
         let temporary = self.path.with_extension("new");
         let mark = if self.unconfirmed { UNCONFIRMED } else { "" };
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     impl Witness {
-        fn vouches_for(&self, head: At) -> bool {
+        fn vouches_for(&self, head: LogPosition) -> bool {
             self.judge(head) == Verdict::Current
         }
     }

@@ -14,20 +14,20 @@
 use std::collections::BTreeMap;
 
 use super::Replica;
-use crate::log::{At, Log};
+use crate::log::{Log, LogPosition};
 use crate::record::{Record, RecordKey};
 use crate::sync::SyncReply;
 
 /// This node's own records that came back from peers and are not in its log yet.
 #[derive(Default)]
-pub(super) struct Returned(BTreeMap<RecordKey, Record>);
+pub(super) struct ReturnedRecords(BTreeMap<RecordKey, Record>);
 
-impl Returned {
+impl ReturnedRecords {
     /// The records that `log` lacks and that a head at `head` can cover.
     pub(super) fn missing_from<'a>(
         &'a self,
         log: &'a Log,
-        head: At,
+        head: LogPosition,
     ) -> impl Iterator<Item = &'a Record> {
         self.0.values().filter(move |record| record.at() <= head && is_missing(log, record))
     }

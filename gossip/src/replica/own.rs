@@ -27,7 +27,7 @@ use words::NodeId;
 use super::Replica;
 use crate::body::{Body, Kind, Role};
 use crate::fork::Fork;
-use crate::log::{At, Log};
+use crate::log::{Log, LogPosition};
 use crate::record::{Draft, Record};
 use crate::state::{ClusterState, Node, RemovedNode};
 use crate::sync::rounds::Candidates;
@@ -62,12 +62,12 @@ pub(super) enum DiskState {
 
 /// Who has answered.
 #[derive(Debug)]
-pub(super) struct Asking {
+pub(super) struct OwnLogQuery {
     disk: DiskState,
     answered: BTreeSet<NodeId>,
     first_answer: Option<Instant>,
     /// The head that the disk held, or that this node has written since.
-    began_at: At,
+    began_at: LogPosition,
 }
 
 impl Replica {
@@ -114,7 +114,7 @@ impl Replica {
             return Vec::new();
         }
         let state = self.state();
-        let stands = |node: NodeId, at: At| {
+        let stands = |node: NodeId, at: LogPosition| {
             state.nodes.get(&node).is_some_and(|member| member.epoch <= at.0)
         };
         let standing = self.store.forks().filter(|fork| stands(fork.node(), fork.at()));
@@ -227,7 +227,7 @@ impl Replica {
         let head = self.store.log(self.node).and_then(|log| log.head());
         let began_at = head.map_or((0, 0), |head| head.at());
         self.asking =
-            Some(Asking { disk, answered: BTreeSet::new(), first_answer: None, began_at });
+            Some(OwnLogQuery { disk, answered: BTreeSet::new(), first_answer: None, began_at });
         self.rounds.ask_for_own(Some(self.node));
         self.store.guard(None);
     }
@@ -241,7 +241,7 @@ impl Replica {
         self.try_begin_writing(now);
         let Candidates { alive, all } = self.candidates();
         let pool = if alive.is_empty() { all } else { alive };
-        let left = |asking: &Asking| pool.iter().any(|node| !asking.answered.contains(node));
+        let left = |asking: &OwnLogQuery| pool.iter().any(|node| !asking.answered.contains(node));
         if self.asking.as_ref().is_some_and(left) {
             self.rounds.hurry(now);
         }

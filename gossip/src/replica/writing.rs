@@ -16,7 +16,7 @@ use crate::size::tolerated;
 use crate::state::{ClusterState, LevelError};
 use crate::store::admission_in;
 use crate::trust::Passport;
-use crate::view::{self, Known};
+use crate::view::{self, KnownHead};
 
 /// Drafts that cannot be written; nothing was.
 #[derive(Debug, thiserror::Error)]
@@ -287,7 +287,7 @@ impl Replica {
     }
 
     /// The removal or demotion of a node, of which this may be `known`.
-    pub(super) fn against(&self, kind: Kind, node: NodeId, known: Option<Known>) -> Draft {
+    pub(super) fn against(&self, kind: Kind, node: NodeId, known: Option<KnownHead>) -> Draft {
         let previous = self.store.authority_tip(self.node);
         // Of one that is removed or demoted, its key may have added anything since.
         let (head, tips) = known.unwrap_or_else(|| {

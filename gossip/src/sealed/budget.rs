@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 /// What may still be spent.
 #[derive(Clone, Debug)]
-pub(crate) struct Budget {
+pub(crate) struct TokenBucket {
     interval: Duration,
     burst: u32,
     left: u32,
     refilled: Option<Instant>,
 }
 
-impl Budget {
+impl TokenBucket {
     /// A full bucket.
     pub(crate) fn new(per_sec: u32, burst: u32) -> Self {
         Self { interval: Duration::from_secs(1) / per_sec, burst, left: burst, refilled: None }
@@ -42,8 +42,8 @@ mod tests {
     #[test]
     fn a_burst_then_the_rate() {
         let start = Instant::now();
-        let mut budget = Budget::new(10, 5);
-        let spent = |budget: &mut Budget, at| (0..100).filter(|_| budget.take(at)).count();
+        let mut budget = TokenBucket::new(10, 5);
+        let spent = |budget: &mut TokenBucket, at| (0..100).filter(|_| budget.take(at)).count();
         assert_eq!(spent(&mut budget, start), 5);
         assert_eq!(spent(&mut budget, start + Duration::from_millis(99)), 0);
         assert_eq!(spent(&mut budget, start + Duration::from_millis(300)), 3);

@@ -9,7 +9,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use words::{ClusterId, NodeId};
 
-use super::{HELLO, Opened, SWIM, Sealer};
+use super::{HELLO, OpenOutcome, SWIM, Sealer};
 use crate::keys::SealKey;
 use crate::swim::{MAX_PACKET, Swim};
 
@@ -67,7 +67,7 @@ fn deliver(link: &mut Link, swim: &mut Swim, message: &[u8]) -> Option<()> {
         _ => return None,
     };
     match link.receiver.open(link.now, ADDRESS, &datagram) {
-        Opened::Swim { from, payload } => {
+        OpenOutcome::Swim { from, payload } => {
             assert_eq!(from, node(SENDER));
             match kind {
                 DATAGRAM => assert_eq!(payload, GREETING, "a forged datagram"),
@@ -75,13 +75,13 @@ fn deliver(link: &mut Link, swim: &mut Swim, message: &[u8]) -> Option<()> {
                 _ => assert!(content.ends_with(&payload)),
             }
             let replay = link.receiver.open(link.now, ADDRESS, &datagram);
-            assert_eq!(replay, Opened::Nothing);
+            assert_eq!(replay, OpenOutcome::Nothing);
             swim.handle_data(link.now, from, &payload);
         }
         // A hello makes the receiver repeat its own packets. Every other reply is a challenge to an unverified address.
-        Opened::Reply(_) if kind == PLAINTEXT && content.first() == Some(&HELLO) => {}
-        Opened::Reply(replies) => assert!(replies.concat().len() <= datagram.len()),
-        Opened::Nothing => return None,
+        OpenOutcome::Reply(_) if kind == PLAINTEXT && content.first() == Some(&HELLO) => {}
+        OpenOutcome::Reply(replies) => assert!(replies.concat().len() <= datagram.len()),
+        OpenOutcome::Nothing => return None,
     }
     Some(())
 }
@@ -104,7 +104,9 @@ impl Link {
         let (mut sender, mut receiver) = (sealer(SENDER, RECEIVER), sealer(RECEIVER, SENDER));
         let now = Instant::now();
         let first = sender.seal(node(RECEIVER), GREETING).expect("the key is known");
-        let Opened::Reply(hello) = receiver.open(now, ADDRESS, &first) else { panic!("no hello") };
+        let OpenOutcome::Reply(hello) = receiver.open(now, ADDRESS, &first) else {
+            panic!("no hello")
+        };
         sender.open(now, ADDRESS, &hello[0]);
         receiver.seal(node(SENDER), GREETING).expect("the key is known");
         Self { sender, receiver, now }

@@ -29,7 +29,7 @@ impl Pair {
     /// Seals `inner` behind `clear`, which is authenticated too. The caller never counts a `counter` twice for one salt.
     pub(super) fn seal(
         &mut self,
-        way: &Way<'_>,
+        way: &Direction<'_>,
         salt: &ProcessSalt,
         counter: u64,
         clear: &[u8],
@@ -43,7 +43,7 @@ impl Pair {
     /// Opens what the peer has sealed.
     pub(super) fn open(
         &mut self,
-        way: &Way<'_>,
+        way: &Direction<'_>,
         salt: &ProcessSalt,
         counter: u64,
         clear: &[u8],
@@ -69,13 +69,13 @@ impl Pair {
 }
 
 /// From whom to whom, in which cluster.
-pub(super) struct Way<'a> {
+pub(super) struct Direction<'a> {
     pub(super) cluster: &'a ClusterId,
     pub(super) from: NodeId,
     pub(super) to: NodeId,
 }
 
-fn derive(secret: &[u8; 32], way: &Way<'_>, salt: &ProcessSalt) -> LessSafeKey {
+fn derive(secret: &[u8; 32], way: &Direction<'_>, salt: &ProcessSalt) -> LessSafeKey {
     let extracted: Prk = Salt::new(HKDF_SHA256, salt).extract(secret);
     let info = [DOMAIN, way.cluster.as_bytes(), way.from.as_bytes(), way.to.as_bytes()];
     let expanded = extracted.expand(&info, &CHACHA20_POLY1305);

@@ -48,9 +48,9 @@ fn deliver(
         };
         sent.push(datagram);
         match opened {
-            Opened::Swim { payload, .. } => reached.push(payload),
-            Opened::Reply(replies) => way.extend(replies.into_iter().map(|r| (!to_two, r))),
-            Opened::Nothing => {}
+            OpenOutcome::Swim { payload, .. } => reached.push(payload),
+            OpenOutcome::Reply(replies) => way.extend(replies.into_iter().map(|r| (!to_two, r))),
+            OpenOutcome::Nothing => {}
         }
     }
     (reached, sent)
@@ -104,8 +104,11 @@ fn nothing_sent_before_is_taken_again() {
         }
         for old in &recorded {
             let opened = two.open(now, address(1), old);
-            assert!(!matches!(opened, Opened::Swim { .. }), "replayed");
-            assert!(matches!(one.open(now, address(2), old), Opened::Nothing), "a hello replayed");
+            assert!(!matches!(opened, OpenOutcome::Swim { .. }), "replayed");
+            assert!(
+                matches!(one.open(now, address(2), old), OpenOutcome::Nothing),
+                "a hello replayed"
+            );
         }
         one = sealer(1, process);
     }
@@ -121,9 +124,11 @@ fn a_datagram_from_another_address_reaches_nothing_until_that_address_answers() 
     let datagram = one.seal(node(2), &packet("home")).expect("a key");
     deliver(now, &mut one, &mut two, datagram);
     let caught = one.seal(node(2), &packet("moved")).expect("a key");
-    let Opened::Reply(hello) = two.open(now, address(77), &caught) else { panic!("no hello") };
-    let Opened::Reply(again) = one.open(now, address(2), &hello[0]) else { panic!("no repeat") };
-    assert!(matches!(two.open(now, address(77), &again[0]), Opened::Swim { .. }));
+    let OpenOutcome::Reply(hello) = two.open(now, address(77), &caught) else { panic!("no hello") };
+    let OpenOutcome::Reply(again) = one.open(now, address(2), &hello[0]) else {
+        panic!("no repeat")
+    };
+    assert!(matches!(two.open(now, address(77), &again[0]), OpenOutcome::Swim { .. }));
 }
 
 #[test]
@@ -132,11 +137,11 @@ fn another_cluster_key_or_claimed_sender_opens_nothing() {
     let datagram = one.seal(node(2), &packet("x")).expect("a key");
     let mut elsewhere = Sealer::new(ClusterId::from_bytes([6; 32]), node(2), key(2), [9; 32]);
     elsewhere.set_peer(node(1), key(1).public());
-    assert_eq!(elsewhere.open(now, address(1), &datagram), Opened::Nothing);
-    assert_eq!(sealer(3, 0).open(now, address(1), &datagram), Opened::Nothing);
+    assert_eq!(elsewhere.open(now, address(1), &datagram), OpenOutcome::Nothing);
+    assert_eq!(sealer(3, 0).open(now, address(1), &datagram), OpenOutcome::Nothing);
     let mut claimed = datagram.clone();
     claimed[2..18].copy_from_slice(node(3).as_bytes());
-    assert_eq!(sealer(2, 0).open(now, address(1), &claimed), Opened::Nothing);
+    assert_eq!(sealer(2, 0).open(now, address(1), &claimed), OpenOutcome::Nothing);
 }
 
 #[test]
@@ -148,7 +153,7 @@ fn a_flood_of_forgeries_leaves_room_for_a_known_source() {
     forged[60] ^= 1;
     let mut opened = 0;
     while two.strangers.clone().take(now) {
-        assert_eq!(two.open(now, address(66), &forged), Opened::Nothing);
+        assert_eq!(two.open(now, address(66), &forged), OpenOutcome::Nothing);
         opened += 1;
         assert!(opened <= STRANGER_OPENS_BURST);
     }
@@ -163,11 +168,11 @@ fn hellos_are_rate_limited_and_never_answer_something_shorter() {
     let (mut one, mut two, now) = (sealer(1, 0), sealer(2, 0), Instant::now());
     let short = one.seal(node(2), b"").expect("a key");
     assert!(short.len() < HELLO_LEN);
-    assert_eq!(two.open(now, address(1), &short), Opened::Nothing);
+    assert_eq!(two.open(now, address(1), &short), OpenOutcome::Nothing);
     let mut hellos = 0;
     for _ in 0..100 {
         let datagram = one.seal(node(2), &packet("x")).expect("a key");
-        hellos += u32::from(matches!(two.open(now, address(1), &datagram), Opened::Reply(_)));
+        hellos += u32::from(matches!(two.open(now, address(1), &datagram), OpenOutcome::Reply(_)));
     }
     assert_eq!(hellos, HELLOS_BURST);
 }
@@ -182,7 +187,7 @@ proptest! {
         let mut datagram = one.seal(node(2), &packet("y")).expect("a key");
         let at = at % datagram.len();
         datagram[at] ^= with;
-        prop_assert_eq!(two.open(now, address(1), &datagram), Opened::Nothing);
+        prop_assert_eq!(two.open(now, address(1), &datagram), OpenOutcome::Nothing);
     }
 
     #[test]
@@ -192,6 +197,6 @@ proptest! {
         for (byte, real) in bytes.iter_mut().zip(header) {
             *byte = real;
         }
-        prop_assert_eq!(two.open(Instant::now(), address(1), &bytes), Opened::Nothing);
+        prop_assert_eq!(two.open(Instant::now(), address(1), &bytes), OpenOutcome::Nothing);
     }
 }

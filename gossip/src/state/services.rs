@@ -74,7 +74,7 @@ pub struct PortOnNode<'a> {
 
 /// What more than one service may claim.
 #[derive(Clone, Copy, Debug)]
-pub enum Contested<'a> {
+pub enum ClaimSubject<'a> {
     /// Its full name.
     Name,
     /// Its name on a network.
@@ -83,7 +83,7 @@ pub enum Contested<'a> {
     Port(&'a PublishedPort),
 }
 
-impl Contested<'_> {
+impl ClaimSubject<'_> {
     /// For people: what the service lacks.
     pub fn shown(self, state: &ClusterState) -> String {
         match self {
@@ -143,14 +143,14 @@ impl Service {
     }
 
     /// What another service holds of what this one claims in the cluster, and which one.
-    pub fn conflicts(&self) -> impl Iterator<Item = (Contested<'_>, ServiceId)> {
-        let name = self.conflict.map(|holder| (Contested::Name, holder));
+    pub fn conflicts(&self) -> impl Iterator<Item = (ClaimSubject<'_>, ServiceId)> {
+        let name = self.conflict.map(|holder| (ClaimSubject::Name, holder));
         let on = self.names.iter().filter_map(|(network, claimed)| {
-            claimed.conflict.map(|holder| (Contested::NameOn(*network), holder))
+            claimed.conflict.map(|holder| (ClaimSubject::NameOn(*network), holder))
         });
         let ports = self.body.spec.ports.iter().zip(&self.ports);
         let ports = ports.filter_map(|(port, claimed)| {
-            claimed.conflict.map(|holder| (Contested::Port(port), holder))
+            claimed.conflict.map(|holder| (ClaimSubject::Port(port), holder))
         });
         name.into_iter().chain(on).chain(ports)
     }

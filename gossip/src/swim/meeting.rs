@@ -15,7 +15,7 @@ use super::packet::{self, WireCodec};
 use super::{Swim, note};
 
 /// A member that has not spoken yet.
-pub(super) struct Unmet {
+pub(super) struct UnheardMember {
     known_since: Instant,
     call_at: Instant,
 }
@@ -24,7 +24,7 @@ impl Swim {
     /// Begins to wait for `node`.
     pub(super) fn expect(&mut self, node: NodeId) {
         let now = self.outbox.now;
-        self.unmet.insert(node, Unmet { known_since: now, call_at: now + CALL_AFTER });
+        self.unmet.insert(node, UnheardMember { known_since: now, call_at: now + CALL_AFTER });
         self.wait_on();
     }
 

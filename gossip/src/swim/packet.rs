@@ -98,7 +98,7 @@ pub(crate) enum PacketError {
 }
 
 /// A packet that was checked.
-pub(crate) struct Checked<'a> {
+pub(crate) struct CheckedPacket<'a> {
     /// What foca may read.
     pub(crate) data: Cow<'a, [u8]>,
     /// The highest generation of this very node that the packet speaks of.
@@ -113,7 +113,7 @@ pub(crate) fn check<'a>(
     from: NodeId,
     own: NodeId,
     accept: impl Fn(&SwimId) -> bool,
-) -> Result<Checked<'a>, PacketError> {
+) -> Result<CheckedPacket<'a>, PacketError> {
     let mut rest = data;
     let header = WireCodec.decode_header(&mut rest).map_err(PacketError::Malformed)?;
     if header.src.node != from {
@@ -135,7 +135,11 @@ pub(crate) fn check<'a>(
     let is_answer = matches!(header.message, Message::Ack(_) | Message::Feed);
     let addressed = Some(header.dst).filter(&accept).map(|id| id.generation);
     if rest.len() < 2 {
-        return Ok(Checked { data: Cow::Borrowed(data), own_generation: addressed, is_answer });
+        return Ok(CheckedPacket {
+            data: Cow::Borrowed(data),
+            own_generation: addressed,
+            is_answer,
+        });
     }
     let count = rest.get_u16();
     let mut members = Vec::new();
@@ -150,9 +154,9 @@ pub(crate) fn check<'a>(
     let mentioned = members.iter().filter(|m| m.id().node == own).map(|m| m.id().generation);
     let own_generation = mentioned.chain(addressed).max();
     if members.len() == before {
-        return Ok(Checked { data: Cow::Borrowed(data), own_generation, is_answer });
+        return Ok(CheckedPacket { data: Cow::Borrowed(data), own_generation, is_answer });
     }
-    Ok(Checked { data: Cow::Owned(encode(&header, &members)), own_generation, is_answer })
+    Ok(CheckedPacket { data: Cow::Owned(encode(&header, &members)), own_generation, is_answer })
 }
 
 /// A packet, as foca would write it.

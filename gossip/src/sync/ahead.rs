@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use words::NodeId;
 
 use super::message::{LogPart, SyncReply, SyncRequest};
-use crate::log::At;
+use crate::log::LogPosition;
 
 /// Parts of logs that wait for their turn: those of one reply at most.
 #[derive(Default)]
-pub(super) struct Ahead {
-    asked: BTreeMap<NodeId, At>,
+pub(super) struct ReadAhead {
+    asked: BTreeMap<NodeId, LogPosition>,
     parts: BTreeMap<NodeId, LogPart>,
 }
 
-impl Ahead {
+impl ReadAhead {
     /// `request`, and with it the first ones of `next`, unless some of those are here already.
     pub(super) fn widen(
         &mut self,
         request: SyncRequest,
-        next: impl Iterator<Item = (NodeId, At)>,
+        next: impl Iterator<Item = (NodeId, LogPosition)>,
     ) -> SyncRequest {
         let SyncRequest::Range { origin, above } = request else { return request };
         let further: BTreeMap<_, _> = next.take(SyncRequest::MAX_LOGS).collect();

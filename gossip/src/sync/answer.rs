@@ -7,7 +7,7 @@ use words::NodeId;
 use super::message::{
     self, CHUNK, ListingEntry, LogPart, MAX_SUMMARIES, Summary, SyncReply, SyncRequest,
 };
-use crate::log::At;
+use crate::log::LogPosition;
 use crate::record::RecordKey;
 use crate::store::Store;
 
@@ -34,7 +34,7 @@ fn compare(store: &Store, digest: [u8; 16]) -> SyncReply {
 
 /// What was live as of the complete head above `above`, then the extras, tombstones too, since no head proves what they
 /// deleted; then the strays.
-fn range(store: &Store, origin: NodeId, above: At) -> Option<LogPart> {
+fn range(store: &Store, origin: NodeId, above: LogPosition) -> Option<LogPart> {
     let log = store.log(origin)?;
     let complete = log.complete();
     let proved = log.range(above, complete);
@@ -46,7 +46,7 @@ fn range(store: &Store, origin: NodeId, above: At) -> Option<LogPart> {
     Some(LogPart { origin, head: log.complete_head().cloned(), records, more })
 }
 
-fn ranges(store: &Store, first: LogPart, asked: &BTreeMap<NodeId, At>) -> SyncReply {
+fn ranges(store: &Store, first: LogPart, asked: &BTreeMap<NodeId, LogPosition>) -> SyncReply {
     let mut size = first.size();
     let fits = |part: &LogPart| {
         size += part.size();

@@ -47,7 +47,7 @@ fn draft(act: &Act) -> Draft {
     match act {
         Act::Endpoint(key, value) => draft(Kind::Endpoint, *key, Some(*value)),
         Act::RemoveEndpoint(key) => draft(Kind::Endpoint, *key, None),
-        Act::Deed(key) => draft(Kind::Deed, *key, Some(0)),
+        Act::Deed(key) => draft(Kind::RangeGrant, *key, Some(0)),
         Act::Settings(key, there) => draft(Kind::NetworkSettings, *key, there.then_some(0)),
     }
 }
@@ -157,7 +157,7 @@ fn round(stores: &mut [Store], returned: &mut Vec<Record>) -> bool {
 }
 
 fn deeds(store: &Store) -> BTreeSet<Hash> {
-    let logs = store.logs().flat_map(|(_, log)| log.of_kind(Kind::Deed));
+    let logs = store.logs().flat_map(|(_, log)| log.of_kind(Kind::RangeGrant));
     logs.map(Record::hash).collect()
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use words::{Hash, NodeId};
 
-use crate::log::{At, Log};
+use crate::log::{Log, LogPosition};
 use crate::record::{Record, RecordKey};
 use crate::store::Store;
 use crate::wire::{self, DecodeError};
@@ -23,7 +23,7 @@ pub enum SyncRequest {
         /// Whose log.
         origin: NodeId,
         /// The place above which the asker wants records; where it stopped, when it resumes.
-        above: At,
+        above: LogPosition,
     },
     /// What is live in a log as of the answerer's complete version.
     Listing {
@@ -44,9 +44,9 @@ pub enum SyncRequest {
         /// Whose log.
         origin: NodeId,
         /// The place above which the asker wants its records.
-        above: At,
+        above: LogPosition,
         /// The same of others, at most [`SyncRequest::MAX_LOGS`].
-        further: BTreeMap<NodeId, At>,
+        further: BTreeMap<NodeId, LogPosition>,
     },
 }
 

@@ -31,11 +31,11 @@ pub(crate) struct Rounds {
     avoid: BTreeMap<NodeId, Instant>,
     /// This node, while it asks what others have of its own log.
     own: Option<NodeId>,
-    caught_up: CaughtUp,
+    caught_up: SyncTimes,
 }
 
 /// For each peer, the last moment of which everything is here that it held then. A change makes another one of it while somebody holds the old.
-pub(crate) type CaughtUp = Arc<BTreeMap<NodeId, Instant>>;
+pub(crate) type SyncTimes = Arc<BTreeMap<NodeId, Instant>>;
 
 /// Whom to compare with.
 pub(crate) struct Candidates {
@@ -60,11 +60,11 @@ impl Rounds {
             faults: BTreeMap::new(),
             avoid: BTreeMap::new(),
             own: None,
-            caught_up: CaughtUp::default(),
+            caught_up: SyncTimes::default(),
         }
     }
 
-    pub(crate) fn caught_up(&self) -> &CaughtUp {
+    pub(crate) fn caught_up(&self) -> &SyncTimes {
         &self.caught_up
     }
 

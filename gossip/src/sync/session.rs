@@ -5,12 +5,12 @@ use std::time::Instant;
 
 use words::{Hash, NodeId};
 
-use super::ahead::Ahead;
+use super::ahead::ReadAhead;
 use super::message::{ListingEntry, LogPart, Summary, SyncReply, SyncRequest};
 use crate::live::LiveSet;
-use crate::log::At;
+use crate::log::LogPosition;
 use crate::record::{Record, RecordKey};
-use crate::store::{Inserted, Store};
+use crate::store::{InsertOutcome, Store};
 
 /// A comparison under way.
 pub(crate) struct Session {
@@ -22,7 +22,7 @@ pub(crate) struct Session {
     pub(crate) asked: Instant,
     stage: Stage,
     queue: VecDeque<Summary>,
-    ahead: Ahead,
+    ahead: ReadAhead,
     /// This node, while it asks what others have of its own log: that comes first.
     own: Option<NodeId>,
     /// Whether the log being fetched lacks records that are held here, so that it cannot be proved yet.
@@ -31,7 +31,7 @@ pub(crate) struct Session {
 
 enum Stage {
     Comparing,
-    Ranging { origin: NodeId, above: At },
+    Ranging { origin: NodeId, above: LogPosition },
     Listing(Listing),
     Fetching { head: Record, missing: BTreeMap<RecordKey, Hash> },
 }
@@ -65,7 +65,7 @@ pub(crate) struct Step {
 }
 
 /// Where an unfinished range goes on, by origin.
-pub(crate) type Resume = BTreeMap<NodeId, At>;
+pub(crate) type Resume = BTreeMap<NodeId, LogPosition>;
 
 impl Session {
     /// Begins with `peer`; returns the first request. `own`: this node, if it asks for its own log.
@@ -82,7 +82,7 @@ impl Session {
             asked,
             stage: Stage::Comparing,
             queue,
-            ahead: Ahead::default(),
+            ahead: ReadAhead::default(),
             own,
             holds_lost: false,
         };
@@ -453,13 +453,16 @@ fn take(
         false => store.insert(record.clone()),
     };
     match inserted {
-        Inserted::New { released, .. } => {
+        InsertOutcome::New { released, .. } => {
             step.inserted.push(record);
             step.inserted.extend(released);
             Ok(())
         }
-        Inserted::Refused(_) => Err("a record that was refused"),
-        Inserted::Known | Inserted::Stale | Inserted::Waiting | Inserted::Overfull => Ok(()),
+        InsertOutcome::Refused(_) => Err("a record that was refused"),
+        InsertOutcome::Known
+        | InsertOutcome::Stale
+        | InsertOutcome::Waiting
+        | InsertOutcome::Overfull => Ok(()),
     }
 }
 

@@ -24,8 +24,8 @@ use words::{ClusterId, Hash};
 
 use crate::body::Role;
 use crate::keys::{PublicKey, Signature};
+use crate::trust::admission_chain::Passport;
 use crate::trust::applicant::Applicant;
-use crate::trust::passport::Passport;
 use crate::wire;
 
 /// First message, J to M.

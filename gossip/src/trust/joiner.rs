@@ -1,16 +1,16 @@
-//! The joiner's side of the approval exchange: [`Committed`], then [`Awaiting`].
+//! The joiner's side of the approval exchange: [`CommittedJoiner`], then [`RevealedJoiner`].
 
 use words::ClusterId;
 
 use crate::body::Role;
 use crate::keys::{NodeKey, PublicKey, Signature};
+use crate::trust::admission_chain::{AdmissionChainError, Passport, VerifiedPassport};
 use crate::trust::applicant::Applicant;
 use crate::trust::approval::{Challenge, Commitment, JoinCode, Reveal, RevealAccepted, Transcript};
-use crate::trust::passport::{Passport, PassportError, VerifiedPassport};
 
 /// A joiner that has committed to its request, and waits for a manager's challenge.
 #[derive(Debug)]
-pub struct Committed {
+pub struct CommittedJoiner {
     applicant: Applicant,
     role: Role,
     nonce: [u8; 32],
@@ -19,7 +19,7 @@ pub struct Committed {
 
 /// A joiner that has revealed its request, and waits for a person to approve it.
 #[derive(Debug)]
-pub struct Awaiting {
+pub struct RevealedJoiner {
     transcript: Transcript,
     revealed: Signature,
 }
@@ -29,7 +29,7 @@ pub struct Awaiting {
 pub enum ExchangeError {
     /// A passport does not hold.
     #[error("the peer showed a passport that does not hold")]
-    Passport(#[source] PassportError),
+    Passport(#[source] AdmissionChainError),
     /// The one that answered may let nobody in.
     #[error("the answer does not come from a manager")]
     NotAManager,
@@ -41,7 +41,7 @@ pub enum ExchangeError {
     NotOurs,
 }
 
-impl Committed {
+impl CommittedJoiner {
     /// Begins a request; `nonce` is random, and never used again.
     pub fn new(applicant: Applicant, role: Role, nonce: [u8; 32]) -> Self {
         let commitment = Commitment::to(&applicant, role, &nonce);
@@ -61,7 +61,7 @@ impl Committed {
         self,
         node: &NodeKey,
         challenge: &Challenge,
-    ) -> Result<(Awaiting, Reveal), ExchangeError> {
+    ) -> Result<(RevealedJoiner, Reveal), ExchangeError> {
         let manager = challenge.passport.verify().map_err(ExchangeError::Passport)?;
         if manager.role != Role::Manager {
             return Err(ExchangeError::NotAManager);
@@ -82,11 +82,11 @@ impl Committed {
         let signature = node.sign(&transcript.reveal_message());
         let reveal =
             Reveal { applicant: self.applicant, role: self.role, nonce: self.nonce, signature };
-        Ok((Awaiting { transcript, revealed: signature }, reveal))
+        Ok((RevealedJoiner { transcript, revealed: signature }, reveal))
     }
 }
 
-impl Awaiting {
+impl RevealedJoiner {
     /// The code to show, once the manager has confirmed that the request is pending.
     ///
     /// # Errors

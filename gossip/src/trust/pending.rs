@@ -12,11 +12,11 @@ use words::{ClusterId, NodeId};
 
 use crate::body::Role;
 use crate::keys::NodeKey;
+use crate::trust::admission_chain::Passport;
 use crate::trust::applicant::Applicant;
 use crate::trust::approval::{
     ApprovalRefusal, Challenge, Commitment, JoinCode, Reveal, RevealAccepted, Transcript,
 };
-use crate::trust::passport::Passport;
 
 /// The requests that one manager holds.
 #[derive(Debug)]
@@ -295,7 +295,7 @@ mod tests {
     use crate::genesis::{self, GenesisParams};
     use crate::hlc::Hlc;
     use crate::keys::SealKey;
-    use crate::trust::joiner::{Awaiting, Committed, ExchangeError};
+    use crate::trust::joiner::{CommittedJoiner, ExchangeError, RevealedJoiner};
 
     struct Manager {
         key: NodeKey,
@@ -349,15 +349,15 @@ mod tests {
         }
     }
 
-    fn joiner(seed: u8) -> (NodeKey, Committed) {
+    fn joiner(seed: u8) -> (NodeKey, CommittedJoiner) {
         let key = NodeKey::from_seed([seed; 32]);
         let seal = SealKey::from_bytes([seed; 32]);
         let applicant = Applicant::new(&key, &seal, "web1").expect("a plain name");
-        let committed = Committed::new(applicant, Role::Worker, [seed; 32]);
+        let committed = CommittedJoiner::new(applicant, Role::Worker, [seed; 32]);
         (key, committed)
     }
 
-    fn challenged(manager: &mut Manager, now: Instant, seed: u8) -> (Awaiting, Reveal) {
+    fn challenged(manager: &mut Manager, now: Instant, seed: u8) -> (RevealedJoiner, Reveal) {
         let (key, committed) = joiner(seed);
         let challenge = manager.commit(now, committed.commitment()).expect("room");
         committed.answer(&key, &challenge).expect("an honest manager")

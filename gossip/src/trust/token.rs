@@ -23,8 +23,8 @@ use crate::body::{Body, Kind, Role, TokenBody, Via};
 use crate::keys::{NodeKey, PublicKey, Signature};
 use crate::record::Record;
 use crate::state::ClusterState;
+use crate::trust::admission_chain::{AdmissionChainError, Passport};
 use crate::trust::applicant::Applicant;
-use crate::trust::passport::{Passport, PassportError};
 use crate::wire;
 
 /// A join token. Its text, `OVL1-<cluster id>-<seed>`, is a secret; `Debug` prints it redacted.
@@ -139,7 +139,7 @@ pub enum OfferError {
     },
     /// A passport does not hold.
     #[error("the peer showed a passport that does not hold")]
-    Passport(#[source] PassportError),
+    Passport(#[source] AdmissionChainError),
     /// The passport is another node's.
     #[error("the peer showed another node's passport")]
     NotThePeer,

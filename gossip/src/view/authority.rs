@@ -28,7 +28,7 @@ use crate::chain::{Chain, MAX_TIPS};
 use crate::genesis;
 use crate::hlc::Hlc;
 use crate::keys::PublicKey;
-use crate::log::{At, Log};
+use crate::log::{Log, LogPosition};
 use crate::record::Record;
 use crate::state::Refused;
 use crate::store::{Store, admission_in};
@@ -38,15 +38,15 @@ pub(super) struct Authority {
     /// Admitted and not removed.
     pub(super) members: BTreeMap<NodeId, Membership>,
     /// Every removed node, also one never admitted.
-    pub(super) removed: BTreeMap<NodeId, Removed>,
+    pub(super) removed: BTreeMap<NodeId, Removals>,
     /// Members that were managers.
-    demoted: BTreeMap<NodeId, Removed>,
+    demoted: BTreeMap<NodeId, Removals>,
     /// Authority records that do not count.
     pub(super) refused: BTreeSet<Refused>,
     /// Admitted by what counts, removed or not; and the recovery key.
     admitted: BTreeMap<NodeId, Membership>,
     /// What still counts of each removed or demoted node.
-    words: BTreeMap<NodeId, Word>,
+    words: BTreeMap<NodeId, ValidHistory>,
 }
 
 /// What an admitted node is.
@@ -60,15 +60,15 @@ pub(super) struct Membership {
 
 /// The removals and demotions of one node that count.
 #[derive(Clone, Default)]
-pub(super) struct Removed(Vec<Counted>);
+pub(super) struct Removals(Vec<ValidRemoval>);
 
 /// One removal or demotion that counts.
 #[derive(Clone)]
-struct Counted {
+struct ValidRemoval {
     by: NodeId,
     /// Whether it is a demotion.
     demotes: bool,
-    weight: Weight,
+    weight: RemoverPrecedence,
     /// The last record of the removed node that the remover knew, if any.
     head: Option<Head>,
     /// The last authority records of it that the remover knew, if it says.
@@ -79,22 +79,22 @@ struct Counted {
 type Head = (u64, u64, Hash);
 
 /// What still counts of a removed node.
-struct Word {
+struct ValidHistory {
     /// The highest place in its log that its removers knew.
-    head: At,
+    head: LogPosition,
     /// Authority records that count, by hash.
     known: BTreeSet<Hash>,
     /// Others count as well if they stand here or below: no remover says which it knew.
-    below: Option<At>,
+    below: Option<LogPosition>,
     /// Admissions count if they stand here or below: some of what removers knew is not held.
-    pending: Option<At>,
+    pending: Option<LogPosition>,
     /// Cluster scope counts if it stands here or below.
-    scope: Option<At>,
+    scope: Option<LogPosition>,
 }
 
 /// Whose word decides how far a removed node is still heard: the first kind there is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Weight {
+enum RemoverPrecedence {
     /// A manager that outranks it.
     Outranking,
     /// Another manager.
@@ -149,7 +149,7 @@ impl Authority {
 
     /// Who demoted a member.
     pub(super) fn demoted_by(&self, node: NodeId) -> BTreeSet<NodeId> {
-        self.demoted.get(&node).map(Removed::by).unwrap_or_default()
+        self.demoted.get(&node).map(Removals::by).unwrap_or_default()
     }
 
     /// Whether `node` is a manager by what counts, removed or demoted since or not.
@@ -205,10 +205,10 @@ impl Authority {
     /// that its key has signed since. `None` if it is neither.
     pub(super) fn known(&self, node: NodeId) -> Option<(Option<Head>, Option<Vec<Hash>>)> {
         let removed = self.removed.get(&node).or_else(|| self.demoted.get(&node));
-        let deciding = || removed.into_iter().flat_map(Removed::deciding);
+        let deciding = || removed.into_iter().flat_map(Removals::deciding);
         let head = deciding().map(|counted| counted.head).max()?;
         let tips = deciding().filter_map(|counted| match counted.weight {
-            Weight::Itself => counted.head.map(|(_, _, leaving)| vec![leaving]),
+            RemoverPrecedence::Itself => counted.head.map(|(_, _, leaving)| vec![leaving]),
             _ => counted.tips.clone(),
         });
         let tips: Vec<_> = tips.collect();
@@ -266,12 +266,12 @@ impl Authority {
     /// Whether a removal or demotion of `node` counts.
     fn is_counted(&self, record: &Record, node: NodeId) -> bool {
         let removed = self.removed.get(&node).or_else(|| self.demoted.get(&node));
-        let is_it = |c: &Counted| c.by == record.origin && c.demotes == demotes(record);
+        let is_it = |c: &ValidRemoval| c.by == record.origin && c.demotes == demotes(record);
         removed.is_some_and(|removed| removed.0.iter().any(is_it))
     }
 }
 
-impl Removed {
+impl Removals {
     /// Those whose removal counts; if there is none, those whose demotion does.
     pub(super) fn by(&self) -> BTreeSet<NodeId> {
         let stays = self.stays();
@@ -284,21 +284,21 @@ impl Removed {
     }
 
     /// Those whose word decides.
-    fn deciding(&self) -> impl Iterator<Item = &Counted> {
+    fn deciding(&self) -> impl Iterator<Item = &ValidRemoval> {
         let weight = self.0.iter().map(|counted| counted.weight).min();
         self.0.iter().filter(move |counted| Some(counted.weight) == weight)
     }
 
     /// What still counts of the removed node, whose authority records are `chain`: what those removers knew whose word
     /// decides.
-    fn word(&self, chain: &Chain) -> Word {
+    fn word(&self, chain: &Chain) -> ValidHistory {
         let weight = self.0.iter().map(|counted| counted.weight).min();
-        let head = self.deciding().map(Counted::at).max().unwrap_or_default();
+        let head = self.deciding().map(ValidRemoval::at).max().unwrap_or_default();
         let named: Vec<_> =
             self.deciding().filter_map(|c| Some((c.at(), c.tips.as_ref()?))).collect();
         if named.is_empty() {
             let (known, at) = (BTreeSet::new(), Some(head));
-            return Word { head, known, below: at, pending: None, scope: at };
+            return ValidHistory { head, known, below: at, pending: None, scope: at };
         }
         let (mut known, mut is_settled) = (BTreeSet::new(), false);
         for (_, tips) in &named {
@@ -309,19 +309,19 @@ impl Removed {
         // whoever demotes has decided the same as the node before
         let is_settled = is_settled || self.0.iter().any(|counted| counted.demotes);
         let pending = named.iter().map(|(head, _)| *head).max().filter(|_| !is_settled);
-        let scope = (weight == Some(Weight::Itself)).then_some(head);
-        Word { head, known, below: None, pending, scope }
+        let scope = (weight == Some(RemoverPrecedence::Itself)).then_some(head);
+        ValidHistory { head, known, below: None, pending, scope }
     }
 }
 
-impl Counted {
+impl ValidRemoval {
     /// Below every record if the remover knew none.
-    fn at(&self) -> At {
+    fn at(&self) -> LogPosition {
         self.head.map_or((0, 0), |(epoch, version, _)| (epoch, version))
     }
 }
 
-impl Word {
+impl ValidHistory {
     fn removes(&self, record: &Record) -> bool {
         self.below.is_some_and(|at| record.at() <= at) || self.known.contains(&record.hash())
     }
@@ -332,8 +332,8 @@ impl Word {
 }
 
 /// Every removal and demotion that counts, by the node that it is of.
-fn removals(store: &Store) -> BTreeMap<NodeId, Removed> {
-    let mut removed: BTreeMap<NodeId, Removed> = BTreeMap::new();
+fn removals(store: &Store) -> BTreeMap<NodeId, Removals> {
+    let mut removed: BTreeMap<NodeId, Removals> = BTreeMap::new();
     let (recovery, first) = (store.genesis().recovery.id(), store.genesis().manager.id());
     let first_rank = (1, vec![(0, Hash::from_bytes([0; 32]))]);
     let mut queue = BTreeSet::from([(Rank::default(), recovery), (first_rank, first)]);
@@ -350,7 +350,7 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removed> {
             words.push(senior.word(&chain));
         }
         if let Some(left) = leaving(manager, log, words.first()) {
-            words.push(Removed(vec![left]).word(&chain));
+            words.push(Removals(vec![left]).word(&chain));
         }
         for record in log.of_kind(Kind::Admission) {
             if let Some(admission) = admission_in(record).filter(|a| a.role == Role::Manager)
@@ -370,9 +370,13 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removed> {
                 && !(demotes && store.is_recovered(node))
                 && is_held(store, &chain, record, removal);
             if may && words.iter().all(|word| word.removes(record)) {
-                let weight = if done.contains(&node) { Weight::Other } else { Weight::Outranking };
+                let weight = if done.contains(&node) {
+                    RemoverPrecedence::Other
+                } else {
+                    RemoverPrecedence::Outranking
+                };
                 let Removal { head, tips, .. } = removal.clone();
-                let counted = Counted { by: manager, demotes, weight, head, tips };
+                let counted = ValidRemoval { by: manager, demotes, weight, head, tips };
                 removed.entry(node).or_default().0.push(counted);
             }
         }
@@ -389,7 +393,7 @@ fn removals(store: &Store) -> BTreeMap<NodeId, Removed> {
 }
 
 /// The first removal of itself in a node's log, if it counts by what others say of the node. It knew its own log.
-fn leaving(node: NodeId, log: &Log, word: Option<&Word>) -> Option<Counted> {
+fn leaving(node: NodeId, log: &Log, word: Option<&ValidHistory>) -> Option<ValidRemoval> {
     let removals = log.of_kind(Kind::Removal).filter_map(|r| Some((r, removal_in(r)?)));
     let of_itself = removals.filter(|(record, removal)| {
         removal.node == node && word.is_none_or(|word| word.removes(record))
@@ -397,7 +401,13 @@ fn leaving(node: NodeId, log: &Log, word: Option<&Word>) -> Option<Counted> {
     let (record, removal) = of_itself.min_by_key(|(record, _)| record.at())?;
     let tips = removal.tips.iter().flatten().copied().chain(removal.previous).collect();
     let head = Some((record.epoch, record.version, record.hash()));
-    Some(Counted { by: node, demotes: false, weight: Weight::Itself, head, tips: Some(tips) })
+    Some(ValidRemoval {
+        by: node,
+        demotes: false,
+        weight: RemoverPrecedence::Itself,
+        head,
+        tips: Some(tips),
+    })
 }
 
 /// Whether all is held that a demotion needs: what its writer, whose authority records are `chain`, had decided before, or
@@ -408,7 +418,10 @@ fn is_held(store: &Store, chain: &Chain, record: &Record, removal: &Removal) -> 
 }
 
 /// Everyone reached from the first manager, or the recovery key, by admissions that count, removed or not.
-fn admissions(store: &Store, words: &BTreeMap<NodeId, Word>) -> BTreeMap<NodeId, Membership> {
+fn admissions(
+    store: &Store,
+    words: &BTreeMap<NodeId, ValidHistory>,
+) -> BTreeMap<NodeId, Membership> {
     let roots = [store.genesis().manager, store.genesis().recovery];
     let root = |key: PublicKey| Membership {
         key,

@@ -30,16 +30,16 @@ use super::View;
 
 /// The endpoints as they were judged last. The next time only those are whose records have changed, with their namesakes.
 #[derive(Debug, Default)]
-pub(super) struct Judged {
+pub(super) struct EndpointCache {
     endpoints: Endpoints,
     /// `None` if any record did not count: it might once others change, so all are judged again.
-    grounds: Option<Grounds>,
+    grounds: Option<EndpointContext>,
     logs: BTreeMap<NodeId, LiveSet>,
 }
 
 /// All that endpoints are judged by, beside their records.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Grounds {
+struct EndpointContext {
     /// The nodes whose endpoints count, and when each was admitted.
     members: BTreeMap<NodeId, Hlc>,
     networks: BTreeSet<NetworkId>,
@@ -49,16 +49,16 @@ struct Grounds {
     replaced: BTreeMap<Hash, BTreeSet<NodeId>>,
 }
 
-type Stated<'a> = (&'a Record, &'a Arc<EndpointBody>);
+type EndpointRecord<'a> = (&'a Record, &'a Arc<EndpointBody>);
 
-impl Judged {
+impl EndpointCache {
     /// Endpoints of members on known networks, removed ones included. One on a network not known (yet) is left out.
     pub(super) fn derive(
         &mut self,
         view: &mut View<'_>,
         networks: &BTreeMap<NetworkId, Network>,
     ) -> Endpoints {
-        let grounds = Grounds::of(view, networks);
+        let grounds = EndpointContext::of(view, networks);
         if self.grounds.as_ref() != Some(&grounds) || self.follow(view, &grounds).is_none() {
             let stated = view.own();
             let judged = grounds.judge(view, stated);
@@ -71,7 +71,7 @@ impl Judged {
     }
 
     /// Judges what has changed. `None` if any of it does not count; nothing is refused here.
-    fn follow(&mut self, view: &mut View<'_>, grounds: &Grounds) -> Option<()> {
+    fn follow(&mut self, view: &mut View<'_>, grounds: &EndpointContext) -> Option<()> {
         let (store, none) = (view.store, LiveSet::default());
         // each with the node whose record it is
         let mut ids = BTreeMap::new();
@@ -86,7 +86,7 @@ impl Judged {
                 }
             }
         }
-        let stated = |ids: &BTreeMap<EndpointId, NodeId>| -> Option<Vec<Stated<'_>>> {
+        let stated = |ids: &BTreeMap<EndpointId, NodeId>| -> Option<Vec<EndpointRecord<'_>>> {
             let record = |(id, node): (&EndpointId, &NodeId)| {
                 store.log(*node)?.get(&(Kind::Endpoint as u16, id.as_bytes().to_vec()))
             };
@@ -130,7 +130,7 @@ impl Judged {
     }
 }
 
-impl Grounds {
+impl EndpointContext {
     fn of(view: &mut View<'_>, networks: &BTreeMap<NetworkId, Network>) -> Self {
         let counts = |node: &NodeId| {
             view.authority.members.contains_key(node) && !view.store.is_overfull(*node)
@@ -155,7 +155,7 @@ impl Grounds {
     }
 
     /// Judges records, among which are all others that have the id or the name of one.
-    fn judge(&self, view: &mut View<'_>, mut stated: Vec<Stated<'_>>) -> Vec<Endpoint> {
+    fn judge(&self, view: &mut View<'_>, mut stated: Vec<EndpointRecord<'_>>) -> Vec<Endpoint> {
         stated.sort_by_cached_key(|(record, body)| {
             (
                 !body.id.is_of(record.origin),

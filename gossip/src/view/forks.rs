@@ -7,13 +7,13 @@ use words::NodeId;
 use crate::fork::Fork;
 use crate::state::Forked;
 
-use super::{Checked, View};
+use super::{SignatureCache, View};
 
 /// The proofs of members that hold, unless the node has opened a higher epoch since.
 pub(super) fn derive(
     view: &mut View<'_>,
-    before: &Checked,
-    checked: &mut Checked,
+    before: &SignatureCache,
+    checked: &mut SignatureCache,
 ) -> BTreeMap<NodeId, Forked> {
     let mut forked: BTreeMap<NodeId, Forked> = BTreeMap::new();
     for (record, fork) in view.own::<Fork>() {

@@ -14,15 +14,15 @@ use crate::body::Kind;
 use crate::record::{Draft, Record};
 use crate::store::Store;
 
-use super::Checked;
+use super::SignatureCache;
 use super::authority::Authority;
 
 /// What managers keep of those who were removed or demoted and does not count where it was written, by its hash.
 pub(super) fn records(
     store: &Store,
     authority: &Authority,
-    before: &Checked,
-    checked: &mut Checked,
+    before: &SignatureCache,
+    checked: &mut SignatureCache,
 ) -> BTreeMap<Hash, Record> {
     let mut kept = BTreeMap::new();
     for record in store.logs().flat_map(|(_, log)| log.of_kind(Kind::Kept)) {
@@ -47,7 +47,7 @@ pub(super) fn records(
 /// What `remover` has to write so that all that counts of `node` outlives its removal or demotion.
 pub(crate) fn drafts(store: &Store, remover: NodeId, node: NodeId) -> Vec<Draft> {
     let authority = Authority::judge(store);
-    let (before, mut checked) = (Checked::default(), Checked::default());
+    let (before, mut checked) = (SignatureCache::default(), SignatureCache::default());
     let kept = match authority.is_silenced(node) {
         true => records(store, &authority, &before, &mut checked),
         false => BTreeMap::new(),

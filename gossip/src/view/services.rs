@@ -18,7 +18,7 @@ pub(super) fn derive(
 ) -> BTreeMap<ServiceId, Service> {
     let removals = view.cluster_scope::<ServiceRemoval>();
     let removed: BTreeSet<_> = removals.into_iter().map(|(_, removal)| removal.service).collect();
-    let mut stated: BTreeMap<ServiceId, Vec<Stated>> = BTreeMap::new();
+    let mut stated: BTreeMap<ServiceId, Vec<ServiceRecord>> = BTreeMap::new();
     for (record, body) in view.cluster_scope::<ServiceBody>() {
         if !is_bounded(&body.spec) {
             view.refuse(record, "it publishes too many ports");
@@ -31,7 +31,7 @@ pub(super) fn derive(
                 *claim = view.dated(*claim);
             }
             let (at, written) = (view.claim(record), (record.hlc, record.origin));
-            stated.entry(body.id).or_default().push(Stated { at, written, body });
+            stated.entry(body.id).or_default().push(ServiceRecord { at, written, body });
         }
     }
     let mut services: BTreeMap<_, _> = stated
@@ -99,14 +99,14 @@ pub(super) fn health(
 }
 
 /// One record of a service.
-struct Stated {
+struct ServiceRecord {
     at: Claim,
     /// When, and by whom: no other record has the same.
     written: Claim,
     body: ServiceBody,
 }
 
-impl Stated {
+impl ServiceRecord {
     /// Since when this record claims something that it may have carried over.
     fn since(&self, carried: Option<&Claim>) -> Claim {
         carried.map_or(self.at, |carried| self.at.min(*carried))
@@ -129,7 +129,7 @@ impl Stated {
 /// states the same.
 fn prevailing(
     id: ServiceId,
-    stated: &[Stated],
+    stated: &[ServiceRecord],
     networks: &BTreeMap<NetworkId, Network>,
 ) -> Option<Service> {
     let chosen = stated.iter().max_by_key(|stated| (stated.body.revision, stated.at))?;

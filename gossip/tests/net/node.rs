@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use gossip::genesis::{self, GenesisParams};
 use gossip::net::{
-    self, Admitted, Config, Handle, Identity, JoinError, JoinHello, JoinHow, JoinStep, NetError,
+    self, Config, Handle, Identity, JoinBundle, JoinError, JoinHello, JoinHow, JoinStep, NetError,
     RpcCall, Socket, StartError, unix_ms,
 };
 use gossip::{
@@ -89,7 +89,7 @@ impl Host {
         socket: &Socket,
         peer: SocketAddr,
         how: JoinHow,
-    ) -> Result<Admitted, JoinError> {
+    ) -> Result<JoinBundle, JoinError> {
         let (steps, _) = mpsc::channel(8);
         net::join(socket, peer, how, JoinHello { name: self.name.into() }, steps).await
     }

@@ -1,6 +1,6 @@
 //! A view that is derived with the memory of the last one is the one from scratch.
 
-use gossip::view::{Memory, derive, derive_again};
+use gossip::view::{ViewCache, derive, derive_again};
 use gossip::{Body, Draft, Kind, MAX_PARTS, NameHolders, Role};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -27,7 +27,7 @@ proptest! {
     ) {
         let mut nodes = cluster();
         let [app, late] = [0, 1].map(|nonce| network(&nodes[0], nonce));
-        let (mut store, mut memory) = (fill(&nodes[0].records), Memory::default());
+        let (mut store, mut memory) = (fill(&nodes[0].records), ViewCache::default());
         for (act, node, id, name, hlc, [proves, looks]) in acts {
             let known = nodes.each_ref().map(|node| node.records.len());
             let (at, name) = (usize::from(node), ["web", "WEB", "db"][name]);
@@ -64,7 +64,7 @@ proptest! {
 #[test]
 fn a_node_that_says_too_much_little_by_little_is_refused_all_the_same() {
     let [founder, mut worker, _] = cluster();
-    let (mut store, mut memory) = (fill(&founder.records), Memory::default());
+    let (mut store, mut memory) = (fill(&founder.records), ViewCache::default());
     for id in 0..=64 {
         let mut body = endpoint(id, network(&founder, 0).id(), &format!("e{id}"));
         body.aliases = vec!["a".into(); MAX_PARTS / 64 - 1];

@@ -1,11 +1,11 @@
 //! What follows from given records.
 
+mod admission_chain;
 mod backends;
 mod changes;
 mod demoted_managers;
 mod laws;
 mod levels;
-mod passport;
 mod policies;
 mod removed_managers;
 mod service_encoding;

@@ -3,7 +3,7 @@
 use crate::support::{Writer, endpoint, network, store_of};
 use gossip::view::derive;
 use gossip::{
-    Body, ClusterState, Draft, EndpointBody, EndpointId, Inserted, JoinToken, Kind, MacAddr,
+    Body, ClusterState, Draft, EndpointBody, EndpointId, InsertOutcome, JoinToken, Kind, MacAddr,
     NameHolders, NodeId, Record, Rejection, Role, Settings, Size, Store, TokenRevocation, Via,
 };
 
@@ -89,7 +89,7 @@ fn a_forged_record_changes_nothing_and_is_named() {
     let bytes = impostor.facts(30, "web2").bytes().to_vec();
     let forged = [&bytes[..1], worker.id().as_bytes(), &bytes[17..]].concat();
     let forged = Record::parse(forged.into()).expect("well formed");
-    assert_eq!(store.insert(forged), Inserted::Refused(Rejection::Forged));
+    assert_eq!(store.insert(forged), InsertOutcome::Refused(Rejection::Forged));
     let state = derive(&store);
     assert!(refused_of(&state, worker.id())[0].1.contains("forged"));
     assert_eq!(substance(state), substance(before.clone()));
@@ -463,9 +463,9 @@ fn records_wait_for_their_admission_and_come_with_it() {
     worker.admit(24, &Writer::new(5), Role::Worker);
     let mut store = Store::new(founder.records[0].clone()).expect("a genesis");
     for record in [&late, &manager, &worker].into_iter().flat_map(|writer| &writer.records) {
-        assert_eq!(store.insert(record.clone()), Inserted::Waiting);
+        assert_eq!(store.insert(record.clone()), InsertOutcome::Waiting);
     }
-    let Inserted::New { released, .. } = store.insert(founder.records[1].clone()) else {
+    let InsertOutcome::New { released, .. } = store.insert(founder.records[1].clone()) else {
         panic!("the admission of the manager is new");
     };
     assert_eq!(released, [manager.records[0].clone(), late.records[0].clone()]);

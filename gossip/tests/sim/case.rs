@@ -13,7 +13,7 @@ pub(crate) fn seeds(count: u64, case: impl Fn(u64)) {
         Err(_) => (1..=count).collect(),
     };
     for seed in seeds {
-        let _named = Named(seed);
+        let _named = SeedReporter(seed);
         let errors = Errors::default();
         let subscriber = tracing_subscriber::registry().with(errors.clone());
         tracing::subscriber::with_default(subscriber, || case(seed));
@@ -22,9 +22,9 @@ pub(crate) fn seeds(count: u64, case: impl Fn(u64)) {
 }
 
 /// Prints the seed when a case panics.
-struct Named(u64);
+struct SeedReporter(u64);
 
-impl Drop for Named {
+impl Drop for SeedReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("failed with seed {0}; replay with {SEED}={0}", self.0);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use gossip::sync::{SyncReply, SyncRequest, decode_push, encode_push};
-use gossip::{NodeId, Record, Transmit, What};
+use gossip::{NodeId, Payload, Record, Transmit};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -127,14 +127,14 @@ impl Network {
     ) {
         let to = transmit.to;
         let delivery = match transmit.what {
-            What::Swim(packet) => return self.send_swim(now, rng, from, to, packet.to_vec()),
-            What::Push(_) if self.deaf_to_push.contains(&to) => return,
-            What::Push(_) if rng.random_bool(self.push_loss) => return,
-            What::Push(records) => {
+            Payload::Swim(packet) => return self.send_swim(now, rng, from, to, packet.to_vec()),
+            Payload::Push(_) if self.deaf_to_push.contains(&to) => return,
+            Payload::Push(_) if rng.random_bool(self.push_loss) => return,
+            Payload::Push(records) => {
                 let records = decode_push(&encode_push(&records)).expect("a push within bounds");
                 Delivery::Push { from, to, records }
             }
-            What::Request(request) => Delivery::Request { from, to, request },
+            Payload::Request(request) => Delivery::Request { from, to, request },
         };
         self.put_delayed(now, rng, delivery);
     }

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use gossip::genesis::{self, GenesisParams};
 use gossip::{
-    At, Body, Draft, EndpointBody, EndpointId, Hlc, MacAddr, MemberState, NetworkBody, NetworkId,
-    NetworkSettings, NodeId, NodeKey, Opened, Passport, Record, Replica, Role, Via, What,
+    Body, Draft, EndpointBody, EndpointId, Hlc, LogPosition, MacAddr, MemberState, NetworkBody,
+    NetworkId, NetworkSettings, NodeId, NodeKey, OpenOutcome, Passport, Payload, Record, Replica,
+    Role, Via,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -249,7 +250,7 @@ impl World {
         1_700_000_000_000 + self.elapsed().as_millis() as u64
     }
 
-    fn held(&mut self, id: NodeId) -> Vec<Held> {
+    fn held(&mut self, id: NodeId) -> Vec<LogSummary> {
         let state = self.replica(id).state();
         let store = self.replica(id).store();
         let log = |(origin, log): (NodeId, &gossip::Log)| {
@@ -265,7 +266,7 @@ impl World {
         let mut lines = Vec::new();
         for id in self.running() {
             let held: Vec<_> = self.held(id);
-            let log = |(origin, head, complete, root): &Held| {
+            let log = |(origin, head, complete, root): &LogSummary| {
                 let (origin, root) = (&origin.to_string()[..4], &root.to_string()[..4]);
                 format!("{origin} {complete:?}/{head:?} {root}")
             };
@@ -326,18 +327,18 @@ impl World {
                 let sealer = self.hosts.get_mut(&to).and_then(|host| host.sealer.as_mut());
                 let opened = match sealer {
                     Some(sealer) => sealer.open(now, address, &packet),
-                    None => Opened::Swim { from, payload: packet },
+                    None => OpenOutcome::Swim { from, payload: packet },
                 };
                 match opened {
-                    Opened::Swim { from, payload } => {
+                    OpenOutcome::Swim { from, payload } => {
                         self.replica(to).handle_swim(now, from, &payload);
                     }
-                    Opened::Reply(datagrams) => {
+                    OpenOutcome::Reply(datagrams) => {
                         for datagram in datagrams {
                             self.network.send_swim(now, &mut self.rng, to, from, datagram);
                         }
                     }
-                    Opened::Nothing => {}
+                    OpenOutcome::Nothing => {}
                 }
             }
             Delivery::Push { from, records, .. } => {
@@ -370,7 +371,7 @@ impl World {
         let (now, elapsed) = (self.now, self.elapsed());
         let host = self.hosts.get_mut(&id).expect("a host");
         while let Some(mut transmit) = host.replica.as_mut().and_then(Replica::poll_transmit) {
-            if let (What::Swim(packet), Some(sealer)) = (&mut transmit.what, &mut host.sealer) {
+            if let (Payload::Swim(packet), Some(sealer)) = (&mut transmit.what, &mut host.sealer) {
                 let sealed = sealer.seal(transmit.to, packet).expect("a key of every host");
                 *packet = sealed.into();
             }
@@ -391,7 +392,7 @@ impl World {
 }
 
 /// Of one log: head, complete head, and digest.
-type Held = (NodeId, At, At, gossip::Hash);
+type LogSummary = (NodeId, LogPosition, LogPosition, gossip::Hash);
 
 /// Where a host sends from: its place in the order of joining.
 fn address(ids: &[NodeId], node: NodeId) -> SocketAddr {

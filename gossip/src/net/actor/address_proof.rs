@@ -9,9 +9,9 @@ use words::NodeId;
 
 use super::Actor;
 use crate::body::NodeFacts;
+use crate::net::addresses::{ContactKind, usable};
 use crate::net::clock::unix_ms;
-use crate::net::contacts::Sought;
-use crate::net::places::{Met, usable};
+use crate::net::contacts::DialTarget;
 use crate::replica::Replica;
 use crate::state::ClusterState;
 
@@ -34,7 +34,7 @@ impl Actor {
             let rank = |proved: &IpAddr| addresses.iter().position(|said| said.ip() == *proved);
             let at = proved.filter_map(rank).next();
             addresses.truncate(at.unwrap_or(addresses.len()));
-            let sought = Sought { addresses, is_known: at.is_some(), is_new };
+            let sought = DialTarget { addresses, is_known: at.is_some(), is_new };
             (!sought.addresses.is_empty()).then_some((node.id, sought))
         });
         for node in self.contacts.seek(Instant::now(), &self.peers, sought) {
@@ -43,7 +43,7 @@ impl Actor {
     }
 
     /// `node` proved to be at `address`.
-    pub(super) fn prove(&mut self, node: NodeId, address: SocketAddr, how: Met) {
+    pub(super) fn prove(&mut self, node: NodeId, address: SocketAddr, how: ContactKind) {
         let used = self.peers.heard(node, address, how).ip();
         let address = address.ip();
         let proved = self.proved.entry(node).or_default();
@@ -68,18 +68,18 @@ impl Actor {
         for dropped in proved.drain(MAX_PROVED.min(proved.len())..) {
             self.disk.forget_address(node, dropped);
         }
-        self.vouch(&state, node);
+        self.trust_addresses(&state, node);
     }
 
     /// Lets addresses count that a node both says and has proved.
-    pub(super) fn vouch(&mut self, state: &ClusterState, node: NodeId) {
+    pub(super) fn trust_addresses(&mut self, state: &ClusterState, node: NodeId) {
         let proved = self.proved.get(&node).map(Vec::as_slice).unwrap_or_default();
-        vouch(&mut self.replica, state, &self.facts, node, proved);
+        trust_addresses(&mut self.replica, state, &self.facts, node, proved);
     }
 }
 
 /// Lets those of the addresses that a node has `proved` count that it says too.
-pub(in crate::net) fn vouch(
+pub(in crate::net) fn trust_addresses(
     replica: &mut Replica,
     state: &ClusterState,
     own: &NodeFacts,

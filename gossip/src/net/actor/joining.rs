@@ -5,18 +5,18 @@ use words::NodeId;
 use super::Actor;
 use crate::body::Kind;
 use crate::keys::PublicKey;
-use crate::net::command::Admitted;
+use crate::net::command::JoinBundle;
 use crate::record::Record;
 use crate::trust::TokenOffer;
 
 impl Actor {
     /// What a new member needs to start: its passport; the managers' passports and facts.
-    pub(super) fn admitted(&mut self, node: NodeId) -> Option<Admitted> {
+    pub(super) fn admitted(&mut self, node: NodeId) -> Option<JoinBundle> {
         let state = self.replica.state();
         let store = self.replica.store();
         let passport = store.passport_of(node)?;
         let mut records: Vec<Record> = Vec::new();
-        for manager in state.managers().take(MAX_MANAGERS_TOLD) {
+        for manager in state.managers().take(MAX_MANAGERS_SENT) {
             let chain = store.passport_of(manager.id).map(|passport| passport.0);
             let facts = store.log(manager.id).map(|log| log.of_kind(Kind::NodeFacts));
             for record in chain.into_iter().flatten().chain(facts.into_iter().flatten().cloned()) {
@@ -25,7 +25,7 @@ impl Actor {
                 }
             }
         }
-        Some(Admitted { passport, records, manager: self.replica.node() })
+        Some(JoinBundle { passport, records, manager: self.replica.node() })
     }
 
     pub(super) fn offer(&mut self, token: PublicKey) -> Option<Box<TokenOffer>> {
@@ -42,4 +42,4 @@ impl Actor {
 }
 
 /// Managers that a new member is told of.
-const MAX_MANAGERS_TOLD: usize = 16;
+const MAX_MANAGERS_SENT: usize = 16;

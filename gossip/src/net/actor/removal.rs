@@ -36,9 +36,9 @@ impl Actor {
         };
         let by = match state.nodes.contains_key(&me) {
             true => None,
-            false => put_out_by(state, me).or_else(|| {
+            false => own_removal_cause(state, me).or_else(|| {
                 let since = self.orphaned.unwrap_or_else(Instant::now);
-                with().filter(|_| since.elapsed() >= ORPHANED)
+                with().filter(|_| since.elapsed() >= READMISSION_GRACE)
             }),
         };
         self.orphaned = match state.nodes.contains_key(&me) {
@@ -82,7 +82,7 @@ impl Actor {
             let of_them = |record: &&Record| nodes.iter().any(|n| record.key() == n.as_bytes());
             let removals = log.of_kind(Kind::Removal).chain(log.of_kind(Kind::Demotion));
             let removals: Vec<_> = removals.filter(of_them).cloned().collect();
-            if !removals.is_empty() && found.len() < MAX_REMOVALS_TOLD {
+            if !removals.is_empty() && found.len() < MAX_PROOF_RECORDS {
                 for record in passport(origin).into_iter().chain(removals) {
                     if !found.contains(&record) {
                         found.push(record);
@@ -101,12 +101,12 @@ fn removed_by(state: &ClusterState, node: NodeId) -> Option<String> {
 }
 
 /// The same of this node, which may have left.
-pub(in crate::net) fn put_out_by(state: &ClusterState, me: NodeId) -> Option<String> {
+pub(in crate::net) fn own_removal_cause(state: &ClusterState, me: NodeId) -> Option<String> {
     let has_left = state.removed.get(&me)?.by.contains(&me);
     if has_left { Some("its own request".into()) } else { removed_by(state, me) }
 }
 
 /// How long other managers may take to let in again whom a removed one had let in.
-const ORPHANED: Duration = Duration::from_secs(5);
+const READMISSION_GRACE: Duration = Duration::from_secs(5);
 /// Records that one who was removed is told, about.
-const MAX_REMOVALS_TOLD: usize = 64;
+const MAX_PROOF_RECORDS: usize = 64;

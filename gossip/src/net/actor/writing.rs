@@ -11,7 +11,7 @@ use words::NodeId;
 use super::Actor;
 use crate::body::{Body, Role};
 use crate::net::clock::unix_ms;
-use crate::net::command::{Admission, AdmitError, Admitted, WriteError};
+use crate::net::command::{Admission, AdmitError, JoinBundle, WriteError};
 use crate::record::{Draft, Record};
 use crate::replica::OwnLog;
 use crate::state::ClusterState;
@@ -20,7 +20,7 @@ use crate::state::ClusterState;
 #[derive(Default)]
 pub(in crate::net) struct Writes {
     pub(super) queue: VecDeque<Write>,
-    pub(super) under_way: Option<Writing>,
+    pub(super) under_way: Option<PendingWrite>,
     /// The next writes go one by one, because a joint one failed.
     alone: usize,
 }
@@ -30,22 +30,22 @@ pub(super) enum Write {
     Drafts(Vec<Draft>, oneshot::Sender<Result<Arc<ClusterState>, WriteError>>),
     /// What this node says of its own accord.
     Own,
-    Admit(Admission, oneshot::Sender<Result<Admitted, AdmitError>>),
+    Admit(Admission, oneshot::Sender<Result<JoinBundle, AdmitError>>),
     Remove(NodeId, oneshot::Sender<Result<Arc<ClusterState>, WriteError>>),
     Demote(NodeId, oneshot::Sender<Result<Arc<ClusterState>, WriteError>>),
     Leave(oneshot::Sender<Result<Vec<Record>, WriteError>>),
 }
 
 /// Records on their way to the disk, and whom to tell.
-pub(super) struct Writing {
+pub(super) struct PendingWrite {
     pub(super) records: Vec<Record>,
     pub(super) done: oneshot::Receiver<()>,
-    pub(super) then: Vec<Then>,
+    pub(super) then: Vec<Completion>,
 }
 
-pub(super) enum Then {
+pub(super) enum Completion {
     State(oneshot::Sender<Result<Arc<ClusterState>, WriteError>>),
-    Admitted(NodeId, oneshot::Sender<Result<Admitted, AdmitError>>),
+    Admitted(NodeId, oneshot::Sender<Result<JoinBundle, AdmitError>>),
     Left(oneshot::Sender<Result<Vec<Record>, WriteError>>),
     Nothing,
 }
@@ -73,21 +73,21 @@ impl Actor {
                     let drafts = self.replica.removal(node);
                     let prepared = self.replica.prepare_unasked(unix_ms(), drafts);
                     match prepared.map_err(WriteError::Prepare) {
-                        Ok(records) => self.write(records, vec![Then::State(reply)]),
+                        Ok(records) => self.write(records, vec![Completion::State(reply)]),
                         Err(error) => drop(reply.send(Err(error))),
                     }
                 }
                 Write::Demote(node, reply) => {
                     let drafts = self.replica.demotion(node);
                     match self.prepare(drafts) {
-                        Ok(records) => self.write(records, vec![Then::State(reply)]),
+                        Ok(records) => self.write(records, vec![Completion::State(reply)]),
                         Err(error) => drop(reply.send(Err(error))),
                     }
                 }
                 Write::Leave(reply) => {
                     let drafts = self.replica.removal(self.replica.node());
                     match self.prepare(drafts) {
-                        Ok(records) => self.write(records, vec![Then::Left(reply)]),
+                        Ok(records) => self.write(records, vec![Completion::Left(reply)]),
                         Err(error) => drop(reply.send(Err(error))),
                     }
                 }
@@ -115,7 +115,7 @@ impl Actor {
         let all = batch.iter().flat_map(|(drafts, _)| drafts.clone()).collect();
         match self.prepare(all) {
             Ok(records) => {
-                let then = batch.into_iter().map(|(_, reply)| Then::State(reply)).collect();
+                let then = batch.into_iter().map(|(_, reply)| Completion::State(reply)).collect();
                 self.write(records, then);
             }
             Err(_) if batch.len() > 1 => {
@@ -167,7 +167,7 @@ impl Actor {
             return;
         }
         match self.prepare(drafts) {
-            Ok(records) => self.write(records, vec![Then::Nothing]),
+            Ok(records) => self.write(records, vec![Completion::Nothing]),
             // The next tick tries again.
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
@@ -179,7 +179,7 @@ impl Actor {
     fn admit(
         &mut self,
         admission: Admission,
-        reply: oneshot::Sender<Result<Admitted, AdmitError>>,
+        reply: oneshot::Sender<Result<JoinBundle, AdmitError>>,
     ) {
         let state = self.replica.state();
         let me = state.nodes.get(&self.replica.node());
@@ -205,7 +205,7 @@ impl Actor {
         // a worker may become a manager
         if let Some(known) = state.nodes.get(&node) {
             if known.role <= role {
-                return self.tell(vec![Then::Admitted(node, reply)], &[]);
+                return self.tell(vec![Completion::Admitted(node, reply)], &[]);
             }
             if !known.demoted_by.is_empty() {
                 return drop(reply.send(Err(AdmitError::Demoted)));
@@ -214,7 +214,7 @@ impl Actor {
         match self.prepare(vec![self.replica.admission(key, role, via)]) {
             Ok(records) => {
                 info!(node = %node.short(), ?role, "letting a node in");
-                self.write(records, vec![Then::Admitted(node, reply)]);
+                self.write(records, vec![Completion::Admitted(node, reply)]);
             }
             Err(error) => drop(reply.send(Err(AdmitError::Write(error)))),
         }
@@ -224,14 +224,14 @@ impl Actor {
         self.replica.prepare(unix_ms(), drafts).map_err(WriteError::Prepare)
     }
 
-    fn write(&mut self, records: Vec<Record>, then: Vec<Then>) {
+    fn write(&mut self, records: Vec<Record>, then: Vec<Completion>) {
         self.disk.write(records.clone());
-        self.writes.under_way = Some(Writing { records, done: self.disk.flush(), then });
+        self.writes.under_way = Some(PendingWrite { records, done: self.disk.flush(), then });
     }
 
     /// The records are on disk.
-    pub(super) fn commit(&mut self, writing: Writing) {
-        let Writing { records, then, .. } = writing;
+    pub(super) fn commit(&mut self, writing: PendingWrite) {
+        let PendingWrite { records, then, .. } = writing;
         if let Some(head) = records.last().filter(|_| self.replica.own_log() != OwnLog::Asking) {
             self.witness.saw(head.at());
         }
@@ -243,24 +243,24 @@ impl Actor {
     }
 
     /// Tells those who asked. They may have gone.
-    pub(super) fn tell(&mut self, then: Vec<Then>, records: &[Record]) {
+    pub(super) fn tell(&mut self, then: Vec<Completion>, records: &[Record]) {
         for then in then {
             match then {
-                Then::State(reply) => drop(reply.send(Ok(self.replica.state()))),
-                Then::Left(reply) => drop(reply.send(Ok(records.to_vec()))),
-                Then::Admitted(node, reply) => {
+                Completion::State(reply) => drop(reply.send(Ok(self.replica.state()))),
+                Completion::Left(reply) => drop(reply.send(Ok(records.to_vec()))),
+                Completion::Admitted(node, reply) => {
                     let admitted = self.admitted(node);
                     let ended = || AdmitError::Write(WriteError::Ended);
                     let _ = reply.send(admitted.ok_or_else(ended));
                 }
-                Then::Nothing => {}
+                Completion::Nothing => {}
             }
         }
     }
 }
 
 /// Resolves when the write under way is durable; never, if there is none or the disk fails. Cancel-safe.
-pub(super) async fn durable(under_way: &mut Option<Writing>) -> Writing {
+pub(super) async fn durable(under_way: &mut Option<PendingWrite>) -> PendingWrite {
     if let Some(writing) = under_way
         && (&mut writing.done).await.is_ok()
         && let Some(writing) = under_way.take()

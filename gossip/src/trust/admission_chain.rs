@@ -34,7 +34,7 @@ pub struct VerifiedPassport {
 
 /// What a node knows of the bearer of a good passport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bearer {
+pub enum MembershipStatus {
     /// A member.
     Member,
     /// It was removed: its key is refused for ever.
@@ -49,7 +49,7 @@ pub enum Bearer {
 
 /// A passport that proves nothing.
 #[derive(Debug, thiserror::Error)]
-pub enum PassportError {
+pub enum AdmissionChainError {
     /// No record at all.
     #[error("an empty passport")]
     Empty,
@@ -90,22 +90,23 @@ impl Passport {
     ///
     /// # Errors
     /// Any link does not hold.
-    pub fn verify(&self) -> Result<VerifiedPassport, PassportError> {
-        let (first, admissions) = self.0.split_first().ok_or(PassportError::Empty)?;
+    pub fn verify(&self) -> Result<VerifiedPassport, AdmissionChainError> {
+        let (first, admissions) = self.0.split_first().ok_or(AdmissionChainError::Empty)?;
         if self.0.len() > Self::MAX_RECORDS {
-            return Err(PassportError::TooLong { len: self.0.len() });
+            return Err(AdmissionChainError::TooLong { len: self.0.len() });
         }
-        let (cluster, genesis) = genesis::verify(first).map_err(PassportError::Genesis)?;
+        let (cluster, genesis) = genesis::verify(first).map_err(AdmissionChainError::Genesis)?;
         let (mut key, mut role, mut issuers) = (genesis.manager, Role::Manager, Vec::new());
         for (index, record) in (1..).zip(admissions) {
-            let admission = admission_in(record).ok_or(PassportError::NotAnAdmission { index })?;
+            let admission =
+                admission_in(record).ok_or(AdmissionChainError::NotAnAdmission { index })?;
             if role != Role::Manager {
-                return Err(PassportError::IssuerIsWorker { index });
+                return Err(AdmissionChainError::IssuerIsWorker { index });
             }
             if index == 1 && record.verify(&genesis.recovery) {
                 key = genesis.recovery;
             } else if !record.verify(&key) {
-                return Err(PassportError::Forged { index });
+                return Err(AdmissionChainError::Forged { index });
             }
             issuers.push(key.id());
             (key, role) = (admission.key, admission.role);
@@ -126,12 +127,12 @@ impl VerifiedPassport {
     }
 
     /// What `state` says of the bearer.
-    pub fn bearer(&self, state: &ClusterState) -> Bearer {
+    pub fn bearer(&self, state: &ClusterState) -> MembershipStatus {
         let node = self.node();
         if state.removed.contains_key(&node) {
-            Bearer::Removed
+            MembershipStatus::Removed
         } else if state.nodes.contains_key(&node) {
-            Bearer::Member
+            MembershipStatus::Member
         } else {
             // Whom a manager lets in that is one now, however it became one, is as good as that.
             let manager = |node: &NodeId| {
@@ -141,9 +142,9 @@ impl VerifiedPassport {
             let mut silenced =
                 self.issuers[since..].iter().filter(|node| state.is_silenced(**node));
             match silenced.next().map(|node| state.removed.get(node)) {
-                None => Bearer::Newcomer,
-                Some(Some(removed)) if !removed.is_settled => Bearer::Doubtful,
-                Some(_) => Bearer::TooLate,
+                None => MembershipStatus::Newcomer,
+                Some(Some(removed)) if !removed.is_settled => MembershipStatus::Doubtful,
+                Some(_) => MembershipStatus::TooLate,
             }
         }
     }

@@ -12,11 +12,11 @@ use crate::body::NodeFacts;
 
 /// Where each member was heard.
 #[derive(Debug, Default)]
-pub(super) struct Places(BTreeMap<NodeId, (SocketAddr, Instant)>);
+pub(super) struct PeerAddresses(BTreeMap<NodeId, (SocketAddr, Instant)>);
 
 /// How a member was heard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Met {
+pub(super) enum ContactKind {
     /// It answered when this node dialled, at the best address that does.
     Dialled,
     /// It spoke by itself, or by the way back of what this node had sent. Each node chooses for itself: two that followed each other's choice
@@ -52,7 +52,7 @@ pub fn source_toward(to: SocketAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-impl Places {
+impl PeerAddresses {
     /// `node`, which says that it is at these, has proved that it speaks from there. Returns where it is spoken with from now on: a worse
     /// address than before counts only once nothing comes from that any more.
     pub(super) fn heard(
@@ -61,13 +61,13 @@ impl Places {
         node: NodeId,
         said: &[SocketAddr],
         from: SocketAddr,
-        how: Met,
+        how: ContactKind,
     ) -> SocketAddr {
         let rank = |at: &SocketAddr| said.iter().position(|said| said.ip() == at.ip());
         // a translator may change the port of what it sends, and not of what it lets in
         let from = rank(&from).map_or(from, |at| said[at]);
         if let Some((before, heard)) = self.0.get(&node)
-            && how == Met::InPassing
+            && how == ContactKind::InPassing
             && *before != from
             && now.saturating_duration_since(*heard) < STAYS
             && rank(before).zip(rank(&from)).is_some_and(|(before, now)| before < now)
@@ -110,17 +110,17 @@ mod tests {
     fn the_best_address_that_is_heard_is_kept_to() {
         let (node, begun) = (NodeId::from_bytes([1; 16]), Instant::now());
         let said = [at("10.0.0.5:7947"), at("203.0.113.5:7947")];
-        let mut places = Places::default();
+        let mut places = PeerAddresses::default();
         assert_eq!(places.of(begun, node, &said), Some(said[0]), "it is tried first");
         let mut heard = |seconds, from: &str, how| {
             places.heard(begun + Duration::from_secs(seconds), node, &said, at(from), how)
         };
-        assert_eq!(heard(0, "203.0.113.5:40000", Met::InPassing), said[1], "at its port");
-        assert_eq!(heard(1, "10.0.0.5:7947", Met::InPassing), said[0]);
-        assert_eq!(heard(2, "203.0.113.5:7947", Met::InPassing), said[0], "the way back");
-        assert_eq!(heard(30, "203.0.113.5:7947", Met::InPassing), said[1]);
-        assert_eq!(heard(31, "10.0.0.5:7947", Met::InPassing), said[0]);
-        assert_eq!(heard(32, "203.0.113.5:7947", Met::Dialled), said[1]);
+        assert_eq!(heard(0, "203.0.113.5:40000", ContactKind::InPassing), said[1], "at its port");
+        assert_eq!(heard(1, "10.0.0.5:7947", ContactKind::InPassing), said[0]);
+        assert_eq!(heard(2, "203.0.113.5:7947", ContactKind::InPassing), said[0], "the way back");
+        assert_eq!(heard(30, "203.0.113.5:7947", ContactKind::InPassing), said[1]);
+        assert_eq!(heard(31, "10.0.0.5:7947", ContactKind::InPassing), said[0]);
+        assert_eq!(heard(32, "203.0.113.5:7947", ContactKind::Dialled), said[1]);
         let later = begun + Duration::from_secs(10_000);
         assert_eq!(places.of(later, node, &said), Some(said[1]), "it says so");
     }
@@ -129,9 +129,12 @@ mod tests {
     fn a_way_through_a_translator_is_forgotten() {
         let (node, begun) = (NodeId::from_bytes([1; 16]), Instant::now());
         let said = [at("192.168.0.5:7947")];
-        let mut places = Places::default();
+        let mut places = PeerAddresses::default();
         for from in ["203.0.113.9:40000", "203.0.113.9:40001"] {
-            assert_eq!(places.heard(begun, node, &said, at(from), Met::InPassing), at(from));
+            assert_eq!(
+                places.heard(begun, node, &said, at(from), ContactKind::InPassing),
+                at(from)
+            );
             assert_eq!(places.of(begun, node, &said), Some(at(from)));
         }
         assert_eq!(places.of(begun + KEPT_OPEN, node, &said), Some(said[0]));

@@ -1,7 +1,7 @@
 //! Attacks on passports, and on joining by token.
 
 use crate::support::{Writer, store_of};
-use gossip::trust::{Bearer, OfferError, PassportError, TokenOffer, TokenRefusal};
+use gossip::trust::{AdmissionChainError, MembershipStatus, OfferError, TokenOffer, TokenRefusal};
 use gossip::view::derive;
 use gossip::{
     Applicant, Body, JoinToken, Kind, NodeKey, Passport, Record, Role, SealKey, Store,
@@ -44,7 +44,7 @@ fn chains_that_do_not_hold_are_refused() {
     let by_worker = worker.admit(20, &accomplice, Role::Manager);
     let facts = manager.facts(21, "web");
 
-    assert!(matches!(Passport(vec![]).verify(), Err(PassportError::Empty)));
+    assert!(matches!(Passport(vec![]).verify(), Err(AdmissionChainError::Empty)));
     let cases = [
         ("no genesis", chain(&[admits_manager])),
         ("a link left out", chain(&[genesis, &admits_worker])),
@@ -87,19 +87,19 @@ fn a_passport_is_then_held_against_removals() {
     let passport = store.passport_of(worker.id()).expect("admitted").verify().expect("good");
     let by_manager = store.passport_of(manager.id()).expect("admitted").verify().expect("good");
     let standing = |writers: &[&Writer]| passport.bearer(&derive(&store_of(writers)));
-    assert_eq!(standing(&[&founder, &manager]), Bearer::Member);
-    assert_eq!(standing(&[&founder]), Bearer::Newcomer);
+    assert_eq!(standing(&[&founder, &manager]), MembershipStatus::Member);
+    assert_eq!(standing(&[&founder]), MembershipStatus::Newcomer);
     let tip = founder.version + 1;
     founder.remove(20, &manager, 1);
     let state = derive(&store_of(&[&founder]));
-    assert_eq!(passport.bearer(&state), Bearer::Doubtful, "its admission may be known");
+    assert_eq!(passport.bearer(&state), MembershipStatus::Doubtful, "its admission may be known");
     founder.records.truncate(tip as usize - 1);
     founder.remove(20, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager]));
-    assert_eq!(passport.bearer(&state), Bearer::TooLate);
-    assert_eq!(by_manager.bearer(&state), Bearer::Removed);
+    assert_eq!(passport.bearer(&state), MembershipStatus::TooLate);
+    assert_eq!(by_manager.bearer(&state), MembershipStatus::Removed);
     founder.remove(21, &worker, 0);
-    assert_eq!(passport.bearer(&derive(&store_of(&[&founder]))), Bearer::Removed);
+    assert_eq!(passport.bearer(&derive(&store_of(&[&founder]))), MembershipStatus::Removed);
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn who_was_let_in_by_a_demoted_manager_came_too_late() {
     let passport = store.passport_of(worker.id()).expect("admitted").verify().expect("good");
     founder.end(Kind::Demotion, 20, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager]));
-    assert_eq!(passport.bearer(&state), Bearer::TooLate);
+    assert_eq!(passport.bearer(&state), MembershipStatus::TooLate);
 }
 
 struct Token {
