@@ -121,7 +121,7 @@ pub(crate) fn encode<B: Serialize + Extension>(body: &B, unknown: Fields) -> Vec
     let mut value = wire::encode(body);
     if has_positional || !tagged.is_empty() {
         extension.extend(Fields::of(&tagged).encoded);
-        let len = u32::try_from(extension.len()).expect("a record's value is far shorter");
+        let len = u32::try_from(extension.len()).expect("a record's value is shorter than 4 GiB");
         value.extend(len.to_le_bytes());
         value.extend(extension);
     }

@@ -56,19 +56,19 @@ impl GenesisParams {
 #[derive(Debug, thiserror::Error)]
 pub enum GenesisError {
     /// Another kind of record.
-    #[error("record of kind {kind} instead of a genesis")]
+    #[error("expected a genesis record, found a record of kind {kind}")]
     Kind {
         /// The kind found.
         kind: u16,
     },
     /// Its value does not decode.
-    #[error("malformed genesis")]
+    #[error("the genesis record is malformed")]
     Malformed(#[source] DecodeError),
     /// Not signed by the manager it names.
-    #[error("the genesis is not signed by its manager")]
+    #[error("the genesis record is not signed by the manager that it names")]
     Forged,
     /// The name is longer than 63 bytes or empty.
-    #[error("a cluster name of {len} bytes, 1 to 63 allowed")]
+    #[error("the cluster name is {len} bytes long; it must be 1 to 63 bytes")]
     Name {
         /// Its length.
         len: usize,

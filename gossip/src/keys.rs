@@ -152,7 +152,7 @@ impl fmt::Debug for SealKey {
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// A key file or text of the wrong length.
-    #[error("a key has 32 bytes, not {len}")]
+    #[error("a key must be 32 bytes long, but this one has {len}")]
     Length {
         /// Bytes found.
         len: usize,

@@ -191,7 +191,7 @@ mod tests {
             assert_eq!(record.live_root, reader.root(), "version {version}");
         }
         assert_eq!(reader, writer);
-        assert_eq!(reader.len(), 3, "two deeds, and the kept tombstone");
+        assert_eq!(reader.len(), 3, "two range grants, and the kept tombstone");
     }
 
     #[test]

@@ -271,7 +271,7 @@ impl fmt::Debug for Record {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The lengths do not add up.
-    #[error("{len} bytes are not a whole record")]
+    #[error("{len} bytes do not form a complete record")]
     Truncated {
         /// Bytes found.
         len: usize,
@@ -283,7 +283,7 @@ pub enum RecordError {
         format: u8,
     },
     /// Key or value over the limit.
-    #[error("a {part} of {len} bytes, {limit} allowed")]
+    #[error("the record's {part} is {len} bytes long; the limit is {limit}")]
     TooLong {
         /// "key" or "value".
         part: &'static str,
@@ -293,10 +293,10 @@ pub enum RecordError {
         limit: usize,
     },
     /// A tombstone must be empty.
-    #[error("a tombstone with a value")]
+    #[error("a tombstone must not have a value")]
     TombstoneWithValue,
     /// Authority records are permanent.
-    #[error("a tombstone of authority kind {kind}")]
+    #[error("records of authority kind {kind} cannot be deleted")]
     PermanentTombstone {
         /// The kind.
         kind: u16,

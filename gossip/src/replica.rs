@@ -86,10 +86,10 @@ pub struct ReplicaConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     /// A passport without a record.
-    #[error("an empty passport")]
+    #[error("the admission chain is empty")]
     NoPassport,
     /// The passport does not begin with a genesis.
-    #[error("no cluster to belong to")]
+    #[error("the admission chain has no valid genesis record")]
     Genesis(#[source] GenesisError),
 }
 
@@ -247,7 +247,7 @@ impl Replica {
         let rejected = self.store.rejected().count();
         let (inserted, forged) = self.store.insert_pushed(records);
         if forged {
-            self.rounds.note_fault(now, from, "a forged record");
+            self.rounds.note_fault(now, from, "record with an invalid signature");
         }
         if self.store.rejected().count() != rejected {
             self.state_changed();

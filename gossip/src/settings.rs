@@ -64,7 +64,7 @@ impl fmt::Display for WorkersMay {
 /// A text that does not say what workers may do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{word:?} is nothing that workers may: networks, networks=NUMBER, serve, services, ports, names, or nothing"
+    "{word:?} is not a worker permission; use networks, networks=NUMBER, serve, services, ports, names, or nothing"
 )]
 pub struct ParseWorkersMayError {
     /// The word that is not understood.

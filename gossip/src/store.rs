@@ -73,10 +73,10 @@ pub enum InsertOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// The signature does not hold for the origin's key.
-    #[error("forged: the signature is not its origin's")]
+    #[error("forged: the signature does not match its origin's key")]
     Forged,
     /// Its origin is not admitted, and too many such records wait already.
-    #[error("its origin is not admitted, and too many records wait")]
+    #[error("its origin is not admitted, and the queue of such records is full")]
     WaitingFull,
 }
 

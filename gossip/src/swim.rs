@@ -98,11 +98,11 @@ impl Swim {
         let downs: Vec<_> =
             removed.map(|m| Member::new(*m.id(), m.incarnation(), State::Down)).collect();
         let applied = self.foca.apply_many(downs.into_iter(), false, &mut self.outbox);
-        note("throw out", applied);
+        note("remove a member", applied);
         if self.cluster_size != self.peers.len() + 1 {
             self.cluster_size = self.peers.len() + 1;
             let set = self.foca.set_config(config(self.cluster_size));
-            note("set the size", set);
+            note("set the cluster size", set);
         }
     }
 
@@ -123,7 +123,7 @@ impl Swim {
         let checked = match packet::check(data, from, own.node, accept) {
             Ok(checked) => checked,
             Err(PacketError::Stranger { node }) => {
-                tracing::trace!(%from, %node, "SWIM about a stranger");
+                tracing::trace!(%from, %node, "SWIM update about a non-member");
                 return;
             }
             Err(error) => {
@@ -138,7 +138,10 @@ impl Swim {
         if let Some(generation) = checked.own_generation.filter(|g| *g > own.generation) {
             // An earlier process of ours with a faster clock, or a forger: pass it, or peers ignore us as outdated.
             let above = SwimId { generation: generation + 1, ..own };
-            note("pass an older self", self.foca.change_identity(above, &mut self.outbox));
+            note(
+                "supersede an earlier generation",
+                self.foca.change_identity(above, &mut self.outbox),
+            );
         }
         let before = self.foca.identity().generation;
         note("read a packet", self.foca.handle_data(&checked.data, &mut self.outbox));
@@ -287,7 +290,9 @@ impl foca::Runtime<SwimId> for Outbox {
                 generation = id.generation,
                 "was declared down; rejoined with a new identity"
             ),
-            Notification::Defunct => tracing::error!("no generation is left to rejoin with"),
+            Notification::Defunct => {
+                tracing::error!("cannot rejoin: SWIM generation numbers are exhausted")
+            }
             other => tracing::debug!(?other, "membership"),
         }
     }
@@ -328,7 +333,7 @@ fn config(size: usize) -> Config {
 /// foca's errors concern one packet or timer; it goes on.
 fn note(what: &'static str, result: Result<(), foca::Error>) {
     if let Err(error) = result {
-        tracing::debug!(%error, what, "SWIM");
+        tracing::debug!(%error, what, "SWIM operation failed");
     }
 }
 

@@ -178,7 +178,10 @@ impl<'a> View<'a> {
                 if self.authority.members.contains_key(&origin) {
                     parts += B::read(record).map_or(1, |body| body.parts());
                     if parts > MAX_PARTS {
-                        self.refuse(record, "its node says more than one may");
+                        self.refuse(
+                            record,
+                            "its node exceeds the quota of names, labels and ports",
+                        );
                         break;
                     }
                     found.extend(self.decoded(record));
@@ -195,7 +198,7 @@ impl<'a> View<'a> {
         match B::read(record) {
             Some(body) if body.matches_key(record) => Some((record, body)),
             Some(_) => {
-                self.refuse(record, "its key is not that of its content");
+                self.refuse(record, "its key does not match its content");
                 None
             }
             None if B::unknown_fields(record).is_some() => {
@@ -232,7 +235,7 @@ impl<'a> View<'a> {
         let mut prevailing: BTreeMap<PolicyId, (u64, Claim, &PolicyBody)> = BTreeMap::new();
         for (record, policy) in self.cluster_scope::<PolicyBody>() {
             if !policy.is_bounded() {
-                self.refuse(record, "a policy of too many ports");
+                self.refuse(record, "the policy has too many ports");
                 continue;
             }
             let at = (policy.revision, (record.hlc, record.origin));
@@ -339,12 +342,12 @@ impl<'a> View<'a> {
                     continue;
                 }
                 let Some(donor) = self.store.key_of(signed.deed.from) else {
-                    self.refuse(record, "a deed whose donor is not admitted");
+                    self.refuse(record, "the donor of the range grant is not admitted");
                     continue;
                 };
                 let whole = Hash::of(&[id.as_bytes(), &signed.signature.0]);
                 match checked.remember(before, whole, || signed.verify(&donor)) {
-                    false => self.refuse(record, "a deed that its donor did not sign"),
+                    false => self.refuse(record, "the range grant is not signed by its donor"),
                     true => {
                         let fresh = || Deed { signed: (**signed).clone(), logs: BTreeSet::new() };
                         deeds.entry(id).or_insert_with(fresh).logs.insert(origin);

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// Longer than this kind of message may be.
-    #[error("{len} bytes, {limit} allowed")]
+    #[error("the input is {len} bytes long; the limit is {limit}")]
     TooLong {
         /// Bytes received.
         len: usize,
@@ -21,13 +21,13 @@ pub enum DecodeError {
     #[error("malformed")]
     Malformed(#[source] Box<bincode::error::DecodeError>),
     /// Bytes are left over.
-    #[error("{left} bytes after the end")]
+    #[error("{left} trailing bytes after the value")]
     Trailing {
         /// Bytes left over.
         left: usize,
     },
     /// A tagged field is repeated, out of order, or one too many.
-    #[error("field {tag} is repeated, out of order, or one too many")]
+    #[error("field {tag} is repeated, out of order, or exceeds the field limit")]
     Field {
         /// Its tag.
         tag: u32,
@@ -88,7 +88,7 @@ pub fn decode_and_tail<T: DeserializeOwned, const LIMIT: usize>(
 /// Encodes a value with a tail, which readers that do not know it skip.
 pub fn encode_and_tail<T: Serialize, U: Serialize>(value: &T, tail: &U) -> Vec<u8> {
     let tail = encode(tail);
-    let len = u32::try_from(tail.len()).expect("a record's value is far shorter");
+    let len = u32::try_from(tail.len()).expect("a record's value is shorter than 4 GiB");
     [encode(value), len.to_le_bytes().to_vec(), tail].concat()
 }
 

@@ -46,7 +46,7 @@ use crate::sync::rounds::SyncTimes;
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// The disk fails. Whether the last records were written shows at the next start.
-    #[error("the cluster's records cannot be kept")]
+    #[error("cannot store the cluster's records")]
     Disk(#[source] DiskError),
 }
 
@@ -304,10 +304,10 @@ impl Actor {
             (OwnLog::Asking, _) => {
                 if self.replica.is_unconfirmed() {
                     warn!(
-                        "this node writes on a trusted disk; peers get its records once they have answered"
+                        "writes resume because the operator trusted this disk; peers receive new records after they have sent their copy of this node's log"
                     );
                 } else {
-                    info!("this node has its own log from other members, and writes again");
+                    info!("this node's log is confirmed by other members; writes resume");
                 }
                 // Its records from others are written behind; what the disk lacks is asked for again.
                 if let Some(head) = head {
@@ -315,9 +315,11 @@ impl Actor {
                 }
             }
             (_, OwnLog::Contested) => {
-                error!("two machines run with this node's identity: it takes no new addresses");
+                error!(
+                    "two machines run with this node's identity; address allocation is suspended"
+                );
             }
-            _ => info!("no other machine writes in this node's name any more"),
+            _ => info!("no other machine uses this node's identity any more"),
         }
         self.published.own_log.send_replace(now);
         self.want_own();
@@ -336,7 +338,7 @@ impl Actor {
             Payload::Push(records) => (None, records),
         };
         let Ok(place) = self.sends.clone().try_acquire_owned() else {
-            debug!(node = %to.short(), "too much to send at once");
+            debug!(node = %to.short(), "too many sends in flight; message dropped");
             if request.is_some() {
                 self.replica.handle_failed(Instant::now(), to);
             }
@@ -358,7 +360,7 @@ impl Actor {
                 (Ok(link), None) => {
                     if let Err(error) = link.push(&records).await {
                         let error = &error as &dyn std::error::Error;
-                        debug!(node = %to.short(), error, "push lost");
+                        debug!(node = %to.short(), error, "push failed");
                     }
                 }
                 // Anti-entropy will bring it.

@@ -286,7 +286,7 @@ async fn approval(
         // Approved before: the answer was lost.
         return say(send, &admissions.readmit(applicant).await).await;
     }
-    tracing::info!(%from, "a node waits for approval");
+    tracing::info!(%from, "a node is waiting for approval");
     let verdict = timeout(PendingJoins::LIFETIME, attend(decided, send, receive)).await;
     let verdict = verdict.unwrap_or(Ok(ToJoiner::ApprovalRefused(ApprovalRefusal::TimedOut)))?;
     say(send, &verdict).await
@@ -407,7 +407,7 @@ async fn next(receive: &mut RecvStream) -> Result<FromJoiner, FrameError> {
 
 /// A message that the exchange has no place for.
 #[derive(Debug, thiserror::Error)]
-#[error("a message out of turn")]
+#[error("unexpected message in the join exchange")]
 struct UnexpectedMessage;
 
 /// How long each side may take for its next message.

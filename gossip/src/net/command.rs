@@ -58,13 +58,13 @@ pub struct JoinBundle {
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// They cannot be signed. Nothing was written.
-    #[error("the records cannot be written")]
+    #[error("cannot write the records")]
     Prepare(#[source] PrepareError),
     /// This node was removed from the cluster. Nothing was written.
     #[error("this node was removed from the cluster")]
     Removed,
     /// Gossip ended meanwhile; whether they were written shows at the next start.
-    #[error("gossip ended")]
+    #[error("gossip has stopped")]
     Ended,
 }
 
@@ -75,16 +75,16 @@ pub enum AdmitError {
     #[error("this node is not a manager")]
     NotAManager,
     /// Its key was removed once, and is never admitted again.
-    #[error("the node was removed from the cluster: it needs a new identity")]
+    #[error("the node was removed from the cluster and needs a new identity to join again")]
     Removed,
     /// It was a manager and was demoted, and is never promoted again.
-    #[error("the node was demoted: it needs a new identity to be a manager")]
+    #[error("the node was demoted and needs a new identity to become a manager again")]
     Demoted,
     /// Its token does not let it in.
-    #[error("the token does not let the node in")]
+    #[error("the join token was refused")]
     Token(#[source] TokenRefusal),
     /// The admission could not be written.
-    #[error("the admission was not written")]
+    #[error("cannot write the admission record")]
     Write(#[source] WriteError),
 }
 
@@ -92,16 +92,16 @@ pub enum AdmitError {
 #[derive(Debug, thiserror::Error)]
 pub enum ApproveError {
     /// Not six characters of a code.
-    #[error("not a join code")]
+    #[error("invalid join code")]
     Parse(#[source] ParseCodeError),
     /// No single node that waits here shows it.
-    #[error("no such request")]
+    #[error("no matching join request")]
     Decide(#[source] DecideError),
     /// The node stopped waiting. It was not let in.
-    #[error("the node has stopped waiting")]
+    #[error("the node is no longer waiting for approval")]
     Gone,
     /// The node was not let in.
-    #[error("the node was not let in")]
+    #[error("cannot admit the node")]
     Admit(#[source] AdmitError),
 }
 
@@ -109,7 +109,7 @@ pub enum ApproveError {
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No connection with it can be made.
-    #[error("node {} cannot be reached", node.short())]
+    #[error("node {} is unreachable", node.short())]
     Unreachable {
         /// The node.
         node: NodeId,
@@ -117,7 +117,7 @@ pub enum CallError {
         source: DialError,
     },
     /// No answer in time. It may have done what was asked.
-    #[error("node {} did not answer within {} s", node.short(), after.as_secs_f32())]
+    #[error("node {} did not respond within {} s", node.short(), after.as_secs_f32())]
     Deadline {
         /// The node.
         node: NodeId,
@@ -125,7 +125,7 @@ pub enum CallError {
         after: Duration,
     },
     /// The connection broke, or the node does not answer this. It may have done what was asked.
-    #[error("node {} gave no answer", node.short())]
+    #[error("node {} did not send a response", node.short())]
     Lost {
         /// The node.
         node: NodeId,
@@ -133,7 +133,7 @@ pub enum CallError {
         source: FrameError,
     },
     /// The request is too long; it was not sent.
-    #[error("a request of {len} bytes, {MAX_CALL} allowed")]
+    #[error("the request is {len} bytes long; the limit is {MAX_CALL}")]
     TooLong {
         /// Its length in bytes.
         len: usize,
@@ -144,10 +144,10 @@ pub enum CallError {
 #[derive(Debug, thiserror::Error)]
 pub enum LeaveError {
     /// This node's removal of itself could not be written.
-    #[error("the departure was not written")]
+    #[error("cannot write the record that removes this node")]
     Write(#[source] WriteError),
     /// It is written, and no other member could be told: a manager has to remove this node.
-    #[error("no other member could be told of the departure")]
+    #[error("could not notify any other member that this node is leaving")]
     NobodyTold,
 }
 

@@ -138,7 +138,7 @@ impl RetryTimer {
 fn spawn(dialling: impl Future<Output = Result<Arc<Link>, DialError>> + Send + 'static) {
     tokio::spawn(async move {
         if let Err(error) = dialling.await {
-            debug!(error = &error as &dyn std::error::Error, "not there");
+            debug!(error = &error as &dyn std::error::Error, "dial failed");
         }
     });
 }

@@ -42,7 +42,7 @@ pub enum DiskError {
         source: Box<redb::DatabaseError>,
     },
     /// Written by a newer overlayd; nothing was changed.
-    #[error("{} has format {format}, this overlayd reads {FORMAT}", path.display())]
+    #[error("{} has database format {format}, but this version of overlayd reads only format {FORMAT}", path.display())]
     Newer {
         /// The file.
         path: PathBuf,
@@ -56,7 +56,7 @@ pub enum DiskError {
         path: PathBuf,
     },
     /// What is written is not what was expected.
-    #[error("{} is damaged: {what}", path.display())]
+    #[error("{} is damaged: cannot read {what}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -64,7 +64,7 @@ pub enum DiskError {
         what: &'static str,
     },
     /// Reading or writing failed.
-    #[error("cannot use {}", path.display())]
+    #[error("cannot read or write {}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
@@ -72,7 +72,7 @@ pub enum DiskError {
         source: Box<redb::Error>,
     },
     /// The thread that owns the database ended.
-    #[error("the disk thread ended")]
+    #[error("the database thread has stopped")]
     Ended,
 }
 
@@ -258,7 +258,7 @@ impl File {
         let meta = transaction.open_table(META).map_err(|e| self.io(e))?;
         let found = meta.get(CLUSTER_KEY).map_err(|e| self.io(e))?;
         let id = found.and_then(|bytes| bytes.value().try_into().ok());
-        id.map(ClusterId::from_bytes).ok_or_else(|| self.damaged("its cluster"))
+        id.map(ClusterId::from_bytes).ok_or_else(|| self.damaged("the cluster id"))
     }
 
     /// Ends when the sender is gone and all is written, or at the first failure.
@@ -335,7 +335,7 @@ impl File {
                     .retain_in(first.as_slice()..=last.as_slice(), |_, _| false)
                     .map_err(|e| self.io(e))?;
             }
-            Change::Flush(_) => unreachable!("taken out by the caller"),
+            Change::Flush(_) => unreachable!("the caller handles flushes"),
         }
         Ok(())
     }
@@ -360,7 +360,7 @@ impl File {
                     let format = u32::from_le_bytes(bytes);
                     return Err(DiskError::Newer { path: self.path.clone(), format });
                 }
-                Some(Err(_)) => return Err(self.damaged("its format")),
+                Some(Err(_)) => return Err(self.damaged("the format version")),
             }
             let found = meta.get(CLUSTER_KEY).map_err(|e| self.io(e))?;
             match found.map(|bytes| bytes.value() == cluster.as_bytes()) {

@@ -14,7 +14,7 @@ pub enum FrameError {
     #[error("the stream ended early")]
     Lost(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// Longer than this message may be.
-    #[error("a message of {len} bytes, {limit} allowed")]
+    #[error("the message is {len} bytes long; the limit is {limit}")]
     TooLong {
         /// Its length in bytes.
         len: usize,
@@ -22,7 +22,7 @@ pub enum FrameError {
         limit: usize,
     },
     /// Not the message expected.
-    #[error("the peer sent something else than expected")]
+    #[error("the peer sent an unexpected message")]
     Malformed(#[source] DecodeError),
 }
 

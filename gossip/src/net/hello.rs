@@ -67,13 +67,15 @@ pub enum HelloRefusal {
     #[error("it belongs to cluster {}", .0.short())]
     OtherCluster(ClusterId),
     /// The passport does not hold, or is another node's.
-    #[error("our passport does not hold there")]
+    #[error("it considers this node's admission chain invalid")]
     Invalid,
     /// One that let this node in was removed, and its admission is not known there yet.
-    #[error("our admission is not known there yet, and the one who wrote it was removed")]
+    #[error(
+        "it has not received this node's admission, and the manager that signed the admission was removed"
+    )]
     Doubtful,
     /// Too many guests at once.
-    #[error("it serves too many guests; try again in a moment")]
+    #[error("it is serving too many joining nodes; try again in a moment")]
     Busy,
 }
 
@@ -90,13 +92,13 @@ pub(super) struct VerifiedPeer {
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// No record says where the node is.
-    #[error("no address of node {} is known", node.short())]
+    #[error("no address is known for node {}", node.short())]
     NoAddress {
         /// The node.
         node: NodeId,
     },
     /// Nothing answers there.
-    #[error("nothing answers at {address} (UDP) within {} s", after.as_secs())]
+    #[error("no response from {address} (UDP) within {} s", after.as_secs())]
     Unreachable {
         /// Where.
         address: SocketAddr,
@@ -104,7 +106,7 @@ pub enum DialError {
         after: Duration,
     },
     /// It did not answer a moment ago and is not tried again yet.
-    #[error("node {} did not answer a moment ago", node.short())]
+    #[error("node {} is in backoff after a failed connection attempt", node.short())]
     InBackoff {
         /// The node.
         node: NodeId,
@@ -118,19 +120,19 @@ pub enum DialError {
         source: quinn::ConnectError,
     },
     /// Something answers, but not overlayd's protocol.
-    #[error("what answers at {address} is not overlayd")]
+    #[error("the service at {address} is not overlayd")]
     NotOverlayd {
         /// Where.
         address: SocketAddr,
     },
     /// overlayd runs there, and is in no cluster.
-    #[error("the agent at {address} is in no cluster")]
+    #[error("the agent at {address} is not in a cluster")]
     NotInCluster {
         /// Where.
         address: SocketAddr,
     },
     /// It shows a passport that does not hold.
-    #[error("the node at {address} shows a passport that does not hold")]
+    #[error("the node at {address} presented an invalid admission chain")]
     BadPassport {
         /// Where.
         address: SocketAddr,
@@ -138,7 +140,7 @@ pub enum DialError {
         source: AdmissionChainError,
     },
     /// It shows the passport of another key than its own.
-    #[error("the node at {address} shows another node's passport")]
+    #[error("the node at {address} presented the admission chain of another node")]
     NotThePeer {
         /// Where.
         address: SocketAddr,
@@ -152,7 +154,7 @@ pub enum DialError {
         found: ClusterId,
     },
     /// Another node than expected answers there.
-    #[error("node {} answers at {address}, not {}", found.short(), expected.short())]
+    #[error("found node {} at {address}, expected node {}", found.short(), expected.short())]
     OtherNode {
         /// Where.
         address: SocketAddr,
@@ -170,21 +172,21 @@ pub enum DialError {
         node: NodeId,
     },
     /// This node was removed from the cluster: a member has proved it.
-    #[error("the node at {address} says that this node was removed from the cluster")]
+    #[error("the node at {address} reports that this node was removed from the cluster")]
     Removed {
         /// Where.
         address: SocketAddr,
     },
     /// Somebody says that this node was removed, and does not prove it.
     #[error(
-        "the node at {address} says that this node was removed from the cluster, but does not prove it"
+        "the node at {address} claims that this node was removed from the cluster, but sent no valid proof"
     )]
     Unproved {
         /// Where.
         address: SocketAddr,
     },
     /// The peer's protocol level is below the cluster's.
-    #[error("the node at {address} runs an overlayd that is too old for this cluster")]
+    #[error("the node at {address} runs a version of overlayd that is too old for this cluster")]
     PeerOutdated {
         /// The peer's address.
         address: SocketAddr,
@@ -196,7 +198,7 @@ pub enum DialError {
         address: SocketAddr,
     },
     /// The peer does not want us.
-    #[error("the node at {address} refuses: {refusal}")]
+    #[error("the node at {address} refused the connection: {refusal}")]
     Rejected {
         /// Where.
         address: SocketAddr,
@@ -204,7 +206,7 @@ pub enum DialError {
         refusal: HelloRefusal,
     },
     /// The connection broke.
-    #[error("the connection to {address} broke")]
+    #[error("the connection to {address} was lost")]
     Lost {
         /// Where.
         address: SocketAddr,

@@ -80,10 +80,10 @@ pub enum JoinStep {
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The node's own name is not acceptable.
-    #[error("this node's name is not acceptable")]
+    #[error("this node's name is invalid")]
     Name(#[source] NameError),
     /// The peer cannot be talked to.
-    #[error("the peer cannot be asked")]
+    #[error("cannot connect to the peer")]
     Peer(#[source] DialError),
     /// The peer belongs to another cluster than the token.
     #[error("the token is for another cluster, {}; the peer belongs to {}", expected.short(), found.short())]
@@ -94,7 +94,7 @@ pub enum JoinError {
         found: ClusterId,
     },
     /// What the peer says about the token does not hold, or the token's time is over.
-    #[error("the peer's answer about the token is not acceptable")]
+    #[error("cannot accept the peer's response to the token")]
     Offer(#[source] OfferError),
     /// The token does not let this node in.
     #[error("the token was refused")]
@@ -103,22 +103,22 @@ pub enum JoinError {
     #[error("the request was not approved")]
     Approval(#[source] ApprovalRefusal),
     /// The manager's messages do not hold.
-    #[error("the manager did not keep to the exchange")]
+    #[error("the manager violated the join protocol")]
     Exchange(#[source] ExchangeError),
     /// The peer is no manager and reaches none, or no manager can write at the moment.
-    #[error("the peer reaches no manager that could let this node in")]
+    #[error("the peer cannot reach a manager to admit this node")]
     NoManager,
     /// The connection broke.
-    #[error("the connection broke")]
+    #[error("the connection was lost")]
     Lost(#[source] FrameError),
     /// The other side said something that has no place in the exchange.
-    #[error("the peer answered out of turn")]
+    #[error("the peer sent an unexpected message")]
     OutOfTurn,
     /// The passport received does not hold.
-    #[error("the passport received does not hold")]
+    #[error("the received admission chain is invalid")]
     Passport(#[source] AdmissionChainError),
     /// The passport received is of another cluster or for another key.
-    #[error("the passport received is not ours")]
+    #[error("the received admission chain is not for this node")]
     NotOurs,
 }
 
@@ -187,23 +187,25 @@ impl JoinError {
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self.code() {
             "peer_unreachable" => {
-                "is overlayd running there, and is its UDP port (7947) open between the hosts?"
+                "check that overlayd is running on the peer, and that its UDP port (7947) is open between the hosts"
             }
-            "not_overlayd" => "is the port that of overlayd's gossip (7947)?",
-            "peer_not_in_cluster" => "run overlayd init or overlayd join there first",
-            "wrong_cluster" => "take a token of the peer's cluster: overlayd token create, there",
+            "not_overlayd" => "check that the address has overlayd's gossip port (7947)",
+            "peer_not_in_cluster" => "run overlayd init or overlayd join on the peer first",
+            "wrong_cluster" => {
+                "run overlayd token create on a manager of the peer's cluster, and use that token"
+            }
             "token_expired" => {
-                "make a new token: overlayd token create, on a manager; if this one is new, compare the hosts' clocks: date"
+                "run overlayd token create on a manager for a new token; if this token is new, compare the hosts' clocks with date"
             }
             "unknown_token" | "token_revoked" | "token_used_up" => {
-                "make a new token: overlayd token create, on a manager"
+                "run overlayd token create on a manager for a new token"
             }
-            "removed" => "forget the old identity first: overlayd node leave",
+            "removed" => "run overlayd node leave first, to discard the old identity",
             "rejected" | "approval_timed_out" | "approval_refused" => {
                 "run overlayd join again, then overlayd node approve CODE on a manager"
             }
             "upgrade_required" => "upgrade overlayd on this host, then join again",
-            "no_manager" => "join through a manager, or wait until one is back",
+            "no_manager" => "join through a manager, or wait until one is reachable",
             _ => return None,
         })
     }

@@ -172,7 +172,7 @@ impl Peers {
         match &dialled {
             Ok(_) => self.clear_backoff(to),
             Err(error) => {
-                debug!(node = %to.short(), error = error as &dyn std::error::Error, "cannot dial");
+                debug!(node = %to.short(), error = error as &dyn std::error::Error, "dial failed");
                 let mut table = self.table();
                 let backoff =
                     table.in_backoff.entry(to).or_insert(DialBackoff { until: now, failures: 0 });

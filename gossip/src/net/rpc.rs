@@ -47,19 +47,21 @@ pub struct SpaceRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SpaceRefusal {
     /// Nothing of what is wanted is free.
-    #[error("has nothing free")]
+    #[error("no free range is left")]
     NothingFree,
     /// The owner has not heard of the network yet, or no more.
-    #[error("does not know the network")]
+    #[error("the network is unknown to the owner")]
     UnknownRing,
     /// VNIs and subnets are for managers.
-    #[error("gives numbers to managers only")]
+    #[error("VNIs and subnets are granted only to managers")]
     NotAManager,
     /// The owner could not keep the deed on its disk.
-    #[error("could not write the deed")]
+    #[error("the owner could not write the range grant")]
     NotWritten,
     /// Two machines run with the identity of the owner or of the asker, or the owner does not know yet all that it has.
-    #[error("gives nothing while the identity of one of the two is in doubt")]
+    #[error(
+        "no ranges are granted while either node's identity is duplicated or its log is unconfirmed"
+    )]
     Fenced,
 }
 
@@ -67,10 +69,10 @@ pub enum SpaceRefusal {
 #[derive(Debug, thiserror::Error)]
 pub enum RpcError {
     /// The node cannot be reached, or does not answer in time.
-    #[error("no answer")]
+    #[error("the call failed")]
     Call(#[from] CallError),
     /// The answer does not decode.
-    #[error("an answer that is not understood")]
+    #[error("cannot decode the response")]
     Decode(#[from] DecodeError),
 }
 

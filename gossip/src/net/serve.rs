@@ -51,9 +51,9 @@ pub(super) async fn accept(peers: Peers, mut incoming: mpsc::Receiver<Incoming>)
                 Ok(Ok(Some(guest))) => serve_guest(&peers, guest, place, &guests).await,
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
-                    debug!(%from, error = &error as &dyn std::error::Error, "no hello");
+                    debug!(%from, error = &error as &dyn std::error::Error, "no valid hello received");
                 }
-                Err(_elapsed) => debug!(%from, "no hello in time"),
+                Err(_elapsed) => debug!(%from, "timed out waiting for the hello"),
             }
         });
     }
@@ -90,7 +90,7 @@ async fn handshake(peers: &Peers, incoming: Incoming) -> Result<Option<Guest>, F
                 return Ok(None);
             }
             let Hello::Member(own) = peers.hello() else {
-                unreachable!("a member says hello as one")
+                unreachable!("a member's own hello is always Hello::Member")
             };
             hello::answer(&mut reply, &HelloReply::Member(own.clone())).await?;
             peers.welcome(connection, peer, ContactKind::InPassing).await;
@@ -143,7 +143,7 @@ async fn member(peers: Peers, link: Arc<Link>) {
         // It says that this node was removed: its next answer to a hello holds the records that prove it.
         let _ = peers.dial(link.address(), Some(link.node)).await;
     }
-    debug!(node = %link.node.short(), %error, "connection ended");
+    debug!(node = %link.node.short(), %error, "connection closed");
 }
 
 async fn pushed(peers: Peers, link: Arc<Link>, mut receive: RecvStream) {
@@ -152,7 +152,7 @@ async fn pushed(peers: Peers, link: Arc<Link>, mut receive: RecvStream) {
         Ok(records) => peers.tell(Event::Pushed { from: link.node, records }).await,
         Err(error) => {
             let error = &error as &dyn std::error::Error;
-            debug!(node = %link.node.short(), error, "push not read");
+            debug!(node = %link.node.short(), error, "cannot read a push");
         }
     }
 }
@@ -178,7 +178,7 @@ async fn asked(peers: Peers, link: Arc<Link>, mut send: SendStream, mut receive:
     if let Err(error) = answered {
         let _ = send.reset(NOT_SERVED);
         let error = &error as &dyn std::error::Error;
-        debug!(node = %link.node.short(), ?purpose, error, "not answered");
+        debug!(node = %link.node.short(), ?purpose, error, "cannot serve a request");
     }
 }
 
@@ -238,7 +238,9 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Gues
             return patiently(hello::answer(&mut reply, &busy)).await;
         }
         drop(handshake);
-        let Hello::Member(own) = peers.hello() else { unreachable!("a member says hello as one") };
+        let Hello::Member(own) = peers.hello() else {
+            unreachable!("a member's own hello is always Hello::Member")
+        };
         patiently(hello::answer(&mut reply, &HelloReply::Member(own.clone()))).await?;
         let (mut send, mut receive) =
             patiently(async { connection.accept_bi().await.map_err(FrameError::lost) }).await?;
@@ -250,7 +252,7 @@ async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Gues
         }
     };
     if let Err(error) = served.await {
-        debug!(%from, error = &error as &dyn std::error::Error, "guest not served");
+        debug!(%from, error = &error as &dyn std::error::Error, "cannot serve a joining node");
     }
     let _ = timeout(LINGER, connection.closed()).await;
     connection.close(DONE, b"");
@@ -351,7 +353,7 @@ impl Guests {
 
 /// Nobody answers a call.
 #[derive(Debug, thiserror::Error)]
-#[error("nobody answers")]
+#[error("no handler responded to the request")]
 struct NoHandler;
 
 /// Handshakes under way, at most.
@@ -387,12 +389,12 @@ mod tests {
         };
         let forged = (0..100).filter(|_| enter("192.0.2.1", false)).count();
         assert_eq!(forged, share / 2);
-        assert!(enter("192.0.2.1", true), "whoever proves the address still finds a place");
+        assert!(enter("192.0.2.1", true), "a validated address still gets a slot");
         let own = (0..100).filter(|_| enter("::ffff:192.0.2.1", true)).count();
         assert_eq!(own, share / 2 - 1);
         assert!(enter("192.0.2.2", false));
         let own = (0..100).filter(|n| enter(&format!("2001:db8::{n}"), true)).count();
-        assert_eq!(own, share, "it may have as many addresses as it likes");
+        assert_eq!(own, share, "more addresses do not raise a site's quota");
         assert!(enter("2001:db8:0:1::1", true));
         held.clear();
         assert!(handshakes.taken.lock().expect("not poisoned").is_empty());

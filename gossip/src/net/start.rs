@@ -68,16 +68,16 @@ pub struct Config {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The passport does not hold.
-    #[error("this node's passport does not hold")]
+    #[error("this node's admission chain is invalid")]
     Passport(#[source] AdmissionChainError),
     /// The passport is for another key, or the socket proves another.
-    #[error("this node's passport is for another key")]
+    #[error("this node's admission chain is for another key")]
     NotOurs,
     /// The disk cannot be used.
-    #[error("the cluster's records cannot be kept")]
+    #[error("cannot store the cluster's records")]
     Disk(#[source] DiskError),
     /// The records make no cluster.
-    #[error("the cluster's records cannot be used")]
+    #[error("cannot load the cluster's records")]
     Replica(#[source] ReplicaError),
 }
 
@@ -138,7 +138,9 @@ pub async fn start(
         trust_addresses(&mut replica, &known, &facts, *node, proved);
     }
     if replica.own_log() == OwnLog::Asking {
-        info!("asking other members for this node's own log, since the host was booted");
+        info!(
+            "the host was rebooted; checking this node's log against other members before writing"
+        );
     } else if let Some(head) = own {
         witness.saw(head);
     }

@@ -174,7 +174,9 @@ async fn a_guest_is_served_the_join_exchange_only() {
     let socket = bind(&identity());
     for purpose in [Purpose::Sync, Purpose::Call, Purpose::RelayedJoin] {
         let dialled = hello::dial(&socket, a.at, &Hello::Guest).await.expect("welcome");
-        let DialOutcome::Peer(connection, _) = dialled else { panic!("nobody was removed") };
+        let DialOutcome::Peer(connection, _) = dialled else {
+            panic!("expected a peer, not a removal proof")
+        };
         let (mut send, mut receive) = link::open(&connection, purpose).await.expect("open");
         let request = SyncRequest::Compare { digest: [0; 16] };
         frame::write_bytes(&mut send, request.encode().into()).await.expect("open");
@@ -183,7 +185,9 @@ async fn a_guest_is_served_the_join_exchange_only() {
     }
     // It gets no stream to push on.
     let dialled = hello::dial(&socket, a.at, &Hello::Guest).await.expect("welcome");
-    let DialOutcome::Peer(connection, _) = dialled else { panic!("nobody was removed") };
+    let DialOutcome::Peer(connection, _) = dialled else {
+        panic!("expected a peer, not a removal proof")
+    };
     let push = timeout(SOON, connection.open_uni()).await.expect("over soon");
     assert!(matches!(push, Err(ConnectionError::ApplicationClosed(_))), "{push:?}");
     still_lets_in(&a).await;
@@ -326,7 +330,9 @@ async fn admitted(a: &Member) -> Puppet {
         session: rand::random(),
     });
     let dialled = hello::dial(&socket, a.at, &hello).await.expect("welcome");
-    let DialOutcome::Peer(connection, peer) = dialled else { panic!("nobody was removed") };
+    let DialOutcome::Peer(connection, peer) = dialled else {
+        panic!("expected a peer, not a removal proof")
+    };
     assert_eq!(peer.node(), a.handle.id());
     Puppet { node: own.key.id(), hello, socket, connection }
 }

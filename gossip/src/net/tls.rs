@@ -43,7 +43,7 @@ impl TlsConfig {
 
         let mut server = rustls::ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("ring speaks TLS 1.3")
+            .expect("ring supports TLS 1.3")
             .with_client_cert_verifier(verifier.clone())
             .with_cert_resolver(Arc::new(rustls::server::AlwaysResolvesServerRawPublicKeys::new(
                 certified.clone(),
@@ -53,7 +53,7 @@ impl TlsConfig {
 
         let mut client = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("ring speaks TLS 1.3")
+            .expect("ring supports TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(verifier)
             .with_client_cert_resolver(Arc::new(

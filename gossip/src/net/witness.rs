@@ -80,7 +80,7 @@ impl Witness {
             let _ = fs::remove_file(&self.path);
             if !self.failing {
                 let path = self.path.display();
-                warn!(%path, %error, "cannot note how far this node's log has come: the next start waits for a peer");
+                warn!(%path, %error, "cannot record the position of this node's log; the next start waits for a peer before writing");
             }
             self.failing = true;
         }

@@ -289,7 +289,7 @@ impl Replica {
             tracing::warn!(
                 had,
                 found,
-                "this node's disk was restored or cloned: its own records are back from its peers"
+                "this node's disk was restored or cloned; its records were recovered from peers"
             );
         }
         if !self.is_unconfirmed() {

@@ -22,13 +22,13 @@ use crate::view::{self, KnownHead};
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
     /// What was prepared before is neither committed nor abandoned.
-    #[error("an earlier write is not finished")]
+    #[error("an earlier write is still in progress")]
     Busy,
     /// This node does not know whether its disk holds all of its own log, and no peer has answered yet.
-    #[error("this node waits for a peer since its host was booted")]
+    #[error("this node waits for a peer to confirm its log after the host's reboot")]
     Asking,
     /// This node has written all that a node may. What makes room can be written.
-    #[error("this node has written {} records of {} bytes in all, and may write no more", size.records, size.bytes)]
+    #[error("this node has reached its record quota ({} records, {} bytes)", size.records, size.bytes)]
     Full {
         /// How much of what it has written stands.
         size: Size,
@@ -40,7 +40,7 @@ pub enum PrepareError {
     #[error("the cluster has settings that this version of overlayd does not understand")]
     Unsupported,
     /// A draft that is no record.
-    #[error("draft {index} cannot be written")]
+    #[error("cannot write record {index} of the batch")]
     Draft {
         /// Its place, from 0.
         index: usize,
@@ -57,13 +57,13 @@ pub enum RecoverError {
     #[error("that is not this cluster's recovery key")]
     OtherKey,
     /// Nobody to promote.
-    #[error("the node is no member")]
+    #[error("the node is not a member of the cluster")]
     NoMember,
     /// The record cannot be made.
-    #[error("the admission cannot be written")]
+    #[error("cannot write the admission record")]
     Record(#[source] RecordError),
     /// Gossip has ended.
-    #[error("this node's part in the cluster has ended")]
+    #[error("this node is no longer a member of the cluster")]
     Ended,
 }
 

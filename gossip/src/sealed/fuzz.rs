@@ -105,7 +105,7 @@ impl Link {
         let now = Instant::now();
         let first = sender.seal(node(RECEIVER), GREETING).expect("the key is known");
         let OpenOutcome::Reply(hello) = receiver.open(now, ADDRESS, &first) else {
-            panic!("no hello")
+            panic!("no valid hello received")
         };
         sender.open(now, ADDRESS, &hello[0]);
         receiver.seal(node(SENDER), GREETING).expect("the key is known");

@@ -124,7 +124,9 @@ fn a_datagram_from_another_address_reaches_nothing_until_that_address_answers() 
     let datagram = one.seal(node(2), &packet("home")).expect("a key");
     deliver(now, &mut one, &mut two, datagram);
     let caught = one.seal(node(2), &packet("moved")).expect("a key");
-    let OpenOutcome::Reply(hello) = two.open(now, address(77), &caught) else { panic!("no hello") };
+    let OpenOutcome::Reply(hello) = two.open(now, address(77), &caught) else {
+        panic!("no valid hello received")
+    };
     let OpenOutcome::Reply(again) = one.open(now, address(2), &hello[0]) else {
         panic!("no repeat")
     };

@@ -185,19 +185,19 @@ impl Backend<'_> {
 impl fmt::Display for Ineligible<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NodeNotAllowed => f.write_str("the service does not allow its node"),
+            Self::NodeNotAllowed => f.write_str("its node is not among the service's allowed nodes"),
             Self::NodeDraining => f.write_str("its node is drained"),
             Self::Draining => f.write_str("it is drained"),
             Self::NoWeight => f.write_str("its weight is 0"),
             Self::NotChecked => f.write_str(
-                "a worker asked for the service, so its health check runs on that worker's endpoints only: \
-                 `overlayd service rm` it, and `overlayd apply` it on a manager",
+                "a worker created the service, so its health check runs on that worker's endpoints only: \
+                 remove it with `overlayd service rm`, then run `overlayd apply` on a manager",
             ),
             Self::Second { home, first } => {
                 let host = home.facts.as_ref().map(|facts| facts.name.clone());
                 let host = host.unwrap_or_else(|| home.id.short());
                 let Some(first) = first else {
-                    return write!(f, "the service has one replica, whose home is {host}");
+                    return write!(f, "the service has one replica, which is pinned to {host}");
                 };
                 // Compose gives containers of different hosts the same name.
                 let id = first.body.id.short();
@@ -206,8 +206,8 @@ impl fmt::Display for Ineligible<'_> {
             }
             Self::Outside => f.write_str("the service has one replica, which is outside the cluster"),
             Self::Starting => f.write_str("its health check has not passed yet"),
-            Self::Unhealthy { output: "" } => f.write_str("its health check fails"),
-            Self::Unhealthy { output } => write!(f, "its health check fails: {output}"),
+            Self::Unhealthy { output: "" } => f.write_str("its health check is failing"),
+            Self::Unhealthy { output } => write!(f, "its health check is failing: {output}"),
         }
     }
 }

@@ -105,7 +105,7 @@ impl Index<&EndpointId> for Endpoints {
 
     /// Panics if it is not there, as maps do.
     fn index(&self, id: &EndpointId) -> &Endpoint {
-        self.get(id).expect("no such endpoint")
+        self.get(id).expect("the endpoint id is in the map")
     }
 }
 

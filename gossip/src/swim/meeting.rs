@@ -92,7 +92,7 @@ impl Swim {
         {
             let message = Message::Ack(number);
             let packet = packet::encode(&Header { src, src_incarnation: 0, dst, message }, &[]);
-            note("call a probe off", self.foca.handle_data(&packet, &mut self.outbox));
+            note("cancel a probe", self.foca.handle_data(&packet, &mut self.outbox));
         }
     }
 }

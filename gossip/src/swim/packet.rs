@@ -84,16 +84,16 @@ pub(crate) enum PacketError {
     #[error("malformed")]
     Malformed(#[source] CodecError),
     /// The count of members does not fit the bytes.
-    #[error("{left} bytes after the members")]
+    #[error("{left} trailing bytes after the member list")]
     Trailing { left: usize },
     /// It names another sender than the one whose key sealed it.
-    #[error("{claimed} speaking as {claimed}, sealed by {sealed}")]
+    #[error("the packet names {claimed} as its sender, but was encrypted by {sealed}")]
     Impostor { claimed: NodeId, sealed: NodeId },
     /// It is for another node, or concerns one that is not admitted.
-    #[error("about {node}, which is not ours to answer for")]
+    #[error("the packet refers to {node}, for which this node cannot respond")]
     Stranger { node: NodeId },
     /// A message that overlayd does not send.
-    #[error("a broadcast")]
+    #[error("custom broadcasts are not supported")]
     Broadcast,
 }
 

@@ -159,7 +159,7 @@ fn a_refuted_suspicion_does_not_become_a_verdict() {
     net.run(Duration::from_secs(6));
     assert_eq!(net.states(1)[&node(2)], MemberState::Alive);
     let rejoins = net.members.values().map(Swim::rejoins);
-    assert_eq!(rejoins.collect::<Vec<_>>(), [0; 5], "nobody had to renew its identity");
+    assert_eq!(rejoins.collect::<Vec<_>>(), [0; 5], "no node had to renew its identity");
 }
 
 /// As when many join at once: of whom a record is late, a key or an address is missing, and nothing gets through.

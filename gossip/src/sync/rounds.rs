@@ -186,8 +186,10 @@ impl Rounds {
         let faults = self.faults.entry(from).or_default();
         *faults = faults.saturating_add(1);
         match faults {
-            1 => tracing::warn!(node = %from, fault, "a member sends what cannot be"),
-            _ => tracing::debug!(node = %from, fault, faults, "again"),
+            1 => tracing::warn!(node = %from, fault, "a member violated the sync protocol"),
+            _ => {
+                tracing::debug!(node = %from, fault, faults, "a member violated the sync protocol again")
+            }
         }
         self.avoid.insert(from, now + AVOID);
     }

@@ -159,7 +159,7 @@ impl Session {
             (Stage::Fetching { .. }, SyncReply::Records { origin, complete, records }) => {
                 self.fetched(store, step, origin, complete, records)
             }
-            _ => Err("answered something else than asked"),
+            _ => Err("reply does not match the request"),
         };
         match result {
             Ok(Some(request)) => step.next = Some(request),
@@ -210,10 +210,10 @@ impl Session {
         LogPart { origin, head, records, more }: LogPart,
     ) -> Result<Option<SyncRequest>, &'static str> {
         let Stage::Ranging { origin: asked, above } = self.stage else {
-            return Err("answered something else than asked");
+            return Err("reply does not match the request");
         };
         if asked != origin {
-            return Err("answered for another log");
+            return Err("reply is for another log");
         }
         let last = records.last().map(Record::at);
         for record in head.iter().cloned().chain(records) {
@@ -224,7 +224,7 @@ impl Session {
             return Ok(None);
         }
         if more {
-            let above = last.filter(|last| *last > above).ok_or("a range without progress")?;
+            let above = last.filter(|last| *last > above).ok_or("range reply makes no progress")?;
             resume.insert(origin, above);
             self.stage = Stage::Ranging { origin, above };
             return Ok(Some(SyncRequest::Range { origin, above }));
@@ -288,10 +288,10 @@ impl Session {
         records: Vec<Record>,
     ) -> Result<Option<SyncRequest>, &'static str> {
         let Stage::Fetching { head, missing } = &mut self.stage else {
-            return Err("answered something else than asked");
+            return Err("reply does not match the request");
         };
         if origin != head.origin {
-            return Err("answered for another log");
+            return Err("reply is for another log");
         }
         let before = missing.len();
         for record in records {
@@ -307,7 +307,7 @@ impl Session {
         if missing.len() == before {
             // It has moved on since it listed: the next comparison starts from there.
             let moved_on = complete != head.at();
-            return if moved_on { Ok(None) } else { Err("withholds what it listed") };
+            return if moved_on { Ok(None) } else { Err("listed records were withheld") };
         }
         let (head, missing) = (head.clone(), std::mem::take(missing));
         self.fetch_or_conclude(store, step, head, missing)
@@ -323,7 +323,7 @@ impl Session {
         let origin = head.origin;
         if missing.is_empty() {
             if !conclude(store, step, origin, &head) && !self.holds_lost {
-                tracing::warn!(%origin, version = head.version, "a log that cannot be made whole");
+                tracing::warn!(%origin, version = head.version, "cannot complete a log: its records do not match its signed head");
             }
             let (_, dropped) = store.prove(origin);
             step.dropped.extend(dropped);
@@ -351,7 +351,7 @@ impl Listing {
     ) -> Result<Option<SyncRequest>, &'static str> {
         let origin = self.origin;
         if head.origin != origin || !store.key_of(origin).is_some_and(|key| head.verify(&key)) {
-            return Err("a listing with a forged head");
+            return Err("listing has a forged head");
         }
         if self.head.as_ref().is_some_and(|first| *first != head) {
             if self.restarts == MAX_RESTARTS {
@@ -364,15 +364,15 @@ impl Listing {
         for entry in entries {
             let after = self.entries.last_key_value();
             if after.is_some_and(|(last, _)| *last >= entry.key) {
-                return Err("a listing out of order");
+                return Err("listing is out of order");
             }
             if entry.key.1.len() > MAX_KEY {
-                return Err("a listing of what is no record");
+                return Err("listing has an invalid entry");
             }
             self.entries.insert(entry.key.clone(), entry);
         }
         if self.entries.len() > MAX_LISTING {
-            return Err("a listing without end");
+            return Err("listing does not terminate");
         }
         if more {
             let after = self.entries.last_key_value().map(|(key, _)| key.clone());
@@ -383,7 +383,7 @@ impl Listing {
             listed.put(entry.key.clone(), Some(entry.hash));
         }
         if listed.root() != head.live_root {
-            return Err("a listing that its head does not prove");
+            return Err("listing does not match its head's live root");
         }
         self.proved = true;
         Ok(None)
@@ -446,7 +446,7 @@ fn take(
     listed: bool,
 ) -> Result<(), &'static str> {
     if record.origin != origin {
-        return Err("a record of another log");
+        return Err("record belongs to another log");
     }
     let inserted = match listed {
         true => store.insert_listed(record.clone()),
@@ -458,7 +458,7 @@ fn take(
             step.inserted.extend(released);
             Ok(())
         }
-        InsertOutcome::Refused(_) => Err("a record that was refused"),
+        InsertOutcome::Refused(_) => Err("record was rejected"),
         InsertOutcome::Known
         | InsertOutcome::Stale
         | InsertOutcome::Waiting

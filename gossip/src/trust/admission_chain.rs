@@ -51,31 +51,33 @@ pub enum MembershipStatus {
 #[derive(Debug, thiserror::Error)]
 pub enum AdmissionChainError {
     /// No record at all.
-    #[error("an empty passport")]
+    #[error("the admission chain is empty")]
     Empty,
     /// More admissions than a chain may have.
-    #[error("a passport of {len} records, {} allowed", Passport::MAX_RECORDS)]
+    #[error("the admission chain has {len} records; the limit is {}", Passport::MAX_RECORDS)]
     TooLong {
         /// Records found.
         len: usize,
     },
     /// The first record begins no cluster.
-    #[error("the passport does not begin with a genesis")]
+    #[error("the admission chain does not start with a valid genesis record")]
     Genesis(#[source] GenesisError),
     /// A record that is no well-formed admission.
-    #[error("record {index} of the passport is no admission")]
+    #[error("record {index} of the admission chain is not an admission")]
     NotAnAdmission {
         /// Its place, from 0.
         index: usize,
     },
     /// An admission that the node before did not sign.
-    #[error("record {index} of the passport is not signed by the one let in before it")]
+    #[error(
+        "record {index} of the admission chain is not signed by the node that the previous record admits"
+    )]
     Forged {
         /// Its place, from 0.
         index: usize,
     },
     /// An admission by a worker.
-    #[error("record {index} of the passport is written by a worker")]
+    #[error("record {index} of the admission chain was written by a worker")]
     IssuerIsWorker {
         /// Its place, from 0.
         index: usize,

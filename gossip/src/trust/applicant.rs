@@ -19,7 +19,7 @@ pub struct Applicant {
 /// A name that no node may have.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{name:?} is no node name: 1 to {} characters of a-z, A-Z, 0-9, '-', '_' and '.'",
+    "{name:?} is not a valid node name: use 1 to {} characters from a-z, A-Z, 0-9, '-', '_' and '.'",
     Applicant::MAX_NAME
 )]
 pub struct NameError {

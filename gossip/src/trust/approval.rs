@@ -67,22 +67,22 @@ pub struct RevealAccepted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ApprovalRefusal {
     /// As many requests are pending as may be.
-    #[error("too many nodes wait for approval; try again in some minutes")]
+    #[error("too many nodes are waiting for approval; try again in a few minutes")]
     TooMany,
     /// This commitment was used before, is not known, or timed out.
-    #[error("the request is not known, or timed out; begin again")]
+    #[error("the join request is unknown or has timed out; run overlayd join again")]
     NotOpen,
     /// A signature does not hold, or the name is not acceptable.
-    #[error("the request does not hold")]
+    #[error("the join request is invalid")]
     Invalid,
     /// The node was removed; its key is never admitted again.
-    #[error("this node was removed from the cluster: it needs a new identity")]
+    #[error("this node was removed from the cluster and needs a new identity to join again")]
     Removed,
     /// A person said no.
     #[error("the request was rejected")]
     Rejected,
     /// Nobody approved in time.
-    #[error("nobody approved the request in time")]
+    #[error("the request timed out before it was approved")]
     TimedOut,
 }
 
@@ -92,7 +92,7 @@ pub struct JoinCode([u8; 6]);
 
 /// A text that is no code.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not a join code: six characters of A-Z and 2-7")]
+#[error("{text:?} is not a join code: expected six characters from A-Z and 2-7")]
 pub struct ParseCodeError {
     /// The text given.
     pub text: String,

@@ -28,16 +28,16 @@ pub struct RevealedJoiner {
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
     /// A passport does not hold.
-    #[error("the peer showed a passport that does not hold")]
+    #[error("the peer presented an invalid admission chain")]
     Passport(#[source] AdmissionChainError),
     /// The one that answered may let nobody in.
-    #[error("the answer does not come from a manager")]
+    #[error("the response is not from a manager")]
     NotAManager,
     /// A signature does not hold.
-    #[error("the answer is not signed by the manager it names")]
+    #[error("the response is not signed by the manager that it names")]
     Forged,
     /// The passport at the end is of another cluster than the one approved, or for another key.
-    #[error("the passport received is not ours")]
+    #[error("the received admission chain is not for this node")]
     NotOurs,
 }
 

@@ -118,10 +118,12 @@ pub struct PendingSummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecideError {
     /// No pending request has it.
-    #[error("no node that waits for approval here shows this code")]
+    #[error("no pending join request on this manager has this code")]
     Unknown,
     /// Two pending requests have it: all of them were dropped.
-    #[error("two waiting nodes show the same code; both were rejected and must ask again")]
+    #[error(
+        "two pending join requests have the same code; both were rejected, and both nodes must join again"
+    )]
     Ambiguous,
 }
 

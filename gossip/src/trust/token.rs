@@ -38,13 +38,13 @@ pub struct JoinToken {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseTokenError {
     /// It does not look like `OVL1-…-…`.
-    #[error("a token reads OVL1-<cluster>-<secret>; this text does not")]
+    #[error("invalid token: expected the form OVL1-<cluster>-<secret>")]
     Form,
     /// The part that names the cluster is damaged.
-    #[error("the cluster id in the token is damaged: it has 52 characters of a-z and 2-7")]
+    #[error("the cluster id in the token is damaged: expected 52 characters from a-z and 2-7")]
     Cluster,
     /// The secret part is damaged.
-    #[error("the secret in the token is damaged: it has 52 characters of a-z and 2-7")]
+    #[error("the secret in the token is damaged: expected 52 characters from a-z and 2-7")]
     Seed,
 }
 
@@ -130,7 +130,7 @@ pub struct TokenOffer {
 #[derive(Debug, thiserror::Error)]
 pub enum OfferError {
     /// The token is for another cluster than the peer's.
-    #[error("the token is for cluster {}, the peer belongs to {}", expected.short(), found.short())]
+    #[error("the token is for cluster {}, but the peer belongs to {}", expected.short(), found.short())]
     OtherCluster {
         /// The token's.
         expected: ClusterId,
@@ -138,16 +138,16 @@ pub enum OfferError {
         found: ClusterId,
     },
     /// A passport does not hold.
-    #[error("the peer showed a passport that does not hold")]
+    #[error("the peer presented an invalid admission chain")]
     Passport(#[source] AdmissionChainError),
     /// The passport is another node's.
-    #[error("the peer showed another node's passport")]
+    #[error("the peer presented the admission chain of another node")]
     NotThePeer,
     /// The token's record is not one that a manager of this cluster signed.
-    #[error("the peer showed a token record that no manager signed")]
+    #[error("the peer presented a token record that is not signed by a manager")]
     Record,
     /// The token is no longer good.
-    #[error("the token expired {ago_seconds} s ago, by this host's clock")]
+    #[error("the token expired {ago_seconds} s ago according to this host's clock")]
     Expired {
         /// How long ago.
         ago_seconds: u64,
@@ -235,25 +235,25 @@ pub enum TokenRefusal {
     #[error("the token is for another cluster")]
     OtherCluster,
     /// A signature does not hold, or the name is not acceptable.
-    #[error("the proof does not hold")]
+    #[error("the proof of possession of the token is invalid")]
     Invalid,
     /// No such token is known.
-    #[error("no such token, or this node has not heard of it yet")]
+    #[error("the token does not exist, or has not reached the manager yet")]
     Unknown,
     /// Its time is over.
-    #[error("the token expired, by the clock of the manager that was asked")]
+    #[error("the token has expired according to the manager's clock")]
     Expired,
     /// It has let in as many nodes as it may.
-    #[error("the token was used up: it lets in {uses}")]
+    #[error("the token is used up: its use limit is {uses}")]
     UsedUp {
         /// How many it lets in.
         uses: u32,
     },
     /// The proof claims another role than the token gives.
-    #[error("the token gives another role")]
+    #[error("the token is for a different role")]
     OtherRole,
     /// The node was removed; its key is never admitted again.
-    #[error("this node was removed from the cluster: it needs a new identity")]
+    #[error("this node was removed from the cluster and needs a new identity to join again")]
     Removed,
     /// A manager ended it.
     #[error("the token was revoked")]

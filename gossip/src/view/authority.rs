@@ -155,8 +155,8 @@ impl Authority {
     /// Whether `node` is a manager by what counts, removed or demoted since or not.
     pub(super) fn check_manager(&self, node: NodeId) -> Result<(), &'static str> {
         match self.admitted.get(&node).map(|member| member.role) {
-            None => Err("the admission of its origin does not count"),
-            Some(Role::Worker) => Err("cluster scope, written by a worker"),
+            None => Err("the admission of its origin is not valid"),
+            Some(Role::Worker) => Err("a worker cannot write cluster-scope records"),
             Some(Role::Manager) => Ok(()),
         }
     }
@@ -169,7 +169,7 @@ impl Authority {
     /// Why an own record of a node that is no member is worth naming: it was written past the head its remover knew.
     pub(super) fn refuses_own(&self, record: &Record) -> Option<&'static str> {
         if !self.admitted.contains_key(&record.origin) {
-            return Some("the admission of its origin does not count");
+            return Some("the admission of its origin is not valid");
         }
         let removed = self.removed.get(&record.origin);
         let was_demoted = removed.is_some_and(|removed| removed.0.iter().any(|c| c.demotes));
@@ -223,7 +223,10 @@ impl Authority {
             let word = self.words.get(&origin);
             for record in log.of_kind(Kind::Genesis) {
                 if genesis::cluster_of(record) != store.cluster() {
-                    refused.insert(Refused::new(record, "no genesis of this cluster".to_owned()));
+                    refused.insert(Refused::new(
+                        record,
+                        "not the genesis record of this cluster".to_owned(),
+                    ));
                 }
             }
             for record in log.of_kind(Kind::Admission) {
@@ -478,7 +481,8 @@ fn demotes(record: &Record) -> bool {
     record.kind == Kind::Demotion as u16
 }
 
-const UNKNOWN: &str = "written by a removed node, and not known to its remover";
-const UNKNOWN_TO_DEMOTER: &str = "written by a demoted manager, and not known to who demoted it";
-const OUTRANKED: &str = "of one that outranks its writer, and removed or demoted it";
-const PENDING: &str = "pending: what it follows is not held";
+const UNKNOWN: &str = "written by a removed node, and unknown to the manager that removed it";
+const UNKNOWN_TO_DEMOTER: &str =
+    "written by a demoted manager, and unknown to the manager that demoted it";
+const OUTRANKED: &str = "its target outranks its writer, and removed or demoted it";
+const PENDING: &str = "pending: the preceding authority record has not arrived";

@@ -171,7 +171,7 @@ impl EndpointContext {
                 continue;
             }
             if !ids.insert(body.id) {
-                view.refuse(record, "its id is another node's endpoint");
+                view.refuse(record, "its id belongs to an endpoint of another node");
                 continue;
             }
             let is_said = !self.first.is_empty() || !self.replaced.is_empty();

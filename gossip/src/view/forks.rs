@@ -20,7 +20,7 @@ pub(super) fn derive(
         let node = fork.node();
         let Some(key) = view.store.key_of(node) else { continue };
         if !checked.remember(before, fork.id(), || fork.holds(&key)) {
-            view.refuse(record, "a fork that it does not prove");
+            view.refuse(record, "it does not prove the fork that it reports");
             continue;
         }
         let epoch = view.store.log(node).map_or(0, |log| log.epoch());

@@ -92,7 +92,7 @@ pub(super) fn health(
             let output = EndpointHealth::cut(&body.output);
             health.insert(body.endpoint, EndpointHealth { output, ..(**body).clone() });
         } else {
-            view.refuse(record, "the health of another node's endpoint");
+            view.refuse(record, "it reports the health of another node's endpoint");
         }
     }
     health
@@ -228,6 +228,6 @@ fn settle_ports(services: &mut BTreeMap<ServiceId, Service>) {
     }
     for (id, index, holder) in conflicts {
         let port = services.get_mut(&id).and_then(|service| service.ports.get_mut(index));
-        port.expect("a claim of a service at hand").conflict = Some(holder);
+        port.expect("every claim belongs to a known service").conflict = Some(holder);
     }
 }

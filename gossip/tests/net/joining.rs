@@ -186,7 +186,8 @@ async fn peers_that_cannot_let_in_say_why() {
     assert!(matches!(refused, Err(JoinError::Peer(DialError::NotInCluster { .. }))), "{refused:?}");
     let deaf = std::net::UdpSocket::bind("127.0.0.20:0").expect("loopback");
     let deaf = deaf.local_addr().expect("bound");
-    let error = a.try_join(&a.bind(), deaf, JoinHow::Approval).await.expect_err("nobody there");
+    let error =
+        a.try_join(&a.bind(), deaf, JoinHow::Approval).await.expect_err("no agent listens there");
     assert!(matches!(error, JoinError::Peer(DialError::Unreachable { .. })), "{error:?}");
     assert_eq!((error.code(), error.is_final()), ("peer_unreachable", false));
 }

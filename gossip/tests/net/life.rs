@@ -303,7 +303,7 @@ async fn who_removes_the_only_peer_waits_no_longer() {
     host.boot();
     let socket = host.bind();
     let a = host.start(socket, passport, vec![], vec![]).await;
-    let state = a.handle.remove(id).await.expect("a person says so");
+    let state = a.handle.remove(id).await.expect("the operator overrides the wait");
     assert_eq!((state.nodes.len(), state.nodes[&a.id()].epoch), (1, 2));
     a.mint(Role::Worker, None).await;
 }

@@ -165,10 +165,10 @@ fn every_backend_without_new_flows_has_its_reason() {
         ("up", None),
         ("new", Some("its health check has not passed yet")),
         ("starting", Some("its health check has not passed yet")),
-        ("sick", Some("its health check fails: connection refused")),
+        ("sick", Some("its health check is failing: connection refused")),
         ("leaving", Some("it is drained")),
         ("there", Some("its node is drained")),
-        ("forbidden", Some("the service does not allow its node")),
+        ("forbidden", Some("its node is not among the service's allowed nodes")),
     ];
     let expected: Vec<_> =
         expected.map(|(name, why)| (name.to_owned(), why.map(str::to_owned))).into();
@@ -215,8 +215,8 @@ fn a_service_of_one_replica_serves_where_it_is_at_home_and_nowhere_else() {
     assert_eq!(eligible(&three.state(), id(1)), ["second"], "a worker has no say");
     three.manager.write(26, &second.tombstone());
     let name = three.state().node_name(three.manager.id());
-    let why = format!("the service has one replica, whose home is {name}");
-    let unhealthy = "its health check fails: connection refused".to_owned();
+    let why = format!("the service has one replica, which is pinned to {name}");
+    let unhealthy = "its health check is failing: connection refused".to_owned();
     assert_eq!(reasons(&three.state(), id(1)), [("first".into(), Some(unhealthy))]);
     three.worker.write(27, &health(&first, Health::Healthy).draft());
     assert_eq!(reasons(&three.state(), id(1)), [("first".into(), Some(why))]);
@@ -279,5 +279,5 @@ fn a_node_speaks_of_its_own_endpoints_health_only_and_briefly() {
     assert_eq!(state.health[&body.id].health, Health::Healthy);
     assert_eq!(state.health[&body.id].output.len(), EndpointHealth::MAX_OUTPUT);
     assert_eq!(state.refused.len(), 1);
-    assert_eq!(state.refused[0].reason, "the health of another node's endpoint");
+    assert_eq!(state.refused[0].reason, "it reports the health of another node's endpoint");
 }

@@ -151,7 +151,7 @@ fn until_all_is_held_that_its_demoter_had_decided_before_nobody_is_cut_off() {
     for record in others {
         let _ = early.insert(record.clone());
     }
-    assert_eq!(late.len(), 2, "both have let it in");
+    assert_eq!(late.len(), 2, "both managers admitted it");
     assert!(derive(&early).is_manager(cluster.demoted.id()));
     for record in late {
         let _ = early.insert(record.clone());

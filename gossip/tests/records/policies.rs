@@ -62,7 +62,7 @@ fn a_policy_of_more_ports_than_one_may_name_is_refused() {
     founder.write(20, &PolicyBody { ports: [all].into(), ..policy(app, 1, true) }.draft());
     let state = derive(&store_of(&[&founder, &manager, &worker]));
     assert!(state.policies.is_empty());
-    assert_eq!(state.refused[0].reason, "a policy of too many ports");
+    assert_eq!(state.refused[0].reason, "the policy has too many ports");
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn who_changed_it_beside_the_change_that_prevails_is_named_until_somebody_decide
     let beside = change(&web, "b");
     three.founder.write(30, &change(&web, "a").draft());
     let web = three.state().services.remove(&id(1)).expect("it is there");
-    assert!(web.overruled.is_empty(), "nobody else has a word in it");
+    assert!(web.overruled.is_empty(), "no other manager changed it");
     three.founder.write(40, &change(&web, "c").draft());
     three.manager.write(50, &beside.draft());
     let web = three.state().services.remove(&id(1)).expect("it is there");
@@ -152,7 +152,7 @@ fn the_first_to_publish_a_port_holds_it_and_a_refused_one_blocks_nobody() {
     let conflict = |number| state.services[&id(number)].ports[0].conflict;
     assert_eq!(conflict(2), None);
     assert_eq!(conflict(1), Some(id(2)), "later by the clock");
-    assert_eq!(conflict(3), None, "8001 is held by nobody");
+    assert_eq!(conflict(3), None, "port 8001 is unclaimed");
     assert_eq!(conflict(4), None, "another protocol");
 
     three.founder.write(60, &ServiceRemoval { service: id(2) }.draft());

@@ -270,7 +270,10 @@ fn an_endpoint_keeps_its_id_and_its_name_whatever_date_another_nodes_record_has(
     for hlc in [1, 13] {
         thief.endpoint(hlc, &EndpointBody { mac: MacAddr([9; 6]), ..db.clone() });
         let state = derived(&founder, &victim, &thief);
-        assert_eq!(refused_of(&state, thief.id()), [(18, "its id is another node's endpoint")]);
+        assert_eq!(
+            refused_of(&state, thief.id()),
+            [(18, "its id belongs to an endpoint of another node")]
+        );
         assert_eq!(substance(state), substance(before.clone()));
     }
     thief.write(14, &db.tombstone());
@@ -472,7 +475,7 @@ fn records_wait_for_their_admission_and_come_with_it() {
     assert_eq!(store.waiting().count(), 2);
     let _ = store.insert(founder.records[2].clone());
     assert_eq!(store.waiting().count(), 0);
-    assert_eq!(store.key_of(Writer::new(5).id()), None, "a worker admits nobody");
+    assert_eq!(store.key_of(Writer::new(5).id()), None, "a worker cannot admit nodes");
     let _ = store.insert(promoted);
     assert_eq!(store.key_of(Writer::new(5).id()), Some(Writer::new(5).key.public()));
 }

@@ -37,7 +37,8 @@ impl Host {
         let (key, passport) = (self.key.clone(), self.passport.clone());
         let config = ReplicaConfig { key, passport, booted };
         let records = self.disk.values().cloned().collect();
-        let replica = Replica::new(config, records, now, unix_ms, seed).expect("a good passport");
+        let replica =
+            Replica::new(config, records, now, unix_ms, seed).expect("a valid admission chain");
         self.replica = Some(replica);
     }
 

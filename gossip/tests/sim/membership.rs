@@ -37,7 +37,7 @@ fn nobody_innocent_is_declared_down_at_moderate_loss() {
             world.seen.iter().filter(|(.., state)| *state == MemberState::Down).collect();
         assert!(downs.is_empty(), "{downs:?}");
         let rejoins: u64 = world.running().iter().map(|id| world.replica(*id).rejoins()).sum();
-        assert_eq!(rejoins, 0, "nobody had to renew its identity");
+        assert_eq!(rejoins, 0, "no node had to renew its identity");
     });
 }
 

@@ -128,7 +128,7 @@ fn a_flood_of_unknown_records_is_bounded_holds_nobody_up_and_goes_with_its_autho
             let store = world.replica(id).store();
             let kinds: Vec<_> = store.log(bad).expect("some").live().map(|r| r.kind).collect();
             assert_eq!(kinds, [Kind::RangeGrant as u16]);
-            assert!(store.log(gone).is_none(), "nothing that anybody needs");
+            assert!(store.log(gone).is_none(), "no record of it is needed");
             assert!(world.replica(id).state().deeds.contains_key(&deed.id()));
         }
         world.check_disks();

@@ -116,7 +116,8 @@ fn who_removes_the_only_other_node_goes_on_alone() {
         let (now, unix_ms) = (world.now, world.unix_ms());
         let replica = world.replica(id);
         let removal = replica.removal(gone);
-        let records = replica.prepare_unasked(unix_ms, removal).expect("a person says so");
+        let records =
+            replica.prepare_unasked(unix_ms, removal).expect("the operator overrides the wait");
         replica.commit(now, records.clone());
         assert_eq!((records[0].epoch, replica.own_log()), (2, OwnLog::Current));
         world.create_network(id, "app");
@@ -172,7 +173,7 @@ fn two_records_for_one_place_fence_the_node_everywhere_until_it_opens_a_higher_e
             let store = world.replica(id).store();
             store.logs().all(|(_, log)| log.of_kind(gossip::Kind::Fork).next().is_none())
         });
-        world.eventually(SOON, "converged for good", World::is_converged);
+        world.eventually(SOON, "converged permanently", World::is_converged);
         world.check_disks();
     });
 }
@@ -185,7 +186,7 @@ fn a_forked_node_that_is_removed_leaves_the_same_deeds_everywhere() {
         world.network.sides.clear();
         let removal = world.replica(world.ids[0]).removal(id);
         world.write(world.ids[0], removal);
-        world.eventually(SOON, "the same deeds", |world| {
+        world.eventually(SOON, "the same range grants", |world| {
             let ids = world.running();
             ids.into_iter().all(|id| {
                 let state = world.replica(id).state();

@@ -16,7 +16,7 @@ fn a_removed_node_is_put_out_everywhere_and_not_heard_again() {
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
         let drafts = world.replica(manager).removal(removed);
         world.write(manager, drafts);
-        world.eventually(Duration::from_secs(10), "put out", |world| {
+        world.eventually(Duration::from_secs(10), "removed", |world| {
             let ids = world.running();
             let out = |id| !world.replica(id).members().0.contains_key(&removed);
             ids.into_iter().filter(|id| *id != removed).all(out)

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseIdError {
     /// Not base32, or not the length of this kind of identifier.
-    #[error("{text:?} is not {what} ({len} characters of a-z and 2-7)")]
+    #[error("{text:?} is not {what} (expected {len} characters from a-z and 2-7)")]
     Malformed {
         /// What was expected, with its article.
         what: &'static str,

@@ -58,7 +58,7 @@ impl Actor {
         if proved.contains(&address) && !is_said {
             return;
         }
-        debug!(node = %node.short(), %address, %used, "address proved");
+        debug!(node = %node.short(), %address, %used, "address verified");
         // the one that is used comes first, also after a restart
         for (proof, at) in [address, used].into_iter().zip(unix_ms()..) {
             proved.retain(|known| *known != proof);

@@ -26,11 +26,11 @@ impl Actor {
             let issuer = *self.issuers.iter().find(|issuer| state.is_silenced(**issuer))?;
             let name = state.node_name(issuer);
             Some(match removed_by(state, issuer) {
-                Some(by) => format!("{by}, with {name}, which had let it in"),
+                Some(by) => format!("{by}, together with {name}, which had admitted it"),
                 None => {
                     let by = state.nodes.get(&issuer)?.demoted_by.iter().copied();
                     let by = state.node_names(by).join(", ");
-                    format!("{by}, who had made a worker of {name} before that let it in")
+                    format!("{by}, which demoted {name} before {name} admitted this node")
                 }
             })
         };

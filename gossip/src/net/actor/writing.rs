@@ -213,7 +213,7 @@ impl Actor {
         }
         match self.prepare(vec![self.replica.admission(key, role, via)]) {
             Ok(records) => {
-                info!(node = %node.short(), ?role, "letting a node in");
+                info!(node = %node.short(), ?role, "admitting a node");
                 self.write(records, vec![Completion::Admitted(node, reply)]);
             }
             Err(error) => drop(reply.send(Err(AdmitError::Write(error)))),

@@ -27,8 +27,12 @@ impl Headroom {
         let Ok(length) = fs::metadata(&self.path).map(|file| file.len()) else { return };
         if self.at != Some(length) {
             let given = self.allocate(length + BYTES);
-            self.at =
-                given.inspect_err(|error| debug!(%error, "no room ahead")).ok().map(|()| length);
+            self.at = given
+                .inspect_err(
+                    |error| debug!(%error, "cannot preallocate disk space for the database"),
+                )
+                .ok()
+                .map(|()| length);
         }
     }
 

@@ -12,7 +12,7 @@ use super::{
 pub enum SpecError {
     /// No DNS name.
     #[error(
-        "{name:?} cannot name {what}: lower-case letters, digits, - and _, with dots between labels of at most 63"
+        "{name:?} is not a valid name for {what}: use lower-case letters, digits, - and _, in dot-separated labels of at most 63 characters"
     )]
     Name {
         /// Where it stands.
@@ -24,37 +24,39 @@ pub enum SpecError {
     },
     /// `tasks.` is the prefix under which backends resolve.
     #[error(
-        "{name:?} cannot name a service: names that begin with \"tasks.\" are those of backends"
+        "{name:?} is not a valid name for a service: the prefix \"tasks.\" is reserved for the DNS records of backends"
     )]
     Tasks {
         /// The name.
         name: String,
     },
     /// A selector of nothing.
-    #[error("it selects by nothing")]
+    #[error("the selector is empty")]
     SelectsNothing,
     /// Nothing outside the cluster, or too many of them.
     #[error(
-        "it leads to something that is not outside the cluster, or to more than {}",
+        "external backends must be outside the cluster, and a service can have at most {}",
         External::MAX
     )]
     External,
     /// Who is outside does not see this cluster's nodes.
-    #[error("a service that leads outside the cluster publishes no ports")]
+    #[error(
+        "a service with backends outside the cluster publishes no ports; remove its published ports"
+    )]
     ExternalPorts,
     /// Policies are about endpoints.
     #[error(
-        "nobody can be kept from what is outside the cluster: a service that leads there has no `allow_from`"
+        "a service with backends outside the cluster cannot have `allow_from`: policies apply only to endpoints"
     )]
     ExternalPolicy,
     /// Not a share.
-    #[error("a weight of {weight} is not from 0 to {MAX_WEIGHT}")]
+    #[error("weight {weight} is out of range: use 0 to {MAX_WEIGHT}")]
     Weight {
         /// The weight.
         weight: u16,
     },
     /// No label.
-    #[error("a label has no name, or one that is too long")]
+    #[error("a label name is empty or too long")]
     Label {
         /// Where it stands.
         field: String,
@@ -70,15 +72,15 @@ pub enum SpecError {
         port: String,
     },
     /// Clients choose for themselves.
-    #[error(
-        "endpoint mode dnsrr cannot keep the flows of a client together: use endpoint mode vip"
-    )]
+    #[error("endpoint mode dnsrr does not support client affinity: use endpoint mode vip")]
     DnsrrAffinity,
     /// Round robin has no virtual address.
-    #[error("endpoint mode dnsrr has no virtual address")]
+    #[error("endpoint mode dnsrr has no virtual IP")]
     DnsrrVip,
     /// Not ports.
-    #[error("{published} to {target}, {count} of them: ports are 1 to 65535")]
+    #[error(
+        "cannot publish {count} ports from {published} to target {target}: ports are 1 to 65535"
+    )]
     PortRange {
         /// Which of the ports.
         index: usize,
@@ -90,7 +92,7 @@ pub enum SpecError {
         count: u16,
     },
     /// No protocol of the mesh.
-    #[error("{port}: published ports carry tcp and udp")]
+    #[error("{port}: published ports support only tcp and udp")]
     PortProtocol {
         /// Which of the ports.
         index: usize,
@@ -98,7 +100,7 @@ pub enum SpecError {
         port: String,
     },
     /// Published twice by one service.
-    #[error("{port} is published twice: {other} takes it too")]
+    #[error("{port} is published twice: it overlaps {other}")]
     PortTwice {
         /// Which of the ports.
         index: usize,
@@ -109,7 +111,7 @@ pub enum SpecError {
     },
     /// More ports than can be published at once.
     #[error(
-        "{ports} ports in {entries} entries: at most {MAX_PORTS} in {MAX_ENTRIES} can be published"
+        "cannot publish {ports} ports in {entries} entries: the limit is {MAX_PORTS} ports in {MAX_ENTRIES} entries"
     )]
     TooManyPorts {
         /// Entries.
@@ -118,7 +120,7 @@ pub enum SpecError {
         ports: usize,
     },
     /// No address of a node.
-    #[error("{host_ip} is no address of a host")]
+    #[error("{host_ip} is not a valid host address")]
     HostIp {
         /// Which of the ports.
         index: usize,
@@ -126,7 +128,9 @@ pub enum SpecError {
         host_ip: std::net::IpAddr,
     },
     /// No name of a port.
-    #[error("{name:?} cannot name a port: lower-case letters, digits, - and _, 63 at most")]
+    #[error(
+        "{name:?} is not a valid port name: use at most 63 lower-case letters, digits, - and _"
+    )]
     PortName {
         /// Which of the ports.
         index: usize,
@@ -134,7 +138,9 @@ pub enum SpecError {
         name: String,
     },
     /// No interface of a node.
-    #[error("{name:?} is no interface name (1 to 15 bytes, no space, slash or colon)")]
+    #[error(
+        "{name:?} is not a valid interface name: use 1 to 15 bytes, without spaces, slashes or colons"
+    )]
     Interface {
         /// Which of the ports.
         index: usize,
@@ -142,10 +148,10 @@ pub enum SpecError {
         name: String,
     },
     /// No ports among the exposed ones.
-    #[error("exposed ports are 1 to 65535, the first of a range first")]
+    #[error("exposed ports must be 1 to 65535, and a range must start with its lower port")]
     Expose,
     /// A time that cannot be meant.
-    #[error("{value_ms} ms is not from {least_ms} ms to a day")]
+    #[error("{value_ms} ms is out of range: use {least_ms} ms to 24 h")]
     Time {
         /// Where it stands.
         field: &'static str,
@@ -164,10 +170,10 @@ pub enum SpecError {
         reason: &'static str,
     },
     /// On no network.
-    #[error("it is on no network")]
+    #[error("the service is not on any network")]
     NoNetwork,
     /// Too long for a record.
-    #[error("{len} bytes, {MAX_LEN} allowed")]
+    #[error("the service definition is {len} bytes long; the limit is {MAX_LEN}")]
     TooLong {
         /// Its length.
         len: usize,
@@ -346,17 +352,17 @@ fn health_errors(health: &HealthCheck) -> Vec<SpecError> {
     let reason = match &health.probe {
         Probe::Tcp { port: 0 } | Probe::Http { port: 0, .. } => Some("port 0 cannot be probed"),
         Probe::Tcp { .. } => None,
-        Probe::Http { path, .. } if !path.starts_with('/') => Some("a path begins with /"),
-        Probe::Http { path, .. } if bad(path) => Some("a path holds no space"),
+        Probe::Http { path, .. } if !path.starts_with('/') => Some("the path must start with /"),
+        Probe::Http { path, .. } if bad(path) => Some("the path must not contain spaces"),
         Probe::Http { host: Some(host), .. } if host.is_empty() || bad(host) => {
-            Some("a Host header is a name, without space")
+            Some("the Host header must be a name without spaces")
         }
         Probe::Http { .. } => None,
         Probe::Exec { command } if command.first().is_none_or(String::is_empty) => {
-            Some("a command names its program first")
+            Some("the command must start with a program name")
         }
         Probe::Exec { command } if command.iter().any(|word| word.contains('\0')) => {
-            Some("a command holds no zero byte")
+            Some("the command must not contain a NUL byte")
         }
         Probe::Exec { .. } => None,
     };
@@ -473,7 +479,7 @@ mod tests {
     fn sctp_is_not_published() {
         let sctp = PublishedPort { protocol: Protocol::Sctp, ..PublishedPort::new(80, 80) };
         let told = texts(|spec| spec.ports = vec![sctp]);
-        assert_eq!(told, ["80/sctp: published ports carry tcp and udp"]);
+        assert_eq!(told, ["80/sctp: published ports support only tcp and udp"]);
     }
 
     #[test]
@@ -482,7 +488,7 @@ mod tests {
             let range = PublishedPort { count: 10, ..PublishedPort::new(80, 80) };
             spec.ports = vec![range, PublishedPort::new(85, 1)];
         });
-        assert_eq!(twice, ["85/tcp is published twice: 80-89/tcp takes it too"]);
+        assert_eq!(twice, ["85/tcp is published twice: it overlaps 80-89/tcp"]);
     }
 
     #[test]

@@ -60,7 +60,7 @@ impl FromStr for External {
             }),
         };
         parsed.filter(Self::is_good).ok_or_else(|| {
-            format!("{text:?} is no address outside the cluster with its port, such as 192.0.2.1:5432 or db.example.net:5432")
+            format!("{text:?} is not a host and port outside the cluster, such as 192.0.2.1:5432 or db.example.net:5432")
         })
     }
 }

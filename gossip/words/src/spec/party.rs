@@ -33,7 +33,7 @@ impl fmt::Display for Party {
 
 /// A text that means no party.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is neither a name, nor a label as KEY=VALUE, nor '*' for everybody")]
+#[error("{text:?} is neither a name, a KEY=VALUE label, nor '*' for all endpoints")]
 pub struct ParsePartyError {
     text: String,
 }
