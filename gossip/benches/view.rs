@@ -1,4 +1,4 @@
-//! What one record costs a node of a large cluster, beyond its signature: `cargo bench -p gossip --bench view`.
+//! Measures what one record costs a node of a large cluster, apart from its signature: `cargo bench -p gossip --bench view`.
 
 #![allow(clippy::print_stdout, reason = "this is what it is for")]
 

@@ -1,7 +1,8 @@
-//! What the values of the known kinds of record hold.
+//! The value types of the known record kinds.
 //!
-//! Kinds below 16 are *authority* records: permanent, chained by hash within their origin's log (`previous`), never
-//! superseded. Kinds from 16 are a node's own; from 32, cluster scope, counted only from managers.
+//! Kinds below 16 are *authority* records. They are permanent and never superseded; all but range grants are hash-chained
+//! within their origin's log (`previous`). Kinds from 16 describe their own node. Kinds from 32 have cluster scope, and are
+//! valid only from managers.
 
 mod authority;
 mod cluster;

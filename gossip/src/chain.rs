@@ -1,8 +1,8 @@
-//! The authority records of one log (kinds 1 to 3, and 5): each names the one before it by its hash.
+//! The hash chain of one log's authority records (kinds 1 to 3, and 5). Each holds the hash of the previous one.
 //!
-//! Who names a record that way names all before it, and nothing else: the signer cannot add any afterwards. A record that
-//! follows one not held proves nothing, however long that lasts, so it is never named: its signer might keep the missing
-//! one back until it is of use.
+//! A record's hash therefore identifies it and all its predecessors, and the signer cannot insert one later. A record whose
+//! predecessor is missing proves nothing and is never referenced, because its signer might be withholding the predecessor for
+//! later use.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
-//! Proof that one identity runs on two machines, or that its disk was set back: two records for one place of a log.
+//! Proof that one identity runs on two machines, or that its disk was rolled back: two records signed for one log position.
 //!
-//! Whoever finds one writes it into its own log, so everybody comes to hold it. Until the node opens an epoch above it, it
-//! neither gives addresses away nor takes new ones; what it has stands.
+//! The node that detects a fork writes the proof to its own log, which replicates it. Until the forked node opens a higher
+//! epoch, it neither grants nor allocates addresses. Its existing allocations stay.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! The first record of a cluster: its first manager signs it, and the SHA-256 of its value is the cluster's id.
+//! The genesis, a cluster's first record. The first manager signs it, and the SHA-256 of its value is the cluster id.
 
 use std::net::Ipv6Addr;
 

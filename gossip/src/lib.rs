@@ -1,10 +1,10 @@
 //! Trust, membership and replicated signed state of an overlayd cluster.
 //!
-//! Every node writes one signed log of [`Record`]s; every node holds everybody's logs and derives the same
-//! [`ClusterState`] from them. The core is pure: time, randomness and bytes are arguments. `net` (feature `net`) is the
-//! driver: QUIC and sealed datagrams on one UDP port, and the disk.
+//! Every node writes one signed log of [`Record`]s, stores the logs of all nodes, and derives the same [`ClusterState`] from
+//! them. The core is sans-I/O: time, randomness and bytes are arguments. `net` (feature `net`) is the driver: QUIC and
+//! encrypted datagrams on one UDP port, and the database.
 //!
-//! What a record *means* for addresses, names or the data plane is left to other crates.
+//! Other crates turn the state into addresses, DNS records and the data plane.
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]

@@ -1,10 +1,12 @@
-//! The live root: one hash over everything that is live in a log.
+//! The live root: one hash over all live records of a log.
 //!
-//! An entry is a [`RecordKey`] and the content hash of the record that stands there. Entries fall into 256 buckets by the
-//! first byte of SHA-256(kind in little endian, key). A bucket's hash is SHA-256 over the content hashes of its entries
-//! in order of key (a content hash covers kind, key and version); the root is SHA-256 over the index and hash of every
-//! bucket that is not empty, in order. A signed head whose root equals that of the records held proves that they are all
-//! there is: a relay can leave nothing out, and what was superseded or deleted can be told from what is missing.
+//! An entry is a [`RecordKey`] and the content hash of its current record. Entries fall into 256 buckets by the first byte of
+//! SHA-256(kind in little endian, key). A bucket's hash is SHA-256 over the content hashes of its entries in key order (a
+//! content hash covers kind, key and version). The root is SHA-256 over the index and hash of every non-empty bucket, in
+//! order.
+//!
+//! If the root in a signed head equals the root of the stored records, the log is complete. So a relay cannot omit a record,
+//! and a superseded or deleted record can be distinguished from a missing one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

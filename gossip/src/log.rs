@@ -1,4 +1,4 @@
-//! One node's log as held here: what is live in it, and up to where that is known to be all.
+//! The local copy of one node's log: its live records, and the version up to which it is known to be complete.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};

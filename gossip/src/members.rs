@@ -1,4 +1,4 @@
-//! How this node sees the other members: for people, and for choosing whom to talk to.
+//! This node's view of the other members' liveness, used for display and for choosing gossip peers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,11 +1,11 @@
-//! The driver: QUIC and sealed datagrams on one UDP port, the disk, and the task that owns the replica.
+//! The driver: QUIC and encrypted datagrams on one UDP port, the database, and the task that owns the replica.
 //!
 //! ```text
 //!              Handle ──commands──▶ ┌───────┐ ◀──datagrams── Socket ──incoming──▶ serve::accept
 //!   agent ◀── state, members ────── │ Actor │                   ▲                      │
 //!                                   └───────┘ ◀────events──── Peers ◀── Link, serve ◀──┘
 //!                                     │   ▲                     │
-//!                                    Disk (its own thread)     Admissions: lets nodes in
+//!                                    Disk (its own thread)     Admissions (join exchange)
 //! ```
 
 mod actor;

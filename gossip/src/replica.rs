@@ -1,10 +1,10 @@
-//! A node's core, without its network and disk: its store and view, its own log, SWIM and anti-entropy in one.
+//! A node's sans-I/O core: the store and view, the node's own log, SWIM and anti-entropy.
 //!
 //! The driver makes one mutation (a `handle_*`, [`commit`](Replica::commit) …), then drains
 //! [`poll_transmit`](Replica::poll_transmit) and [`poll_event`](Replica::poll_event), then waits until
-//! [`poll_timeout`](Replica::poll_timeout). It authenticates peers: `from` is always whose key spoke.
+//! [`poll_timeout`](Replica::poll_timeout). The driver authenticates peers: `from` is always the node whose key was verified.
 //!
-//! Writing takes two steps, since a record leaves its node only after the disk has it:
+//! Writing takes two steps, because a record leaves its node only after it is on disk:
 //!
 //! ```text
 //!  prepare(drafts) ──▶ signed records ──▶ disk ──▶ commit(records) ──▶ visible here, pushed to peers

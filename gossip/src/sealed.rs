@@ -1,4 +1,4 @@
-//! SWIM's datagrams: sealed one by one under a key that two nodes [share](pair), beside QUIC on the same UDP port.
+//! Encrypts SWIM datagrams individually under a [pairwise key](pair). They share the UDP port with QUIC.
 //!
 //! ```text
 //!  0      1         2             18              34          42
@@ -10,16 +10,18 @@
 //!  inner, SWIM  | 0 | session 8 | token 8 | counter u64 | packet …
 //!  inner, hello | 1 | session 8 | session of the asker 8 | counter it answers u64 | token 8
 //! ```
-//! Integers are little endian. A *session* is random, one per process. A *token* is what the receiver gave to that
-//! session at that source address; a counter never comes twice within them. So a replayed or relayed datagram reaches
-//! nothing, without clocks and without a disk:
+//!
+//! Integers are little endian. A *session* is a random value for each process. A *token* is issued by the receiver to one
+//! session at one source address, and a counter never repeats for a session and token. So a replayed or relayed datagram is
+//! dropped, without clocks or persistent state:
 //!
 //! ```text
 //!  A ── SWIM {session a, token 0, counter 7, packet} ──────────────▶ B    B knows no such token
 //!  A ◀───────────── hello {session b, a, counter 7, token t} ─────── B    never longer than what came
 //!  A ── SWIM {session a, token t, counter 8, packet} ──────────────▶ B    the packet reaches B's SWIM
 //! ```
-//! Who steals a node's X25519 key can forge SWIM from and to that node, and between no others.
+//!
+//! An attacker with a node's X25519 key can forge SWIM packets from and to that node, but not between other nodes.
 
 pub(crate) mod budget;
 #[cfg(any(test, feature = "fuzzing"))]

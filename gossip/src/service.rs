@@ -1,13 +1,14 @@
-//! What a service is: the words of its specification, and the records that carry it.
+//! The specification of a service, and the records that carry it.
 //!
 //! ```text
-//!   ServiceBody (37)      cluster scope, by managers: specification, networks with VIPs; the highest revision prevails
-//!   ServiceRemoval (38)   cluster scope: ends it, whatever updates say
+//!   ServiceBody (37)      cluster scope, by managers: specification, networks with VIPs; the highest revision wins
+//!   ServiceRemoval (38)   cluster scope: deletes it, overriding any update
 //!   Drain (39)            cluster scope: no new flows to any endpoint of a node
-//!   Home (45)             cluster scope: on which node a service of one replica is
+//!   Home (45)             cluster scope: the pinned node of a single-replica service
 //!   EndpointHealth (19)   an endpoint's own node: whether its check passes, and whether it is draining
 //! ```
-//! Encodings are positional: nothing is reordered, removed or inserted. A golden test holds them.
+//!
+//! Encodings are positional: no field is reordered, removed or inserted. A golden test pins them.
 
 pub use crate::body::{
     Claim, Drain, EndpointHealth, Health, Home, ServiceBody, ServiceNetwork, ServiceRemoval, Since,

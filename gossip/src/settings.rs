@@ -1,4 +1,4 @@
-//! What managers set for the whole cluster.
+//! Cluster-wide settings, which managers write.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,15 +1,16 @@
-//! How much one node may write.
+//! Per-node quotas on records.
 //!
-//! Everybody keeps everything, so each node has a share of that, by count and by bytes, which depends on its role alone. A
-//! node whose log has reached its share writes nothing more that makes it grow.
+//! Every node stores every log, so each log has a quota of records and bytes, which depends only on the node's role. A node
+//! at its quota refuses writes that would grow its log.
 //!
-//! Others take twice that, so the log of an honest node never gets there, also while superseded records of it are still
-//! kept. One that does is *overfull*: nothing more of it is taken. Which of its records a peer holds then depends on the
-//! order of arrival, so it is left out where peers compare what they hold, and nothing of it that only a member may say
-//! counts but the node's facts. All see that alike, since whoever holds less fetches more. It ends when a peer shows a
-//! proved log that is smaller, or with the node's removal.
+//! Peers accept twice the quota, so an honest log never reaches their limit, even while its superseded records are retained.
+//! A log that does is *overfull*, and no more of its records are accepted. Which of them a peer has then depends on arrival
+//! order. So anti-entropy leaves the log out of comparisons, and of the records that need membership only the node's facts
+//! stay valid. All nodes reach the same verdict, because a node with fewer records fetches more. The state ends when a peer
+//! presents a smaller, proved log, or when the node is removed.
 //!
-//! What is short in a record may take much memory once read, so of what a node says of its own no more than [`MAX_PARTS`](crate::MAX_PARTS) count.
+//! A short record can take much memory once decoded, so at most [`MAX_PARTS`](crate::MAX_PARTS) parts of a node's own records
+//! are valid.
 
 use std::ops::{AddAssign, SubAssign};
 

@@ -1,4 +1,4 @@
-//! The view: what the records mean, judged. An immutable snapshot; see `view` for how it is derived.
+//! [`ClusterState`]: an immutable snapshot of what the valid records say. `view` derives it.
 
 mod backends;
 mod endpoints;

@@ -1,13 +1,13 @@
-//! Every record held, of every node.
+//! The in-memory store of all nodes' records.
 //!
-//! A record is taken if it is well formed, its origin was admitted and its signature holds; nothing else, so that the
-//! result never depends on the order of arrival. *Admitted* means: by the genesis, or by an admission of the recovery key
-//! or of a manager that was itself admitted, removed since or not. That only ever grows. What a record means, and whether it counts, is
-//! judged in [`view`](crate::view).
+//! A record is accepted if it is well formed, its origin was admitted and its signature is valid. Nothing else is checked, so
+//! the result never depends on arrival order. A node is *admitted* by the genesis, by the recovery key, or by a manager that
+//! was itself admitted, even if it was removed since. That set only grows. [`view`](crate::view) decides whether a record is
+//! valid and what it means.
 //!
-//! Two bounds apply, both such that peers come to agree: of one node no more is taken than [`size`](crate::size) says; and
-//! of a removed node only what outlives it is kept: what it decided and gave away, what it wrote for the cluster if it was a
-//! manager, and its name. Of one whose admission does not count, nothing is.
+//! Two bounds apply, and peers converge under both. A log is limited by the quota in [`size`](crate::size). Of a removed
+//! node, only the records that outlive it are kept: its membership decisions and range grants, its cluster-scope records if
+//! it was a manager, and its name. Nothing is kept of a node whose admission is not valid.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

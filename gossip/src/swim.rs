@@ -1,10 +1,11 @@
-//! Membership: a driver around foca, which is used unmodified.
+//! SWIM failure detection: a driver around an unmodified foca.
 //!
-//! foca knows only nodes that records admit, and hears only packets whose sender the seal proved. Around it stand
-//! *re-announcing* (foca forgets a member it lost, and goes silent when it lost the last one; we keep calling every admitted
-//! node that is missing), [`meeting`] those that have not spoken yet, and what keeps a [`suspicion`] of an innocent member from ending in a verdict.
+//! foca learns only of admitted nodes, and receives only packets whose sender is authenticated. The driver adds three things.
+//! It *re-announces* to every admitted node that is missing, because foca forgets a lost member and stops sending when it has
+//! lost all. It gives unheard members a grace period ([`meeting`]). It keeps a false [`suspicion`] from ending in a down
+//! verdict.
 //!
-//! Verdicts are for people and for choosing whom to talk to. Nothing is placed or withdrawn by them.
+//! Verdicts are used for display and for choosing gossip peers. The data plane does not depend on them.
 
 mod identity;
 mod meeting;

@@ -1,6 +1,6 @@
-//! How records travel: pushed when new, and compared every second.
+//! Record replication: new records are pushed, and anti-entropy runs every second.
 //!
-//! Push is fast and may lose. Anti-entropy is what makes everybody whole again, one random peer at a time:
+//! Push is fast but lossy. Anti-entropy repairs the losses, with one random peer at a time:
 //!
 //! ```text
 //!  A ── Compare {digest of everything} ──────────────▶ B    equal: done
@@ -14,10 +14,11 @@
 //!  A ── Fetch {origin, keys} ────────────────────────▶ B    what it lacks
 //!  A ◀── Records ───────────────────────────────────── B
 //! ```
-//! Where several logs differ, their ranges are asked for and sent together, as `Ranges`.
 //!
-//! A log has holes where records were superseded or deleted, so no count of records and no highest version says whether
-//! it is complete; only the live root in a signed head does.
+//! If several logs differ, their ranges are requested and sent together, as `Ranges`.
+//!
+//! A log has holes where records were superseded or deleted. So neither a record count nor the highest version shows that it
+//! is complete; only the live root in a signed head does.
 
 mod ahead;
 pub(crate) mod answer;

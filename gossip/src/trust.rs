@@ -1,7 +1,7 @@
-//! Who belongs to the cluster, without a certificate authority: a genesis record, and a chain of admissions from it.
+//! Cluster membership without a certificate authority: a genesis record, and chains of admissions that start from it.
 //!
-//! A node is let in by a manager's signature, which it gets by a [token](JoinToken) or by a person's
-//! [approval](PendingJoins). Everything here is pure; the messages travel as `net` sees fit, directly or relayed.
+//! A manager's signature admits a node. The node obtains it with a [token](JoinToken) or by an operator's
+//! [approval](PendingJoins). This module does no I/O; `net` carries the messages, directly or through a relay.
 
 mod admission_chain;
 mod applicant;

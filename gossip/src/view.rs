@@ -1,21 +1,24 @@
-//! From the store to the [`ClusterState`]: what counts, and what is refused and why. A pure function of the records.
+//! Derives the [`ClusterState`] from the store: which records are valid, and why others are rejected. A pure function of the
+//! records.
 //!
-//! - Who belongs: see `authority`.
-//! - Cluster-scope records count from managers; those of a removed or demoted manager as whoever did that has kept them.
-//! - A node's own records count while it is a member.
-//! - Names are *claims*: of two networks, or two endpoints of one network, with one name the earlier (HLC, NodeId)
-//!   holds. No claim counts from before the admission of its node, and what else keeps a false date from taking a name is
-//!   said in `endpoints`; all other claims are managers', who are trusted with them. A claim dates from the earliest record held that states the name for that id, so an update of the only
-//!   record that states it dates it anew; the claim passes only if another had been waiting for the name.
-//! - The settings of a network are those with the highest (revision, HLC, NodeId).
-//! - The removal of a network is final: it is gone, or `removing` while endpoints of members or services are on it.
-//! - The record of a service is the one with the highest (revision, HLC, NodeId); its removal is final. The first to claim
-//!   its full name, its name on a network, or a port that it publishes holds it; an update carries its claims over.
-//! - A policy is as the record with the highest (revision, HLC, NodeId) has it.
-//! - Of a member that signed two records for one place of its log, one record of a member that proves it is enough; it is
-//!   cured by an epoch above that.
-//! - The health of an endpoint is what its own node says.
-//! - A token's expiry and use limit bind who admits, not the view: an admission that a manager signed counts.
+//! - `authority` decides membership.
+//! - Cluster-scope records are valid from managers. Those of a removed or demoted manager are valid as its remover copied
+//!   them.
+//! - A node's own records are valid while it is a member.
+//! - Names are *claims*. If two networks, or two endpoints of one network, have the same name, the earlier (HLC, NodeId)
+//!   wins. No claim counts from before its node's admission. `endpoints` has further defences against backdating; all other
+//!   claims come from managers, which are trusted. A claim dates from the earliest stored record that states the name for
+//!   that id. Updating the only such record gives the claim a new date, which matters only if another claim was waiting for
+//!   the name.
+//! - For a network's settings, a service and a policy, the record with the highest (revision, HLC, NodeId) wins.
+//! - Removing a network is final. It is `removing` while it has services or endpoints of members, and then gone.
+//! - Removing a service is final. The first claim to a full name, a name on a network or a published port wins, and an update
+//!   carries its claims over.
+//! - One member's proof is enough to mark a node that signed two records for one log position as forked. A higher epoch
+//!   clears the mark.
+//! - Only an endpoint's own node reports its health.
+//! - The admitting manager enforces a token's expiry and use limit, not the view: an admission that a manager signed is
+//!   valid.
 
 mod authority;
 mod claims;

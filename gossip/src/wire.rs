@@ -1,7 +1,7 @@
-//! The one place that names bincode (standard configuration: little endian, varints).
+//! The only module that uses bincode (standard configuration: little endian, varints).
 //!
-//! Decoding is always bounded, and always checks that every byte was used. A value may be followed by a *tail* that an
-//! older reader skips: `u32` length in little endian, then that many bytes. Records keep their extension in it.
+//! Decoding is always bounded, and always checks that every byte was used. A value may be followed by a *tail* that an older
+//! reader skips: a `u32` length in little endian, then that many bytes. Records keep their extension in it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,4 +1,4 @@
-//! The records of networks.
+//! The records of networks: the immutable definition, the settings and the removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

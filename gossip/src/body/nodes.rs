@@ -1,4 +1,4 @@
-//! What a node says of itself.
+//! The records in which a node describes itself: addresses, keys, lease and host networks.
 
 use std::net::{IpAddr, SocketAddr};
 

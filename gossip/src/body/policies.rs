@@ -1,7 +1,8 @@
-//! Who may reach whom inside a network, as people say it.
+//! Network policies: which endpoints may reach which others inside a network.
 //!
-//! An endpoint that no policy leads to is reached by everybody on its network. One that some policy leads to, or whose service says who may reach it,
-//! is *closed*: it is reached as policies allow, and in no other way. So is every endpoint of an isolated network.
+//! An endpoint that no policy targets is reachable from its whole network. An endpoint is *isolated* (default deny) if a
+//! policy targets it, if its service has `allow_from`, or if its network is isolated. It then accepts only the traffic that
+//! policies allow.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The records of services.
+//! The records of services: definition, removal, node drain, pinned node and endpoint health.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

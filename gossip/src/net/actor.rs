@@ -1,7 +1,7 @@
-//! The task that owns the replica, the sealer and the disk. Everything else asks it.
+//! The event loop that owns the replica, the datagram keys and the database. Other tasks send it commands and events.
 //!
-//! Own records take the way prepare, disk, commit: nothing leaves the node before the disk has it. Records of others are
-//! written behind. One write is under way at a time; what queues up meanwhile shares the next.
+//! This node's records are prepared, written to disk and then committed, so none is sent before it is durable. Records of
+//! other nodes are written in the background. One write is in flight at a time, and queued writes are batched into the next.
 
 mod address_proof;
 mod joining;

@@ -1,5 +1,5 @@
-//! Where members are spoken with. One may say several addresses, of which some lead to it from here; and one behind an address translator
-//! is reached by none of them, but by the way that it keeps open.
+//! Chooses the address to use for each member. A member may advertise several addresses, not all of which are reachable from
+//! here. A member behind NAT is reachable at none of them, only through the NAT mapping that it keeps alive.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! Where nodes are let in: the join exchange as a member serves it, itself or by passing it on to a manager.
+//! The server side of the join exchange. A manager admits the node itself; a worker relays the exchange to a manager.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! What is asked of a running gossip, and how it may fail.
+//! The commands that a running gossip task accepts, and their errors.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

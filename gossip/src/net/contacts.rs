@@ -1,4 +1,5 @@
-//! Whom to dial without having anything to say: contacts after a start, members whose address is not proved, or not the best.
+//! Schedules dials that no message triggers: to the configured contacts after a start, and to members whose address is
+//! unverified or not their preferred one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,13 +1,13 @@
-//! What a node remembers across restarts: records, and the addresses its peers proved.
+//! The database: records, and the verified addresses of peers.
 //!
-//! One thread owns the database. It takes everything that has queued up and commits it in one transaction, so that
-//! many writers share the price of one flush. Values are our own bytes.
+//! One thread owns the database. It commits all queued changes in one transaction, so many writers share the cost of one
+//! flush. Values use this crate's own encodings.
 //!
 //! ```text
 //!  meta       "format"   u32 = 1, little endian
 //!             "cluster"  the cluster's id, 32 bytes
 //!  records    origin 16 | kind u16 | key        -> the record; the key is that of [`RecordKey`], so that no authority
-//!                                                  record takes another's place
+//!                                                  record replaces another
 //!  addresses  node 16 | address as IPv6, 16     -> u64, Unix milliseconds of the last proof
 //! ```
 

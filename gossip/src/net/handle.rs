@@ -1,4 +1,4 @@
-//! What the agent holds of a running gossip.
+//! [`Handle`]: the agent's interface to a running gossip task.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

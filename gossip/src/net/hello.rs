@@ -1,13 +1,15 @@
-//! The first message of a connection: who speaks, proved with no other state.
+//! The first message of a connection, which authenticates a member without any other state.
 //!
 //! ```text
 //!  dialler                                   acceptor
 //!     | == QUIC handshake: both prove their keys == |
-//!     | -- Hello: passport, seal key, session ----> |   verifies, then looks for removals
+//!     | -- Hello: chain, X25519 key, session -----> |   verifies, then looks for removals
 //!     | <-- HelloReply: the same, or a refusal ---- |   verifies, then looks for removals
 //!     |        streams of either side, see `link`   |
 //! ```
-//! A guest, who has no passport yet, is answered like a member, but served the join exchange only.
+//!
+//! A *guest* is a joining node that has no admission chain yet. It gets the same reply as a member, but may use only the join
+//! exchange.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,19 +1,20 @@
-//! Joining, from the joiner's side.
+//! The client side of the join exchange.
 //!
 //! ```text
 //!  joiner                                 member                              manager
 //!     | -- Token: its public key ----------> |                                   |
 //!     | <-- Offer: the token's record ------ |                                   |
 //!     | -- Proof --------------------------> | -- Proof (if it is a worker) ---> |
-//!     | <-- Admitted: passport, records ---- | <-------------------------------- |
+//!     | <-- Admitted: chain, records ------- | <-------------------------------- |
 //!
 //!     | -- Commitment ---------------------> | --------------------------------> |
 //!     | <-- Challenge ---------------------- | <-------------------------------- |
 //!     | -- Reveal -------------------------> | --------------------------------> |
-//!     | <-- Pending, then Waiting … -------- | <-------------------------------- |    a person types the code
-//!     | <-- Admitted: passport, records ---- | <-------------------------------- |
+//!     | <-- Pending, then Waiting … -------- | <-------------------------------- |    an operator types the code
+//!     | <-- Admitted: chain, records ------- | <-------------------------------- |
 //! ```
-//! Any answer may be a refusal. What the messages prove is in [`trust`](crate::trust).
+//!
+//! Any reply may be a refusal. [`trust`](crate::trust) describes what the messages prove.
 
 use std::net::SocketAddr;
 use std::time::Duration;

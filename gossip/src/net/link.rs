@@ -1,14 +1,14 @@
-//! One live connection with a verified member: asking, pushing, and being asked.
+//! A QUIC connection to an authenticated member, for requests and pushes in both directions.
 //!
-//! Every stream carries one message, or one question and its answer; the first byte of a bidirectional one says what
-//! it is for:
+//! Each stream carries one message, or one request and its response. The first byte of a bidirectional stream gives its
+//! purpose:
 //!
 //! ```text
 //!  unidirectional   push                       records, one way
 //!  1  sync          SyncRequest -> SyncReply
 //!  2  call          bytes -> bytes             the agent's own requests
 //!  3  join          the join exchange, see `join`; all that a guest is served
-//!  4  relayed join  the same, passed on by a member to a manager
+//!  4  relayed join  the same, relayed by a member to a manager
 //! ```
 
 use std::net::SocketAddr;

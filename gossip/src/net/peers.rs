@@ -1,4 +1,4 @@
-//! The connections with other members: dialled when needed, kept while used, at most 128.
+//! The pool of connections to other members. Connections are dialled on demand and kept while in use, 128 at most.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! What nodes ask each other, beside what gossip exchanges by itself.
+//! Requests between agents, carried on gossip's connections.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a node answers on connections: to members everything, to guests the join exchange.
+//! Accepts and serves incoming connections. Members may use every stream type; guests only the join exchange.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

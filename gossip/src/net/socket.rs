@@ -1,12 +1,12 @@
-//! One UDP port for QUIC and for sealed datagrams, told apart by the first byte (RFC 9443).
+//! One UDP port for QUIC and encrypted datagrams, demultiplexed by the first byte (RFC 9443).
 //!
 //! ```text
-//!   0x20         a sealed datagram: copied out; quinn then drops it (its fixed bit is clear)
+//!   0x20         an encrypted datagram: copied out; quinn then drops it (its fixed bit is clear)
 //!   0x40..0xff   QUIC
 //! ```
 //!
-//! The socket outlives joining, running and leaving a cluster: it hands what arrives to whoever is attached. While
-//! nobody is, connections are refused, so that a joiner learns that this node is in no cluster.
+//! The socket outlives joining, running and leaving a cluster, and delivers to the task that is attached. With none attached
+//! it refuses connections, so that a joining node learns that this node is not in a cluster.
 
 use std::fmt;
 use std::io::{self, IoSliceMut};

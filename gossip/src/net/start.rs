@@ -1,4 +1,4 @@
-//! Starting a member.
+//! Starts gossip for a member: opens the database, builds the replica and spawns the tasks.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Peers that do not keep to the protocol, on real connections over loopback.
+//! Tests with peers that violate the protocol, on real connections over loopback.
 
 use std::net::SocketAddr;
 use std::time::Duration;

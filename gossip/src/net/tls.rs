@@ -1,7 +1,7 @@
 //! TLS 1.3 with node keys as raw public keys (RFC 7250): no certificates, no tickets, no 0-RTT.
 //!
-//! The handshake proves that the peer holds the private half of the key it shows, and nothing else. Who that key is, is
-//! settled by the passport in the first message.
+//! The handshake proves only that the peer has the private key. The admission chain in the first message proves that the key
+//! belongs to a member.
 
 use std::sync::Arc;
 use std::time::Duration;

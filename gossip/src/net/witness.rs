@@ -1,13 +1,14 @@
-//! Whether the disk is the one that this boot of the host wrote last.
+//! Detects whether the database is the one that was last written during this boot of the host.
 //!
-//! A file in the run directory says how far this node's log had come. It does not outlive the boot: the directory is
-//! usually emptied by one, and the file names the boot it belongs to. So a disk that is behind it, or has no such file
-//! beside it, may have been restored or cloned. One line of text:
+//! A file in the run directory records the position of this node's log. It is valid for one boot: a reboot usually empties
+//! the directory, and the file holds the boot id. A database that is behind the file, or has no such file, may have been
+//! restored or cloned. The file is one line of text:
 //!
 //! ```text
 //!  <boot id, 32 hex digits> <node id> <epoch> <version> [unconfirmed]
 //! ```
-//! `unconfirmed` says that the operator has trusted the disk and no peer has confirmed it yet.
+//!
+//! `unconfirmed` means that the operator has trusted the disk and no peer has confirmed it yet.
 
 use std::path::PathBuf;
 use std::{fs, io};

@@ -1,22 +1,23 @@
-//! Whether this node may go on from what its disk holds of its own log.
+//! Decides whether this node may append to the copy of its own log that is on its disk.
 //!
-//! After a host boot the disk may have been restored or cloned. So before it writes, the node asks peers what they have of
-//! its log, and takes what it lacks. Had they more, or others than it has, it opens a higher epoch: whatever else it once
-//! wrote and nobody it asked has seen is superseded by that.
+//! After a reboot the disk may have been restored or cloned. So before it writes, the node fetches its own log from peers. If
+//! they had more records or different ones, it opens a higher epoch, which supersedes any earlier record that none of those
+//! peers has seen.
 //!
 //! ```text
-//!            boot, or a log that is not whole                         nobody else is a member
+//!            boot, or an incomplete log                               there is no other member
 //!  start ───────────────────────────────────▶ asking ──────────────────────────────────────▶ current
-//!    │                                          │  one peer has shown what it has, and three (or all) have,   ▲
+//!    │                                          │  three peers (or all, but at least one) have replied,       ▲
 //!    │                                          └──or three seconds have passed since the first ──────────────┤
-//!    └─ mere restart ─────────────────────────────────────────────────────────────────────────────────────────┘
+//!    └─ agent restart ────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
-//! A node whose database was lost asks until a peer that has its own database answers. An operator can end the wait of any
-//! other node ([`Replica::trust_disk`]): the node then writes, and goes on asking (see `history`).
 //!
-//! From then on nobody else adds to this node's log. A record of it that comes from elsewhere and stands above its head was
-//! written by another machine with the same key (or by this one before its memory was set back): this node writes one for
-//! the same place, and so makes the proof by which everybody fences both.
+//! A node whose database was lost waits for a reply from a peer that has its own database. On any other node an operator can
+//! end the wait ([`Replica::trust_disk`]): the node then writes, and keeps querying peers (see `history`).
+//!
+//! After that, only this node appends to its log. A received record of this log that is above its head was written by another
+//! machine with the same key, or by this one before its memory was rolled back. This node then writes a record at the same
+//! position, which creates the fork proof that makes all nodes fence both machines.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

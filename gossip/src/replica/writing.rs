@@ -1,4 +1,4 @@
-//! This node's own log.
+//! Appends to this node's own log: prepares and commits records, and builds removals, demotions and recovery admissions.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

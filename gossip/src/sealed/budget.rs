@@ -1,4 +1,4 @@
-//! A token bucket: so many at once, so many a second.
+//! A token bucket with a burst size and a rate per second.
 
 use std::time::{Duration, Instant};
 

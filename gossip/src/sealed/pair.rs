@@ -1,8 +1,8 @@
-//! What seals datagrams between two nodes: ChaCha20-Poly1305 (RFC 8439) under a key for each way and each process of the sender, which
-//! HKDF-SHA256 (RFC 5869) makes of the secret that their two X25519 keys share (RFC 7748).
+//! The pairwise datagram keys. Each direction and each sender process has its own ChaCha20-Poly1305 (RFC 8439) key, derived
+//! with HKDF-SHA256 (RFC 5869) from the two nodes' X25519 shared secret (RFC 7748).
 //!
-//! That secret is computed once for each peer: it costs as much as sealing some hundred datagrams, and a cluster in which each datagram costs
-//! so much can keep itself busy with the suspicions that come of late answers.
+//! The secret is computed once per peer, because it costs as much as encrypting a few hundred datagrams. At that cost per
+//! datagram, late replies cause suspicions, and those cause enough traffic to keep a cluster overloaded.
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};

@@ -1,4 +1,4 @@
-//! Two ends, and what someone between them can and cannot do.
+//! Tests of datagram encryption between two nodes, including replay and forgery on the path.
 
 use std::time::Duration;
 

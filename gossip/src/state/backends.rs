@@ -1,4 +1,4 @@
-//! Which endpoints serve a service, as far as records say; whether this node can reach them is another matter.
+//! Computes a service's backends and their eligibility from the records. Reachability from this node is not considered.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,4 @@
-//! The endpoints of a cluster, which may be many thousands: those of a network, those with a [`Tag`] and those that have changed are found without
-//! a look at the others.
+//! The indexed collection of a cluster's endpoints. Lookups by network or [`Tag`], and diffs, do not scan all endpoints.
 
 use std::ops::Index;
 use std::sync::Arc;

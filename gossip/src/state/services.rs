@@ -1,4 +1,4 @@
-//! A service as the view shows it, and what takes place on a node because of it.
+//! Services in the cluster state, with their claims and the ports that they publish on each node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

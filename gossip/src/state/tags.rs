@@ -1,4 +1,4 @@
-//! What endpoints are found by.
+//! The keys by which endpoints are indexed.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;

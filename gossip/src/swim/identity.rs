@@ -1,4 +1,4 @@
-//! Who a member is to foca: a node and a generation of it.
+//! A member's identity in foca: a node id and a generation.
 
 use foca::Identity;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,8 @@
-//! Members that have not spoken to this process yet: they are called, and waited for.
+//! The grace period for members that this process has not heard from yet. They are contacted, but not suspected.
 //!
-//! A packet between two nodes needs the other's records at both ends: its admission, its key and its address. Where many join at once
-//! those come late, so silence says nothing of a member until it has spoken once, or this node has met nobody new for a while.
+//! Two nodes can exchange packets only when each has the other's admission, key and address. Those records arrive late when
+//! many nodes join at once. So a missing reply is ignored until the member has been heard once, or until no new member has
+//! been heard for a while.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

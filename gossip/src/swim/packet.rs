@@ -1,12 +1,13 @@
-//! SWIM packets: their bytes, and what of a packet may reach foca.
+//! Encodes SWIM packets, and filters them before foca sees them.
 //!
 //! ```text
 //! +--------+-----------+----------+-- - -
 //! | header | count u16 | member 1 | …        header, member: gossip::wire; count: big endian, as foca writes it;
 //! +--------+-----------+----------+-- - -    a packet without members ends after the header
 //! ```
-//! A packet says who sent it; that claim is compared with whose key sealed it. Members and targets that no record
-//! admits are left out, so foca never hears of them.
+//!
+//! The sender that a packet names must be the node whose key encrypted it. Members and targets that are not admitted are
+//! removed, so foca never learns of them.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! From a suspicion to a verdict: its suspect gets every chance to refute it.
+//! Delays the step from suspicion to a down verdict, so that a live member can refute the suspicion.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A few members in virtual time.
+//! Tests of SWIM with a few members in virtual time.
 
 use std::collections::BTreeSet;
 

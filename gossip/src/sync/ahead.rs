@@ -1,4 +1,4 @@
-//! Reading ahead: with the log whose turn it is, those are asked for that come next. Else a newcomer needs a round trip for each member.
+//! Read-ahead for anti-entropy: one request also fetches the next logs. Otherwise a new node needs a round trip per member.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The answering side of anti-entropy: a pure function of the store.
+//! The responding side of anti-entropy: a pure function of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Laws of logs that have forked: comparing them ends, and the next epoch makes everybody equal without losing what is
-//! permanent.
+//! Property tests of forked logs: anti-entropy terminates, and the next epoch makes all nodes converge without losing
+//! permanent records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

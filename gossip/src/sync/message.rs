@@ -1,4 +1,4 @@
-//! The messages of anti-entropy and push, all bounded.
+//! The messages of anti-entropy and push. All have size limits.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Whom a new record is pushed to.
+//! Chooses the peers that a new record is pushed to.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! When anti-entropy runs, and with whom.
+//! Schedules anti-entropy rounds and chooses the peer for each.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

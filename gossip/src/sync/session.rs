@@ -1,4 +1,4 @@
-//! The asking side of anti-entropy: one comparison with one peer, from the digest to the last record.
+//! The requesting side of anti-entropy: one comparison with one peer, from the digest to the last record.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;

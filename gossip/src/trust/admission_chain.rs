@@ -1,4 +1,5 @@
-//! What a node shows to a stranger: the genesis record, and the chain of admissions from its manager down to itself.
+//! The admission chain, by which a node proves its membership: the genesis record, then each admission from the first manager
+//! down to the node.
 
 use std::collections::BTreeMap;
 

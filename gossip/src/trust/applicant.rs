@@ -1,4 +1,4 @@
-//! Who asks to be let in.
+//! The keys and name of a node that requests to join.
 
 use serde::{Deserialize, Serialize};
 use words::NodeId;

@@ -1,19 +1,19 @@
-//! Joining without a token: a person compares six characters on two screens.
+//! Joining without a token: an operator compares a six-character code on two screens.
 //!
 //! ```text
 //!  joiner J                         a manager M (any member may relay)
 //!     | -- Commitment: c ------------> |    c = H(J's keys, name, role, nJ)
-//!     | <-- Challenge: passport, nM -- |    signed over (c, nM, cluster id); nM fresh for each c
+//!     | <-- Challenge: chain, nM ----- |    signed over (c, nM, cluster id); nM fresh for each c
 //!     | -- Reveal: keys, name, nJ ---> |    signed over all so far; M recomputes c: one reveal for each
 //!     | <-- RevealAccepted ----------- |    signed over the transcript: pending
 //!     | shows the code                 |
-//!     |        a person types it: `node approve CODE`
-//!     | <-- passport, records -------- |
+//!     |        an operator types it: `node approve CODE`
+//!     | <-- admission chain, records - |
 //! ```
 //!
-//! The code is 30 bits of a hash over the cluster, M's key and all that J said. J is bound by c before it knows nM, and M
-//! chooses nM before it knows nJ: neither can search for keys that give a certain code, nor can one in the middle, who
-//! would have to meet one code with one guess for each of the 256 requests that a manager takes in ten minutes.
+//! The code is 30 bits of a hash over the cluster id, M's key and everything that J sent. J commits with c before it knows
+//! nM, and M chooses nM before it knows nJ. So neither can search for keys that produce a given code. A man in the middle
+//! gets one guess per request, and a manager accepts 256 requests in ten minutes.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,8 +1,9 @@
-//! The manager's side of the approval exchange: the requests that wait for a person.
+//! The manager's side of the approval exchange: the join requests that wait for an operator.
 //!
-//! At most 32 wait at a time. One whose joiner has gone makes room at once, but is counted for ten minutes, revealed or not:
-//! one who could open any number, and reveal only those that give a wanted code, would have as many guesses as he opens.
-//! So there are 256 in that time, and few from one source, which can neither guess often nor shut others out.
+//! At most 32 requests wait at a time. An abandoned request frees its slot at once, but counts against the rate limit for ten
+//! minutes, revealed or not. Otherwise an attacker could open any number of requests and reveal only one that produces the
+//! wanted code. The limit is 256 requests in that time, and few from one source, so one source can neither guess often nor
+//! lock others out.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,4 +1,4 @@
-//! Joining by token: whoever holds the token's private half may be let in.
+//! Joining by token: a node that has the token's private key may be admitted.
 //!
 //! ```text
 //!  joiner                           any member                     a manager
@@ -7,11 +7,11 @@
 //!     |  checks cluster, peer, role    |                               |
 //!     | -- TokenProof ---------------> | -- TokenProof, relayed -----> |
 //!     |                                |               checks, writes the admission
-//!     | <------------------------------+-- passport, records --------- |
+//!     | <------------------------------+-- admission chain, records -- |
 //! ```
 //!
-//! The private half never travels. The proof names the joiner's keys, so who relays it can let nobody else in, and
-//! repeating it lets nobody else in either.
+//! The private key is never sent. The proof covers the joiner's keys, so relaying or replaying it cannot admit any other
+//! node.
 
 use std::fmt;
 use std::str::FromStr;

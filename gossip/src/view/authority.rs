@@ -1,23 +1,23 @@
-//! Who belongs, and how far the word of those who were removed still counts: a pure function of the authority records.
+//! Derives membership, and which records of removed nodes stay valid. A pure function of the authority records.
 //!
-//! Managers are taken in order of *rank*: the recovery key, the first manager, then those with the shortest chain of
-//! admissions; among equals, the one let in earlier. Each one's removals count, except of one that outranks it and removed
-//! it; and one that was removed by a manager taken before it is heard only as far as this remover knew it. Clocks play no
-//! part. A removed node is never admitted again, and nobody removes the recovery key.
+//! Managers are processed in order of *rank*: the recovery key, the first manager, then by shortest admission chain, then by
+//! earliest admission. A manager's removals are valid, except the removal of a higher-ranked manager that removed it. If a
+//! manager was removed by one processed earlier, only the records that its remover knew are valid. Clocks are not used. A
+//! removed node is never admitted again, and the recovery key cannot be removed.
 //!
-//! *As far as its remover knew it* is by hash, see [`chain`](crate::chain): a removal names the last authority records of
-//! the removed node, and so all before them. Whoever holds the removed key can add none, wherever in its log it puts them.
-//! The removers that outrank a node decide if there are any, then other managers, then the node itself, if it left.
-//! While some of what they name is not held (yet), admissions below the head that they knew count for the time being, so
-//! that nobody is cut off by what is still on its way; removals do not.
+//! A removal identifies the known records by hash (see [`chain`](crate::chain)): it names the removed node's last authority
+//! records, and so all earlier ones. The holder of the removed key cannot add one at any log position. Removers that outrank
+//! the node take precedence, then other managers, then the node itself if it left. While some named records are missing,
+//! admissions below the head that the removers knew are provisionally valid, so that records in transit disconnect no node.
+//! Removals are not.
 //!
-//! What a removed manager wrote in cluster scope counts no more: its remover has written down what stood, see
-//! [`kept`](super::kept). Older removals name a place in the log only; what stands at or below it counts.
+//! A removed manager's cluster-scope records are no longer valid; its remover has copied them (see [`kept`](super::kept)).
+//! Removals in the older format name only a log position, and records at or below it stay valid.
 //!
-//! A *demotion* is judged as a removal is, and its node stays, as a worker. That node is still heard, and may write its log
-//! anew without what it had decided. So its demoter has decided the same before, in its own log, and a demotion counts once
-//! all of that is held, or all that it names. Nothing is waited for then, and no other manager promotes the node again: only
-//! the recovery key does, and whom that has made a manager is not demoted.
+//! A *demotion* is evaluated like a removal, but the node stays as a worker. It can still write, and could rewrite its log
+//! without its earlier decisions. So the demoting manager first repeats those decisions in its own log. A demotion is valid
+//! once all of those, or all the records that it names, are stored; nothing is provisional after that. Only the recovery key
+//! can promote the node again, and a manager that the recovery key appointed cannot be demoted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

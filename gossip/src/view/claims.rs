@@ -1,4 +1,4 @@
-//! Names are claims: the lowest holds.
+//! Resolves competing claims to a name: the lowest claim wins.
 
 use std::collections::BTreeMap;
 

@@ -1,18 +1,18 @@
-//! Endpoints of members, on the networks there are, and whose names hold.
+//! Validates the endpoints of members on known networks, and resolves conflicts between their names.
 //!
-//! Workers write endpoints themselves, with whatever date they like, so a date alone takes nothing from anybody:
-//! - An id is [bound](EndpointId::of) to its node, and a record of another node with that id does not count. An id from
-//!   before that was so is the first claim's, in the order below, until its endpoint ends.
-//! - A record that is dated before the admission of its node is known to lie, and gives way to all others.
-//! - A manager that sees a name change hands although its holder still claims it says who was first ([`NameHolders`]), and
-//!   that one has it back. So a false date takes a name for as long as two records travel. The latest such word decides: who was
-//!   first once, and let go of the name, is not first for ever.
-//! - A host that is dead lets go of nothing. Who claims a name of its endpoints then has it, also once the host is back, by a manager's word
-//!   in the same record.
+//! Workers write their own endpoint records and can choose any timestamp, so a timestamp alone must not take an id or a name:
+//! - An id is [bound](EndpointId::of) to its node, and another node's record with that id is rejected. An id created before
+//!   ids were bound belongs to the first claim, in the order below, until its endpoint is deleted.
+//! - A record dated before its node's admission is known to be false, and loses to all others.
+//! - A manager that sees a name move while its holder still claims it records which claim came first ([`NameHolders`]), and
+//!   that claim gets the name back. So a backdated claim holds a name only while two records propagate. The latest ruling
+//!   wins, so a holder that released a name keeps no priority.
+//! - A dead host releases nothing. A manager's ruling in the same record gives its endpoints' names to new claimants, which
+//!   keep them when the host returns.
 //!
-//! What remains: with no manager running, a member can take a name by a date between its own admission and the holder's
-//! claim, until one runs that had seen the holder. A member can wait for a name, and has it when the holder ends. And
-//! aliases are shared: any member of the network can add itself to one.
+//! Three limits remain. While no manager runs, a member can take a name with a timestamp between its own admission and the
+//! holder's claim, until a manager that had seen the holder runs. A member can queue for a name, and gets it when the holder
+//! is deleted. Aliases are shared, so any member of the network can add itself to one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

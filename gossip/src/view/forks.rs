@@ -1,4 +1,4 @@
-//! Members of which two machines run with one identity, or did.
+//! Finds the members whose identity runs, or ran, on two machines.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,11 @@
-//! What removed and demoted managers had written in cluster scope: whoever removes or demotes one keeps it.
+//! Preserves the cluster-scope records of removed and demoted managers, as copies in the log of the manager that removed
+//! them.
 //!
-//! A record that stands in somebody's log says nothing of when it came there: its signer may fill any hole, write its log
-//! anew, or replace what stood. So of a removed manager's log nothing of cluster scope counts any more. Whoever removes it
-//! writes every such record that counted, whole and with its signature, into its own log, in the same write and before the
-//! removal. That guarantees that the removed key can neither add to what stands, nor change it, nor take it away; what the
-//! remover had not received by then is lost. Its tokens are not kept: it knows their secrets.
+//! A record's log position does not prove when it was written: its signer can fill a hole, rewrite the log or replace a
+//! record. So no cluster-scope record in a removed manager's log is valid. The remover copies each such valid record, with
+//! its signature, into its own log, in the same write and before the removal. The removed key can then neither add, change
+//! nor delete anything. Records that the remover had not received are lost. Tokens are not copied, because the removed
+//! manager knows their secrets.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Networks: the immutable part, the settings that prevail, names, and removal.
+//! Derives networks: the immutable definition, the winning settings, name conflicts and removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Services: which record prevails, whose claims hold, removal, drains and health.
+//! Derives services: the winning record, name and port conflicts, removal, drains and health.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What strangers send.
+//! Invalid input from non-members.
 
 use bytes::Bytes;
 use gossip::Role;

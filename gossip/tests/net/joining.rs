@@ -1,4 +1,4 @@
-//! Letting nodes in.
+//! Joining by token and by approval.
 
 use gossip::net::{ApproveError, DialError, JoinError, JoinHow, WriteError, unix_ms};
 use gossip::trust::{ApprovalRefusal, TokenRefusal};

@@ -1,4 +1,4 @@
-//! Living together: calls, restarts, other addresses, removals.
+//! A running cluster: calls, restarts, address changes and removals.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

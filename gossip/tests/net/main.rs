@@ -1,4 +1,4 @@
-//! Real nodes over loopback: each has its own address, port, disk and keys, and nothing in common but the runtime.
+//! Real nodes over loopback. Each has its own address, port, database and keys; they share only the runtime.
 
 mod hostile;
 mod joining;

@@ -1,4 +1,4 @@
-//! Attacks on passports, and on joining by token.
+//! Verification of admission chains and join tokens, including forged ones.
 
 use crate::support::{Writer, store_of};
 use gossip::trust::{AdmissionChainError, MembershipStatus, OfferError, TokenOffer, TokenRefusal};

@@ -1,4 +1,4 @@
-//! Who serves a service, and why somebody does not.
+//! Backend selection, and the reasons why a backend is ineligible.
 
 use std::collections::BTreeMap;
 

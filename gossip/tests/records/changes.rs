@@ -1,4 +1,4 @@
-//! A view that is derived with the memory of the last one is the one from scratch.
+//! An incrementally derived view equals one derived from scratch.
 
 use gossip::view::{ViewCache, derive, derive_again};
 use gossip::{Body, Draft, Kind, MAX_PARTS, NameHolders, Role};

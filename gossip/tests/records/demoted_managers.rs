@@ -1,5 +1,5 @@
-//! Managers that were made workers: what they had done stays, and their keys decide nothing more. One may be in other hands by
-//! then, and is a member's still: it signs whatever it likes, for any place of its log, and is heard.
+//! Demoted managers: their earlier records stay valid, and their keys lose all authority. Such a key may be compromised and
+//! still belongs to a member, so it can sign and replicate any record at any log position.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Laws of the store and the view, for any history and any order of arrival.
+//! Property tests of the store and the view, for any history and any arrival order.
 
 use crate::support::{Writer, endpoint, fill, network};
 use gossip::trust::{Challenge, Reveal, TokenOffer, TokenProof};

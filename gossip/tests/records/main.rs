@@ -1,4 +1,4 @@
-//! What follows from given records.
+//! Tests of the state that the store and the view derive from given records.
 
 mod admission_chain;
 mod backends;

@@ -1,4 +1,4 @@
-//! What the view makes of policies, and of what else says who may reach whom.
+//! Policies and the other access settings in the view.
 
 use crate::support::three::Three;
 use crate::support::{Writer, store_of};

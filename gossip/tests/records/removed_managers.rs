@@ -1,4 +1,4 @@
-//! What the key of a removed manager can still do: nothing. Its holder signs whatever it likes, for any place of its log.
+//! The key of a removed manager has no effect, whatever it signs and at whichever log position.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! The bytes of the records of services stay: logs that hold them are read by every later version.
+//! Pins the encoding of service records, which every later version must read.
 
 use data_encoding::HEXLOWER;
 use gossip::service::{

@@ -1,4 +1,4 @@
-//! Laws of services: any order of arrival gives the same view, and what one holds no other does.
+//! Property tests of services: every arrival order gives the same view, and each claim has one holder.
 
 use std::net::Ipv4Addr;
 

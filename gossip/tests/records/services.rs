@@ -1,4 +1,4 @@
-//! What the view makes of services, drains and health.
+//! Services, drains and health in the view.
 
 use std::net::{IpAddr, Ipv4Addr};
 

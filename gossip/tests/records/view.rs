@@ -1,4 +1,4 @@
-//! What the view makes of given records.
+//! Membership, networks, endpoints and tokens in the view.
 
 use crate::support::{Writer, endpoint, network, store_of};
 use gossip::view::derive;

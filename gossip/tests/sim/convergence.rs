@@ -1,4 +1,4 @@
-//! Records reach everybody, under loss, and the same seed gives the same run.
+//! Records reach every node despite loss, and the same seed gives the same run.
 
 use std::time::Duration;
 

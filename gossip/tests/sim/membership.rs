@@ -1,4 +1,4 @@
-//! Who is there: crashes are noticed, innocents are left alone, partitions heal.
+//! Failure detection: crashes are detected, live nodes are not declared down, and partitions heal.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What lies between the hosts: delay, loss, cuts, and relays that lie.
+//! The simulated network: delay, loss, partitions and dishonest relays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

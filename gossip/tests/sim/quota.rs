@@ -1,4 +1,4 @@
-//! How much one node may write, and what is left of a removed one.
+//! Record quotas, and which records of a removed node are retained.
 
 use std::time::Duration;
 

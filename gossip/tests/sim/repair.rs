@@ -1,4 +1,4 @@
-//! What push lost comes by ranges, although versions were superseded and tombstones became holes.
+//! Anti-entropy repairs lost pushes, also in logs with holes from superseded records and tombstones.
 
 use std::time::Duration;
 

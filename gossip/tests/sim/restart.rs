@@ -1,4 +1,4 @@
-//! Processes end at any moment and start again from what their disks hold.
+//! Processes stop at any moment and restart from their disks.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Disks that were set back or cloned: an address is given away once, and everybody becomes equal again.
+//! Restored and cloned disks: no address is granted twice, and all nodes converge again.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Services: what both sides of a partition claim has one holder once it heals.
+//! A name or port that both sides of a partition claim has one holder after it heals.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

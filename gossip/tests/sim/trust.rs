@@ -1,4 +1,4 @@
-//! Who may speak: the admitted, until they are removed, and only for themselves.
+//! Only admitted nodes can write, only to their own logs, and only until they are removed.
 
 use std::time::Duration;
 

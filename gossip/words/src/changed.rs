@@ -1,4 +1,4 @@
-//! What differs between two maps, without a lookup: a host may have many of everything.
+//! Diffs two ordered maps in one pass, without a lookup per key.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

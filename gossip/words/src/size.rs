@@ -1,4 +1,4 @@
-//! How much a node has written, or may.
+//! A count of records and bytes, for usage and quotas.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The specification of a service: the words in which people say what it is.
+//! The specification of a service, as a user writes it.
 
 mod by_number;
 pub mod check;

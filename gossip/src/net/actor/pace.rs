@@ -1,4 +1,4 @@
-//! How often the state is derived: in a large cluster that takes long.
+//! Rate-limits the derivation of the cluster state, which is slow in a large cluster.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! This node's own writes: one under way at a time, what queues up meanwhile shares the next.
+//! The queue of this node's own writes. One write is in flight at a time, and queued writes are batched into the next.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

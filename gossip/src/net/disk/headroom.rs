@@ -1,7 +1,8 @@
-//! Room on the disk that is the database's before it needs it, so that a node goes on following its cluster when images or logs have filled the
-//! rest. It is allocated to the file itself, beyond its end (`fallocate(2)`): a reserve that is set free would be anybody's.
+//! Preallocates disk space for the database, so that a node keeps replicating when images or logs fill the disk. The space is
+//! allocated to the file itself, beyond its end (`fallocate(2)`), because any process could take a separate reserve once it
+//! is released.
 //!
-//! A file system that copies on write gives no such promise. Where the room runs out, gossip ends as at any failure of the disk.
+//! A copy-on-write file system gives no such guarantee. If space runs out, gossip stops, as it does on any disk error.
 
 use std::fs::{self, File};
 use std::io;

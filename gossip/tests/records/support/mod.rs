@@ -1,4 +1,4 @@
-//! Nodes that write logs, honest or not, for tests of the store and the view.
+//! Honest and dishonest log writers for tests of the store and the view.
 #![allow(dead_code, reason = "each test file uses its part")]
 
 pub(crate) mod three;

@@ -1,4 +1,4 @@
-//! A cluster of three, and services in it.
+//! A three-node cluster fixture with services.
 
 use super::{Writer, endpoint, network, store_of};
 use gossip::service::{EndpointHealth, Health, ServiceBody, ServiceNetwork, ServiceSpec, Since};

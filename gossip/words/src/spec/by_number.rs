@@ -1,4 +1,4 @@
-//! Published ports, found by their numbers.
+//! An index of published ports by protocol and number.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What is wrong with a specification, as far as that shows without the cluster. The API and files share it.
+//! Validates a service specification without cluster state. The API and Compose files share these checks.
 
 use std::collections::BTreeMap;
 

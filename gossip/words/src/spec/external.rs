@@ -1,4 +1,4 @@
-//! Something outside the cluster that serves a service.
+//! External backends: hosts outside the cluster that serve a service.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

@@ -1,4 +1,4 @@
-//! One side of a policy.
+//! The source or destination of a policy.
 
 use std::fmt;
 use std::net::IpAddr;
