@@ -12,7 +12,7 @@ use crate::body::{Admission, Body, Kind, Removal};
 use crate::log::{Log, LogPosition};
 use crate::record::{Draft, Record};
 
-/// What each well-formed authority record held of one log follows, by its hash.
+/// The predecessor of each well-formed authority record of one log, by hash.
 #[derive(Default)]
 pub(crate) struct Chain(BTreeMap<Hash, Link>);
 

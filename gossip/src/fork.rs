@@ -14,12 +14,12 @@ use crate::keys::PublicKey;
 use crate::log::LogPosition;
 use crate::record::Record;
 
-/// Two different records that one key signed for one place of its log. Key: the node's id.
+/// Two different records that one key signed for the same log position. Key: the node's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
     /// The one with the lower hash.
     pub first: Record,
-    /// The other.
+    /// The second record.
     pub second: Record,
     /// Where the finder had met the node, for people.
     pub addresses: Vec<IpAddr>,
@@ -43,7 +43,7 @@ impl Fork {
         self.first.origin
     }
 
-    /// Where.
+    /// The log position of both records.
     pub fn at(&self) -> LogPosition {
         self.first.at()
     }

@@ -12,7 +12,7 @@ use crate::live::LiveSet;
 use crate::record::{Record, Stamp};
 use crate::wire::DecodeError;
 
-/// What a new cluster is made of. The fields beside those of [`new`](Self::new) have the documented defaults.
+/// The parameters of a new cluster. Fields that [`new`](Self::new) does not take have the documented defaults.
 #[derive(Clone, Debug)]
 pub struct GenesisParams {
     /// The cluster's name, a label of at most 63 bytes.
@@ -52,7 +52,7 @@ impl GenesisParams {
     }
 }
 
-/// A record that begins no cluster.
+/// Why a genesis record cannot be created or is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum GenesisError {
     /// Another kind of record.

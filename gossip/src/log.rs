@@ -10,18 +10,18 @@ use crate::body::{Kind, Role};
 use crate::live::LiveSet;
 use crate::record::{Record, RecordKey};
 
-/// The records held of one origin, all with good signatures. Equal for equal records, whatever the order of arrival.
+/// The stored records of one origin, all with valid signatures. Equal records give equal logs, in any arrival order.
 ///
-/// A log has holes where records were superseded or deleted, so it is *complete* up to a version only once the live root
-/// of that version's signed head equals the live root of what is held. Until then, superseded records are kept: a peer
-/// that is complete up to an earlier version still needs the state as of that version.
+/// A log has holes where records were superseded or deleted. It is *complete* up to a version once the live root in that
+/// version's signed head equals the live root of the stored records. Until then superseded records are retained, because a
+/// peer that is complete up to an earlier version still needs the state as of that version.
 ///
-/// Two records may claim one place when a disk was restored or cloned. The origin's next complete head decides which of
-/// its own and of cluster scope there are; authority records that no head covers are *strays*: they are permanent too, so
-/// they count, are passed on, and stand in the log again as soon as the origin writes.
+/// After a disk was restored or cloned, two records may have the same position. The origin's next complete head decides which
+/// node-scope and cluster-scope records exist. Authority records that no head covers are *strays*. They are permanent too, so
+/// they stay valid, are replicated, and return to the log with the origin's next write.
 ///
-/// The log of a removed node is *closed*: some of it was dropped for good, so no head proves the rest, and it is whatever
-/// anybody still has of that.
+/// The log of a removed node is *closed*. Some records were dropped permanently, so no head proves the rest, and the log is
+/// the union of what nodes still store.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     /// Per key, ascending by [`order`]; the last one stands, those before it are kept until complete past it.
@@ -42,7 +42,7 @@ pub struct Log {
     closed_whole: bool,
 }
 
-/// Epoch and version: a place in a log.
+/// A position in a log: epoch and version.
 pub type LogPosition = (u64, u64);
 
 /// What [`Log::insert`] did.

@@ -8,10 +8,10 @@ use words::NodeId;
 
 use crate::level::Level;
 
-/// What SWIM says of a member.
+/// A member's liveness according to SWIM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberState {
-    /// Answers.
+    /// Responds to probes.
     Alive,
     /// Did not answer a probe, directly or through others.
     Suspect,

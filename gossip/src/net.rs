@@ -51,7 +51,7 @@ pub use start::{Config, StartError, start};
 
 use crate::keys::{NodeKey, SealKey};
 
-/// The keys of one node, made once and kept as files by the agent.
+/// A node's keys. The agent generates them once and stores them as files.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// Signs records and proves connections.

@@ -20,7 +20,7 @@ use words::{Hash, NodeId};
 use crate::hlc::Hlc;
 use crate::keys::{NodeKey, PublicKey, Signature};
 
-/// What a node wants to write: the rest of the envelope comes from its log.
+/// A record before signing: kind, key and value. The log supplies the rest of the envelope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Draft {
     /// The kind, as on the wire.
@@ -31,13 +31,13 @@ pub struct Draft {
     pub value: Option<Vec<u8>>,
 }
 
-/// What a later version of the same origin supersedes: kind and key.
+/// The kind and key under which a later version of the same origin supersedes a record.
 ///
-/// Nothing supersedes an authority record (kinds below 16), so its version is appended to the key, eight bytes in big
-/// endian: each stands under a key of its own.
+/// Authority records (kinds below 16) are never superseded. Their version is appended to the key, as eight bytes in big
+/// endian, so each has a key of its own.
 pub type RecordKey = (u16, Vec<u8>);
 
-/// When a record is written: its place in its origin's log, and on the clock.
+/// A record's position in its origin's log, and its timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
     /// The origin's epoch.
@@ -267,7 +267,7 @@ impl fmt::Debug for Record {
     }
 }
 
-/// Bytes that are no record.
+/// Why bytes are not a valid record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The lengths do not add up.

@@ -46,7 +46,7 @@ use crate::sync::{SyncReply, SyncRequest, answer, message};
 use crate::trust::Passport;
 use crate::view;
 
-/// Everything that a node knows of its cluster.
+/// One node's copy of the cluster's records, and the protocols that keep it current.
 pub struct Replica {
     key: NodeKey,
     node: NodeId,
@@ -82,7 +82,7 @@ pub struct ReplicaConfig {
     pub booted: bool,
 }
 
-/// A replica that cannot start.
+/// Why a replica cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
     /// A passport without a record.
@@ -93,16 +93,16 @@ pub enum ReplicaError {
     Genesis(#[source] GenesisError),
 }
 
-/// Something to send to a member.
+/// A message to send to a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transmit {
-    /// To whom.
+    /// The recipient.
     pub to: NodeId,
-    /// What.
+    /// The message.
     pub what: Payload,
 }
 
-/// What is to be sent.
+/// The content of a [`Transmit`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
     /// New records, one way; see [`encode_push`](crate::sync::encode_push). May be lost.

@@ -41,7 +41,7 @@ use self::pair::{Direction, Pair, ProcessSalt};
 use self::window::Window;
 use crate::keys::{SealKey, SealPublicKey};
 
-/// Seals and opens this node's SWIM datagrams.
+/// Encrypts and decrypts this node's SWIM datagrams.
 pub struct Sealer {
     cluster: ClusterId,
     node: NodeId,
@@ -55,7 +55,7 @@ pub struct Sealer {
     strangers: TokenBucket,
 }
 
-/// What a datagram turned out to be.
+/// The result of decrypting a datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpenOutcome {
     /// A SWIM packet. Its sender proved just now that it gets what is sent to the address this came from.
@@ -71,10 +71,10 @@ pub enum OpenOutcome {
     Nothing,
 }
 
-/// What one process of a node is told from another by.
+/// A random value that distinguishes the processes of one node.
 pub type SealSession = [u8; 8];
 
-/// What a receiver gives to a session at an address, so that it is heard.
+/// A value that a receiver issues to one session at one address. Datagrams without it are not delivered.
 pub type SealToken = [u8; 8];
 
 struct Peer {

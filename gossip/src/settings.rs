@@ -17,10 +17,10 @@ pub struct Settings {
     pub encrypted: bool,
 }
 
-/// What workers may do that concerns others. Attaching endpoints, and publishing their ports on its own host, is every
-/// node's own business.
+/// The permissions of workers for actions that affect other nodes. Every node may attach endpoints and publish their ports on
+/// its own host.
 ///
-/// As text it is a list: `networks=32,serve`.
+/// The text form is a list: `networks=32,serve`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkersMay {
     /// How many networks each may have at a time.
@@ -61,7 +61,7 @@ impl fmt::Display for WorkersMay {
     }
 }
 
-/// A text that does not say what workers may do.
+/// An unknown word in a list of worker permissions.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{word:?} is not a worker permission; use networks, networks=NUMBER, serve, services, ports, names, or nothing"

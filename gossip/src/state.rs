@@ -29,7 +29,7 @@ pub use levels::{Compatibility, LevelError, Unsupported};
 pub use services::{ClaimSubject, Claimed, PortOnNode, Service, VipClaim};
 pub use tags::Tag;
 
-/// What this node's records, all together, say. Equal stores give equal states, whatever the order of arrival.
+/// The state derived from all of this node's records. Equal stores give equal states, in any arrival order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterState {
     /// The cluster.
@@ -118,7 +118,7 @@ impl Node {
     }
 }
 
-/// A node that was put out.
+/// A node that was removed from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemovedNode {
     /// Its key.
@@ -131,7 +131,7 @@ pub struct RemovedNode {
     pub is_settled: bool,
 }
 
-/// Where the log of a member forked.
+/// The position at which a member's log forked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Forked {
     /// The highest place for which it signed two records.
@@ -174,7 +174,7 @@ pub struct Endpoint {
     pub conflict: Option<EndpointId>,
 }
 
-/// A deed with a good signature.
+/// A range grant with a valid signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deed {
     /// The deed.
@@ -194,7 +194,7 @@ pub struct Token {
     pub used: u32,
 }
 
-/// A record that does not count.
+/// A rejected record, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Refused {
     /// Who wrote it.

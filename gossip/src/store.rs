@@ -46,7 +46,7 @@ pub struct Store {
     unbounded: bool,
 }
 
-/// What [`Store::insert`] did with a record.
+/// The result of [`Store::insert`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum InsertOutcome {
@@ -69,7 +69,7 @@ pub enum InsertOutcome {
     Refused(Rejection),
 }
 
-/// Why a record was not taken.
+/// Why the store did not accept a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// The signature does not hold for the origin's key.

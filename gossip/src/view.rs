@@ -53,14 +53,14 @@ pub fn derive(store: &Store) -> ClusterState {
     derive_again(store, &mut ViewCache::default())
 }
 
-/// What one derivation leaves for the next, which need not be of the same store.
+/// Results that one derivation keeps for the next, which may be of a different store.
 #[derive(Debug, Default)]
 pub struct ViewCache {
     checked: SignatureCache,
     endpoints: endpoints::EndpointCache,
 }
 
-/// What signatures were verified, and whether they hold: that costs more than all the rest, and never changes.
+/// Cached results of signature checks, which cost more than the rest of a derivation and never change.
 #[derive(Debug, Default)]
 struct SignatureCache(BTreeMap<Hash, bool>);
 
@@ -125,7 +125,7 @@ pub(crate) fn members(store: &Store) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
     (authority.members.into_keys().collect(), authority.removed.into_keys().collect())
 }
 
-/// Of a removed node its last record, and its last authority records.
+/// The last record and the last authority records of a removed node.
 pub(crate) type KnownHead = (Option<(u64, u64, Hash)>, Option<Vec<Hash>>);
 
 /// What a further removal of a node says that it knew, if it is removed or demoted already.
@@ -134,7 +134,7 @@ pub(crate) fn known_of_removed(store: &Store) -> impl Fn(NodeId) -> Option<Known
     move |node| authority.known(node)
 }
 
-/// The store while it is judged.
+/// The working state of one derivation.
 struct View<'a> {
     store: &'a Store,
     authority: Authority,

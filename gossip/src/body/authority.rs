@@ -19,7 +19,7 @@ pub enum Family {
     V6,
 }
 
-/// What a node may write.
+/// A node's role, which decides the records that it may write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -54,11 +54,11 @@ pub struct Genesis {
     pub ula: Ipv6Net,
     /// Where in the VNI space this cluster begins to count.
     pub vni_offset: u32,
-    /// Random.
+    /// Random bytes that make the id unique.
     pub nonce: [u8; 16],
 }
 
-/// How a node was let in.
+/// The method by which a node was admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Via {
     /// By the token with this public key.
@@ -67,7 +67,7 @@ pub enum Via {
     Approval,
 }
 
-/// Lets a node in. Written by a manager. Key: the node's id.
+/// Admits a node to the cluster. Written by a manager. Key: the node's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
     /// Key of the admitted node.
@@ -80,7 +80,7 @@ pub struct Admission {
     pub previous: Option<Hash>,
 }
 
-/// Puts a node out, for ever. Written by a manager, or by the node itself on leaving. Key: the node's id.
+/// Removes a node permanently. Written by a manager, or by the node itself when it leaves. Key: the node's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
     /// The removed node.
@@ -122,7 +122,7 @@ pub struct TokenBody {
     pub uses: Option<u32>,
 }
 
-/// Ends a token. Key: its public key.
+/// Revokes a token. Key: its public key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRevocation {
     /// The token's public key.

@@ -11,7 +11,7 @@ use super::codec::body;
 use super::{Body, Kind};
 use crate::extension::Extension;
 
-/// This node takes part in a network. Key: the network's id.
+/// Declares that this node participates in a network. Key: the network's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Participation {
     /// The network.
@@ -76,7 +76,7 @@ impl Body for EndpointBody {
     }
 }
 
-/// What the manager that writes this saw of claims to names, each as [`EndpointBody::name_claim`] has it. Key: empty.
+/// A manager's rulings on claims to endpoint names. Each claim is identified by [`EndpointBody::name_claim`]. Key: empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameHolders {
     /// Claims that came first, although others are dated before them.

@@ -9,7 +9,7 @@ use crate::extension::{Extension, Reader};
 use crate::keys::{NodeKey, PublicKey, Signature};
 use crate::wire::{self, DecodeError};
 
-/// An index space whose ownership moves by deeds.
+/// An index space whose ranges move between nodes by range grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RingId {
     /// VNIs: the index is the VNI.
@@ -24,7 +24,7 @@ pub enum RingId {
     Addresses6(NetworkId),
 }
 
-/// Moves a range of a ring from one node to another.
+/// A range grant: transfers a range of a ring from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeedBody {
     /// The ring.
@@ -52,7 +52,7 @@ impl DeedBody {
     }
 }
 
-/// A deed with its donor's signature: it stands in the donor's log, and copied in the recipient's. Key: its hash.
+/// A range grant with its donor's signature. It is stored in the donor's log and copied to the recipient's. Key: its hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedDeed {
     /// What is moved.
@@ -100,7 +100,8 @@ impl Body for SignedDeed {
     }
 }
 
-/// Says that of what removed nodes gave away this node uses nothing but what stands in its log by now, and who may have the rest. Key: empty.
+/// A node's promise to use no range granted by a removed node except those already in its log. It names the manager that may
+/// reclaim the rest. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReclaimPromise {
     /// [Which nodes](crate::ClusterState::removed_digest) are removed, as it knows.
@@ -109,7 +110,7 @@ pub struct ReclaimPromise {
     pub heir: NodeId,
 }
 
-/// Moves what removed nodes held to who may have it, by the word of the manager that writes this: every member had promised that to it. Key:
+/// Reassigns the ranges of removed nodes. Written by the manager that every member named in its [`ReclaimPromise`]. Key:
 /// SHA-256 of the encoded value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reclaimed {

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-/// The kinds of record this version understands; others are stored and relayed unread, but see [`Kind::MUST_UNDERSTAND`].
+/// The record kinds that this version understands. Others are stored and relayed unread, but see [`Kind::MUST_UNDERSTAND`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum Kind {

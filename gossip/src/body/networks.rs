@@ -30,7 +30,7 @@ pub struct NetworkBody {
     pub encrypted: bool,
     /// Whether it has no way out.
     pub internal: bool,
-    /// Random.
+    /// Random bytes that make the id unique.
     pub nonce: [u8; 16],
     /// What its addresses are for.
     #[serde(skip)]
@@ -40,7 +40,7 @@ pub struct NetworkBody {
     pub mode: String,
 }
 
-/// What the addresses of a network are for. By default the first of a subnet is the gateway, and endpoints get the others.
+/// How a network's addresses are used. By default the first address of a subnet is the gateway, and endpoints get the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressPlan {
     /// Gateways, one of each family at most.
@@ -100,7 +100,7 @@ impl Body for NetworkBody {
     }
 }
 
-/// A network's name and what may change. Key: the network's id.
+/// A network's name and its mutable settings. Key: the network's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSettings {
     /// The network.
@@ -159,7 +159,7 @@ impl NetworkSettings {
     }
 }
 
-/// The interfaces by which hosts are on a physical network.
+/// The parent interfaces that attach hosts to a physical network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parents {
     /// On every host that has none of its own.
@@ -205,7 +205,7 @@ impl Body for NetworkSettings {
     }
 }
 
-/// Ends a network; final. Key: the network's id.
+/// Removes a network permanently. Key: the network's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkRemoval {
     /// The network.

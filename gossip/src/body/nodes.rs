@@ -11,7 +11,7 @@ use crate::extension::extension;
 use crate::keys::SealPublicKey;
 use crate::level::Level;
 
-/// What a node says of itself. Key: empty.
+/// A node's description of itself: name, addresses, datagram key and version. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFacts {
     /// Its name, a label.
@@ -40,14 +40,14 @@ impl NodeFacts {
     }
 }
 
-/// The key by which this node's frames of encrypted networks are sealed and opened. Key: empty.
+/// This node's WireGuard public key, for encrypted networks. Key: empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelKey {
     /// Its static key in the handshakes of WireGuard.
     pub key: SealPublicKey,
 }
 
-/// Says that a worker ends its part in the cluster by itself when no manager has answered it for so long. Key: empty.
+/// Declares that a worker leaves the cluster by itself when no manager has responded for this long. Key: empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// How long, in seconds.
@@ -59,7 +59,7 @@ impl Lease {
     pub const SECONDS: std::ops::RangeInclusive<u32> = 10..=30 * 86_400;
 }
 
-/// What a node's host reaches beyond the cluster, so that no network takes its addresses. Key: empty.
+/// The routes and DNS resolvers of a node's host, which overlay subnets must not overlap. Key: empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Surroundings {
     /// Destinations of its routes, without default routes.

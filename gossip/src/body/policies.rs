@@ -17,14 +17,15 @@ use crate::level::Level;
 use crate::record::Record;
 use crate::wire;
 
-/// Lets one party of a network reach another. Key: its id. Of all records for one id, the one with the highest (revision, HLC, NodeId) prevails.
+/// Allows one party of a network to reach another. Key: its id. Among the records for one id, the highest (revision, HLC,
+/// NodeId) wins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyBody {
     /// The network.
     pub network: NetworkId,
     /// Who may connect.
     pub from: Party,
-    /// To whom.
+    /// The destination.
     pub to: Party,
     /// To which ports; to all, and by every protocol, if empty.
     pub ports: BTreeSet<Exposed>,

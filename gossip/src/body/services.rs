@@ -16,10 +16,10 @@ use crate::level::Level;
 use crate::record::Record;
 use crate::wire;
 
-/// When, and by whom, a name or port was claimed: the lowest holds.
+/// When and by which node a name or port was claimed. The lowest claim wins.
 pub type Claim = (Hlc, NodeId);
 
-/// A service. Key: its id. Of all records for one id, the one with the highest (revision, HLC, NodeId) prevails.
+/// A service. Key: its id. Among the records for one id, the highest (revision, HLC, NodeId) wins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceBody {
     /// Random, chosen by whoever creates it: a retry with the same id is harmless.
@@ -49,7 +49,7 @@ pub struct ServiceNetwork {
     pub aliases: BTreeSet<String>,
 }
 
-/// What a service had claimed before.
+/// The claims that a service carries over from its earlier revisions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Since {
     /// Its name.
@@ -67,7 +67,7 @@ pub struct Since {
     pub checked: Option<Claim>,
 }
 
-/// Ends a service; final. Key: the service's id.
+/// Removes a service permanently. Key: the service's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceRemoval {
     /// The service.
@@ -87,8 +87,8 @@ pub struct Drain {
     pub requested_by: NodeId,
 }
 
-/// On which node a service of one replica is. Key: the service's full name, so that one that is removed and made again is where it was. The highest
-/// (revision, node) prevails; all that records of that revision name are [`others`](Self::others).
+/// The pinned node of a single-replica service. Key: the service's full name, so that a recreated service stays on its node.
+/// The highest (revision, node) wins; the other nodes that records of that revision name become [`others`](Self::others).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Home {
     /// The service's full name.
@@ -106,7 +106,7 @@ impl Home {
     pub const MOST: usize = 1_000;
 }
 
-/// How an endpoint is, by its own node. Key: the endpoint's id.
+/// An endpoint's health, as reported by its own node. Key: the endpoint's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointHealth {
     /// The endpoint.

@@ -42,7 +42,7 @@ use crate::sealed::{OpenOutcome, Sealer};
 use crate::state::ClusterState;
 use crate::sync::rounds::SyncTimes;
 
-/// Why gossip ended without having been asked to.
+/// Why gossip stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// The disk fails. Whether the last records were written shows at the next start.
@@ -50,7 +50,7 @@ pub enum NetError {
     Disk(#[source] DiskError),
 }
 
-/// The owner of a node's core.
+/// The state of the event loop.
 pub(super) struct Actor {
     pub(super) replica: Replica,
     pub(super) sealer: Sealer,
@@ -73,7 +73,7 @@ pub(super) struct Actor {
     pub(super) pace: Pace,
 }
 
-/// What the actor shows.
+/// The watch channels on which the actor publishes its state.
 pub(super) struct Outputs {
     pub(super) state: watch::Sender<Arc<ClusterState>>,
     pub(super) members: watch::Sender<Arc<Members>>,
@@ -82,7 +82,7 @@ pub(super) struct Outputs {
     pub(super) caught_up: watch::Sender<SyncTimes>,
 }
 
-/// What comes to the actor.
+/// The channels from which the actor receives.
 pub(super) struct Inputs {
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) events: mpsc::Receiver<Event>,

@@ -10,11 +10,11 @@ use words::NodeId;
 
 use crate::body::NodeFacts;
 
-/// Where each member was heard.
+/// The address at which each member was last heard.
 #[derive(Debug, Default)]
 pub(super) struct PeerAddresses(BTreeMap<NodeId, (SocketAddr, Instant)>);
 
-/// How a member was heard.
+/// How a member's address was learned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ContactKind {
     /// It answered when this node dialled, at the best address that does.

@@ -37,13 +37,13 @@ struct Inner {
     book: Mutex<ApprovalQueue>,
 }
 
-/// The requests that wait here for a person.
+/// The join requests that wait for an operator on this manager.
 struct ApprovalQueue {
     pending: PendingJoins,
     visitors: BTreeMap<Commitment, WaitingJoiner>,
 }
 
-/// Who waits for a decision.
+/// A joining node that waits for a decision.
 struct WaitingJoiner {
     shown: PendingJoin,
     since: Instant,
@@ -320,7 +320,7 @@ async fn attend(
     }
 }
 
-/// Takes a request out of the book when its exchange ends.
+/// Removes a request from the queue when its exchange ends.
 struct QueueGuard<'a> {
     admissions: &'a Admissions,
     commitment: Commitment,
@@ -405,7 +405,7 @@ async fn next(receive: &mut RecvStream) -> Result<FromJoiner, FrameError> {
     timeout(TURN, read).await.map_err(FrameError::lost)?
 }
 
-/// A message that the exchange has no place for.
+/// A message that is not valid at this step of the exchange.
 #[derive(Debug, thiserror::Error)]
 #[error("unexpected message in the join exchange")]
 struct UnexpectedMessage;

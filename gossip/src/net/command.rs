@@ -30,7 +30,7 @@ pub struct RpcCall {
     pub reply: oneshot::Sender<Bytes>,
 }
 
-/// A node that waits for a person's approval on this manager.
+/// A node that waits for an operator's approval on this manager.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingJoin {
     /// Its id.
@@ -43,7 +43,7 @@ pub struct PendingJoin {
     pub expires: Duration,
 }
 
-/// What a node that was let in needs to start.
+/// The admission chain and first records that a newly admitted node needs to start.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct JoinBundle {
     /// Its proof of membership.
@@ -54,7 +54,7 @@ pub struct JoinBundle {
     pub manager: NodeId,
 }
 
-/// Records that were not written.
+/// Why records were not written.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// They cannot be signed. Nothing was written.
@@ -68,7 +68,7 @@ pub enum WriteError {
     Ended,
 }
 
-/// A node that was not let in.
+/// Why a node was not admitted.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmitError {
     /// This node is no manager.
@@ -88,7 +88,7 @@ pub enum AdmitError {
     Write(#[source] WriteError),
 }
 
-/// A pending join that was not decided.
+/// Why a pending join could not be approved or rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ApproveError {
     /// Not six characters of a code.
@@ -105,7 +105,7 @@ pub enum ApproveError {
     Admit(#[source] AdmitError),
 }
 
-/// A request to another node that was not answered.
+/// Why a request to another node got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No connection with it can be made.
@@ -113,7 +113,7 @@ pub enum CallError {
     Unreachable {
         /// The node.
         node: NodeId,
-        /// Why.
+        /// The underlying error.
         source: DialError,
     },
     /// No answer in time. It may have done what was asked.
@@ -129,7 +129,7 @@ pub enum CallError {
     Lost {
         /// The node.
         node: NodeId,
-        /// Why.
+        /// The underlying error.
         source: FrameError,
     },
     /// The request is too long; it was not sent.
@@ -140,7 +140,7 @@ pub enum CallError {
     },
 }
 
-/// A departure that nobody else has heard of.
+/// Why this node could not announce that it leaves.
 #[derive(Debug, thiserror::Error)]
 pub enum LeaveError {
     /// This node's removal of itself could not be written.
@@ -165,7 +165,7 @@ pub(super) enum Command {
     SyncWith(NodeId),
 }
 
-/// Whom to let in.
+/// The node to admit, and the grounds for admitting it.
 pub(super) enum Admission {
     /// A manager, or a person, wants it.
     Direct { key: PublicKey, role: Role, via: Via },

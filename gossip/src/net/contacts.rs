@@ -13,7 +13,7 @@ use super::hello::DialError;
 use super::link::Link;
 use super::peers::Peers;
 
-/// Where to look, and when to look again.
+/// The addresses to dial, and the retry timer for each member.
 pub(super) struct Contacts {
     given: Vec<SocketAddr>,
     again: RetryTimer,
@@ -22,7 +22,7 @@ pub(super) struct Contacts {
     better: BTreeMap<NodeId, RetryTimer>,
 }
 
-/// A member that may be at these addresses.
+/// The candidate addresses of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DialTarget {
     pub(super) addresses: Vec<SocketAddr>,

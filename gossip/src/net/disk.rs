@@ -30,7 +30,7 @@ use damage::catch_panic;
 pub use damage::keep_damaged;
 use headroom::Headroom;
 
-/// A disk that cannot be used.
+/// Why the database cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     /// The file cannot be opened; another process may hold it.
@@ -38,7 +38,7 @@ pub enum DiskError {
     Open {
         /// The file.
         path: PathBuf,
-        /// The reason.
+        /// The underlying error.
         source: Box<redb::DatabaseError>,
     },
     /// Written by a newer overlayd; nothing was changed.
@@ -68,7 +68,7 @@ pub enum DiskError {
     Io {
         /// The file.
         path: PathBuf,
-        /// The reason.
+        /// The underlying error.
         source: Box<redb::Error>,
     },
     /// The thread that owns the database ended.
@@ -123,7 +123,7 @@ fn io_error(path: &Path, error: impl Into<redb::Error>) -> DiskError {
     DiskError::Io { path: path.to_owned(), source: Box::new(error.into()) }
 }
 
-/// The way to the disk thread. Closed by dropping it; what was sent before is still written.
+/// A handle to the database thread. Dropping it closes the database after the queued writes.
 #[derive(Debug)]
 pub(super) struct Disk {
     sender: mpsc::UnboundedSender<Change>,

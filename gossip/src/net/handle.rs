@@ -26,7 +26,7 @@ use crate::state::ClusterState;
 use crate::sync::rounds::SyncTimes;
 use crate::trust::JoinCode;
 
-/// The way to a running gossip. Cheap to clone.
+/// A handle to a running gossip task. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     pub(super) node: NodeId,

@@ -30,7 +30,7 @@ use crate::record::Record;
 use crate::sealed::SealSession;
 use crate::trust::{AdmissionChainError, Passport, VerifiedPassport};
 
-/// What the one who dialled says first.
+/// The dialling side's first message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Hello {
     /// A member.
@@ -58,11 +58,11 @@ pub(super) enum HelloReply {
     /// The dialler's node was removed, or the one that had let it in: the removals, and the passports of those who wrote them
     /// and of who answers. Nothing follows from it before the dialler has judged them, and the key that answers.
     Removed(Vec<Record>),
-    /// Refused.
+    /// The hello is refused.
     Refused(HelloRefusal),
 }
 
-/// Why a hello is refused. Travels to the peer.
+/// Why a hello is refused. Sent to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum HelloRefusal {
     /// The passport is of another cluster.
@@ -81,7 +81,7 @@ pub enum HelloRefusal {
     Busy,
 }
 
-/// A peer whose passport holds for the key that it proved.
+/// A peer whose admission chain is valid for the key that it authenticated with.
 #[derive(Clone, Debug)]
 pub(super) struct VerifiedPeer {
     pub(super) passport: Passport,
@@ -90,7 +90,7 @@ pub(super) struct VerifiedPeer {
     pub(super) session: SealSession,
 }
 
-/// A peer that could not be talked to.
+/// Why a connection to a peer could not be established.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// No record says where the node is.
@@ -102,7 +102,7 @@ pub enum DialError {
     /// Nothing answers there.
     #[error("no response from {address} (UDP) within {} s", after.as_secs())]
     Unreachable {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
         /// How long it was tried.
         after: Duration,
@@ -116,27 +116,27 @@ pub enum DialError {
     /// The system cannot send there.
     #[error("cannot connect to {address}")]
     Refused {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
-        /// The reason.
+        /// The underlying error.
         source: quinn::ConnectError,
     },
     /// Something answers, but not overlayd's protocol.
     #[error("the service at {address} is not overlayd")]
     NotOverlayd {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
     },
     /// overlayd runs there, and is in no cluster.
     #[error("the agent at {address} is not in a cluster")]
     NotInCluster {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
     },
     /// It shows a passport that does not hold.
     #[error("the node at {address} presented an invalid admission chain")]
     BadPassport {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
         /// What is wrong with it.
         source: AdmissionChainError,
@@ -144,13 +144,13 @@ pub enum DialError {
     /// It shows the passport of another key than its own.
     #[error("the node at {address} presented the admission chain of another node")]
     NotThePeer {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
     },
     /// It belongs to another cluster.
     #[error("the node at {address} belongs to another cluster ({})", found.short())]
     OtherCluster {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
         /// Its cluster.
         found: ClusterId,
@@ -158,25 +158,25 @@ pub enum DialError {
     /// Another node than expected answers there.
     #[error("found node {} at {address}, expected node {}", found.short(), expected.short())]
     OtherNode {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
         /// Who was expected.
         expected: NodeId,
-        /// Who answers.
+        /// The node that responded.
         found: NodeId,
     },
     /// The peer was removed from the cluster.
     #[error("node {} at {address} was removed from the cluster", node.short())]
     PeerRemoved {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
-        /// Who.
+        /// The removed node.
         node: NodeId,
     },
     /// This node was removed from the cluster: a member has proved it.
     #[error("the node at {address} reports that this node was removed from the cluster")]
     Removed {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
     },
     /// Somebody says that this node was removed, and does not prove it.
@@ -184,7 +184,7 @@ pub enum DialError {
         "the node at {address} claims that this node was removed from the cluster, but sent no valid proof"
     )]
     Unproved {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
     },
     /// The peer's protocol level is below the cluster's.
@@ -202,17 +202,17 @@ pub enum DialError {
     /// The peer does not want us.
     #[error("the node at {address} refused the connection: {refusal}")]
     Rejected {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
-        /// Why.
+        /// The reason that the peer gave.
         refusal: HelloRefusal,
     },
     /// The connection broke.
     #[error("the connection to {address} was lost")]
     Lost {
-        /// Where.
+        /// The peer's address.
         address: SocketAddr,
-        /// How.
+        /// The underlying error.
         source: FrameError,
     },
     /// The driver is stopping.
@@ -293,7 +293,7 @@ pub(super) async fn dial(
     }
 }
 
-/// What came of dialling.
+/// The result of a completed handshake, on the dialling side.
 pub(super) enum DialOutcome {
     /// A peer that answered.
     Peer(Connection, Box<VerifiedPeer>),
@@ -301,7 +301,7 @@ pub(super) enum DialOutcome {
     Removed(PublicKey, Vec<Record>),
 }
 
-/// What came in.
+/// A received hello, after verification.
 pub(super) enum IncomingHello {
     /// A member, verified but not yet looked for among removals.
     Member(Box<VerifiedPeer>),

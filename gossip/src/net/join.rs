@@ -39,7 +39,7 @@ use crate::trust::{
     TokenProof, TokenRefusal,
 };
 
-/// How to be let in.
+/// The method by which to join.
 #[derive(Clone, Debug)]
 pub enum JoinHow {
     /// By a token.
@@ -48,14 +48,14 @@ pub enum JoinHow {
     Approval,
 }
 
-/// What a joiner says of itself.
+/// The identity and parameters that a joining node presents.
 #[derive(Clone, Debug)]
 pub struct JoinHello {
     /// Its name; see [`Applicant::check_name`].
     pub name: String,
 }
 
-/// How far a join has come.
+/// A progress report of a join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinStep {
     /// The peer answers, and belongs to a cluster.
@@ -76,8 +76,7 @@ pub enum JoinStep {
     },
 }
 
-/// A join that failed. This node is not a member, unless the connection broke at the very end: then it is let in again
-/// when it asks again.
+/// Why a join failed. This node is not a member, unless the connection was lost at the very end; joining again then succeeds.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The node's own name is not acceptable.
@@ -89,9 +88,9 @@ pub enum JoinError {
     /// The peer belongs to another cluster than the token.
     #[error("the token is for another cluster, {}; the peer belongs to {}", expected.short(), found.short())]
     OtherCluster {
-        /// The token's.
+        /// The token's cluster.
         expected: ClusterId,
-        /// The peer's.
+        /// The peer's cluster.
         found: ClusterId,
     },
     /// What the peer says about the token does not hold, or the token's time is over.
@@ -212,7 +211,7 @@ impl JoinError {
     }
 }
 
-/// What the joiner says.
+/// A message from the joining node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum FromJoiner {
     Token(PublicKey),
@@ -221,7 +220,7 @@ pub(super) enum FromJoiner {
     Reveal(Box<Reveal>),
 }
 
-/// What a member or a manager answers.
+/// A reply from a member or manager to the joining node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum ToJoiner {
     Offer(Box<TokenOffer>),

@@ -28,7 +28,7 @@ use crate::sealed::SealSession;
 use crate::sync::{self, SyncReply, SyncRequest};
 use crate::wire;
 
-/// A connection and whose it is.
+/// A connection and the member at its other end.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) connection: Connection,
@@ -79,7 +79,8 @@ impl Drop for UseGuard<'_> {
     }
 }
 
-/// Takes a request back once nobody waits for its answer: sent into a partition it would arrive when that heals, and be carried out.
+/// Cancels a request when its caller stops waiting. Otherwise a request sent into a partition would be executed when it
+/// heals.
 struct CancelOnDrop(SendStream);
 
 impl Drop for CancelOnDrop {

@@ -11,7 +11,7 @@ use super::handle::Handle;
 use crate::body::{RingId, SignedDeed};
 use crate::wire::{self, DecodeError};
 
-/// A request.
+/// A request from one agent to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Give me part of a ring.
@@ -20,7 +20,7 @@ pub enum Request {
     Command(Vec<u8>),
 }
 
-/// An answer.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// To [`Request::Space`]: deeds to the asker, with their ancestors.
@@ -43,7 +43,7 @@ pub struct SpaceRequest {
     pub known: Vec<Hash>,
 }
 
-/// Why an owner gives nothing.
+/// Why an owner grants no range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SpaceRefusal {
     /// Nothing of what is wanted is free.
@@ -65,7 +65,7 @@ pub enum SpaceRefusal {
     Fenced,
 }
 
-/// No answer, or none that is understood.
+/// Why a call returned no usable response.
 #[derive(Debug, thiserror::Error)]
 pub enum RpcError {
     /// The node cannot be reached, or does not answer in time.

@@ -263,13 +263,13 @@ async fn patiently<T>(work: impl Future<Output = Result<T, FrameError>>) -> Resu
     timeout(GUEST_PATIENCE, work).await.map_err(FrameError::lost)?
 }
 
-/// Places for so many at a time in all, and a quarter of them for one site, so that one host cannot shut others out.
+/// A concurrency limit. One site gets at most a quarter of the slots, so that one host cannot lock others out.
 struct Slots {
     taken: Mutex<BTreeMap<IpAddr, usize>>,
     limit: usize,
 }
 
-/// What becomes of one who wants in.
+/// The result of requesting a slot.
 enum SlotOutcome {
     Place(Slot),
     /// It has to prove its address first: nobody takes places in another's name.
@@ -277,7 +277,7 @@ enum SlotOutcome {
     Full,
 }
 
-/// A place that is taken.
+/// An occupied slot.
 struct Slot {
     places: Arc<Slots>,
     site: IpAddr,
@@ -317,7 +317,7 @@ impl Drop for Slot {
     }
 }
 
-/// Those who have no passport: so many at a time, and so many a second; of both, one site has its share.
+/// Concurrency and rate limits for nodes without an admission chain. Each site has a quota of both.
 struct Guests {
     places: Arc<Slots>,
     rate: Mutex<Rate>,
@@ -351,7 +351,7 @@ impl Guests {
     }
 }
 
-/// Nobody answers a call.
+/// No handler responded to a call.
 #[derive(Debug, thiserror::Error)]
 #[error("no handler responded to the request")]
 struct NoHandler;

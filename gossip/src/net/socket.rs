@@ -171,7 +171,7 @@ pub(super) struct Inlet {
     pub(super) datagrams: mpsc::Receiver<(SocketAddr, Bytes)>,
 }
 
-/// A port that could not be bound.
+/// Why the UDP port could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// Another process holds it.
@@ -185,7 +185,7 @@ pub enum BindError {
     Refused {
         /// The address asked for.
         listen: SocketAddr,
-        /// Its reason.
+        /// The underlying error.
         source: io::Error,
     },
 }

@@ -33,7 +33,7 @@ use crate::replica::{OwnLog, Replica, ReplicaConfig, ReplicaError};
 use crate::sealed::Sealer;
 use crate::trust::{AdmissionChainError, Passport};
 
-/// What a member is started with.
+/// The configuration that [`start`] takes.
 #[derive(Debug)]
 pub struct Config {
     /// Its port, bound with its identity.
@@ -64,7 +64,7 @@ pub struct Config {
     pub rpc: mpsc::Sender<RpcCall>,
 }
 
-/// A member that did not start.
+/// Why gossip did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The passport does not hold.

@@ -34,7 +34,7 @@ use crate::state::{ClusterState, Node, RemovedNode};
 use crate::sync::rounds::Candidates;
 use crate::view;
 
-/// How this node stands to its own log.
+/// The status of this node's own log, which decides whether the node may write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnLog {
     /// It goes on from what it holds.
@@ -61,7 +61,7 @@ pub(super) enum DiskState {
     Trusted,
 }
 
-/// Who has answered.
+/// The progress of fetching this node's own log from peers.
 #[derive(Debug)]
 pub(super) struct OwnLogQuery {
     disk: DiskState,

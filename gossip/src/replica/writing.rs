@@ -18,7 +18,7 @@ use crate::store::admission_in;
 use crate::trust::Passport;
 use crate::view::{self, KnownHead};
 
-/// Drafts that cannot be written; nothing was.
+/// Why a batch of drafts cannot be written. None of them was.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
     /// What was prepared before is neither committed nor abandoned.
@@ -44,13 +44,13 @@ pub enum PrepareError {
     Draft {
         /// Its place, from 0.
         index: usize,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: RecordError,
     },
 }
 
-/// Nobody became a manager by the recovery key.
+/// Why the recovery key could not appoint a manager.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// Another key than the genesis names.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// What may still be spent.
+/// The tokens that are left.
 #[derive(Clone, Debug)]
 pub(crate) struct TokenBucket {
     interval: Duration,

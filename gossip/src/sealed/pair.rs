@@ -68,7 +68,7 @@ impl Pair {
     }
 }
 
-/// From whom to whom, in which cluster.
+/// The cluster, sender and receiver that a key is derived for.
 pub(super) struct Direction<'a> {
     pub(super) cluster: &'a ClusterId,
     pub(super) from: NodeId,

@@ -21,7 +21,7 @@ pub struct Backend<'a> {
     pub ineligible: Option<Ineligible<'a>>,
 }
 
-/// Why a backend gets no new flows, by record.
+/// Why a backend gets no new flows, according to the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ineligible<'a> {
     /// The service does not allow its node.

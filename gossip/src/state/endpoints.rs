@@ -10,7 +10,7 @@ use super::Endpoint;
 use super::tags::{Digest, Tag};
 use crate::body::Body;
 
-/// Endpoints by id. A clone costs nothing, and shares with its original all that does not change.
+/// Endpoints by id. Cloning is cheap: clones share the unchanged entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Endpoints {
     by_id: OrdMap<EndpointId, Arc<Endpoint>>,

@@ -41,7 +41,7 @@ pub struct Service {
     pub records: Vec<Claim>,
 }
 
-/// A claim, and whether it holds.
+/// A claim, and the holder that it conflicts with, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claimed {
     /// Since when it is claimed, and by whom.
@@ -50,7 +50,7 @@ pub struct Claimed {
     pub conflict: Option<ServiceId>,
 }
 
-/// A manager states that a virtual address is the service's.
+/// A manager's assignment of a virtual IP to a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VipClaim {
     /// The network.
@@ -72,7 +72,7 @@ pub struct PortOnNode<'a> {
     pub conflict: Option<ServiceId>,
 }
 
-/// What more than one service may claim.
+/// A name or port that several services may claim.
 #[derive(Clone, Copy, Debug)]
 pub enum ClaimSubject<'a> {
     /// Its full name.

@@ -8,7 +8,7 @@ use words::{MacAddr, NetworkId, NodeId};
 
 use super::Endpoint;
 
-/// Something that endpoints have, by their records: whether they may have it is not asked.
+/// An indexed attribute of an endpoint, as its record states it. Whether the endpoint is entitled to it is not checked.
 #[derive(Clone, Copy, Debug, Hash)]
 pub enum Tag<'a> {
     /// A name or an alias on a network, in whatever case.

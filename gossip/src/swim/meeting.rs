@@ -15,7 +15,7 @@ use super::identity::SwimId;
 use super::packet::{self, WireCodec};
 use super::{Swim, note};
 
-/// A member that has not spoken yet.
+/// A member that this process has not heard from yet.
 pub(super) struct UnheardMember {
     known_since: Instant,
     call_at: Instant,

@@ -10,7 +10,7 @@ use crate::record::{Record, RecordKey};
 use crate::store::Store;
 use crate::wire::{self, DecodeError};
 
-/// What one node asks another in the course of anti-entropy.
+/// An anti-entropy request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyncRequest {
     /// Are our records equal?
@@ -20,28 +20,28 @@ pub enum SyncRequest {
     },
     /// The records of a log above an epoch and version.
     Range {
-        /// Whose log.
+        /// The node that wrote the log.
         origin: NodeId,
         /// The place above which the asker wants records; where it stopped, when it resumes.
         above: LogPosition,
     },
     /// What is live in a log as of the answerer's complete version.
     Listing {
-        /// Whose log.
+        /// The node that wrote the log.
         origin: NodeId,
         /// The last entry the asker has of this listing.
         after: Option<RecordKey>,
     },
     /// The records that a listing named.
     Fetch {
-        /// Whose log.
+        /// The node that wrote the log.
         origin: NodeId,
         /// Their keys, at most [`SyncRequest::MAX_KEYS`].
         keys: Vec<RecordKey>,
     },
     /// A [`Range`](Self::Range), and those of further logs as far as they fit. Earlier versions refuse it.
     Ranges {
-        /// Whose log.
+        /// The node that wrote the log.
         origin: NodeId,
         /// The place above which the asker wants its records.
         above: LogPosition,
@@ -61,7 +61,7 @@ pub enum SyncReply {
     Range(LogPart),
     /// A part of what is live as of `head`, in order of key.
     Listing {
-        /// Whose log.
+        /// The node that wrote the log.
         origin: NodeId,
         /// The signed record at the answerer's complete version.
         head: Record,
@@ -72,7 +72,7 @@ pub enum SyncReply {
     },
     /// The records asked for, as many as fit.
     Records {
-        /// Whose log.
+        /// The node that wrote the log.
         origin: NodeId,
         /// Epoch and version up to which the answerer is complete.
         complete: (u64, u64),
@@ -90,10 +90,10 @@ pub enum SyncReply {
     },
 }
 
-/// The records of a log above some place.
+/// The records of a log above a given position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPart {
-    /// Whose log.
+    /// The node that wrote the log.
     pub origin: NodeId,
     /// The signed record at the answerer's complete version.
     pub head: Option<Record>,
@@ -110,7 +110,7 @@ impl LogPart {
     }
 }
 
-/// A live record, by name.
+/// The key, version and hash of a live record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListingEntry {
     /// Its kind and key.
@@ -121,10 +121,10 @@ pub struct ListingEntry {
     pub hash: Hash,
 }
 
-/// What a node holds of one log.
+/// A summary of one node's copy of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// Whose log.
+    /// The node that wrote the log.
     pub origin: NodeId,
     /// Epoch and version up to which it is complete; zeros if nothing is proved.
     pub complete: (u64, u64),

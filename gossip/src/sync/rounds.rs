@@ -34,7 +34,7 @@ pub(crate) struct Rounds {
     caught_up: SyncTimes,
 }
 
-/// For each peer, the last moment of which everything is here that it held then. A change makes another one of it while somebody holds the old.
+/// For each peer, the latest time as of which this node has all of that peer's records. Copied on write.
 pub(crate) type SyncTimes = Arc<BTreeMap<NodeId, Instant>>;
 
 /// Whom to compare with.

@@ -13,12 +13,12 @@ use crate::record::Record;
 use crate::state::ClusterState;
 use crate::store::{Store, admission_in};
 
-/// Genesis, then admissions, each by the node that the one before lets in. Verified with no other state; whether any of
-/// these nodes was removed since is another question, see [`VerifiedPassport::bearer`].
+/// An admission chain: the genesis, then admissions, each signed by the node that the previous record admits. It can be
+/// verified without other state. [`VerifiedPassport::bearer`] checks whether one of its nodes was removed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Passport(pub Vec<Record>);
 
-/// What a passport proves, of the node that holds the key at its end.
+/// What an admission chain proves about the node at its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedPassport {
     /// The cluster.
@@ -33,7 +33,7 @@ pub struct VerifiedPassport {
     pub issuers: Vec<NodeId>,
 }
 
-/// What a node knows of the bearer of a good passport.
+/// What the local records say about the node at the end of a valid admission chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipStatus {
     /// A member.
@@ -48,7 +48,7 @@ pub enum MembershipStatus {
     Newcomer,
 }
 
-/// A passport that proves nothing.
+/// Why an admission chain is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmissionChainError {
     /// No record at all.

@@ -5,7 +5,7 @@ use words::NodeId;
 
 use crate::keys::{NodeKey, PublicKey, SealKey, SealPublicKey};
 
-/// A node that asks to be let in: its keys, and its name.
+/// The keys and name of a node that requests to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applicant {
     /// Its Ed25519 key.

@@ -35,7 +35,7 @@ pub struct Commitment(pub Hash);
 /// Second message, M to J.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Challenge {
-    /// M's passport.
+    /// M's admission chain.
     pub passport: Passport,
     /// M's nonce.
     pub nonce: [u8; 32],
@@ -46,7 +46,7 @@ pub struct Challenge {
 /// Third message, J to M.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reveal {
-    /// Who asks.
+    /// The joining node.
     pub applicant: Applicant,
     /// What it would like to be; the one who approves decides.
     pub role: Role,
@@ -63,7 +63,7 @@ pub struct RevealAccepted {
     pub signature: Signature,
 }
 
-/// Why a manager does not go on with a request. Travels back to the joiner.
+/// Why a manager refuses a join request. Sent to the joining node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ApprovalRefusal {
     /// As many requests are pending as may be.
@@ -86,11 +86,11 @@ pub enum ApprovalRefusal {
     TimedOut,
 }
 
-/// The six characters that a person compares: 30 bits in base32.
+/// The six characters that an operator compares: 30 bits in base32.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct JoinCode([u8; 6]);
 
-/// A text that is no code.
+/// A text that is not a join code.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a join code: expected six characters from A-Z and 2-7")]
 pub struct ParseCodeError {

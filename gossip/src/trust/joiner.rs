@@ -17,14 +17,14 @@ pub struct CommittedJoiner {
     commitment: Commitment,
 }
 
-/// A joiner that has revealed its request, and waits for a person to approve it.
+/// A joiner that has revealed its request, and waits for an operator to approve it.
 #[derive(Debug)]
 pub struct RevealedJoiner {
     transcript: Transcript,
     revealed: Signature,
 }
 
-/// The other side did not keep to the exchange; the joiner must begin anew, with a new nonce.
+/// The other side violated the approval protocol. The joiner must start again with a new nonce.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
     /// A passport does not hold.

@@ -91,12 +91,12 @@ impl Slot {
     }
 }
 
-/// A request that a person may approve.
+/// A join request that an operator may approve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingJoin {
     /// Its commitment, by which the driver knows whom to answer.
     pub commitment: Commitment,
-    /// Who asks.
+    /// The joining node.
     pub applicant: Applicant,
     /// What it would like to be.
     pub role: Role,
@@ -105,7 +105,7 @@ pub struct PendingJoin {
 /// What may be shown of a request: all but the code, which must come from the joiner's screen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingSummary {
-    /// Who asks.
+    /// The joining node.
     pub node: NodeId,
     /// Its name.
     pub name: String,
@@ -115,7 +115,7 @@ pub struct PendingSummary {
     pub expires: Instant,
 }
 
-/// A code that decides nothing.
+/// Why a join code does not identify exactly one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecideError {
     /// No pending request has it.

@@ -34,7 +34,7 @@ pub struct JoinToken {
     key: NodeKey,
 }
 
-/// A text that is no token.
+/// Why a text is not a join token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseTokenError {
     /// It does not look like `OVL1-…-…`.
@@ -115,7 +115,7 @@ impl FromStr for JoinToken {
     }
 }
 
-/// A member's answer to a token's public key: who it is, and the token's record with the passport of its writer.
+/// A member's reply to a token's public key: its own admission chain, and the token's record with the chain of its writer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenOffer {
     /// The member's own passport.
@@ -126,15 +126,15 @@ pub struct TokenOffer {
     pub record: Record,
 }
 
-/// An offer that must not be answered.
+/// Why a joiner rejects a [`TokenOffer`].
 #[derive(Debug, thiserror::Error)]
 pub enum OfferError {
     /// The token is for another cluster than the peer's.
     #[error("the token is for cluster {}, but the peer belongs to {}", expected.short(), found.short())]
     OtherCluster {
-        /// The token's.
+        /// The token's cluster.
         expected: ClusterId,
-        /// The peer's.
+        /// The peer's cluster.
         found: ClusterId,
     },
     /// A passport does not hold.
@@ -190,7 +190,7 @@ impl TokenOffer {
     }
 }
 
-/// What the holder of a token signs to be let in.
+/// The signed proof that a joiner has a token's private key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenProof {
     statement: Statement,
@@ -217,7 +217,7 @@ impl Statement {
     }
 }
 
-/// What a manager may now write: the content of an admission.
+/// The content of an admission that a manager may now write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
     /// Who is let in.
@@ -228,7 +228,7 @@ pub struct Grant {
     pub via: Via,
 }
 
-/// Why a manager does not let a token's holder in. Travels back to it.
+/// Why a manager refuses a token. Sent to the joining node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TokenRefusal {
     /// Made for another cluster.
@@ -261,7 +261,7 @@ pub enum TokenRefusal {
 }
 
 impl TokenProof {
-    /// Who asks.
+    /// The joining node.
     pub fn applicant(&self) -> &Applicant {
         &self.statement.applicant
     }

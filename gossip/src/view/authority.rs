@@ -78,7 +78,7 @@ struct ValidRemoval {
 /// Epoch, version and hash of a record.
 type Head = (u64, u64, Hash);
 
-/// What still counts of a removed node.
+/// The records of a removed node that stay valid.
 struct ValidHistory {
     /// The highest place in its log that its removers knew.
     head: LogPosition,
@@ -92,7 +92,7 @@ struct ValidHistory {
     scope: Option<LogPosition>,
 }
 
-/// Whose word decides how far a removed node is still heard: the first kind there is.
+/// The class of removers that decides which records of a removed node stay valid. The first class that has a remover applies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RemoverPrecedence {
     /// A manager that outranks it.

@@ -28,7 +28,7 @@ use crate::state::{Endpoint, Endpoints, Network, Tag};
 
 use super::View;
 
-/// The endpoints as they were judged last. The next time only those are whose records have changed, with their namesakes.
+/// The result of the last endpoint validation. The next one revalidates only changed endpoints and those with the same names.
 #[derive(Debug, Default)]
 pub(super) struct EndpointCache {
     endpoints: Endpoints,
@@ -37,7 +37,7 @@ pub(super) struct EndpointCache {
     logs: BTreeMap<NodeId, LiveSet>,
 }
 
-/// All that endpoints are judged by, beside their records.
+/// The inputs of endpoint validation other than the endpoint records.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct EndpointContext {
     /// The nodes whose endpoints count, and when each was admitted.

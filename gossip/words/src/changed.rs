@@ -7,7 +7,7 @@ use std::iter;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-/// An ordered map that tells where it differs from another.
+/// An ordered map that can list its differences from another.
 pub trait Diff<K, V> {
     /// The keys at which the two differ, in order, with what each has there.
     fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = (&'a K, [Option<&'a V>; 2])>

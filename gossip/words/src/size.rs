@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// Records, and their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Size {
-    /// How many.
+    /// The number of records.
     pub records: usize,
     /// How long they are together.
     pub bytes: usize,

@@ -19,7 +19,7 @@ pub use check::{SpecError, check_name, check_ports};
 pub use external::External;
 pub use party::{ParsePartyError, Party};
 
-/// What a person asks for. Of ids it holds only those of nodes, so that it can be written and checked anywhere.
+/// A service as the user specifies it. It holds no ids except those of nodes, so it can be written and validated anywhere.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
     /// Its name, which resolves on its networks.
@@ -57,7 +57,7 @@ pub struct ServiceSpec {
     pub external: BTreeSet<External>,
 }
 
-/// Matches an endpoint on the service's networks if all that is given holds.
+/// Matches an endpoint on the service's networks if all given conditions are true.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
     /// It says that it belongs to the service of this name.
@@ -68,7 +68,7 @@ pub struct Selector {
     pub labels: BTreeMap<String, String>,
 }
 
-/// Gives backends their share.
+/// The load-balancing weight of the selected backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Weight {
     /// Which backends; with nothing given, all.
@@ -77,7 +77,7 @@ pub struct Weight {
     pub weight: u16,
 }
 
-/// Ports that others on the network may count on.
+/// A range of ports that the service exposes to its networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Exposed {
     /// The first port.
@@ -160,7 +160,7 @@ pub enum PublishMode {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum SourceIp {
-    /// The client's.
+    /// Backends see the client's address.
     #[default]
     Keep,
     /// The ingress node's.
@@ -180,12 +180,12 @@ pub enum Affinity {
     ClientIp,
 }
 
-/// A run of consecutive ports of a node, and the ports of the backends that they lead to, one to one.
+/// A range of consecutive host ports, forwarded one to one to a range of backend ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedPort {
     /// The first port on the node.
     pub published: u16,
-    /// How many.
+    /// The number of ports.
     pub count: u16,
     /// The first port of the backend.
     pub target: u16,
@@ -205,7 +205,7 @@ pub struct PublishedPort {
     pub name: Option<String>,
 }
 
-/// How to tell whether a backend is healthy. Times are Compose's, in milliseconds.
+/// A backend health check. The times are those of Compose, in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
     /// What is tried.
@@ -222,7 +222,7 @@ pub struct HealthCheck {
     pub start_interval_ms: u64,
 }
 
-/// What a health check tries.
+/// The test that a health check runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Probe {

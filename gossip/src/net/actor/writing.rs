@@ -36,7 +36,7 @@ pub(super) enum Write {
     Leave(oneshot::Sender<Result<Vec<Record>, WriteError>>),
 }
 
-/// Records on their way to the disk, and whom to tell.
+/// Records that are being written to disk, and the callers to notify.
 pub(super) struct PendingWrite {
     pub(super) records: Vec<Record>,
     pub(super) done: oneshot::Receiver<()>,

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FallocateFlags, fallocate};
 use tracing::debug;
 
-/// Keeps it for one file.
+/// Maintains the preallocated space of one file.
 pub(super) struct Headroom {
     path: PathBuf,
     /// How long the file was when it was last given.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Protocol, PublishedPort};
 
-/// Published ports by protocol and number: those that may meet another are found without a look at all.
+/// Published ports indexed by protocol and number, to find overlaps without a full scan.
 #[derive(Debug, Default)]
 pub struct PortsByNumber(BTreeMap<(Protocol, u16), Vec<usize>>);
 

@@ -7,7 +7,7 @@ use super::{
     PublishedPort, Selector, ServiceSpec,
 };
 
-/// Something wrong with a specification. [`field`](Self::field) says where.
+/// A validation error in a service specification. [`field`](Self::field) gives its location.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
     /// No DNS name.
@@ -15,7 +15,7 @@ pub enum SpecError {
         "{name:?} is not a valid name for {what}: use lower-case letters, digits, - and _, in dot-separated labels of at most 63 characters"
     )]
     Name {
-        /// Where it stands.
+        /// The field that holds the value.
         field: String,
         /// What it would name.
         what: &'static str,
@@ -49,16 +49,16 @@ pub enum SpecError {
         "a service with backends outside the cluster cannot have `allow_from`: policies apply only to endpoints"
     )]
     ExternalPolicy,
-    /// Not a share.
+    /// A weight out of range.
     #[error("weight {weight} is out of range: use 0 to {MAX_WEIGHT}")]
     Weight {
         /// The weight.
         weight: u16,
     },
-    /// No label.
+    /// An invalid label name.
     #[error("a label name is empty or too long")]
     Label {
-        /// Where it stands.
+        /// The field that holds the value.
         field: String,
     },
     /// Round robin has no address for the mesh to lead to.
@@ -66,7 +66,7 @@ pub enum SpecError {
         "endpoint mode dnsrr cannot publish {port} on every node: use mode host, or endpoint mode vip"
     )]
     DnsrrIngress {
-        /// Which of the ports.
+        /// The index in the service's list of ports.
         index: usize,
         /// The port.
         port: String,
@@ -77,24 +77,24 @@ pub enum SpecError {
     /// Round robin has no virtual address.
     #[error("endpoint mode dnsrr has no virtual IP")]
     DnsrrVip,
-    /// Not ports.
+    /// An invalid port range.
     #[error(
         "cannot publish {count} ports from {published} to target {target}: ports are 1 to 65535"
     )]
     PortRange {
-        /// Which of the ports.
+        /// The index in the service's list of ports.
         index: usize,
         /// First on the node.
         published: u16,
         /// First of the backend.
         target: u16,
-        /// How many.
+        /// The number of ports.
         count: u16,
     },
     /// No protocol of the mesh.
     #[error("{port}: published ports support only tcp and udp")]
     PortProtocol {
-        /// Which of the ports.
+        /// The index in the service's list of ports.
         index: usize,
         /// The port.
         port: String,
@@ -102,7 +102,7 @@ pub enum SpecError {
     /// Published twice by one service.
     #[error("{port} is published twice: it overlaps {other}")]
     PortTwice {
-        /// Which of the ports.
+        /// The index in the service's list of ports.
         index: usize,
         /// The port.
         port: String,
@@ -114,7 +114,7 @@ pub enum SpecError {
         "cannot publish {ports} ports in {entries} entries: the limit is {MAX_PORTS} ports in {MAX_ENTRIES} entries"
     )]
     TooManyPorts {
-        /// Entries.
+        /// The number of entries.
         entries: usize,
         /// Ports in all.
         ports: usize,
@@ -122,7 +122,7 @@ pub enum SpecError {
     /// No address of a node.
     #[error("{host_ip} is not a valid host address")]
     HostIp {
-        /// Which of the ports.
+        /// The index in the service's list of ports.
         index: usize,
         /// The address.
         host_ip: std::net::IpAddr,
@@ -132,7 +132,7 @@ pub enum SpecError {
         "{name:?} is not a valid port name: use at most 63 lower-case letters, digits, - and _"
     )]
     PortName {
-        /// Which of the ports.
+        /// The index in the service's list of ports.
         index: usize,
         /// The name.
         name: String,
@@ -142,7 +142,7 @@ pub enum SpecError {
         "{name:?} is not a valid interface name: use 1 to 15 bytes, without spaces, slashes or colons"
     )]
     Interface {
-        /// Which of the ports.
+        /// The index in the service's list of ports.
         index: usize,
         /// The name.
         name: String,
@@ -153,11 +153,11 @@ pub enum SpecError {
     /// A time that cannot be meant.
     #[error("{value_ms} ms is out of range: use {least_ms} ms to 24 h")]
     Time {
-        /// Where it stands.
+        /// The field that holds the value.
         field: &'static str,
         /// The time.
         value_ms: u64,
-        /// The least.
+        /// The minimum.
         least_ms: u64,
     },
     /// A health check that can never fail.
@@ -166,7 +166,7 @@ pub enum SpecError {
     /// A probe that cannot be made.
     #[error("{reason}")]
     Probe {
-        /// Why.
+        /// What is wrong with the probe.
         reason: &'static str,
     },
     /// On no network.

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A host outside the cluster, by address or name, and the port that says whether it serves. Clients reach all its ports.
+/// A backend outside the cluster: an address or DNS name, and the port for its health check. Clients can reach all its ports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct External {
     /// Its address, or a DNS name.

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::check_name;
 
-/// One side of a policy: endpoints of a network, whoever they are at the time.
+/// The source or destination of a policy: a changing set of endpoints on a network.
 ///
-/// As text it is `*`, `web` or `tier=front`.
+/// The text form is `*`, `web` or `tier=front`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Party {
     /// All of them.
@@ -31,7 +31,7 @@ impl fmt::Display for Party {
     }
 }
 
-/// A text that means no party.
+/// A text that is not a valid [`Party`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is neither a name, a KEY=VALUE label, nor '*' for all endpoints")]
 pub struct ParsePartyError {
