@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_workers_may_reads_as_it_is_written() {
+    fn worker_permissions_round_trip_as_text() {
         let all = WorkersMay { networks: 7, serve: true, services: true, ports: true, names: true };
         for (may, text) in [
             (WorkersMay::default(), "networks=32,serve"),

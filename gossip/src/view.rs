@@ -417,7 +417,7 @@ mod tests {
     use crate::record::Stamp;
 
     #[test]
-    fn a_deed_is_verified_once_and_a_forged_one_stays_forged() {
+    fn a_range_grant_is_verified_once_and_a_forged_one_stays_invalid() {
         let key = NodeKey::from_seed([1; 32]);
         let params = GenesisParams::new("lab", key.public(), [0; 32]);
         let (genesis, _) = genesis::create(params, &key, Hlc(1)).expect("a short name");

@@ -93,7 +93,7 @@ mod tests {
     use words::spec::Protocol;
 
     #[test]
-    fn what_is_said_twice_is_one_policy() {
+    fn equal_rules_have_the_same_policy_id() {
         let port = |first, last| Exposed { first, last, protocol: Protocol::Tcp };
         let policy = PolicyBody {
             network: NetworkId::from_bytes([1; 16]),

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_address_that_is_heard_is_kept_to() {
+    fn the_best_responding_address_stays_selected() {
         let (node, begun) = (NodeId::from_bytes([1; 16]), Instant::now());
         let said = [at("10.0.0.5:7947"), at("203.0.113.5:7947")];
         let mut places = PeerAddresses::default();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_through_a_translator_is_forgotten() {
+    fn a_nat_mapping_expires() {
         let (node, begun) = (NodeId::from_bytes([1; 16]), Instant::now());
         let said = [at("192.168.0.5:7947")];
         let mut places = PeerAddresses::default();

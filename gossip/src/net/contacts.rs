@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_has_its_turn_however_many_never_answer() {
+    fn unreachable_members_do_not_starve_other_dials() {
         let (mut contacts, start) = (Contacts::new(Vec::new()), Instant::now());
         let addresses = vec![([192, 0, 2, 1], 7947).into()];
         let sought = DialTarget { addresses, is_known: false, is_new: false };

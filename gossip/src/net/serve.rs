@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_host_cannot_take_all_places_nor_those_of_another() {
+    fn one_host_cannot_take_all_slots_or_those_of_another() {
         let handshakes = Arc::new(Slots::new(MAX_HANDSHAKES));
         let share = MAX_HANDSHAKES / 4;
         let mut held = Vec::new();

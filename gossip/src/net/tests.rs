@@ -100,7 +100,7 @@ fn refused(reply: Result<DialOutcome, DialError>) -> Option<HelloRefusal> {
 }
 
 #[tokio::test]
-async fn what_is_no_hello_closes_the_connection_and_nothing_else() {
+async fn an_invalid_hello_closes_only_its_connection() {
     let a = member().await;
     let socket = bind(&identity());
     let huge = Bytes::from_static(&[0xff; 64]);
@@ -145,7 +145,7 @@ async fn an_earlier_version_is_asked_for_one_log_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_passport_counts_only_for_its_key_and_its_cluster() {
+async fn an_admission_chain_is_valid_only_for_its_key_and_cluster() {
     let (a, b) = (member().await, member().await);
     let thief = identity();
     let stolen =
@@ -194,7 +194,7 @@ async fn a_guest_is_served_the_join_exchange_only() {
 }
 
 #[tokio::test]
-async fn a_guest_that_takes_no_answer_loses_its_place() {
+async fn a_guest_that_reads_no_reply_loses_its_slot() {
     let a = member().await;
     let mut client = TlsConfig::new(&identity().key).client;
     let mut deaf = quinn::TransportConfig::default();
@@ -243,7 +243,7 @@ async fn a_member_that_sends_garbage_is_not_served_and_stays_a_member() {
 }
 
 #[tokio::test]
-async fn records_that_do_not_hold_are_pushed_in_vain() {
+async fn pushed_invalid_records_are_rejected() {
     let a = member().await;
     let Puppet { node, connection, socket: _socket, .. } = admitted(&a).await;
     let before = a.handle.state().borrow().clone();
@@ -287,7 +287,7 @@ async fn a_removed_key_gets_the_proof_of_its_removal_and_nothing_more() {
 }
 
 #[tokio::test]
-async fn a_strangers_word_that_this_node_was_removed_is_not_believed() {
+async fn a_removal_claimed_by_a_non_member_is_ignored() {
     let a = member().await;
     let (me, cluster) = (a.handle.id(), a.handle.cluster());
     let stranger = identity();
@@ -338,7 +338,7 @@ async fn admitted(a: &Member) -> Puppet {
 }
 
 #[tokio::test]
-async fn another_protocol_is_told_from_silence() {
+async fn another_protocol_is_distinguished_from_a_timeout() {
     let own = identity();
     let other = TlsConfig::with_protocols(&own.key, vec![b"h3".to_vec()]).server;
     let server = quinn::Endpoint::server(other, ([127, 0, 0, 1], 0).into()).expect("loopback");

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_noted_leaves_nothing_that_vouches() {
+    fn a_failed_write_leaves_no_valid_witness_file() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("own-log");
         let node = NodeId::from_bytes([1; 16]);

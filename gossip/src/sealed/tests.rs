@@ -92,7 +92,7 @@ fn a_restarted_receiver_and_a_restarted_sender_are_heard_again() {
 }
 
 #[test]
-fn nothing_sent_before_is_taken_again() {
+fn replayed_datagrams_are_dropped() {
     let (mut one, mut two, now) = (sealer(1, 0), sealer(2, 0), Instant::now());
     let mut recorded = Vec::new();
     for process in 1..4 {

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn those_of_a_network_are_found_also_after_one_came_anew_elsewhere() {
+    fn the_network_index_follows_an_endpoint_recreated_on_another_network() {
         let mut all = Endpoints::default();
         for (id, network) in [(0, 1), (255, 1), (3, 0), (4, 2), (5, 255)] {
             all.insert(endpoint(id, network));

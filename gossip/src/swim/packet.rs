@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_nobody_admitted_are_left_out() {
+    fn unadmitted_members_are_filtered_out() {
         let members = [2, 3, 9].map(|n| Member::new(id(n), 1, State::Suspect));
         let bytes = packet(id(1), id(9), &members);
         let checked = check(&bytes, id(1).node, id(9).node, |m| m.node != id(3).node);

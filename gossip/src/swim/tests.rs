@@ -105,7 +105,7 @@ fn two_nodes_cut_apart_find_each_other_again() {
 }
 
 #[test]
-fn who_is_late_itself_gives_others_more_time() {
+fn an_overloaded_node_extends_its_timeouts() {
     let takes = |every| {
         let mut net = Net::new(2);
         net.run(Duration::from_secs(2));
@@ -132,7 +132,7 @@ fn a_member_that_was_never_heard_of_is_down_after_a_while() {
 }
 
 #[test]
-fn it_is_waited_for_while_others_join_but_not_for_ever() {
+fn the_grace_period_extends_while_nodes_join_up_to_a_limit() {
     let mut net = Net::new(1);
     let begun = net.now;
     for last in 2..20 {
@@ -164,7 +164,7 @@ fn a_refuted_suspicion_does_not_become_a_verdict() {
 
 /// As when many join at once: of whom a record is late, a key or an address is missing, and nothing gets through.
 #[test]
-fn who_does_not_know_us_yet_is_not_even_suspected() {
+fn a_member_without_our_records_is_not_suspected() {
     let mut net = Net::new(3);
     net.knows(2, [1, 2]);
     let end = net.now + UNHEARD / 2;
@@ -177,7 +177,7 @@ fn who_does_not_know_us_yet_is_not_even_suspected() {
 }
 
 #[test]
-fn who_is_known_by_hearsay_only_does_not_stay_alive_for_ever() {
+fn a_member_known_only_from_gossip_does_not_stay_alive_forever() {
     let mut net = Net::new(3);
     net.knows(2, [1, 2]);
     net.run(Duration::from_secs(1));
@@ -189,7 +189,7 @@ fn who_is_known_by_hearsay_only_does_not_stay_alive_for_ever() {
 
 /// A calm cluster has no rumours, and an answer names only some.
 #[test]
-fn who_starts_again_among_a_thousand_takes_only_the_dead_for_dead() {
+fn a_restart_among_a_thousand_nodes_declares_only_dead_ones_down() {
     let id = |n: u128| SwimId { node: NodeId::from_bytes(n.to_be_bytes()), generation: 1 };
     let (mut now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
     let mut swim = Swim::new(id(0).node, 1, now, StdRng::from_rng(&mut rng));
@@ -234,7 +234,7 @@ fn a_newcomer_that_has_no_records_yet_waits_longer_but_not_for_ever() {
 
 /// As the manager by which all join.
 #[test]
-fn who_answers_later_and_later_is_not_taken_for_dead() {
+fn a_member_with_growing_latency_is_not_declared_down() {
     let mut net = Net::new(2);
     net.run(Duration::from_secs(2));
     while net.delay < 2 * SUSPICION_MAX {
@@ -249,7 +249,7 @@ fn who_answers_later_and_later_is_not_taken_for_dead() {
 
 /// The rumour of a suspicion is spent within a moment, heard or not.
 #[test]
-fn a_suspect_that_has_missed_the_rumour_is_told_by_its_accuser() {
+fn a_suspect_is_notified_directly_by_the_suspecting_node() {
     let mut net = Net::new(9);
     net.run(Duration::from_secs(5));
     let paused = net.members.remove(&node(9)).expect("a member");

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn one_who_is_whole_learns_only_from_who_is_ahead() {
+    fn a_complete_log_fetches_only_from_a_peer_that_is_ahead() {
         assert!(!summary(5, 5, 1).lacks(&summary(5, 5, 1)));
         assert!(!summary(5, 5, 1).lacks(&summary(4, 4, 2)));
         assert!(summary(5, 5, 1).lacks(&summary(5, 7, 2)), "extras");

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_joined_late_is_pushed_to_like_the_others() {
+    fn late_joiners_get_an_equal_share_of_pushes() {
         let (now, mut rng, all) = (Instant::now(), StdRng::seed_from_u64(1), nodes(100));
         let mut drawn = Vec::new();
         for _ in 0..100 {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_back_to_where_it_came_from_nor_to_who_left() {
+    fn pushes_skip_the_sender_and_departed_nodes() {
         let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
         let mut neighbours = Neighbours::new(now, &mut rng);
         let all = nodes(3);

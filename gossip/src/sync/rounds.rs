@@ -352,13 +352,13 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_answer_at_all_holds_up_no_round() {
+    fn an_unresponsive_peer_delays_no_round() {
         let mut world = World::new(20);
         assert!((0..10).all(|_| world.tick().is_some()));
     }
 
     #[test]
-    fn one_who_wants_a_comparison_does_not_end_another() {
+    fn a_requested_sync_does_not_abort_the_running_one() {
         let mut world = World::new(3);
         let (peer, _) = world.tick().expect("the first question");
         let ahead = world.ahead();
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn one_who_answers_for_ever_does_not_keep_the_others_from_being_asked() {
+    fn an_endless_session_does_not_starve_other_peers() {
         let mut world = World::new(2);
         let (peer, _) = world.tick().expect("the first question");
         let ahead = world.ahead();

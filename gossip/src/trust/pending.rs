@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn who_aborts_makes_room_for_others_and_not_for_itself() {
+    fn an_aborted_request_frees_its_slot_but_not_its_source_quota() {
         let (now, mut manager) = (Instant::now(), Manager::new());
         let stranger = Source::Joiner("2001:db8::1".parse().expect("an address"));
         let commitment = |n: u8| Commitment(words::Hash::of(&[&[n]]));
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn someone_in_the_middle_gets_another_code() {
+    fn a_man_in_the_middle_gets_a_different_code() {
         // M' holds the joiner's connection with a cluster of its own, and asks the real manager with its own keys.
         let (now, mut manager) = (Instant::now(), Manager::new());
         let mut middle = Manager::of([5; 32]);

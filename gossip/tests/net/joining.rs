@@ -7,7 +7,7 @@ use gossip::{Body, ClusterId, JoinToken, OwnLog, Role, TokenRevocation, Via};
 use crate::node::{Host, until};
 
 #[tokio::test]
-async fn a_token_lets_a_node_in_and_records_flow_both_ways() {
+async fn a_token_admits_a_node_and_records_flow_both_ways() {
     let a = Host::new("a", 1).init().await;
     let token = a.mint(Role::Manager, Some(1)).await;
     let b = Host::new("b", 2).join(a.advertise, &token).await;
@@ -72,7 +72,7 @@ async fn without_a_manager_in_reach_a_worker_says_so() {
 }
 
 #[tokio::test]
-async fn a_person_lets_a_node_in_by_its_code() {
+async fn an_operator_admits_a_node_by_its_code() {
     let a = Host::new("a", 9).init().await;
     let (code, manager, joining) = Host::new("b", 10).ask(a.advertise).await;
     assert_eq!(manager, "a");
@@ -119,7 +119,7 @@ async fn an_approval_is_passed_on_by_a_worker_and_may_be_denied() {
 }
 
 #[tokio::test]
-async fn who_stops_waiting_cannot_be_approved() {
+async fn an_abandoned_join_cannot_be_approved() {
     let a = Host::new("a", 14).init().await;
     let (code, _, joining) = Host::new("b", 15).ask(a.advertise).await;
     joining.abort();
@@ -135,7 +135,7 @@ async fn who_stops_waiting_cannot_be_approved() {
 }
 
 #[tokio::test]
-async fn tokens_that_do_not_let_in_say_why() {
+async fn refused_tokens_report_the_reason() {
     let a = Host::new("a", 16).init().await;
     let b = Host::new("b", 17);
     let refusal = async |token: JoinToken| {
@@ -178,7 +178,7 @@ async fn tokens_that_do_not_let_in_say_why() {
 }
 
 #[tokio::test]
-async fn peers_that_cannot_let_in_say_why() {
+async fn peers_that_cannot_admit_report_the_reason() {
     let a = Host::new("a", 19);
     let b = Host::new("b", 20);
     let idle = b.bind();
@@ -193,7 +193,7 @@ async fn peers_that_cannot_let_in_say_why() {
 }
 
 #[tokio::test]
-async fn a_removed_node_is_not_let_in_again() {
+async fn a_removed_node_is_not_admitted_again() {
     let a = Host::new("a", 21).init().await;
     let token = a.mint(Role::Worker, None).await;
     let b = Host::new("b", 22).join(a.advertise, &token).await;

@@ -71,7 +71,7 @@ async fn a_restarted_node_knows_where_its_peers_are_before_it_meets_them() {
 }
 
 #[tokio::test]
-async fn a_member_is_found_at_the_first_of_its_addresses_that_leads_to_it() {
+async fn a_member_is_reached_at_its_first_reachable_address() {
     let a = Host::new("a", 71).init().await;
     let token = a.mint(Role::Worker, None).await;
     let mut b = Host::new("b", 72);
@@ -295,7 +295,7 @@ async fn after_a_boot_nothing_is_written_before_a_peer_has_answered() {
 }
 
 #[tokio::test]
-async fn who_removes_the_only_peer_waits_no_longer() {
+async fn removing_the_only_peer_ends_the_wait_for_it() {
     let (a, b) = pair(73).await;
     let id = b.id();
     b.stop().await;

@@ -21,7 +21,7 @@ fn chain(records: &[&Record]) -> Passport {
 }
 
 #[test]
-fn a_passport_leads_from_the_genesis_to_its_bearer() {
+fn an_admission_chain_links_the_genesis_to_its_node() {
     let (founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
     let passport = store.passport_of(worker.id()).expect("admitted");
@@ -35,7 +35,7 @@ fn a_passport_leads_from_the_genesis_to_its_bearer() {
 }
 
 #[test]
-fn chains_that_do_not_hold_are_refused() {
+fn invalid_chains_are_refused() {
     let (founder, mut manager, mut worker) = founder_and_two();
     let [genesis, admits_manager] = &founder.records[..] else { panic!("two records") };
     let admits_worker = manager.records[0].clone();
@@ -62,7 +62,7 @@ fn chains_that_do_not_hold_are_refused() {
 }
 
 #[test]
-fn every_flipped_bit_of_a_passport_is_noticed() {
+fn every_flipped_bit_of_an_admission_chain_is_detected() {
     let (founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
     let passport = store.passport_of(worker.id()).expect("admitted");
@@ -81,7 +81,7 @@ fn every_flipped_bit_of_a_passport_is_noticed() {
 }
 
 #[test]
-fn a_passport_is_then_held_against_removals() {
+fn a_valid_chain_is_checked_against_removals() {
     let (mut founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
     let passport = store.passport_of(worker.id()).expect("admitted").verify().expect("good");
@@ -103,7 +103,7 @@ fn a_passport_is_then_held_against_removals() {
 }
 
 #[test]
-fn who_was_let_in_by_a_demoted_manager_came_too_late() {
+fn a_late_admission_by_a_demoted_manager_is_invalid() {
     let (mut founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
     let passport = store.passport_of(worker.id()).expect("admitted").verify().expect("good");
@@ -181,7 +181,7 @@ fn a_workers_token_record_convinces_no_joiner() {
 }
 
 #[test]
-fn proofs_that_do_not_hold_are_refused_with_the_reason() {
+fn invalid_proofs_are_refused_with_the_reason() {
     let Token { mut founder, token, .. } = with_token();
     let key = NodeKey::from_seed([3; 32]);
     let state = |founder: &Writer| derive(&store_of(&[founder]));

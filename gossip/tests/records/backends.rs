@@ -103,7 +103,7 @@ fn check(port: u16) -> HealthGate {
 }
 
 #[test]
-fn a_check_added_to_a_service_takes_no_backend_from_it_before_it_has_said_something() {
+fn a_new_health_check_keeps_existing_backends_until_its_first_result() {
     let mut three = Three::new();
     let web = ServiceBody { requested_by: three.founder.id(), ..three.service(1, "web") };
     three.founder.write(20, &web.draft());
@@ -182,7 +182,7 @@ fn every_backend_without_new_flows_has_its_reason() {
 }
 
 #[test]
-fn a_service_of_one_replica_serves_where_it_is_at_home_and_nowhere_else() {
+fn a_single_replica_service_uses_only_its_pinned_node() {
     let mut three = Three::new();
     let mut body = three.service(1, "db");
     body.spec.one_replica = true;
@@ -268,7 +268,7 @@ fn an_endpoint_without_any_check_is_ready_unless_its_node_says_it_is_not() {
 }
 
 #[test]
-fn a_node_speaks_of_its_own_endpoints_health_only_and_briefly() {
+fn health_is_accepted_only_from_the_endpoints_node_and_its_output_is_truncated() {
     let mut three = Three::new();
     let body = three.endpoint(1, "web1", Some("web"));
     three.worker.endpoint(21, &body);

@@ -62,7 +62,7 @@ proptest! {
 }
 
 #[test]
-fn a_node_that_says_too_much_little_by_little_is_refused_all_the_same() {
+fn the_parts_quota_applies_to_incremental_derivation() {
     let [founder, mut worker, _] = cluster();
     let (mut store, mut memory) = (fill(&founder.records), ViewCache::default());
     for id in 0..=64 {

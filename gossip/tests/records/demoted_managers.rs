@@ -116,7 +116,7 @@ fn ending(kind: Kind, of: &Writer, previous: Option<Hash>) -> Draft {
 }
 
 #[test]
-fn all_that_one_had_done_stays_but_its_tokens() {
+fn demotion_keeps_all_records_except_tokens() {
     let cluster = cluster();
     let state = derive(&cluster.store());
     let demoted = &state.nodes[&cluster.demoted.id()];
@@ -130,7 +130,7 @@ fn all_that_one_had_done_stays_but_its_tokens() {
 }
 
 #[test]
-fn all_stays_when_it_writes_its_log_anew() {
+fn a_demoted_manager_cannot_undo_records_by_rewriting_its_log() {
     let cluster = cluster();
     let before = substance(&derive(&cluster.store()));
     let own = |record: &&Record| !record.is_authority() && !record.is_cluster_scope();
@@ -141,7 +141,7 @@ fn all_stays_when_it_writes_its_log_anew() {
 }
 
 #[test]
-fn until_all_is_held_that_its_demoter_had_decided_before_nobody_is_cut_off() {
+fn a_partly_replicated_demotion_disconnects_no_node() {
     let cluster = cluster();
     let id = cluster.let_in.id();
     let mut early = Store::new(cluster.founder.records[0].clone()).expect("a genesis");

@@ -66,7 +66,7 @@ fn a_policy_of_more_ports_than_one_may_name_is_refused() {
 }
 
 #[test]
-fn what_services_and_networks_say_of_it_travels_in_tails_that_older_readers_skip() {
+fn access_settings_are_in_extensions_that_older_readers_skip() {
     let (mut founder, manager, worker, app) = three();
     let spec = ServiceSpec {
         allow_from: Some([Party::Named("web".into()), Party::Everyone].into()),

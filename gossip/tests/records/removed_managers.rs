@@ -86,7 +86,7 @@ fn what_it_had_done_stays() {
 }
 
 #[test]
-fn it_admits_nobody_by_a_record_put_in_a_hole() {
+fn an_admission_inserted_in_a_hole_is_invalid() {
     let cluster = cluster();
     let accomplice = Writer::new(9);
     for previous in [None, cluster.manager.tip, Some(Hash::of(&[b"nothing"]))] {
@@ -96,7 +96,7 @@ fn it_admits_nobody_by_a_record_put_in_a_hole() {
 }
 
 #[test]
-fn it_removes_nobody_by_a_record_put_in_a_hole() {
+fn a_removal_inserted_in_a_hole_is_invalid() {
     let cluster = cluster();
     for victim in [&cluster.founder, &cluster.worker, &cluster.let_in, &cluster.manager] {
         let slipped = cluster.manager.slip_in((1, 1), 5, &removal(victim, None));
@@ -137,7 +137,7 @@ fn a_record_held_back_while_others_follow_it_is_of_no_use_later() {
 }
 
 #[test]
-fn while_its_admissions_are_on_their_way_nobody_is_cut_off() {
+fn admissions_in_transit_disconnect_no_node() {
     let cluster = cluster();
     let mut store = Store::new(cluster.founder.records[0].clone()).expect("a genesis");
     let mut late = cluster.manager.records.clone();
@@ -156,7 +156,7 @@ fn while_its_admissions_are_on_their_way_nobody_is_cut_off() {
 }
 
 #[test]
-fn it_neither_makes_nor_changes_nor_ends_networks() {
+fn a_removed_manager_cannot_create_change_or_remove_networks() {
     let cluster = cluster();
     let (manager, id) = (&cluster.manager, cluster.app.id());
     let mut again = Writer { records: Vec::new(), live: manager.live.clone(), ..Writer::new(2) };
@@ -192,7 +192,7 @@ fn its_tokens_let_nobody_in() {
 }
 
 #[test]
-fn nobody_keeps_what_those_write_whom_it_lets_in_too_late() {
+fn records_of_nodes_admitted_after_the_removal_are_not_stored() {
     let cluster = cluster();
     let mut accomplice = Writer::new(9);
     accomplice.facts(30, "evil");
@@ -224,7 +224,7 @@ fn remove(founder: &mut Writer, store: &Store, node: &Writer) -> Vec<Record> {
 }
 
 #[test]
-fn it_has_nobody_let_in_by_the_next_removal_when_its_remover_is_removed() {
+fn removing_the_remover_does_not_validate_late_admissions() {
     let (mut founder, _) = Writer::founder(1);
     let (mut remover, mut manager) = (Writer::new(2), Writer::new(3));
     let (let_in, accomplice) = (Writer::new(4), Writer::new(9));
@@ -253,7 +253,7 @@ fn it_has_nobody_let_in_by_the_next_removal_when_its_remover_is_removed() {
 }
 
 #[test]
-fn an_older_removal_names_a_place_and_what_stands_below_it_stays() {
+fn an_old_format_removal_keeps_records_below_its_position() {
     let Cluster { mut founder, manager, worker, let_in, app } = cluster();
     founder.records.retain(|record| record.kind != 3 && record.kind != 40);
     let head = manager.records.last().map(|record| (record.epoch, record.version, record.hash()));
@@ -271,7 +271,7 @@ fn an_older_removal_names_a_place_and_what_stands_below_it_stays() {
 }
 
 #[test]
-fn the_recovery_key_outranks_every_manager_and_nobody_removes_it() {
+fn the_recovery_key_outranks_every_manager_and_cannot_be_removed() {
     let Cluster { mut founder, manager, worker, let_in, .. } = cluster();
     let mut recovery = Writer { key: NodeKey::from_seed([0xee; 32]), ..Writer::new(0) };
     let fresh = Writer::new(7);

@@ -45,7 +45,7 @@ fn the_highest_revision_prevails_and_another_managers_update_keeps_the_claims() 
 }
 
 #[test]
-fn who_changed_it_beside_the_change_that_prevails_is_named_until_somebody_decides() {
+fn an_overruled_concurrent_update_is_reported_until_resolved() {
     let mut three = Three::new();
     three.founder.write(20, &three.service(1, "web").draft());
     let web = three.state().services.remove(&id(1)).expect("it is there");
@@ -71,7 +71,7 @@ fn who_changed_it_beside_the_change_that_prevails_is_named_until_somebody_decide
 }
 
 #[test]
-fn its_own_managers_update_keeps_its_claims_against_who_waits_for_them() {
+fn an_update_keeps_its_claims_against_waiting_claimants() {
     let mut three = Three::new();
     let first = publishing(three.service(1, "web"), &[PublishedPort::new(80, 80)]);
     three.founder.write(20, &first.draft());
@@ -138,7 +138,7 @@ fn names_are_claimed_per_project_and_per_network() {
 }
 
 #[test]
-fn the_first_to_publish_a_port_holds_it_and_a_refused_one_blocks_nobody() {
+fn the_first_claim_to_a_port_wins_and_a_losing_claim_blocks_no_other() {
     let mut three = Three::new();
     let (founder, manager) = (&mut three.founder, &mut three.manager);
     let app = three.app.id();
@@ -242,7 +242,7 @@ fn a_removed_managers_services_stay_up_to_the_head_that_its_remover_knew() {
 }
 
 #[test]
-fn a_check_runs_where_who_asked_for_it_may_command() {
+fn a_health_check_runs_only_where_its_requester_has_authority() {
     let mut three = Three::new();
     let (manager, worker) = (three.manager.id(), three.worker.id());
     for (number, requested_by) in [(1, manager), (2, worker), (3, NodeId::from_bytes([9; 16]))] {
@@ -260,7 +260,7 @@ fn a_check_runs_where_who_asked_for_it_may_command() {
 }
 
 #[test]
-fn who_states_a_virtual_address_is_shown_for_those_that_prevail() {
+fn vip_claims_are_listed_for_the_winning_addresses() {
     let mut three = Three::new();
     let vip = |last| ServiceNetwork {
         vip4: Some(Ipv4Addr::new(10, 128, 0, last)),

@@ -66,7 +66,7 @@ fn a_workers_cluster_scope_records_change_nothing_and_are_named() {
 }
 
 #[test]
-fn a_stranger_changes_nothing_and_is_named() {
+fn records_of_a_non_member_are_rejected_and_reported() {
     let (founder, manager, worker) = three();
     let before = derive(&store_of(&[&founder, &manager, &worker]));
     let mut stranger = Writer::new(9);
@@ -175,7 +175,7 @@ fn a_manager_fenced_before_it_admitted_an_accomplice_gains_nothing_by_it() {
 }
 
 #[test]
-fn who_leaves_is_out_and_its_networks_stay() {
+fn a_node_that_leaves_is_removed_and_its_networks_stay() {
     let (founder, mut manager, mut worker) = three();
     let app = network(&manager, 1);
     manager.network(20, &app, "app");
@@ -192,7 +192,7 @@ fn who_leaves_is_out_and_its_networks_stay() {
 }
 
 #[test]
-fn who_leaves_and_is_removed_at_once_leaves_nothing_to_complain_of() {
+fn a_concurrent_leave_and_removal_reject_no_records() {
     let (mut founder, mut manager, mut worker) = three();
     founder.remove(30, &manager, 0);
     founder.remove(31, &worker, 0);
@@ -422,7 +422,7 @@ fn tokens_count_their_uses_and_end_when_revoked() {
 }
 
 #[test]
-fn deeds_count_by_their_donors_signature_wherever_they_stand() {
+fn range_grants_are_valid_by_donor_signature_in_any_log() {
     let (mut founder, manager, mut worker) = three();
     let given = founder.deed(worker.id(), 1);
     founder.write(20, &given.draft());

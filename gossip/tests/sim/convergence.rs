@@ -26,7 +26,7 @@ fn writing_under_loss(seed: u64, count: usize) -> World {
 }
 
 #[test]
-fn everything_reaches_everybody_under_loss() {
+fn all_records_reach_all_nodes_under_loss() {
     case::seeds(3, |seed| {
         let mut world = writing_under_loss(seed, 30);
         world.eventually(Duration::from_secs(20), "converged", World::is_converged);
@@ -41,7 +41,7 @@ fn everything_reaches_everybody_under_loss() {
 }
 
 #[test]
-fn everybody_comes_to_know_that_all_are_equal() {
+fn every_node_learns_that_all_have_converged() {
     case::seeds(2, |seed| {
         let mut world = writing_under_loss(seed, 10);
         world.eventually(Duration::from_secs(60), "known to be equal", |world| {

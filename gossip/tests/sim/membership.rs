@@ -27,7 +27,7 @@ fn a_crash_is_known_everywhere_within_seconds() {
 }
 
 #[test]
-fn nobody_innocent_is_declared_down_at_moderate_loss() {
+fn no_live_node_is_declared_down_at_moderate_loss() {
     case::seeds(2, |seed| {
         let mut world = World::new(seed, 20, 3);
         world.network.loss = 0.1;
@@ -70,7 +70,7 @@ fn a_partition_heals_and_both_sides_records_meet() {
 }
 
 #[test]
-fn a_short_cut_leaves_nobody_under_suspicion() {
+fn a_short_partition_leaves_no_node_suspected() {
     case::seeds(8, |seed| {
         let mut world = World::new(seed, 6, 2);
         world.eventually(Duration::from_secs(10), "all alive", World::all_alive);
@@ -86,7 +86,7 @@ fn a_short_cut_leaves_nobody_under_suspicion() {
 }
 
 #[test]
-fn a_node_cut_off_alone_finds_back() {
+fn an_isolated_node_reconnects() {
     case::seeds(3, |seed| {
         let mut world = World::new(seed, 5, 1);
         world.eventually(Duration::from_secs(10), "all alive", World::all_alive);

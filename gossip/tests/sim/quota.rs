@@ -63,7 +63,7 @@ fn all_equal(world: &mut World) -> bool {
 }
 
 #[test]
-fn a_flood_of_unknown_records_is_bounded_holds_nobody_up_and_goes_with_its_author() {
+fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
     case::seeds(1, |seed| {
         let mut world = World::new(seed, 6, 2);
         let network = world.create_network(world.ids[0], "app");
@@ -145,7 +145,7 @@ fn a_flood_of_unknown_records_is_bounded_holds_nobody_up_and_goes_with_its_autho
 }
 
 #[test]
-fn a_log_that_nothing_proves_keeps_nobody_from_being_equal() {
+fn an_unproved_log_does_not_prevent_convergence() {
     case::seeds(2, |seed| {
         let mut world = World::new(seed, 5, 1);
         let bad = world.ids[4];
@@ -162,7 +162,7 @@ fn a_log_that_nothing_proves_keeps_nobody_from_being_equal() {
 }
 
 #[test]
-fn a_node_stops_at_its_share_and_may_still_make_room() {
+fn a_node_stops_at_its_quota_and_may_still_delete() {
     case::seeds(1, |seed| {
         let mut world = World::new(seed, 2, 1);
         let (node, unix_ms) = (world.ids[1], world.unix_ms());

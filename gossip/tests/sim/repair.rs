@@ -55,7 +55,7 @@ fn superseded_versions_and_holes_are_repaired_by_ranges() {
 }
 
 #[test]
-fn it_works_when_the_origin_is_gone_for_good() {
+fn repair_works_when_the_origin_is_permanently_gone() {
     case::seeds(2, |seed| {
         let (mut world, victim, origin, left) = missed(seed);
         world.kill(origin);

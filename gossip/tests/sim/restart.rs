@@ -40,7 +40,7 @@ fn a_restarted_node_goes_on_with_its_own_log_and_catches_up() {
 }
 
 #[test]
-fn what_reached_the_disk_and_nobody_else_is_seen_after_the_restart() {
+fn a_durable_unsent_write_is_replicated_after_a_restart() {
     case::seeds(3, |seed| {
         let mut world = World::new(seed, 5, 1);
         let network = world.create_network(world.ids[0], "app");

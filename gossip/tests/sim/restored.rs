@@ -91,7 +91,7 @@ fn a_boot_with_a_sound_disk_opens_no_epoch() {
 }
 
 #[test]
-fn a_cluster_of_one_asks_nobody() {
+fn a_single_node_cluster_waits_for_no_peer() {
     case::seeds(1, |seed| {
         let mut world = World::new(seed, 1, 1);
         let id = world.ids[0];
@@ -103,7 +103,7 @@ fn a_cluster_of_one_asks_nobody() {
 }
 
 #[test]
-fn who_removes_the_only_other_node_goes_on_alone() {
+fn a_node_that_removes_its_only_peer_continues_alone() {
     case::seeds(2, |seed| {
         let mut world = World::new(seed, 2, 2);
         world.eventually(SOON, "converged", World::is_converged);
@@ -179,7 +179,7 @@ fn two_records_for_one_place_fence_the_node_everywhere_until_it_opens_a_higher_e
 }
 
 #[test]
-fn a_forked_node_that_is_removed_leaves_the_same_deeds_everywhere() {
+fn a_removed_forked_node_leaves_the_same_range_grants_everywhere() {
     case::seeds(2, |seed| {
         let (mut world, id, lost) = forked(seed);
         world.kill(id);

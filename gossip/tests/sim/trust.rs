@@ -8,7 +8,7 @@ use crate::case;
 use crate::world::World;
 
 #[test]
-fn a_removed_node_is_put_out_everywhere_and_not_heard_again() {
+fn a_removal_reaches_all_nodes_and_the_removed_node_is_ignored() {
     case::seeds(3, |seed| {
         let mut world = World::new(seed, 10, 2);
         let network = world.create_network(world.ids[0], "app");
@@ -91,7 +91,7 @@ fn nothing_is_missing_for_a_moment_when_a_manager_that_has_written_much_is_demot
 }
 
 #[test]
-fn what_a_manager_had_written_that_left_is_kept_by_another_one() {
+fn records_of_a_departed_manager_are_kept_by_another() {
     case::seeds(2, |seed| {
         let mut world = World::new(seed, 6, 3);
         let left = world.ids[1];
@@ -151,7 +151,7 @@ fn forged_and_unadmitted_records_change_nothing_and_are_not_passed_on() {
 }
 
 #[test]
-fn a_new_member_is_whole_within_seconds_and_heard_by_all() {
+fn a_new_member_catches_up_within_seconds_and_reaches_all() {
     // With seed 11 the newcomer's record reaches some before its admission does.
     case::seeds(12, |seed| {
         let mut world = World::new(seed, 15, 1);
@@ -167,7 +167,7 @@ fn a_new_member_is_whole_within_seconds_and_heard_by_all() {
 }
 
 #[test]
-fn what_waited_for_an_admission_that_this_node_writes_stands_and_is_stored() {
+fn records_waiting_for_a_local_admission_are_applied_and_stored() {
     case::seeds(1, |seed| {
         let mut world = World::new(seed, 4, 1);
         let network = world.create_network(world.ids[0], "app");

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_that_takes_long_is_derived_seldom_and_never_forgotten() {
+    fn slow_derivations_are_rate_limited_but_never_skipped() {
         let (start, ms) = (Instant::now(), Duration::from_millis);
         let mut pace = Pace::default();
         assert!(!pace.is_due(start) && pace.timeout().is_none(), "nothing has changed");

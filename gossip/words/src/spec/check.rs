@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_wrong_is_told_at_once_with_its_place() {
+    fn all_errors_are_reported_at_once_with_their_fields() {
         let mut spec = ServiceSpec::new("Web");
         spec.project = Some("a.b".into());
         spec.labels = [(String::new(), String::new())].into();
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn names_leave_room_for_what_is_put_before_and_behind() {
+    fn names_leave_room_for_dns_prefixes_and_suffixes() {
         assert!(check_name("web") && check_name("a_b-c.d1"));
         for bad in ["", "Web", "-a", "a-", "a..b", ".", "a b", "ä", &"a".repeat(64)] {
             assert!(!check_name(bad), "{bad}");
