@@ -91,7 +91,7 @@ pub(crate) enum PacketError {
     #[error("the packet names {claimed} as its sender, but was encrypted by {sealed}")]
     Impostor { claimed: NodeId, sealed: NodeId },
     /// It is for another node, or concerns one that is not admitted.
-    #[error("the packet refers to {node}, for which this node cannot respond")]
+    #[error("the packet is addressed to another node, or refers to a non-member: {node}")]
     Stranger { node: NodeId },
     /// A message that overlayd does not send.
     #[error("custom broadcasts are not supported")]

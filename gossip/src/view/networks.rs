@@ -18,7 +18,7 @@ pub(super) fn derive(
     let mut bodies: BTreeMap<NetworkId, &NetworkBody> = BTreeMap::new();
     for (record, body) in view.cluster_scope::<NetworkBody>() {
         if body.vni == 0 || body.vni >= VNI_END {
-            view.refuse(record, "its VNI is outside the 24-bit range");
+            view.refuse(record, "its VNI is 0 or does not fit in 24 bits");
         } else {
             bodies.insert(NetworkBody::id_of(record.value()), body);
         }

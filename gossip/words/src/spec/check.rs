@@ -79,7 +79,7 @@ pub enum SpecError {
     DnsrrVip,
     /// An invalid port range.
     #[error(
-        "cannot publish {count} ports from {published} to target {target}: ports are 1 to 65535"
+        "invalid port range (published {published}, target {target}, count {count}): ports are 1 to 65535"
     )]
     PortRange {
         /// The index in the service's list of ports.
