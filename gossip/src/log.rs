@@ -193,7 +193,7 @@ impl Log {
         })
     }
 
-    /// Hash of the last authority record held (admissions, removals and what else chains; not deeds).
+    /// Hash of the last authority record held (admissions, removals and what else chains; not range grants).
     pub fn authority_tip(&self) -> Option<Hash> {
         let records = Kind::CHAIN.into_iter().flat_map(|kind| self.of_kind(kind));
         records.max_by(|a, b| order(a, b)).map(Record::hash)

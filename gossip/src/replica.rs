@@ -76,7 +76,7 @@ pub struct Replica {
 pub struct ReplicaConfig {
     /// The node's key.
     pub key: NodeKey,
-    /// Its passport: the genesis record, and the admissions down to this node.
+    /// Its admission chain: the genesis record, and the admissions down to this node.
     pub passport: Passport,
     /// Whether its disk may be another than the one it wrote last: after a host boot, or before its first record.
     pub booted: bool,
@@ -85,10 +85,10 @@ pub struct ReplicaConfig {
 /// Why a replica cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
-    /// A passport without a record.
+    /// An admission chain without a record.
     #[error("the admission chain is empty")]
     NoPassport,
-    /// The passport does not begin with a genesis.
+    /// The admission chain does not begin with a genesis.
     #[error("the admission chain has no valid genesis record")]
     Genesis(#[source] GenesisError),
 }
@@ -142,7 +142,7 @@ impl Replica {
     /// A node with the `records` from its disk. `seed` is random; `unix_ms` the time of day in milliseconds.
     ///
     /// # Errors
-    /// The passport does not begin a cluster.
+    /// The admission chain does not begin a cluster.
     pub fn new(
         config: ReplicaConfig,
         records: Vec<Record>,
@@ -274,7 +274,7 @@ impl Replica {
         proved
     }
 
-    /// Takes the records of a verified passport, so that its bearer is known before its admission arrives otherwise. Only
+    /// Takes the records of a verified admission chain, so that its bearer is known before its admission arrives otherwise. Only
     /// what is signed by admitted nodes, or by those that these records admit, is looked at.
     pub fn learn(&mut self, now: Instant, unix_ms: u64, passport: Passport) {
         let inserted = self.store.insert_unasked(passport.0);
@@ -537,7 +537,7 @@ impl Replica {
         }
     }
 
-    /// Lets in who is a member now, and throws out who no longer is.
+    /// Adds new members as peers, and drops the nodes that are no longer members.
     fn follow_members(&mut self, now: Instant) {
         let (mut members, mut removed) = view::members(&self.store);
         members.remove(&self.node);

@@ -12,7 +12,7 @@ pub struct Settings {
     pub revision: u64,
     /// What workers may have managers do.
     pub workers_may: WorkersMay,
-    /// Whether new networks are encrypted unless somebody says otherwise.
+    /// Whether new networks are encrypted by default.
     #[serde(skip)]
     pub encrypted: bool,
 }
@@ -31,7 +31,7 @@ pub struct WorkersMay {
     pub services: bool,
     /// Whether their services may publish ports on all nodes.
     pub ports: bool,
-    /// Whether they may give names with a dot, which somebody outside the cluster may have.
+    /// Whether they may use names with a dot, which could shadow DNS names outside the cluster.
     pub names: bool,
 }
 

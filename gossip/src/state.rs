@@ -61,13 +61,13 @@ pub struct ClusterState {
     pub drained: BTreeSet<NodeId>,
     /// The revision of the last word on whether a member is drained, of those on which there is one.
     pub drain_revisions: BTreeMap<NodeId, u64>,
-    /// Every deed with a good signature, by id, whoever's log it stands in (removed nodes' too).
+    /// Every range grant with a valid signature, by id, from any log (also those of removed nodes).
     pub deeds: BTreeMap<Hash, Deed>,
     /// What managers have reclaimed of removed nodes, by id.
     pub reclaimed: BTreeMap<Hash, DeedBody>,
     /// VNIs of every network there ever was, removed ones too: none is used again.
     pub vnis: BTreeSet<u32>,
-    /// Tokens that were not revoked, with the number of nodes each has let in.
+    /// Tokens that were not revoked, with the number of nodes that each has admitted.
     pub tokens: BTreeMap<PublicKey, Token>,
     /// Tokens that a manager ended.
     pub revoked: BTreeSet<PublicKey>,
@@ -86,11 +86,11 @@ pub struct Node {
     pub role: Role,
     /// The epoch of its log, from 1.
     pub epoch: u64,
-    /// Who let it in; `None` for the first manager.
+    /// Who admitted it, and how; `None` for the first manager.
     pub admitted_by: Option<(NodeId, Via)>,
-    /// When that was, by the clock of who let it in; zero for the first manager.
+    /// When it was admitted, by its issuer's clock; zero for the first manager.
     pub admitted: Hlc,
-    /// Who made a worker of it; nobody, if it never was a manager.
+    /// The managers that demoted it; empty if it never was a manager.
     pub demoted_by: BTreeSet<NodeId>,
     /// What it says of itself, once it has.
     pub facts: Option<NodeFacts>,
@@ -127,7 +127,7 @@ pub struct RemovedNode {
     pub name: Option<String>,
     /// Who removed it (itself, if it left).
     pub by: BTreeSet<NodeId>,
-    /// Whether everything is held by which it had let nodes in: whoever is no member then was let in too late.
+    /// Whether all its valid admissions are stored. If so, any other node that it admitted was admitted too late.
     pub is_settled: bool,
 }
 
@@ -166,7 +166,7 @@ pub struct Endpoint {
     pub body: Arc<EndpointBody>,
     /// When its record was first written as the state shows it.
     pub claimed: (Hlc, NodeId),
-    /// The managers that saw it hold its name before anybody else, and had to say so.
+    /// The managers that ruled that it claimed its name first.
     pub first_for: BTreeSet<NodeId>,
     /// The managers that saw another take its name over, since nothing of its host answered any more.
     pub replaced_for: BTreeSet<NodeId>,
@@ -177,7 +177,7 @@ pub struct Endpoint {
 /// A range grant with a valid signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deed {
-    /// The deed.
+    /// The range grant.
     pub signed: SignedDeed,
     /// The nodes whose logs hold it: the donor, and those that copied it.
     pub logs: BTreeSet<NodeId>,
@@ -190,7 +190,7 @@ pub struct Token {
     pub body: TokenBody,
     /// The manager that minted it.
     pub minted_by: NodeId,
-    /// Nodes that it has let in.
+    /// How many nodes it has admitted.
     pub used: u32,
 }
 
@@ -279,8 +279,8 @@ impl ClusterState {
         )
     }
 
-    /// A node's name as people see it: its own, with the start of its id if another has it that is a manager, or was let in before:
-    /// nobody takes the name of one of those.
+    /// A node's display name. The start of its id is added if a manager or an earlier member has the same name, so that a node
+    /// cannot pose as one of those.
     pub fn node_name(&self, id: NodeId) -> String {
         let name_of = |n: &Node| n.facts.as_ref().map(|f| f.name.clone());
         let removed = |id| self.removed.get(id).and_then(|r| r.name.clone());
@@ -333,7 +333,7 @@ impl ClusterState {
         node == asker || self.settings.workers_may.serve || self.is_manager(node)
     }
 
-    /// Whether a node was removed or demoted: whom it lets in now stays out.
+    /// Whether a node was removed or demoted, so that its new admissions are invalid.
     pub fn is_silenced(&self, node: NodeId) -> bool {
         let is_demoted = |node: &Node| !node.demoted_by.is_empty();
         self.removed.contains_key(&node) || self.nodes.get(&node).is_some_and(is_demoted)

@@ -23,5 +23,5 @@ pub use token::{
     Grant, JoinToken, OfferError, ParseTokenError, TokenOffer, TokenProof, TokenRefusal,
 };
 
-/// Longest message of the join exchange, in bytes: two passports and some.
+/// Longest message of the join exchange, in bytes: two admission chains, with a margin.
 pub const MAX_MESSAGE: usize = 64 * 1024;

@@ -327,7 +327,7 @@ impl<'a> View<'a> {
         removed.collect()
     }
 
-    /// Deeds are judged by their donor's signature alone, wherever they stand.
+    /// A range grant is validated by its donor's signature alone, in whichever log it is stored.
     fn deeds(
         &mut self,
         before: &SignatureCache,

@@ -74,7 +74,7 @@ pub struct Admission {
     pub key: PublicKey,
     /// What it may write.
     pub role: Role,
-    /// How it was let in.
+    /// How it was admitted.
     pub via: Via,
     /// Hash of the issuer's previous authority record (kinds 1 to 3, and 5).
     pub previous: Option<Hash>,
@@ -114,11 +114,11 @@ extension!(Removal, positional: [tips as present]);
 pub struct TokenBody {
     /// Its public key.
     pub key: PublicKey,
-    /// What it lets in.
+    /// The role of the nodes that it admits.
     pub role: Role,
     /// Unix milliseconds after which it is refused.
     pub expires_unix_ms: u64,
-    /// How many nodes it lets in; `None` is no limit.
+    /// How many nodes it admits; `None` is no limit.
     pub uses: Option<u32>,
 }
 

@@ -39,7 +39,7 @@ pub struct EndpointBody {
     pub labels: BTreeMap<String, String>,
     /// The service it says it belongs to.
     pub service: Option<String>,
-    /// Ports of its node that lead to it, and to nobody else.
+    /// Host ports of its node that forward to this endpoint only.
     pub ports: Vec<PublishedPort>,
 }
 

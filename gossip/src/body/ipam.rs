@@ -37,16 +37,16 @@ pub struct DeedBody {
     pub from: NodeId,
     /// The recipient.
     pub to: NodeId,
-    /// The deed by which the donor holds the range; `None` if as the ring's root.
+    /// The range grant by which the donor holds the range; `None` if as the ring's root.
     pub parent: Option<Hash>,
     /// The donor's epoch when it signed.
     pub epoch: u64,
-    /// The donor's deed counter within the epoch: orders two deeds cut from one parent.
+    /// The donor's range grant counter within the epoch: orders two range grants cut from one parent.
     pub serial: u64,
 }
 
 impl DeedBody {
-    /// What other deeds name as their parent: SHA-256 over the encoded deed.
+    /// The id that other grants name as their parent: SHA-256 over the encoded grant.
     pub fn id(&self) -> Hash {
         Hash::of(&[&wire::encode(self)])
     }
@@ -57,18 +57,18 @@ impl DeedBody {
 pub struct SignedDeed {
     /// What is moved.
     pub deed: DeedBody,
-    /// The donor's, over the domain separator and the encoded deed.
+    /// The donor's, over the domain separator and the encoded range grant.
     pub signature: Signature,
 }
 
 impl SignedDeed {
-    /// Signs a deed as its donor.
+    /// Signs a range grant as its donor.
     pub fn sign(deed: DeedBody, donor: &NodeKey) -> Self {
         let signature = donor.sign(&Self::message(&deed));
         Self { deed, signature }
     }
 
-    /// Whether `donor` is the deed's donor and signed it.
+    /// Whether `donor` is the range grant's donor and signed it.
     pub fn verify(&self, donor: &PublicKey) -> bool {
         donor.id() == self.deed.from && donor.verifies(&Self::message(&self.deed), &self.signature)
     }
@@ -119,7 +119,7 @@ pub struct Reclaimed {
 }
 
 impl Reclaimed {
-    /// Deeds that fit into a record, and from there into what a remover [keeps](Kind::Kept) of it.
+    /// The number of grants that fit into a record, including the [copy](Kind::Kept) that a remover makes of it.
     pub const MAX: usize = 256;
 }
 

@@ -39,7 +39,7 @@ impl PolicyBody {
     /// Most ports that one policy names: each is kept for every endpoint that may connect.
     pub const MAX_PORTS: usize = 256;
 
-    /// The same for everybody who says the same, so that saying it twice makes one policy.
+    /// The id, derived from the content, so that creating the same policy twice yields one policy.
     pub fn id(&self) -> PolicyId {
         let said = wire::encode(&(&self.network, &self.from, &self.to, &self.ports));
         PolicyId::from_bytes(Hash::of(&[POLICY_DOMAIN, &said]).truncated())

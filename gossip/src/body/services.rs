@@ -22,7 +22,7 @@ pub type Claim = (Hlc, NodeId);
 /// A service. Key: its id. Among the records for one id, the highest (revision, HLC, NodeId) wins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceBody {
-    /// Random, chosen by whoever creates it: a retry with the same id is harmless.
+    /// Random, chosen by the creator, so that a retry with the same id is harmless.
     pub id: ServiceId,
     /// The revision its writer saw, plus one.
     pub revision: u64,
@@ -34,7 +34,7 @@ pub struct ServiceBody {
     pub networks: BTreeMap<NetworkId, ServiceNetwork>,
     /// The nodes whose endpoints serve it; all if empty.
     pub nodes: BTreeSet<NodeId>,
-    /// Claims of the revision that this one follows, so that an update does not date them anew.
+    /// The claims of the previous revision, so that an update keeps their dates.
     pub since: Since,
 }
 

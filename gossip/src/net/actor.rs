@@ -65,7 +65,7 @@ pub(super) struct Actor {
     pub(super) witness: Witness,
     /// Who let this node in, from the first manager downward.
     pub(super) issuers: Vec<NodeId>,
-    /// Since when it is no member, though nobody removed it.
+    /// Since when this node is not a member, although it was not removed itself.
     pub(super) orphaned: Option<Instant>,
     pub(super) writes: Writes,
     pub(super) sends: Arc<Semaphore>,

@@ -88,7 +88,7 @@ impl Admissions {
         let admitted = command::admit(&self.0.commands, key, role, Via::Approval).await;
         let admitted = admitted.map_err(ApproveError::Admit)?;
         let shown = visitor.shown();
-        // It may have gone just now. It is a member all the same, and gets its passport when it asks again.
+        // It may have gone just now. It is a member all the same, and gets its admission chain when it asks again.
         let _ = visitor.decision.send(Decision::Admitted(Box::new(admitted)));
         Ok(shown)
     }
@@ -129,7 +129,7 @@ impl Admissions {
         }
     }
 
-    /// The passport of one who is a member already; its role stays what it is.
+    /// The admission chain of a node that is already a member. Its role does not change.
     async fn readmit(&self, key: PublicKey) -> ToJoiner {
         let admitted = command::admit(&self.0.commands, key, Role::Worker, Via::Approval).await;
         match admitted {

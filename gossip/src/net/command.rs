@@ -50,7 +50,7 @@ pub struct JoinBundle {
     pub passport: Passport,
     /// Records to begin with: who the managers are, and where.
     pub records: Vec<Record>,
-    /// The manager that let it in.
+    /// The manager that admitted it.
     pub manager: NodeId,
 }
 
@@ -80,7 +80,7 @@ pub enum AdmitError {
     /// It was a manager and was demoted, and is never promoted again.
     #[error("the node was demoted and needs a new identity to become a manager again")]
     Demoted,
-    /// Its token does not let it in.
+    /// Its token was refused.
     #[error("the join token was refused")]
     Token(#[source] TokenRefusal),
     /// The admission could not be written.
@@ -97,10 +97,10 @@ pub enum ApproveError {
     /// No single node that waits here shows it.
     #[error("no matching join request")]
     Decide(#[source] DecideError),
-    /// The node stopped waiting. It was not let in.
+    /// The node stopped waiting, and was not admitted.
     #[error("the node is no longer waiting for approval")]
     Gone,
-    /// The node was not let in.
+    /// The node was not admitted.
     #[error("cannot admit the node")]
     Admit(#[source] AdmitError),
 }

@@ -49,7 +49,7 @@ impl Contacts {
         }
     }
 
-    /// Dials those of `sought` that are due; and what was given, while there is no connection with anybody.
+    /// Dials the members of `sought` that are due, and the configured contacts while no connection is open.
     ///
     /// Returns those that are to be greeted by a sealed datagram instead. That proves an address as well, and spares every member a handshake
     /// with every newcomer. It is heard only once the other has our records, and then that greets us.

@@ -62,7 +62,7 @@ impl Handle {
         self.members.clone()
     }
 
-    /// Who put this node out, once somebody has.
+    /// Who removed this node; `None` while it is a member.
     pub fn removed(&self) -> watch::Receiver<Option<String>> {
         self.removed.clone()
     }
@@ -131,8 +131,8 @@ impl Handle {
         self.ask(|reply| Command::Snapshot { reply }).await
     }
 
-    /// Puts a node out, for ever. Also while this node still asks others for its own log: whoever says that they are gone
-    /// for good says that there is nobody to ask.
+    /// Removes a node permanently. This also works while this node waits for peers to confirm its log, because the removed
+    /// node may be the only peer.
     ///
     /// # Errors
     /// Nothing was written, unless gossip ended meanwhile.
@@ -153,7 +153,7 @@ impl Handle {
     /// Puts this node itself out, and makes sure that others know. Gossip goes on until it is cancelled, alone.
     ///
     /// # Errors
-    /// Nothing was written, or nobody could be told.
+    /// The record was not written, or no other member could be notified.
     pub async fn leave(&self) -> Result<(), LeaveError> {
         let before = self.state.borrow().clone();
         let members = self.members.borrow().clone();
@@ -182,7 +182,7 @@ impl Handle {
     /// Makes a connection with whichever member is at `address`, and learns from it where the others are.
     ///
     /// # Errors
-    /// Nobody is there, or no member of this cluster.
+    /// The address does not respond, or is not a member of this cluster.
     pub async fn meet(&self, address: SocketAddr) -> Result<NodeId, DialError> {
         self.peers.dial(address, None).await.map(|link| link.node)
     }
@@ -205,10 +205,10 @@ impl Handle {
         self.admissions.pending()
     }
 
-    /// Lets in the node whose screen shows `code`.
+    /// Admits the node whose screen shows `code`.
     ///
     /// # Errors
-    /// Nobody here shows it, or the node could not be let in.
+    /// No pending request has the code, or the node could not be admitted.
     pub async fn approve(&self, code: &str, role: Role) -> Result<PendingJoin, ApproveError> {
         let code: JoinCode = code.parse().map_err(ApproveError::Parse)?;
         self.admissions.approve(code, role).await
@@ -217,7 +217,7 @@ impl Handle {
     /// Turns away the node whose screen shows `code`.
     ///
     /// # Errors
-    /// Nobody here shows it.
+    /// No pending request has the code.
     pub async fn reject(&self, code: &str) -> Result<PendingJoin, ApproveError> {
         let code: JoinCode = code.parse().map_err(ApproveError::Parse)?;
         self.admissions.reject(code)

@@ -42,7 +42,7 @@ pub(super) enum Hello {
 /// A member's proof of membership.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct MemberHello {
-    /// Its passport, which counts only for the key that the handshake proved.
+    /// Its admission chain, which is valid only for the key that the handshake authenticated.
     pub(super) passport: Passport,
     /// Key that SWIM datagrams to it are sealed for.
     pub(super) seal: SealPublicKey,
@@ -55,7 +55,8 @@ pub(super) struct MemberHello {
 pub(super) enum HelloReply {
     /// Welcome; this is who answers.
     Member(MemberHello),
-    /// The dialler's node was removed, or the one that had let it in: the removals, and the passports of those who wrote them
+    /// The dialler's node was removed, or the one that had let it in: the removals, and the admission chains of those
+    /// who wrote them
     /// and of who answers. Nothing follows from it before the dialler has judged them, and the key that answers.
     Removed(Vec<Record>),
     /// The hello is refused.
@@ -65,10 +66,10 @@ pub(super) enum HelloReply {
 /// Why a hello is refused. Sent to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum HelloRefusal {
-    /// The passport is of another cluster.
+    /// The admission chain is of another cluster.
     #[error("it belongs to cluster {}", .0.short())]
     OtherCluster(ClusterId),
-    /// The passport does not hold, or is another node's.
+    /// The admission chain is invalid, or is another node's.
     #[error("it considers this node's admission chain invalid")]
     Invalid,
     /// One that let this node in was removed, and its admission is not known there yet.
@@ -133,7 +134,7 @@ pub enum DialError {
         /// The peer's address.
         address: SocketAddr,
     },
-    /// It shows a passport that does not hold.
+    /// It presented an invalid admission chain.
     #[error("the node at {address} presented an invalid admission chain")]
     BadPassport {
         /// The peer's address.
@@ -141,7 +142,7 @@ pub enum DialError {
         /// What is wrong with it.
         source: AdmissionChainError,
     },
-    /// It shows the passport of another key than its own.
+    /// It presented the admission chain of another key.
     #[error("the node at {address} presented the admission chain of another node")]
     NotThePeer {
         /// The peer's address.
@@ -179,7 +180,7 @@ pub enum DialError {
         /// The peer's address.
         address: SocketAddr,
     },
-    /// Somebody says that this node was removed, and does not prove it.
+    /// The peer claims that this node was removed, without valid proof.
     #[error(
         "the node at {address} claims that this node was removed from the cluster, but sent no valid proof"
     )]
@@ -224,7 +225,7 @@ impl VerifiedPeer {
     /// Checks a hello against the key that the handshake proved.
     ///
     /// # Errors
-    /// The passport does not hold, or not for this key (`None`).
+    /// The admission chain is invalid, or is for another key (`None`).
     fn check(hello: MemberHello, key: PublicKey) -> Result<Self, Option<AdmissionChainError>> {
         let MemberHello { passport, seal, session } = hello;
         let verified = passport.verify().map_err(Some)?;
@@ -320,7 +321,7 @@ pub(super) async fn listen(
     let (mut send, mut receive) = connection.accept_bi().await.map_err(FrameError::lost)?;
     let hello = frame::read::<Hello, MAX_HELLO>(&mut receive).await?;
     let Hello::Member(hello) = hello else { return Ok((IncomingHello::Guest, send)) };
-    // Before the signatures: a passport of one's own making costs us nothing.
+    // Before the signatures: an admission chain of one's own making costs us nothing.
     let ours = hello.passport.genesis().is_some_and(|first| genesis::cluster_of(first) == cluster);
     let refusal = if ours {
         let checked = peer_key(connection).and_then(|key| VerifiedPeer::check(hello, key).ok());
@@ -379,7 +380,7 @@ pub(super) const REFUSED: VarInt = VarInt::from_u32(1);
 pub(super) const REMOVED: VarInt = VarInt::from_u32(2);
 /// Close code: a newer process of the peer has taken over, or it does not answer any more.
 pub(super) const REPLACED: VarInt = VarInt::from_u32(3);
-/// Longest hello in bytes: a passport of 64 records, and some.
+/// Longest hello in bytes: an admission chain of 64 records, with a margin.
 const MAX_HELLO: usize = 64 * 1024;
 /// How long a handshake may take, and how long a hello.
 pub(super) const DIAL: Duration = Duration::from_secs(4);

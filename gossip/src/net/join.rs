@@ -114,10 +114,10 @@ pub enum JoinError {
     /// The other side said something that has no place in the exchange.
     #[error("the peer sent an unexpected message")]
     OutOfTurn,
-    /// The passport received does not hold.
+    /// The admission chain received is invalid.
     #[error("the received admission chain is invalid")]
     Passport(#[source] AdmissionChainError),
-    /// The passport received is of another cluster or for another key.
+    /// The admission chain received is of another cluster or for another key.
     #[error("the received admission chain is not for this node")]
     NotOurs,
 }
@@ -226,7 +226,7 @@ pub(super) enum ToJoiner {
     Offer(Box<TokenOffer>),
     TokenRefused(TokenRefusal),
     Challenge(Box<Challenge>),
-    /// `manager`: its name, for people; nobody vouches for it.
+    /// `manager`: its name, for display only; it is not authenticated.
     Pending {
         accepted: RevealAccepted,
         manager: String,
@@ -240,7 +240,7 @@ pub(super) enum ToJoiner {
 /// Asks `peer` to be let into its cluster. The socket must not be running a cluster already.
 ///
 /// # Errors
-/// Not let in. Nothing is left behind.
+/// The node was not admitted. No state is left behind.
 pub async fn join(
     socket: &Socket,
     peer: SocketAddr,
@@ -384,7 +384,7 @@ async fn report(progress: &mpsc::Sender<JoinStep>, step: JoinStep) {
     let _ = progress.send(step).await;
 }
 
-/// Longest message of the exchange in bytes: a passport, and records to begin with.
+/// Longest message of the exchange in bytes: an admission chain, and records to begin with.
 pub(super) const MAX_JOIN: usize = 256 * 1024;
 /// How long the peer may take for an answer of its own.
 const TURN: Duration = Duration::from_secs(10);

@@ -299,7 +299,7 @@ pub(super) const MAX_CALL: usize = 1024 * 1024;
 pub(super) const NOT_SERVED: VarInt = VarInt::from_u32(1);
 /// The longest answer to a question of anti-entropy: the clock takes 9 bytes at most.
 pub(super) const MAX_ANSWER: usize = 9 + SyncReply::MAX_LEN;
-/// What a request is reset with that nobody waits for any more.
+/// The stream reset code for a request whose caller has stopped waiting.
 const REVOKED: VarInt = VarInt::from_u32(2);
 /// How long one message may take on its way, and one answer.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -47,7 +47,7 @@ pub(super) enum Event {
     Failed { to: NodeId },
     /// Something else came.
     Heard { from: NodeId },
-    /// Whoever holds this key says that this node was removed, by these records. Answered with whether they prove it.
+    /// A peer claims that these records remove this node. The reply is whether they prove it.
     Removed { by: NodeId, records: Vec<Record>, proved: oneshot::Sender<bool> },
     /// A peer is to be shown what says that these were removed.
     RemovalAsked { of: Vec<NodeId>, reply: oneshot::Sender<Vec<Record>> },
@@ -213,7 +213,7 @@ impl Peers {
         Err(failed)
     }
 
-    /// Dials an address, whoever is there (`None`) or only if it is `expected`.
+    /// Dials an address. Accepts only the node `expected`, or any member if that is `None`.
     pub(super) async fn dial(
         &self,
         address: SocketAddr,
@@ -308,7 +308,7 @@ impl Peers {
         }
     }
 
-    /// Whether there is a live connection with anybody.
+    /// Whether any connection is open.
     pub(super) fn any_open(&self) -> bool {
         self.table().links.values().flatten().any(|link| link.is_open())
     }
@@ -479,7 +479,7 @@ pub(super) async fn call(
     }
 }
 
-/// Brings this node's own removal to others: managers first, then whoever answers, until enough have it.
+/// Sends this node's own removal to other members, managers first, until enough have it.
 pub(super) async fn announce_departure(
     peers: &Peers,
     before: &ClusterState,

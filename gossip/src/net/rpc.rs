@@ -23,7 +23,7 @@ pub enum Request {
 /// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// To [`Request::Space`]: deeds to the asker, with their ancestors.
+    /// To [`Request::Space`]: range grants to the asker, with their ancestors.
     Space(Result<Vec<SignedDeed>, SpaceRefusal>),
     /// To [`Request::Command`]: its result, in JSON.
     Command(Vec<u8>),
@@ -38,7 +38,8 @@ pub struct SpaceRequest {
     pub ring: RingId,
     /// First and last index of what is wanted; half of the owner's largest free range otherwise.
     pub want: Option<(u128, u128)>,
-    /// The asker's deeds of this ring from this owner: one that is not here got lost on its way, and is the answer. And deeds
+    /// The asker's range grants of this ring from this owner: one that is not here got lost on its way, and is the
+    /// answer. And range grants
     /// by which the owner has what it is asked for: it may not have heard of them yet.
     pub known: Vec<Hash>,
 }
@@ -55,7 +56,7 @@ pub enum SpaceRefusal {
     /// VNIs and subnets are for managers.
     #[error("VNIs and subnets are granted only to managers")]
     NotAManager,
-    /// The owner could not keep the deed on its disk.
+    /// The owner could not keep the range grant on its disk.
     #[error("the owner could not write the range grant")]
     NotWritten,
     /// Two machines run with the identity of the owner or of the asker, or the owner does not know yet all that it has.

@@ -203,7 +203,7 @@ async fn call(
     receive: &mut RecvStream,
 ) -> Result<(), FrameError> {
     let request = link::read_request(receive, MAX_CALL).await?;
-    // A good passport opens a connection; whether it counts, the records say. They may have come just now.
+    // A good admission chain opens a connection; whether it counts, the records say. They may have come just now.
     let mut state = peers.watch_state();
     let known = state.wait_for(|state| state.nodes.contains_key(&link.node));
     drop(timeout(LINGER, known).await.map_err(FrameError::lost)?.map_err(FrameError::lost)?);
@@ -222,7 +222,7 @@ async fn call(
     link::answer(send, answer).await
 }
 
-/// Serves the join exchange to one who has no passport yet: one exchange, and then the connection is over. It has its
+/// Serves the join exchange to one who has no admission chain yet: one exchange, and then the connection is over. It has its
 /// place among the handshakes until it has one among the guests.
 async fn serve_guest(peers: &Peers, guest: Guest, handshake: Slot, guests: &Guests) {
     let Guest { connection, mut reply } = guest;
@@ -272,7 +272,7 @@ struct Slots {
 /// The result of requesting a slot.
 enum SlotOutcome {
     Place(Slot),
-    /// It has to prove its address first: nobody takes places in another's name.
+    /// It must validate its address first, so that spoofed sources cannot take slots.
     Validate,
     Full,
 }

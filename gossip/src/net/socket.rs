@@ -130,7 +130,7 @@ impl Socket {
         self.shared.endpoint.connect_with(self.shared.client.clone(), to, SERVER_NAME)
     }
 
-    /// Sends one datagram, or drops it if the socket is busy or the address is out of reach: SWIM expects loss.
+    /// Sends one datagram, or drops it if the socket is busy or the address is unreachable: SWIM expects loss.
     pub(super) fn send(&self, to: SocketAddr, datagram: &[u8]) {
         let transmit = Transmit {
             destination: to,

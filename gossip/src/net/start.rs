@@ -46,7 +46,7 @@ pub struct Config {
     pub records: Vec<Record>,
     /// The file that its records are kept in.
     pub disk: PathBuf,
-    /// The file that says, as long as the host is not booted anew, how far its log had come.
+    /// The file that records the position of this node's log, until the host reboots.
     pub witness: PathBuf,
     /// Which boot of the host this is, if known.
     pub boot: Option<[u8; 16]>,
@@ -67,10 +67,10 @@ pub struct Config {
 /// Why gossip did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The passport does not hold.
+    /// The admission chain is invalid.
     #[error("this node's admission chain is invalid")]
     Passport(#[source] AdmissionChainError),
-    /// The passport is for another key, or the socket proves another.
+    /// The admission chain is for another key, or the socket proves another.
     #[error("this node's admission chain is for another key")]
     NotOurs,
     /// The disk cannot be used.

@@ -206,14 +206,14 @@ fn spki_key(spki: &[u8]) -> Option<PublicKey> {
     spki.strip_prefix(&SPKI_PREFIX)?.try_into().ok().map(PublicKey)
 }
 
-/// Lets a peer that was let in open streams, and send more at once than a hello and a join exchange.
+/// Raises the stream and flow-control limits for a peer that is authenticated as a member.
 pub(super) fn widen(connection: &quinn::Connection) {
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(MAX_STREAMS));
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(MAX_STREAMS));
     connection.set_receive_window(VarInt::from_u32(MEMBER_WINDOW));
 }
 
-/// What everybody gets at first: what is received and not yet read takes memory, whoever sent it.
+/// The initial limits for every peer. They are low, because unread data takes memory before the peer is authenticated.
 fn transport() -> TransportConfig {
     let mut transport = TransportConfig::default();
     transport
@@ -234,7 +234,7 @@ const PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 /// Streams of one kind that a member may have open with us at once.
 const MAX_STREAMS: u32 = 64;
-/// Bidirectional streams of one who was not let in: the hello and the join exchange.
+/// Bidirectional streams of a non-member: the hello and the join exchange.
 const GUEST_STREAMS: u32 = 2;
 /// Bytes that a connection may have on their way to us, unread.
 const GUEST_WINDOW: u32 = 128 * 1024;

@@ -22,7 +22,7 @@ use crate::log::LogPosition;
 #[derive(Debug)]
 pub(super) struct Witness {
     path: PathBuf,
-    /// The boot id of this host; nobody is believed if it is not known.
+    /// The boot id of this host. If it is unknown, no file is trusted.
     boot: Option<[u8; 16]>,
     node: NodeId,
     last: Option<LogPosition>,

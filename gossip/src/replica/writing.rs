@@ -56,7 +56,7 @@ pub enum RecoverError {
     /// Another key than the genesis names.
     #[error("that is not this cluster's recovery key")]
     OtherKey,
-    /// Nobody to promote.
+    /// The node to promote is not a member.
     #[error("the node is not a member of the cluster")]
     NoMember,
     /// The record cannot be made.

@@ -103,7 +103,7 @@ impl Service {
         self.by_manager || self.body.requested_by == node
     }
 
-    /// What serves it outside the cluster. Only managers may lead everybody there.
+    /// Its external backends. Only managers may set them.
     pub fn external(&self) -> impl Iterator<Item = &External> {
         let external = self.body.spec.external.iter().take(External::MAX);
         external.filter(|_| self.by_manager)

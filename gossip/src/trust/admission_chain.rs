@@ -25,11 +25,11 @@ pub struct VerifiedPassport {
     pub cluster: ClusterId,
     /// The cluster's first record.
     pub genesis: Genesis,
-    /// The key let in.
+    /// The admitted key.
     pub key: PublicKey,
     /// What it may write.
     pub role: Role,
-    /// Who let it in, from the first manager or the recovery key downward; empty for the first manager.
+    /// The issuers, from the first manager or the recovery key downward; empty for the first manager.
     pub issuers: Vec<NodeId>,
 }
 
@@ -40,9 +40,9 @@ pub enum MembershipStatus {
     Member,
     /// It was removed: its key is refused for ever.
     Removed,
-    /// Not a member here, and one that let it in was removed; not all is held that tells whether that was in time.
+    /// Not a member here, and one of its issuers was removed. The records that decide whether the admission came first are missing.
     Doubtful,
-    /// Let in by one that had been removed or demoted already, for all that was known to who did that.
+    /// Admitted by a removed or demoted issuer, whose remover did not know of the admission.
     TooLate,
     /// Not known here yet, and nothing speaks against it.
     Newcomer,
@@ -86,7 +86,7 @@ pub enum AdmissionChainError {
 }
 
 impl Passport {
-    /// Most records of a passport, the genesis included.
+    /// Most records of an admission chain, the genesis included.
     pub const MAX_RECORDS: usize = 64;
 
     /// Checks every link, with no other state.
@@ -154,7 +154,7 @@ impl VerifiedPassport {
 }
 
 impl Store {
-    /// The passport of an admitted node: the shortest chain of admissions held that leads to it; as a manager, if it ever became one.
+    /// The shortest stored admission chain of a node; its chain as a manager, if it ever became one.
     pub fn passport_of(&self, node: NodeId) -> Option<Passport> {
         self.chain_to(node, Role::Manager).or_else(|| self.chain_to(node, Role::Worker))
     }

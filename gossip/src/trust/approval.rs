@@ -81,7 +81,7 @@ pub enum ApprovalRefusal {
     /// A person said no.
     #[error("the request was rejected")]
     Rejected,
-    /// Nobody approved in time.
+    /// The request was not approved in time.
     #[error("the request timed out before it was approved")]
     TimedOut,
 }

@@ -27,16 +27,16 @@ pub struct RevealedJoiner {
 /// The other side violated the approval protocol. The joiner must start again with a new nonce.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
-    /// A passport does not hold.
+    /// An admission chain is invalid.
     #[error("the peer presented an invalid admission chain")]
     Passport(#[source] AdmissionChainError),
-    /// The one that answered may let nobody in.
+    /// The responding node is not a manager.
     #[error("the response is not from a manager")]
     NotAManager,
     /// A signature does not hold.
     #[error("the response is not signed by the manager that it names")]
     Forged,
-    /// The passport at the end is of another cluster than the one approved, or for another key.
+    /// The admission chain at the end is of another cluster than the one approved, or for another key.
     #[error("the received admission chain is not for this node")]
     NotOurs,
 }
@@ -109,7 +109,7 @@ impl RevealedJoiner {
         self.transcript.manager
     }
 
-    /// Checks the passport received after the approval: for this key, in this cluster.
+    /// Checks the admission chain received after the approval: for this key, in this cluster.
     ///
     /// # Errors
     /// It is not.

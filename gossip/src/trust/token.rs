@@ -64,7 +64,7 @@ impl JoinToken {
         self.key.public()
     }
 
-    /// The record that makes the token known. `uses`: how many nodes it lets in, `None` for no limit.
+    /// The record that publishes the token. `uses`: how many nodes it admits, `None` for no limit.
     pub fn body(&self, role: Role, expires_unix_ms: u64, uses: Option<u32>) -> TokenBody {
         TokenBody { key: self.public(), role, expires_unix_ms, uses }
     }
@@ -118,9 +118,9 @@ impl FromStr for JoinToken {
 /// A member's reply to a token's public key: its own admission chain, and the token's record with the chain of its writer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenOffer {
-    /// The member's own passport.
+    /// The member's own admission chain.
     pub passport: Passport,
-    /// Passport of the manager that minted the token.
+    /// Admission chain of the manager that minted the token.
     pub minter: Passport,
     /// The token's record.
     pub record: Record,
@@ -137,10 +137,10 @@ pub enum OfferError {
         /// The peer's cluster.
         found: ClusterId,
     },
-    /// A passport does not hold.
+    /// An admission chain is invalid.
     #[error("the peer presented an invalid admission chain")]
     Passport(#[source] AdmissionChainError),
-    /// The passport is another node's.
+    /// The admission chain is another node's.
     #[error("the peer presented the admission chain of another node")]
     NotThePeer,
     /// The token's record is not one that a manager of this cluster signed.
@@ -220,11 +220,11 @@ impl Statement {
 /// The content of an admission that a manager may now write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// Who is let in.
+    /// The node to admit.
     pub applicant: Applicant,
     /// What it may write.
     pub role: Role,
-    /// How it was let in.
+    /// The method of admission.
     pub via: Via,
 }
 
@@ -243,10 +243,10 @@ pub enum TokenRefusal {
     /// Its time is over.
     #[error("the token has expired according to the manager's clock")]
     Expired,
-    /// It has let in as many nodes as it may.
+    /// It has reached its use limit.
     #[error("the token is used up: its use limit is {uses}")]
     UsedUp {
-        /// How many it lets in.
+        /// The use limit.
         uses: u32,
     },
     /// The proof claims another role than the token gives.
@@ -275,7 +275,7 @@ impl TokenProof {
     /// again because the answer was lost.
     ///
     /// # Errors
-    /// Why it is not let in.
+    /// The reason why the node is not admitted.
     pub fn check(&self, state: &ClusterState, now_unix_ms: u64) -> Result<Grant, TokenRefusal> {
         let statement = &self.statement;
         if statement.cluster != state.id {

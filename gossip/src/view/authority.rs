@@ -196,7 +196,7 @@ impl Authority {
         self.admitted.get(&node).map_or(Hlc(u64::MAX), |member| member.admitted)
     }
 
-    /// By what way each admitted node was let in, removed ones too.
+    /// How each node was admitted, including removed ones.
     pub(super) fn admitted_via(&self) -> impl Iterator<Item = Via> {
         self.admitted.values().filter_map(|member| member.admitted_by).map(|(_, via)| via)
     }

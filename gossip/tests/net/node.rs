@@ -210,7 +210,7 @@ impl Node {
         (self.host, self.passport)
     }
 
-    /// Ends it and starts it again from its disk, on another port, with nothing but its passport.
+    /// Ends it and starts it again from its disk, on another port, with nothing but its admission chain.
     pub(crate) async fn restart(self) -> Self {
         let (host, passport) = self.stop().await;
         let socket = host.bind();

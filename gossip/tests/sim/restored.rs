@@ -12,7 +12,7 @@ use crate::world::World;
 
 const SOON: Duration = Duration::from_secs(15);
 
-/// A deed by `from`, not written.
+/// A range grant by `from`, not written.
 fn deed(world: &mut World, from: NodeId, to: NodeId, serial: u64) -> SignedDeed {
     let (first, last) = (u128::from(serial), u128::from(serial));
     let (ring, parent, epoch) = (RingId::Vnis, None, 1);
@@ -126,7 +126,7 @@ fn a_node_that_removes_its_only_peer_continues_alone() {
 }
 
 /// A cluster whose `ids[1]` was restored, and could ask only one that had missed the same: so it wrote other records than
-/// the others hold, for the same places. Returns it, and a deed that the others hold and it does not.
+/// the others hold, for the same places. Returns it, and a range grant that the others hold and it does not.
 fn forked(seed: u64) -> (World, NodeId, SignedDeed) {
     let mut world = World::new(seed, 6, 2);
     let network = world.create_network(world.ids[0], "app");

@@ -46,7 +46,7 @@ pub struct ServiceSpec {
     pub drain_grace_ms: u64,
     /// When a backend is healthy.
     pub health: HealthGate,
-    /// Who on its networks may connect to its backends; everybody if `None`.
+    /// The parties on its networks that may connect to its backends; all if `None`.
     #[serde(skip)]
     pub allow_from: Option<BTreeSet<Party>>,
     /// Whether there is to be one backend: those on other nodes than its home get no traffic.
@@ -346,7 +346,7 @@ impl PublishedPort {
         self.protocol == other.protocol && ports && hosts && links
     }
 
-    /// Whether this one leads to the same ports inside as `other`, wherever that is published.
+    /// Whether this forwards to the same target ports as `other`, wherever that is published.
     pub fn covers(&self, other: &Self) -> bool {
         let end = |p: &Self| u32::from(p.published) + u32::from(p.count);
         let shift = |p: &Self| i32::from(p.published) - i32::from(p.target);

@@ -16,7 +16,7 @@ use crate::replica::Replica;
 use crate::state::ClusterState;
 
 impl Actor {
-    /// Looks for members that are not spoken with at the best of their addresses, and for anybody at all if there is no connection.
+    /// Dials or greets the members that are not in use at their best address, and the configured contacts if no connection is open.
     pub(super) fn seek(&mut self) {
         if self.published.removed.borrow().is_some() {
             return;
@@ -42,7 +42,7 @@ impl Actor {
         }
     }
 
-    /// `node` proved to be at `address`.
+    /// Records that `node` proved to be at `address`.
     pub(super) fn prove(&mut self, node: NodeId, address: SocketAddr, how: ContactKind) {
         let used = self.peers.heard(node, address, how).ip();
         let address = address.ip();
@@ -71,14 +71,14 @@ impl Actor {
         self.trust_addresses(&state, node);
     }
 
-    /// Lets addresses count that a node both says and has proved.
+    /// Passes the verified addresses of `node` to the replica.
     pub(super) fn trust_addresses(&mut self, state: &ClusterState, node: NodeId) {
         let proved = self.proved.get(&node).map(Vec::as_slice).unwrap_or_default();
         trust_addresses(&mut self.replica, state, &self.facts, node, proved);
     }
 }
 
-/// Lets those of the addresses that a node has `proved` count that it says too.
+/// Marks the addresses as verified that a node has both `proved` and advertised.
 pub(in crate::net) fn trust_addresses(
     replica: &mut Replica,
     state: &ClusterState,
@@ -95,5 +95,5 @@ pub(in crate::net) fn trust_addresses(
     }
 }
 
-/// Addresses remembered of one node.
+/// Most proved addresses stored per node.
 const MAX_PROVED: usize = 4;

@@ -10,7 +10,7 @@ use crate::record::Record;
 use crate::trust::TokenOffer;
 
 impl Actor {
-    /// What a new member needs to start: its passport; the managers' passports and facts.
+    /// What a new member needs to start: its admission chain, and the chains and facts of the managers.
     pub(super) fn admitted(&mut self, node: NodeId) -> Option<JoinBundle> {
         let state = self.replica.state();
         let store = self.replica.store();
@@ -41,5 +41,5 @@ impl Actor {
     }
 }
 
-/// Managers that a new member is told of.
+/// Most managers whose records a new member gets.
 const MAX_MANAGERS_SENT: usize = 16;

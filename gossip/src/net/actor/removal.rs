@@ -15,8 +15,8 @@ use crate::record::Record;
 use crate::state::ClusterState;
 
 impl Actor {
-    /// Notes that this node is no member any more: at once if it was removed itself; if only the one was that let it in, and
-    /// others had not heard of that by then, after a while in which another manager may let it in.
+    /// Detects that this node is no longer a member. Its own removal takes effect at once. If its admission is invalid because
+    /// its issuer was removed or demoted, other managers first get [`READMISSION_GRACE`] to admit it again.
     pub(super) fn follow_removal(&mut self, state: &ClusterState) {
         let me = self.replica.node();
         if self.published.removed.borrow().is_some() {
@@ -51,8 +51,8 @@ impl Actor {
         }
     }
 
-    /// Lets in again, as a manager, the workers that it knew as members until it heard of the removal or demotion of whoever
-    /// had let them in, too late for who did that to know.
+    /// On a manager, readmits the workers that have just lost their membership because their issuer was removed or demoted
+    /// by a manager that did not know of their admission yet.
     pub(super) fn readmit(&mut self, state: &ClusterState) {
         let before = self.published.state.borrow().clone();
         let me = state.nodes.get(&self.replica.node());
@@ -73,7 +73,7 @@ impl Actor {
         }
     }
 
-    /// Every removal and demotion of these nodes, with the passports of those who wrote them, behind this node's own.
+    /// This node's admission chain, then every removal and demotion of `nodes` with the chain of its writer.
     pub(super) fn removals(&self, nodes: &[NodeId]) -> Vec<Record> {
         let store = self.replica.store();
         let passport = |node| store.passport_of(node).map(|p| p.0).unwrap_or_default();
@@ -94,19 +94,19 @@ impl Actor {
     }
 }
 
-/// Who removed `node`, by name; `None` if nobody did.
+/// The names of the nodes that removed `node`, or `None` if it was not removed.
 fn removed_by(state: &ClusterState, node: NodeId) -> Option<String> {
     let removed = state.removed.get(&node)?;
     Some(state.node_names(removed.by.iter().copied()).join(", "))
 }
 
-/// The same of this node, which may have left.
+/// As [`removed_by`] for this node, which may also have left by itself.
 pub(in crate::net) fn own_removal_cause(state: &ClusterState, me: NodeId) -> Option<String> {
     let has_left = state.removed.get(&me)?.by.contains(&me);
     if has_left { Some("its own request".into()) } else { removed_by(state, me) }
 }
 
-/// How long other managers may take to let in again whom a removed one had let in.
+/// How long other managers have to readmit a node whose issuer was removed.
 const READMISSION_GRACE: Duration = Duration::from_secs(5);
-/// Records that one who was removed is told, about.
+/// Soft limit on the records sent as proof of a removal.
 const MAX_PROOF_RECORDS: usize = 64;

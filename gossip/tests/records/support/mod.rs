@@ -132,7 +132,7 @@ impl Writer {
         self.write(hlc, &body.draft())
     }
 
-    /// A deed of a hundred addresses from this node.
+    /// A range grant of a hundred addresses from this node.
     pub(crate) fn deed(&self, to: NodeId, serial: u64) -> SignedDeed {
         let body = DeedBody {
             ring: RingId::Vnis,

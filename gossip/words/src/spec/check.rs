@@ -61,7 +61,7 @@ pub enum SpecError {
         /// The field that holds the value.
         field: String,
     },
-    /// Round robin has no address for the mesh to lead to.
+    /// DNS round robin has no virtual IP for the routing mesh to forward to.
     #[error(
         "endpoint mode dnsrr cannot publish {port} on every node: use mode host, or endpoint mode vip"
     )]
@@ -232,7 +232,7 @@ impl ServiceSpec {
     }
 }
 
-/// Checks published ports by themselves, whoever publishes them.
+/// Validates a list of published ports, of a service or an endpoint.
 ///
 /// # Errors
 /// All that is wrong.

@@ -15,7 +15,7 @@ use super::check_name;
 pub enum Party {
     /// All of them.
     Everyone,
-    /// Those that this name leads to: an endpoint's own name, its aliases, a service.
+    /// The endpoints that this name resolves to: by endpoint name, alias or service name.
     Named(String),
     /// Those that have this label with this value.
     Labelled(String, String),
