@@ -83,8 +83,8 @@ impl SignedDeed {
     }
 }
 
-/// A grant is copied between logs, and its signature covers only the core. Every build must agree on who owns a range, so all ignore
-/// its extension.
+/// A grant is copied between logs, and its signature covers only the core. Every build must agree on who owns a range, so
+/// all ignore its extension.
 impl Extension for SignedDeed {
     fn read_extension(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
         reader.skip();

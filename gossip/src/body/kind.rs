@@ -67,7 +67,8 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The numbers for new kinds that restrict something. A node that does not know such a kind [suspends](super::OnUnsupported::SuspendAll) all networks.
+    /// The numbers for new kinds that restrict something. A node that does not know such a kind
+    /// [suspends](super::OnUnsupported::SuspendAll) all networks.
     pub const MUST_UNDERSTAND: RangeInclusive<u16> = 0x8000..=u16::MAX;
 
     /// What is chained.

@@ -18,7 +18,8 @@ pub(super) struct Contacts {
     given: Vec<SocketAddr>,
     again: RetryTimer,
     sought: BTreeMap<NodeId, (DialTarget, RetryTimer)>,
-    /// For members that are or were spoken with at a worse address, how long a better one is left alone: longer each time, as long as it goes on.
+    /// For members that are or were spoken with at a worse address, how long a better one is left alone: longer each
+    /// time, as long as it goes on.
     better: BTreeMap<NodeId, RetryTimer>,
 }
 
@@ -51,8 +52,9 @@ impl Contacts {
 
     /// Dials the members of `sought` that are due, and the configured contacts while no connection is open.
     ///
-    /// Returns those that are to be greeted by a sealed datagram instead. That proves an address as well, and spares every member a handshake
-    /// with every newcomer. It is heard only once the other has our records, and then that greets us.
+    /// Returns those that are to be greeted by a sealed datagram instead. That proves an address as well, and spares
+    /// every member a handshake with every newcomer.
+    /// It is heard only once the other has our records, and then that greets us.
     #[must_use]
     pub(super) fn seek(
         &mut self,
@@ -151,7 +153,8 @@ const MAX_GREETED: usize = 64;
 /// Greetings by datagram before a new member is dialled instead.
 const GREETINGS: u32 = 3;
 const REDIAL: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(15) };
-/// A preferred address may be unreachable from here, belong to another host, or flap. It is retried rarely, and less often each time.
+/// A preferred address may be unreachable from here, belong to another host, or flap. It is retried rarely, and less
+/// often each time.
 const BETTER_ADDRESS: Backoff =
     Backoff { first: Duration::from_secs(10), max: Duration::from_secs(3600) };
 

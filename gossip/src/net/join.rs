@@ -48,7 +48,7 @@ pub enum JoinHow {
     Approval,
 }
 
-/// The identity and parameters that a joining node presents.
+/// The self-description that a joining node sends.
 #[derive(Clone, Debug)]
 pub struct JoinHello {
     /// Its name; see [`Applicant::check_name`].

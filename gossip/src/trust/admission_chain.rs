@@ -40,7 +40,8 @@ pub enum MembershipStatus {
     Member,
     /// It was removed: its key is refused for ever.
     Removed,
-    /// Not a member here, and one of its issuers was removed. The records that decide whether the admission came first are missing.
+    /// Not a member here, and one of its issuers was removed. The records that decide whether the admission came first
+    /// are missing.
     Doubtful,
     /// Admitted by a removed or demoted issuer, whose remover did not know of the admission.
     TooLate,

@@ -16,7 +16,8 @@ use crate::replica::Replica;
 use crate::state::ClusterState;
 
 impl Actor {
-    /// Dials or greets the members that are not in use at their best address, and the configured contacts if no connection is open.
+    /// Dials or greets the members that are not in use at their best address, and the configured contacts if no
+    /// connection is open.
     pub(super) fn seek(&mut self) {
         if self.published.removed.borrow().is_some() {
             return;
