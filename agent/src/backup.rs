@@ -16,10 +16,12 @@ use data_encoding::BASE64;
 use gossip::net::{Snapshot, write_database};
 use gossip::{NodeKey, Passport, VerifiedPassport, wire};
 
-use crate::clock::unix_ms;
-pub use crate::data_dir::remove_copies;
-use crate::data_dir::{Advertised, DISK_HINT, DataDir, DataDirError, RESTORED, write_whole};
-use crate::joined::{EMPTY_LOG_HINT, Joined};
+use crate::cluster::joined::{EMPTY_LOG_HINT, Joined};
+use crate::runtime::clock::unix_ms;
+pub use crate::storage::data_dir::remove_copies;
+use crate::storage::data_dir::{
+    Advertised, DISK_HINT, DataDir, DataDirError, RESTORED, write_whole,
+};
 use format::{FormatError, MAGIC, MAX_LEN, Payload};
 
 /// A backup whose checksum and identity are verified.
@@ -234,7 +236,7 @@ mod tests {
     use gossip::net::{Identity, read_database};
 
     use super::*;
-    use crate::data_dir::testing::member;
+    use crate::storage::data_dir::testing::member;
 
     fn backup(seed: u8) -> Backup {
         let (node_key, seal_key) = ([seed; 32], [9; 32]);

@@ -19,13 +19,17 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinHandle;
 use tracing::{debug, error, info, warn};
 
-use crate::data_dir::{DataDir, lock_dir};
-use crate::events::Events;
-use crate::local::{LocalStore, Surroundings};
-use crate::node::{Agent, Phase};
-use crate::server;
-use crate::supervisor::Supervisor;
-use crate::{firewalls, lifecycle, metrics, moved, netns, reach, reconcile, underlay};
+use crate::api_server;
+use crate::cluster::events::Events;
+use crate::cluster::reachability;
+use crate::dataplane::{firewalls, reconcile};
+use crate::host::netns;
+use crate::membership::{address_change, lifecycle, underlay};
+use crate::metrics;
+use crate::runtime::supervisor::Supervisor;
+use crate::state::{Agent, Phase};
+use crate::storage::data_dir::{DataDir, lock_dir};
+use crate::storage::local::{LocalStore, Surroundings};
 
 /// Runs the agent until SIGTERM, SIGINT or a fault. The data plane and the keeper stay.
 ///
@@ -54,12 +58,12 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         Wireguard::Userspace => false,
     };
     let passport = data_dir.repair()?;
-    let listener = server::listen(&config.api_socket())
+    let listener = api_server::listen(&config.api_socket())
         .with_context(|| format!("cannot listen on {}", config.api_socket().display()))?;
 
     let phase = if passport.is_some() { Phase::Starting } else { Phase::Unjoined };
     let (supervisor, mut ended) = Supervisor::new();
-    let unreachable = watch::Sender::new(Arc::new(reach::recall(&config.run_dir)));
+    let unreachable = watch::Sender::new(Arc::new(reachability::recall(&config.run_dir)));
     let agent = Arc::new(Agent {
         config,
         data_dir: Arc::new(data_dir),
@@ -89,7 +93,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     });
     underlay::hold(&agent).await?;
     let closing = agent.closing.clone();
-    let serving = server::run(agent.clone(), listener, closing.clone());
+    let serving = api_server::run(agent.clone(), listener, closing.clone());
     let api = supervisor.spawn("api", closing, serving);
     let scope = supervisor.cancel().child_token();
     supervisor.spawn("keeper", scope.clone(), {
@@ -106,7 +110,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (kernel, config, kept) = (agent.kernel.clone(), agent.config.clone(), agent.local.watch());
     let (told, scope) = (agent.firewall.clone(), supervisor.cancel().child_token());
     supervisor.spawn("firewall", scope.clone(), firewalls::run(kernel, config, kept, told, scope));
-    supervisor.follow("address", moved::run(agent.clone()));
+    supervisor.follow("address", address_change::run(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {
         supervisor.follow("metrics", metrics::run(agent.clone(), at));
     }

@@ -4,14 +4,15 @@
 //! attach   pin the namespace -> address -> local database -> signed record -> data plane and names stand -> answer
 //! detach   tombstone -> local database -> data plane gone -> namespace let go
 //! ```
-//! A crash between two steps leaves a record without a sandbox or a sandbox without a record; [`sandboxes`](crate::sandboxes)
+//! A crash between two steps leaves a record without a sandbox or a sandbox without a record; [`sandboxes`](crate::endpoints::cleanup)
 //! withdraws both at start.
 
-mod again;
-pub(crate) mod asked;
-pub(crate) mod disputes;
-pub(crate) mod neighbours;
-mod shown;
+pub(crate) mod addresses;
+pub(crate) mod cleanup;
+mod describe;
+mod idempotency;
+pub(crate) mod name_conflicts;
+pub(crate) mod validate;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -35,19 +36,19 @@ use requests::names::{find_network, find_own_endpoint, place};
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::joined::Joined;
-use crate::levels;
-use crate::netns;
-use crate::node::Agent;
-use crate::participation;
-use crate::ports::own;
-use crate::reach::{self, Host};
+use crate::cluster::joined::Joined;
+use crate::cluster::levels;
+use crate::cluster::reachability::{self, Host};
+use crate::dataplane::participation;
+use crate::host::netns;
+use crate::ports::per_endpoint;
+use crate::state::Agent;
 
-use asked::{check, check_network, sandbox_source};
-use shown::shown;
+use describe::shown;
+use validate::{check, check_network, sandbox_source};
 
-pub(crate) use asked::wanted_mac;
-pub(crate) use shown::{inspect, list};
+pub(crate) use describe::{inspect, list};
+pub(crate) use validate::wanted_mac;
 
 /// Attaches a sandbox of this host to a network; returns when it can talk. Asked again for what stands, it answers with that.
 ///
@@ -147,22 +148,22 @@ async fn attach_pinned(
     process: Option<Process>,
 ) -> Result<Endpoint, Failure> {
     let state = joined.state();
-    let is_lost = |node| reach::host(joined, node) == Host::Lost;
+    let is_lost = |node| reachability::host(joined, node) == Host::Lost;
     let replaced = check_network(network, request.name.as_deref(), &state, is_lost)?;
     // what an engine calls its containers is no reason not to start them; such names are heard on this host only
     if Attachment::of(&request.labels).is_none() {
         let mut names = request.name.iter().chain(&request.aliases);
         names.try_for_each(|name| allowed::check_name(&state, joined.id, name))?;
     }
-    asked::check_parent(agent, joined, network, !request.ports.is_empty())?;
+    validate::check_parent(agent, joined, network, !request.ports.is_empty())?;
     let local = place_in_sandbox(agent, network, request, sandbox, process, &state).await?;
     let wanted_mac =
         request.mac.as_ref().map(|text| wanted_mac(text, network, &request.ips, &state));
     let wanted_mac = wanted_mac.transpose()?;
     let is_reserved = request.labels.contains_key(RESERVED_BY);
-    let ports = own::settle(joined, network, &request.ports, is_reserved).await?;
+    let ports = per_endpoint::settle(joined, network, &request.ports, is_reserved).await?;
     let claim = Claim { network: network.id, name: request.name.as_deref(), wanted: &request.ips };
-    let addresses = neighbours::take(agent, joined, network, &claim, None).await?;
+    let addresses = addresses::take(agent, joined, network, &claim, None).await?;
     let derived =
         || macs::of_endpoint(&network.body, addresses.ipv4, addresses.ipv6, rand::random());
     let body = EndpointBody {
@@ -192,7 +193,7 @@ async fn attach_pinned(
         if let Some(old) = replaced {
             take_over(joined, old, id).await?;
         }
-        own::lead(agent, joined, network, &ports).await
+        per_endpoint::lead(agent, joined, network, &ports).await
     };
     if let Err(refusal) = stands.await {
         // undo in the order of detach; what cannot be undone now is withdrawn at the next start
@@ -227,7 +228,7 @@ fn standing(
     let (state, kept) = (joined.state(), agent.local.kept());
     let mut in_it = kept.endpoints.inside(sandbox).filter_map(|(id, _)| state.endpoints.get(id));
     let endpoint = in_it.find(|e| e.node == joined.id && e.body.network == network.id)?;
-    let is_same = request.ifname.is_none() && again::is_all(&endpoint.body, request);
+    let is_same = request.ifname.is_none() && idempotency::is_all(&endpoint.body, request);
     is_same.then(|| shown(endpoint, &state, &claim_state(&state, endpoint), agent, joined))
 }
 

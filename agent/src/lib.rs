@@ -1,54 +1,48 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod advertise;
-mod answers;
+// Each group imports only from itself and from the groups above it.
+
+// Foundations.
+mod host;
+mod runtime;
+mod storage;
+
+// Subsystems that own state, and the `Agent` that holds them.
+mod cluster;
+mod dataplane;
+mod docker_engine;
+mod state;
+
+// Features.
 pub mod backup;
-mod calls;
-mod clock;
-pub mod daemon;
-mod data_dir;
-mod docker;
-pub mod dockerd;
-mod ending;
+mod connectivity;
+mod docker_plugin;
 mod endpoints;
-mod events;
-mod firewalls;
-mod flows;
-mod health;
-mod host_names;
-mod joined;
-mod lease;
-mod levels;
-mod lifecycle;
-pub mod local;
-mod membership;
-mod metrics;
-mod moved;
-mod netns;
 mod networks;
-mod node;
-mod nodes;
-pub mod nss;
-mod outside;
-pub mod pairs;
-pub mod participation;
 mod policies;
-pub mod ports;
-mod reach;
-pub mod reconcile;
-mod reconnect;
-pub mod recovery;
-mod resolve;
-mod sandboxes;
-mod server;
+mod ports;
 mod services;
-mod settings;
-mod site;
+
+// Observability.
+mod metrics;
 mod status;
-mod supervisor;
-mod tasks;
-mod tokens;
-mod traffic;
-mod tunnel_key;
-mod underlay;
+
+// Entry points and wiring.
+mod api_server;
+pub mod daemon;
+mod membership;
+mod rpc_server;
+
+pub use host::nss;
+pub use storage::recovery_key as recovery;
+
+/// What `overlayd teardown` needs of the Docker Engine client.
+pub mod dockerd {
+    pub use crate::docker_engine::withdraw;
+}
+
+/// The part of `overlayd test` that runs inside a sandbox.
+pub mod pairs {
+    pub use crate::connectivity::probe;
+}

@@ -1,5 +1,11 @@
 //! Everything that a member runs, from its first record to its last.
 
+pub(crate) mod address_change;
+pub(crate) mod lease;
+pub(crate) mod lifecycle;
+pub(crate) mod shutdown;
+pub(crate) mod underlay;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,20 +22,21 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio_util::task::TaskTracker;
 use tracing::info;
 
-use crate::data_dir::DISK_HINT;
-use crate::ending;
-use crate::endpoints::disputes;
-use crate::flows::Flows;
-use crate::host_names::Names;
-use crate::joined::{Joined, Underlay};
-use crate::node::{Agent, Phase};
-use crate::outside::Outside;
-use crate::reach::Reach;
-use crate::reconcile::{Causes, Reconciler};
-use crate::{
-    advertise, answers, docker, health, lease, participation, ports, reconnect, sandboxes,
-    services, site, tunnel_key,
-};
+use crate::cluster::joined::{Joined, Underlay};
+use crate::cluster::reachability::Reach;
+use crate::cluster::reconnect;
+use crate::dataplane::conntrack::Flows;
+use crate::dataplane::host_dns::Names;
+use crate::dataplane::reconcile::{Causes, Reconciler};
+use crate::dataplane::{participation, tunnel_key};
+use crate::endpoints::{cleanup, name_conflicts};
+use crate::host::advertise;
+use crate::networks::overlap;
+use crate::services::external::Outside;
+use crate::services::health;
+use crate::state::{Agent, Phase};
+use crate::storage::data_dir::DISK_HINT;
+use crate::{docker_plugin, ports, rpc_server, services};
 
 /// Starts gossip and all that follows it; the phase is `joined` when this returns.
 ///
@@ -199,9 +206,9 @@ impl Tasks<'_> {
         let (agent, config, cancel) = (self.agent, &self.agent.config, &self.joined.cancel);
         let (joined, reconcile) = (|| self.joined.clone(), || agent.reconcile.clone());
         let at_once = Tasks { is_behind: false, ..*self };
-        at_once.follow("rpc", answers::run(joined(), incoming));
+        at_once.follow("rpc", rpc_server::run(joined(), incoming));
         at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
-        at_once.follow("removal", ending::watch_removal(agent.clone(), joined()));
+        at_once.follow("removal", shutdown::watch_removal(agent.clone(), joined()));
         self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
         ports::held::forget_what_fell(agent);
         let outside = Outside::recall(&config.run_dir, agent.unreachable.clone());
@@ -215,18 +222,18 @@ impl Tasks<'_> {
         self.follow("flows", Flows { kernel, reconcile: reconcile(), draining }.run());
         self.follow("outside", outside.run(joined()));
         if *self.joined.gossip.own_log().borrow() == OwnLog::Asking {
-            self.follow("own-log", sandboxes::withdraw_once_written(agent.clone(), joined()));
+            self.follow("own-log", cleanup::withdraw_once_written(agent.clone(), joined()));
         } else {
-            sandboxes::withdraw_what_is_over(agent, self.joined).await;
+            cleanup::withdraw_what_is_over(agent, self.joined).await;
         }
-        self.follow("sandboxes", sandboxes::run(agent.clone(), joined()));
+        self.follow("sandboxes", cleanup::run(agent.clone(), joined()));
         self.follow(
             "participation",
             participation::run(joined(), agent.local.clone(), reconcile()),
         );
         let has_docker = config.docker_plugin().is_some();
         if has_docker {
-            self.spawn("docker", docker::run(agent.clone(), joined(), cancel.clone()));
+            self.spawn("docker", docker_plugin::run(agent.clone(), joined(), cancel.clone()));
         }
         let ways = health::Ways {
             run_dir: config.run_dir.clone(),
@@ -234,7 +241,7 @@ impl Tasks<'_> {
             containers: agent.docker_containers.subscribe(),
         };
         self.follow("health", health::run(joined(), ways, has_docker));
-        self.follow("site", site::run(joined()));
+        self.follow("site", overlap::run(joined()));
         if let Some(listen) = config.dns.listen {
             let (keeper, transfer_keys) =
                 (agent.keeper_intent.clone(), config.dns.transfer_keys.clone());
@@ -242,7 +249,7 @@ impl Tasks<'_> {
             self.follow("host-names", names.run());
         }
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
-        self.follow("disputes", disputes::run(joined()));
+        self.follow("disputes", name_conflicts::run(joined()));
         self.follow("homes", services::keep_homes(joined(), agent.unreachable.subscribe()));
         self.follow("lease", lease::run(agent.clone(), joined()));
     }

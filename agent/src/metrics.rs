@@ -21,10 +21,10 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use crate::node::Agent;
-use crate::reconcile::ReconcileStatus;
+use crate::dataplane::reconcile::ReconcileStatus;
+use crate::services::traffic::{self, Counts};
+use crate::state::Agent;
 use crate::status;
-use crate::traffic::{self, Counts};
 
 pub(crate) use listen::run;
 

@@ -1,6 +1,7 @@
 //! Networks: created and removed by managers, for whoever asks.
 
 pub(crate) mod inspect;
+pub(crate) mod overlap;
 
 use allocator::Wanted;
 use api::error::Failure;
@@ -12,8 +13,8 @@ use requests::allowed;
 use requests::names::{find_one_network, place};
 use requests::networks::{check, check_free_in, routes, shown};
 
-use crate::calls::Caller;
-use crate::site::Site;
+use crate::cluster::rpc::Caller;
+use overlap::Site;
 
 /// Creates a network, here or, on a worker, through a manager. The same nonce again is the same network.
 ///

@@ -7,16 +7,16 @@
 //!   flows      tables -------->  who was refused, who was seen, with names
 //! ```
 
-mod flows;
+mod counters;
 
 use api::error::Failure;
 use api::types::{Policy, PolicyRequest};
 use gossip::{Body as _, NetworkSettings};
 use requests::{names, policies};
 
-use crate::joined::Joined;
+use crate::cluster::joined::Joined;
 
-pub(crate) use flows::{FLOWS, Which, here, of_all};
+pub(crate) use counters::{FLOWS, Which, here, of_all};
 
 /// Lets one party reach another. What is allowed already stays as it is.
 ///

@@ -1,7 +1,7 @@
 //! Ports of this host that services publish, and endpoints themselves.
 
 pub(crate) mod held;
-pub(crate) mod own;
+pub(crate) mod per_endpoint;
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use gossip::service::PublishedPort;
 use keeper::in_use::{self, PortInUse};
 use keeper::ports::{HostPort, NotHeld};
 
-use crate::calls::Call;
-use crate::dockerd;
-use crate::joined::Joined;
-use crate::local;
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::Call;
+use crate::docker_engine;
+use crate::storage::local;
 
 /// Asks a node for [`in_use_here`]. What runs there is told to those who decide about services, and to nobody else.
 pub(crate) const IN_USE: Call<Vec<PublishedPort>, Vec<PortInUse>> = Call::new("ports_in_use");
@@ -25,7 +25,7 @@ pub(crate) async fn in_use_here(joined: &Joined, ports: &[PublishedPort]) -> Vec
     let asked: Vec<_> = ports.iter().flat_map(|p| host_ports(p, None, &interfaces)).collect();
     let held = joined.kept.borrow().held.clone();
     let mut in_use = in_use::by_others(asked, &held).await;
-    dockerd::name_projects(joined, &mut in_use).await;
+    docker_engine::name_projects(joined, &mut in_use).await;
     in_use
 }
 

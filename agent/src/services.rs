@@ -8,10 +8,13 @@
 //! ```
 
 mod drain;
-mod homes;
-mod taken;
+pub(crate) mod external;
+pub(crate) mod health;
+mod pinning;
+mod port_conflicts;
 #[cfg(test)]
 mod tests;
+pub(crate) mod traffic;
 mod write;
 
 use std::time::Duration;
@@ -26,13 +29,13 @@ use requests::names::find_one_service;
 use requests::networks::check::is_physical;
 use requests::plan;
 
-use crate::calls::{Call, Caller};
-use crate::site::Site;
+use crate::cluster::rpc::{Call, Caller};
+use crate::networks::overlap::Site;
 
 pub(crate) use drain::{
     DRAIN, drain_backend, drain_backend_for, drain_endpoint, drain_node, show_ends,
 };
-pub(crate) use homes::{move_to, run as keep_homes};
+pub(crate) use pinning::{move_to, run as keep_homes};
 
 /// Makes a project's networks and services what they should be, here or, on a worker, through a manager.
 ///
@@ -56,7 +59,7 @@ pub(crate) async fn apply(
     allowed::check_apply(&joined.state(), from, &request)?;
     let _creating = joined.creating.lock().await;
     let state = joined.state();
-    let plan = taken::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
+    let plan = port_conflicts::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
     // A physical network is one that hosts reach already.
     let overlays = plan.create_networks.iter().filter(|network| !is_physical(network));
     let subnets: Vec<_> = overlays.flat_map(|network| network.subnets.clone()).collect();

@@ -24,11 +24,12 @@ use gossip::{ClusterState, MemberState, Members, NodeId, OwnLog};
 use keeper::client::KeeperStatus;
 use requests::names::full_name;
 
-use crate::dockerd::Trouble;
-use crate::joined::{EMPTY_LOG_HINT, Joined};
-use crate::node::{Agent, Phase};
-use crate::site::Site;
-use crate::{levels, nodes, reconcile};
+use crate::cluster::joined::{EMPTY_LOG_HINT, Joined};
+use crate::cluster::{levels, nodes};
+use crate::dataplane::reconcile;
+use crate::docker_engine::Trouble;
+use crate::networks::overlap::Site;
+use crate::state::{Agent, Phase};
 
 pub(crate) use wait::wait;
 

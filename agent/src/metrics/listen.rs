@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::node::Agent;
+use crate::state::Agent;
 
 /// Serves them at `at`. While the address cannot be had `status` says so, and it is tried again.
 pub(crate) async fn run(agent: Arc<Agent>, at: SocketAddr) -> anyhow::Result<()> {

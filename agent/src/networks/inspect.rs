@@ -8,7 +8,7 @@ use requests::names::find_network;
 
 use super::shown;
 use crate::endpoints;
-use crate::node::Agent;
+use crate::state::Agent;
 
 /// One network with what is on it.
 ///

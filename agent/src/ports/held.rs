@@ -21,12 +21,12 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::events::Events;
-use crate::joined::Joined;
-use crate::local::LocalStore;
-use crate::node::Agent;
-use crate::participation;
-use crate::reconcile::Handle;
+use crate::cluster::events::Events;
+use crate::cluster::joined::Joined;
+use crate::dataplane::participation;
+use crate::dataplane::reconcile::Handle;
+use crate::state::Agent;
+use crate::storage::local::LocalStore;
 
 /// Follows the keeper for the life of a membership.
 pub(crate) async fn run(

@@ -12,9 +12,9 @@ use gossip::{Body as _, ClusterState, Endpoint, EndpointId, NodeId};
 use requests::names;
 use requests::names::find_service;
 
-use crate::calls::{self, Call, Caller};
-use crate::clock::unix_ms;
-use crate::joined::Joined;
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::{self, Call, Caller};
+use crate::runtime::clock::unix_ms;
 
 /// Has a node drain an endpoint of its own, or put it back.
 pub(crate) const DRAIN: Call<(EndpointId, bool), ()> = Call::new("drain_own");
@@ -36,7 +36,7 @@ pub(crate) async fn drain_backend(
     } else {
         DRAIN.ask(joined, node, &(endpoint, draining)).await?;
         let is_so = |state: &ClusterState| state.is_draining(endpoint) == draining;
-        calls::until_seen(joined, is_so).await;
+        rpc::until_seen(joined, is_so).await;
     }
     let backends = requests::services::backends(&joined.state(), &Unreachable::default(), service)?;
     let id = endpoint.to_string();

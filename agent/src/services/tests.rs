@@ -27,12 +27,12 @@ use tokio_util::task::TaskTracker;
 use overlay::kernel::Kernel;
 
 use super::*;
-use crate::answers;
-use crate::clock::unix_ms;
-use crate::endpoints::disputes;
-use crate::joined::{Joined, Underlay};
+use crate::cluster::joined::{Joined, Underlay};
+use crate::cluster::settings;
+use crate::endpoints::name_conflicts;
 use crate::networks;
-use crate::settings;
+use crate::rpc_server;
+use crate::runtime::clock::unix_ms;
 
 struct Member {
     joined: Arc<Joined>,
@@ -121,7 +121,7 @@ impl Member {
             tasks: TaskTracker::new(),
             gossip: handle,
         });
-        tokio::spawn(answers::run(joined.clone(), calls));
+        tokio::spawn(rpc_server::run(joined.clone(), calls));
         tokio::spawn(joined.allocator.clone().run());
         Self { joined, gossip, _dir: dir }
     }
@@ -337,7 +337,7 @@ async fn a_drained_backend_says_so_and_comes_back() {
 async fn who_held_a_name_first_keeps_it_although_its_record_is_dated_anew() {
     let manager = Member::first().await;
     let joined = &manager.joined;
-    tokio::spawn(disputes::run(joined.clone()));
+    tokio::spawn(name_conflicts::run(joined.clone()));
     let worker = manager.admit(1, Role::Worker).await;
     manager.applied(&shop("203.0.113.0/24", &[])).await;
     worker.sees(|state| !state.networks.is_empty()).await;

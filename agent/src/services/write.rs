@@ -12,8 +12,8 @@ use requests::names;
 use requests::plan::{NetworkRef, Plan, Wanted};
 use tracing::warn;
 
-use crate::calls::Caller;
-use crate::joined::Joined;
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::Caller;
 use crate::networks;
 
 /// The caller holds `creating`, and made the plan since. Networks come before what is on them; all else is one write, and if

@@ -3,8 +3,8 @@
 use api::types::Problem;
 
 use super::problem;
-use crate::joined::Joined;
-use crate::node::Agent;
+use crate::cluster::joined::Joined;
+use crate::state::Agent;
 
 /// One for each network whose table of connections is nearly full. Containers fill it, each for all.
 pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {

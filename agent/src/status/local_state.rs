@@ -5,8 +5,8 @@ use gossip::{ClusterState, NodeId};
 use requests::names::full_name;
 
 use super::problem;
-use crate::local::damaged_copies;
-use crate::node::Agent;
+use crate::state::Agent;
+use crate::storage::local::damaged_copies;
 
 /// Adds the damaged files that were set aside, and the disconnected endpoints that have not been started again.
 pub(super) fn report(status: &mut Status, agent: &Agent, own: NodeId, state: &ClusterState) {

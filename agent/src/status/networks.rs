@@ -4,8 +4,8 @@ use api::types::Problem;
 use desired::local::LocalNode;
 use gossip::{ClusterState, NodeId};
 
-use crate::joined::Joined;
-use crate::reach::{self, Host};
+use crate::cluster::joined::Joined;
+use crate::cluster::reachability::{self, Host};
 
 /// Networks that leave by a host that is not there, that have the subnet of another one, since hosts did not hear each other, or that are on an
 /// interface of this host which is down.
@@ -13,7 +13,7 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
     let mut problems = Vec::new();
     for network in state.networks.values() {
         let is_lost = |node: &&NodeId| {
-            !state.nodes.contains_key(node) || reach::host(joined, **node) == Host::Lost
+            !state.nodes.contains_key(node) || reachability::host(joined, **node) == Host::Lost
         };
         // those that would be taken before the one that is
         let egress = &network.settings.egress;

@@ -7,7 +7,7 @@ use gossip::service::{HealthGate, Ineligible, Service};
 use gossip::{ClusterState, WorkersMay};
 use requests::networks::check::is_reserved;
 
-use crate::health::NO_WAY;
+use crate::services::health::NO_WAY;
 
 pub(super) fn notices(state: &ClusterState) -> Vec<String> {
     let reserved = state.networks.values().filter(|network| is_reserved(&network.settings.name));

@@ -8,9 +8,9 @@ use gossip::{ClusterState, MemberState, NodeId};
 use keeper::client;
 
 use super::problem;
-use crate::joined::{Answers, Joined};
-use crate::node::Agent;
-use crate::reach::{self, Host};
+use crate::cluster::joined::{Answers, Joined};
+use crate::cluster::reachability::{self, Host};
+use crate::state::Agent;
 
 /// Peers that share a network with this node whose frames do not come through, though their agents live.
 pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
@@ -31,7 +31,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let (mut problems, mut by_port) = (Vec::new(), BTreeMap::<u16, Vec<String>>::new());
     for (id, member) in members.0.iter().filter(|(_, it)| it.state == MemberState::Alive) {
         let (other, all_encrypted) = (shown(id), all_encrypted(state, joined.id, *id));
-        let is_blocked = reach::host(joined, *id) == Host::NoTunnel;
+        let is_blocked = reachability::host(joined, *id) == Host::NoTunnel;
         if is_blocked && member.last_heard.is_none() {
             let message = format!(
                 "no packet comes through between {own} and {other}, though others hear both: if each is behind an address translator, neither can be the first to speak"
@@ -107,7 +107,7 @@ pub(super) async fn encryption(
     for node in state.nodes.values() {
         let Some(peer) = node.tunnel.and_then(|key| peers.get(&key.0)) else { continue };
         let name = state.node_name(node.id);
-        if peer.handshake.is_none() && reach::host(joined, node.id) == Host::Up {
+        if peer.handshake.is_none() && reachability::host(joined, node.id) == Host::Up {
             let port = state.genesis.wireguard_port;
             let message = format!(
                 "encrypted networks do not reach {name}, though it answers: is UDP port {port} open between it and this host, both ways?"

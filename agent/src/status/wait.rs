@@ -6,8 +6,8 @@ use api::error::Failure;
 use api::types::WaitRequest;
 
 use super::convergence;
-use crate::joined::Joined;
-use crate::node::Agent;
+use crate::cluster::joined::Joined;
+use crate::state::Agent;
 
 /// Returns when what was asked for holds.
 ///

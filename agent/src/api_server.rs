@@ -1,0 +1,305 @@
+//! Answers the API on `<run-dir>/api.sock`. Each handler is one call into the part that does the work.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Failure;
+use api::route::Handlers;
+use api::routes;
+use api::types::{ApplyAnswer, ApplyRequest, Event, JoinProgress, JoinRequest};
+use axum::extract::{DefaultBodyLimit, Path as UrlPath, Request, State};
+use axum::http::header::CONTENT_TYPE;
+use axum::response::IntoResponse;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, stream};
+use tokio::net::UnixListener;
+use tokio::sync::{broadcast, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::{levels, nodes, settings, tokens};
+use crate::dataplane::tunnel_key;
+use crate::membership::lifecycle;
+use crate::policies::Which;
+use crate::ports::{held, not_held};
+use crate::services::traffic;
+use crate::state::Agent;
+use crate::{
+    backup, connectivity, docker_plugin, endpoints, metrics, networks, policies, services, status,
+};
+
+/// Opens the socket: mode 0660, group `overlayd` where it exists. The run directory is private until then.
+///
+/// # Errors
+/// The path cannot be used.
+pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o660))?;
+    if let Ok(Some(group)) = crate::host::nss::group_id("overlayd") {
+        chown(path, None, Some(group))?;
+        if let Some(run_dir) = path.parent() {
+            chown(run_dir, None, Some(group))?;
+        }
+    }
+    Ok(listener)
+}
+
+/// Serves until cancelled; requests under way are finished.
+///
+/// # Errors
+/// The listener fails.
+pub(crate) async fn run(
+    agent: Arc<Agent>,
+    listener: UnixListener,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
+    let router = router(agent);
+    axum::serve(listener, router).with_graceful_shutdown(cancel.cancelled_owned()).await?;
+    Ok(())
+}
+
+fn router(agent: Arc<Agent>) -> Router {
+    let mut api = Handlers::new(agent.clone());
+    for add in [of_this_node, of_members, of_networks, of_endpoints, of_services] {
+        add(&mut api);
+    }
+    Router::new()
+        .route("/metrics", get(get_metrics))
+        .route("/docker/{method}", post(docker_call))
+        .with_state(agent)
+        .merge(api.into_router())
+        .fallback(unknown)
+        .method_not_allowed_fallback(unknown)
+        .layer(DefaultBodyLimit::max(MAX_BODY))
+}
+
+type Api = Handlers<Arc<Agent>>;
+type Shared = State<Arc<Agent>>;
+
+fn of_this_node(api: &mut Api) {
+    api.on(routes::status, |agent, ()| async move { Ok(status::of(&agent).await) });
+    api.on(routes::init, |agent, (request,)| {
+        whole(async move { lifecycle::init(&agent, request).await })
+    });
+    api.lines(routes::join, join);
+    api.on(routes::leave, |agent, ()| whole(async move { lifecycle::leave(&agent).await }));
+    api.on(routes::new_identity, |agent, ()| {
+        whole(async move { lifecycle::new_identity(&agent).await })
+    });
+    api.on(routes::trust_disk, |agent, ()| async move { agent.joined()?.trust_disk().await });
+    api.on(routes::backup, |agent, ()| async move {
+        backup::create(&agent.data_dir, &*agent.joined()?).await
+    });
+    api.on(routes::rotate_key, |agent, ()| {
+        whole(async move {
+            tunnel_key::rotate(&agent.data_dir, &agent.reconcile, &*agent.joined()?).await
+        })
+    });
+    api.on(routes::plan, |agent, ()| async move { status::plan(&agent).await });
+    api.on(routes::verify, |agent, (repair,)| async move { status::verify(&agent, repair).await });
+    api.on(routes::wait, |agent, (request,)| async move { status::wait(&agent, &request).await });
+    api.lines(routes::events, events);
+}
+
+fn of_members(api: &mut Api) {
+    api.on(routes::set, |agent, (request,)| async move {
+        settings::set(&*agent.joined()?, &request).await
+    });
+    api.on(routes::raise_level, |agent, ()| async move { levels::raise(&*agent.joined()?).await });
+    api.on(routes::nodes, |agent, ()| async move { Ok(nodes::list(&*agent.joined()?)) });
+    api.on(routes::remove_node, |agent, (node, force)| async move {
+        nodes::remove(&*agent.joined()?, &node, force).await
+    });
+    api.on(routes::promote, |agent, (node, request)| async move {
+        nodes::promote(&*agent.joined()?, &node, &request).await
+    });
+    api.on(routes::demote, |agent, (node,)| async move {
+        nodes::demote(&*agent.joined()?, &node).await
+    });
+    api.on(routes::drain_node, |agent, (node, request)| async move {
+        services::drain_node(agent.joined()?.caller(), &node, !request.undo).await
+    });
+    api.on(routes::joins, |agent, ()| async move { nodes::pending(&*agent.joined()?).await });
+    api.on(routes::approve, |agent, (code, request)| async move {
+        nodes::approve(&*agent.joined()?, &code, &request).await
+    });
+    api.on(routes::reject, |agent, (code,)| async move {
+        nodes::reject(&*agent.joined()?, &code).await
+    });
+    api.on(routes::tokens, |agent, ()| async move { Ok(tokens::list(&*agent.joined()?)) });
+    api.on(routes::create_token, |agent, (request,)| async move {
+        tokens::create(&*agent.joined()?, &request).await
+    });
+    api.on(routes::revoke_token, |agent, (id,)| async move {
+        tokens::revoke(&*agent.joined()?, &id).await
+    });
+    api.on(routes::test, |agent, (request,)| {
+        whole(async move { connectivity::test(&*agent.joined()?, &request).await })
+    });
+}
+
+fn of_networks(api: &mut Api) {
+    api.on(routes::networks, |agent, ()| async move {
+        Ok(requests::networks::list(&agent.joined()?.state()))
+    });
+    api.on(
+        routes::network,
+        |agent, (name,)| async move { networks::inspect::inspect(&agent, &name) },
+    );
+    api.on(routes::create_network, |agent, (request,)| async move {
+        networks::create(agent.joined()?.caller(), request).await
+    });
+    api.on(routes::remove_network, |agent, (name,)| async move {
+        networks::remove(agent.joined()?.caller(), &name).await
+    });
+    api.on(routes::isolate, |agent, (name, request)| async move {
+        let joined = agent.joined()?;
+        let isolate = |settings: &mut gossip::NetworkSettings| {
+            settings.isolated = !request.undo;
+            // what a manager isolates is not for a worker to open again
+            settings.requested_by = if request.undo { settings.requested_by } else { joined.id };
+        };
+        policies::set(&joined, &name, isolate).await
+    });
+    api.on(routes::watch, |agent, (name, request)| async move {
+        policies::set(&*agent.joined()?, &name, |settings| settings.watched = !request.undo).await
+    });
+    api.on(routes::ipam, |agent, ()| async move { Ok(status::rings(&*agent.joined()?)) });
+    api.on(routes::policies, |agent, ()| async move {
+        Ok(requests::policies::list(&agent.joined()?.state()))
+    });
+    api.on(routes::allow, |agent, (request,)| async move {
+        policies::allow(&*agent.joined()?, &request).await
+    });
+    api.on(routes::remove_policy, |agent, (id,)| async move {
+        policies::remove(&*agent.joined()?, &id).await
+    });
+    api.on(routes::test_policy, |agent, (request,)| async move {
+        requests::policies::test(&agent.joined()?.state(), &request)
+    });
+    api.on(routes::refused, |agent, ()| async move {
+        policies::of_all(&*agent.joined()?, Which::Refused).await
+    });
+    api.on(routes::seen, |agent, ()| async move {
+        policies::of_all(&*agent.joined()?, Which::Seen).await
+    });
+}
+
+fn of_endpoints(api: &mut Api) {
+    api.on(routes::endpoints, |agent, (own,)| async move { endpoints::list(&agent, own) });
+    api.on(routes::endpoint, |agent, (name,)| async move { endpoints::inspect(&agent, &name) });
+    api.on(routes::attach, |agent, (request,)| {
+        whole(async move { endpoints::attach(&agent, request).await })
+    });
+    api.on(routes::drain_endpoint, |agent, (request,)| async move {
+        services::drain_endpoint(&*agent.joined()?, &request.endpoint).await
+    });
+    api.on(routes::detach, |agent, (name,)| {
+        whole(async move { endpoints::detach(&agent, &name).await })
+    });
+}
+
+fn of_services(api: &mut Api) {
+    api.on(routes::apply, |agent, (request,)| whole(apply(agent, request)));
+    api.on(routes::remove, |agent, (request,)| {
+        whole(async move { services::remove(agent.joined()?.caller(), request).await })
+    });
+    api.on(routes::services, |agent, ()| async move {
+        Ok(requests::services::list(&agent.joined()?.state(), &agent.unreachable.borrow().clone()))
+    });
+    api.on(routes::service, |agent, (name,)| async move {
+        let state = agent.joined()?.state();
+        let mut detail =
+            requests::services::inspect(&state, &agent.unreachable.borrow().clone(), &name)?;
+        services::show_ends(&state, &agent.draining.borrow(), &name, &mut detail.serving)?;
+        detail.not_held = not_held(&detail.service, &agent.keeper.borrow().refused);
+        Ok(detail)
+    });
+    api.on(routes::backends, |agent, (name,)| async move {
+        let state = agent.joined()?.state();
+        let mut backends =
+            requests::services::backends(&state, &agent.unreachable.borrow().clone(), &name)?;
+        services::show_ends(&state, &agent.draining.borrow(), &name, &mut backends)?;
+        Ok(backends)
+    });
+    api.on(routes::remove_service, |agent, (name,)| async move {
+        services::remove_one(agent.joined()?.caller(), &name).await
+    });
+    api.on(routes::move_service, |agent, (name, request)| async move {
+        services::move_to(agent.joined()?.caller(), &name, &request.node).await
+    });
+    api.on(routes::drain_backend, |agent, (name, backend, request)| async move {
+        services::drain_backend(&*agent.joined()?, &name, &backend, !request.undo).await
+    });
+    api.on(routes::traffic, |agent, ()| async move { traffic::of_all(&*agent.joined()?).await });
+}
+
+async fn apply(agent: Arc<Agent>, request: ApplyRequest) -> Result<ApplyAnswer, Failure> {
+    let joined = agent.joined()?;
+    let answer = services::apply(joined.caller(), request).await?;
+    if answer.applied && !answer.changes.is_empty() {
+        held::settled(&agent, &joined, PUBLISHED).await;
+    }
+    Ok(answer)
+}
+
+fn join(agent: Arc<Agent>, (request,): (JoinRequest,)) -> impl Stream<Item = JoinProgress> {
+    let (progress, mut lines) = mpsc::channel(16);
+    let closing = agent.closing.clone().cancelled_owned();
+    tokio::spawn(lifecycle::join_reporting(agent, request, progress));
+    stream::poll_fn(move |context| lines.poll_recv(context)).take_until(closing)
+}
+
+async fn get_metrics(State(agent): Shared) -> impl IntoResponse {
+    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::text(&agent).await)
+}
+
+/// What the keeper passes on of what Docker says; Docker knows no other failures than those in the answer.
+async fn docker_call(
+    State(agent): Shared,
+    UrlPath(method): UrlPath<String>,
+    body: Bytes,
+) -> Json<serde_json::Value> {
+    let call = async move { Ok(docker_plugin::answer(&agent, &method, &body).await) };
+    Json(whole(call).await.unwrap_or_else(keeper::docker::failure))
+}
+
+fn events(agent: Arc<Agent>, (): ()) -> impl Stream<Item = Event> {
+    let lines = stream::unfold(agent.events.listen(), |mut events| async {
+        loop {
+            match events.recv().await {
+                Ok(event) => return Some((event, events)),
+                // a slow reader loses the oldest
+                Err(broadcast::error::RecvError::Lagged(_)) => {}
+                Err(broadcast::error::RecvError::Closed) => return None,
+            }
+        }
+    });
+    lines.take_until(agent.closing.clone().cancelled_owned())
+}
+
+async fn unknown(request: Request) -> Failure {
+    Failure::not_found("unknown_route", format!("no {} {}", request.method(), request.uri().path()))
+        .hint("is the command of another overlayd version than the agent?")
+}
+
+/// Carries out what must not end half-way when whoever asked has gone.
+async fn whole<T: Send + 'static>(
+    command: impl Future<Output = Result<T, Failure>> + Send + 'static,
+) -> Result<T, Failure> {
+    tokio::spawn(command).await.map_err(|error| Failure::internal("internal", &error))?
+}
+
+/// Longest request, in bytes.
+const MAX_BODY: usize = 1 << 20;
+/// How long an answer may wait until the ports that were asked for are published here.
+const PUBLISHED: Duration = Duration::from_secs(3);

@@ -1,0 +1,263 @@
+//! Members: listed, let in, put out.
+
+use std::time::Instant;
+
+use api::error::Failure;
+use api::types::{ApproveRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
+use gossip::net::{AdmitError, ApproveError};
+use gossip::{ClusterState, NodeId, RecoverError, Role, Via};
+use gossip::{MemberState, Members};
+use requests::names::{find_node, full_name};
+
+use crate::cluster::joined::{Joined, not_written};
+use crate::cluster::reachability::{self, Host};
+use crate::cluster::tokens::{parse_role, role_name};
+use crate::storage::recovery_key;
+
+/// Every member, by name.
+pub(crate) fn list(joined: &Joined) -> Vec<Node> {
+    let (state, members) = (joined.state(), joined.members());
+    let mut nodes: Vec<_> =
+        state.nodes.keys().map(|id| shown(joined, *id, &state, &members)).collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    nodes
+}
+
+/// One member as this node sees it.
+pub(crate) fn shown(joined: &Joined, id: NodeId, state: &ClusterState, members: &Members) -> Node {
+    let node = state.nodes.get(&id);
+    let facts = node.and_then(|node| node.facts.as_ref());
+    let member = members.0.get(&id);
+    let outdated = member.and_then(|member| member.outdated);
+    let (this, host) = (id == joined.id, reachability::host(joined, id));
+    Node {
+        id: id.to_string(),
+        name: state.node_name(id),
+        this,
+        role: node.map_or_else(|| "-".into(), |node| role_name(node.role)),
+        state: match member.map_or(MemberState::Unknown, |member| member.state) {
+            _ if state.forked.contains_key(&id) => "forked",
+            _ if this => "alive",
+            MemberState::Alive if host == Host::NoTunnel => "no-tunnel",
+            MemberState::Alive => "alive",
+            MemberState::Suspect => "suspect",
+            MemberState::Down if host == Host::AgentLost => "agent-lost",
+            MemberState::Down => "down",
+            MemberState::Unknown => "unknown",
+        }
+        .into(),
+        address: facts.map(|facts| {
+            let forked = state.forked.get(&id).into_iter().flat_map(|forked| &forked.addresses);
+            let others = forked.filter(|other| facts.addresses().all(|said| said.ip() != **other));
+            let others = others.map(ToString::to_string);
+            let said = facts.addresses().map(|said| said.to_string());
+            said.chain(others).collect::<Vec<_>>().join(", ")
+        }),
+        last_contact_seconds: member
+            .filter(|_| !this)
+            .and_then(|member| member.last_heard)
+            .map(|heard| Instant::now().saturating_duration_since(heard).as_secs()),
+        // The facts of a refused member date from before it was rolled back.
+        version: facts.filter(|_| outdated.is_none()).map(|facts| facts.version.clone()),
+        level: outdated.or_else(|| node?.level()).map(|level| level.0),
+        admitted: match node.and_then(|node| node.admitted_by) {
+            None => "genesis",
+            Some((_, Via::Token(_))) => "token",
+            Some((_, Via::Approval)) => "approval",
+        }
+        .into(),
+        ephemeral_seconds: node.filter(|node| node.role == Role::Worker).and_then(|n| n.lease),
+        written: node.map(|node| node.written).unwrap_or_default(),
+        may_write: node.map(|node| node.share).unwrap_or_default(),
+    }
+}
+
+/// Puts a member out, at once and for ever.
+///
+/// # Errors
+/// Unknown or ambiguous node, this node itself, a worker asking, or a node seen a moment ago without `force`.
+pub(crate) async fn remove(
+    joined: &Joined,
+    name: &str,
+    force: bool,
+) -> Result<RemovedNode, Failure> {
+    joined.require_manager("remove nodes")?;
+    let (state, members) = (joined.state(), joined.members());
+    let id = find_node(&state, name)?;
+    if id == joined.id {
+        return Err(Failure::bad_request("bad_request", "this node cannot remove itself")
+            .hint("overlayd node leave"));
+    }
+    let node = shown(joined, id, &state, &members);
+    let recent = node.last_contact_seconds.filter(|seconds| *seconds < SEEN_RECENTLY_SECONDS);
+    if let (Some(seconds), false) = (recent, force) {
+        return Err(Failure::conflict(
+            "node_alive",
+            format!("{} was heard of {seconds} s ago; its addresses may be given to others once it is removed", node.name),
+        )
+        .hint("switch that machine off or wipe it, then add --force; or run overlayd node leave on it"));
+    }
+    let removed = RemovedNode {
+        endpoints: state
+            .endpoints
+            .values()
+            .filter(|endpoint| endpoint.node == id)
+            .map(|endpoint| full_name(endpoint, &state))
+            .collect(),
+        admitted: state
+            .nodes
+            .values()
+            .filter(|other| other.admitted_by.is_some_and(|(by, _)| by == id))
+            .map(|other| state.node_name(other.id))
+            .collect(),
+        node,
+    };
+    joined.gossip.remove(id).await.map_err(|error| not_written(&error))?;
+    Ok(removed)
+}
+
+/// Makes a worker a manager. With the recovery key that needs no other manager.
+///
+/// # Errors
+/// Unknown or ambiguous node, a worker asking without the recovery key, or another cluster's key.
+pub(crate) async fn promote(
+    joined: &Joined,
+    name: &str,
+    request: &PromoteRequest,
+) -> Result<Node, Failure> {
+    let id = find_node(&joined.state(), name)?;
+    match &request.recovery_key {
+        Some(seed) => {
+            let key = recovery_key::decode_seed(seed).ok_or_else(|| {
+                Failure::bad_request("bad_key", "that is no recovery key").hint(
+                    "it is in the file that overlayd init wrote: overlayd-recovery-CLUSTER.key",
+                )
+            })?;
+            joined.gossip.recover(key, id).await.map_err(|error| match error {
+                RecoverError::Ended => Failure::unavailable("ending", error),
+                error => Failure::forbidden("not_promoted", error)
+                    .hint("overlayd status shows the start of the cluster's id, as the name of the key's file does"),
+            })?;
+        }
+        None => {
+            joined.require_manager("promote nodes").map_err(|refusal| {
+                refusal.hint("run it on a manager; if none is left, here: overlayd node promote --recovery-key FILE")
+            })?;
+            let state = joined.state();
+            let key = state.nodes.get(&id).map(|node| node.key);
+            let key = key.ok_or_else(|| Failure::not_found("unknown_node", "it was removed"))?;
+            let admitted = joined.gossip.admit(key, Role::Manager, Via::Approval).await;
+            admitted.map_err(|error| {
+                let refusal =
+                    Failure::conflict("not_promoted", "the node was not promoted").because(&error);
+                match error {
+                    AdmitError::Demoted => refusal.hint(
+                        "overlayd node leave, on it; then join again with a token of a manager: overlayd token create --role manager",
+                    ),
+                    _ => refusal,
+                }
+            })?;
+        }
+    }
+    Ok(shown(joined, id, &joined.state(), &joined.members()))
+}
+
+/// Makes a manager a worker, for good.
+///
+/// # Errors
+/// Unknown or ambiguous node, a worker asking, no other manager, or a node that is a worker, this one, or a manager by the
+/// recovery key.
+pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure> {
+    joined.require_manager("demote nodes")?;
+    let state = joined.state();
+    let id = find_node(&state, name)?;
+    let name = state.node_name(id);
+    if !state.is_manager(id) {
+        return Err(Failure::conflict("not_demoted", format!("{name} is a worker already")));
+    }
+    if id == joined.id {
+        let others = state.managers().map(|node| node.id).filter(|other| *other != id);
+        let others = state.node_names(others);
+        return Err(match others.is_empty() {
+            true => Failure::conflict("last_manager", format!("{name} is the only manager"))
+                .hint("promote another first: overlayd node promote NODE"),
+            false => Failure::conflict("not_demoted", "this node cannot demote itself")
+                .hint(format!("run it on another manager: {}", others.join(", "))),
+        });
+    }
+    let state = joined.gossip.demote(id).await.map_err(|error| not_written(&error))?;
+    if state.is_manager(id) {
+        let message =
+            format!("the recovery key made {name} a manager, and no manager overrules it");
+        return Err(Failure::conflict("not_demoted", message)
+            .hint("overlayd node leave, on it; then join again as a worker"));
+    }
+    Ok(shown(joined, id, &state, &joined.members()))
+}
+
+/// Who waits to be let in, as far as this node knows.
+///
+/// # Errors
+/// This node is a worker.
+pub(crate) async fn pending(joined: &Joined) -> Result<Vec<PendingJoin>, Failure> {
+    joined.require_manager("let nodes in")?;
+    Ok(joined.gossip.pending_joins().iter().map(pending_shown).collect())
+}
+
+/// Lets in whoever's screen shows `code`.
+///
+/// # Errors
+/// Nobody's does, or this node is a worker.
+pub(crate) async fn approve(
+    joined: &Joined,
+    code: &str,
+    request: &ApproveRequest,
+) -> Result<PendingJoin, Failure> {
+    joined.require_manager("let nodes in")?;
+    let role = parse_role(request.role.as_deref())?;
+    let pending = joined.gossip.approve(code, role).await;
+    pending.map(|pending| pending_shown(&pending)).map_err(|error| not_decided(code, &error))
+}
+
+/// Turns away whoever's screen shows `code`.
+///
+/// # Errors
+/// Nobody's does, or this node is a worker.
+pub(crate) async fn reject(joined: &Joined, code: &str) -> Result<PendingJoin, Failure> {
+    joined.require_manager("turn nodes away")?;
+    let pending = joined.gossip.reject(code).await;
+    pending.map(|pending| pending_shown(&pending)).map_err(|error| not_decided(code, &error))
+}
+
+fn pending_shown(pending: &gossip::net::PendingJoin) -> PendingJoin {
+    PendingJoin {
+        name: pending.name.clone(),
+        node: pending.node.to_string(),
+        address: pending.address.to_string(),
+        expires_seconds: pending.expires.as_secs(),
+    }
+}
+
+fn not_decided(code: &str, error: &ApproveError) -> Failure {
+    match error {
+        ApproveError::Parse(source) => {
+            Failure::bad_request("bad_code", format!("{code:?} is no join code"))
+                .because(source)
+                .hint("type the six characters that the joining host shows")
+        }
+        ApproveError::Decide(source) => {
+            Failure::not_found("unknown_code", format!("nobody waits here with the code {code}"))
+                .because(source)
+                .hint("type what the joining host shows, on the manager that it names")
+        }
+        ApproveError::Gone => Failure::conflict("gone", error)
+            .hint("run overlayd join there again: it shows a new code"),
+        ApproveError::Admit(AdmitError::Write(source)) => not_written(source),
+        ApproveError::Admit(source) => {
+            Failure::conflict("not_let_in", "the node was not let in").because(source)
+        }
+    }
+}
+
+/// Below this, a removal needs `--force`.
+const SEEN_RECENTLY_SECONDS: u64 = 60;

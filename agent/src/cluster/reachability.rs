@@ -1,0 +1,368 @@
+//! Whom this node reaches through the tunnels now: pairwise, local, for services and names.
+//!
+//! ```text
+//!   members of networks here --> who is worth probing, how often --+
+//!   SWIM: suspect, down ----------------- probe at once -----------+--> echo request to the peer's router address, through vx0
+//!                                                                       its kernel answers, agent or not
+//!                                                                   and if its agent does not: its keeper, which endpoints have ended
+//!   answers, silence --> verdicts (pure) --> watch of peers out of reach --> reconciler: slots and names
+//! ```
+//! Membership decides nothing here: it only makes a probe come sooner.
+
+mod detector;
+mod echo;
+mod exited;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::mem;
+use std::net::Ipv6Addr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use desired::{Unreachable, macs};
+use gossip::{ClusterState, Endpoint, EndpointId, MemberState, Members, NetworkId, NodeId, Tag};
+use keeper::FileId;
+use overlay::kernel::Kernel;
+use overlay::{NetnsKey, link_local};
+use tokio::sync::watch;
+use tracing::{debug, info, warn};
+
+use crate::cluster::joined::{Answers, Joined};
+use crate::runtime::watches::publish;
+use crate::storage::data_dir::write_whole;
+use detector::{Interest, Verdicts};
+use echo::Echo;
+use exited::Questions;
+
+/// How the host of another member stands, as seen from here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Host {
+    /// Its agent answers, or did a moment ago.
+    Up,
+    /// Its agent answers, and its kernel does not through the tunnel.
+    NoTunnel,
+    /// Its agent does not answer, and its kernel does: what runs there goes on.
+    AgentLost,
+    /// Nothing of it answers.
+    Lost,
+}
+
+/// Says how the host of `node` stands.
+pub(crate) fn host(joined: &Joined, node: NodeId) -> Host {
+    let answers = joined.tunnels.borrow().get(&node).map(|answers| *answers != Answers::No);
+    match (joined.members().0.get(&node).map(|member| member.state), answers) {
+        _ if node == joined.id => Host::Up,
+        (Some(MemberState::Alive), Some(false)) => Host::NoTunnel,
+        (Some(MemberState::Down), Some(true)) => Host::AgentLost,
+        (Some(MemberState::Down), None) | (_, Some(false)) => Host::Lost,
+        _ => Host::Up,
+    }
+}
+
+/// Probes, and tells who is out of reach.
+#[derive(Debug)]
+pub(crate) struct Reach {
+    unreachable: watch::Sender<Arc<Unreachable>>,
+    /// Where the next agent finds who is.
+    noted: PathBuf,
+}
+
+impl Reach {
+    pub(crate) fn new(run_dir: &Path, unreachable: watch::Sender<Arc<Unreachable>>) -> Self {
+        Self { unreachable, noted: run_dir.join(LOST) }
+    }
+
+    /// Does so for the life of a membership.
+    pub(crate) async fn run(self, joined: Arc<Joined>) -> anyhow::Result<()> {
+        let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+        let mut kept = joined.kept.clone();
+        let mut verdicts = Verdicts::after(self.unreachable.borrow().nodes.clone());
+        let mut echoes = Echoes::default();
+        // what hosts without an agent have said to have ended, until its records are gone or they say otherwise
+        let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
+        // many peers answer each second: who they are is found once for each change
+        let (mut state, mut here, mut paths) = (joined.state(), BTreeMap::new(), Paths::new());
+        loop {
+            let now = Instant::now();
+            let before = mem::replace(&mut state, states.borrow_and_update().clone());
+            let stood =
+                mem::replace(&mut here, self::here(&state, &kept.borrow_and_update().uplinks));
+            echoes.keep(&joined.kernel, &here);
+            if !Arc::ptr_eq(&before, &state) || stood != here {
+                let interests;
+                (paths, interests) = worth_probing(&state, joined.id, &here);
+                verdicts.watch(now, interests);
+            }
+            let (doubted, down) = doubted(&members.borrow_and_update());
+            verdicts.doubt(now, doubted.clone());
+            ended.retain(|id, _| state.endpoints.contains_key(id));
+            for peer in verdicts.due(now) {
+                let in_doubt = doubted.contains(&peer) || ended.values().any(|node| *node == peer);
+                for (network, router) in paths.get(&peer).into_iter().flatten() {
+                    echoes.ask(*network, *router, peer);
+                    if in_doubt {
+                        let its = state.endpoints.with(Tag::Node(*network, peer));
+                        let its: Vec<_> = its.map(|endpoint| endpoint.body.id).collect();
+                        echoes.ask_ended(*network, *router, peer, &its);
+                    }
+                }
+            }
+            let over = ended.keys().copied().collect();
+            let mut nodes = verdicts.unreachable();
+            // Of a host that shares no tunnel with this one there is nothing to ask but its agent.
+            nodes.extend(down.iter().filter(|node| !paths.contains_key(node)));
+            look_elsewhere(&joined, &state, nodes.difference(&self.unreachable.borrow().nodes));
+            self.publish(&state, nodes, over);
+            publish(&joined.tunnels, Arc::new(verdicts.answering()));
+            let mut next = verdicts.next_due(now).max(now + TURN);
+            loop {
+                let (answer, network) = tokio::select! {
+                    // cancel-safe: watches
+                    changed = states.changed() => break changed?,
+                    changed = members.changed() => break changed?,
+                    changed = kept.changed() => break changed?,
+                    // cancel-safe: a point in time
+                    () = tokio::time::sleep_until(next.into()) => break,
+                    // cancel-safe: an answer that is not read stays in its socket
+                    answered = echoes.answer() => answered,
+                };
+                let was_asked = |peer| paths.get(&peer).is_some_and(|on| on.contains_key(&network));
+                match answer {
+                    Answer::Alive(peer) if was_asked(peer) => {
+                        verdicts.answered(Instant::now(), peer)
+                    }
+                    Answer::Ended(said) if was_asked(said.node) => {
+                        ended.retain(|id, _| !said.live.contains(id));
+                        ended.extend(said.ended.into_iter().map(|id| (id, said.node)));
+                    }
+                    _ => continue,
+                }
+                next = next.min(now + TURN);
+            }
+        }
+    }
+
+    fn publish(&self, state: &ClusterState, nodes: BTreeSet<NodeId>, ended: BTreeSet<EndpointId>) {
+        let before = self.unreachable.borrow().clone();
+        if before.nodes == nodes && before.ended == ended {
+            return;
+        }
+        if before.nodes != nodes {
+            let lines: String = nodes.iter().map(|node| format!("{node}\n")).collect();
+            if let Err(error) = write_whole(&self.noted, lines.as_bytes()) {
+                debug!(%error, "who is out of reach is not noted for the next agent");
+            }
+        }
+        for endpoint in ended.difference(&before.ended) {
+            warn!(endpoint = %endpoint.short(), "has ended where no agent can say so: no new flows go there");
+        }
+        for peer in nodes.difference(&before.nodes) {
+            warn!(peer = %state.node_name(*peer), "out of reach: no new flows go to its endpoints");
+        }
+        for peer in before.nodes.difference(&nodes) {
+            info!(peer = %state.node_name(*peer), "in reach again");
+        }
+        self.unreachable.send_modify(|now| {
+            let now = Arc::make_mut(now);
+            (now.nodes, now.ended) = (nodes, ended);
+        });
+    }
+}
+
+/// VNIs of the networks that stand on this host, by id.
+fn here(state: &ClusterState, uplinks: &BTreeMap<u32, u16>) -> BTreeMap<NetworkId, u32> {
+    let networks = state.networks.values().map(|network| (network.id, network.body.vni));
+    networks.filter(|(_, vni)| uplinks.contains_key(vni)).collect()
+}
+
+/// The router address of each peer in each network it shares with this node.
+type Paths = BTreeMap<NodeId, BTreeMap<NetworkId, Ipv6Addr>>;
+
+/// Peers whose endpoints have a name here, or may serve something, are probed in earnest, others that share a network now and then.
+fn worth_probing(
+    state: &ClusterState,
+    this: NodeId,
+    here: &BTreeMap<NetworkId, u32>,
+) -> (Paths, BTreeMap<NodeId, Interest>) {
+    let served: BTreeSet<NetworkId> = state
+        .services
+        .values()
+        .flat_map(|service| service.body.networks.keys().copied())
+        .filter(|network| here.contains_key(network))
+        .collect();
+    let is_used = |endpoint: &Endpoint| {
+        let body = &endpoint.body;
+        body.name.is_some() || !body.aliases.is_empty() || served.contains(&body.network)
+    };
+    let mut paths = Paths::new();
+    for (id, node) in state.nodes.iter().filter(|(id, _)| **id != this) {
+        for network in &node.participations {
+            if here.contains_key(network) {
+                let router = link_local(macs::router(*id, *network));
+                paths.entry(*id).or_default().insert(*network, router);
+            }
+        }
+    }
+    let its = |id| paths[&id].keys().flat_map(move |on| state.endpoints.with(Tag::Node(*on, id)));
+    let interest =
+        |id: &NodeId| if its(*id).any(is_used) { Interest::InUse } else { Interest::Idle };
+    let interests = paths.keys().map(|id| (*id, interest(id))).collect();
+    (paths, interests)
+}
+
+/// The members that are suspected or down, and those that are down.
+fn doubted(members: &Members) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    let of = |states: &[MemberState]| {
+        let meant = members.0.iter().filter(|(_, member)| states.contains(&member.state));
+        meant.map(|(id, _)| *id).collect()
+    };
+    (of(&[MemberState::Suspect, MemberState::Down]), of(&[MemberState::Down]))
+}
+
+/// Looks for those of the lost peers at their other addresses that have some: one link of theirs may be dead, or of this host.
+fn look_elsewhere<'a>(
+    joined: &Joined,
+    state: &ClusterState,
+    lost: impl Iterator<Item = &'a NodeId>,
+) {
+    let facts = |node: &NodeId| state.nodes.get(node)?.facts.as_ref();
+    for node in lost.copied().filter(|node| facts(node).is_some_and(|f| !f.others.is_empty())) {
+        let (gossip, cancel) = (joined.gossip.clone(), joined.cancel.clone());
+        joined.tasks.spawn(async move { cancel.run_until_cancelled(gossip.look_for(node)).await });
+    }
+}
+
+/// Who was out of reach when the last agent of this host ended. A new one would lead flows, names and what leaves a network to a dead host again,
+/// for the seconds that it takes to notice.
+pub(crate) fn recall(run_dir: &Path) -> Unreachable {
+    let text = fs::read_to_string(run_dir.join(LOST)).unwrap_or_default();
+    let nodes = text.lines().filter_map(|line| line.parse().ok()).collect();
+    Unreachable { nodes, ..Unreachable::default() }
+}
+
+/// All peers are gone through this often at most, for answers and for probes that are due.
+const TURN: Duration = Duration::from_millis(25);
+/// In the run dir: nodes that are out of reach, one a line.
+const LOST: &str = "unreachable";
+
+/// What a peer has answered.
+enum Answer {
+    /// Its kernel answers.
+    Alive(NodeId),
+    /// Its keeper says what has ended there.
+    Ended(exited::Answer),
+}
+
+/// Sockets in each network of this host. An open one would keep its namespace alive, so they go with their networks.
+#[derive(Default)]
+struct Echoes {
+    sockets: BTreeMap<NetworkId, Sockets>,
+    failed: BTreeSet<NetworkId>,
+}
+
+/// Sockets that speak through the bridge as it was when they were opened.
+struct Sockets {
+    echo: Echo,
+    questions: Questions,
+    netns: FileId,
+    /// Whether the last probe could not be sent: a bridge that was deleted and made anew has another index.
+    failed: bool,
+}
+
+impl Sockets {
+    fn open(path: &Path) -> io::Result<Self> {
+        let (echo, questions) = (Echo::open(path)?, Questions::open(path)?);
+        Ok(Self { echo, questions, netns: FileId::of(path)?, failed: false })
+    }
+}
+
+impl Echoes {
+    fn keep(&mut self, kernel: &Kernel, here: &BTreeMap<NetworkId, u32>) {
+        self.sockets.retain(|network, _| here.contains_key(network));
+        self.failed.retain(|network| here.contains_key(network));
+        for (network, vni) in here {
+            // not there yet: the next turn tries again
+            let Ok(path) = kernel.mounts().path(&NetnsKey::Network(*vni)) else { continue };
+            let stand = |sockets: &Sockets| {
+                !sockets.failed && FileId::of(&path).is_ok_and(|netns| netns == sockets.netns)
+            };
+            if self.sockets.get(network).is_some_and(stand) {
+                continue;
+            }
+            self.sockets.remove(network);
+            match Sockets::open(&path) {
+                Ok(sockets) => {
+                    self.failed.remove(network);
+                    self.sockets.insert(*network, sockets);
+                }
+                Err(error) => {
+                    if self.failed.insert(*network) {
+                        info!(network = %network.short(), %error, "peers cannot be probed there yet");
+                    }
+                }
+            }
+        }
+    }
+
+    fn ask(&mut self, network: NetworkId, router: Ipv6Addr, peer: NodeId) {
+        if let Some(sockets) = self.sockets.get_mut(&network)
+            && let Err(error) = sockets.echo.ask(router, peer)
+        {
+            debug!(%router, %error, "probe not sent");
+            sockets.failed = true;
+        }
+    }
+
+    fn ask_ended(
+        &mut self,
+        network: NetworkId,
+        router: Ipv6Addr,
+        peer: NodeId,
+        endpoints: &[EndpointId],
+    ) {
+        if let Some(Sockets { questions, .. }) = self.sockets.get_mut(&network) {
+            questions.ask(peer, router, endpoints);
+        }
+    }
+
+    /// The next answer, from any network.
+    async fn answer(&self) -> (Answer, NetworkId) {
+        let waits = self.sockets.iter().map(|(network, sockets)| {
+            Box::pin(async move {
+                let answer = tokio::select! {
+                    // cancel-safe: what is not read stays in its socket
+                    peer = sockets.echo.answer() => Answer::Alive(peer),
+                    said = sockets.questions.answer() => Answer::Ended(said),
+                };
+                (answer, *network)
+            })
+        });
+        let waits: Vec<_> = waits.collect();
+        if waits.is_empty() {
+            return std::future::pending().await;
+        }
+        futures_util::future::select_all(waits).await.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn a_host_that_a_name_leads_to_is_probed_in_earnest() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        cluster.endpoint(1, app, "db", "10.0.0.2");
+        let nameless = cluster.endpoint(2, app, "job", "10.0.0.3");
+        cluster.body(nameless).name = None;
+        cluster.state.nodes.values_mut().for_each(|node| _ = node.participations.insert(app));
+        let (_, interests) = worth_probing(&cluster.state, cluster.node(0), &[(app, 1)].into());
+        assert_eq!([1, 2].map(|n| interests[&cluster.node(n)]), [Interest::InUse, Interest::Idle]);
+    }
+}

@@ -1,0 +1,348 @@
+//! When a peer counts as out of reach, and when it counts again. Pure: the time is an argument.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use gossip::NodeId;
+
+use crate::cluster::joined::Answers;
+
+/// How much depends on a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Interest {
+    /// Names or services lead to its endpoints from here.
+    InUse,
+    /// It shares a network with this node.
+    Idle,
+}
+
+/// What is known of each peer.
+#[derive(Debug, Default)]
+pub(super) struct Verdicts {
+    peers: BTreeMap<NodeId, Peer>,
+    /// Whom someone says to be silent; only news of it counts.
+    doubted: BTreeSet<NodeId>,
+    /// Who was out of reach when another agent of this host watched last.
+    lost: BTreeSet<NodeId>,
+}
+
+#[derive(Debug)]
+struct Peer {
+    interest: Interest,
+    next: Instant,
+    /// Whether it has ever answered: a new one may still be making its end.
+    known: bool,
+    /// Probes since the last answer.
+    silent: u32,
+    reach: Reach,
+    /// How often it fell silent without having answered for long in between.
+    falls: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reach {
+    /// Answers, since then.
+    In { since: Instant },
+    /// Does not answer.
+    Out,
+    /// Answers again, since then, and does not count yet.
+    Back { since: Instant },
+}
+
+impl Verdicts {
+    /// Goes on where another agent of this host ended, to which these were `lost`: they are until they answer.
+    pub(super) fn after(lost: BTreeSet<NodeId>) -> Self {
+        Self { lost, ..Self::default() }
+    }
+
+    /// Takes over who is worth probing. A new peer counts until it has been silent.
+    pub(super) fn watch(&mut self, now: Instant, interests: BTreeMap<NodeId, Interest>) {
+        self.peers.retain(|id, _| interests.contains_key(id));
+        for (id, interest) in interests {
+            let was_lost = self.lost.remove(&id);
+            let fresh = || Peer {
+                interest,
+                // its end may still be in the making, and would drop what it does not know
+                next: if was_lost { now } else { now + IN_USE },
+                known: was_lost,
+                silent: 0,
+                reach: if was_lost { Reach::Out } else { Reach::In { since: now } },
+                falls: 0,
+            };
+            let peer = self.peers.entry(id).or_insert_with(fresh);
+            peer.interest = interest;
+            peer.next = peer.next.min(now + peer.pace());
+        }
+    }
+
+    /// Whom someone says to be silent. One that was not said to be before is asked at once, and then in quick succession
+    /// unless it answers; a peer whose agent is dead goes on answering, and is not asked more often for it.
+    pub(super) fn doubt(&mut self, now: Instant, doubted: BTreeSet<NodeId>) {
+        for id in doubted.difference(&self.doubted) {
+            if let Some(peer) = self.peers.get_mut(id) {
+                peer.next = peer.next.min(now);
+            }
+        }
+        self.doubted = doubted;
+    }
+
+    /// The peers to ask now; the next time of each is set.
+    pub(super) fn due(&mut self, now: Instant) -> Vec<NodeId> {
+        let mut due = Vec::new();
+        for (id, peer) in &mut self.peers {
+            if peer.next > now {
+                continue;
+            }
+            peer.pass(now);
+            peer.silent = peer.silent.saturating_add(1);
+            let at_most = if peer.known { SILENT_AT_MOST } else { SILENT_AT_FIRST };
+            if peer.silent > at_most && !matches!(peer.reach, Reach::Out) {
+                peer.fall(now);
+            }
+            peer.next = now + peer.pace();
+            due.push(*id);
+        }
+        due
+    }
+
+    /// A peer has answered.
+    pub(super) fn answered(&mut self, now: Instant, peer: NodeId) {
+        let Some(peer) = self.peers.get_mut(&peer) else { return };
+        (peer.silent, peer.known) = (0, true);
+        if peer.reach == Reach::Out {
+            peer.reach = Reach::Back { since: now };
+        }
+        peer.pass(now);
+        peer.next = now + peer.pace();
+    }
+
+    /// The peers that count as out of reach.
+    pub(super) fn unreachable(&self) -> BTreeSet<NodeId> {
+        let out = self.peers.iter().filter(|(_, peer)| !matches!(peer.reach, Reach::In { .. }));
+        out.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether each peer answers now; one that has not been asked for long enough is left out.
+    pub(super) fn answering(&self) -> BTreeMap<NodeId, Answers> {
+        let judged = self.peers.iter().filter(|(_, peer)| peer.known || peer.reach == Reach::Out);
+        let answers = |peer: &Peer| match peer.reach {
+            Reach::In { .. } => Answers::Yes,
+            Reach::Out => Answers::No,
+            Reach::Back { since } => Answers::Again { until: since + peer.penalty() },
+        };
+        judged.map(|(id, peer)| (*id, answers(peer))).collect()
+    }
+
+    /// When somebody is to be asked next.
+    pub(super) fn next_due(&self, now: Instant) -> Instant {
+        let next = self.peers.values().map(|peer| peer.next).min();
+        next.unwrap_or(now + IDLE).min(now + IDLE)
+    }
+}
+
+impl Peer {
+    /// Until the next probe: soon while an answer is missing, so that silence is known after a second or so.
+    fn pace(&self) -> Duration {
+        match (self.reach, self.silent, self.interest) {
+            (Reach::In { .. }, 1.., _) => HURRY,
+            (Reach::In { .. }, 0, Interest::Idle) if self.known => IDLE,
+            _ => IN_USE,
+        }
+    }
+
+    /// How long it must answer before it counts again: not at all after one cut, and longer each time it flaps.
+    fn penalty(&self) -> Duration {
+        match self.falls {
+            0 | 1 => Duration::ZERO,
+            falls => (FIRST_PENALTY * 2_u32.saturating_pow(falls - 2)).min(LAST_PENALTY),
+        }
+    }
+
+    /// One that answers again counts once its penalty is over.
+    fn pass(&mut self, now: Instant) {
+        if let Reach::Back { since } = self.reach
+            && now >= since + self.penalty()
+        {
+            self.reach = Reach::In { since: now };
+        }
+    }
+
+    fn fall(&mut self, now: Instant) {
+        if let Reach::In { since } = self.reach
+            && now >= since + FORGIVEN
+        {
+            self.falls = 0;
+        }
+        // one that never answered has not flapped
+        self.falls = (self.falls + u32::from(self.known)).min(MANY);
+        self.reach = Reach::Out;
+    }
+}
+
+/// Probes without an answer before a peer is out of reach: of a link that loses every tenth packet each way, one silence in 20,000 is so long.
+const SILENT_AT_MOST: u32 = 6;
+/// The same of a peer that has never answered, which has two and a half seconds in all to make its end.
+const SILENT_AT_FIRST: u32 = 11;
+const HURRY: Duration = Duration::from_millis(150);
+const IN_USE: Duration = Duration::from_secs(1);
+const IDLE: Duration = Duration::from_secs(10);
+const FIRST_PENALTY: Duration = Duration::from_secs(5);
+const LAST_PENALTY: Duration = Duration::from_secs(300);
+/// Falls after which the penalty grows no more.
+const MANY: u32 = 10;
+/// A peer that has answered for so long does not flap.
+const FORGIVEN: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PEER: NodeId = NodeId::from_bytes([1; 16]);
+
+    /// A watch with one peer in use, and a clock.
+    struct Scene {
+        verdicts: Verdicts,
+        now: Instant,
+    }
+
+    impl Scene {
+        fn new(interest: Interest) -> Self {
+            let now = Instant::now();
+            let mut verdicts = Verdicts::default();
+            verdicts.watch(now, [(PEER, interest)].into());
+            Self { verdicts, now }
+        }
+
+        /// Lets time pass with every probe answered, or none.
+        fn run(&mut self, time: Duration, answers: bool) -> usize {
+            let end = self.now + time;
+            let mut asked = 0;
+            while self.now <= end {
+                for peer in self.verdicts.due(self.now) {
+                    asked += 1;
+                    if answers {
+                        self.verdicts.answered(self.now, peer);
+                    }
+                }
+                self.now += Duration::from_millis(50);
+            }
+            asked
+        }
+
+        fn is_out(&self) -> bool {
+            self.verdicts.unreachable().contains(&PEER)
+        }
+    }
+
+    #[test]
+    fn who_was_lost_to_the_last_agent_is_until_he_answers() {
+        let (now, [a, b]) = (Instant::now(), [1, 2].map(|n| NodeId::from_bytes([n; 16])));
+        let mut verdicts = Verdicts::after([a].into());
+        verdicts.watch(now, [(a, Interest::Idle), (b, Interest::Idle)].into());
+        assert_eq!((verdicts.unreachable(), verdicts.due(now)), ([a].into(), vec![a]));
+        verdicts.answered(now, a);
+        assert!(verdicts.unreachable().is_empty());
+    }
+
+    #[test]
+    fn a_peer_that_answers_is_asked_each_second_in_use_and_each_ten_idle() {
+        let mut scene = Scene::new(Interest::InUse);
+        assert_eq!(scene.run(Duration::from_secs(20), true), 20);
+        let mut scene = Scene::new(Interest::Idle);
+        assert_eq!(scene.run(Duration::from_secs(20), true), 2);
+        assert!(!scene.is_out());
+    }
+
+    #[test]
+    fn silence_is_known_within_two_seconds_and_one_lost_probe_is_none() {
+        let mut scene = Scene::new(Interest::InUse);
+        scene.run(Duration::from_secs(5), true);
+        scene.run(Duration::from_millis(1_200), false);
+        assert!(!scene.is_out(), "one or two lost probes are no silence");
+        scene.run(Duration::from_secs(1), false);
+        assert!(scene.is_out());
+    }
+
+    #[test]
+    fn doubt_makes_an_idle_peer_known_as_quickly() {
+        let mut scene = Scene::new(Interest::Idle);
+        scene.run(Duration::from_secs(11), true);
+        scene.verdicts.doubt(scene.now, [PEER].into());
+        scene.run(Duration::from_secs(1), false);
+        assert!(scene.is_out());
+    }
+
+    #[test]
+    fn one_that_is_doubted_and_answers_is_asked_once_for_it() {
+        let mut scene = Scene::new(Interest::InUse);
+        scene.run(Duration::from_millis(500), true);
+        let mut asked = 0;
+        for _ in 0..100 {
+            scene.verdicts.doubt(scene.now, [PEER].into());
+            asked += scene.run(Duration::from_millis(50), true);
+        }
+        assert!(asked <= 12, "asked {asked} times in ten seconds");
+        assert!(!scene.is_out());
+    }
+
+    #[test]
+    fn one_that_flaps_waits_longer_each_time() {
+        let mut scene = Scene::new(Interest::InUse);
+        let mut waits = Vec::new();
+        scene.run(Duration::from_secs(1), true);
+        for _ in 0..4 {
+            scene.run(Duration::from_secs(3), false);
+            assert!(scene.is_out());
+            let mut wait = 0;
+            while scene.is_out() {
+                scene.run(Duration::from_secs(1), true);
+                let says_so = matches!(scene.verdicts.answering()[&PEER], Answers::Again { .. });
+                assert_eq!(says_so, scene.is_out());
+                wait += 1;
+            }
+            waits.push(wait);
+        }
+        assert!(waits.windows(2).all(|pair| pair[1] > pair[0]), "{waits:?}");
+        assert_eq!(waits[0], 1, "one cut is no flapping");
+        scene.run(FORGIVEN, true);
+        scene.run(Duration::from_secs(3), false);
+        scene.run(Duration::from_secs(1), true);
+        assert!(!scene.is_out(), "nor is one after a while");
+    }
+
+    #[test]
+    fn a_link_that_loses_every_tenth_packet_is_not_out() {
+        let mut scene = Scene::new(Interest::InUse);
+        scene.run(Duration::from_secs(2), true);
+        let (mut random, mut out) = (1_u32, 0);
+        for _ in 0..100_000 {
+            random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            // both ways
+            let arrives = (random >> 8) % 100 >= 19;
+            scene.run(Duration::ZERO, arrives);
+            out += usize::from(scene.is_out());
+        }
+        assert_eq!(out, 0, "of 100,000 looks in 83 minutes");
+    }
+
+    #[test]
+    fn a_new_peer_has_time_and_counts_with_its_first_answer() {
+        let mut scene = Scene::new(Interest::InUse);
+        assert_eq!(scene.run(Duration::from_millis(900), false), 0, "it may not know us yet");
+        scene.run(Duration::from_millis(1_600), false);
+        assert!(!scene.is_out());
+        scene.run(Duration::from_millis(200), false);
+        assert!(scene.is_out(), "its names are gone within three seconds");
+        scene.run(Duration::from_secs(1), true);
+        assert!(!scene.is_out());
+    }
+
+    #[test]
+    fn one_that_is_no_longer_watched_is_not_out() {
+        let mut scene = Scene::new(Interest::InUse);
+        scene.run(Duration::from_secs(5), false);
+        assert!(scene.is_out());
+        scene.verdicts.watch(scene.now, BTreeMap::new());
+        assert!(!scene.is_out());
+    }
+}

@@ -1,0 +1,128 @@
+//! Members that lost each other: hosts that all came back with new addresses are where no record says.
+//!
+//! Whoever answers proves by its key that it is a member, and tells where the others are; so it does no harm to ask anybody. A
+//! node that is alone asks by the names that it knows, its peers' and those of the configuration; a person can name an address.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Failure;
+use api::types::{JoinProgress, JoinRequest};
+use gossip::net::DialError;
+use gossip::{ClusterState, MemberState, Members, NodeId};
+use tokio::sync::mpsc;
+use tracing::{debug, info};
+
+use crate::cluster::joined::Joined;
+use crate::host::resolve::resolve;
+
+/// Looks for the others by name while none answers, for the life of a membership. Some names are `configured`.
+pub(crate) async fn run(joined: Arc<Joined>, configured: Vec<String>) -> anyhow::Result<()> {
+    let mut members = joined.gossip.members();
+    // ends with gossip, which says why
+    while members.wait_for(|members| is_alone(members)).await.is_ok() {
+        let mut pause = FIRST;
+        while is_alone(&members.borrow()) {
+            tokio::time::sleep(pause).await;
+            pause = (2 * pause).min(LAST);
+            for name in names(&configured, &joined.state(), joined.id) {
+                if let Some(node) = find(&joined, &name).await {
+                    info!(%name, node = %node.short(), "found a member by its name");
+                    break;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whoever has that name, if it is a member.
+async fn find(joined: &Joined, name: &str) -> Option<NodeId> {
+    let address = resolve(name).await.ok()?;
+    let found = joined.gossip.meet(address).await;
+    found.inspect_err(|error| debug!(%name, %address, %error, "no member there")).ok()
+}
+
+/// Whether there are others, and none answers.
+fn is_alone(members: &Members) -> bool {
+    !members.0.is_empty() && members.0.values().all(|member| member.state != MemberState::Alive)
+}
+
+/// Under which names others may be found. What a member calls itself is looked up as it is: no more of them than would be
+/// asked in a few seconds.
+fn names(configured: &[String], state: &ClusterState, this: NodeId) -> BTreeSet<String> {
+    let others = state.nodes.values().filter(|node| node.id != this);
+    let named = others.filter_map(|node| {
+        let facts = node.facts.as_ref()?;
+        Some(format!("{}:{}", facts.name, facts.advertise.port()))
+    });
+    configured.iter().cloned().chain(named).take(MAX_NAMES).collect()
+}
+
+/// Has a member look for the others at the peers that a person names, one after the other.
+pub(crate) async fn at_peers(
+    joined: Arc<Joined>,
+    request: &JoinRequest,
+    progress: &mpsc::Sender<JoinProgress>,
+) -> Result<Arc<Joined>, Failure> {
+    let name = joined.state().genesis.name.clone();
+    let own = format!("this host belongs to cluster {name} already");
+    let mut last = None;
+    for peer in &request.peers {
+        // a listener that is slow misses a line
+        let _ = progress.try_send(JoinProgress::Contacting { peer: peer.clone() });
+        let refusal = match resolve(peer).await {
+            Ok(address) => match joined.gossip.meet(address).await {
+                Ok(_) => return Ok(joined),
+                Err(error @ DialError::OtherCluster { .. }) => {
+                    return Err(Failure::conflict("already_joined", own).because(&error).hint(
+                        "overlayd node leave leaves this host's cluster; then it can join another",
+                    ));
+                }
+                Err(error) => Failure::unavailable("no_member", error),
+            },
+            Err(error) => Failure::unavailable("unknown_peer", error),
+        };
+        let error = refusal.to_string();
+        let _ = progress.try_send(JoinProgress::PeerFailed { peer: peer.clone(), error });
+        last = Some(refusal);
+    }
+    let message = format!("{own}, and no member of it answers at {}", request.peers.join(", "));
+    let refusal = Failure::conflict("already_joined", message)
+        .hint("name a host where another member runs now; overlayd node leave leaves the cluster");
+    Err(match &last {
+        Some(last) => refusal.because(last),
+        None => refusal,
+    })
+}
+
+/// Short enough for hosts that boot together.
+const FIRST: Duration = Duration::from_secs(3);
+const LAST: Duration = Duration::from_secs(60);
+const MAX_NAMES: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::{Cluster, member};
+
+    #[test]
+    fn a_node_is_alone_when_others_are_known_and_none_answers() {
+        let cluster = Cluster::new(3);
+        let members = |states: &[MemberState]| {
+            let states = states.iter().enumerate();
+            Members(states.map(|(n, state)| (cluster.node(n + 1), member(*state))).collect())
+        };
+        assert!(!is_alone(&members(&[])));
+        assert!(is_alone(&members(&[MemberState::Down, MemberState::Unknown])));
+        assert!(!is_alone(&members(&[MemberState::Down, MemberState::Alive])));
+    }
+
+    #[test]
+    fn others_are_looked_for_by_their_names_and_ports() {
+        let cluster = Cluster::new(2);
+        let found = names(&["seed.example".into()], &cluster.state, cluster.node(0));
+        assert_eq!(found, ["host1:7947".to_owned(), "seed.example".to_owned()].into());
+    }
+}

@@ -1,0 +1,272 @@
+//! Asks other nodes: a worker relays a request of the API to a manager, and any node asks another what only that can say or do.
+//!
+//! Both travel as JSON inside an RPC. What is answered, and to whom, is said in `answers`.
+
+use std::collections::BTreeSet;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use api::error::Failure;
+use api::route::Route;
+use futures_util::{StreamExt as _, stream};
+use gossip::net::rpc::{self, Request, Response, RpcError};
+use gossip::{ClusterState, MemberState, Members, NodeId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::cluster::joined::Joined;
+
+/// What a node may ask of another with `In`, which answers `Out`.
+pub(crate) struct Call<In, Out> {
+    pub(crate) name: &'static str,
+    deadline: Duration,
+    types: PhantomData<fn(In) -> Out>,
+}
+
+/// A call as it travels.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Asked<In> {
+    pub(crate) call: String,
+    pub(crate) nonce: [u8; 16],
+    pub(crate) arguments: In,
+}
+
+impl<In, Out> From<Route<In, Out>> for Call<In, Out> {
+    fn from(route: Route<In, Out>) -> Self {
+        Self::new(route.name)
+    }
+}
+
+impl<In, Out> Call<In, Out> {
+    pub(crate) const fn new(name: &'static str) -> Self {
+        Self { name, deadline: DEADLINE, types: PhantomData }
+    }
+
+    /// One whose answer may take longer than others.
+    pub(crate) const fn within(self, deadline: Duration) -> Self {
+        Self { deadline, ..self }
+    }
+}
+
+impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<In, Out> {
+    /// Asks one node.
+    ///
+    /// # Errors
+    /// What it says; or that it does not answer.
+    pub(crate) async fn ask(
+        &self,
+        joined: &Joined,
+        node: NodeId,
+        with: &In,
+    ) -> Result<Out, Failure> {
+        let answer = send(joined, node, &self.request(with, [0; 16]), self.deadline).await;
+        decode(&answer.map_err(|why| {
+            Failure::unavailable("unreachable", format!("no answer from {why}"))
+                .hint("overlayd node ls")
+        })?)
+    }
+
+    /// Asks all other members, as [`gather`] does.
+    pub(crate) async fn ask_all(&self, joined: &Joined, with: &In) -> (Vec<Out>, BTreeSet<NodeId>) {
+        let others = joined.state().nodes.keys().copied().filter(|id| *id != joined.id).collect();
+        gather(others, |node| self.ask(joined, node, with)).await
+    }
+
+    /// Reads what it was asked with.
+    pub(crate) fn arguments(&self, arguments: Value) -> serde_json::Result<In> {
+        serde_json::from_value(arguments)
+    }
+
+    /// Its answer, as it travels.
+    pub(crate) fn answer(&self, answer: impl Into<Out>) -> Result<Value, Failure> {
+        serde_json::to_value(answer.into()).map_err(|error| Failure::internal("internal", &error))
+    }
+
+    fn request(&self, arguments: &In, nonce: [u8; 16]) -> Request {
+        let asked = Asked { call: self.name.into(), nonce, arguments };
+        Request::Command(serde_json::to_vec(&asked).expect("keys of maps are text"))
+    }
+}
+
+/// Who asks for a change of the cluster: this node, or one that has relayed it to this manager.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller<'a> {
+    pub(crate) joined: &'a Joined,
+    pub(crate) from: NodeId,
+    /// The same for each manager that is asked: that makes a retry harmless.
+    pub(crate) nonce: [u8; 16],
+}
+
+impl Joined {
+    /// This node, with a new request.
+    pub(crate) fn caller(&self) -> Caller<'_> {
+        Caller { joined: self, from: self.id, nonce: rand::random() }
+    }
+}
+
+impl Caller<'_> {
+    /// Whether a manager has to be asked. Never with another's request, which would go on in this node's name.
+    pub(crate) fn relays(self) -> bool {
+        self.from == self.joined.id && !self.joined.is_manager()
+    }
+
+    /// Has a manager carry out a request of the API, and waits a moment until that is `seen` here.
+    ///
+    /// # Errors
+    /// What the manager says; or that none answers, naming them.
+    pub(crate) async fn relay<
+        In: Serialize + DeserializeOwned,
+        Out: Serialize + DeserializeOwned,
+    >(
+        self,
+        route: impl Into<Call<In, Out>>,
+        with: In,
+        seen: impl Fn(&ClusterState, &Out) -> bool,
+    ) -> Result<Out, Failure> {
+        let call = route.into();
+        let request = call.request(&with, self.nonce);
+        let answer = decode(&ask_a_manager(self.joined, &request, call.deadline).await?)?;
+        until_seen(self.joined, |state| seen(state, &answer)).await;
+        Ok(answer)
+    }
+}
+
+/// Any manager's answer, of those that answer first. One that goes down meanwhile is given up.
+async fn ask_a_manager(
+    joined: &Joined,
+    request: &Request,
+    deadline: Duration,
+) -> Result<Vec<u8>, Failure> {
+    let (state, mut members) = (joined.state(), joined.gossip.members());
+    let mut reasons = Vec::new();
+    for manager in managers(&state, &joined.members()) {
+        let is_down = |members: &Members| is_in(members, manager, MemberState::Down);
+        // one that was down already is asked all the same: that may be news of yesterday
+        let was_down = is_down(&members.borrow());
+        reasons.push(tokio::select! {
+            answer = send(joined, manager, request, deadline) => match answer {
+                Ok(answer) => return Ok(answer),
+                Err(why) => why,
+            },
+            _ = members.wait_for(|members| is_down(members)), if !was_down => {
+                format!("{}: it went down", state.node_name(manager))
+            }
+        });
+    }
+    let message = format!("no manager can be reached: {}", reasons.join("; "));
+    Err(Failure::unavailable("no_manager", message)
+        .hint("this needs a manager; what runs goes on without one"))
+}
+
+/// An answer for another node.
+pub(crate) fn encode(answer: Result<Value, Failure>) -> Vec<u8> {
+    serde_json::to_vec(&answer.map_err(|failure| (failure.status, failure))).unwrap_or_default()
+}
+
+fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Failure> {
+    let answer: Result<T, (u16, Failure)> =
+        serde_json::from_slice(answer).map_err(|error| Failure::internal("bad_answer", &error))?;
+    answer.map_err(|(status, failure)| Failure { status, ..failure })
+}
+
+/// Every manager, those that answer first.
+fn managers(state: &ClusterState, members: &Members) -> Vec<NodeId> {
+    let alive = |id: &NodeId| is_in(members, *id, MemberState::Alive);
+    let mut managers: Vec<_> = state.managers().map(|node| node.id).collect();
+    managers.sort_by_key(|id| !alive(id));
+    managers
+}
+
+fn is_in(members: &Members, node: NodeId, state: MemberState) -> bool {
+    members.0.get(&node).is_some_and(|member| member.state == state)
+}
+
+/// The answer of a node, or why there is none.
+async fn send(
+    joined: &Joined,
+    node: NodeId,
+    request: &Request,
+    deadline: Duration,
+) -> Result<Vec<u8>, String> {
+    match rpc::call(&joined.gossip, node, request, deadline).await {
+        Ok(Response::Command(answer)) => Ok(answer),
+        Ok(other) => {
+            Err(format!("{}: unexpected answer {other:?}", joined.state().node_name(node)))
+        }
+        Err(error) => Err(no_answer(joined, node, &error)),
+    }
+}
+
+/// Asks nodes, many at a time. Returns what has come after two seconds, and who has not answered by then.
+pub(crate) async fn gather<T, F: Future<Output = Result<T, Failure>>>(
+    nodes: BTreeSet<NodeId>,
+    ask: impl Fn(NodeId) -> F,
+) -> (Vec<T>, BTreeSet<NodeId>) {
+    let (mut silent, ask) = (nodes, &ask);
+    let asking = silent.clone().into_iter();
+    let asking = asking.map(|node| async move { (node, ask(node).await) });
+    let mut answers = std::pin::pin!(stream::iter(asking).buffer_unordered(ASKED_AT_ONCE));
+    let mut heard = Vec::new();
+    let hear = async {
+        while let Some((node, answer)) = answers.next().await {
+            if let Ok(answer) = answer {
+                silent.remove(&node);
+                heard.push(answer);
+            }
+        }
+    };
+    let _ = tokio::time::timeout(TOGETHER, hear).await;
+    (heard, silent)
+}
+
+/// Who does not answer, since when, and why.
+fn no_answer(joined: &Joined, node: NodeId, error: &RpcError) -> String {
+    let last = joined.members().0.get(&node).and_then(|m| m.last_heard);
+    let last = last.map_or_else(
+        || "never heard of".into(),
+        |heard| format!("last heard of {} s ago", heard.elapsed().as_secs()),
+    );
+    format!("{} ({last}): {error}", joined.state().node_name(node))
+}
+
+/// Waits a moment until this node's own view shows what a manager did.
+pub(crate) async fn until_seen(joined: &Joined, seen: impl Fn(&ClusterState) -> bool) {
+    let mut states = joined.gossip.state();
+    // in vain only in a partition; the command was carried out all the same
+    let _ = tokio::time::timeout(DEADLINE, states.wait_for(|state| seen(state))).await;
+}
+
+const DEADLINE: Duration = Duration::from_secs(5);
+/// How long all nodes together may take to answer.
+const TOGETHER: Duration = Duration::from_secs(2);
+const ASKED_AT_ONCE: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use desired::testing::{Cluster, member};
+
+    #[test]
+    fn a_failure_survives_the_way_between_nodes() {
+        let failure =
+            Failure::unavailable("no_space", "nothing is free").because_of("h1").hint("wait");
+        assert_eq!(decode::<()>(&encode(Err(failure.clone()))), Err(failure));
+    }
+
+    #[test]
+    fn a_manager_that_answers_is_asked_first_and_workers_never() {
+        let cluster = Cluster::new(4);
+        for answering in [0, 1] {
+            let members = Members(BTreeMap::from([
+                (cluster.node(answering), member(MemberState::Alive)),
+                (cluster.node(1 - answering), member(MemberState::Down)),
+                (cluster.node(2), member(MemberState::Alive)),
+            ]));
+            let asked = managers(&cluster.state, &members);
+            assert_eq!(asked, [cluster.node(answering), cluster.node(1 - answering)]);
+        }
+    }
+}

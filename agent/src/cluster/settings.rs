@@ -1,0 +1,36 @@
+//! Settings of the whole cluster, which managers write.
+
+use api::error::Failure;
+use api::types::SettingsRequest;
+use gossip::{Body as _, Settings, WorkersMay};
+
+use crate::cluster::joined::Joined;
+
+/// Changes them on this manager.
+///
+/// # Errors
+/// Not understood, a worker, or a disk that refuses.
+pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<(), Failure> {
+    let workers_may = request.workers_may.as_deref().map(workers_may).transpose()?;
+    joined.require_manager("change the cluster's settings")?;
+    let _creating = joined.creating.lock().await;
+    let before = joined.state().settings.clone();
+    let after = Settings {
+        revision: before.revision,
+        workers_may: workers_may.unwrap_or(before.workers_may),
+        encrypted: request.encrypted.unwrap_or(before.encrypted),
+    };
+    if after != before {
+        let revision = before.revision + 1;
+        joined.write(vec![Settings { revision, ..after }.draft()]).await?;
+    }
+    Ok(())
+}
+
+/// Reads what workers may do.
+///
+/// # Errors
+/// Not understood.
+pub(crate) fn workers_may(text: &str) -> Result<WorkersMay, Failure> {
+    text.parse().map_err(|error| Failure::bad_request("bad_request", error))
+}

@@ -1,0 +1,130 @@
+//! Join tokens: minted and ended by any manager; only their public half is shared.
+
+use api::error::Failure;
+use api::types::{MintedToken, Token, TokenRequest};
+use gossip::{Body as _, JoinToken, Members, Role, TokenRevocation};
+
+use crate::cluster::joined::Joined;
+use crate::runtime::clock::unix_ms;
+
+/// Every token that was not revoked.
+pub(crate) fn list(joined: &Joined) -> Vec<Token> {
+    let state = joined.state();
+    let now = unix_ms();
+    state.tokens.values().map(|token| shown(token, now, &state)).collect()
+}
+
+/// Mints a token.
+///
+/// # Errors
+/// This node is a worker, the request is wrong, or the disk refuses.
+pub(crate) async fn create(
+    joined: &Joined,
+    request: &TokenRequest,
+) -> Result<MintedToken, Failure> {
+    joined.require_manager("mint tokens")?;
+    let role = parse_role(request.role.as_deref())?;
+    let uses = request.uses.or((role == Role::Manager).then_some(MANAGER_USES));
+    if uses == Some(0) {
+        return Err(Failure::bad_request(
+            "bad_request",
+            "a token that lets in 0 nodes is of no use",
+        ));
+    }
+    let ttl_seconds = request.ttl_seconds.unwrap_or(TTL_SECONDS);
+    if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
+        return Err(Failure::bad_request(
+            "bad_request",
+            "a token lives between 1 second and 10 years",
+        ));
+    }
+    let behind_ms = behind_ms(&joined.members());
+    if behind_ms >= ttl_seconds * 1000 {
+        let message = format!(
+            "to others the token would have expired: this host's clock is {} min behind theirs",
+            behind_ms / 60_000
+        );
+        return Err(Failure::conflict("clock_behind", message)
+            .hint("set this host's clock: timedatectl; or make the token on another manager"));
+    }
+    let secret = JoinToken::new(joined.cluster, rand::random());
+    let body = secret.body(role, unix_ms() + ttl_seconds * 1000, uses);
+    let key = body.key;
+    let state = joined.write(vec![body.draft()]).await?;
+    let token = state.tokens.get(&key).map(|token| shown(token, unix_ms(), &state));
+    let token = token.ok_or_else(|| {
+        Failure::conflict("refused", "the token does not count: this node is no longer a manager")
+    })?;
+    Ok(MintedToken { token, secret: secret.to_string() })
+}
+
+/// How far this host's clock is behind that of most members whose clocks are known.
+fn behind_ms(members: &Members) -> u64 {
+    let mut ahead: Vec<_> = members.0.values().filter_map(|member| member.clock_ahead_ms).collect();
+    ahead.sort_unstable();
+    let middle = ahead.get(ahead.len() / 2).copied().unwrap_or_default();
+    middle.max(0).unsigned_abs()
+}
+
+/// Ends a token, by the start of its id or by the secret itself.
+///
+/// # Errors
+/// No such token, or this node is a worker.
+pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Failure> {
+    joined.require_manager("revoke tokens")?;
+    let state = joined.state();
+    let by_secret = id.parse::<JoinToken>().ok().map(|token| token.public());
+    let mut found = state.tokens.keys().filter(|key| {
+        by_secret == Some(**key) || (id.len() >= MIN_ABBREVIATION && token_id(key).starts_with(id))
+    });
+    let key = *found.next().ok_or_else(|| {
+        Failure::not_found("unknown_token", format!("no token {id}")).hint("overlayd token ls")
+    })?;
+    if found.next().is_some() {
+        return Err(Failure::bad_request("ambiguous", format!("several tokens begin with {id}"))
+            .hint("overlayd token ls"));
+    }
+    joined.write(vec![TokenRevocation { key }.draft()]).await?;
+    Ok(())
+}
+
+/// `worker` unless told.
+///
+/// # Errors
+/// Neither `worker` nor `manager`.
+pub(crate) fn parse_role(role: Option<&str>) -> Result<Role, Failure> {
+    match role {
+        None | Some("worker") => Ok(Role::Worker),
+        Some("manager") => Ok(Role::Manager),
+        Some(other) => Err(Failure::bad_request("bad_request", format!("{other:?} is no role"))
+            .hint("worker or manager")),
+    }
+}
+
+/// A role's public name.
+pub(crate) fn role_name(role: Role) -> String {
+    match role {
+        Role::Manager => "manager".into(),
+        Role::Worker => "worker".into(),
+    }
+}
+
+fn shown(token: &gossip::Token, now_unix_ms: u64, state: &gossip::ClusterState) -> Token {
+    Token {
+        id: token_id(&token.body.key),
+        role: role_name(token.body.role),
+        expires_seconds: token.body.expires_unix_ms.saturating_sub(now_unix_ms).div_ceil(1000),
+        uses_left: token.body.uses.map(|uses| uses.saturating_sub(token.used)),
+        used: token.used,
+        minted_by: state.node_name(token.minted_by),
+    }
+}
+
+fn token_id(key: &gossip::PublicKey) -> String {
+    key.id().short()
+}
+
+const MANAGER_USES: u32 = 2;
+const TTL_SECONDS: u64 = 24 * 3600;
+const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;
+const MIN_ABBREVIATION: usize = 4;

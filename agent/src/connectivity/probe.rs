@@ -1,0 +1,130 @@
+//! What a test runs in the sandbox of each host: it answers the others, and asks them, by UDP echo (RFC 862).
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use rustix::net::sockopt::{
+    Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, ip_mtu, ipv6_mtu, set_ip_mtu_discover,
+    set_ipv6_mtu_discover,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::host::nss;
+
+/// Arguments of the hidden `overlayd sandbox-try`.
+#[derive(Debug, clap::Args)]
+pub struct ProbeArgs {
+    /// Names of the others
+    names: Vec<String>,
+}
+
+/// What was found of one other sandbox.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Found {
+    pub(crate) name: String,
+    pub(crate) named: bool,
+    pub(crate) ipv4: Option<Way>,
+    pub(crate) ipv6: Option<Way>,
+}
+
+/// Packets there and back.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Way {
+    pub(crate) ms: f64,
+    /// Bytes of the largest packet that this side sends.
+    pub(crate) mtu: u32,
+    /// Such a packet came back.
+    pub(crate) whole: bool,
+}
+
+/// Tries all others, prints what was found in a line of JSON, and answers until the input ends.
+///
+/// # Errors
+/// The port is taken, or nobody reads.
+pub fn run(args: &ProbeArgs) -> io::Result<()> {
+    // one socket for both families, where there are two
+    let own = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT))
+        .or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
+    std::thread::spawn(move || answer(&own));
+    let found: Vec<Found> = std::thread::scope(|scope| {
+        let asked: Vec<_> = args.names.iter().map(|name| scope.spawn(|| reach(name))).collect();
+        asked.into_iter().filter_map(|asked| asked.join().ok()).collect()
+    });
+    serde_json::to_writer(io::stdout(), &found)?;
+    io::Write::write_all(&mut io::stdout(), b"\n")?;
+    io::copy(&mut io::stdin(), &mut io::sink()).map(drop)
+}
+
+fn answer(own: &UdpSocket) {
+    let mut packet = [0; 64 * 1024];
+    loop {
+        // a peer that has gone is reported here
+        if let Ok((len, from)) = own.recv_from(&mut packet) {
+            let _ = own.send_to(&packet[..len], from);
+        }
+    }
+}
+
+fn reach(name: &str) -> Found {
+    let begun = Instant::now();
+    // The others begin at about the same time: their names come one family after the other, and they answer a moment later.
+    let (mut ipv4, mut ipv6, mut named) = (None, None, false);
+    while (ipv4.is_none() || ipv6.is_none()) && begun.elapsed() < PATIENCE {
+        let addresses = nss::addresses(name, PORT).unwrap_or_default();
+        named |= !addresses.is_empty();
+        for address in &addresses {
+            let way = if address.is_ipv4() { &mut ipv4 } else { &mut ipv6 };
+            *way = way.or_else(|| echo(*address).ok());
+        }
+        if addresses.is_empty() {
+            std::thread::sleep(ANSWER);
+        }
+    }
+    Found { name: name.to_owned(), named, ipv4, ipv6 }
+}
+
+fn echo(to: SocketAddr) -> io::Result<Way> {
+    let any =
+        if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
+    socket.set_read_timeout(Some(ANSWER))?;
+    socket.connect(to)?;
+    exchange(&socket, 0)?;
+    let begun = Instant::now();
+    exchange(&socket, 0)?;
+    let ms = begun.elapsed().as_secs_f64() * 1e3;
+    // Nothing is cut on its way; the headers of IPv4, or IPv6, and UDP come before it.
+    let (mtu, headers) = if to.is_ipv4() {
+        set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
+        (ip_mtu(&socket)?, 20 + 8)
+    } else {
+        set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?;
+        (ipv6_mtu(&socket)?, 40 + 8)
+    };
+    let len = (mtu as usize).saturating_sub(headers);
+    let whole = (0..TRIES).any(|_| exchange(&socket, len).is_ok());
+    Ok(Way { ms, mtu, whole })
+}
+
+/// Sends a packet that has not been sent before, and waits for it.
+fn exchange(socket: &UdpSocket, len: usize) -> io::Result<()> {
+    let mut packet = vec![0; len.max(16)];
+    packet[..16].copy_from_slice(&rand::random::<[u8; 16]>());
+    socket.send(&packet)?;
+    let mut back = vec![0; packet.len() + 1];
+    loop {
+        let len = socket.recv(&mut back)?;
+        if back[..len] == packet[..] {
+            return Ok(());
+        }
+    }
+}
+
+/// `echo` of RFC 862.
+const PORT: u16 = 7;
+const TRIES: usize = 3;
+/// How long an answer may take.
+const ANSWER: Duration = Duration::from_millis(300);
+/// How long all others may take to be there.
+const PATIENCE: Duration = Duration::from_secs(8);

@@ -1,0 +1,8 @@
+//! Programs this host: the reconciler, conntrack cleanup, firewall integration, host DNS and the WireGuard key.
+
+pub(crate) mod conntrack;
+pub(crate) mod firewalls;
+pub(crate) mod host_dns;
+pub(crate) mod participation;
+pub(crate) mod reconcile;
+pub(crate) mod tunnel_key;

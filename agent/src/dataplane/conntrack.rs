@@ -1,0 +1,253 @@
+//! Ends flows that connection tracking still sends where nothing new goes: to backends that drain, fail, are out of reach or are gone, and
+//! by ports that are published no more.
+//!
+//! ```text
+//!   records, reach, sandboxes here --> rules (pure): in each namespace, what ends --+
+//!   grace periods --------------------------------------------------------------- --+--> a pass of the reconciler, then a sweep
+//! ```
+//! Level-triggered: what ends follows from what is, not from what happened, so an agent that was dead meanwhile misses nothing. Only grace
+//! periods are counted from when this agent first saw a drain; a restart counts anew.
+//!
+//! Elements change first and flows end after, or they would be made again to where they went. A flow that is made while elements
+//! change can slip by the first sweep: a second one follows.
+//!
+//! The kernel has one table for all namespaces, and goes through all of it to list the flows of one: some 10 ms, for each of hundreds of sandboxes. So when a
+//! backend leaves, those come first that have counted a packet to it. The others follow one each second, for what no count tells of: a flow that has been
+//! silent for a day, or since its table was written anew.
+//!
+//! A TCP connection whose entry is gone is reset by whoever gets its next segment. Idle ones live: each namespace has its own time for
+//! established connections, 5 days unless someone changes it, and the entry of a longer silence is made anew to the same slot.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use api::error::Chain;
+use desired::flows::{Clocks, Draining, Due, Namespaces, Ruled};
+use loadbalancer::Counted;
+use overlay::kernel::netns::NetnsError;
+use overlay::kernel::{FlowsError, Kernel};
+use overlay::{Family, NetnsKey};
+use tokio::sync::watch;
+use tokio::task::coop::consume_budget;
+use tracing::{debug, warn};
+
+use crate::dataplane::reconcile::{Handle, Wanted};
+use crate::runtime::clock::until;
+use crate::runtime::watches::publish;
+
+/// Ends flows.
+#[derive(Debug)]
+pub(crate) struct Flows {
+    /// Where they are.
+    pub(crate) kernel: Kernel,
+    /// What should be there, and when it is.
+    pub(crate) reconcile: Handle,
+    /// Backends that leave, and when their last connections from here end.
+    pub(crate) draining: watch::Sender<Arc<Draining>>,
+}
+
+impl Flows {
+    /// Does so for the life of a membership.
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
+        let mut views = self.reconcile.wanted();
+        let mut clocks = Clocks::new(Instant::now());
+        let mut swept: Option<Namespaces> = None;
+        let mut again: Option<Again> = None;
+        let mut owed = Owed::new(Instant::now());
+        // without a view nothing ends
+        while let Ok(Some(view)) = views.wait_for(Option::is_some).await.map(|view| view.clone()) {
+            let now = Instant::now();
+            let Ruled { rules, draining, next } = clocks.rule(&view.inputs, now);
+            publish(&self.draining, Arc::new(draining));
+            let new = rules.due(swept.as_ref());
+            let changed = !new.is_empty();
+            if changed {
+                self.reconcile.settled(PATIENCE).await;
+            }
+            let mut due = new.clone();
+            let due_again = again.take_if(|again| changed || again.at <= now);
+            for (ns, again) in due_again.into_iter().flat_map(|again| again.of) {
+                let both = due.remove(&ns).into_iter().fold(again, Due::and);
+                due.insert(ns, both);
+            }
+            let made = Arc::new(Made::default());
+            for (ns, due) in &due {
+                if self.may_have(ns, due) {
+                    self.sweep(&clocks, &made, ns).await;
+                    owed.since.remove(ns);
+                } else {
+                    owed.since.entry(ns.clone()).or_insert(now);
+                    consume_budget().await;
+                }
+            }
+            // the second look; and for as long as elements may not be what they should
+            let in_sync = self.reconcile.status().in_sync;
+            let (of, wait) = if in_sync { (new, SECOND_LOOK) } else { (due, OUT_OF_SYNC) };
+            if !of.is_empty() {
+                again = Some(Again { of, at: Instant::now() + wait });
+            }
+            if let Some(ns) = owed.take(Instant::now()) {
+                self.sweep(&clocks, &made, &ns).await;
+            }
+            swept = Some(rules);
+            let wake = [next, again.as_ref().map(|again| again.at), owed.next()];
+            let wake = wake.into_iter().flatten().min();
+            tokio::select! {
+                // cancel-safe: a watch, whose sender lives as long as the agent
+                _ = views.changed() => {}
+                // cancel-safe: a point in time
+                () = until(wake) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether flows that are due may be in a namespace.
+    fn may_have(&self, ns: &NetnsKey, due: &Due) -> bool {
+        let (NetnsKey::Sandbox(_), Due::To(backends)) = (ns, due) else { return true };
+        let has_sent = |set: &String| self.kernel.may_have(ns, Family::Inet, set, backends);
+        !backends.is_empty() && Counted::Sent.in_sandbox().iter().any(has_sent)
+    }
+
+    /// Ends in one namespace what is to end. The rules are made when all flows are listed, of what was wanted before anybody could make them: no flow is
+    /// of a backend that they do not know yet.
+    async fn sweep(&self, clocks: &Clocks, made: &Arc<Made>, ns: &NetnsKey) {
+        let (rules, key, views) = (OnceLock::new(), ns.clone(), self.reconcile.wanted());
+        let (mut clocks, made) = (clocks.clone(), made.clone());
+        let ended = self.kernel.forget_flows(ns, move |flow| {
+            let rules = rules.get_or_init(|| {
+                let view = views.borrow().clone();
+                let all = view.map(|view| made.rules(&view, &mut clocks, Instant::now()));
+                all.and_then(|all| all.get(&key)).unwrap_or_default()
+            });
+            rules.end(flow)
+        });
+        match ended.await {
+            Ok(0) => {}
+            Ok(ended) => debug!(%ns, ended, "flows ended"),
+            // it went, and its flows with it
+            Err(FlowsError::Open {
+                source: NetnsError::NotANamespace { .. } | NetnsError::Open { .. },
+                ..
+            }) => {}
+            Err(error) => warn!(%ns, error = %Chain(&error), "flows cannot be ended"),
+        }
+    }
+}
+
+/// Namespaces to look at once more.
+struct Again {
+    of: BTreeMap<NetnsKey, Due>,
+    at: Instant,
+}
+
+/// Sandboxes that were passed over.
+struct Owed {
+    since: BTreeMap<NetnsKey, Instant>,
+    not_before: Instant,
+}
+
+impl Owed {
+    fn new(now: Instant) -> Self {
+        Self { since: BTreeMap::new(), not_before: now }
+    }
+
+    /// The one that has waited longest, if it is time.
+    fn take(&mut self, now: Instant) -> Option<NetnsKey> {
+        self.next().filter(|next| *next <= now)?;
+        let first = self.since.iter().min_by_key(|(_, since)| **since)?.0.clone();
+        self.not_before = now + IN_TURN;
+        self.since.remove_entry(&first).map(|(ns, _)| ns)
+    }
+
+    fn next(&self) -> Option<Instant> {
+        (!self.since.is_empty()).then_some(self.not_before)
+    }
+}
+
+/// The rules of many namespaces, which are made together: anew only when something has changed since.
+#[derive(Default)]
+struct Made(Mutex<Option<Ready>>);
+
+/// Rules by namespace, and what they were made from.
+struct Ready {
+    view: Arc<Wanted>,
+    /// When a grace period is over, and others hold.
+    until: Option<Instant>,
+    rules: Arc<Namespaces>,
+}
+
+impl Made {
+    fn rules(&self, view: &Arc<Wanted>, clocks: &mut Clocks, now: Instant) -> Arc<Namespaces> {
+        let mut made = self.0.lock().expect("making rules does not panic");
+        let holds = |made: &&Ready| {
+            Arc::ptr_eq(&made.view, view) && made.until.is_none_or(|until| now < until)
+        };
+        if let Some(made) = made.as_ref().filter(holds) {
+            return made.rules.clone();
+        }
+        let Ruled { rules, next, .. } = clocks.rule(&view.inputs, now);
+        let made = made.insert(Ready { view: view.clone(), until: next, rules: Arc::new(rules) });
+        made.rules.clone()
+    }
+}
+
+/// How long the data plane may take to have the change; flows end after it all the same.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// From the first sweep to the second: longer than a packet is on its way through the rules.
+const SECOND_LOOK: Duration = Duration::from_millis(500);
+/// From one sandbox that was passed over to the next.
+const IN_TURN: Duration = Duration::from_secs(1);
+/// From sweep to sweep while the data plane is out of sync.
+const OUT_OF_SYNC: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn rules_are_made_once_for_many_namespaces_and_anew_when_something_changes() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        let view = |cluster: &Cluster| {
+            let mut local = cluster.local_node();
+            let vni = cluster.state.networks[&app].body.vni;
+            Arc::make_mut(&mut local.kept).uplinks.insert(vni, 0);
+            let inputs = cluster.inputs(local);
+            Arc::new(Wanted { desired: desired::Memory::default().compute(&inputs).into(), inputs })
+        };
+        let (made, start) = (Made::default(), Instant::now());
+        let mut clocks = Clocks::new(start);
+        let before = view(&cluster);
+        let mut ask = |view, now| made.rules(view, &mut clocks, now);
+        let first = ask(&before, start);
+        assert!(Arc::ptr_eq(&first, &ask(&before, start)));
+        let over = made_until(&made).expect("a grace period runs");
+        let later = ask(&before, over);
+        assert!(!Arc::ptr_eq(&first, &later), "it is over");
+        assert!(Arc::ptr_eq(&later, &ask(&before, over)));
+        cluster.state.services.remove(&web);
+        assert!(!Arc::ptr_eq(&later, &ask(&view(&cluster), over)));
+    }
+
+    #[test]
+    fn of_those_passed_over_each_has_its_turn_however_often_others_are() {
+        let mut now = Instant::now();
+        let mut owed = Owed::new(now);
+        let all = ["a", "b", "c"].map(|name| NetnsKey::Sandbox(name.into()));
+        assert_eq!(owed.next(), None);
+        for first in all.iter().cycle().take(7) {
+            all.iter().for_each(|ns| _ = owed.since.entry(ns.clone()).or_insert(now));
+            assert_eq!([owed.take(now), owed.take(now)], [Some(first.clone()), None]);
+            now = owed.next().expect("others wait");
+        }
+    }
+
+    fn made_until(made: &Made) -> Option<Instant> {
+        made.0.lock().expect("not poisoned").as_ref()?.until
+    }
+}

@@ -1,0 +1,103 @@
+//! When other firewalls of this host are looked at, and who is told what they do.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use config::{Config, Firewall};
+use desired::local::Kept;
+use firewall::{Blocked, FirewallStatus, Interfaces, settle};
+use overlay::kernel::Kernel;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::runtime::watches::publish;
+
+/// Keeps other firewalls as they should be, until cancelled. A look that has begun is finished: their programs must not be ended half-way.
+pub(crate) async fn run(
+    kernel: Kernel,
+    config: Config,
+    mut kept: watch::Receiver<Arc<Kept>>,
+    told: watch::Sender<Arc<FirewallStatus>>,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
+    let (mut links, mut rules) = (kernel.notices().await, kernel.ruleset_notices().await);
+    let may_add = config.firewall == Firewall::Integrate;
+    let mut before = None;
+    loop {
+        let begun = Instant::now();
+        let ours = Interfaces::here();
+        let held = kept.borrow_and_update().held.clone();
+        // with nothing to let through, and nothing of ours left, nobody has to look
+        let idle = ours.is_empty() && before.as_ref() == Some(&ours);
+        if !idle {
+            let status = settle(&config.run_dir, may_add, &ours, &held).await;
+            before = status.failed.is_empty().then_some(ours.clone());
+            tell(&told, &Arc::new(status));
+        }
+        let next = begun + rest_after(begun.elapsed());
+        tokio::select! {
+            () = cancel.cancelled() => return Ok(()),
+            // a change that is forgotten is seen by the look that follows
+            others = kept.wait_for(|kept| kept.held != held) => drop(others?),
+            () = rules.changed() => {}
+            () = others_than(&ours, &kernel, &mut links) => {}
+            () = sleep(LOOK_AGAIN) => {}
+        }
+        // one look for many changes
+        if cancel.run_until_cancelled(sleep_until(next)).await.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// From the beginning of one look, which took so long, to the next. Long rulesets take long to list, and may change all the time: a tenth of it is
+/// spent on them.
+fn rest_after(took: Duration) -> Duration {
+    REST.max(took.saturating_mul(10))
+}
+
+/// Returns when this host has other interfaces of ours.
+async fn others_than(ours: &Interfaces, kernel: &Kernel, links: &mut overlay::kernel::Notices) {
+    let mut seen = None;
+    loop {
+        // most notices are of other namespaces
+        let changes = kernel.host_changes();
+        if (changes.is_none() || changes != seen) && Interfaces::here() != *ours {
+            return;
+        }
+        seen = changes;
+        links.changed().await;
+    }
+}
+
+fn tell(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>) {
+    let Some(before) = publish(told, status.clone()) else { return };
+    for failed in status.failed.iter().filter(|failed| !before.failed.contains(failed)) {
+        warn!(failed, "another firewall cannot be changed");
+    }
+    for blocked in status.blocked.iter().filter(|blocked| !before.blocked.contains(blocked)) {
+        let Blocked { table, chain, what, .. } = blocked;
+        warn!(table, chain, what, "another firewall drops what networks need");
+    }
+    if status.blocked.is_empty() && !before.blocked.is_empty() {
+        info!("no other firewall drops what networks need");
+    }
+}
+
+/// How often others' rules are looked at although no change was heard: legacy tables change in silence.
+const LOOK_AGAIN: Duration = Duration::from_secs(15);
+/// From one look to the next, at least.
+const REST: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn looks_that_take_long_are_rare() {
+        assert_eq!(rest_after(Duration::from_millis(20)), REST);
+        assert_eq!(rest_after(Duration::from_secs(2)), Duration::from_secs(20));
+    }
+}

@@ -1,0 +1,101 @@
+//! Names for this host's own programs: `web.app.overlay.internal` is `web` on network `app`.
+//!
+//! ```text
+//!   records, reach --> names of all networks --> keeper, which answers at `dns.listen`
+//!                  \-> domains of the networks of this host --> systemd-resolved, which asks there
+//! ```
+//! Apart from the reconciler, whose passes should not take longer for networks that this host has no part in.
+
+mod resolved;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use desired::addresses::families;
+use dns::TransferKey;
+use dns::server::DomainSettings;
+use keeper::client::{HostNames, KeeperIntent};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::dataplane::reconcile::Handle;
+
+use resolved::Resolved;
+
+/// Tells them to whoever answers.
+#[derive(Debug)]
+pub(crate) struct Names {
+    /// What is known.
+    pub(crate) reconcile: Handle,
+    /// What the keeper should hold.
+    pub(crate) keeper: watch::Sender<Option<Arc<KeeperIntent>>>,
+    /// Where it answers this host.
+    pub(crate) listen: SocketAddr,
+    /// Keys of name servers that may copy the domain.
+    pub(crate) transfer_keys: Vec<TransferKey>,
+}
+
+impl Names {
+    /// Keeps them current for the life of a membership.
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
+        // Apart: systemd-resolved may be slow to hear, or not there.
+        tokio::join!(self.answer(), self.lead());
+        Ok(())
+    }
+
+    /// Tells the keeper what to answer.
+    async fn answer(&self) -> Option<()> {
+        let mut views = self.reconcile.wanted();
+        let mut names = desired::AllNames::default();
+        // before the first pass nothing is known that could be added to
+        self.keeper.subscribe().wait_for(Option::is_some).await.ok()?;
+        loop {
+            let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
+            let begun = Instant::now();
+            let zones = names.compute(&view.inputs);
+            let subnets = view.inputs.state.networks.values().flat_map(families);
+            let subnets = subnets.map(|(_, subnet)| subnet).collect();
+            let settings = DomainSettings { subnets, keys: self.transfer_keys.clone() };
+            self.tell(HostNames { listen: self.listen, zones, settings });
+            // in a large cluster something always changes: that takes a part of the time
+            sleep((begun.elapsed() * SHARE).clamp(PAUSE, LONGEST)).await;
+            views.changed().await.ok()?;
+        }
+    }
+
+    /// Has systemd-resolved ask there.
+    async fn lead(&self) -> Option<()> {
+        let mut views = self.reconcile.wanted();
+        let mut resolved = Resolved::new(self.listen);
+        loop {
+            let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
+            resolved.follow(&view.inputs.state, &view.inputs.local.kept).await;
+            sleep(PAUSE).await;
+            tokio::select! {
+                changed = views.changed() => changed.ok()?, // a watch: nothing is lost when the other arm wins
+                () = sleep(LOOK_AGAIN) => {} // it may have come, and links may
+            }
+        }
+    }
+
+    fn tell(&self, names: HostNames) {
+        self.keeper.send_if_modified(|intent| {
+            let Some(intent) = intent else { return false };
+            let differs = intent.host.as_deref() != Some(&names);
+            if differs {
+                Arc::make_mut(intent).host = Some(Arc::new(names));
+            }
+            differs
+        });
+    }
+}
+
+/// One look for many changes.
+const PAUSE: Duration = Duration::from_millis(200);
+/// So many times longer than a look takes is the pause after it.
+const SHARE: u32 = 10;
+/// But no longer than this.
+const LONGEST: Duration = Duration::from_secs(2);
+/// How often systemd-resolved is looked after although nothing changed.
+const LOOK_AGAIN: Duration = Duration::from_secs(10);

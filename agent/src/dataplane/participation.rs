@@ -1,0 +1,146 @@
+//! Which networks this node takes part in: those of its endpoints, and those through which it publishes ports.
+//!
+//! ```text
+//!   endpoints here, ports published here --> networks wanted --> record, uplink slot --> reconciler
+//! ```
+//! An attach writes its own part at once; whatever else is missing or needed no more is found here.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Failure;
+use desired::local::Kept;
+use desired::participation::wanted_networks;
+use gossip::{Body as _, ClusterState, Draft, NetworkId, NodeId, Participation};
+use tracing::warn;
+
+use crate::cluster::joined::Joined;
+use crate::dataplane::reconcile::Handle;
+use crate::storage::local::LocalStore;
+
+/// Keeps this node's part in networks what it needs, for the life of a membership.
+pub(crate) async fn run(
+    joined: Arc<Joined>,
+    local: Arc<LocalStore>,
+    reconcile: Handle,
+) -> anyhow::Result<()> {
+    let (mut states, mut kept) = (joined.gossip.state(), local.watch());
+    let mut failed: Option<String> = None;
+    loop {
+        states.borrow_and_update();
+        kept.borrow_and_update();
+        let followed = follow(&joined, &local, &reconcile).await;
+        let error = followed.err().map(|error| error.to_string());
+        if let Some(error) = error.as_ref().filter(|_| error != failed) {
+            warn!(%error, "this node's part in networks cannot be written");
+        }
+        failed = error;
+        tokio::select! {
+            // cancel-safe: watches
+            changed = states.changed() => changed?,
+            changed = kept.changed() => changed?,
+            // cancel-safe: a point in time
+            () = tokio::time::sleep(RETRY), if failed.is_some() => {}
+        }
+    }
+}
+
+/// Writes what is missing of this node's part in networks, and ends what nothing needs any more.
+///
+/// # Errors
+/// The disk refuses, the membership is over, or there are more networks than uplinks.
+pub(crate) async fn follow(
+    joined: &Joined,
+    local: &LocalStore,
+    reconcile: &Handle,
+) -> Result<(), Failure> {
+    let _participating = joined.participating.lock().await;
+    let state = joined.state();
+    let kept = local.kept();
+    let Some(change) = change(&state, &kept, joined.id) else { return Ok(()) };
+    let mut lacking = false;
+    let update = local.update(|kept| {
+        kept.uplinks.retain(|vni, _| change.vnis.contains(vni));
+        // not `any`: each takes its own
+        lacking = change.vnis.iter().filter(|vni| kept.take_uplink(**vni).is_none()).count() > 0;
+    });
+    update.map_err(|error| Failure::internal("disk", &error))?;
+    // with more networks than uplinks this comes again and again
+    let differs = !change.drafts.is_empty() || local.kept().uplinks != kept.uplinks;
+    if !change.drafts.is_empty() {
+        joined.write(change.drafts).await?;
+    }
+    if differs {
+        reconcile.change();
+    }
+    if lacking {
+        return Err(Failure::conflict("too_many_networks", "this host has no uplink left"));
+    }
+    Ok(())
+}
+
+/// What has to be written, and the VNIs that have a slot then.
+struct Change {
+    drafts: Vec<Draft>,
+    vnis: BTreeSet<u32>,
+}
+
+/// `None` if all is as it should be, or this node is out of the cluster.
+fn change(state: &ClusterState, kept: &Kept, node: NodeId) -> Option<Change> {
+    let part = &state.nodes.get(&node)?.participations;
+    let wanted = wanted_networks(state, node, |id| kept.endpoints.contains_key(id));
+    let missing = wanted.keys().filter(|network| !part.contains(network));
+    let over = part.iter().filter(|network| !wanted.contains_key(network));
+    let record = |network: &NetworkId| Participation { network: *network };
+    let missing = missing.map(|network| record(network).draft());
+    let drafts: Vec<_> = missing.chain(over.map(|network| record(network).tombstone())).collect();
+    let networks = wanted.keys().filter_map(|id| state.networks.get(id));
+    let networks = networks.filter(|network| !network.body.is_physical());
+    let vnis: BTreeSet<u32> = networks.map(|network| network.body.vni).collect();
+    let same = drafts.is_empty() && kept.uplinks.keys().eq(&vnis);
+    (!same).then_some(Change { drafts, vnis })
+}
+
+const RETRY: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use gossip::service::PublishedPort;
+
+    use super::*;
+    use desired::testing::Cluster;
+
+    #[test]
+    fn what_is_missing_is_written_and_what_nothing_needs_is_ended() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let old = cluster.network(0, "old", "10.0.1.0/24");
+        let gone = cluster.network(0, "gone", "10.0.2.0/24");
+        let vni = |cluster: &Cluster, id| cluster.state.networks[&id].body.vni;
+        let (on_app, on_old) = (vni(&cluster, app), vni(&cluster, old));
+        let node = cluster.node(1);
+        let member = cluster.state.nodes.get_mut(&node).expect("a member");
+        member.participations.extend([old, gone]);
+        cluster.state.networks.remove(&gone);
+        let web = cluster.service(0, app, "web", "10.0.0.3");
+        cluster.publish(web, vec![PublishedPort::new(80, 80)]);
+        let mut kept = Kept { uplinks: BTreeMap::from([(on_old, 0)]), ..Kept::default() };
+
+        let written = change(&cluster.state, &kept, node).expect("a change");
+
+        assert_eq!(written.vnis, BTreeSet::from([on_app]));
+        let ended: Vec<_> = written.drafts.iter().map(|draft| draft.value.is_none()).collect();
+        assert_eq!(ended, [false, true, true], "also of a network that is removed");
+        let member = cluster.state.nodes.get_mut(&node).expect("a member");
+        member.participations = [app].into();
+        kept.uplinks = BTreeMap::from([(on_app, 0)]);
+        assert!(change(&cluster.state, &kept, node).is_none(), "all is as it should be");
+        kept.uplinks.clear();
+        assert!(change(&cluster.state, &kept, node).expect("a slot").drafts.is_empty());
+        cluster.state.nodes.remove(&node);
+        assert!(change(&cluster.state, &kept, node).is_none(), "out of the cluster");
+    }
+}

@@ -1,0 +1,340 @@
+//! The loop that makes the kernel what it should be: observe, diff, apply, report; woken by whatever may have changed anything.
+//!
+//! ```text
+//!   records, peers, local store --> desired --+
+//!                                             +--> diff --> plan --> apply --> status, names
+//!   kernel events, retries, resync --> observed --+
+//! ```
+//! A wake-up says where at most: each pass looks for itself.
+
+mod backoff;
+mod handle;
+mod resync;
+mod status;
+mod target;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Chain;
+use desired::Desired;
+use imbl::ordset::DiffItem;
+use imbl::{OrdMap, OrdSet};
+use keeper::client::KeeperIntent;
+use overlay::kernel::{ApplyError, Kernel, Known, Look, ObserveError};
+use overlay::plan::{self, Plan};
+use overlay::{NetnsKey, NodeState};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use backoff::Backoff;
+pub(crate) use handle::Handle;
+use resync::Looks;
+pub(crate) use status::ReconcileStatus;
+use status::{At, Failed};
+pub(crate) use target::{Causes, Wanted};
+
+/// What the loop reads and writes.
+#[derive(Debug)]
+pub(crate) struct Reconciler {
+    /// The kernel.
+    pub(crate) kernel: Kernel,
+    /// What it goes by.
+    pub(crate) causes: Causes,
+    /// What others have of it.
+    pub(crate) handle: Handle,
+    /// What the keeper should hold.
+    pub(crate) keeper: watch::Sender<Option<Arc<KeeperIntent>>>,
+}
+
+/// What the kernel would have to be told now, without telling it.
+///
+/// # Errors
+/// The kernel cannot be read.
+pub(crate) async fn plan(kernel: &Kernel, wanted: &Wanted) -> Result<Plan, ObserveError> {
+    let look = kernel.observe_most(NodeState::from_intent(&wanted.desired.intent)).await?;
+    Ok(plan::diff(&look.desired, &look.observed))
+}
+
+impl Reconciler {
+    /// Keeps the kernel as it should be until cancelled; a pass that has begun is finished. What stands stays.
+    pub(crate) async fn run(mut self, cancel: CancellationToken) {
+        self.until(cancel).await;
+        self.handle.wanted.send_replace(None);
+    }
+
+    async fn until(&mut self, cancel: CancellationToken) {
+        let mut notices = self.kernel.notices().await;
+        let mut failures = 0;
+        let mut memory = Memory {
+            repeats: Repeats::default(),
+            backoff: Backoff::default(),
+            looks: Looks::new(Instant::now()),
+            desired: desired::Memory::default(),
+            served: Default::default(),
+            left: None,
+            repaired: BTreeMap::new(),
+        };
+        let mut again = Instant::now();
+        let mut forced = true;
+        loop {
+            let begun = self.handle.status.borrow().begun + 1;
+            self.handle.status.send_modify(|status| {
+                let status = Arc::make_mut(status);
+                (status.begun, status.begun_at) = (begun, std::time::Instant::now());
+            });
+            // only now: whoever has read a lower number must find what came before in this pass
+            let last = self.handle.wanted.borrow().clone();
+            let wanted = self.causes.wanted(&mut memory.desired, last.as_ref());
+            if last.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &wanted)) {
+                self.handle.wanted.send_replace(Some(wanted.clone()));
+            }
+            let is_new = last.is_none_or(|last| !Arc::ptr_eq(&last.desired, &wanted.desired));
+            if !forced && !is_new {
+                self.handle.status.send_modify(|status| Arc::make_mut(status).ended = begun);
+            } else {
+                let at = Instant::now();
+                let in_sync = self.pass(&mut memory, &wanted, is_new).await;
+                debug!(pass = begun, is_new, in_sync, took = ?at.elapsed(), "looked at the data plane");
+                failures = if in_sync { 0 } else { failures + 1 };
+                let now = Instant::now();
+                // what fails is tried again no sooner than it should
+                let next = in_sync.then(|| memory.looks.next(now));
+                let repaired = memory.repeats.last.filter(|_| in_sync).map(|last| last + RETRY);
+                let next = next.into_iter().chain(repaired).chain(memory.backoff.next(now));
+                again = next.fold(now + wait(failures), Instant::min);
+            }
+            forced = tokio::select! {
+                // cancel-safe: a token
+                () = cancel.cancelled() => return,
+                // cancel-safe: see there
+                changed = self.causes.changed() => if changed.is_ok() { false } else { return },
+                // cancel-safe: a permit that is not taken stays
+                () = self.handle.look.notified() => true,
+                // cancel-safe: likewise
+                () = self.handle.changed.notified() => false,
+                // cancel-safe: a notice that is not taken stays; the pause is lost at worst. While something fails, our own
+                // steps must not set off the next pass: the retry comes anyway
+                () = async { notices.changed().await; sleep(PAUSE).await }, if failures == 0 => true,
+                // cancel-safe: a point in time
+                () = sleep_until(again) => true,
+            };
+        }
+    }
+
+    /// One pass; says whether the kernel is now as desired.
+    async fn pass(&mut self, memory: &mut Memory, wanted: &Wanted, is_new: bool) -> bool {
+        let desired = &*wanted.desired;
+        let failed = self.make_so(wanted, is_new, memory).await;
+        if is_new {
+            self.tell_keeper(desired, memory);
+        }
+        let before = self.handle.status();
+        let now = before.after(desired, &failed, &memory.backoff.troubles(Instant::now()));
+        if now.failed != before.failed {
+            match now.failed.first() {
+                Some(first) => {
+                    warn!(failed = now.failed.len(), first, "the data plane is out of sync");
+                }
+                None => info!("the data plane is in sync again"),
+            }
+        }
+        for (sandbox, what) in &now.troubled {
+            if !before.troubled.contains_key(sandbox) {
+                let first = what.first().map(String::as_str).unwrap_or_default();
+                warn!(%sandbox, first, "a sandbox is left alone for a while");
+            }
+        }
+        let in_sync = now.in_sync;
+        self.handle.status.send_replace(Arc::new(now));
+        in_sync
+    }
+
+    /// Returns what failed, but for what is a single sandbox's affair: that goes to memory.
+    async fn make_so(&self, wanted: &Wanted, is_new: bool, memory: &mut Memory) -> Vec<Failed> {
+        let (desired, now) = (&wanted.desired, Instant::now());
+        let resting = memory.backoff.resting(&memory.backoff.wanted(&desired.intent), now);
+        self.kernel.leave_alone(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
+        let Look { desired: wanted, observed, read, unseen } =
+            match self.look(desired, memory).await {
+                Ok(look) => look,
+                Err(error) => return vec![Failed::everything(Chain(&error).to_string())],
+            };
+        debug!(?read, of = wanted.namespaces.len(), "namespaces");
+        let mut sandboxes: BTreeMap<String, Vec<Failed>> = BTreeMap::new();
+        for (ns, error) in unseen {
+            let NetnsKey::Sandbox(name) = ns else { continue };
+            let failed = Failed::in_sandbox(&name, Chain(&error).to_string());
+            sandboxes.entry(name).or_default().push(failed);
+        }
+        let plan = plan::diff(&wanted, &observed);
+        let mut failed = Vec::new();
+        if !plan.is_empty() {
+            debug!(steps = plan.steps.len(), "changing the data plane");
+            let report = self.kernel.apply(&plan).await;
+            for error in &report.failed {
+                let step = Failed::step(error);
+                let is_blocked = matches!(error.source, ApplyError::Blocked(_));
+                // what rests on something that failed for all is not the sandbox's fault
+                let follows = is_blocked && !failed.is_empty();
+                match step.sandbox(desired) {
+                    // it is found missing when the rest is over
+                    Some(name) if resting.contains(&name) && is_blocked => continue,
+                    Some(name) if resting.contains(&name) => {}
+                    Some(name) if !follows => sandboxes.entry(name).or_default().push(step),
+                    _ => failed.push(step),
+                }
+                memory.looks.failed(&error.step);
+            }
+        }
+        memory.left = Some(desired.clone());
+        let (mut common, mut repaired) = (Plan::default(), BTreeMap::new());
+        for step in plan.steps {
+            match At::of(&step).sandbox(desired) {
+                Some(name) => _ = repaired.entry(name).or_insert(step),
+                None => common.steps.push(step),
+            }
+        }
+        // what is new was done for the first time, and a bridge that is gone takes its ports along
+        if !is_new && common.is_empty() {
+            memory.repaired.retain(|_, at| now.duration_since(*at) < ONCE);
+            for (name, step) in repaired {
+                // once may be an engine that had not finished its interface when that was looked at first
+                if memory.repaired.insert(name.clone(), now).is_some() {
+                    sandboxes.entry(name).or_insert_with(|| vec![Failed::undone(&step)]);
+                }
+            }
+        }
+        memory.backoff.learn(sandboxes, &resting, &wanted, Instant::now());
+        if common.is_empty() {
+            memory.repeats.holds(now);
+        } else if is_new {
+            memory.repeats = Repeats::default();
+        } else if failed.is_empty() && memory.repeats.count(common, Instant::now()) >= TOO_OFTEN {
+            failed.extend(memory.repeats.plan.steps.iter().map(Failed::undone));
+        }
+        failed
+    }
+
+    /// What should stand and what does, as far as they may differ.
+    async fn look(&self, desired: &Desired, memory: &mut Memory) -> Result<Look, ObserveError> {
+        let (intent, now) = (&desired.intent, Instant::now());
+        if memory.looks.is_due(now) {
+            self.kernel.listen().await;
+            self.kernel.next_turn();
+            let mut all = BTreeSet::from([NetnsKey::Host]);
+            all.extend(intent.networks.keys().copied().map(NetnsKey::Network));
+            all.extend(self.kernel.mounts().list().unwrap_or_default());
+            memory.looks.begin(all, now);
+        }
+        let (left, mut doubted) = (memory.left.take(), memory.looks.take());
+        doubted.extend(memory.backoff.doubtful());
+        let known = left.as_ref().map(|left| Known { intent: &left.intent, doubted });
+        self.kernel.observe_changed(intent, known).await
+    }
+
+    /// Names follow the data plane: a new one is answered once it can be reached.
+    fn tell_keeper(&self, desired: &Desired, memory: &mut Memory) {
+        let ((before, sandboxes), now) = (&mut memory.served, &desired.intent.sandboxes);
+        for change in mem::replace(before, now.clone()).diff(now) {
+            match change {
+                DiffItem::Add(name) => {
+                    let path = self.kernel.mounts().path(&NetnsKey::Sandbox(name.clone()));
+                    sandboxes.extend(path.map(|path| (name.clone(), path)));
+                }
+                DiffItem::Remove(name) => _ = sandboxes.remove(name),
+            }
+        }
+        let ports = desired.ports.keys().copied();
+        let (reserved, ports) = ports.partition(|port| desired.reserved.contains(port));
+        let networks = desired.intent.networks.keys();
+        let networks = networks.filter_map(|vni| {
+            Some((*vni, self.kernel.mounts().path(&NetnsKey::Network(*vni)).ok()?))
+        });
+        let mut intent = KeeperIntent {
+            zones: desired.zones.clone(),
+            host: None,
+            sandboxes: sandboxes.clone(),
+            networks: networks.collect(),
+            tunnels: desired.tunnels.clone(),
+            lives: desired.lives.clone(),
+            ports,
+            reserved,
+        };
+        self.keeper.send_if_modified(|now| {
+            // that is told by a task of its own
+            intent.host = now.as_ref().and_then(|now| now.host.clone());
+            let differs = now.as_deref() != Some(&intent);
+            if differs {
+                *now = Some(Arc::new(intent));
+            }
+            differs
+        });
+    }
+}
+
+/// What the loop remembers of the passes before.
+#[derive(Debug)]
+struct Memory {
+    desired: desired::Memory,
+    /// The sandboxes that the keeper was told of, and where each is mounted.
+    served: (OrdSet<String>, OrdMap<String, PathBuf>),
+    repeats: Repeats,
+    backoff: Backoff,
+    looks: Looks,
+    /// What the last pass left; `None` if it did not get to see what stands, or there was none.
+    left: Option<Arc<Desired>>,
+    /// Sandboxes in which something was put right lately.
+    repaired: BTreeMap<String, Instant>,
+}
+
+/// The same plan, carried out again and again: the kernel, or someone, undoes it.
+#[derive(Debug, Default)]
+struct Repeats {
+    plan: Plan,
+    times: u32,
+    last: Option<Instant>,
+}
+
+impl Repeats {
+    /// How many passes in a row had this plan.
+    fn count(&mut self, plan: Plan, now: Instant) -> u32 {
+        self.times = if plan == self.plan { self.times + 1 } else { 1 };
+        (self.plan, self.last) = (plan, Some(now));
+        self.times
+    }
+
+    /// A pass had nothing to do. The one that the notices of a repair set off comes too early to say that it holds.
+    fn holds(&mut self, now: Instant) {
+        if self.last.is_some_and(|last| now.duration_since(last) >= RETRY) {
+            *self = Self::default();
+        }
+    }
+}
+
+/// Until the next pass, if nothing wakes the loop before: soon after a failure, later after each further one.
+fn wait(failures: u32) -> Duration {
+    match failures {
+        0 => RESYNC,
+        n => RETRY.saturating_mul(2u32.saturating_pow(n - 1)).min(RETRY_AT_MOST),
+    }
+}
+
+/// So many passes in a row with one plan are no repair any more.
+const TOO_OFTEN: u32 = 3;
+/// What is put right in a sandbox again within this time is undone there.
+const ONCE: Duration = Duration::from_secs(10);
+/// Kernel events come in bursts.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Everything is looked at this often, even if nobody saw a change.
+const RESYNC: Duration = Duration::from_secs(60);
+const RETRY: Duration = Duration::from_secs(1);
+const RETRY_AT_MOST: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,329 @@
+//! How the data plane stands against what it should be.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use api::error::{Chain, told};
+use desired::Desired;
+use gossip::EndpointId;
+use imbl::OrdMap;
+use overlay::kernel::StepError;
+use overlay::plan::{Object, Step};
+use overlay::{LocalEndpoint, MacAddr, NetnsKey, port_mac, uplink_name};
+
+/// The outcome of the last pass.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReconcileStatus {
+    /// Number of the last pass that has begun; 0 before the first.
+    pub(crate) begun: u64,
+    /// When that was.
+    pub(crate) begun_at: Instant,
+    /// Number of the last pass that has ended.
+    pub(crate) ended: u64,
+    /// Whether that pass found or made everything as it should be.
+    pub(crate) in_sync: bool,
+    /// Since when it is, or is not.
+    pub(crate) since: Instant,
+    /// What failed in it, with the reason; not in single sandboxes.
+    pub(crate) failed: Vec<String>,
+    /// Sandboxes that are left alone for a while, and what went wrong there.
+    pub(crate) troubled: BTreeMap<String, Vec<String>>,
+    /// This node's endpoints that stand in the kernel.
+    pub(crate) standing: Standing,
+    /// Endpoints on this node's networks that are left out, and why.
+    pub(crate) left_out: OrdMap<EndpointId, String>,
+}
+
+impl Default for ReconcileStatus {
+    fn default() -> Self {
+        Self {
+            begun: 0,
+            begun_at: Instant::now(),
+            ended: 0,
+            in_sync: false,
+            since: Instant::now(),
+            failed: Vec::new(),
+            troubled: BTreeMap::new(),
+            standing: Standing::default(),
+            left_out: OrdMap::new(),
+        }
+    }
+}
+
+/// Something that failed in a pass.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Failed {
+    what: String,
+    at: At,
+    /// In a step that was taken, so that what rests on it works but for the moment.
+    undone: bool,
+}
+
+/// Where a failure is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum At {
+    Everywhere,
+    Step(NetnsKey, Vec<Object>),
+}
+
+/// What cannot be relied upon because of a failure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Reach {
+    Everything,
+    Networks(BTreeSet<u32>),
+    Port(u32, MacAddr),
+    Sandbox(String),
+}
+
+impl Failed {
+    pub(super) fn everything(what: String) -> Self {
+        Self { what: told(&what), at: At::Everywhere, undone: false }
+    }
+
+    pub(super) fn step(error: &StepError) -> Self {
+        Self { what: told(&Chain(error).to_string()), at: At::of(&error.step), undone: false }
+    }
+
+    /// A sandbox cannot be read.
+    pub(super) fn in_sandbox(sandbox: &str, what: String) -> Self {
+        let at = At::Step(NetnsKey::Sandbox(sandbox.to_owned()), Vec::new());
+        Self { what: told(&what), at, undone: false }
+    }
+
+    /// A step that was taken, several times by now.
+    pub(super) fn undone(step: &Step) -> Self {
+        let what = format!("{}: done, and undone again by someone else", told(&step.to_string()));
+        Self { what, at: At::of(step), undone: true }
+    }
+
+    pub(super) fn is_undone(&self) -> bool {
+        self.undone
+    }
+
+    /// The sandbox whose own affair it is.
+    pub(super) fn sandbox(&self, desired: &Desired) -> Option<String> {
+        self.at.sandbox(desired)
+    }
+}
+
+impl At {
+    pub(super) fn of(step: &Step) -> Self {
+        Self::Step(step.ns().clone(), [step.makes(), step.needs()].concat())
+    }
+
+    /// The sandbox whose own affair that is.
+    pub(super) fn sandbox(&self, desired: &Desired) -> Option<String> {
+        match self.reach(desired) {
+            Reach::Sandbox(sandbox) => Some(sandbox),
+            Reach::Port(vni, mac) => {
+                let mut endpoints = desired.intent.networks.get(&vni)?.endpoints.values();
+                let endpoint = endpoints.find(|endpoint| endpoint.mac == mac);
+                endpoint.map(|endpoint| endpoint.sandbox.clone())
+            }
+            Reach::Everything | Reach::Networks(_) => None,
+        }
+    }
+
+    fn reach(&self, desired: &Desired) -> Reach {
+        let (ns, objects) = match self {
+            Self::Everywhere => return Reach::Everything,
+            Self::Step(ns, objects) => (ns, objects),
+        };
+        let networks = &desired.intent.networks;
+        let narrow = objects.iter().find_map(|object| match object {
+            // the port of one endpoint is that endpoint's own affair, an uplink is its network's
+            Object::Link(NetnsKey::Network(vni), name) => {
+                let mut endpoints = networks.get(vni)?.endpoints.values();
+                let mac = port_mac(name)?;
+                endpoints.any(|endpoint| endpoint.mac == mac).then_some(Reach::Port(*vni, mac))
+            }
+            Object::Link(NetnsKey::Host, name) => {
+                let vni = networks.keys().find(|vni| uplink_name(**vni) == *name)?;
+                Some(Reach::Networks([*vni].into()))
+            }
+            _ => None,
+        });
+        narrow.unwrap_or_else(|| match ns {
+            NetnsKey::Host => Reach::Everything,
+            NetnsKey::Tunnels => {
+                let encrypted = networks.iter().filter(|(_, network)| network.encrypted);
+                Reach::Networks(encrypted.map(|(vni, _)| *vni).collect())
+            }
+            NetnsKey::Network(vni) => Reach::Networks([*vni].into()),
+            NetnsKey::Sandbox(sandbox) => Reach::Sandbox(sandbox.clone()),
+        })
+    }
+}
+
+impl Reach {
+    fn covers(&self, vni: u32, endpoint: &LocalEndpoint) -> bool {
+        match self {
+            Self::Everything => true,
+            Self::Networks(reached) => reached.contains(&vni),
+            Self::Port(reached, mac) => *reached == vni && *mac == endpoint.mac,
+            Self::Sandbox(sandbox) => *sandbox == endpoint.sandbox,
+        }
+    }
+}
+
+impl ReconcileStatus {
+    /// For how long a pass has been under way, if one is.
+    pub(crate) fn under_way(&self) -> Option<Duration> {
+        (self.begun > self.ended).then(|| self.begun_at.elapsed())
+    }
+
+    /// The status after a pass.
+    pub(super) fn after(
+        &self,
+        desired: &Desired,
+        failed: &[Failed],
+        troubled: &BTreeMap<String, Vec<Failed>>,
+    ) -> Self {
+        let said = |failed: &[Failed]| {
+            let mut said: Vec<_> = failed.iter().take(SAID).map(|f| f.what.clone()).collect();
+            let more = failed.len().checked_sub(SAID).filter(|more| *more > 0);
+            said.extend(more.map(|more| format!("{more} more")));
+            said
+        };
+        let in_sync = failed.is_empty();
+        let same = in_sync == self.in_sync && self.ended > 0;
+        Self {
+            begun: self.begun,
+            begun_at: self.begun_at,
+            ended: self.begun,
+            in_sync,
+            since: if same { self.since } else { Instant::now() },
+            failed: said(failed),
+            troubled: troubled.iter().map(|(name, what)| (name.clone(), said(what))).collect(),
+            standing: Standing::new(desired, failed.iter().chain(troubled.values().flatten())),
+            left_out: desired.left_out.clone(),
+        }
+    }
+}
+
+/// So many failures are told one by one.
+const SAID: usize = 20;
+
+/// The endpoints that a pass wanted, but for those that a failure reaches.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Standing {
+    /// With the VNI of their network.
+    wanted: Vec<(u32, OrdMap<String, LocalEndpoint>)>,
+    reached: Vec<Reach>,
+}
+
+impl Standing {
+    fn new<'a>(desired: &Desired, failed: impl Iterator<Item = &'a Failed>) -> Self {
+        let reached = failed.filter(|failed| !failed.undone).map(|failed| failed.at.reach(desired));
+        let networks = desired.intent.networks.iter().map(|(vni, of)| (*vni, of.endpoints.clone()));
+        let physical = desired.intent.physical.iter().map(|(vni, of)| (*vni, of.endpoints.clone()));
+        Self { wanted: networks.chain(physical).collect(), reached: reached.collect() }
+    }
+
+    /// Whether one of them stands.
+    pub(crate) fn contains(&self, id: &EndpointId) -> bool {
+        let key = id.to_string();
+        let mut wanted = self.wanted.iter().filter_map(|(vni, all)| Some((*vni, all.get(&key)?)));
+        wanted.any(|(vni, endpoint)| !self.reached.iter().any(|reach| reach.covers(vni, endpoint)))
+    }
+
+    #[cfg(test)]
+    pub(super) fn all(&self) -> BTreeSet<EndpointId> {
+        let ids = self.wanted.iter().flat_map(|(_, all)| all.keys()).flat_map(|key| key.parse());
+        ids.filter(|id| self.contains(id)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use desired::local::{self, Kept, LocalNode};
+    use desired::testing::Cluster;
+
+    /// Two networks with one endpoint each on this host.
+    fn scene() -> (Desired, [EndpointId; 2], [u32; 2]) {
+        let mut cluster = Cluster::new(1);
+        let networks = ["10.0.0.0/24", "10.0.1.0/24"].map(|net| cluster.network(0, net, net));
+        let ends = [
+            cluster.endpoint(0, networks[0], "a", "10.0.0.2"),
+            cluster.endpoint(0, networks[1], "b", "10.0.1.2"),
+        ];
+        let place = |id: &EndpointId| local::LocalEndpoint {
+            sandbox: id.short(),
+            ifname: "eth0".into(),
+            default_route: true,
+            process: None,
+        };
+        let local = LocalNode {
+            kept: Arc::new(Kept {
+                endpoints: ends.iter().map(|id| (*id, place(id))).collect::<OrdMap<_, _>>().into(),
+                ..Kept::default()
+            }),
+            ..cluster.local_node()
+        };
+        let vnis = networks.map(|id| cluster.state.networks[&id].body.vni);
+        (desired::Memory::default().compute(&cluster.inputs(local)), ends, vnis)
+    }
+
+    fn failed(ns: NetnsKey, link: Option<&str>) -> Failed {
+        let object = link.map(|name| Object::Link(ns.clone(), name.into()));
+        Failed { what: "x".into(), at: At::Step(ns, object.into_iter().collect()), undone: false }
+    }
+
+    #[test]
+    fn an_endpoint_stands_unless_something_it_rests_on_failed() {
+        let (desired, [a, b], [vni_a, vni_b]) = scene();
+        let standing = |failed: Failed| {
+            ReconcileStatus::default().after(&desired, &[failed], &BTreeMap::new()).standing.all()
+        };
+        assert_eq!(
+            ReconcileStatus::default().after(&desired, &[], &BTreeMap::new()).standing.all(),
+            BTreeSet::from([a, b])
+        );
+        assert_eq!(standing(failed(NetnsKey::Network(vni_a), None)), BTreeSet::from([b]));
+        assert_eq!(standing(failed(NetnsKey::Network(vni_a), Some("br0"))), BTreeSet::from([b]));
+        assert_eq!(standing(failed(NetnsKey::Sandbox(b.short()), None)), BTreeSet::from([a]));
+        assert_eq!(standing(failed(NetnsKey::Sandbox("other".into()), None)).len(), 2);
+        let uplink = uplink_name(vni_b);
+        assert_eq!(standing(failed(NetnsKey::Host, Some(&uplink))), BTreeSet::from([a]));
+        assert_eq!(standing(failed(NetnsKey::Host, None)).len(), 0);
+        assert_eq!(standing(Failed::everything("x".into())).len(), 0);
+    }
+
+    #[test]
+    fn a_port_that_failed_is_one_endpoints_affair() {
+        let (mut desired, [a, _], [vni, _]) = scene();
+        let network = desired.intent.networks.get_mut(&vni).expect("the first");
+        let mut other = network.endpoints[&a.to_string()].clone();
+        (other.sandbox, other.mac) = ("other".into(), MacAddr([2, 9, 9, 9, 9, 9]));
+        let port = overlay::port_name(other.mac);
+        let id = EndpointId::from_bytes([9; 16]);
+        network.endpoints.insert(id.to_string(), other);
+        let failed = failed(NetnsKey::Network(vni), Some(&port));
+        let troubled = BTreeMap::from([("other".to_owned(), vec![failed.clone()])]);
+        let standing = ReconcileStatus::default().after(&desired, &[], &troubled).standing.all();
+        assert!(standing.contains(&a) && !standing.contains(&id));
+        assert_eq!(failed.sandbox(&desired).as_deref(), Some("other"));
+    }
+
+    #[test]
+    fn the_time_of_the_last_change_is_kept_while_nothing_changes() {
+        let (desired, ..) = scene();
+        let first = ReconcileStatus { begun: 1, ..ReconcileStatus::default() }.after(
+            &desired,
+            &[],
+            &BTreeMap::new(),
+        );
+        assert!(first.in_sync && first.ended == 1);
+        let second =
+            ReconcileStatus { begun: 2, ..first.clone() }.after(&desired, &[], &BTreeMap::new());
+        assert_eq!((second.since, second.ended), (first.since, 2));
+        let broken = [Failed::everything("cannot list".into())];
+        let third =
+            ReconcileStatus { begun: 3, ..second }.after(&desired, &broken, &BTreeMap::new());
+        assert!(!third.in_sync && third.since > first.since);
+        assert_eq!(third.failed, ["cannot list"]);
+    }
+}

@@ -1,0 +1,104 @@
+//! The Docker daemon of this host: how it is reached, and what it has said.
+
+mod containers;
+mod exec;
+mod withdraw;
+
+use std::collections::BTreeMap;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use bollard::Docker;
+use gossip::{EndpointId, service};
+use keeper::process::Process;
+
+pub(crate) use containers::{HAS_CONTAINERS, has_containers, name_projects, nowhere_else};
+pub(crate) use exec::Container;
+pub use withdraw::withdraw;
+
+/// What Docker and the cluster do not have alike.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DockerStatus {
+    /// Whether Docker runs and answers.
+    pub(crate) answers: bool,
+    /// Networks that only one of them has.
+    pub(crate) troubles: Vec<Trouble>,
+}
+
+/// A problem, as `overlayd status` shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Trouble {
+    /// Its stable name.
+    pub(crate) code: &'static str,
+    /// What is wrong.
+    pub(crate) message: String,
+    /// What to do.
+    pub(crate) hint: String,
+}
+
+/// The containers that run, by their endpoints.
+pub(crate) type Containers = BTreeMap<EndpointId, Told>;
+
+/// What Docker tells of a container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Told {
+    /// Its id, all of it.
+    pub(crate) id: String,
+    /// Its health, if it has a `HEALTHCHECK`, or is paused.
+    pub(crate) health: Option<service::Health>,
+}
+
+/// Whether Docker seems to run. Where systemd holds its socket, connecting would start it, also when somebody has just stopped it.
+pub(crate) fn may_connect(socket: &Path) -> bool {
+    let by_systemd = || Path::new("/run/systemd/system").exists();
+    socket.exists() && (!by_systemd() || called("dockerd").is_some())
+}
+
+/// Whether Docker answers there.
+pub(crate) fn is_up(socket: &Path) -> bool {
+    may_connect(socket) && UnixStream::connect(socket).is_ok()
+}
+
+/// The daemon that answers there. Where systemd has its socket, that is who seems to.
+pub(crate) async fn daemon(socket: &Path) -> Option<Process> {
+    let listener = tokio::net::UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid()?;
+    let pid = match listener {
+        1 => called("dockerd")?,
+        pid => u32::try_from(pid).ok()?,
+    };
+    Process::of(pid).ok()
+}
+
+/// A process of this name (`/proc/PID/comm`, 15 characters), if one runs.
+fn called(name: &str) -> Option<u32> {
+    std::fs::read_dir("/proc").into_iter().flatten().flatten().find_map(|entry| {
+        let pid = entry.file_name().to_str()?.parse().ok()?;
+        let comm = std::fs::read_to_string(entry.path().join("comm")).ok()?;
+        (comm.trim_end() == name).then_some(pid)
+    })
+}
+
+/// A connection to it, in words that both know.
+///
+/// # Errors
+/// It does not answer.
+pub(crate) async fn connect(socket: &Path) -> Result<Docker, bollard::errors::Error> {
+    let socket = socket.to_string_lossy();
+    let docker = Docker::connect_with_unix(&socket, PATIENCE_S, bollard::API_DEFAULT_VERSION)?;
+    docker.negotiate_version().await
+}
+
+/// Seconds that Docker may take for an answer.
+const PATIENCE_S: u64 = 60;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_is_found_by_its_name() {
+        let own = std::fs::read_to_string("/proc/self/comm").expect("Linux");
+        assert!(called(own.trim_end()).is_some());
+        assert_eq!(called("no such process"), None, "longer than any name");
+    }
+}

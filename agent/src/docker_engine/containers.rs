@@ -1,0 +1,90 @@
+//! Containers that do not run are on their networks all the same. Docker on one host, asked to remove or prune a network, knows nothing of
+//! those on another.
+
+use std::time::Duration;
+
+use api::compose::PROJECT;
+use api::error::Failure;
+use bollard::models::ContainerSummary;
+use bollard::query_parameters::ListContainersOptions;
+use futures_util::future::join_all;
+use gossip::{ClusterState, MemberState, Network, NetworkId};
+use keeper::in_use::PortInUse;
+use tokio::time::timeout;
+
+use super::{connect, may_connect};
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::Call;
+
+/// Asks a node for [`has_containers`].
+pub(crate) const HAS_CONTAINERS: Call<NetworkId, bool> = Call::new("has_containers");
+
+/// Whether this host's Docker has containers on a network. If it had the network and does not answer now, it may.
+pub(crate) async fn has_containers(joined: &Joined, network: NetworkId) -> bool {
+    let known = joined.kept.borrow().docker_networks.clone();
+    if !known.values().any(|id| *id == network) {
+        return false;
+    }
+    if !may_connect(&joined.docker) {
+        return true;
+    }
+    let listed = async {
+        let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };
+        connect(&joined.docker).await?.list_containers(Some(all)).await
+    };
+    let Ok(Ok(containers)) = timeout(PATIENCE, listed).await else { return true };
+    let attached = containers.into_iter().filter_map(|one| one.network_settings?.networks);
+    let mut ids = attached.flatten().filter_map(|(_, settings)| settings.network_id);
+    ids.any(|docker_id| known.get(&docker_id) == Some(&network))
+}
+
+/// Adds whose container has a port that Docker publishes by itself, for those that are of a project of Compose's.
+pub(crate) async fn name_projects(joined: &Joined, in_use: &mut [PortInUse]) {
+    if !in_use.iter().any(PortInUse::is_dockers) || !may_connect(&joined.docker) {
+        return;
+    }
+    let listed = async {
+        connect(&joined.docker).await?.list_containers(None::<ListContainersOptions>).await
+    };
+    let Ok(Ok(containers)) = timeout(PATIENCE, listed).await else { return };
+    for taken in in_use.iter_mut().filter(|taken| taken.is_dockers()) {
+        let has_it = |one: &&ContainerSummary| {
+            let mut ports = one.ports.iter().flatten();
+            ports.any(|port| port.public_port == Some(taken.port.port))
+        };
+        let labels = containers.iter().find(has_it).and_then(|one| one.labels.as_ref());
+        taken.project = labels.and_then(|labels| labels.get(PROJECT)).cloned();
+    }
+}
+
+/// Makes sure that no other host's Docker has containers on a network that this one's has removed.
+///
+/// # Errors
+/// One has, or does not answer: says which.
+pub(crate) async fn nowhere_else(
+    joined: &Joined,
+    state: &ClusterState,
+    network: &Network,
+) -> Result<(), Failure> {
+    let members = joined.members();
+    let others = state.nodes.keys().filter(|id| **id != joined.id).map(|id| {
+        let is_down = members.0.get(id).is_some_and(|member| member.state == MemberState::Down);
+        async move {
+            let is_free =
+                !is_down && matches!(HAS_CONTAINERS.ask(joined, *id, &network.id).await, Ok(false));
+            (!is_free).then(|| state.node_name(*id))
+        }
+    });
+    let using: Vec<_> = join_all(others).await.into_iter().flatten().collect();
+    if using.is_empty() {
+        return Ok(());
+    }
+    let (name, using) = (&network.settings.name, using.join(", "));
+    let message =
+        format!("network {name} stays: there are containers on it on {using}, or no answer");
+    Err(Failure::conflict("network_in_use", message)
+        .hint(format!("docker rm them there; or overlayd network rm {name}")))
+}
+
+/// How long Docker may take to list its containers.
+const PATIENCE: Duration = Duration::from_secs(3);

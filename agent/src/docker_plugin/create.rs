@@ -1,0 +1,145 @@
+//! `docker network create -d overlayd --ipam-driver overlayd NAME`: what can be refused is refused here.
+//!
+//! ```text
+//!   Docker --- RequestPool ------> a subnet is proposed, or the user's is checked
+//!          --- CreateNetwork ----> options are checked
+//!          <-- networks ---------- the engine sees it a moment later, with its name, which Docker does not tell a plugin
+//!                                  and makes it in the cluster
+//! ```
+//! Without our IPAM driver each host's Docker would give addresses from a pool of its own, the same to containers of two hosts.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use allocator::proposed;
+use api::error::Failure;
+use api::types::NetworkRequest;
+use desired::addresses::families;
+use gossip::{ClusterState, Network};
+use ipnet::IpNet;
+use keeper::docker::{CreateNetwork, ENCRYPTED, MTU, RequestPool, SPACE};
+use requests::networks::{check as check_request, check_free_in};
+use serde_json::Value;
+use tokio::time::timeout;
+
+use crate::cluster::joined::Joined;
+use crate::networks::overlap::Site;
+use crate::state::Agent;
+
+/// The subnet of a network that is about to be made.
+///
+/// # Errors
+/// What was asked for is none, or taken.
+pub(super) fn pool(
+    agent: &Agent,
+    joined: &Joined,
+    request: &RequestPool,
+) -> Result<IpNet, Failure> {
+    let state = joined.state();
+    if let Some(option) = request.options.keys().next() {
+        return Err(Failure::bad_request("bad_request", format!("no IPAM option {option}")));
+    }
+    if request.pool.is_empty() {
+        return free(joined, &state, request.v6);
+    }
+    let subnet: IpNet = request.pool.parse().map_err(|error: ipnet::AddrParseError| {
+        Failure::bad_request("bad_request", format!("{} is no subnet", request.pool))
+            .because(&error)
+    })?;
+    if appearing(agent, &state, subnet).is_some() {
+        return Ok(subnet);
+    }
+    let range = Some(&request.sub_pool).filter(|range| !range.is_empty());
+    let range = range.map(|range| range.parse()).transpose();
+    let range = range.map_err(|error: ipnet::AddrParseError| {
+        Failure::bad_request("bad_request", format!("{} is no range", request.sub_pool))
+            .because(&error)
+    })?;
+    check_request(&NetworkRequest {
+        name: "new".into(),
+        subnets: vec![subnet],
+        ip_ranges: range.into_iter().collect(),
+        ..NetworkRequest::default()
+    })?;
+    check_free_in(subnet, &state)?;
+    Site::of(joined, &state).refusals(&[subnet]).into_iter().next().map_or(Ok(subnet), Err)
+}
+
+/// The cluster's network that has this subnet, if Docker does not have it yet: this node is about to make it there.
+pub(super) fn appearing<'a>(
+    agent: &Agent,
+    state: &'a ClusterState,
+    subnet: IpNet,
+) -> Option<&'a Network> {
+    let kept = agent.local.kept();
+    let is_there = |network: &Network| kept.docker_networks.values().any(|id| *id == network.id);
+    let mut missing = state.networks.values().filter(|n| !n.removing && !is_there(n));
+    missing.find(|network| families(network).any(|(_, net)| net == subnet))
+}
+
+fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Failure> {
+    let avoid = Site::of(joined, state).avoid();
+    proposed(state, joined.id, is_v6, &avoid, rand::random()).ok_or_else(|| {
+        Failure::conflict("no_subnet", "the cluster's pool has no free subnet")
+            .hint("choose one: --subnet")
+    })
+}
+
+/// Checks what is wanted of a network, as far as Docker tells.
+///
+/// # Errors
+/// Something that cannot be.
+pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
+    if request.ipv4.iter().any(|data| data.space != SPACE) {
+        let message = "each host's Docker would give the same addresses to its own containers, unless overlayd gives them";
+        return Err(Failure::bad_request("ipam_driver", message).hint(
+            "docker network create -d overlayd --ipam-driver overlayd NAME; in Compose: ipam: {driver: overlayd}",
+        ));
+    }
+    let generic = request.options.get("com.docker.network.generic").and_then(Value::as_object);
+    let options: BTreeMap<_, _> = generic.into_iter().flatten().collect();
+    for (name, value) in options {
+        if name == ENCRYPTED {
+            let value = value.as_str().unwrap_or_default();
+            encrypted(value).ok_or_else(|| {
+                let message = format!("{ENCRYPTED}={value} is neither true nor false");
+                Failure::bad_request("bad_request", message)
+            })?;
+            continue;
+        }
+        let mtu = value.as_str().and_then(|value| value.parse::<u16>().ok());
+        if name != MTU {
+            return Err(Failure::bad_request("bad_request", format!("no option {name}"))
+                .hint(format!("there are {ENCRYPTED} and {MTU}")));
+        }
+        let mtu = Some(mtu.ok_or_else(|| {
+            Failure::bad_request("bad_request", format!("{MTU}={value} is no number of bytes"))
+        })?);
+        check_request(&NetworkRequest { name: "new".into(), mtu, ..NetworkRequest::default() })?;
+    }
+    Ok(())
+}
+
+/// What the option says; without a value it is set.
+pub(super) fn encrypted(value: &str) -> Option<bool> {
+    if value.is_empty() { Some(true) } else { value.parse().ok() }
+}
+
+/// Makes sure that somebody will see a network that Docker's user makes.
+///
+/// # Errors
+/// Nobody looks at this Docker.
+pub(super) async fn is_seen(agent: &Agent) -> Result<(), Failure> {
+    let mut docker = agent.docker.subscribe();
+    let seen = timeout(SEEN_WITHIN, docker.wait_for(|docker| docker.answers)).await;
+    if !matches!(seen, Ok(Ok(_))) {
+        let socket = agent.config.docker.socket.display();
+        let message = format!("overlayd's agent does not see Docker at {socket}");
+        return Err(Failure::unavailable("docker_unseen", message)
+            .hint("docker: {socket: PATH} in /etc/overlayd/config.yaml says where it is"));
+    }
+    Ok(())
+}
+
+/// How long a Docker that has just started may take to be seen.
+const SEEN_WITHIN: Duration = Duration::from_secs(5);

@@ -1,0 +1,90 @@
+//! Which interfaces containers have, and by which their default routes go: both are Docker's to choose, and seen in their namespaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use desired::local::Elsewhere;
+use gossip::{EndpointId, MacAddr};
+use overlay::kernel::Interface;
+use tracing::{debug, warn};
+
+use crate::cluster::joined::Joined;
+use crate::host::netns;
+use crate::state::Agent;
+
+/// Notes how this node's containers are connected now: answers of published ports depend on it.
+pub(super) async fn look(agent: &Agent, joined: &Joined) {
+    let (kept, state) = (agent.local.kept(), joined.state());
+    let mac = |id: &EndpointId| state.endpoints.get(id).map(|endpoint| endpoint.body.mac);
+    let ours: BTreeSet<MacAddr> = kept.engines.keys().filter_map(mac).collect();
+    let mut seen: BTreeMap<&str, Links> = BTreeMap::new();
+    let mut changed = BTreeMap::new();
+    for (id, engine) in kept.engines.iter().filter(|(_, engine)| engine.mounted) {
+        let (Some(place), Some(mac)) = (kept.endpoints.get(id), mac(id)) else { continue };
+        let sandbox = place.sandbox.as_str();
+        if !seen.contains_key(sandbox) {
+            match links(agent, sandbox).await {
+                Ok(links) => _ = seen.insert(sandbox, links),
+                // it ends
+                Err(error) => {
+                    debug!(sandbox, %error, "cannot be looked at");
+                    continue;
+                }
+            }
+        }
+        let Links { names, default } = &seen[sandbox];
+        // it is on its way in, or out
+        let Some(ifname) = names.get(&mac) else { continue };
+        let is_default = default.as_ref().is_some_and(|link| link.ifname == *ifname);
+        let is_ours = |link: &Elsewhere| {
+            names.iter().any(|(mac, name)| *name == link.ifname && ours.contains(mac))
+        };
+        let elsewhere = default.clone().filter(|link| !is_ours(link));
+        if (ifname, is_default, &elsewhere)
+            != (&place.ifname, place.default_route, &engine.elsewhere)
+        {
+            changed.insert(*id, (ifname.clone(), is_default, elsewhere));
+        }
+    }
+    if changed.is_empty() {
+        return;
+    }
+    let noted = agent.local.update(|kept| {
+        for (id, (ifname, is_default, elsewhere)) in changed {
+            // what ended meanwhile stays ended
+            kept.endpoints
+                .change(id, |place| (place.ifname, place.default_route) = (ifname, is_default));
+            if let Some(engine) = kept.engines.get_mut(&id) {
+                engine.elsewhere = elsewhere;
+            }
+        }
+    });
+    if let Err(error) = noted {
+        warn!(%error, "the interfaces of containers are not noted");
+    }
+    agent.reconcile.look();
+}
+
+/// The interfaces in a namespace.
+struct Links {
+    names: BTreeMap<MacAddr, String>,
+    /// The one that the default route goes by.
+    default: Option<Elsewhere>,
+}
+
+async fn links(agent: &Agent, sandbox: &str) -> io::Result<Links> {
+    let all = agent.kernel.interfaces(sandbox).await?;
+    let netns = netns::open(&agent.kernel, sandbox).map_err(io::Error::other)?;
+    let default = netns.spawn(overlay::kernel::here::default_link).await?;
+    let default = all.iter().find(|link| Some(&link.name) == default.as_ref());
+    let default = default.map(|link| {
+        // an engine gives it one of each family; whoever is inside may add any number
+        let addresses = link.addresses.iter().take(ADDRESSES).copied().collect();
+        Elsewhere { ifname: link.name.clone(), addresses }
+    });
+    let name = |link: Interface| Some((link.mac?, link.name));
+    Ok(Links { names: all.into_iter().filter_map(name).collect(), default })
+}
+
+/// So many addresses of a default route's interface count.
+const ADDRESSES: usize = 16;

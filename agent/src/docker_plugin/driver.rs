@@ -1,0 +1,530 @@
+//! The plugin's methods that are the agent's.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use allocator::{Addresses, Claim};
+use api::error::{Chain, Failure};
+use desired::addresses::{families, gateway};
+use desired::local::{EngineEndpoint, LocalEndpoint};
+use desired::macs;
+use gossip::{Body as _, ClusterState, EndpointBody, Network, NetworkId, OwnLog};
+use ipam::subnet;
+use ipnet::IpNet;
+use keeper::docker::{
+    AddressRef, BORN, Call, CreateEndpoint, CreateNetwork, EndpointRef, InterfaceName, Join,
+    Joined, PoolData, PoolRef, Publish, RequestPool, address, failure, parse,
+};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use super::endpoints::{end, own_id};
+use super::{create, mirror, networks, sandbox};
+use crate::cluster::joined;
+use crate::docker_engine;
+use crate::endpoints;
+use crate::endpoints::addresses;
+use crate::networks::remove;
+use crate::ports::per_endpoint;
+use crate::state::{Agent, Phase};
+
+/// Answers a call; a failure is an answer too.
+pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Value {
+    let mut call = match parse(method, body) {
+        Ok(call) => call,
+        Err(error) => return failure(Chain(&error)),
+    };
+    until_started(agent.phase.subscribe(), OWN_LOG).await;
+    if let (Some(endpoint), Ok(joined)) = (call.endpoint_mut(), agent.joined()) {
+        *endpoint = own_id(agent, joined.id, *endpoint);
+    }
+    let writes =
+        matches!(call, Call::RequestAddress(_) | Call::CreateEndpoint(_) | Call::DeleteEndpoint(_));
+    if writes && let Ok(own_log) = agent.joined().map(|joined| joined.gossip.own_log()) {
+        until_known(own_log, OWN_LOG).await;
+    }
+    let answer = match call {
+        Call::CreateNetwork(request) => create_network(agent, &request).await,
+        Call::DeleteNetwork(request) => delete_network(agent, &request.network).await,
+        Call::CreateEndpoint(request) => create_endpoint(agent, request).await,
+        Call::Join(request) => join(agent, request).await,
+        Call::Publish(request) => publish(agent, &request).await,
+        Call::Unpublish(request) => unpublish(agent, &request).await,
+        // Docker takes the interface back out of the sandbox; the endpoint is deleted next, and that ends it.
+        Call::Leave(_) => Ok(json!({})),
+        Call::DeleteEndpoint(request) => delete_endpoint(agent, &request).await,
+        Call::RequestPool(request) => request_pool(agent, &request),
+        Call::ReleasePool(request) => release_pool(agent, &request),
+        Call::RequestAddress(request) => request_address(agent, &request).await,
+        Call::ReleaseAddress(request) => release_address(agent, &request),
+    };
+    answer.unwrap_or_else(|refusal| {
+        warn!(method, error = %refusal, "Docker is refused");
+        failure(whole(refusal))
+    })
+}
+
+/// Waits until an agent that has just started goes on in its cluster: an end that it refused would never be told again.
+async fn until_started(mut phase: watch::Receiver<Phase>, patience: Duration) {
+    let started = phase.wait_for(|phase| !matches!(phase, Phase::Starting));
+    let _ = timeout(patience, started).await;
+}
+
+/// Waits until this node knows its own log: after a boot Docker starts each container once, and leaves one that is refused dead.
+async fn until_known(mut own_log: watch::Receiver<OwnLog>, patience: Duration) {
+    let known = own_log.wait_for(|own_log| *own_log != OwnLog::Asking);
+    let _ = timeout(patience, known).await;
+}
+
+/// One line, as `docker run` prints it.
+fn whole(failure: Failure) -> String {
+    let hint = failure.hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
+    format!("overlayd: {failure}{hint}")
+}
+
+/// A network that this node makes in Docker stands for one of the cluster's, which its subnet tells; a user's has none yet.
+async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value, Failure> {
+    let state = agent.joined()?.state();
+    create::check(request)?;
+    let subnet = |data: &PoolData| data.pool.parse().ok();
+    let made = request.ipv4.iter().chain(&request.ipv6).filter_map(subnet).collect();
+    no_longer_new(agent, &made);
+    let subnet = request.ipv4.iter().find_map(subnet);
+    let Some(network) = subnet.and_then(|subnet| create::appearing(agent, &state, subnet)) else {
+        return create::is_seen(agent).await.map(|()| json!({}));
+    };
+    let id = network.id;
+    let kept = agent.local.update(|kept| {
+        kept.docker_networks.insert(request.network.clone(), id);
+    });
+    kept.map_err(|error| Failure::internal("disk", &error))?;
+    info!(network = network.settings.name, docker = request.network, "Docker knows the network");
+    Ok(json!({}))
+}
+
+/// A network that was made in Docker ends there too, unless something is on it: then Docker, which does not heed a refusal here, gets it
+/// back. One that this node takes out of Docker is not known by then.
+async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure> {
+    // It may be on its way into the cluster.
+    let adopted = timeout(ADOPTED, agent.docker_adopting.lock()).await;
+    let known = agent.local.kept().docker_networks.get(docker_id).copied();
+    let forgotten = agent.local.update(|kept| _ = kept.docker_networks.remove(docker_id));
+    forgotten.map_err(|error| Failure::internal("disk", &error))?;
+    let Ok(joined) = agent.joined() else { return Ok(json!({})) };
+    let state = joined.state();
+    let known = known.and_then(|id| state.networks.get(&id));
+    let network = known.or_else(|| networks::of_user(&state, docker_id));
+    let Some(network) = network.filter(|network| !network.removing) else { return Ok(json!({})) };
+    if !network.settings.labels.contains_key(BORN) {
+        drop(adopted);
+        mirror::give_back(agent, network).await;
+    } else if joined.require_running().is_ok() {
+        docker_engine::nowhere_else(&joined, &state, network).await?;
+        remove(joined.caller(), &network.id.to_string()).await?;
+        info!(network = network.settings.name, "removed by Docker's user");
+    }
+    Ok(json!({}))
+}
+
+/// Writes the endpoint's record; its interface is made when it joins.
+async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value, Failure> {
+    let joined = agent.joined()?;
+    let state = joined.state();
+    let network = of_docker(agent, &state, &request.at.network)?;
+    endpoints::validate::check_parent(agent, &joined, network, false)?;
+    if let Some(there) = state.endpoints.get(&request.at.endpoint) {
+        return again(there, network, &request);
+    }
+    let bad = |error: &(dyn std::error::Error + 'static)| {
+        Failure::bad_request("bad_request", "the interface is not understood").because(error)
+    };
+    let ipv4 = address(&request.interface.ipv4).map_err(|error| bad(&error))?;
+    let ipv6 = address(&request.interface.ipv6).map_err(|error| bad(&error))?;
+    let given = request.interface.mac.as_str();
+    let wanted = (!given.is_empty()).then(|| endpoints::wanted_mac(given, network, &[], &state));
+    let wanted = wanted.transpose()?;
+    let mut promised: Vec<Addresses> = Vec::new();
+    for address in [ipv4, ipv6].into_iter().flatten() {
+        let reserved = match agent.docker_addresses.take(network.id, address) {
+            Some(reserved) => Ok(reserved),
+            // the agent that gave it is no more
+            None => reserve(agent, &joined, network, address.is_ipv6(), Some(address)).await,
+        };
+        match reserved {
+            Ok(reserved) => promised.push(reserved),
+            Err(refusal) => {
+                promised.into_iter().for_each(Addresses::release);
+                return Err(refusal);
+            }
+        }
+    }
+    let ipv4 = promised.iter().find_map(|addresses| addresses.ipv4);
+    let ipv6 = promised.iter().find_map(|addresses| addresses.ipv6);
+    let mac =
+        wanted.unwrap_or_else(|| macs::of_endpoint(&network.body, ipv4, ipv6, rand::random()));
+    let id = request.at.endpoint;
+    let body = EndpointBody {
+        id,
+        network: network.id,
+        name: None,
+        aliases: Vec::new(),
+        mac,
+        ipv4,
+        ipv6,
+        labels: Default::default(),
+        service: None,
+        // Docker says later which of a container's networks has them
+        ports: Vec::new(),
+    };
+    let place = LocalEndpoint {
+        sandbox: id.short(),
+        // Docker's to choose
+        ifname: String::new(),
+        default_route: !network.body.internal,
+        process: None,
+    };
+    let daemon = docker_engine::daemon(&agent.config.docker.socket).await;
+    let _changing = agent.changing.lock().await;
+    let engine = EngineEndpoint { daemon, ..EngineEndpoint::default() };
+    let kept = agent.local.update(|kept| _ = kept.engines.insert(id, engine));
+    kept.map_err(|error| Failure::internal("disk", &error))?;
+    if let Err(refusal) = endpoints::write(agent, &joined, network, body, place).await {
+        if let Err(error) = endpoints::forget(agent, &joined, &[id]).await {
+            warn!(endpoint = %id.short(), %error, "a refused endpoint stays for now");
+        }
+        promised.into_iter().for_each(Addresses::release);
+        return Err(refusal);
+    }
+    agent.reconcile.look();
+    let chosen =
+        if given.is_empty() { json!({ "MacAddress": mac.to_string() }) } else { json!({}) };
+    Ok(json!({ "Interface": chosen }))
+}
+
+/// The answer to a request that came before: whoever asked may not have heard it.
+fn again(
+    there: &gossip::Endpoint,
+    network: &Network,
+    request: &CreateEndpoint,
+) -> Result<Value, Failure> {
+    let body = &there.body;
+    let has = |text: &str, has: Option<IpAddr>| address(text).is_ok_and(|wanted| wanted == has);
+    let given = &request.interface.mac;
+    let is_same = body.network == network.id
+        && has(&request.interface.ipv4, body.ipv4.map(IpAddr::from))
+        && has(&request.interface.ipv6, body.ipv6.map(IpAddr::from))
+        && (given.is_empty() || given.eq_ignore_ascii_case(&body.mac.to_string()));
+    if !is_same {
+        let message = format!("endpoint {} is there, and another one", body.id.short());
+        return Err(Failure::conflict("endpoint_exists", message));
+    }
+    let mac = body.mac.to_string();
+    let chosen = if given.is_empty() { json!({ "MacAddress": mac }) } else { json!({}) };
+    Ok(json!({ "Interface": chosen }))
+}
+
+/// Makes the interface that Docker will move into the sandbox; it carries traffic from its first moment there.
+async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
+    let joined = agent.joined()?;
+    let state = joined.state();
+    let id = request.at.endpoint;
+    let unknown = || Failure::not_found("unknown_endpoint", "that endpoint was never created");
+    let endpoint = state.endpoints.get(&id).filter(|e| e.node == joined.id).ok_or_else(unknown)?;
+    let network = state.networks.get(&endpoint.body.network).ok_or_else(unknown)?;
+    let name = sandbox::name(&request.sandbox_key).ok_or_else(|| {
+        let message = format!("{:?} is no sandbox's place", request.sandbox_key);
+        Failure::bad_request("bad_request", message)
+    })?;
+    let placed = agent.local.update(|kept| {
+        kept.endpoints.change(id, |place| place.sandbox = name.clone());
+        let daemon = kept.engines.get(&id).and_then(|engine| engine.daemon);
+        let key = request.sandbox_key.clone();
+        kept.engines.insert(id, EngineEndpoint { key, daemon, ..EngineEndpoint::default() });
+    });
+    placed.map_err(|error| Failure::internal("disk", &error))?;
+
+    let mac = endpoint.body.mac;
+    // A pass that began before the endpoint was known may be about to remove the network, with all that is in it.
+    agent.stands(id, None, SETTLE).await?;
+    let here = agent.local_node(&joined, &state);
+    let made = match network.body.is_physical() {
+        true => {
+            let there = desired::physical(&state, network, &here)
+                .map_err(|reason| Failure::conflict("no_parent", reason))?;
+            agent.kernel.make_engine_link(&there, mac).await
+        }
+        false => {
+            let mtu = desired::mtu(network, &here);
+            agent.kernel.make_engine_pair(network.body.vni, mac, mtu).await
+        }
+    };
+    let source = made.map_err(|error| Failure::internal("data_plane", &error))?;
+    agent.reconcile.looked(SETTLE).await;
+    agent.stands(id, None, SETTLE).await?;
+    tokio::spawn(sandbox::mount_when_there(agent.clone(), id));
+    let gateways = || families(network).map(|(_, net)| gateway(&network.body, net));
+    let out = |is_v6: bool| {
+        gateways().find(|gateway| gateway.is_ipv6() == is_v6 && !network.body.internal)
+    };
+    let joined = Joined {
+        interface: InterfaceName { source, prefix: "eth".into() },
+        gateway: out(false),
+        gateway6: out(true).filter(|_| endpoint.body.ipv6.is_some()),
+    };
+    serde_json::to_value(joined).map_err(|error| Failure::internal("internal", &error))
+}
+
+/// Gives an endpoint the ports of its container. Docker has one endpoint of each container publish them, on a network of ours or of its own,
+/// and moves them when that changes.
+async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
+    let wanted = request.ports().map_err(|error| {
+        Failure::bad_request("bad_request", "the ports are not understood").because(&error)
+    })?;
+    if wanted.is_empty() {
+        return Ok(json!({}));
+    }
+    let joined = agent.joined()?;
+    let _changing = agent.changing.lock().await;
+    let state = joined.state();
+    let unknown = || Failure::not_found("unknown_endpoint", "that endpoint was never created");
+    let own = state.endpoints.get(&request.at.endpoint).filter(|e| e.node == joined.id);
+    let before = &own.ok_or_else(unknown)?.body;
+    if !before.ports.is_empty() {
+        return Ok(json!({}));
+    }
+    let network = state.networks.get(&before.network).ok_or_else(unknown)?;
+    if network.body.is_physical() {
+        // as with Docker's own drivers for such networks
+        return Ok(json!({}));
+    }
+    let ports = per_endpoint::settle(&joined, network, &wanted, false).await?;
+    let body = EndpointBody { ports: ports.clone(), ..(**before).clone() };
+    joined.write(vec![body.draft()]).await?;
+    if let Err(refusal) = per_endpoint::lead(agent, &joined, network, &ports).await {
+        joined.write(vec![before.draft()]).await?;
+        return Err(refusal);
+    }
+    Ok(json!({}))
+}
+
+/// Takes an endpoint's ports back, and returns when they are free: Docker may be about to publish them on a bridge of its own.
+async fn unpublish(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
+    let joined = agent.joined()?;
+    let _changing = agent.changing.lock().await;
+    let state = joined.state();
+    let own = state.endpoints.get(&request.endpoint).filter(|e| e.node == joined.id);
+    if let Some(endpoint) = own.filter(|endpoint| !endpoint.body.ports.is_empty()) {
+        let body = EndpointBody { ports: Vec::new(), ..(*endpoint.body).clone() };
+        joined.write(vec![body.draft()]).await?;
+        per_endpoint::let_go(agent, &endpoint.body.ports).await;
+    }
+    Ok(json!({}))
+}
+
+async fn delete_endpoint(agent: &Arc<Agent>, request: &EndpointRef) -> Result<Value, Failure> {
+    end(agent, &*agent.joined()?, request.endpoint).await.map(|()| json!({}))
+}
+
+/// Docker's pools are the subnets themselves.
+fn request_pool(agent: &Agent, request: &RequestPool) -> Result<Value, Failure> {
+    let subnet = create::pool(agent, &*agent.joined()?, request)?;
+    agent.docker_pools.send_modify(|pools| _ = pools.insert(subnet));
+    Ok(json!({ "PoolID": subnet, "Pool": subnet, "Data": {} }))
+}
+
+/// A pool is its network's, and ends with it.
+fn release_pool(agent: &Agent, request: &PoolRef) -> Result<Value, Failure> {
+    no_longer_new(agent, &[pool(&request.pool)?].into());
+    Ok(json!({}))
+}
+
+/// These subnets have a network in Docker now, or will have none.
+fn no_longer_new(agent: &Agent, subnets: &BTreeSet<IpNet>) {
+    agent.docker_pools.send_modify(|pools| pools.retain(|pool| !subnets.contains(pool)));
+}
+
+async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, Failure> {
+    let joined = agent.joined()?;
+    let subnet = pool(&request.pool)?;
+    let with_prefix = |address: IpAddr| format!("{address}/{}", subnet.prefix_len());
+    let wanted = request.wanted().map_err(|error| Failure::bad_request("bad_request", error))?;
+    let state = joined.state();
+    let known = of_subnet(&state, subnet).and_then(|id| state.networks.get(&id));
+    let own = match known {
+        Some(network) => gateway(&network.body, subnet),
+        // a user's new one has what the user says
+        None => wanted.filter(|_| request.is_gateway()).unwrap_or(subnet::gateway(subnet)),
+    };
+    // The same on every host, as often as it is asked for.
+    if request.is_gateway() || wanted == Some(own) {
+        if wanted.is_some_and(|wanted| wanted != own) || !subnet.contains(&own) {
+            let message = format!("the gateway of {subnet} is {own}");
+            return Err(Failure::bad_request("bad_request", message));
+        }
+        return Ok(json!({ "Address": with_prefix(own), "Data": {} }));
+    }
+    // what the user keeps free there, of which the cluster hears with the network
+    if let Some(aux) = wanted.filter(|_| agent.docker_pools.borrow().contains(&subnet)) {
+        return Ok(json!({ "Address": with_prefix(aux), "Data": {} }));
+    }
+    let network = once_there(&joined, subnet).await?;
+    let state = joined.state();
+    let known = state.networks.get(&network);
+    let known =
+        known.ok_or_else(|| Failure::not_found("unknown_network", "the network is gone"))?;
+    let addresses = reserve(agent, &joined, known, subnet.addr().is_ipv6(), wanted).await?;
+    let address = addresses.ipv4.map(IpAddr::from).or(addresses.ipv6.map(IpAddr::from));
+    let address = address.ok_or_else(|| Failure::not_found("no_address", "no address was had"))?;
+    agent.docker_addresses.keep(network, address, addresses);
+    Ok(json!({ "Address": with_prefix(address), "Data": {} }))
+}
+
+/// One that an endpoint has had goes with its record.
+fn release_address(agent: &Agent, request: &AddressRef) -> Result<Value, Failure> {
+    let subnet = pool(&request.pool)?;
+    let Ok(joined) = agent.joined() else { return Ok(json!({})) };
+    let state = joined.state();
+    if let (Ok(Some(address)), Some(network)) = (request.wanted(), of_subnet(&state, subnet))
+        && let Some(reserved) = agent.docker_addresses.take(network, address)
+    {
+        reserved.release();
+    }
+    Ok(json!({}))
+}
+
+async fn reserve(
+    agent: &Agent,
+    joined: &joined::Joined,
+    network: &Network,
+    is_v6: bool,
+    wanted: Option<IpAddr>,
+) -> Result<Addresses, Failure> {
+    let wanted: Vec<_> = wanted.into_iter().collect();
+    let claim = Claim { network: network.id, name: None, wanted: &wanted };
+    addresses::take(agent, joined, network, &claim, Some(is_v6)).await
+}
+
+fn pool(id: &str) -> Result<IpNet, Failure> {
+    id.parse().map_err(|_| Failure::bad_request("bad_request", format!("no pool {id:?}")))
+}
+
+/// The network of a subnet. Where a cut has let two have the same, one holds its name.
+fn of_subnet(state: &ClusterState, subnet: IpNet) -> Option<NetworkId> {
+    let live = state.networks.values().filter(|network| !network.removing);
+    let mut having = live.filter(|network| families(network).any(|(_, net)| net == subnet));
+    let any = having.clone().next();
+    having.find(|network| network.conflict.is_none()).or(any).map(|network| network.id)
+}
+
+/// The network of a subnet, which the cluster has a moment after Docker if Docker's user has made it.
+async fn once_there(joined: &joined::Joined, subnet: IpNet) -> Result<NetworkId, Failure> {
+    let mut states = joined.gossip.state();
+    let there = states.wait_for(|state| of_subnet(state, subnet).is_some());
+    let there = timeout(APPEARS, there).await.ok().and_then(Result::ok);
+    there.and_then(|state| of_subnet(&state, subnet)).ok_or_else(|| {
+        let message = format!("the cluster has no network with the subnet {subnet}");
+        Failure::not_found("unknown_network", message)
+            .hint("overlayd status says why Docker's network is not the cluster's")
+    })
+}
+
+/// The cluster's network that one of Docker's stands for.
+fn of_docker<'a>(
+    agent: &Agent,
+    state: &'a ClusterState,
+    docker_id: &str,
+) -> Result<&'a Network, Failure> {
+    let id = agent.local.kept().docker_networks.get(docker_id).copied();
+    let known = id.and_then(|id| state.networks.get(&id));
+    let network = known.or_else(|| networks::of_user(state, docker_id));
+    let network = network.ok_or_else(|| gone(docker_id))?;
+    if network.removing {
+        let message = format!("network {} is being removed", network.settings.name);
+        return Err(Failure::conflict("network_removing", message));
+    }
+    Ok(network)
+}
+
+fn gone(network: &str) -> Failure {
+    Failure::not_found("unknown_network", format!("the cluster has no network {network}"))
+        .hint("overlayd network ls")
+}
+
+/// How long a container may wait for a peer that has this node's own log.
+const OWN_LOG: Duration = Duration::from_secs(30);
+/// How long a network that Docker's user has just made may take to be the cluster's.
+const APPEARS: Duration = Duration::from_secs(5);
+/// How long a network that is to go may take to be the cluster's first.
+const ADOPTED: Duration = Duration::from_secs(2);
+/// How long the data plane may take.
+const SETTLE: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::Cluster;
+
+    #[test]
+    fn a_pool_is_a_subnet_and_tells_its_network() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24,fd00:1::/64");
+        for id in ["10.0.0.0/24", "fd00:1::/64"] {
+            let subnet = pool(id).expect("a subnet");
+            assert_eq!(
+                (of_subnet(&cluster.state, subnet), subnet.to_string()),
+                (Some(app), id.into())
+            );
+        }
+        assert_eq!(of_subnet(&cluster.state, pool("10.0.0.0/25").expect("a subnet")), None);
+        for bad in ["", "/24", "10.0.0.0", "x/4"] {
+            assert!(pool(bad).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn an_endpoint_is_created_once_however_often_it_is_asked_for() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.endpoint(0, app, "web", "10.0.0.2");
+        let (there, network) = (&cluster.state.endpoints[&id], &cluster.state.networks[&app]);
+        let ask = |address: &str, mac: &str| {
+            let interface = json!({ "Address": address, "AddressIPv6": "", "MacAddress": mac });
+            let id = "0123456789abcdef".repeat(4);
+            let body = json!({ "NetworkID": "n", "EndpointID": id, "Interface": interface });
+            let call = parse("NetworkDriver.CreateEndpoint", body.to_string().as_bytes());
+            let Ok(Call::CreateEndpoint(request)) = call else { panic!("{call:?}") };
+            again(there, network, &request)
+        };
+        let mac = there.body.mac.to_string();
+        let answer = ask("10.0.0.2/24", "").expect("the same");
+        assert_eq!(answer, json!({ "Interface": { "MacAddress": mac } }));
+        assert_eq!(ask("10.0.0.2/24", &mac).expect("the same"), json!({ "Interface": {} }));
+        for (address, mac) in [("10.0.0.3/24", ""), ("", ""), ("10.0.0.2/24", "02:00:00:00:00:01")]
+        {
+            assert!(ask(address, mac).is_err(), "{address} {mac}");
+        }
+    }
+
+    #[tokio::test]
+    async fn what_is_said_to_an_agent_that_starts_is_not_lost() {
+        let phase = watch::Sender::new(Phase::Starting);
+        let mut waiting = tokio::spawn(until_started(phase.subscribe(), Duration::MAX));
+        assert!(timeout(Duration::from_millis(50), &mut waiting).await.is_err(), "it waits");
+        phase.send_replace(Phase::Unjoined);
+        waiting.await.expect("it has started");
+    }
+
+    #[tokio::test]
+    async fn a_container_waits_for_a_node_that_asks_for_its_own_log() {
+        let (own_log, asked) = watch::channel(OwnLog::Asking);
+        let mut waiting = tokio::spawn(until_known(asked.clone(), Duration::MAX));
+        assert!(timeout(Duration::from_millis(50), &mut waiting).await.is_err(), "it waits");
+        until_known(asked, Duration::ZERO).await;
+        own_log.send_replace(OwnLog::Contested);
+        waiting.await.expect("whoever is told why waits no more");
+    }
+}

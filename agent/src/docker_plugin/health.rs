@@ -1,0 +1,67 @@
+//! What Docker says of the health of containers.
+
+use std::time::Duration;
+
+use gossip::{EndpointId, service};
+use tokio::time::timeout;
+
+use super::names::Container;
+use crate::cluster::joined::Joined;
+use crate::docker_engine::{Containers, Told};
+use crate::state::Agent;
+
+/// Reads the words that `docker ps` has for a container: `Up 2 minutes (unhealthy)`. One that is paused answers nobody.
+pub(super) fn read(status: &str) -> Option<service::Health> {
+    let (_, last) = status.rsplit_once('(')?;
+    match last {
+        "healthy)" => Some(service::Health::Healthy),
+        "unhealthy)" | "Paused)" => Some(service::Health::Unhealthy),
+        "health: starting)" => Some(service::Health::Starting),
+        _ => None,
+    }
+}
+
+/// Tells who writes it, and waits until it is written of endpoints that are new: what has no name yet is in no service, and must not be in one before it is
+/// known to be healthy.
+pub(super) async fn tell(agent: &Agent, joined: &Joined, containers: &[Container]) {
+    let of = |container: &Container| {
+        let told = Told { id: container.id.clone(), health: container.health };
+        let endpoints = container.endpoints.keys().copied();
+        endpoints.map(move |id| (id, told.clone())).collect::<Vec<_>>()
+    };
+    let now: Containers = containers.iter().flat_map(of).collect();
+    crate::runtime::watches::publish(&agent.docker_containers, Some(now.clone()));
+    let mut states = joined.gossip.state();
+    let written = states.wait_for(|state| {
+        let is_new = |id: &EndpointId| {
+            state.endpoints.get(id).is_some_and(|endpoint| endpoint.body.name.is_none())
+        };
+        let mut checked = now.iter().filter(|(_, told)| told.health.is_some());
+        checked.all(|(id, _)| !is_new(id) || state.health.contains_key(id))
+    });
+    let _ = timeout(WRITTEN_WITHIN, written).await;
+}
+
+/// A disk may be slow; names are not held up for longer.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_docker_ps_shows_is_read() {
+        use service::Health::{Healthy, Starting, Unhealthy};
+        for (status, expected) in [
+            ("Up 2 minutes (healthy)", Some(Healthy)),
+            ("Up Less than a second (health: starting)", Some(Starting)),
+            ("Up 3 weeks (unhealthy)", Some(Unhealthy)),
+            ("Up 5 seconds (Paused)", Some(Unhealthy)),
+            ("Up 5 seconds", None),
+            ("Exited (0) 3 seconds ago", None),
+            ("", None),
+        ] {
+            assert_eq!(read(status), expected, "{status}");
+        }
+    }
+}

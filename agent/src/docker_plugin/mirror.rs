@@ -1,0 +1,76 @@
+//! Networks of the cluster as this node makes them in Docker.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use api::compose;
+use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest};
+use desired::addresses::{families, gateway};
+use gossip::Network;
+use keeper::docker::{BORN, DRIVER, ENCRYPTED, MTU, NETWORK};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::docker_engine::connect;
+use crate::state::Agent;
+
+/// Makes a network of the cluster anew that Docker's user is removing there: Compose, which does so, would soon make one of its own in that
+/// place. Docker has two of one name for a moment; from version 25 only once the first is gone.
+pub(super) async fn give_back(agent: &Agent, network: &Network) {
+    let socket = agent.config.docker.socket.clone();
+    let wanted = wanted(network);
+    let (first, tried) = oneshot::channel();
+    tokio::spawn(async move {
+        let Ok(docker) = connect(&socket).await else { return };
+        let mut first = Some(first);
+        for _ in 0..GIVING_BACK {
+            let made = docker.create_network(wanted.clone()).await;
+            if let Some(first) = first.take() {
+                let _ = first.send(());
+            }
+            if made.is_ok() {
+                return;
+            }
+            sleep(Duration::from_millis(10)).await;
+        }
+    });
+    let _ = timeout(FIRST, tried).await;
+}
+
+/// A network of the cluster as Docker is to have it.
+pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
+    // Compose looks for labels and options of its own.
+    let mut labels: HashMap<_, _> = network.settings.labels.clone().into_iter().collect();
+    labels.remove(BORN);
+    labels.remove(compose::CONFIG_HASH);
+    labels.insert(NETWORK.to_owned(), network.id.to_string());
+    let mtu = network.settings.mtu.map(|mtu| (MTU.to_owned(), mtu.to_string()));
+    let encrypted = network.body.encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned()));
+    let options: HashMap<_, _> = mtu.into_iter().chain(encrypted).collect();
+    let pool = |(_, net): (_, ipnet::IpNet)| IpamConfig {
+        subnet: Some(net.to_string()),
+        gateway: Some(gateway(&network.body, net).to_string()),
+        ..IpamConfig::default()
+    };
+    NetworkCreateRequest {
+        name: network.settings.name.clone(),
+        driver: Some(DRIVER.to_owned()),
+        internal: Some(network.body.internal),
+        // A node that leaves a swarm takes all containers off attachable networks, whosever they are.
+        attachable: Some(false),
+        enable_ipv6: Some(network.body.subnet6.is_some()),
+        ipam: Some(Ipam {
+            driver: Some(DRIVER.to_owned()),
+            config: Some(families(network).map(pool).collect()),
+            options: None,
+        }),
+        options: Some(options),
+        labels: Some(labels),
+        ..NetworkCreateRequest::default()
+    }
+}
+
+/// How often it is tried to give back a network, every 10 ms; then it is left to the next look.
+const GIVING_BACK: usize = 20;
+/// How long the first try may take.
+const FIRST: Duration = Duration::from_millis(500);

@@ -1,0 +1,93 @@
+//! Sandboxes of Docker's: mounted in our run dir as soon as they are there.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Chain;
+use gossip::EndpointId;
+use keeper::FileId;
+use overlay::NetnsKey;
+use overlay::kernel::netns::Netns;
+use tokio::time::{Instant, sleep};
+use tracing::{debug, warn};
+
+use crate::host::netns;
+use crate::state::Agent;
+
+/// Our name for the sandbox whose namespace Docker mounts at a place.
+pub(super) fn name(key: &str) -> Option<String> {
+    let base = Path::new(key).file_name()?.to_str()?;
+    let good = (1..=64).contains(&base.len()) && base.bytes().all(|b| b.is_ascii_alphanumeric());
+    good.then(|| format!("docker-{base}"))
+}
+
+/// Mounts an endpoint's sandbox when it is there; gives up when the endpoint is gone.
+pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
+    let begun = Instant::now();
+    let mut said = None;
+    loop {
+        let kept = agent.local.kept();
+        let (Some(engine), Some(place)) = (kept.engines.get(&id), kept.endpoints.get(&id)) else {
+            return;
+        };
+        // Docker binds the namespace onto a file that is there before; no event tells when.
+        if Netns::open(Path::new(&engine.key)).is_ok() {
+            match mount(&agent, Path::new(&engine.key), &place.sandbox) {
+                Ok(()) => break,
+                // said once
+                Err(error) if said.as_ref() == Some(&error) => {}
+                Err(error) => {
+                    warn!(sandbox = place.sandbox, error, "cannot be mounted");
+                    said = Some(error);
+                }
+            }
+        }
+        let patience = if begun.elapsed() < SOON { OFTEN } else { SELDOM };
+        sleep(patience).await;
+    }
+    let mounted = agent.local.update(|kept| {
+        if let Some(engine) = kept.engines.get_mut(&id) {
+            engine.mounted = true;
+        }
+    });
+    if let Err(error) = mounted {
+        warn!(%error, "a sandbox stays without names");
+    }
+    debug!(endpoint = %id.short(), after_ms = begun.elapsed().as_millis(), "sandbox is there");
+    agent.reconcile.look();
+}
+
+fn mount(agent: &Agent, key: &Path, sandbox: &str) -> Result<(), String> {
+    let path = agent.kernel.mounts().path(&NetnsKey::Sandbox(sandbox.into()));
+    let path = path.map_err(|error| Chain(&error).to_string())?;
+    if netns::open(&agent.kernel, sandbox).is_ok() {
+        // another endpoint of the same container came first, or this is what an earlier agent has mounted
+        let (there, wanted) = (FileId::of(&path), FileId::of(key));
+        if matches!((there, wanted), (Ok(there), Ok(wanted)) if there == wanted) {
+            return Ok(());
+        }
+        let unmounted = agent.kernel.unmount_sandbox(sandbox);
+        unmounted.map_err(|error| Chain(&error).to_string())?;
+    }
+    agent.kernel.mount_sandbox(sandbox, key).map_err(|error| Chain(&error).to_string())?;
+    Ok(())
+}
+
+/// A container's sandbox comes within this time, but for one that waits for something.
+const SOON: Duration = Duration::from_secs(5);
+const OFTEN: Duration = Duration::from_millis(2);
+const SELDOM: Duration = Duration::from_millis(200);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sandbox_is_named_after_its_place_if_that_is_a_name() {
+        assert_eq!(name("/run/docker/netns/1a2b3c").as_deref(), Some("docker-1a2b3c"));
+        for bad in ["", "/", "/run/..", "/run/a b", "/run/a-b"] {
+            assert_eq!(name(bad), None, "{bad:?}");
+        }
+    }
+}

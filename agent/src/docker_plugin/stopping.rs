@@ -1,0 +1,94 @@
+//! Containers that are told to end, as by `docker stop`. Docker says so as soon as it has told them: from then on they get no new connections, and
+//! those that they have go on.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bollard::models::EventMessage;
+use gossip::EndpointId;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::cluster::joined::Joined;
+use crate::services;
+use crate::state::Agent;
+
+/// Endpoints that were drained for it, and when.
+#[derive(Default)]
+pub(super) struct Ending(BTreeMap<EndpointId, Instant>);
+
+impl Ending {
+    /// Drains the endpoints of containers that these events tell to end.
+    pub(super) async fn begin(&mut self, agent: &Agent, joined: &Joined, events: &[EventMessage]) {
+        let told: Vec<_> = events.iter().filter_map(told_to_end).collect();
+        let state = joined.state();
+        // whom a person has drained he puts back himself
+        let serves = |id: &EndpointId| state.endpoints.contains_key(id) && !state.is_draining(*id);
+        let ends: Vec<_> = {
+            let containers = agent.docker_containers.borrow();
+            let own =
+                containers.iter().flatten().filter(|(_, own)| told.contains(&own.id.as_str()));
+            own.map(|(id, _)| *id).filter(serves).collect()
+        };
+        for id in ends {
+            self.0.insert(id, Instant::now());
+            set(joined, id, true).await;
+        }
+    }
+
+    /// Lets new connections go to those that did not end after all.
+    pub(super) async fn spare(&mut self, agent: &Agent, joined: &Joined) {
+        let runs = |id: &EndpointId| {
+            agent.docker_containers.borrow().as_ref().is_some_and(|all| all.contains_key(id))
+        };
+        self.0.retain(|id, _| runs(id));
+        let spared = self.0.extract_if(.., |_, since| since.elapsed() > ENDS_WITHIN);
+        for (id, _) in spared.collect::<Vec<_>>() {
+            info!(endpoint = %id.short(), "its container was told to end, and runs on");
+            set(joined, id, false).await;
+        }
+    }
+}
+
+async fn set(joined: &Joined, id: EndpointId, draining: bool) {
+    if let Err(refusal) = services::drain_backend_for(joined, id, draining, joined.id).await {
+        warn!(endpoint = %id.short(), %refusal, "it cannot be drained");
+    }
+}
+
+/// The container that an event tells to end: it was sent one of the signals that images name as their `STOPSIGNAL`.
+fn told_to_end(event: &EventMessage) -> Option<&str> {
+    let actor = event.actor.as_ref().filter(|_| event.action.as_deref() == Some("kill"))?;
+    let signal = actor.attributes.as_ref()?.get("signal")?.parse().ok()?;
+    STOP_SIGNALS.contains(&signal).then_some(actor.id.as_deref()).flatten()
+}
+
+/// SIGINT, SIGQUIT (nginx), SIGTERM, SIGWINCH (httpd) and SIGRTMIN+3 (systemd): `signal(7)`.
+const STOP_SIGNALS: [u32; 5] = [2, 3, 15, 28, 37];
+/// One that runs for longer was not meant to end.
+const ENDS_WITHIN: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use bollard::models::EventActor;
+
+    use super::*;
+
+    #[test]
+    fn a_signal_that_ends_is_told_from_one_that_does_not() {
+        let event = |action: &str, signal: &str| EventMessage {
+            action: Some(action.into()),
+            actor: Some(EventActor {
+                id: Some("c".into()),
+                attributes: Some([("signal".into(), signal.into())].into()),
+            }),
+            ..EventMessage::default()
+        };
+        for signal in ["15", "3"] {
+            assert_eq!(told_to_end(&event("kill", signal)), Some("c"));
+        }
+        for (action, signal) in [("kill", "1"), ("kill", "9"), ("kill", "?"), ("die", "15")] {
+            assert_eq!(told_to_end(&event(action, signal)), None, "{action} {signal}");
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! What Docker has, and what it should have: networks appear there, names and labels come from there, and endpoints that it has no more end.
+//!
+//! Level-triggered: each look lists everything, whether an event, a change of the cluster or the clock was its cause.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::future::ready;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Chain;
+use bollard::Docker;
+use bollard::models::ContainerSummary;
+use bollard::query_parameters::{EventsOptions, InspectContainerOptions, ListNetworksOptions};
+use futures_util::StreamExt as _;
+use gossip::{EndpointId, NetworkId};
+use keeper::docker::{self as protocol};
+use overlay::kernel::netns::Netns;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use super::endpoints::{end, own_id};
+use super::mirror::wanted;
+use super::names::{self, Container};
+use super::stopping::Ending;
+use super::{default_routes, health, networks, restart, sandbox};
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::Caller;
+use crate::docker_engine::{DockerStatus, Trouble, connect, is_up};
+use crate::networks::create;
+use crate::state::Agent;
+
+/// Keeps Docker and this node's endpoints in step for the life of a membership.
+///
+/// # Errors
+/// None: a Docker that does not run is waited for.
+pub(crate) async fn run(
+    agent: Arc<Agent>,
+    joined: Arc<Joined>,
+    cancel: CancellationToken,
+) -> anyhow::Result<()> {
+    for (id, engine) in &agent.local.kept().engines {
+        let place = agent.local.kept().endpoints.get(id).cloned();
+        let open = |sandbox: &str| crate::host::netns::open(&agent.kernel, sandbox).is_ok();
+        let is_mounted = engine.mounted && place.is_some_and(|place| open(&place.sandbox));
+        if !is_mounted && !engine.key.is_empty() {
+            let update = agent.local.update(|kept| {
+                if let Some(engine) = kept.engines.get_mut(id) {
+                    engine.mounted = false;
+                }
+            });
+            update?;
+            tokio::spawn(sandbox::mount_when_there(agent.clone(), *id));
+        }
+    }
+    let (status, socket) = (agent.docker.clone(), agent.config.docker.socket.clone());
+    let (known, missing, ending) = (BTreeMap::new(), BTreeMap::new(), Ending::default());
+    let mut engine = Engine { agent, joined, known, missing, ending };
+    let mut said = None;
+    let looking = async {
+        loop {
+            if is_up(&socket) {
+                let error = engine.follow().await.err().map(|error| Chain(&error).to_string());
+                // said once
+                if error != said {
+                    if let Some(error) = &error {
+                        info!(error, "Docker does not answer, and is waited for");
+                    }
+                    said = error;
+                }
+                status.send_replace(Arc::default());
+            }
+            sleep(AGAIN).await;
+        }
+    };
+    tokio::select! {
+        () = cancel.cancelled() => {} // cancel-safe: a token
+        () = looking => {}
+    }
+    status.send_replace(Arc::default());
+    Ok(())
+}
+
+struct Engine {
+    agent: Arc<Agent>,
+    joined: Arc<Joined>,
+    /// Aliases of containers that were looked at, by the endpoints that they had then.
+    known: BTreeMap<EndpointId, BTreeSet<String>>,
+    /// Endpoints that Docker does not show, and since when.
+    missing: BTreeMap<EndpointId, Instant>,
+    ending: Ending,
+}
+
+impl Engine {
+    /// Looks whenever something may have changed, until Docker ends.
+    async fn follow(&mut self) -> Result<(), bollard::errors::Error> {
+        let docker = connect(&self.agent.config.docker.socket).await?;
+        self.agent.docker.send_modify(|status| Arc::make_mut(status).answers = true);
+        let types = vec!["network".to_owned(), "container".to_owned(), "daemon".to_owned()];
+        let filters = HashMap::from([("type".to_owned(), types)]);
+        let options = EventsOptions { filters: Some(filters), ..EventsOptions::default() };
+        // commands in containers, as health checks are, change nothing here
+        let mut events = docker.events(Some(options)).filter(|event| {
+            let action = event.as_ref().ok().and_then(|event| event.action.as_deref());
+            ready(!action.is_some_and(|action| action.starts_with("exec_")))
+        });
+        let mut states = self.joined.gossip.state();
+        let networks = self.look(&docker, true).await?;
+        restart::revive(&docker, &networks).await?;
+        let mut patience = SETTLED;
+        let mut quiet = false;
+        loop {
+            self.look(&docker, quiet).await?;
+            self.ending.spare(&self.agent, &self.joined).await;
+            let mut told = Vec::new();
+            let changed = async {
+                tokio::select! {
+                    // cancel-safe: the next event comes
+                    event = events.next() => event.transpose().map(|event| {
+                        told.extend(event);
+                        !told.is_empty()
+                    }),
+                    // cancel-safe: a watch
+                    changed = states.changed() => Ok(changed.is_ok()),
+                }
+            };
+            let changed = timeout(patience, changed).await;
+            quiet = changed.is_err() && patience == LOOK_AGAIN;
+            patience = if changed.is_ok() { SETTLED } else { LOOK_AGAIN };
+            match changed {
+                Err(_) => {}
+                Ok(Ok(true)) => {
+                    self.ending.begin(&self.agent, &self.joined, &told).await;
+                    // one look for many changes
+                    sleep(PAUSE).await;
+                    told.clear();
+                    while let Ok(Some(event)) = timeout(Duration::ZERO, events.next()).await {
+                        told.push(event?);
+                    }
+                    self.ending.begin(&self.agent, &self.joined, &told).await;
+                }
+                Ok(Ok(false)) => return Ok(()),
+                Ok(Err(error)) => return Err(error),
+            }
+        }
+    }
+
+    /// `quiet` says that Docker is at nothing that it has begun.
+    async fn look(
+        &mut self,
+        docker: &Docker,
+        quiet: bool,
+    ) -> Result<BTreeMap<String, NetworkId>, bollard::errors::Error> {
+        let networks = self.networks(docker, quiet).await?;
+        let containers = self.containers(docker, &networks).await?;
+        health::tell(&self.agent, &self.joined, &containers).await;
+        default_routes::look(&self.agent, &self.joined).await;
+        self.name(&containers).await;
+        self.end_what_is_gone(&containers).await;
+        Ok(networks)
+    }
+
+    /// Gives endpoints the names that Docker has.
+    async fn name(&self, containers: &[Container]) {
+        // their records may be about to change, by ports
+        let _changing = self.agent.changing.lock().await;
+        let drafts = names::drafts(&self.joined.state(), self.joined.id, containers);
+        if drafts.is_empty() {
+            return;
+        }
+        debug!(endpoints = drafts.len(), "named by Docker");
+        if let Err(error) = self.joined.write(drafts).await {
+            warn!(%error, "names from Docker are not written");
+        }
+    }
+
+    /// Makes Docker's networks what the cluster's are, and the other way round; returns those that are known, by Docker's ids.
+    async fn networks(
+        &self,
+        docker: &Docker,
+        quiet: bool,
+    ) -> Result<BTreeMap<String, NetworkId>, bollard::errors::Error> {
+        let adopting = self.agent.docker_adopting.lock().await;
+        let listed = docker.list_networks(None::<ListNetworksOptions>).await?;
+        // Not from before: what Docker's user has removed meanwhile is in neither.
+        let (state, kept) = (self.joined.state(), self.agent.local.kept());
+        let mut changes = networks::changes(&state, &kept.docker_networks, &listed, quiet);
+        for (docker_id, request) in changes.adopt {
+            let name = request.name.clone();
+            let Some(nonce) = protocol::half(&docker_id) else { continue };
+            match create(Caller { nonce, ..self.joined.caller() }, request).await {
+                Ok(made) => {
+                    info!(network = name, "made by Docker's user");
+                    changes.known.extend(made.id.parse().map(|id| (docker_id, id)));
+                }
+                Err(refusal) => {
+                    let message =
+                        format!("Docker's network {name} is not in the cluster: {refusal}");
+                    let rule = refusal.hint.map(|hint| format!(" ({hint})"));
+                    let rule = rule.unwrap_or_default();
+                    changes.troubles.push(Trouble {
+                        code: "docker_network_apart",
+                        message,
+                        hint: format!("docker network rm {name}, then make it anew{rule}"),
+                    });
+                }
+            }
+        }
+        // Before anything is removed: of what is not known here, Docker's DeleteNetwork ends nothing in the cluster.
+        if changes.known != kept.docker_networks {
+            let update =
+                self.agent.local.update(|kept| kept.docker_networks.clone_from(&changes.known));
+            if let Err(error) = update {
+                warn!(%error, "Docker's networks are not noted");
+            }
+        }
+        drop(adopting);
+        for (docker_id, why) in &changes.remove {
+            self.remove(docker, docker_id, why).await;
+        }
+        for network in changes.make.iter().filter_map(|id| state.networks.get(id)) {
+            let name = &network.settings.name;
+            match docker.create_network(wanted(network)).await {
+                Ok(made) => {
+                    info!(network = name, "appears in Docker");
+                    changes.known.insert(made.id, network.id);
+                }
+                Err(error) => changes.troubles.push(Trouble {
+                    code: "docker_refuses",
+                    message: format!(
+                        "network {name} is not in this host's Docker, which refuses it: {}",
+                        Chain(&error)
+                    ),
+                    hint: "see Docker's log: journalctl -u docker".into(),
+                }),
+            }
+        }
+        let status = DockerStatus { answers: true, troubles: changes.troubles };
+        self.agent.docker.send_if_modified(|now| {
+            let changed = **now != status;
+            if changed {
+                for Trouble { message, .. } in &status.troubles {
+                    warn!("{message}");
+                }
+                *now = Arc::new(status);
+            }
+            changed
+        });
+        Ok(changes.known)
+    }
+
+    async fn remove(&self, docker: &Docker, docker_id: &str, why: &str) {
+        match docker.remove_network(docker_id).await {
+            Ok(()) => info!(network = docker_id, why, "removed from Docker"),
+            // containers are on it: it goes when they have gone
+            Err(error) => debug!(network = docker_id, error = %Chain(&error), "stays in Docker"),
+        }
+    }
+
+    /// The containers on our networks. Aliases are asked for once: that waits while a container starts.
+    async fn containers(
+        &mut self,
+        docker: &Docker,
+        networks: &BTreeMap<String, NetworkId>,
+    ) -> Result<Vec<Container>, bollard::errors::Error> {
+        let mut containers = Vec::new();
+        for summary in docker.list_containers(None).await? {
+            let endpoints = endpoints(&summary, networks).into_iter().map(|id| self.own_id(id));
+            let endpoints: BTreeSet<_> = endpoints.collect();
+            if endpoints.is_empty() {
+                continue;
+            }
+            let id = summary.id.unwrap_or_default();
+            if endpoints.iter().any(|endpoint| !self.known.contains_key(endpoint)) {
+                self.ask_aliases(docker, &id).await;
+            }
+            let aliases = |endpoint| self.known.get(endpoint).cloned().unwrap_or_default();
+            let name = summary.names.into_iter().flatten().next().unwrap_or_default();
+            containers.push(Container {
+                id,
+                name: name.trim_start_matches('/').to_owned(),
+                labels: summary.labels.unwrap_or_default().into_iter().collect(),
+                endpoints: endpoints.iter().map(|id| (*id, aliases(id))).collect(),
+                health: summary.status.as_deref().and_then(health::read),
+            });
+        }
+        let all: BTreeSet<_> =
+            containers.iter().flat_map(|c| c.endpoints.keys()).copied().collect();
+        self.known.retain(|id, _| all.contains(id));
+        Ok(containers)
+    }
+
+    async fn ask_aliases(&mut self, docker: &Docker, container: &str) {
+        let asked = docker.inspect_container(container, None::<InspectContainerOptions>);
+        let Ok(Ok(details)) = timeout(ALIASES, asked).await else { return };
+        let aliases = names::aliases(details).into_iter();
+        let aliases: Vec<_> = aliases.map(|(id, aliases)| (self.own_id(id), aliases)).collect();
+        self.known.extend(aliases);
+    }
+
+    fn own_id(&self, docker: EndpointId) -> EndpointId {
+        own_id(&self.agent, self.joined.id, docker)
+    }
+
+    /// Ends endpoints that Docker has no more and whose sandbox is gone: of their end it told nobody who lives.
+    async fn end_what_is_gone(&mut self, containers: &[Container]) {
+        let shown: BTreeSet<_> = containers.iter().flat_map(|c| c.endpoints.keys()).collect();
+        let kept = self.agent.local.kept();
+        let is_gone = |id: &EndpointId, key: &str| {
+            !shown.contains(id) && Netns::open(Path::new(key)).is_err()
+        };
+        let gone = kept.engines.iter().filter(|(id, engine)| is_gone(id, &engine.key));
+        let gone: BTreeSet<_> = gone.map(|(id, _)| *id).collect();
+        self.missing.retain(|id, _| gone.contains(id));
+        for id in gone {
+            // one that is about to start is not shown yet either
+            let since = *self.missing.entry(id).or_insert_with(Instant::now);
+            let daemon = kept.engines.get(&id).and_then(|engine| engine.daemon);
+            let is_orphan = daemon.is_some_and(|daemon| !daemon.is_alive());
+            if since.elapsed() < STARTS_WITHIN && !is_orphan {
+                continue;
+            }
+            match end(&self.agent, &self.joined, id).await {
+                Ok(()) => info!(endpoint = %id.short(), "ended: Docker has it no more"),
+                Err(error) => warn!(endpoint = %id.short(), %error, "cannot be ended"),
+            }
+        }
+    }
+}
+
+/// The endpoints of a container on our networks.
+fn endpoints(
+    container: &ContainerSummary,
+    networks: &BTreeMap<String, NetworkId>,
+) -> BTreeSet<EndpointId> {
+    let settings = container.network_settings.as_ref().and_then(|s| s.networks.as_ref());
+    let ours = settings.into_iter().flatten().map(|(_, settings)| settings).filter(|settings| {
+        settings.network_id.as_ref().is_some_and(|network| networks.contains_key(network))
+    });
+    ours.filter_map(|settings| protocol::endpoint(settings.endpoint_id.as_deref()?)).collect()
+}
+
+/// How long after Docker was lost it is looked for again.
+const AGAIN: Duration = Duration::from_secs(1);
+/// Events come in bursts.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Docker tells of a change before it lists it, as of a pause: this much later it is looked at once more.
+const SETTLED: Duration = Duration::from_secs(1);
+/// How often Docker is looked at although nothing seems to have changed.
+const LOOK_AGAIN: Duration = Duration::from_secs(30);
+/// How long a container may keep its aliases to itself; they are asked for again.
+const ALIASES: Duration = Duration::from_secs(3);
+/// Between the creation of an endpoint and the moment at which Docker shows it.
+const STARTS_WITHIN: Duration = Duration::from_secs(60);

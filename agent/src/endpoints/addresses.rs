@@ -1,0 +1,73 @@
+//! On a physical network there are machines that nobody here knows of: what they have is given to no endpoint.
+
+use std::net::Ipv4Addr;
+
+use allocator::{Addresses, Claim};
+use api::error::Failure;
+use desired::macs;
+use gossip::Network;
+use overlay::MacAddr;
+use overlay::kernel::{HostLink, holder};
+use tokio::task::spawn_blocking;
+use tracing::{info, warn};
+
+use crate::cluster::joined::Joined;
+use crate::state::Agent;
+
+/// Takes addresses of all families of a network, or of one: IPv6 or not. On a physical network others are taken as long as a machine there answers
+/// for the IPv4 address.
+///
+/// # Errors
+/// None can be had, or another machine has the one that is wanted.
+pub(crate) async fn take(
+    agent: &Agent,
+    joined: &Joined,
+    network: &Network,
+    claim: &Claim<'_>,
+    is_v6: Option<bool>,
+) -> Result<Addresses, Failure> {
+    let allocator = &joined.allocator;
+    // those of others are kept until one is found that is nobody's, and then rest
+    let mut others = Vec::new();
+    loop {
+        let addresses = match is_v6 {
+            None => allocator.take_addresses(claim).await?,
+            Some(is_v6) => allocator.take_address(claim, is_v6).await?,
+        };
+        let Some(ip) = addresses.ipv4.filter(|_| network.body.is_physical()) else {
+            return Ok(addresses);
+        };
+        let Some(mac) = other(agent, joined, network, ip).await else { return Ok(addresses) };
+        let name = &network.settings.name;
+        info!(network = %name, %ip, %mac, "a machine that is none of the cluster's has an address");
+        let is_wanted = claim.wanted.contains(&ip.into());
+        others.push(addresses);
+        if is_wanted || others.len() > TRIES {
+            let message =
+                format!("{ip} is in use on network {name}: a machine there has it, {mac}");
+            return Err(Failure::conflict("address_in_use", message)
+                .hint("--ip-range and --aux-address of `overlayd network create` say what is not to be given out"));
+        }
+    }
+}
+
+/// The MAC of a machine that has an address by which this host's endpoints are about to speak.
+async fn other(agent: &Agent, joined: &Joined, network: &Network, ip: Ipv4Addr) -> Option<MacAddr> {
+    let state = joined.state();
+    let local = agent.local_node(joined, &state);
+    // a VLAN that is about to be made says nothing yet
+    let link: HostLink = desired::parent(&state, network, &local).ok()??.clone();
+    let own = macs::of_wanted(&network.body, &[ip.into()])?;
+    match spawn_blocking(move || holder(&link, ip)).await {
+        // an endpoint that had it, and has just ended
+        Ok(Ok(mac)) => mac.filter(|mac| *mac != own),
+        Ok(Err(error)) => {
+            warn!(network = %network.settings.name, %error, "nobody can be asked whether an address is free");
+            None
+        }
+        Err(_) => None,
+    }
+}
+
+/// So many addresses in a row may be others'.
+const TRIES: usize = 16;

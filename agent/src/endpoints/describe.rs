@@ -1,0 +1,94 @@
+//! Endpoints as people see them.
+
+use std::net::IpAddr;
+
+use api::error::Failure;
+use api::types::Endpoint;
+use desired::addresses::{ClaimState, claim_state, claim_states};
+use gossip::ClusterState;
+use requests::names::{find_endpoint, own_name};
+
+use crate::cluster::joined::Joined;
+use crate::cluster::reachability::{self, Host};
+use crate::state::Agent;
+
+/// Every endpoint of the cluster, or this node's own, by network and name.
+///
+/// # Errors
+/// Not joined.
+pub(crate) fn list(agent: &Agent, own: bool) -> Result<Vec<Endpoint>, Failure> {
+    let joined = agent.joined()?;
+    let state = joined.state();
+    let claims = claim_states(&state);
+    let shown = |endpoint: &gossip::Endpoint| {
+        let standing = claims.get(&endpoint.body.id).unwrap_or(&ClaimState::Unaddressed);
+        shown(endpoint, &state, standing, agent, &joined)
+    };
+    let meant = state.endpoints.values().filter(|e| !own || e.node == joined.id);
+    let mut endpoints: Vec<_> = meant.map(shown).collect();
+    endpoints.sort_by(|a, b| (&a.network, &a.name, &a.id).cmp(&(&b.network, &b.name, &b.id)));
+    Ok(endpoints)
+}
+
+/// One endpoint, by `network/name`, name, id, or the start of an id.
+///
+/// # Errors
+/// Not joined, none, or several.
+pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<Endpoint, Failure> {
+    let joined = agent.joined()?;
+    let state = joined.state();
+    let endpoint = find_endpoint(&state, name)?;
+    Ok(shown(endpoint, &state, &claim_state(&state, endpoint), agent, &joined))
+}
+
+/// An endpoint with its state, as this node sees it.
+pub(super) fn shown(
+    endpoint: &gossip::Endpoint,
+    state: &ClusterState,
+    standing: &ClaimState,
+    agent: &Agent,
+    joined: &Joined,
+) -> Endpoint {
+    let body = &endpoint.body;
+    let local = agent.local.kept().endpoints.get(&body.id).cloned();
+    let (word, detail) = if endpoint.node == joined.id && local.is_none() {
+        ("failed", Some("its sandbox is gone".into()))
+    } else {
+        let (carried, left_out) = {
+            let pass = agent.reconcile.status();
+            let left_out = pass.left_out.get(&body.id).filter(|_| local.is_some()).cloned();
+            (local.is_none() || pass.standing.contains(&body.id), left_out)
+        };
+        match standing.shown(state, endpoint) {
+            ("up", None) if left_out.is_some() => ("failed", left_out),
+            ("up", None) if !carried => ("starting", None),
+            ("up", None) if agent.unreachable.borrow().ended.contains(&body.id) => {
+                let node = state.node_name(endpoint.node);
+                ("down", Some(format!("it has ended, and the agent of {node} is dead")))
+            }
+            ("up", None) if reachability::host(joined, endpoint.node) == Host::Lost => {
+                ("down", Some(format!("{} does not answer", state.node_name(endpoint.node))))
+            }
+            shown => shown,
+        }
+    };
+    Endpoint {
+        id: body.id.to_string(),
+        name: own_name(endpoint),
+        aliases: body.aliases.clone(),
+        network: state
+            .networks
+            .get(&body.network)
+            .map_or_else(|| body.network.short(), |n| n.settings.name.clone()),
+        node: state.node_name(endpoint.node),
+        ips: body.ipv4.map(IpAddr::from).into_iter().chain(body.ipv6.map(IpAddr::from)).collect(),
+        mac: body.mac.to_string(),
+        labels: body.labels.clone(),
+        service: body.service.clone(),
+        ports: body.ports.iter().map(Into::into).collect(),
+        state: word.into(),
+        detail,
+        pid: local.as_ref().and_then(|l| l.process).map(|p| p.pid),
+        ifname: local.map(|l| l.ifname),
+    }
+}

@@ -1,0 +1,299 @@
+//! Names whose holders change though they still claim them. Managers say in a record what is to be, which decides (`gossip::view`):
+//! - Another claim has an earlier date, which is false, or comes from the other side of a cut. Managers remember who was first.
+//! - The holder's host is dead, and somebody has claimed the name since. He has it, also once that host is back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use gossip::{
+    Body as _, ClusterState, Endpoint, EndpointId, Hash, Hlc, NameHolders, NetworkId, NodeId, Tag,
+};
+use requests::names::{full_name, place};
+use tracing::{info, warn};
+
+use crate::cluster::joined::Joined;
+use crate::cluster::reachability::{Host, host};
+use crate::runtime::clock::unix_ms;
+
+/// Watches over names for the life of a membership.
+pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
+    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+    let mut tunnels = joined.tunnels.subscribe();
+    joined.caught_up().await;
+    let mut disputes = Disputes::new(states.borrow_and_update().clone());
+    loop {
+        tokio::select! {
+            // cancel-safe: watches
+            changed = states.changed() => changed?,
+            changed = members.changed() => changed?,
+            changed = tunnels.changed() => changed?,
+        }
+        let state = states.borrow_and_update().clone();
+        members.borrow_and_update();
+        tunnels.borrow_and_update();
+        let robbed = disputes.look(&state);
+        let lost = |node| lost_since(&joined, node);
+        let outlived = outlived(&state, lost);
+        let Some(holders) = verdict(&state, joined.id, &robbed, &outlived, lost) else { continue };
+        for endpoint in robbed.iter().filter_map(|id| state.endpoints.get(id)) {
+            let name = full_name(endpoint, &state);
+            warn!(name, "claimed with an earlier date than its holder's, who keeps it");
+        }
+        for endpoint in outlived.iter().filter_map(|id| state.endpoints.get(id)) {
+            let of = place(endpoint, &state);
+            info!(%of, "its host is dead, and another endpoint has asked for its name: that one has it");
+        }
+        if let Err(error) = joined.write(vec![holders.draft()]).await {
+            warn!(%error, "who holds a name is not written");
+        }
+    }
+}
+
+/// When the last word of a host came of which nothing answers any more.
+fn lost_since(joined: &Joined, node: NodeId) -> Option<Hlc> {
+    if host(joined, node) != Host::Lost {
+        return None;
+    }
+    let heard = joined.members().0.get(&node).and_then(|member| member.last_heard);
+    let ago = heard.map_or(u64::MAX, |heard| heard.elapsed().as_millis() as u64);
+    Some(Hlc::from_unix_ms(unix_ms().saturating_sub(ago)))
+}
+
+/// Endpoints on dead hosts whose names were claimed by others since.
+fn outlived(
+    state: &ClusterState,
+    lost_since: impl Fn(NodeId) -> Option<Hlc>,
+) -> BTreeSet<EndpointId> {
+    let disputed = state.endpoints.with(Tag::Disputed).filter_map(|endpoint| {
+        let holder = state.endpoints.get(&endpoint.conflict?)?;
+        Some((endpoint, holder))
+    });
+    let asked_since = |(endpoint, holder): &(&Endpoint, &Endpoint)| {
+        lost_since(holder.node).is_some_and(|lost| lost < endpoint.claimed.0)
+    };
+    disputed.filter(asked_since).map(|(_, holder)| holder.body.id).collect()
+}
+
+/// What a manager has seen of the names that several endpoints claim.
+#[derive(Debug)]
+struct Disputes {
+    before: Arc<ClusterState>,
+    /// Who was first to hold each.
+    first: BTreeMap<Name, EndpointId>,
+}
+
+/// A name on a network, lower case.
+type Name = (NetworkId, String);
+
+impl Disputes {
+    fn new(state: Arc<ClusterState>) -> Self {
+        Self { before: state, first: BTreeMap::new() }
+    }
+
+    /// Looks at the next view. Returns the endpoints that were first to hold their names, and do not now.
+    fn look(&mut self, state: &Arc<ClusterState>) -> BTreeSet<EndpointId> {
+        let mut disputed: BTreeMap<Name, (EndpointId, BTreeSet<EndpointId>)> = BTreeMap::new();
+        for loser in state.endpoints.with(Tag::Disputed).filter(|e| e.replaced_for.is_empty()) {
+            let (Some(holder), Some(name)) = (loser.conflict, loser.body.name_key()) else {
+                continue;
+            };
+            let (_, claimants) = disputed.entry(name).or_insert((holder, [holder].into()));
+            claimants.insert(loser.body.id);
+        }
+        let (mut first, mut robbed) = (BTreeMap::new(), BTreeSet::new());
+        for (name, (holder, claimants)) in disputed {
+            let held = |id: &&EndpointId| {
+                let before = self.before.endpoints.get(id).filter(|e| e.conflict.is_none());
+                before.and_then(|before| before.body.name_key()).as_ref() == Some(&name)
+            };
+            let known = self.first.get(&name).filter(|id| claimants.contains(id));
+            let was_first = known.or_else(|| claimants.iter().find(held)).copied();
+            let was_first = was_first.unwrap_or(holder);
+            if was_first != holder {
+                robbed.insert(was_first);
+            }
+            first.insert(name, was_first);
+        }
+        (self.first, self.before) = (first, state.clone());
+        robbed
+    }
+}
+
+/// What manager `node` has to say, if it has not said that of all who were robbed or outlived. What it said of others stays while they hold
+/// their names: one that was first and let go of its name has no right to it afterwards. Nor does one stay replaced that is back and has
+/// its name again.
+fn verdict(
+    state: &ClusterState,
+    node: NodeId,
+    robbed: &BTreeSet<EndpointId>,
+    outlived: &BTreeSet<EndpointId>,
+    lost_since: impl Fn(NodeId) -> Option<Hlc>,
+) -> Option<NameHolders> {
+    if !state.is_manager(node) {
+        return None;
+    }
+    let is_said = |endpoint: &&Endpoint| endpoint.first_for.contains(&node);
+    let is_replaced = |endpoint: &&Endpoint| endpoint.replaced_for.contains(&node);
+    let of = |ids: &BTreeSet<EndpointId>| -> Vec<&Endpoint> {
+        ids.iter().filter_map(|id| state.endpoints.get(id)).collect()
+    };
+    let robbed: Vec<_> = of(robbed).into_iter().filter(|e| !is_said(e)).collect();
+    let outlived: Vec<_> = of(outlived).into_iter().filter(|e| !is_replaced(e)).collect();
+    let replaced = || state.endpoints.with(Tag::Disputed).filter(is_replaced);
+    let is_back = |e: &&Endpoint| e.conflict.is_none() && lost_since(e.node).is_none();
+    if robbed.is_empty() && outlived.is_empty() && !replaced().any(|e| is_back(&e)) {
+        return None;
+    }
+    let robbers: BTreeSet<_> = robbed.iter().filter_map(|endpoint| endpoint.conflict).collect();
+    let said = || state.endpoints.with(Tag::Disputed).filter(is_said);
+    let stays = said().filter(|e| e.conflict.is_none() && !robbers.contains(&e.body.id));
+    let holders = NameHolders {
+        claims: shared_out(stays.chain(robbed)),
+        replaced: shared_out(replaced().filter(|e| !is_back(e)).chain(outlived)),
+    };
+    let claims = |endpoints: &mut dyn Iterator<Item = &Endpoint>| -> BTreeSet<_> {
+        endpoints.filter_map(|e| e.body.name_claim()).collect()
+    };
+    let before = NameHolders { claims: claims(&mut said()), replaced: claims(&mut replaced()) };
+    (holders != before).then_some(holders)
+}
+
+/// The claims of these endpoints. If there are too many, each node has its share.
+fn shared_out<'a>(endpoints: impl Iterator<Item = &'a Endpoint>) -> BTreeSet<Hash> {
+    let mut of_node: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let mut claims = Vec::new();
+    for endpoint in endpoints {
+        let count = of_node.entry(endpoint.node).or_default();
+        *count += 1;
+        claims.extend(endpoint.body.name_claim().map(|claim| (*count, claim)));
+    }
+    claims.sort_unstable();
+    claims.into_iter().take(NameHolders::MAX).map(|(_, claim)| claim).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::Cluster;
+
+    /// With all hosts alive.
+    fn verdict_of(
+        state: &ClusterState,
+        node: NodeId,
+        robbed: &BTreeSet<EndpointId>,
+    ) -> Option<NameHolders> {
+        verdict(state, node, robbed, &BTreeSet::new(), |_| None)
+    }
+
+    #[test]
+    fn who_loses_a_name_that_it_had_first_is_vouched_for_once_and_by_managers() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let victim = cluster.endpoint(1, app, "db", "10.0.0.2");
+        let mut disputes = Disputes::new(Arc::new(cluster.state.clone()));
+        let later = cluster.endpoint(2, app, "db", "10.0.0.3");
+        let conflict = |cluster: &mut Cluster, loser, holder| {
+            cluster.edit(loser).conflict = holder;
+        };
+        conflict(&mut cluster, later, Some(victim));
+        assert!(disputes.look(&Arc::new(cluster.state.clone())).is_empty(), "it waits");
+
+        // an update of the first one's record, or a false date of the other's
+        conflict(&mut cluster, later, None);
+        conflict(&mut cluster, victim, Some(later));
+        let robbed = disputes.look(&Arc::new(cluster.state.clone()));
+        assert_eq!(robbed, [victim].into());
+        let claim = cluster.state.endpoints[&victim].body.name_claim().expect("it has a name");
+        let holders = verdict_of(&cluster.state, cluster.node(0), &robbed).expect("a manager");
+        assert_eq!(holders.claims, [claim].into());
+        assert_eq!(verdict_of(&cluster.state, cluster.node(2), &robbed), None, "a worker");
+
+        // it has its name back, and the other one never had it first
+        let said = [cluster.node(0)].into();
+        cluster.edit(victim).first_for = said;
+        assert_eq!(verdict_of(&cluster.state, cluster.node(0), &robbed), None);
+        conflict(&mut cluster, later, Some(victim));
+        conflict(&mut cluster, victim, None);
+        assert!(disputes.look(&Arc::new(cluster.state.clone())).is_empty());
+    }
+    #[test]
+    fn who_was_first_once_does_not_keep_the_name_for_ever() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let victim = cluster.endpoint(1, app, "db", "10.0.0.2");
+        let thief = cluster.endpoint(2, app, "db", "10.0.0.3");
+        let manager = cluster.node(0);
+        // it had made the manager vouch for it while nobody else had the name
+        cluster.edit(thief).first_for = [manager].into();
+        cluster.edit(victim).conflict = Some(thief);
+        let holders = verdict_of(&cluster.state, manager, &[victim].into()).expect("a manager");
+        let claim = cluster.state.endpoints[&victim].body.name_claim().expect("it has a name");
+        assert_eq!(holders.claims, [claim].into());
+    }
+
+    #[test]
+    fn one_node_does_not_take_all_that_can_be_said() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/16");
+        let victim = cluster.endpoint(1, app, "db", "10.0.0.2");
+        let (manager, hostile) = (cluster.node(0), cluster.node(2));
+        let one = cluster.state.endpoints[&victim].clone();
+        for n in 0..=NameHolders::MAX as u64 {
+            let mut endpoint = Endpoint { node: hostile, ..one.clone() };
+            Arc::make_mut(&mut endpoint.body).id = EndpointId::of(hostile, n.to_be_bytes());
+            endpoint.first_for = [manager].into();
+            cluster.state.endpoints.insert(endpoint);
+        }
+        let claim = one.body.name_claim().expect("it has a name");
+        let holders = verdict_of(&cluster.state, manager, &[victim].into()).expect("news");
+        assert!(holders.claims.contains(&claim));
+        assert_eq!(holders.claims.len(), NameHolders::MAX);
+
+        // what does not fit is not said again and again
+        for id in cluster.state.endpoints.clone().keys() {
+            let mut endpoint = cluster.edit(*id);
+            let is_said = holders.claims.contains(&endpoint.body.name_claim().expect("a name"));
+            endpoint.first_for = is_said.then_some(manager).into_iter().collect();
+        }
+        let silent = cluster.state.endpoints.values().filter(|e| e.first_for.is_empty());
+        let silent: BTreeSet<_> = silent.map(|endpoint| endpoint.body.id).collect();
+        assert!(!silent.is_empty());
+        assert_eq!(verdict_of(&cluster.state, manager, &silent), None);
+    }
+
+    #[test]
+    fn a_name_of_a_dead_host_is_for_who_asks_after_its_death() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let old = cluster.endpoint(1, app, "db", "10.0.0.2");
+        let new = cluster.endpoint(2, app, "db", "10.0.0.3");
+        let (manager, dead) = (cluster.node(0), cluster.node(1));
+        cluster.edit(new).conflict = Some(old);
+        let claimed = cluster.state.endpoints[&new].claimed.0;
+        let lost_at = |at| move |node| (node == dead).then_some(at);
+        let nobody = BTreeSet::new();
+        assert_eq!(outlived(&cluster.state, |_| None), nobody, "both are alive");
+        assert_eq!(outlived(&cluster.state, lost_at(claimed)), nobody, "it waited before");
+        let lost = lost_at(Hlc(claimed.0 - 1));
+        let outlived = outlived(&cluster.state, lost);
+        assert_eq!(outlived, [old].into());
+        let said = verdict(&cluster.state, manager, &nobody, &outlived, lost).expect("news");
+        let claim = cluster.state.endpoints[&old].body.name_claim().expect("it has a name");
+        assert_eq!((said.claims.len(), said.replaced), (0, [claim].into()));
+
+        // the view has it so; then the host is back, and has not been robbed
+        let mut disputes = Disputes::new(Arc::new(cluster.state.clone()));
+        cluster.edit(new).conflict = None;
+        let mut replaced = cluster.edit(old);
+        (replaced.conflict, replaced.replaced_for) = (Some(new), [manager].into());
+        drop(replaced);
+        assert_eq!(disputes.look(&Arc::new(cluster.state.clone())), nobody);
+        assert_eq!(verdict_of(&cluster.state, manager, &nobody), None);
+
+        // the new one ends: who has the name again is not to lose it to the next
+        cluster.edit(old).conflict = None;
+        assert_eq!(verdict(&cluster.state, manager, &nobody, &nobody, lost), None, "still dead");
+        let said = verdict_of(&cluster.state, manager, &nobody).expect("news");
+        assert_eq!(said, NameHolders::default());
+    }
+}

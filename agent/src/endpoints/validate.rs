@@ -1,0 +1,239 @@
+//! What may be asked for.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use api::error::Failure;
+use api::names::check_name;
+use api::types::AttachRequest;
+use desired::macs;
+use gossip::{ClusterState, EndpointId, MacAddr, Network, NodeId, Tag};
+use keeper::process::Process;
+use loadbalancer::PLACEHOLDER_MAC;
+use requests::names::place;
+
+use crate::cluster::joined::Joined;
+use crate::state::Agent;
+
+/// Where the namespace comes from, and the process that the endpoint lives as long as.
+pub(super) fn sandbox_source(
+    request: &AttachRequest,
+) -> Result<(PathBuf, Option<Process>), Failure> {
+    match (request.pid, &request.netns) {
+        (Some(pid), None) => {
+            let process = Process::watchable(pid).map_err(|error| {
+                Failure::not_found("no_process", format!("no process {pid}")).because(&error)
+            })?;
+            Ok((PathBuf::from(format!("/proc/{pid}/ns/net")), Some(process)))
+        }
+        (None, Some(path)) => Ok((PathBuf::from(path), None)),
+        _ => Err(Failure::bad_request("bad_request", "name a sandbox, either by pid or by netns")),
+    }
+}
+
+/// Refuses names, interfaces and addresses that no endpoint can have.
+pub(super) fn check(request: &AttachRequest) -> Result<(), Failure> {
+    for name in request.name.iter().chain(&request.aliases) {
+        check_name("an endpoint", name)?;
+    }
+    if let Some(service) = &request.service {
+        check_name("a service", service)?;
+    }
+    if let Some(ifname) = &request.ifname {
+        let good = (1..=15).contains(&ifname.len())
+            && ifname != "lo"
+            && !ifname.contains(['/', ':'])
+            && ifname.bytes().all(|b| b.is_ascii_graphic());
+        if !good {
+            let message = format!("{ifname:?} cannot name an interface");
+            return Err(Failure::bad_request("bad_name", message)
+                .hint("1 to 15 printable characters, without / and :"));
+        }
+    }
+    if request.dns.len() > MOST_NAME_SERVERS {
+        let message = format!("at most {MOST_NAME_SERVERS} name servers");
+        return Err(Failure::bad_request("bad_request", message));
+    }
+    if request.dns.contains(&IpAddr::from([127, 0, 0, 11])) {
+        let message = "127.0.0.11 is the sandbox's own name server, which is to ask another";
+        return Err(Failure::bad_request("bad_request", message));
+    }
+    // `podman network reload` names one twice
+    let ips: BTreeSet<_> = request.ips.iter().collect();
+    let v4 = ips.iter().filter(|ip| ip.is_ipv4()).count();
+    if v4 > 1 || ips.len() - v4 > 1 {
+        return Err(Failure::bad_request("bad_request", "at most one address of each family"));
+    }
+    Ok(())
+}
+
+/// Refuses an endpoint on a physical network that this host is not on, or one whose ports are to be published there.
+pub(crate) fn check_parent(
+    agent: &Agent,
+    joined: &Joined,
+    network: &Network,
+    publishes: bool,
+) -> Result<(), Failure> {
+    if !network.body.is_physical() {
+        return Ok(());
+    }
+    let name = &network.settings.name;
+    if publishes {
+        let message =
+            format!("no ports are published into network {name}, which is a physical one");
+        return Err(Failure::bad_request("physical_network", message)
+            .hint("an endpoint there is reached at its own address; ports are of the first --network, if that is an overlay"));
+    }
+    let state = joined.state();
+    if let Some(first) = desired::first_there(&state, network) {
+        let first = &first.settings.name;
+        let message = format!("network {name} has the subnet of {first}, which was there first");
+        return Err(Failure::conflict("subnet_taken", message).hint(format!(
+            "use {first}, and remove the other one: overlayd network rm {}",
+            network.id.short()
+        )));
+    }
+    let local = agent.local_node(joined, &state);
+    let there = desired::parent(&state, network, &local).and_then(|link| match link {
+        Some(_) => desired::physical(&state, network, &local).map(drop),
+        None => Ok(()),
+    });
+    there.map_err(|reason| {
+        Failure::conflict("no_parent", reason).hint(format!(
+            "overlayd network inspect {name} says which interface each host has for it"
+        ))
+    })
+}
+
+/// A MAC that was asked for, if nobody on the network has it.
+///
+/// # Errors
+/// It is none of one interface, or somebody's.
+pub(crate) fn wanted_mac(
+    text: &str,
+    network: &Network,
+    ips: &[IpAddr],
+    state: &ClusterState,
+) -> Result<MacAddr, Failure> {
+    let bytes: Option<Vec<u8>> = text
+        .split([':', '-'])
+        .map(|byte| u8::from_str_radix(byte, 16).ok().filter(|_| byte.len() == 2))
+        .collect();
+    let mac = bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok());
+    // the lowest bit of the first byte is a group's (IEEE 802, section 8.2)
+    let mac = mac.filter(|mac| mac[0] & 1 == 0 && *mac != [0; 6]).ok_or_else(|| {
+        Failure::bad_request("bad_request", format!("{text:?} is no MAC of one interface"))
+            .hint("as in 02:00:5e:10:00:01")
+    })?;
+    // `podman network reload` asks for both as they were
+    let is_theirs = macs::of_wanted(&network.body, ips) == Some(MacAddr(mac));
+    if macs::is_derived(MacAddr(mac)) && !is_theirs || mac == PLACEHOLDER_MAC.0 {
+        let message = format!("{text} is among the MACs that overlayd gives itself");
+        return Err(Failure::conflict("mac_reserved", message)
+            .hint("begin with another byte, as in 02:00:5e:10:00:01"));
+    }
+    match state.endpoints.with(Tag::Mac(network.id, MacAddr(mac))).next() {
+        None => Ok(MacAddr(mac)),
+        Some(owner) => {
+            let message = format!("{text} is the MAC of {}", place(owner, state));
+            Err(Failure::conflict("mac_taken", message))
+        }
+    }
+}
+
+/// Refuses what cannot be on the network. Returns the endpoint whose name is taken over, since its host is lost.
+pub(super) fn check_network(
+    network: &Network,
+    name: Option<&str>,
+    state: &ClusterState,
+    is_lost: impl Fn(NodeId) -> bool,
+) -> Result<Option<EndpointId>, Failure> {
+    if network.removing {
+        let message = format!("network {} is being removed", network.settings.name);
+        return Err(Failure::conflict("network_removing", message));
+    }
+    let Some(name) = name else { return Ok(None) };
+    let has_name = |e: &&gossip::Endpoint| e.body.name.as_deref() == Some(name);
+    let named = || state.endpoints.with(Tag::Name(network.id, name)).filter(has_name);
+    match named().find(|endpoint| !is_lost(endpoint.node)) {
+        None => Ok(named().find(|endpoint| endpoint.conflict.is_none()).map(|e| e.body.id)),
+        Some(other) => Err(Failure::conflict(
+            "name_taken",
+            format!(
+                "network {} has an endpoint {} already",
+                network.settings.name,
+                place(other, state)
+            ),
+        )
+        .hint("choose another --name, or share a name with --alias")),
+    }
+}
+
+/// They are asked one after the other, and a question ends after some seconds.
+const MOST_NAME_SERVERS: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::Cluster;
+
+    #[test]
+    fn a_name_is_one_endpoints_on_a_network() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.128.0.0/24");
+        let db = cluster.network(0, "db", "10.128.1.0/24");
+        let web = cluster.endpoint(0, app, "web", "10.128.0.2");
+        let mut network = cluster.state.networks[&app].clone();
+        let check = |network: &Network, name, lost: bool| {
+            check_network(network, name, &cluster.state, |_| lost)
+        };
+        let refused = check(&network, Some("web"), false).expect_err("taken");
+        assert_eq!(refused.to_string(), "network app has an endpoint web on host0 already");
+        assert_eq!(check(&network, Some("web"), true).expect("its host is lost"), Some(web));
+        assert_eq!(check(&network, None, false).expect("without a name"), None);
+        assert_eq!(check(&cluster.state.networks[&db], Some("web"), false).expect("free"), None);
+        network.removing = true;
+        assert!(check(&network, None, false).is_err());
+    }
+
+    #[test]
+    fn a_wanted_mac_is_one_interfaces_and_nobody_elses() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.128.0.0/24");
+        let web = cluster.endpoint(0, app, "web", "10.128.0.2");
+        let state = &cluster.state;
+        let wanted = |text: &str| wanted_mac(text, &state.networks[&app], &[], state);
+        let given = wanted("02:AA:00:00:00:01").expect("free");
+        assert_eq!(given.to_string(), "02:aa:00:00:00:01");
+        for bad in ["", "02:aa", "02:aa:00:00:00:0", "03:aa:00:00:00:01", "00:00:00:00:00:00"] {
+            assert!(wanted(bad).is_err(), "{bad:?}");
+        }
+        let taken = state.endpoints[&web].body.mac.to_string();
+        let refused = wanted(&taken).expect_err("web has it").to_string();
+        assert_eq!(refused, format!("{taken} is the MAC of web on host0"));
+        assert!(wanted("02:00:00:00:00:fe").is_err(), "the mesh's placeholder");
+        let router = macs::router(cluster.node(0), app).to_string();
+        assert!(wanted(&router).is_err(), "a router's");
+        let follows = "d2:00:0a:80:00:09";
+        assert!(wanted(follows).is_err(), "that of whoever gets 10.128.0.9");
+        let with = |ip: [u8; 4]| wanted_mac(follows, &state.networks[&app], &[ip.into()], state);
+        assert!(with([10, 128, 0, 9]).is_ok() && with([10, 128, 0, 8]).is_err());
+    }
+
+    #[test]
+    fn bad_requests_are_refused_before_anything_is_done() {
+        let good = AttachRequest { network: "app".into(), ..AttachRequest::default() };
+        assert!(check(&good).is_ok());
+        for ifname in ["", "lo", "a/b", "a:b", "a b", "sixteen-letters-", "eth\u{7f}"] {
+            let request = AttachRequest { ifname: Some(ifname.into()), ..good.clone() };
+            assert!(check(&request).is_err(), "{ifname:?}");
+        }
+        let ips = ["10.0.0.2", "fd00::2", "10.0.0.3"].map(|ip| ip.parse().expect("an address"));
+        assert!(check(&AttachRequest { ips: ips[..2].to_vec(), ..good.clone() }).is_ok());
+        assert!(check(&AttachRequest { ips: [ips[0]; 2].into(), ..good.clone() }).is_ok());
+        assert!(check(&AttachRequest { ips: ips.to_vec(), ..good.clone() }).is_err());
+        assert!(check(&AttachRequest { aliases: vec!["a b".into()], ..good }).is_err());
+        assert!(sandbox_source(&AttachRequest::default()).is_err());
+    }
+}

@@ -1,0 +1,69 @@
+//! A host whose address changes while the agent runs: a new lease, a new uplink. Its part in the cluster goes on from the new address as
+//! after a restart of the agent; the data plane stays meanwhile.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Chain;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::cluster::joined::Joined;
+use crate::membership;
+use crate::membership::lifecycle;
+use crate::state::Agent;
+
+/// Watches the address by which others reach this host, for the life of the agent.
+pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
+    let mut notices = agent.kernel.notices().await;
+    loop {
+        // cancel-safe: a notice, and a point in time
+        tokio::select! {
+            () = notices.changed() => {}
+            () = sleep(LOOK_AGAIN) => {}
+        }
+        sleep(PAUSE).await;
+        let Some(addresses) = elsewhere(&agent).await else { continue };
+        // one that is renewed may be back in a moment
+        sleep(PAUSE).await;
+        if elsewhere(&agent).await.as_ref() != Some(&addresses) {
+            continue;
+        }
+        info!(now = ?addresses, "this host's address has changed");
+        let peer = agent.joined().ok().and_then(|joined| a_peer(&joined));
+        // it may have left the cluster meanwhile
+        let Ok(passport) = lifecycle::pause(&agent).await else { continue };
+        while let Err(error) = lifecycle::resume(&agent, passport.clone(), peer).await {
+            warn!(error = %Chain(&error), "cannot go on from the new address yet");
+            sleep(AGAIN).await;
+        }
+    }
+}
+
+/// The addresses by which others reach this host today, if they are others than they know, or by other links.
+async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
+    let joined = agent.joined().ok()?;
+    let today = lifecycle::reached_today(agent, a_peer(&joined)).ok()?.addresses();
+    let known = [joined.advertise].into_iter().chain(joined.others.iter().copied());
+    if !known.map(|known| known.ip()).eq(today.iter().copied()) {
+        return Some(today);
+    }
+    // a link that did not have one at the start may have it by now, and a translator's may lead to another
+    let may_change = today != [joined.underlay.address];
+    let now = membership::underlay(agent, &today).await.ok();
+    (may_change && now.is_some_and(|now| now != joined.underlay)).then_some(today)
+}
+
+/// Where some other member is.
+fn a_peer(joined: &Joined) -> Option<SocketAddr> {
+    let state = joined.state();
+    let mut others = state.nodes.values().filter(|node| node.id != joined.id);
+    others.find_map(|node| Some(node.facts.as_ref()?.advertise))
+}
+
+/// The kernel tells of changes; this is for those that it does not tell.
+const LOOK_AGAIN: Duration = Duration::from_secs(30);
+const AGAIN: Duration = Duration::from_secs(5);
+/// One look for many changes.
+const PAUSE: Duration = Duration::from_secs(1);

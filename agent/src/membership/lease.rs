@@ -1,0 +1,152 @@
+//! Hosts that come and go by themselves, as under an autoscaler: `overlayd join --ephemeral`.
+//!
+//! Such a worker has a lease. It ends its part in the cluster when no manager has answered it for that long, and a manager
+//! removes it a little later: what it held can be had again with nobody's help, and by then nobody uses it any more.
+//!
+//! ```text
+//!   the worker           |-- no manager answers ---------- lease --| its endpoints end
+//!   the first manager    |-- it is down ------------------ lease, and a tenth --| it is removed
+//! ```
+//! Managers remove nobody while one of them is out of reach, since the node may stand with that one; nor a node whose agent
+//! alone is dead, since what runs there goes on.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::error::Failure;
+use gossip::{Body as _, ClusterState, Lease, MemberState, Members, NodeId, Role};
+use tracing::{info, warn};
+
+use crate::cluster::joined::Joined;
+use crate::cluster::reachability::{self, Host};
+use crate::membership::shutdown;
+use crate::state::Agent;
+
+/// Gives this node a lease of so many seconds.
+///
+/// # Errors
+/// Too short or too long, or the disk refuses.
+pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
+    let seconds = u32::try_from(seconds).ok().filter(|seconds| Lease::SECONDS.contains(seconds));
+    let seconds = seconds.ok_or_else(|| {
+        let (from, to) = (Lease::SECONDS.start(), Lease::SECONDS.end() / 86_400);
+        Failure::bad_request("bad_request", format!("a lease lasts between {from} s and {to} d"))
+    })?;
+    joined.write(vec![Lease { seconds }.draft()]).await.map(drop)
+}
+
+/// Ends what is over, for the life of a membership.
+pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
+    let mut silences = Silences::default();
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let (state, members) = (joined.state(), joined.members());
+        let goes_on = |node| reachability::host(&joined, node) == Host::AgentLost;
+        for node in silences.over(Instant::now(), silent(joined.id, &state, &members, goes_on)) {
+            if node == joined.id {
+                let seconds = state.nodes.get(&node).and_then(|node| node.lease);
+                let seconds = seconds.unwrap_or_default();
+                let by = format!("its lease: no manager had answered for {seconds} s");
+                return shutdown::put_out(agent, joined, by).await;
+            }
+            info!(node = %state.node_name(node), "its lease is over: it is removed");
+            if let Err(error) = joined.gossip.remove(node).await {
+                warn!(%error, "a node whose lease is over cannot be removed");
+            }
+        }
+    }
+}
+
+/// Whose silence counts for `this` node now, and how long it may last.
+fn silent(
+    this: NodeId,
+    state: &ClusterState,
+    members: &Members,
+    goes_on: impl Fn(NodeId) -> bool,
+) -> BTreeMap<NodeId, Duration> {
+    let answers = |id: &NodeId| {
+        *id == this || members.0.get(id).is_some_and(|member| member.state == MemberState::Alive)
+    };
+    let leased = state.nodes.values().filter(|node| node.role == Role::Worker);
+    let leased = leased.filter_map(|node| Some((node.id, node.lease?)));
+    let leased = leased.map(|(id, seconds)| (id, Duration::from_secs(seconds.into())));
+    let managers: Vec<_> = state.managers().map(|node| node.id).collect();
+    if !managers.contains(&this) {
+        return leased.filter(|(id, _)| *id == this && !managers.iter().any(answers)).collect();
+    }
+    if managers.first() != Some(&this) || !managers.iter().all(answers) {
+        return BTreeMap::new();
+    }
+    let silent = leased.filter(|(id, _)| !answers(id) && !goes_on(*id));
+    silent.map(|(id, lease)| (id, lease + lease / 10 + 2 * LOOK)).collect()
+}
+
+/// Since when nodes are silent.
+#[derive(Default)]
+struct Silences(BTreeMap<NodeId, Instant>);
+
+impl Silences {
+    /// Of those who are silent now, the ones who have been for longer than they may.
+    fn over(&mut self, now: Instant, silent: BTreeMap<NodeId, Duration>) -> Vec<NodeId> {
+        self.0.retain(|node, _| silent.contains_key(node));
+        let is_over = |(node, may): (NodeId, Duration)| {
+            let since = *self.0.entry(node).or_insert(now);
+            (now.duration_since(since) >= may).then_some(node)
+        };
+        silent.into_iter().filter_map(is_over).collect()
+    }
+}
+
+/// How often it is looked who is silent.
+const LOOK: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::{Cluster, member};
+
+    /// Two managers and two workers with leases, each as `this` sees them.
+    fn seen(this: usize, alive: [bool; 4], goes_on: bool) -> Vec<usize> {
+        let mut cluster = Cluster::new(4);
+        let ids: Vec<_> = (0..4).map(|n| cluster.node(n)).collect();
+        for (n, id) in ids.iter().enumerate() {
+            let node = cluster.state.nodes.get_mut(id).expect("a member");
+            node.role = if n < 2 { Role::Manager } else { Role::Worker };
+            node.lease = Some(60);
+        }
+        let member = |alive| member(if alive { MemberState::Alive } else { MemberState::Down });
+        let members = (0..4).filter(|n| *n != this).map(|n| (ids[n], member(alive[n])));
+        let members = Members(members.collect());
+        let silent = silent(ids[this], &cluster.state, &members, |_| goes_on);
+        let found = silent.keys().map(|id| ids.iter().position(|other| other == id));
+        found.collect::<Option<_>>().expect("members")
+    }
+
+    #[test]
+    fn a_worker_goes_without_managers_and_its_manager_removes_it() {
+        assert_eq!(seen(2, [false, false, true, true], false), [2]);
+        assert_eq!(seen(2, [false, true, true, false], false), [0_usize; 0], "one is enough");
+        assert_eq!(seen(0, [true, true, false, true], false), [2]);
+        assert_eq!(seen(1, [true, true, false, true], false), [0_usize; 0], "one of them does it");
+    }
+
+    #[test]
+    fn nobody_is_removed_who_may_still_be_at_work() {
+        assert_eq!(seen(0, [true, false, false, true], false), [0_usize; 0], "a manager is away");
+        assert_eq!(seen(0, [true, true, false, true], true), [0_usize; 0], "its agent is");
+    }
+
+    #[test]
+    fn silence_counts_from_its_beginning_and_anew_after_a_word() {
+        let (node, lease) = (NodeId::from_bytes([1; 16]), Duration::from_secs(60));
+        let (start, mut silences) = (Instant::now(), Silences::default());
+        let mut at = |seconds, silent: bool| {
+            let silent = silent.then_some((node, lease)).into_iter().collect();
+            silences.over(start + Duration::from_secs(seconds), silent)
+        };
+        assert!(at(0, true).is_empty() && at(59, true).is_empty());
+        assert!(at(60, false).is_empty() && at(61, true).is_empty() && at(120, true).is_empty());
+        assert_eq!(at(121, true), [node]);
+    }
+}

@@ -1,0 +1,87 @@
+//! The end of a membership, whoever wants it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Chain;
+use tracing::warn;
+
+use crate::cluster::joined::Joined;
+use crate::docker_engine;
+use crate::state::{Agent, Phase};
+
+/// Whether others have put this node out; ends its endpoints then. Runs for the life of a membership.
+pub(crate) async fn watch_removal(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
+    let by = joined.gossip.removed().wait_for(Option::is_some).await?.clone();
+    put_out(agent, joined, by.unwrap_or_default()).await
+}
+
+/// Ends the part in the cluster of a node that is no member any more, by whom or what it is put out. For a task of the membership, which ends
+/// with that.
+pub(crate) async fn put_out(
+    agent: Arc<Agent>,
+    joined: Arc<Joined>,
+    by: String,
+) -> anyhow::Result<()> {
+    // Not from within: ending the membership waits for its tasks. Nor does it hold on to the membership, which keeps the
+    // port open: a node that leaves is removed too, by itself, and waits for the port meanwhile.
+    let own = Arc::downgrade(&joined);
+    drop(joined);
+    tokio::spawn(async move {
+        let _changing = agent.changing.lock().await;
+        let Phase::Joined(joined) = agent.phase.borrow().clone() else { return };
+        if !std::ptr::eq(own.as_ptr(), Arc::as_ptr(&joined)) {
+            return;
+        }
+        warn!(%by, "this node was removed from its cluster; its endpoints are stopped");
+        end(&agent, &joined).await;
+        agent.events.announce("node", by.clone(), "removed_us", None);
+        agent.phase.send_replace(Phase::Removed { by });
+    });
+    std::future::pending().await
+}
+
+/// Stops what a membership runs, in an order in which each part still finds what it needs. Its data plane stays. Not for its own tasks to call.
+pub(crate) async fn pause(joined: &Joined) {
+    joined.gossip_cancel.cancel();
+    joined.gossip.stopped().await;
+    joined.cancel.cancel();
+    joined.tasks.close();
+    if tokio::time::timeout(TASKS_END, joined.tasks.wait()).await.is_err() {
+        warn!("a task of the membership does not end");
+    }
+}
+
+/// Ends a membership and its data plane; identity and records stay. Not for its own tasks to call: it waits for them.
+pub(crate) async fn end(agent: &Agent, joined: &Joined) {
+    // a pass that is under way would make anew what is removed below
+    pause(joined).await;
+    if let Err(error) = agent.local.update(|kept| *kept = Default::default()) {
+        warn!(%error, "the local database cannot be emptied");
+    }
+    if agent.config.docker_plugin().is_some() {
+        for failed in docker_engine::withdraw(&agent.config.docker.socket).await {
+            warn!("{failed}");
+        }
+    }
+    // names and ports of a cluster that this host has left mean nothing any more
+    agent.keeper_intent.send_replace(Some(Arc::default()));
+    let mut keeper = agent.keeper.subscribe();
+    let let_go = keeper.wait_for(|status| status.serving.is_empty() && status.held.is_empty());
+    if tokio::time::timeout(LET_GO, let_go).await.is_err() {
+        warn!("the keeper still holds sockets of this node's part in the cluster");
+    }
+    match agent.kernel.teardown().await {
+        Ok(report) => {
+            for failed in report.failed {
+                warn!(error = %Chain(&failed), "something of the data plane is left");
+            }
+        }
+        Err(error) => warn!(error = %Chain(&error), "the data plane cannot be removed"),
+    }
+}
+
+/// How long the tasks of a membership may take to end.
+const TASKS_END: Duration = Duration::from_secs(10);
+/// How long the keeper may take to close its sockets.
+const LET_GO: Duration = Duration::from_secs(2);

@@ -1,0 +1,166 @@
+//! Where others reach this host: the address that it advertises, and the UDP port that it holds.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use api::error::Failure;
+use config::Advertise;
+use gossip::net::{self, Socket};
+use overlay::kernel::ProbeError;
+
+use crate::host::advertise::{AdvertiseError, resolve};
+use crate::state::Agent;
+use crate::storage::data_dir::Advertised;
+
+/// What a command says to advertise, else the configuration.
+///
+/// # Errors
+/// It is nothing that can be advertised.
+pub(crate) fn wanted_advertise(
+    agent: &Agent,
+    given: Option<&str>,
+) -> Result<Option<Advertise>, Failure> {
+    let Some(text) = given else { return Ok(agent.config.advertise.clone()) };
+    text.parse().map(Some).map_err(|error: config::ParseValueError| {
+        Failure::bad_request("bad_advertise", "that is nothing to advertise").because(&error)
+    })
+}
+
+/// Where others reach this host: as it was given, unless it was found, and what that is today.
+pub(crate) struct Reached {
+    given: Option<Advertise>,
+    /// Address and port.
+    pub(crate) address: SocketAddr,
+    /// Where else, in this order.
+    pub(crate) others: Vec<SocketAddr>,
+}
+
+impl Reached {
+    /// All addresses, the best first.
+    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
+        [self.address].iter().chain(&self.others).map(SocketAddr::ip).collect()
+    }
+
+    /// As it is kept for the next start.
+    pub(crate) fn advertised(&self) -> Advertised {
+        match &self.given {
+            Some(given) => Advertised::Given(given.clone()),
+            None => Advertised::Found(self.address.ip()),
+        }
+    }
+}
+
+/// What is `wanted`, today, or what is found `otherwise`.
+///
+/// # Errors
+/// There is no such address.
+pub(crate) fn reached_at(
+    agent: &Agent,
+    wanted: Option<Advertise>,
+    otherwise: impl FnOnce(u16) -> Result<SocketAddr, AdvertiseError>,
+) -> Result<Reached, Failure> {
+    let port = gossip_port(agent);
+    let found = match &wanted {
+        Some(given) => resolve(given, port),
+        None => otherwise(port).map(|address| vec![address]),
+    };
+    let found = found.map(|mut all| Reached { given: wanted, address: all.remove(0), others: all });
+    found.map_err(|error| {
+        Failure::bad_request("no_address", "cannot tell which address others reach this host at")
+            .because(&error)
+            .hint("say so: --advertise IP or --advertise INTERFACE")
+    })
+}
+
+fn gossip_port(agent: &Agent) -> u16 {
+    let port = agent.config.listen.and_then(|listen| listen.port);
+    port.unwrap_or(agent.config.ports.gossip)
+}
+
+/// Binds the port that an unjoined host will need, so that a taken one is known at the start.
+///
+/// # Errors
+/// It is taken, or the identity cannot be read.
+pub(crate) async fn hold(agent: &Agent) -> Result<(), Failure> {
+    let identity = identity(agent)?;
+    bind(agent, Ipv4Addr::UNSPECIFIED.into(), &identity).await.map(drop)
+}
+
+/// Has the port prove the identity that this host has by now. Connections of the last membership end.
+///
+/// # Errors
+/// The identity cannot be read, or the system has no more descriptors. Whoever needs the port next binds it.
+pub(crate) async fn renew(agent: &Agent) -> Result<(), Failure> {
+    let identity = identity(agent)?;
+    let mut held = agent.socket.lock().await;
+    if let Some((listen, socket)) = held.take() {
+        let renewed = socket.renewed(&identity);
+        *held = Some((listen, renewed.map_err(|error| Failure::internal("port", &error))?));
+    }
+    Ok(())
+}
+
+/// This node's socket, which outlives memberships and joins that fail. It is bound anew for another family.
+///
+/// # Errors
+/// The port is taken, or the address is not this host's.
+pub(crate) async fn bind(
+    agent: &Agent,
+    underlay: IpAddr,
+    identity: &net::Identity,
+) -> Result<Socket, Failure> {
+    let listen = agent.config.listen_address(underlay);
+    let mut held = agent.socket.lock().await;
+    match held.take() {
+        Some((address, socket)) if address == listen => {
+            *held = Some((address, socket.clone()));
+            return Ok(socket);
+        }
+        Some((_, socket)) => socket.close(CLOSE).await,
+        None => {}
+    }
+    let socket = Socket::bind(listen, identity).map_err(|error| {
+        let port = listen.port();
+        let refusal = match &error {
+            net::BindError::InUse { .. } => {
+                let owner = overlay::kernel::port_owner(port);
+                let message = format!("UDP port {port} is taken by {owner}");
+                Failure::conflict("port_taken", message)
+            }
+            net::BindError::Refused { .. } => {
+                Failure::bad_request("cannot_listen", format!("cannot listen on UDP {listen}"))
+                    .because(&error)
+            }
+        };
+        refusal.hint(format!("ss -lunp 'sport = :{port}' shows who does; --listen and ports.gossip choose another port"))
+    })?;
+    *held = Some((listen, socket.clone()));
+    Ok(socket)
+}
+
+/// The cluster's VXLAN port must be free on this host before it becomes a member.
+///
+/// # Errors
+/// It is taken: says by whom.
+pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
+    for lack in agent.kernel.probe(agent.config.ports.vxlan).await {
+        if let ProbeError::PortTaken { port, owner } = &lack {
+            let message = format!("UDP port {port}, which VXLAN needs, is taken by {owner}");
+            return Err(Failure::conflict("port_taken", message).hint(
+                "stop it, or choose another port for the cluster: ports.vxlan, before init",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// This node's keys.
+///
+/// # Errors
+/// The disk refuses.
+pub(crate) fn identity(agent: &Agent) -> Result<net::Identity, Failure> {
+    agent.data_dir.identity().map_err(|error| Failure::internal("disk", &error))
+}
+
+/// How long connections may take to drain before the port is bound anew.
+const CLOSE: Duration = Duration::from_secs(2);

@@ -1,0 +1,280 @@
+//! What members' hosts reach beyond the cluster, and at which addresses they are reached themselves. A network that takes any of it hides
+//! those machines from its endpoints, and from the hosts that carry it.
+//!
+//! ```text
+//!   routes, resolv.conf --> record of each node --> whoever makes a network keeps clear of all of it
+//!                                               --> status names what overlaps all the same
+//! ```
+//! What managers say counts in full. A worker may be somebody else's machine: what it says steers the choice of a subnet, as far as that
+//! leaves a choice, and refuses no large part of all addresses.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use allocator::Avoid;
+use api::error::Failure;
+use api::types::Problem;
+use desired::addresses::families;
+use gossip::{Body as _, ClusterState, NodeId, Role, Surroundings};
+use ipam::subnet::overlap;
+use ipnet::IpNet;
+use overlay::kernel::here::foreign_routes;
+use tokio::time::sleep;
+use tracing::debug;
+
+use crate::cluster::joined::Joined;
+
+/// Tells the others what this host reaches, for the life of a membership.
+pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
+    let mut notices = joined.kernel.notices().await;
+    loop {
+        let here = here(&joined.upstreams);
+        let state = joined.state();
+        let said = state.nodes.get(&joined.id).map(|node| &node.surroundings);
+        if said.is_some_and(|said| *said != here)
+            && let Err(error) = joined.write(vec![here.draft()]).await
+        {
+            debug!(%error, "what this host reaches is not written for now");
+        }
+        // cancel-safe: a notice, and a point in time
+        tokio::select! {
+            () = notices.changed() => {}
+            () = sleep(LOOK_AGAIN) => {}
+        }
+        // one look for many changes
+        sleep(PAUSE).await;
+    }
+}
+
+/// What this host reaches now: private ranges first, since a record has its limits.
+fn here(upstreams: &[SocketAddr]) -> Surroundings {
+    let routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
+    let mut routes: Vec<_> = routes.into_iter().collect();
+    if routes.len() > Surroundings::MAX_ROUTES {
+        routes = IpNet::aggregate(&routes);
+    }
+    routes.sort_by_key(|net| match net.addr() {
+        IpAddr::V4(address) => !address.is_private(),
+        IpAddr::V6(address) => !address.is_unique_local(),
+    });
+    let files = RESOLV_CONF.iter().filter_map(|file| fs::read_to_string(file).ok());
+    let mut resolvers: Vec<_> = upstreams.iter().map(SocketAddr::ip).collect();
+    resolvers.extend(files.flat_map(|text| name_servers(&text)));
+    let mut seen = BTreeSet::new();
+    resolvers.retain(|ip| !ip.is_loopback() && !ip.is_unspecified() && seen.insert(*ip));
+    Surroundings { routes, resolvers }.cut()
+}
+
+fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
+    let server = |line: &str| line.trim().strip_prefix("nameserver")?.trim().parse().ok();
+    resolv_conf.lines().filter_map(server).collect()
+}
+
+/// All that members reach or are reached at, as one node knows it.
+pub(crate) struct Site<'a> {
+    state: &'a ClusterState,
+    own: NodeId,
+    reached: Vec<Reached>,
+}
+
+/// Addresses that mean machines outside the cluster, or a member.
+struct Reached {
+    node: NodeId,
+    net: IpNet,
+    what: What,
+    /// This node, a manager, or what the cluster itself needs says so.
+    certain: bool,
+}
+
+/// In the order in which they explain most.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum What {
+    Route,
+    Resolver,
+    Address,
+}
+
+impl<'a> Site<'a> {
+    /// The site as this node sees it now.
+    pub(crate) fn of(joined: &Joined, state: &'a ClusterState) -> Self {
+        Self::new(state, joined.id, &here(&joined.upstreams))
+    }
+
+    fn new(state: &'a ClusterState, own: NodeId, here: &Surroundings) -> Self {
+        let mut reached = Vec::new();
+        for (id, node) in &state.nodes {
+            let certain = *id == own || node.role == Role::Manager;
+            let mut add =
+                |what, net, certain| reached.push(Reached { node: *id, net, what, certain });
+            if let Some(facts) = &node.facts {
+                for address in facts.addresses() {
+                    add(What::Address, address.ip().into(), true);
+                }
+            }
+            let around = if *id == own { here } else { &node.surroundings };
+            around.resolvers.iter().for_each(|ip| add(What::Resolver, (*ip).into(), certain));
+            around.routes.iter().for_each(|net| add(What::Route, *net, certain));
+        }
+        reached.sort_by_key(|reached| (reached.node != own, reached.what));
+        Self { state, own, reached }
+    }
+
+    /// What a network's subnets keep clear of when they are chosen. Near a machine of the site there are others, as a rule.
+    pub(crate) fn avoid(&self) -> Avoid {
+        let (certain, heard): (Vec<_>, Vec<_>) = self.reached.iter().partition(|r| r.certain);
+        let near = self.reached.iter().filter_map(|reached| match reached.net {
+            IpNet::V4(net) if net.prefix_len() > NEAR => {
+                Some(IpNet::new(net.addr().into(), NEAR).ok()?.trunc())
+            }
+            _ => None,
+        });
+        Avoid {
+            never: certain.into_iter().map(|reached| reached.net).collect(),
+            rather_not: heard.into_iter().map(|reached| reached.net).chain(near).collect(),
+        }
+    }
+
+    /// Refuses each of these subnets that would hide something, and says what.
+    pub(crate) fn refusals(&self, subnets: &[IpNet]) -> Vec<Failure> {
+        let taken = |subnet: &IpNet| {
+            let mut reached = self.reached.iter().filter(|reached| reached.refuses());
+            let reached = reached.find(|reached| overlap(reached.net, *subnet))?;
+            let message = format!("{subnet} overlaps {}", self.shown(reached));
+            Some(Failure::conflict("subnet_taken", message).hint("choose another subnet"))
+        };
+        subnets.iter().filter_map(taken).collect()
+    }
+
+    /// Networks that hide something.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for network in self.state.networks.values().filter(|n| !n.body.is_physical()) {
+            for (_, subnet) in families(network) {
+                let hidden = self.reached.iter().filter(|reached| reached.refuses());
+                let hidden = hidden.filter(|reached| overlap(reached.net, subnet));
+                let mut hidden: Vec<_> = hidden.map(|reached| self.shown(reached)).collect();
+                if hidden.is_empty() {
+                    continue;
+                }
+                let more = hidden.len().saturating_sub(SHOWN);
+                hidden.truncate(SHOWN);
+                hidden.extend((more > 0).then(|| format!("{more} more")));
+                let name = &network.settings.name;
+                problems.push(Problem {
+                    code: "subnet_overlaps".into(),
+                    message: format!(
+                        "network {name} ({subnet}) overlaps {}: hosts and endpoints on it reach nothing else there",
+                        hidden.join(", ")
+                    ),
+                    hint: Some(format!(
+                        "make it anew elsewhere: overlayd network rm {name}, then overlayd network create {name} --subnet …"
+                    )),
+                });
+            }
+        }
+        problems
+    }
+
+    fn shown(&self, reached: &Reached) -> String {
+        let whose = match reached.node == self.own {
+            true => "this host's".to_owned(),
+            false => format!("{}'s", self.state.node_name(reached.node)),
+        };
+        let address = reached.net.addr();
+        match reached.what {
+            What::Address => format!("{whose} address {address}"),
+            What::Resolver => format!("{whose} name server {address}"),
+            What::Route => format!("{whose} route to {}", reached.net),
+        }
+    }
+}
+
+impl Reached {
+    /// Whether nobody may choose such a subnet. All that one worker can say together is a small part of the private ranges.
+    fn refuses(&self) -> bool {
+        let shortest = if self.net.addr().is_ipv4() { NEAR } else { 48 };
+        self.certain || self.net.prefix_len() >= shortest
+    }
+}
+
+/// The second is what stands behind systemd's own name server on loopback.
+const RESOLV_CONF: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+/// Prefix length of an IPv4 neighbourhood.
+const NEAR: u8 = 16;
+/// So much of what a network hides is named.
+const SHOWN: usize = 3;
+/// Name servers change without a notice.
+const LOOK_AGAIN: Duration = Duration::from_secs(10);
+/// Changes come in bursts.
+const PAUSE: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::Cluster;
+
+    fn around(routes: &[&str], resolvers: &[&str]) -> Surroundings {
+        let routes = routes.iter().map(|net| net.parse().expect("a subnet")).collect();
+        let resolvers = resolvers.iter().map(|ip| ip.parse().expect("an address")).collect();
+        Surroundings { routes, resolvers }
+    }
+
+    /// Two managers and a worker; what each reaches.
+    fn cluster(second: Surroundings, worker: Surroundings) -> Cluster {
+        let mut cluster = Cluster::new(3);
+        for (n, around) in [(1, second), (2, worker)] {
+            let id = cluster.node(n);
+            cluster.state.nodes.get_mut(&id).expect("a member").surroundings = around;
+        }
+        cluster
+    }
+
+    #[test]
+    fn a_chosen_subnet_that_hides_something_is_refused_with_its_owner() {
+        let cluster = cluster(
+            around(&["10.1.0.0/16"], &["10.2.0.53"]),
+            around(&["10.3.0.0/16", "172.16.0.0/12"], &[]),
+        );
+        let here = around(&["10.4.0.0/14"], &[]);
+        let site = Site::new(&cluster.state, cluster.node(0), &here);
+        let refused = |net: &str| {
+            let refusals = site.refusals(&[net.parse().expect("a subnet")]);
+            refusals.first().map(ToString::to_string)
+        };
+        for (subnet, by) in [
+            ("10.1.7.0/24", "host1's route to 10.1.0.0/16"),
+            ("10.2.0.0/24", "host1's name server 10.2.0.53"),
+            ("10.3.7.0/24", "host2's route to 10.3.0.0/16"),
+            ("10.5.0.0/24", "this host's route to 10.4.0.0/14"),
+            ("192.0.2.0/29", "host1's address 192.0.2.2"),
+        ] {
+            let text = refused(subnet).expect(subnet);
+            assert!(text.starts_with(&format!("{subnet} overlaps ")), "{text}");
+            assert!(text.ends_with(by) || by.contains("address"), "{text}");
+        }
+        assert_eq!(refused("172.16.5.0/24"), None, "a worker says so, of too much");
+        assert_eq!(refused("10.9.0.0/24"), None);
+    }
+
+    #[test]
+    fn a_network_that_came_to_hide_something_is_named_once() {
+        let mut cluster = cluster(around(&["10.9.0.0/25"], &["10.9.0.53"]), around(&[], &[]));
+        cluster.network(0, "app", "10.9.0.0/24");
+        cluster.network(0, "db", "10.8.0.0/24");
+        let site = Site::new(&cluster.state, cluster.node(0), &Surroundings::default());
+        let problems = site.problems();
+        assert_eq!(problems.len(), 1);
+        let text = &problems[0].message;
+        assert!(text.contains("network app (10.9.0.0/24) overlaps host1's route to 10.9.0.0/25, host1's name server 10.9.0.53:"), "{text}");
+    }
+
+    #[test]
+    fn name_servers_are_read_from_the_hosts_file() {
+        let text = "# a comment\nsearch lan\nnameserver 10.0.0.2\n nameserver\tfd00::53\nnameserver fe80::1%eth0\n";
+        let found: Vec<_> = name_servers(text).iter().map(ToString::to_string).collect();
+        assert_eq!(found, ["10.0.0.2", "fd00::53"]);
+    }
+}

@@ -1,0 +1,164 @@
+//! Who was refused, and who connects to whom on networks that are watched, by the tables of every member.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+
+use api::compose;
+use api::error::{Chain, Failure};
+use api::types::{Flow, Flows};
+use desired::names_of;
+use gossip::{ClusterState, Endpoint, EndpointId, NetworkId};
+use overlay::kernel::Kernel;
+use overlay::policies::{REFUSED, SEEN};
+use overlay::{Element, Family, NetnsKey, Value};
+use requests::names::own_name;
+use serde::{Deserialize, Serialize};
+use tracing::debug;
+
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::Call;
+
+/// Asks a node for the flows that it has counted.
+pub(crate) const FLOWS: Call<Which, Vec<Row>> = Call::new("flows");
+
+/// Which flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Which {
+    /// Those that policies refused.
+    Refused,
+    /// Those that were seen on watched networks.
+    Seen,
+}
+
+/// Packets of one endpoint to a port of another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Row {
+    /// The network's VNI.
+    vni: u32,
+    from: IpAddr,
+    to: IpAddr,
+    protocol: String,
+    port: u16,
+    packets: u64,
+}
+
+/// The flows that all members have counted.
+///
+/// # Errors
+/// This node's own namespaces cannot be read.
+pub(crate) async fn of_all(joined: &Joined, which: Which) -> Result<Flows, Failure> {
+    let own = here(&joined.kernel, which).await?;
+    let (answers, silent) = FLOWS.ask_all(joined, &which).await;
+    let state = joined.state();
+    let answers = || answers.iter().chain([&own]);
+    let cut = answers().any(|rows| rows.len() >= MOST_ROWS);
+    let rows = answers().flatten().cloned();
+    let mut silent: Vec<_> = silent.iter().map(|node| state.node_name(*node)).collect();
+    silent.sort();
+    Ok(Flows { flows: shown(&state, rows), silent, cut })
+}
+
+/// The flows that this node has counted. Of more than an answer holds the least are left out.
+///
+/// # Errors
+/// Its namespaces cannot be listed.
+pub(crate) async fn here(kernel: &Kernel, which: Which) -> Result<Vec<Row>, Failure> {
+    let listed = kernel.mounts().list();
+    let listed = listed.map_err(|error| Failure::internal("observe", &io::Error::other(error)))?;
+    let (family, sets) = match which {
+        Which::Refused => (Family::Inet, REFUSED),
+        Which::Seen => (Family::Bridge, SEEN),
+    };
+    let mut rows = Vec::new();
+    for ns in listed {
+        let NetnsKey::Network(vni) = ns else { continue };
+        for set in sets {
+            let counted = match kernel.counters(&ns, family, set).await {
+                Ok(counted) => counted,
+                Err(error) => {
+                    // it has no policies, or is gone by now
+                    debug!(%ns, set, error = %Chain(&error), "nothing is counted");
+                    continue;
+                }
+            };
+            let row = |(flow, count): (Element, _)| read(vni, flow.key(), count);
+            rows.extend(counted.into_iter().filter_map(row));
+        }
+    }
+    rows.sort_by_key(|row| std::cmp::Reverse(row.packets));
+    rows.truncate(MOST_ROWS);
+    Ok(rows)
+}
+
+/// From `CLIENT . SERVER . PROTOCOL . PORT`.
+fn read(vni: u32, flow: &[Value], count: overlay::kernel::Count) -> Option<Row> {
+    let [Value::Address(from), Value::Address(to), ref protocol, Value::Port(port)] = *flow else {
+        return None;
+    };
+    Some(Row { vni, from, to, protocol: protocol.to_string(), port, packets: count.packets })
+}
+
+/// Sums, with what people call the endpoints: all that serve a service are that service.
+fn shown(state: &ClusterState, rows: impl Iterator<Item = Row>) -> Vec<Flow> {
+    let networks: BTreeMap<_, _> =
+        state.networks.values().map(|network| (network.body.vni, network)).collect();
+    let names = Names::new(state);
+    let mut sums: BTreeMap<(String, String, String, String, Option<u16>), u64> = BTreeMap::new();
+    for row in rows {
+        let Some(network) = networks.get(&row.vni) else { continue };
+        let has_ports = ["tcp", "udp", "sctp", "dccp", "udplite"].contains(&row.protocol.as_str());
+        let port = has_ports.then_some(row.port);
+        let [from, to] = [row.from, row.to].map(|address| names.of(network.id, address));
+        let sum = sums.entry((network.settings.name.clone(), from, to, row.protocol, port));
+        let sum = sum.or_default();
+        *sum = sum.saturating_add(row.packets);
+    }
+    let flow = |((network, from, to, protocol, port), packets)| Flow {
+        network,
+        from,
+        to,
+        protocol,
+        port,
+        packets,
+    };
+    sums.into_iter().map(flow).collect()
+}
+
+/// What endpoints are called in a policy.
+struct Names(BTreeMap<(NetworkId, IpAddr), String>);
+
+impl Names {
+    fn new(state: &ClusterState) -> Self {
+        let mut serve: BTreeMap<EndpointId, String> = BTreeMap::new();
+        for service in state.services.values() {
+            for backend in state.backends_of(service) {
+                let network = backend.endpoint.body.network;
+                let name = names_of(service, network).into_iter().next();
+                serve.extend(name.map(|name| (backend.endpoint.body.id, name)));
+            }
+        }
+        let called = |endpoint: &Endpoint| {
+            let body = &endpoint.body;
+            // Compose gives each container of a service that name as an alias
+            let compose = body.labels.get(compose::SERVICE).map(|name| name.to_lowercase());
+            let compose = compose.filter(|name| body.aliases.contains(name));
+            let served = serve.get(&body.id).cloned();
+            served.or(compose).unwrap_or_else(|| own_name(endpoint))
+        };
+        let mut names = BTreeMap::new();
+        for endpoint in state.endpoints.values() {
+            let network = endpoint.body.network;
+            let name = called(endpoint);
+            names.extend(endpoint.body.addresses().map(|at| ((network, at), name.clone())));
+        }
+        Self(names)
+    }
+
+    fn of(&self, network: NetworkId, address: IpAddr) -> String {
+        self.0.get(&(network, address)).cloned().unwrap_or_else(|| address.to_string())
+    }
+}
+
+/// An answer is at most 1 MiB; a row takes some 150 bytes.
+const MOST_ROWS: usize = 5_000;

@@ -1,0 +1,416 @@
+//! Ports that an endpoint publishes itself: on its own node, to itself alone, as long as it lives.
+//!
+//! ```text
+//!   asked for --> which are free --> record --> the keeper holds them --> the host's table leads to them --> answer
+//! ```
+//! Endpoints of a node come one after the other, so two never get the same port. Somebody else who takes one after it was looked
+//! is found when the keeper cannot hold it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use api::error::Failure;
+use api::types::{PortRequest, Published};
+use desired::host_ports;
+use desired::ports::{NodePort, Publisher, published_on};
+use gossip::service::{Protocol, PublishMode, PublishedPort, check_ports};
+use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId};
+use keeper::in_use::{self, PortInUse};
+use keeper::ports::{HostPort, NotHeld};
+use requests::names::full_name;
+use tokio::time::timeout;
+
+use super::held;
+use crate::cluster::joined::Joined;
+use crate::state::Agent;
+use crate::storage::local;
+
+/// The ports of this node that an endpoint on `network` gets. The caller holds `changing` until they are in its record.
+/// Of those that an engine reserves nobody is asked whether they are free: it may have them already.
+///
+/// # Errors
+/// They cannot be published here, or somebody has one: says who.
+pub(crate) async fn settle(
+    joined: &Joined,
+    network: &Network,
+    requests: &[PortRequest],
+    is_reserved: bool,
+) -> Result<Vec<PublishedPort>, Failure> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (state, interfaces) = (joined.state(), local::interfaces());
+    let held = joined.kept.borrow().held.clone();
+    let others = others(&state, joined.id, network.id);
+    let mut avoid = Avoid::new();
+    loop {
+        let ports = choose(requests, &others, &avoid, rand::random())?;
+        let mut asked = Vec::new();
+        for port in &ports {
+            let here = host_ports(port, Some(network), &interfaces);
+            if here.is_empty() {
+                return Err(nowhere(port, network));
+            }
+            asked.extend(here);
+        }
+        if is_reserved {
+            return Ok(ports);
+        }
+        let in_use = in_use::by_others(asked, &held).await;
+        if in_use.is_empty() {
+            return Ok(ports);
+        }
+        if let Some(PortInUse { port, by, .. }) = in_use.iter().find(|one| is_given(requests, one))
+        {
+            return Err(taken(port, by));
+        }
+        avoid.extend(in_use.iter().map(|PortInUse { port, .. }| (port.protocol, port.port)));
+    }
+}
+
+/// Returns when this host leads an endpoint's ports to it.
+///
+/// # Errors
+/// The keeper does not hold them: says who has one, if somebody does.
+pub(crate) async fn lead(
+    agent: &Agent,
+    joined: &Joined,
+    network: &Network,
+    ports: &[PublishedPort],
+) -> Result<(), Failure> {
+    if ports.is_empty() {
+        return Ok(());
+    }
+    let interfaces = local::interfaces();
+    let wanted = ports.iter().flat_map(|port| host_ports(port, Some(network), &interfaces));
+    let wanted: BTreeSet<_> = wanted.collect();
+    held::settled(agent, joined, PATIENCE).await;
+    if wanted.is_subset(&agent.local.kept().held) {
+        return Ok(());
+    }
+    let keeper = agent.keeper.borrow().clone();
+    Err(match keeper.refused.iter().find(|(port, _)| wanted.contains(port)) {
+        Some((port, NotHeld::Taken { by })) => taken(port, by),
+        Some((port, why)) => Failure::unavailable("port_not_held", format!("port {port} {why}")),
+        None => Failure::unavailable("port_not_held", "its ports cannot be held")
+            .hint("overlayd status"),
+    })
+}
+
+/// Returns when the keeper holds none of these ports any more, but for those that a service publishes here as well.
+pub(crate) async fn let_go(agent: &Agent, ports: &[PublishedPort]) {
+    // this pass finds out which those are
+    agent.reconcile.settled(PATIENCE).await;
+    let intent = agent.keeper_intent.borrow().clone();
+    let is_left = |held: &HostPort| {
+        let is_wanted = intent
+            .as_ref()
+            .is_some_and(|intent| intent.ports.contains(held) || intent.reserved.contains(held));
+        !is_wanted && ports.iter().any(|port| port.has(held.protocol, held.port))
+    };
+    let mut keeper = agent.keeper.subscribe();
+    let free = keeper.wait_for(|status| !status.held.iter().any(is_left));
+    // whoever wants them next is told if they are not
+    let _ = timeout(PATIENCE, free).await;
+}
+
+/// What endpoints publish themselves, by node.
+pub(crate) fn published(state: &ClusterState) -> BTreeMap<NodeId, Vec<OwnPort<'_>>> {
+    let mut published: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for endpoint in state.endpoints.values().filter(|endpoint| !endpoint.body.ports.is_empty()) {
+        let ports = endpoint.body.ports.iter().map(|port| (endpoint, port));
+        published.entry(endpoint.node).or_default().extend(ports);
+    }
+    published
+}
+
+/// Which numbers of a port endpoints of a node, which has `published` these, have in the way of a service on these networks that is to
+/// have it, there at these addresses.
+pub(crate) fn in_the_way(
+    state: &ClusterState,
+    published: &[OwnPort<'_>],
+    port: &PublishedPort,
+    address: Option<IpAddr>,
+    networks: &BTreeSet<NetworkId>,
+) -> Vec<PortInUse> {
+    let there = PublishedPort { host_ip: address, ..port.clone() };
+    let mut in_use = Vec::new();
+    for (endpoint, own) in published {
+        let is_for_it = networks.contains(&endpoint.body.network) && port.covers(own);
+        if !there.overlaps(own) || is_for_it {
+            continue;
+        }
+        let by = format!("endpoint {}", full_name(endpoint, state));
+        let protocol = port.protocol;
+        let at = |port| PortInUse {
+            port: HostPort { protocol, port, address },
+            by: by.clone(),
+            project: None,
+        };
+        in_use.extend(port.ports().filter(|number| own.has(protocol, *number)).map(at));
+    }
+    in_use
+}
+
+/// A port and the endpoint that publishes it.
+pub(crate) type OwnPort<'a> = (&'a Endpoint, &'a PublishedPort);
+
+/// A port that somebody publishes on this node.
+struct Other<'a> {
+    port: &'a PublishedPort,
+    by: String,
+    /// It is a service's of the same network, and may be the new endpoint's as well.
+    is_shared: bool,
+}
+
+impl Other<'_> {
+    fn is_in_the_way_of(&self, port: &PublishedPort) -> bool {
+        self.port.overlaps(port) && !(self.is_shared && self.port.covers(port))
+    }
+}
+
+/// All that a node publishes, as a new endpoint on `network` finds it. What another endpoint leaves to a service is the service's.
+fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<Other<'a>> {
+    let ports = published_on(state, node, |_| true).into_iter();
+    let other = |on: NodePort<'a>| {
+        let (by, is_shared) = match on.publisher {
+            Publisher::Service(id) => {
+                let service = state.services.get(&id)?;
+                let is_shared = service.body.networks.contains_key(&network);
+                (format!("service {}", service.name()), is_shared)
+            }
+            Publisher::Endpoint(id) => {
+                (format!("endpoint {}", full_name(state.endpoints.get(&id)?, state)), false)
+            }
+        };
+        Some(Other { port: on.port, by, is_shared })
+    };
+    ports.filter_map(other).collect()
+}
+
+/// The ports that are given, and a free one for each that is not: the first of a range, or any. Then the search begins at `begin`, so that a
+/// port is not used again at once.
+fn choose(
+    requests: &[PortRequest],
+    others: &[Other<'_>],
+    avoid: &Avoid,
+    begin: u16,
+) -> Result<Vec<PublishedPort>, Failure> {
+    if requests.iter().any(|request| !request.nodes.is_empty()) {
+        let message = "an endpoint's ports are published on its own node";
+        return Err(Failure::bad_request("bad_request", message)
+            .hint("services publish on others: overlayd apply"));
+    }
+    let at = |request: &PortRequest, first| PublishedPort {
+        mode: PublishMode::Host,
+        ..request.at(first)
+    };
+    let given = requests.iter().filter_map(|request| match request.published {
+        Published::Fixed(first) => Some(at(request, first)),
+        Published::Dynamic | Published::OneOf(..) => None,
+    });
+    let mut ports: Vec<_> = given.collect();
+    for port in &ports {
+        if let Some(other) = others.iter().find(|other| other.is_in_the_way_of(port)) {
+            return Err(taken(port, &other.by));
+        }
+    }
+    for request in requests {
+        let Some((first, last)) = request.published.choices() else { continue };
+        let is_free = |port: &PublishedPort| {
+            let mut settled = others.iter().map(|other| other.port).chain(&ports);
+            !settled.any(|other| other.overlaps(port))
+                && !port.ports().any(|number| avoid.contains(&(port.protocol, number)))
+        };
+        let begin = if request.published == Published::Dynamic { begin } else { 0 };
+        let free = request.choose(begin, is_free).ok_or_else(|| {
+            let message = format!("no port of {first}-{last}/{} is free", request.protocol);
+            Failure::conflict("port_taken", message)
+        })?;
+        ports.push(at(request, free));
+    }
+    let ports = in_runs(ports);
+    check_ports(&ports).map_err(|errors| {
+        let refusals = errors.iter().map(|error| Failure::bad_request("bad_port", error));
+        Failure::several(refusals.collect()).expect("something is wrong")
+    })?;
+    Ok(ports)
+}
+
+/// Container engines name each port of a range; a record names the range.
+fn in_runs(mut ports: Vec<PublishedPort>) -> Vec<PublishedPort> {
+    ports.sort_by_key(|port| (port.protocol, port.host_ip, port.published, port.target));
+    let mut runs: Vec<PublishedPort> = Vec::new();
+    for port in ports {
+        if let Some(run) = runs.last_mut() {
+            let after = |first: u16| first.checked_add(run.count);
+            let next = (after(run.published), after(run.target));
+            let alike = PublishedPort {
+                published: port.published,
+                target: port.target,
+                count: port.count,
+                ..run.clone()
+            };
+            if next == (Some(port.published), Some(port.target)) && alike == port {
+                run.count = run.count.saturating_add(port.count);
+                continue;
+            }
+        }
+        runs.push(port);
+    }
+    runs
+}
+
+/// Whether a port was asked for by its number.
+fn is_given(requests: &[PortRequest], taken: &PortInUse) -> bool {
+    requests.iter().any(|request| match request.published {
+        Published::Fixed(first) => request.at(first).has(taken.port.protocol, taken.port.port),
+        Published::Dynamic | Published::OneOf(..) => false,
+    })
+}
+
+fn taken(port: &dyn std::fmt::Display, by: &str) -> Failure {
+    Failure::conflict("port_taken", format!("port {port} is taken by {by}"))
+        .hint("stop what has it, or publish another port")
+}
+
+fn nowhere(port: &PublishedPort, network: &Network) -> Failure {
+    let name = &network.settings.name;
+    let message = format!("port {port} cannot be published: this host has no such address");
+    Failure::bad_request("no_address", message)
+        .hint(format!("ip address shows them; it has to be of a family that network {name} has"))
+}
+
+/// How long the keeper may take.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Ports that are not chosen.
+type Avoid = BTreeSet<(Protocol, u16)>;
+
+#[cfg(test)]
+mod tests {
+    use gossip::Hlc;
+    use gossip::service::Claimed;
+
+    use super::*;
+    use desired::testing::Cluster;
+
+    fn fixed(first: u16, target: u16) -> PortRequest {
+        PortRequest { published: Published::Fixed(first), ..PortRequest::to(target) }
+    }
+
+    fn one_of(first: u16, last: u16) -> PortRequest {
+        PortRequest { published: Published::OneOf(first, last), ..PortRequest::to(80) }
+    }
+
+    fn shown(ports: Result<Vec<PublishedPort>, Failure>) -> String {
+        let text = |port: &PublishedPort| format!("{port} to {}", port.target);
+        match ports {
+            Ok(ports) => ports.iter().map(text).collect::<Vec<_>>().join(", "),
+            Err(refusal) => refusal.to_string(),
+        }
+    }
+
+    #[test]
+    fn given_ports_are_taken_as_they_are_and_free_ones_are_found_beside_them() {
+        let web = PublishedPort { count: 2, ..PublishedPort::new(8000, 80) };
+        let others = [Other { port: &web, by: "service web".into(), is_shared: false }];
+        let chosen = |requests: &[PortRequest], avoid: &[u16], begin| {
+            let avoid = avoid.iter().map(|port| (Protocol::Tcp, *port)).collect();
+            shown(choose(requests, &others, &avoid, begin))
+        };
+        assert_eq!(chosen(&[fixed(8080, 80)], &[], 7), "8080/tcp to 80");
+        assert_eq!(chosen(&[fixed(8001, 80)], &[], 0), "port 8001/tcp is taken by service web");
+        let range = [one_of(8000, 8004), fixed(8002, 81)];
+        assert_eq!(chosen(&range, &[], 0), "8002/tcp to 81, 8003/tcp to 80");
+        assert_eq!(chosen(&range, &[8003], 3), "8002/tcp to 81, 8004/tcp to 80");
+        assert_eq!(chosen(&range, &[8003, 8004], 3), "no port of 8000-8004/tcp is free");
+        let wide = PortRequest { count: 2, ..one_of(8000, 8003) };
+        assert_eq!(chosen(&[wide], &[], 1), "8002-8003/tcp to 80");
+        let wider = PortRequest { count: 9, ..one_of(8000, 8003) };
+        assert_eq!(chosen(&[wider], &[], 1), "no port of 8000-8003/tcp is free");
+        assert_eq!(chosen(&[PortRequest::to(80)], &[], 5), "30005/tcp to 80");
+
+        let shared = [Other { port: &web, by: "service web".into(), is_shared: true }];
+        let chosen = |request| shown(choose(&[request], &shared, &Avoid::new(), 0));
+        assert_eq!(chosen(fixed(8001, 81)), "8001/tcp to 81");
+        assert_eq!(chosen(fixed(8001, 80)), "port 8001/tcp is taken by service web");
+    }
+
+    #[test]
+    fn replicas_on_one_host_share_the_port_of_their_service() {
+        let mut cluster = Cluster::new(1);
+        let [app, other] = [("app", "10.0.0.0/24"), ("other", "10.0.1.0/24")]
+            .map(|(name, subnet)| cluster.network(0, name, subnet));
+        let port = PublishedPort::new(8080, 80);
+        let first = cluster.endpoint(0, app, "web1", "10.0.0.2");
+        cluster.body(first).ports = vec![PublishedPort { mode: PublishMode::Host, ..port.clone() }];
+        let second = |cluster: &Cluster, network, target| {
+            let others = others(&cluster.state, cluster.node(0), network);
+            shown(choose(&[fixed(8080, target)], &others, &Avoid::new(), 0))
+        };
+        assert_eq!(second(&cluster, app, 80), "port 8080/tcp is taken by endpoint app/web1");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        let claimed = Claimed { at: (Hlc(1), cluster.node(0)), conflict: None };
+        let service = cluster.state.services.get_mut(&web).expect("just made");
+        (service.ports, service.body.spec.ports) = (vec![claimed], vec![port]);
+        assert_eq!(second(&cluster, app, 80), "8080/tcp to 80");
+        assert_eq!(second(&cluster, app, 81), "port 8080/tcp is taken by service web");
+        assert_eq!(second(&cluster, other, 80), "port 8080/tcp is taken by service web");
+    }
+
+    #[test]
+    fn what_cannot_be_published_is_refused() {
+        let chosen = |requests: &[PortRequest]| {
+            shown(choose(requests, &[], &Avoid::new(), 0)).replace('\n', " ")
+        };
+        let twice = chosen(&[fixed(80, 80), fixed(80, 81)]);
+        assert_eq!(twice, "80/tcp is published twice: 80/tcp takes it too");
+        let sctp = PortRequest { protocol: Protocol::Sctp, ..fixed(80, 80) };
+        assert_eq!(chosen(&[sctp]), "80/sctp: published ports carry tcp and udp");
+        assert!(chosen(&[fixed(80, 0)]).contains("ports are 1 to 65535"));
+        let elsewhere = PortRequest { nodes: ["h2".into()].into(), ..fixed(80, 80) };
+        assert!(chosen(&[elsewhere]).contains("on its own node"));
+    }
+
+    #[test]
+    fn single_ports_that_follow_each_other_are_one_run() {
+        let udp = PortRequest { protocol: Protocol::Udp, ..fixed(8002, 92) };
+        let requests: Vec<_> = [(8001, 91), (8000, 90), (8002, 92), (8003, 70), (65_535, 1)]
+            .map(|(p, t)| fixed(p, t))
+            .into();
+        let requests = [requests, vec![udp]].concat();
+        let ports = shown(choose(&requests, &[], &Avoid::new(), 0));
+        assert_eq!(ports, "8000-8002/tcp to 90, 8003/tcp to 70, 65535/tcp to 1, 8002/udp to 92");
+    }
+
+    #[test]
+    fn a_service_is_told_of_an_endpoint_that_has_its_port() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let web = cluster.endpoint(0, app, "web", "10.0.0.2");
+        cluster.body(web).ports = vec![PublishedPort { count: 3, ..PublishedPort::new(8080, 80) }];
+        let said = |node, port: &PublishedPort, network| {
+            let published = published(&cluster.state).remove(&cluster.node(node));
+            in_the_way(
+                &cluster.state,
+                &published.unwrap_or_default(),
+                port,
+                port.host_ip,
+                &[network].into(),
+            )
+        };
+        let asked = PublishedPort { count: 5, ..PublishedPort::new(8082, 80) };
+        let port = HostPort { protocol: Protocol::Tcp, port: 8082, address: None };
+        assert_eq!(
+            said(0, &asked, app),
+            [PortInUse { port, by: "endpoint app/web".into(), project: None }]
+        );
+        assert_eq!(said(1, &asked, app), []);
+        // both may publish it where both lead to the same port inside
+        let same = PublishedPort { count: 5, ..PublishedPort::new(8080, 80) };
+        assert_eq!(said(0, &same, app), []);
+        assert_eq!(said(0, &same, NetworkId::from_bytes([9; 16])).len(), 3);
+    }
+}

@@ -1,0 +1,83 @@
+//! What other nodes may ask of this one: all of it is listed here. Whoever reaches the API's socket is root on this host; a node is not, so a new
+//! route is closed to others until it has a line below. Who asks is known by the key of the connection, never by anything that it says.
+
+use std::sync::Arc;
+
+use api::error::Failure;
+use api::routes;
+use gossip::NodeId;
+use gossip::net::RpcCall;
+use gossip::net::rpc::{Request, Response};
+use serde_json::Value;
+use tokio::sync::mpsc;
+
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::{Asked, Call, Caller, encode};
+use crate::services::traffic;
+use crate::{connectivity, docker_engine, networks, policies, ports, services};
+
+/// Answers what other nodes ask, each call on its own task.
+pub(crate) async fn run(
+    joined: Arc<Joined>,
+    mut incoming: mpsc::Receiver<RpcCall>,
+) -> anyhow::Result<()> {
+    while let Some(RpcCall { from, request, reply }) = incoming.recv().await {
+        let joined = joined.clone();
+        tokio::spawn(async move {
+            let response = match Request::decode(&request) {
+                Ok(Request::Space(ask)) => {
+                    Response::Space(joined.allocator.answer(from, &ask).await)
+                }
+                Ok(Request::Command(ask)) => {
+                    Response::Command(encode(answer(&joined, from, &ask).await))
+                }
+                Err(_) => Response::Unknown,
+            };
+            // the asker may have given up
+            let _ = reply.send(response.encode());
+        });
+    }
+    Ok(())
+}
+
+async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Failure> {
+    let unknown = || Failure::bad_request("bad_request", "the command is not understood");
+    let malformed = |error: serde_json::Error| unknown().because(&error);
+    let Asked { call, nonce, arguments } = serde_json::from_slice(asked).map_err(malformed)?;
+    macro_rules! on {
+        ($($call:expr, $arguments:pat => $answer:expr;)*) => {$(
+            let known = Call::from($call);
+            if known.name == call {
+                let $arguments = known.arguments(arguments).map_err(malformed)?;
+                return known.answer($answer);
+            }
+        )*};
+    }
+    let of_manager = |what| match joined.state().is_manager(from) {
+        true => Ok(joined),
+        false => Err(Failure::forbidden("not_a_manager", format!("only managers {what}"))),
+    };
+    // What only this host can say or do.
+    on! {
+        connectivity::ECHO, () => ();
+        connectivity::TRY, (network, nodes) => connectivity::here(of_manager("have others start a sandbox")?, network, &nodes).await?;
+        ports::IN_USE, ports => ports::in_use_here(of_manager("ask for the ports of others")?, &ports).await;
+        traffic::COUNTED, () => traffic::here(&joined.kernel, &joined.state()).await?;
+        policies::FLOWS, which => policies::here(&joined.kernel, which).await?;
+        docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
+        services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;
+    }
+    // Requests of the API that a worker relays.
+    joined.require_manager("carry out commands of others")?;
+    let caller = Caller { joined, from, nonce };
+    on! {
+        routes::create_network, (request,) => networks::create(caller, request).await?;
+        routes::remove_network, (name,) => networks::remove(caller, &name).await?;
+        routes::apply, (request,) => services::apply(caller, request).await?;
+        routes::remove, (request,) => services::remove(caller, request).await?;
+        routes::remove_service, (name,) => services::remove_one(caller, &name).await?;
+        routes::move_service, (name, to) => services::move_to(caller, &name, &to.node).await?;
+        routes::drain_node, (node, request) => services::drain_node(caller, &node, !request.undo).await?;
+    }
+    Err(unknown())
+}

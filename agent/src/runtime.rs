@@ -1,0 +1,8 @@
+//! Task support: the supervisor, clocks and watch channels.
+//!
+//! A task that takes no cancellation token may be dropped at any `await`. That is safe because tasks are level-triggered: the
+//! next start finds whatever was left undone.
+
+pub(crate) mod clock;
+pub(crate) mod supervisor;
+pub(crate) mod watches;

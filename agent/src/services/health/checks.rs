@@ -1,0 +1,162 @@
+//! The checks that run: a task for each endpoint and check.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use gossip::service::{Health, HealthCheck, Probe};
+use gossip::{ClusterState, EndpointId};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::debug;
+
+use super::exec::{LOOK_AGAIN, Ways};
+use super::probe::{Target, probe};
+use super::records::Verdicts;
+use super::selection::Wanted;
+use super::state::{HealthState, Verdict, duration};
+
+/// Every check that runs. Dropped, it ends them with what they have started.
+pub(super) struct Checks {
+    running: BTreeMap<EndpointId, Vec<Running>>,
+    shared: Shared,
+}
+
+/// A check of one endpoint.
+struct Running {
+    target: Target,
+    check: HealthCheck,
+    verdict: watch::Receiver<Option<Verdict>>,
+    task: AbortOnDropHandle<()>,
+}
+
+/// What all checks share.
+#[derive(Clone)]
+struct Shared {
+    /// A verdict has changed.
+    changed: Arc<Notify>,
+    /// Bounds the probes under way.
+    permits: Arc<Semaphore>,
+    /// For commands.
+    ways: Arc<Ways>,
+}
+
+impl Checks {
+    /// None runs.
+    pub(super) fn new(ways: Ways) -> Self {
+        let permits = Arc::new(Semaphore::new(AT_ONCE));
+        let shared = Shared { changed: Arc::default(), permits, ways: Arc::new(ways) };
+        Self { running: BTreeMap::new(), shared }
+    }
+
+    /// Makes exactly these run: what goes on unchanged is left alone. A check that begins takes the endpoint to be as its record
+    /// in `state` says.
+    pub(super) fn follow(
+        &mut self,
+        mut wanted: BTreeMap<EndpointId, Wanted>,
+        state: &ClusterState,
+        now_unix_ms: u64,
+    ) {
+        self.running.retain(|id, _| wanted.contains_key(id));
+        for (id, running) in &mut self.running {
+            let Some(wanted) = wanted.get_mut(id) else { continue };
+            running.retain(|running| {
+                running.target == wanted.target
+                    && wanted.checks.contains(&running.check)
+                    && !running.task.is_finished()
+            });
+            wanted.checks.retain(|check| !running.iter().any(|running| running.check == *check));
+        }
+        for (id, wanted) in wanted {
+            let known = state.health.get(&id).map(|known| known.health);
+            let known = known.or(wanted.serves.then_some(Health::Healthy));
+            let age = Duration::from_millis(now_unix_ms.saturating_sub(wanted.started_unix_ms));
+            let running = self.running.entry(id).or_default();
+            for check in wanted.checks {
+                debug!(endpoint = %id.short(), ?check, "a health check begins");
+                running.push(self.shared.start(wanted.target.clone(), check, age, known));
+            }
+        }
+    }
+
+    /// The worst verdict on each endpoint that is checked; `None` as long as one of its checks has none.
+    pub(super) fn verdicts(&self) -> Verdicts {
+        let worst = |running: &Vec<Running>| {
+            let verdicts = running.iter().map(|running| running.verdict.borrow().clone());
+            let verdicts: Option<Vec<_>> = verdicts.collect();
+            verdicts?.into_iter().max_by_key(|verdict| verdict.health)
+        };
+        self.running.iter().map(|(id, running)| (*id, worst(running))).collect()
+    }
+
+    /// Returns when a verdict has changed since the last call. Cancel-safe.
+    pub(super) async fn changed(&self) {
+        self.shared.changed.notified().await;
+    }
+}
+
+impl Shared {
+    fn start(
+        &self,
+        target: Target,
+        check: HealthCheck,
+        age: Duration,
+        known: Option<Health>,
+    ) -> Running {
+        let now = Instant::now();
+        let state = HealthState::new(&check, now, age, known.unwrap_or(Health::Starting));
+        // one that is about to be probed is not called starting first: it may serve already, for a service without a check
+        let told = known.is_some() || state.due() > now;
+        let (tell, verdict) = watch::channel(told.then(|| state.verdict().clone()));
+        let task = follow(self.clone(), target.clone(), check.clone(), state, tell);
+        Running { target, check, verdict, task: AbortOnDropHandle::new(tokio::spawn(task)) }
+    }
+
+    fn tell(&self, tell: &watch::Sender<Option<Verdict>>, verdict: &Verdict) {
+        let changes = tell.send_if_modified(|told| {
+            let changes = told.as_ref().is_none_or(|told| told.health != verdict.health);
+            *told = Some(verdict.clone());
+            changes
+        });
+        if changes {
+            self.changed.notify_one();
+        }
+    }
+}
+
+/// Probes an endpoint again and again, never twice at a time.
+async fn follow(
+    shared: Shared,
+    target: Target,
+    check: HealthCheck,
+    mut state: HealthState,
+    tell: watch::Sender<Option<Verdict>>,
+) {
+    let mut way = None;
+    while matches!(check.probe, Probe::Exec { .. }) && way.is_none() {
+        match shared.ways.find(target.inside).await {
+            Ok(found) => way = Some(found),
+            // no use in trying, so this is said at once
+            Err(output) => {
+                shared.tell(&tell, &Verdict { health: Health::Unhealthy, output });
+                tokio::time::sleep(LOOK_AGAIN).await;
+            }
+        }
+    }
+    loop {
+        tokio::time::sleep_until(state.due().into()).await;
+        if let Some(way) = &way {
+            way.ready().await;
+        }
+        // never closed
+        let Ok(permit) = shared.permits.acquire().await else { return };
+        let begun = Instant::now();
+        let outcome = probe(&target, way.as_ref(), &check.probe, duration(check.timeout_ms)).await;
+        drop(permit);
+        state.handle_outcome(begun, Instant::now(), outcome);
+        shared.tell(&tell, state.verdict());
+    }
+}
+
+/// Most probes under way. Those that wait are late, not failed.
+const AT_ONCE: usize = 64;

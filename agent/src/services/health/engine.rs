@@ -1,0 +1,57 @@
+//! What a container engine says of its containers' health. Pure.
+
+use gossip::EndpointId;
+
+use super::records::Verdicts;
+use super::state::Verdict;
+use crate::docker_engine::Containers;
+
+/// Adds what the engine `said` of its endpoints to the verdicts of services' own checks. As in Compose, a check that a service has stands in for
+/// the container's. `said` is `None` before the engine was asked.
+pub(super) fn add<'a>(
+    verdicts: &mut Verdicts,
+    engines: impl IntoIterator<Item = &'a EndpointId>,
+    said: Option<&Containers>,
+) {
+    for id in engines {
+        let verdict = match said.map(|said| said.get(id).and_then(|told| told.health)) {
+            None => None,
+            Some(Some(health)) => Some(Verdict { health, output: SAYS.into() }),
+            // without a check of its own
+            Some(None) => continue,
+        };
+        verdicts.entry(*id).or_insert(verdict);
+    }
+}
+
+/// The engine keeps what its check printed.
+const SAYS: &str = "as docker ps shows";
+
+#[cfg(test)]
+mod tests {
+    use gossip::service::Health;
+
+    use super::*;
+    use crate::docker_engine::Told;
+
+    #[test]
+    fn an_engines_word_counts_where_no_service_checks() {
+        let id = |n| EndpointId::from_bytes([n; 16]);
+        let ids = [id(1), id(2), id(3)];
+        let checked = Some(Verdict { health: Health::Healthy, output: "200 OK".into() });
+        let checks = Verdicts::from([(id(1), checked.clone())]);
+
+        let mut verdicts = checks.clone();
+        add(&mut verdicts, &ids, None);
+        assert_eq!(verdicts, [(id(1), checked.clone()), (id(2), None), (id(3), None)].into());
+
+        let mut verdicts = checks;
+        let told = |health| Told { id: "c0ffee".into(), health };
+        let ill = told(Some(Health::Unhealthy));
+        let said = [(id(1), ill.clone()), (id(2), ill), (id(3), told(None))].into();
+        add(&mut verdicts, &ids, Some(&said));
+        assert_eq!(verdicts.len(), 2, "the third has no check");
+        assert_eq!(verdicts[&id(1)], checked);
+        assert_eq!(verdicts[&id(2)].as_ref().map(|said| said.health), Some(Health::Unhealthy));
+    }
+}

@@ -1,0 +1,142 @@
+//! A command inside a sandbox, started by who confined what runs there: the agent, root on its host, starts none itself.
+//!
+//! ```text
+//!   a container of Docker's ----------> Docker's own exec
+//!   what `overlayd run` has started --> that `overlayd run`, which starts it beside its command (`sandbox::beside`)
+//!   any other sandbox ----------------> nobody
+//! ```
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use gossip::EndpointId;
+use keeper::process::Process;
+use sandbox::Done;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+
+use super::state::Outcome;
+use crate::docker_engine::{Container, Containers};
+
+/// What is known of a sandbox's inside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Inside {
+    /// It is that of the container which Docker has this endpoint for.
+    Docker(EndpointId),
+    /// This process is in it.
+    Process(Process),
+    /// Nothing.
+    Unknown,
+}
+
+/// What finds the ways into sandboxes.
+#[derive(Clone, Debug)]
+pub(crate) struct Ways {
+    /// Where `overlayd run` listens.
+    pub(crate) run_dir: PathBuf,
+    /// Docker's socket.
+    pub(crate) docker: PathBuf,
+    /// What Docker has, once it was asked.
+    pub(crate) containers: watch::Receiver<Option<Containers>>,
+}
+
+/// A way into one sandbox.
+#[derive(Debug)]
+pub(super) enum Way {
+    /// By Docker.
+    Docker(Container),
+    /// By the `overlayd run` that listens here.
+    Run(PathBuf),
+}
+
+impl Ways {
+    /// The way into a sandbox. Of a container that Docker has not told of yet, it is waited for.
+    ///
+    /// # Errors
+    /// There is none: for people, with what to do instead.
+    pub(super) async fn find(&self, inside: Inside) -> Result<Way, String> {
+        let found = match inside {
+            Inside::Docker(id) => {
+                let mut told = self.containers.clone();
+                let is_known = |told: &Option<Containers>| {
+                    told.as_ref().is_some_and(|containers| containers.contains_key(&id))
+                };
+                let told = told.wait_for(is_known).await;
+                let container =
+                    told.ok().and_then(|told| Some(told.as_ref()?.get(&id)?.id.clone()));
+                container.map(|id| Way::Docker(Container::new(&self.docker, id)))
+            }
+            Inside::Process(process) => {
+                let socket = sandbox::check_socket(&self.run_dir, process.pid);
+                match socket.exists() {
+                    true => Some(Way::Run(socket)),
+                    false => Container::of(&self.docker, process).await.map(Way::Docker),
+                }
+            }
+            Inside::Unknown => None,
+        };
+        found.ok_or_else(|| NO_WAY.to_owned())
+    }
+}
+
+impl Way {
+    /// Returns when who leads there answers: while Docker is replaced, its containers are neither well nor ill.
+    pub(super) async fn ready(&self) {
+        if let Self::Docker(container) = self {
+            container.ready().await;
+        }
+    }
+
+    /// Runs a command until it ends. Dropped, it ends the command.
+    pub(super) async fn run(&self, command: &[String]) -> Outcome {
+        let program = command.first().map_or("", String::as_str);
+        let done = match self {
+            Self::Docker(container) => container.run(command).await,
+            Self::Run(socket) => ask(socket, command).await.unwrap_or_else(|error| {
+                Err(format!("the `overlayd run` that started it does not answer: {error}"))
+            }),
+        };
+        let Done { status, output } = done.map_err(|why| format!("cannot run {program}: {why}"))?;
+        let output = String::from_utf8_lossy(&output).trim().to_owned();
+        match status {
+            Some(0) => Ok(output),
+            Some(status) if output.is_empty() => {
+                Err(format!("{program} ended with status {status}"))
+            }
+            Some(status) => Err(format!("status {status}: {output}")),
+            None => Err(format!("{program} was killed")),
+        }
+    }
+}
+
+/// Asks an `overlayd run`, which ends the command when the connection does.
+async fn ask(socket: &Path, command: &[String]) -> io::Result<Result<Done, String>> {
+    let mut stream = UnixStream::connect(socket).await?;
+    let mut line = serde_json::to_vec(command)?;
+    line.push(b'\n');
+    stream.write_all(&line).await?;
+    let mut answer = Vec::new();
+    stream.take(LONGEST_ANSWER).read_to_end(&mut answer).await?;
+    Ok(serde_json::from_slice(&answer)?)
+}
+
+/// How soon a way is looked for again where there was none.
+pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(30);
+/// The health output of an endpoint in which no command can be run.
+pub(crate) const NO_WAY: &str = "no command can be run inside it, only in Docker's containers and what `overlayd run` started: \
+                      give the service `x-overlayd: {healthcheck: {tcp: PORT}}`, or `http`";
+const LONGEST_ANSWER: u64 = 64 * 1024;
+
+#[cfg(test)]
+mod tests {
+    use gossip::service::EndpointHealth;
+
+    use super::*;
+
+    #[test]
+    fn a_record_has_room_for_why_there_is_no_way_and_what_to_do() {
+        assert_eq!(EndpointHealth::cut(NO_WAY), NO_WAY);
+    }
+}

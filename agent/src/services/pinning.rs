@@ -1,0 +1,357 @@
+//! Where services of one replica are. Each host that runs one has data of its own, so traffic must not follow whoever is there at the moment: not while a
+//! container restarts, and not while its host is cut off. Managers write down where the first one is, and which hosts have had one beside it or before. It
+//! moves
+//! - by command;
+//! - when its node is removed, or may not serve any more;
+//! - by itself once nothing has served there for a moment, to a host that never had one: whoever starts one there means it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::error::Failure;
+use api::routes;
+use api::types::MoveRequest;
+use desired::Unreachable;
+use gossip::service::{Home, Service};
+use gossip::{Body as _, ClusterState, Endpoint, MemberState, NodeId, ServiceId};
+use requests::names;
+use requests::names::find_one_service;
+use requests::plan;
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::cluster::joined::{Answers, Joined};
+use crate::cluster::reachability::{Host, host};
+use crate::cluster::rpc::Caller;
+use crate::runtime::clock::until;
+
+/// Looks after homes for the life of a membership.
+pub(crate) async fn run(
+    joined: Arc<Joined>,
+    mut unreachable: watch::Receiver<Arc<Unreachable>>,
+) -> anyhow::Result<()> {
+    let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
+    let mut tunnels = joined.tunnels.subscribe();
+    joined.caught_up().await;
+    let mut homes = Homes::default();
+    loop {
+        let state = states.borrow_and_update().clone();
+        members.borrow_and_update();
+        tunnels.borrow_and_update();
+        let ended = unreachable.borrow_and_update().ended.clone();
+        let now = Instant::now();
+        // of a node that was only never asked nobody knows
+        let is_lost = |node| {
+            joined.tunnels.borrow().get(&node) == Some(&Answers::No)
+                && host(&joined, node) == Host::Lost
+        };
+        let is_gone = |one: &Endpoint| ended.contains(&one.body.id) || is_lost(one.node);
+        let (words, mut next) = match joined.is_manager() {
+            true => homes.look(&state, most_answer(&joined, &state), is_gone, now),
+            false => (Vec::new(), None),
+        };
+        if !words.is_empty() {
+            for Home { service, node, .. } in &words {
+                let node = node.map(|node| state.node_name(node));
+                info!(service, node, "where a service of one replica is");
+            }
+            if let Err(error) = joined.write(words.iter().map(Home::draft).collect()).await {
+                warn!(%error, "where services are is not written");
+                next = Some(now + HOLD);
+            }
+        }
+        tokio::select! {
+            // cancel-safe: watches
+            changed = states.changed() => changed?,
+            changed = members.changed() => changed?,
+            changed = tunnels.changed() => changed?,
+            changed = unreachable.changed() => changed?,
+            // cancel-safe: a point in time
+            () = until(next) => {}
+        }
+    }
+}
+
+/// Whether most members answer: else it is more likely this one that is cut off.
+fn most_answer(joined: &Joined, state: &ClusterState) -> bool {
+    let members = joined.members();
+    let answers = |id: &&NodeId| {
+        **id == joined.id || members.0.get(id).is_some_and(|m| m.state == MemberState::Alive)
+    };
+    2 * state.nodes.keys().filter(answers).count() > state.nodes.len()
+}
+
+/// What managers remember of homes beside the records.
+#[derive(Debug, Default)]
+struct Homes {
+    /// Since when nothing serves at a service's home.
+    ended: BTreeMap<ServiceId, Instant>,
+    /// Since when a node has one beside it.
+    beside: BTreeMap<(ServiceId, NodeId), Instant>,
+}
+
+impl Homes {
+    /// What is to be written, and when to look again if nothing happens. Endpoints that are `gone` have no record yet that says so. Only while `most`
+    /// members answer a service gets a home, or moves by itself.
+    fn look(
+        &mut self,
+        state: &ClusterState,
+        most: bool,
+        gone: impl Fn(&Endpoint) -> bool,
+        now: Instant,
+    ) -> (Vec<Home>, Option<Instant>) {
+        let (ended, beside) = (take(&mut self.ended), take(&mut self.beside));
+        let (mut words, mut next) = (Vec::new(), None::<Instant>);
+        // of two with one name, the home is the one's that has it
+        for service in state.services.values().filter(|service| service.conflict.is_none()) {
+            if !service.body.spec.one_replica || service.external().next().is_some() {
+                // once it is one again, it is where it serves then
+                if service.home.as_ref().is_some_and(|home| home.node.is_some()) {
+                    words.push(after(service, None, []));
+                }
+                continue;
+            }
+            let backends = state.backends_of(service);
+            let Some(home) = state.home(service, &backends).map(|node| node.id) else {
+                continue;
+            };
+            let Some(said) = service.home.as_ref().filter(|said| said.node == Some(home)) else {
+                words.extend(most.then(|| after(service, Some(home), [])));
+                continue;
+            };
+            let fit = backends.iter().filter(|b| b.is_fit() && !gone(b.endpoint));
+            let fit: Vec<&Endpoint> = fit.map(|backend| backend.endpoint).collect();
+            let is_new = |endpoint: &&&Endpoint| {
+                endpoint.node != home && !said.others.contains(&endpoint.node)
+            };
+            let mut again = |at: Instant| next = Some(next.map_or(at, |next| next.min(at)));
+            if fit.iter().any(|endpoint| endpoint.node == home) {
+                let mut others = BTreeSet::new();
+                for node in fit.iter().filter(is_new).map(|endpoint| endpoint.node) {
+                    let since = beside.get(&(service.id, node)).copied().unwrap_or(now);
+                    self.beside.insert((service.id, node), since);
+                    // the home's host may have died a moment ago
+                    match since + HOLD <= now {
+                        true => _ = others.insert(node),
+                        false => again(since + HOLD),
+                    }
+                }
+                if !others.is_empty() && said.others.len() < Home::MOST {
+                    words.push(after(service, Some(home), others));
+                }
+            } else if most {
+                let since = ended.get(&service.id).copied().unwrap_or(now);
+                self.ended.insert(service.id, since);
+                match fit.iter().filter(is_new).min_by_key(|endpoint| endpoint.claimed) {
+                    Some(new) if since + HOLD <= now => {
+                        words.push(after(service, Some(new.node), []));
+                    }
+                    Some(_) => again(since + HOLD),
+                    None => {}
+                }
+            }
+        }
+        (words, next)
+    }
+}
+
+/// The next word on where a service is; `also` had one beside it.
+fn after(service: &Service, node: Option<NodeId>, also: impl IntoIterator<Item = NodeId>) -> Home {
+    let before = service.home.as_ref();
+    let is_move = before.is_none_or(|home| home.node != node);
+    let revision = before.map_or(0, |home| home.revision) + u64::from(is_move);
+    let known = before.into_iter().flat_map(|home| home.others.iter().copied().chain(home.node));
+    let others = known.chain(also).filter(|other| node.is_some_and(|node| node != *other));
+    let others = others.collect::<BTreeSet<_>>().into_iter().take(Home::MOST).collect();
+    Home { service: service.body.spec.full_name(), revision, node, others }
+}
+
+/// Has a service of one replica serve on another node, here or, on a worker, through a manager.
+///
+/// # Errors
+/// Unknown or ambiguous, nothing to move or nothing there, another's service, or no manager that answers.
+pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Result<(), Failure> {
+    let Caller { joined, from, .. } = caller;
+    let state = joined.state();
+    let (service, node) = (find_one_service(&state, service)?, names::find_node(&state, node)?);
+    if caller.relays() {
+        let is_there = |state: &ClusterState, _: &_| {
+            let home = state.services.get(&service.id).and_then(|service| service.home.as_ref());
+            home.is_some_and(|home| home.node == Some(node))
+        };
+        let request = (service.id.to_string(), MoveRequest { node: node.to_string() });
+        return caller.relay(routes::move_service, request, is_there).await.map(drop);
+    }
+    let (name, on) = (service.name(), state.node_name(node));
+    if !state.is_manager(from) && service.body.requested_by != from {
+        return Err(plan::not_yours("service", &name, service.body.requested_by, &state));
+    }
+    if !service.body.spec.one_replica {
+        let message = format!("service {name} serves wherever it runs: there is nothing to move");
+        return Err(Failure::conflict("many_replicas", message)
+            .hint(format!("overlayd service drain {name} BACKEND keeps new flows from one")));
+    }
+    let backends = state.backends_of(service);
+    let serves = backends.iter().any(|b| b.is_fit() && b.endpoint.node == node);
+    if !serves || host(joined, node) == Host::Lost {
+        let message = format!("nothing on {on} can serve {name}");
+        return Err(Failure::conflict("no_backend", message)
+            .hint(format!("start its container there first; overlayd service ps {name}")));
+    }
+    let elsewhere = backends.iter().filter(|b| b.is_fit()).map(|b| b.endpoint.node);
+    let word = after(service, Some(node), elsewhere);
+    // also if it seems to be there: it outranks what managers say by themselves at this moment
+    let word = Home { revision: word.revision + 1, ..word };
+    joined.write(vec![word.draft()]).await?;
+    Ok(())
+}
+
+/// From the end of the last one at home until another host may have it: containers restart, and are made anew.
+const HOLD: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::Cluster;
+
+    struct Scene {
+        cluster: Cluster,
+        homes: Homes,
+        db: ServiceId,
+        app: gossip::NetworkId,
+        now: Instant,
+    }
+
+    impl Scene {
+        fn new() -> Self {
+            let mut cluster = Cluster::new(4);
+            let app = cluster.network(0, "app", "10.0.0.0/24");
+            let db = cluster.service(0, app, "db", "10.0.0.100");
+            cluster.state.services.get_mut(&db).expect("made").body.spec.one_replica = true;
+            Self { cluster, homes: Homes::default(), db, app, now: Instant::now() }
+        }
+
+        fn start(&mut self, node: usize, address: &str) -> gossip::EndpointId {
+            let id = self.cluster.endpoint(node, self.app, address, address);
+            self.cluster.body(id).service = Some("db".into());
+            id
+        }
+
+        /// Writes what is to be written, and says where the service is then.
+        fn home_after(&mut self, seconds: u64, lost: &[usize]) -> Option<usize> {
+            self.now += Duration::from_secs(seconds);
+            let lost: Vec<_> = lost.iter().map(|node| self.cluster.node(*node)).collect();
+            let is_lost = |one: &Endpoint| lost.contains(&one.node);
+            let (moves, _) =
+                self.homes.look(&self.cluster.state, lost.len() < 2, is_lost, self.now);
+            let service = self.cluster.state.services.get_mut(&self.db).expect("made");
+            for home in moves {
+                service.home = Some(home);
+            }
+            let home = service.home.as_ref()?.node?;
+            (0..4).find(|node| self.cluster.node(*node) == home)
+        }
+
+        fn end(&mut self, endpoint: gossip::EndpointId) {
+            self.cluster.state.endpoints.remove(&endpoint);
+        }
+    }
+
+    #[test]
+    fn traffic_waits_for_a_container_that_restarts_and_never_goes_to_one_that_was_beside() {
+        let mut scene = Scene::new();
+        assert_eq!(scene.home_after(0, &[]), None);
+        let first = scene.start(1, "10.0.0.2");
+        assert_eq!(scene.home_after(0, &[]), Some(1));
+        let second = scene.start(2, "10.0.0.3");
+        scene.home_after(0, &[]);
+        assert_eq!(scene.home_after(10, &[]), Some(1));
+        scene.end(first);
+        assert_eq!(scene.home_after(1, &[]), Some(1), "it restarts");
+        scene.end(second);
+        scene.start(2, "10.0.0.4");
+        scene.homes = Homes::default();
+        scene.home_after(0, &[]);
+        assert_eq!(scene.home_after(60, &[]), Some(1), "all started again, after a power cut");
+        scene.start(1, "10.0.0.5");
+        assert_eq!(scene.home_after(0, &[]), Some(1));
+        scene.home_after(0, &[1]);
+        assert_eq!(scene.home_after(60, &[1]), Some(1), "its host is dead, or cut off");
+    }
+
+    #[test]
+    fn a_service_moves_to_where_it_is_started_after_it_has_ended() {
+        let mut scene = Scene::new();
+        let first = scene.start(1, "10.0.0.2");
+        scene.home_after(0, &[]);
+        scene.end(first);
+        assert_eq!(scene.home_after(0, &[]), Some(1));
+        let second = scene.start(2, "10.0.0.3");
+        assert_eq!(scene.home_after(1, &[]), Some(1), "it may restart where it was");
+        assert_eq!(scene.home_after(10, &[]), Some(2));
+        scene.end(second);
+        scene.home_after(0, &[]);
+        let old = scene.start(1, "10.0.0.4");
+        assert_eq!(scene.home_after(60, &[]), Some(2), "what is there is older");
+        scene.end(old);
+        // its host dies, and it is started elsewhere before anybody knows
+        scene.start(2, "10.0.0.5");
+        scene.home_after(0, &[]);
+        let third = scene.start(3, "10.0.0.6");
+        scene.home_after(0, &[]);
+        scene.home_after(3, &[2]);
+        assert_eq!(scene.home_after(10, &[2]), Some(3));
+        assert_eq!(scene.home_after(0, &[]), Some(3), "the old host is back");
+        scene.end(third);
+        scene.cluster.state.nodes.remove(&scene.cluster.node(3));
+        assert_eq!(scene.home_after(0, &[]), Some(2), "its node was removed");
+    }
+
+    #[test]
+    fn who_hears_of_few_others_moves_nothing_until_he_knows_more() {
+        let mut scene = Scene::new();
+        let first = scene.start(1, "10.0.0.2");
+        assert_eq!(scene.home_after(0, &[0, 3]), None);
+        assert_eq!(scene.home_after(0, &[]), Some(1));
+        scene.end(first);
+        scene.start(2, "10.0.0.3");
+        scene.home_after(0, &[0, 3]);
+        assert_eq!(scene.home_after(60, &[0, 3]), Some(1));
+        assert_eq!(scene.home_after(0, &[]), Some(1), "what happened meanwhile is on its way");
+        assert_eq!(scene.home_after(10, &[]), Some(2));
+    }
+
+    #[test]
+    fn a_service_whose_name_is_anothers_says_nothing_of_the_home() {
+        let mut scene = Scene::new();
+        scene.start(1, "10.0.0.2");
+        let another = ServiceId::from_bytes([9; 16]);
+        let service = scene.cluster.state.services.get_mut(&scene.db).expect("made");
+        service.conflict = Some(another);
+        assert_eq!(scene.home_after(0, &[]), None);
+    }
+
+    #[test]
+    fn one_that_was_many_is_where_it_serves_then() {
+        let mut scene = Scene::new();
+        scene.start(1, "10.0.0.2");
+        scene.home_after(0, &[]);
+        scene.start(2, "10.0.0.3");
+        // it has restarted: the other one's date is the first
+        let node = scene.cluster.node(1);
+        let ends = scene.cluster.state.endpoints.clone();
+        ends.values()
+            .filter(|e| e.node == node)
+            .for_each(|e| scene.cluster.edit(e.body.id).claimed.0 = gossip::Hlc(u64::MAX));
+        assert_eq!(scene.home_after(0, &[]), Some(1));
+        let mut home_as = |one| {
+            let service = scene.cluster.state.services.get_mut(&scene.db).expect("made");
+            service.body.spec.one_replica = one;
+            scene.home_after(0, &[])
+        };
+        assert_eq!(home_as(false), None);
+        assert_eq!(home_as(true), Some(2));
+    }
+}

@@ -1,0 +1,257 @@
+//! Whether processes or endpoints have the ports that a plan publishes, asked of the nodes that would publish them before anything is
+//! written.
+//!
+//! ```text
+//!   plan --> each node that would publish: which of these ports has somebody? --> nobody:           go on
+//!    ^                                                                       --> one that was given: refused, naming process and node
+//!    +--------- choose others <--------------------------------------------- --> one that was chosen
+//! ```
+//! A node that does not answer stops nothing: its own status says what it cannot hold.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use api::error::Failure;
+use api::types::ApplyRequest;
+use gossip::service::{Protocol, PublishMode, PublishedPort};
+use gossip::{ClusterState, MemberState, NetworkId, NodeId};
+use keeper::in_use::PortInUse;
+use keeper::ports::HostPort;
+use requests::plan::{self, Asker, NetworkRef, Plan, Wanted};
+
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc;
+use crate::ports::{IN_USE, in_use_here, per_endpoint};
+
+/// The ports that each node is asked for.
+type Questions = BTreeMap<NodeId, Vec<PublishedPort>>;
+
+/// The plan of an apply, whose ports nobody has on the nodes that answer.
+///
+/// # Errors
+/// As [`of_apply`](plan::of_apply); or a process has a port that the request gives.
+pub(super) async fn plan_of_apply(
+    joined: &Joined,
+    request: &ApplyRequest,
+    asker: Asker,
+) -> Result<Plan, Failure> {
+    let (mut avoid, mut silent) = (BTreeSet::new(), BTreeSet::new());
+    let mut rounds = 0;
+    loop {
+        let state = joined.state();
+        let mut plan = plan::of_apply_avoiding(&state, request, asker, &avoid)?;
+        let (mut questions, mut taken) = questions(&state, &plan);
+        questions.retain(|node, _| !silent.contains(node));
+        taken.extend(ask_all(joined, questions, &mut silent).await);
+        // what is known of a node's endpoints is as old as its last word
+        taken.retain(|(node, _)| !silent.contains(node));
+        taken.sort_by_key(|(node, taken)| (taken.port, *node));
+        let chosen = chosen(&plan);
+        let number = |(_, taken): &(NodeId, PortInUse)| (taken.port.protocol, taken.port.port);
+        let is_over =
+            rounds == ROUNDS || !taken.iter().any(|taken| chosen.contains(&number(taken)));
+        // one that Compose started on a network of its host alone lets go when it is started again, as `status` says
+        let is_own = |(_, taken): &(NodeId, PortInUse)| {
+            taken.is_dockers() && taken.project.as_ref() == Some(&request.project)
+        };
+        let later = request.ports_later || taken.iter().all(is_own);
+        if taken.is_empty() || is_over && later {
+            let later = |what| format!("{what}; it is published there once it is free");
+            plan.notices.extend(named(&state, &taken).into_iter().map(later));
+            plan.notices.extend(unasked(&state, &silent));
+            return Ok(plan);
+        }
+        let is_given = taken.iter().any(|taken| !chosen.contains(&number(taken)));
+        if is_over || is_given && !later {
+            return Err(refused(&state, &taken));
+        }
+        rounds += 1;
+        avoid.extend(taken.iter().map(number));
+    }
+}
+
+/// What each node is asked: the ports that it would publish, but for those that it publishes for the same service already. And which of them
+/// endpoints there publish themselves: that is known without asking.
+fn questions(state: &ClusterState, plan: &Plan) -> (Questions, Vec<(NodeId, PortInUse)>) {
+    let published_by = per_endpoint::published(state);
+    let (mut questions, mut taken) = (Questions::new(), Vec::new());
+    for wanted in &plan.services {
+        let networks = known_networks(wanted).collect();
+        let existing = wanted.existing.and_then(|id| state.services.get(&id));
+        let existing = existing.map(|service| service.body.spec.ports.iter().zip(&service.ports));
+        let published: Vec<_> = existing
+            .into_iter()
+            .flatten()
+            .filter(|(_, claimed)| claimed.conflict.is_none())
+            .map(|(port, _)| port)
+            .collect();
+        for port in &wanted.spec.ports {
+            let place = |p: &PublishedPort| {
+                (p.protocol, p.published, p.count, p.mode, p.host_ip, p.interface.clone())
+            };
+            let is_published = |node: &NodeId| {
+                let mut same = published.iter().filter(|published| place(published) == place(port));
+                same.any(|published| allows(&published.nodes, *node))
+            };
+            // a port of all addresses is one of the families that its network carries
+            let host_ip = port.host_ip.or_else(|| only_family(state, plan, wanted));
+            let asked = PublishedPort { host_ip, ..port.clone() };
+            let nodes = would_publish(state, wanted, port);
+            for node in nodes.into_iter().filter(|node| !is_published(node)) {
+                let own = published_by.get(&node).map_or(&[][..], Vec::as_slice);
+                let own = per_endpoint::in_the_way(state, own, port, host_ip, &networks);
+                taken.extend(own.into_iter().map(|port| (node, port)));
+                questions.entry(node).or_default().push(asked.clone());
+            }
+        }
+    }
+    (questions, taken)
+}
+
+fn known_networks(wanted: &Wanted) -> impl Iterator<Item = NetworkId> {
+    wanted.networks.keys().filter_map(|network| match network {
+        NetworkRef::Known(id) => Some(*id),
+        NetworkRef::New(_) => None,
+    })
+}
+
+/// The nodes on which a port would be published now.
+fn would_publish(state: &ClusterState, wanted: &Wanted, port: &PublishedPort) -> BTreeSet<NodeId> {
+    let mut nodes: BTreeSet<_> = match port.mode {
+        PublishMode::Ingress => state.nodes.keys().copied().collect(),
+        PublishMode::Host => {
+            let backends = state.selected(&wanted.spec, known_networks(wanted));
+            let nodes = backends.into_iter().map(|endpoint| endpoint.node);
+            nodes.filter(|node| allows(&wanted.nodes, *node)).collect()
+        }
+    };
+    nodes.retain(|node| allows(&port.nodes, *node));
+    nodes
+}
+
+/// Every address of the one family that the service's networks have, if it is one.
+fn only_family(state: &ClusterState, plan: &Plan, wanted: &Wanted) -> Option<IpAddr> {
+    let families = wanted.networks.keys().filter_map(|network| match network {
+        NetworkRef::Known(id) => {
+            let body = &state.networks.get(id)?.body;
+            Some((body.subnet4.is_some(), body.subnet6.is_some()))
+        }
+        NetworkRef::New(name) => {
+            let network = plan.create_networks.iter().find(|network| network.name == *name)?;
+            Some((network.ipv4 != Some(false), network.ipv6 != Some(false)))
+        }
+    });
+    match families.reduce(|a, b| (a.0 || b.0, a.1 || b.1)) {
+        Some((true, false)) => Some(Ipv4Addr::UNSPECIFIED.into()),
+        Some((false, true)) => Some(Ipv6Addr::UNSPECIFIED.into()),
+        _ => None,
+    }
+}
+
+fn allows(nodes: &BTreeSet<NodeId>, node: NodeId) -> bool {
+    nodes.is_empty() || nodes.contains(&node)
+}
+
+/// The ports that the planner has chosen, which may be others as well.
+fn chosen(plan: &Plan) -> BTreeSet<(Protocol, u16)> {
+    let ports = plan
+        .services
+        .iter()
+        .flat_map(|wanted| wanted.chosen.keys().filter_map(|index| wanted.spec.ports.get(*index)));
+    ports.flat_map(|port| port.ports().map(|number| (port.protocol, number))).collect()
+}
+
+/// Asks nodes for what others have of their ports; who says nothing is `silent` then.
+async fn ask_all(
+    joined: &Joined,
+    questions: Questions,
+    silent: &mut BTreeSet<NodeId>,
+) -> Vec<(NodeId, PortInUse)> {
+    let members = joined.members();
+    let is_down =
+        |node: &NodeId| members.0.get(node).is_some_and(|member| member.state == MemberState::Down);
+    let (down, up): (BTreeSet<_>, _) = questions.keys().copied().partition(is_down);
+    let questions = &questions;
+    let (taken, unheard) = rpc::gather(up, |node| async move {
+        let ports = &questions[&node];
+        let in_use = match node == joined.id {
+            true => in_use_here(joined, ports).await,
+            false => believed(ports, IN_USE.ask(joined, node, ports).await?),
+        };
+        Ok(in_use.into_iter().map(|port| (node, port)).collect::<Vec<_>>())
+    })
+    .await;
+    silent.extend(&down | &unheard);
+    taken.concat()
+}
+
+/// What counts of what a node says: what it was asked, in no more words than fit a message.
+fn believed(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<PortInUse> {
+    let is_asked = |at: &HostPort| asked.iter().any(|port| port.has(at.protocol, at.port));
+    said.retain(|taken| is_asked(&taken.port));
+    for taken in &mut said {
+        taken.by = taken.by.chars().take(LONGEST_OWNER).collect();
+    }
+    said
+}
+
+fn refused(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Failure {
+    let hint = "stop what has it, publish another port, leave that node out of the port's nodes, or apply with --ports-later";
+    let refusal = |message| Failure::conflict("port_taken", message).hint(hint);
+    let refusals = named(state, taken).into_iter().map(refusal).collect();
+    Failure::several(refusals).expect("something is taken")
+}
+
+/// Who has which port where.
+fn named(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Vec<String> {
+    let name = |(node, PortInUse { port, by, .. }): &(NodeId, PortInUse)| {
+        format!("port {port} is taken by {by} on {}", state.node_name(*node))
+    };
+    let mut names: Vec<_> = taken.iter().take(NAMED).map(name).collect();
+    if let Some(more) = taken.len().checked_sub(NAMED).filter(|more| *more > 0) {
+        names.push(format!("and so are {more} more"));
+    }
+    names
+}
+
+/// What to say of nodes that could not be asked.
+fn unasked(state: &ClusterState, silent: &BTreeSet<NodeId>) -> Option<String> {
+    if silent.is_empty() {
+        return None;
+    }
+    let names: Vec<_> = silent.iter().take(NAMED).map(|node| state.node_name(*node)).collect();
+    let more = match silent.len().saturating_sub(NAMED) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    Some(format!(
+        "no answer from {}{more}: whether the ports are free there shows in overlayd status there",
+        names.join(", ")
+    ))
+}
+
+/// How often other ports are chosen in place of taken ones.
+const ROUNDS: u32 = 8;
+/// Ports or nodes that one message names.
+const NAMED: usize = 10;
+/// Characters of `nginx (pid 123)`: a process name has 15 at most.
+const LONGEST_OWNER: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_heard_on_what_it_was_asked_and_no_more() {
+        let asked = [PublishedPort { count: 3, ..PublishedPort::new(8080, 80) }];
+        let at = |protocol, port| HostPort { protocol, port, address: None };
+        let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
+        let ports = [at(tcp, 8079), at(tcp, 8080), at(udp, 8080), at(tcp, 8082), at(tcp, 8083)];
+        let said =
+            ports.map(|port| PortInUse { port, by: "x".repeat(1 << 16), project: None }).to_vec();
+        let believed = believed(&asked, said);
+        let heard: Vec<_> = believed.iter().map(|taken| taken.port).collect();
+        assert_eq!(heard, [at(tcp, 8080), at(tcp, 8082)]);
+        assert!(believed.iter().all(|taken| taken.by.len() == LONGEST_OWNER));
+    }
+}

@@ -1,0 +1,146 @@
+//! What comes and goes by services, by the counters in the namespaces of every member.
+//!
+//! ```text
+//!   each node      counters of its sandboxes and networks --> by service and backend, as it knows them
+//!   who is asked   all nodes, 2 s together --> sums, with names; a node that does not answer is named
+//! ```
+//! A flow is counted once, where its destination is translated: in the client's sandbox, or at the node that it came in by.
+
+mod counts;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::error::Failure;
+use api::types::{Traffic, TrafficOfBackend};
+use gossip::{ClusterState, EndpointId, NodeId, ServiceId};
+use requests::names;
+
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::Call;
+use crate::runtime::clock::unix_ms;
+
+pub(crate) use counts::{Counts, Row, here};
+
+/// Asks a node what it has counted.
+pub(crate) const COUNTED: Call<(), Vec<Row>> = Call::new("counted");
+
+/// The traffic of all services, as all members have counted it.
+///
+/// # Errors
+/// This node's own namespaces cannot be read.
+pub(crate) async fn of_all(joined: &Joined) -> Result<Traffic, Failure> {
+    let mut rows = here(&joined.kernel, &joined.state()).await?;
+    let (answers, silent) = COUNTED.ask_all(joined, &()).await;
+    rows.extend(answers.into_iter().flatten());
+    Ok(shown(&joined.state(), &rows, &silent))
+}
+
+/// Sums, by service and backend, also of backends that have nothing.
+fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traffic {
+    let mut sums: BTreeMap<(ServiceId, Place), Counts> = BTreeMap::new();
+    let mut places: BTreeMap<(ServiceId, std::net::IpAddr), EndpointId> = BTreeMap::new();
+    for service in state.services.values() {
+        for backend in state.backends_of(service) {
+            let id = backend.endpoint.body.id;
+            let addresses = backend.endpoint.body.addresses();
+            places.extend(addresses.map(|address| ((service.id, address), id)));
+            sums.entry((service.id, Place::Endpoint(id))).or_default();
+        }
+    }
+    for row in rows {
+        let Ok(service) = row.service.parse() else { continue };
+        let place = places.get(&(service, row.backend)).copied();
+        let place = place.map_or(Place::Gone(row.backend), Place::Endpoint);
+        sums.entry((service, place)).or_default().add(row.counts);
+    }
+    let known = sums.into_iter().filter_map(|((service, place), counts)| {
+        let (name, id) = (state.services.get(&service)?.name(), service.to_string());
+        let endpoint = match place {
+            Place::Endpoint(endpoint) => state.endpoints.get(&endpoint),
+            Place::Gone(_) => None,
+        };
+        let network = endpoint.and_then(|e| state.networks.get(&e.body.network));
+        Some(TrafficOfBackend {
+            service: name,
+            service_id: id,
+            backend: match place {
+                Place::Gone(address) => address.to_string(),
+                Place::Endpoint(id) => endpoint.map_or_else(|| id.short(), names::own_name),
+            },
+            backend_id: endpoint.map(|endpoint| endpoint.body.id.to_string()),
+            network: network.map(|network| network.settings.name.clone()),
+            node: endpoint.map(|endpoint| state.node_name(endpoint.node)),
+            connections: counts.connections,
+            sent_bytes: counts.sent_bytes,
+            received_bytes: counts.received_bytes,
+        })
+    });
+    let mut backends: Vec<_> = known.collect();
+    backends.sort_by(|a, b| {
+        let key = |row: &TrafficOfBackend| {
+            (row.service.clone(), row.service_id.clone(), row.network.clone(), row.backend.clone())
+        };
+        key(a).cmp(&key(b))
+    });
+    let mut silent: Vec<_> = silent.iter().map(|node| state.node_name(*node)).collect();
+    silent.sort();
+    Traffic { at_unix_ms: unix_ms(), backends, silent }
+}
+
+/// Whose traffic it is: an endpoint's, or that of an address that was one's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Place {
+    Endpoint(EndpointId),
+    Gone(std::net::IpAddr),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use desired::testing::Cluster;
+
+    #[test]
+    fn counts_of_all_nodes_are_summed_by_backend_and_those_without_are_shown() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24,fd00::/64");
+        let web = cluster.service(0, app, "web", "10.0.0.100");
+        for (node, addresses) in [(0, "10.0.0.2,fd00::2"), (1, "10.0.0.3")] {
+            let id = cluster.endpoint(node, app, &format!("w{node}"), addresses);
+            cluster.body(id).service = Some("web".into());
+        }
+        let row = |service: ServiceId, backend: &str, n: u64| Row {
+            service: service.to_string(),
+            backend: backend.parse().expect("an address"),
+            counts: Counts { connections: n, sent_bytes: 10 * n, received_bytes: 100 * n },
+        };
+        let other = ServiceId::from_bytes([0xee; 16]);
+        // a node may say anything
+        let most = Counts { connections: u64::MAX, sent_bytes: u64::MAX, received_bytes: 1 };
+        let absurd = Row { counts: most, ..row(web, "10.0.0.3", 0) };
+        let absurd = shown(&cluster.state, &[absurd.clone(), absurd], &BTreeSet::new());
+        let most = absurd.backends.iter().map(|b| b.connections).max();
+        assert_eq!(most, Some(u64::MAX));
+        let rows = [
+            row(web, "10.0.0.2", 1),
+            row(web, "fd00::2", 2),
+            row(web, "10.0.0.2", 4),
+            row(web, "10.0.0.9", 8),
+            row(other, "10.0.0.2", 16),
+        ];
+        let traffic = shown(&cluster.state, &rows, &[cluster.node(2)].into());
+        let said: Vec<_> = traffic
+            .backends
+            .iter()
+            .map(|b| (b.backend.as_str(), b.node.as_deref(), b.connections, b.received_bytes))
+            .collect();
+        assert_eq!(
+            said,
+            [
+                ("10.0.0.9", None, 8, 800),
+                ("w0", Some("host0"), 7, 700),
+                ("w1", Some("host1"), 0, 0)
+            ]
+        );
+        assert_eq!(traffic.silent, ["host2"]);
+    }
+}

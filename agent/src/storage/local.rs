@@ -1,0 +1,271 @@
+//! What only this host knows: its sandboxes, and the host-local numbers it has given out. Kept in `<data-dir>/local`.
+
+mod format;
+mod legacy;
+mod load;
+#[cfg(test)]
+mod release_tests;
+
+use std::fs::File;
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use api::error::Failure;
+use desired::local::{Interfaces, Kept};
+use overlay::kernel::here;
+
+use crate::storage::data_dir::write_whole;
+
+pub(crate) use load::damaged_copies;
+
+/// What is kept across restarts, on disk as one document, and a watch of it.
+#[derive(Debug)]
+pub(crate) struct LocalStore {
+    path: PathBuf,
+    /// Whether the disk refused the last change.
+    refused: AtomicBool,
+    now: tokio::sync::watch::Sender<Arc<Kept>>,
+}
+
+impl LocalStore {
+    /// Reads the file, or migrates the first release's database beside it; the state is empty if neither exists. `mounted` names the
+    /// sandboxes whose namespaces are mounted on this host.
+    ///
+    /// # Errors
+    /// A file cannot be read, was written by a newer overlayd, or is damaged while a mounted sandbox depends on it.
+    pub(crate) fn open(path: &Path, mounted: &[String]) -> Result<Self, Failure> {
+        let kept = load::load(path, mounted)?;
+        let now = tokio::sync::watch::Sender::new(Arc::new(kept));
+        Ok(Self { path: path.to_owned(), refused: AtomicBool::new(false), now })
+    }
+
+    /// Why nothing can be kept now, if the last change was refused and still would be.
+    pub(crate) fn trouble(&self) -> Option<LocalStoreError> {
+        let mut trouble = None;
+        if self.refused.load(Ordering::Relaxed) {
+            // nobody changes it meanwhile
+            self.now.send_if_modified(|now| {
+                trouble = self.save(now).err();
+                false
+            });
+        }
+        trouble
+    }
+
+    /// What is kept now.
+    pub(crate) fn kept(&self) -> Arc<Kept> {
+        self.now.borrow().clone()
+    }
+
+    /// Follows what is kept.
+    pub(crate) fn watch(&self) -> tokio::sync::watch::Receiver<Arc<Kept>> {
+        self.now.subscribe()
+    }
+
+    /// Makes one change, durably, before anyone sees it.
+    ///
+    /// # Errors
+    /// The disk refuses; nothing has changed then.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Kept)) -> Result<(), LocalStoreError> {
+        let mut result = Ok(());
+        self.now.send_if_modified(|now| {
+            let mut next = Kept::clone(now);
+            change(&mut next);
+            if next == **now {
+                return false;
+            }
+            result = self.save(&next);
+            let saved = result.is_ok();
+            if saved {
+                *now = Arc::new(next);
+            }
+            saved
+        });
+        result
+    }
+
+    /// The whole state, since it is small: a host has hundreds of endpoints.
+    fn save(&self, kept: &Kept) -> Result<(), LocalStoreError> {
+        let written = write_whole(&self.path, &format::encode(kept));
+        self.refused.store(written.is_err(), Ordering::Relaxed);
+        Ok(written?)
+    }
+}
+
+/// Addresses of this host's interfaces, but for link-local ones. What cannot be read is left out: it is read again at each look.
+pub(crate) fn interfaces() -> Interfaces {
+    let mut interfaces = Interfaces::new();
+    for (link, net) in here::addresses().unwrap_or_default() {
+        if !matches!(net.addr(), IpAddr::V6(address) if address.is_unicast_link_local()) {
+            interfaces.entry(link).or_default().insert(net.addr());
+        }
+    }
+    interfaces
+}
+
+/// What several tasks ask of the host's namespace at each change. Each answer costs the kernel more the more sandboxes there are, so it is kept as long
+/// as it is true.
+#[derive(Debug, Default)]
+pub(crate) struct Surroundings {
+    interfaces: Mutex<Option<(u64, Interfaces)>>,
+    /// Whether IPv6 is switched off, for all interfaces and for new ones. Open: to find the files is what takes long.
+    switches: Mutex<Option<[File; 2]>>,
+}
+
+impl Surroundings {
+    /// As [`interfaces`], which were read anew if this is another number of `changes` than the last time, or none.
+    pub(crate) fn interfaces(&self, changes: Option<u64>) -> Interfaces {
+        let mut kept = self.interfaces.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*kept {
+            Some((at, found)) if Some(*at) == changes => found.clone(),
+            _ => {
+                let found = interfaces();
+                *kept = changes.map(|changes| (changes, found.clone()));
+                found
+            }
+        }
+    }
+
+    /// Whether new interfaces of this host have IPv6: it may be switched off for them, and the kernel may have none.
+    pub(crate) fn has_ipv6(&self) -> bool {
+        let mut switches = self.switches.lock().unwrap_or_else(PoisonError::into_inner);
+        if switches.is_none() {
+            let open = |of| File::open(format!("/proc/sys/net/ipv6/conf/{of}/disable_ipv6"));
+            *switches = open("all").and_then(|all| Ok([all, open("default")?])).ok();
+        }
+        let is_on = |switch: &File| {
+            let mut value = [0];
+            switch.read_at(&mut value, 0).is_ok_and(|length| value[..length] == *b"0")
+        };
+        switches.as_ref().is_some_and(|switches| switches.iter().all(is_on))
+    }
+}
+
+/// The disk refused a change.
+#[derive(Debug, thiserror::Error)]
+#[error("what this host knows cannot be kept")]
+pub(crate) struct LocalStoreError(#[from] io::Error);
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::process::Command;
+
+    use desired::local::{Elsewhere, EngineEndpoint, LocalEndpoint};
+    use gossip::service::Protocol;
+    use gossip::{EndpointId, NetworkId};
+    use keeper::ports::HostPort;
+    use keeper::process::Process;
+
+    use super::*;
+
+    /// A file system of a megabyte; gone with this.
+    struct Small(tempfile::TempDir);
+
+    impl Small {
+        fn mount() -> Option<Self> {
+            let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
+            let mount = ["-t", "tmpfs", "-o", "size=1m", "ovt-small"];
+            let mounted = Command::new("mount").args(mount).arg(dir.path()).status();
+            mounted.is_ok_and(|status| status.success()).then_some(Self(dir))
+        }
+    }
+
+    impl Drop for Small {
+        fn drop(&mut self) {
+            let done = Command::new("umount").arg("--lazy").arg(self.0.path()).status();
+            assert!(done.is_ok_and(|status| status.success()));
+        }
+    }
+
+    #[test]
+    fn a_full_disk_refuses_changes_until_there_is_room() {
+        let Some(small) = Small::mount() else {
+            eprintln!("skipped: needs root");
+            return;
+        };
+        let [path, rest] = ["local", "rest"].map(|name| small.0.path().join(name));
+        let store = LocalStore::open(&path, &[]).expect("a new file");
+        // more than the file has room for already
+        let change = |store: &LocalStore, vni: u32| {
+            store.update(|kept| kept.uplinks.extend((vni..vni + 9_000).map(|vni| (vni, 1))))
+        };
+        assert!(std::fs::write(&rest, vec![0; 2 << 20]).is_err(), "it is full");
+        for _ in 0..2 {
+            assert!(change(&store, 1).is_err() && store.kept().uplinks.is_empty());
+        }
+        std::fs::remove_file(&rest).expect("ours");
+        change(&store, 1).expect("there is room");
+        assert!(store.trouble().is_none());
+        drop(store);
+        assert_eq!(LocalStore::open(&path, &[]).expect("ours").kept().uplinks.len(), 9_000);
+    }
+
+    #[test]
+    fn what_is_kept_survives_a_restart() {
+        let temp = tempfile::tempdir().expect("a temporary directory");
+        let path = temp.path().join("local");
+        let id = EndpointId::from_bytes([7; 16]);
+        let endpoint = LocalEndpoint {
+            sandbox: "s".into(),
+            ifname: "eth0".into(),
+            default_route: true,
+            process: Some(Process { pid: 1, start_ticks: 2, boot: [3; 16] }),
+        };
+        let port = |port, address| HostPort { protocol: Protocol::Udp, port, address };
+        let held = [port(53, None), port(53, Some([192, 0, 2, 1].into()))];
+        let store = LocalStore::open(&path, &[]).expect("a new file");
+        store
+            .update(|kept| {
+                kept.endpoints.insert(id, endpoint.clone());
+                assert_eq!((kept.take_uplink(9), kept.take_uplink(8)), (Some(0), Some(1)));
+                kept.held.extend(held);
+                let addresses = vec!["172.18.0.2/16".parse().expect("an address")];
+                let elsewhere = Some(Elsewhere { ifname: "eth1".into(), addresses });
+                let engine = EngineEndpoint {
+                    key: "/x".into(),
+                    mounted: true,
+                    elsewhere,
+                    daemon: Some(Process { pid: 7, start_ticks: 8, boot: [9; 16] }),
+                };
+                kept.engines.insert(id, engine);
+                kept.given.insert(id, "/run/netns/s".into());
+                kept.name_servers.insert("s".into(), vec![[192, 0, 2, 53].into()]);
+                kept.docker_networks.insert("d".into(), NetworkId::from_bytes([1; 16]));
+            })
+            .expect("a disk");
+        let before = store.kept();
+        drop(store);
+        let store = LocalStore::open(&path, &[]).expect("our own file");
+        assert_eq!(store.kept(), before);
+        store
+            .update(|kept| {
+                kept.endpoints = Default::default();
+                kept.engines.clear();
+                kept.given.clear();
+                kept.docker_networks.clear();
+                kept.held.remove(&held[0]);
+            })
+            .expect("a disk");
+        drop(store);
+        let kept = LocalStore::open(&path, &[]).expect("our own file").kept();
+        assert_eq!((kept.endpoints.len(), kept.uplinks.len()), (0, 2));
+        assert!(
+            kept.engines.is_empty() && kept.given.is_empty() && kept.docker_networks.is_empty()
+        );
+        assert_eq!(kept.held, BTreeSet::from([held[1]]));
+    }
+
+    #[test]
+    fn a_slot_that_was_given_back_is_used_again() {
+        let mut kept = Kept::default();
+        let slots = [1, 2, 1].map(|vni| kept.take_uplink(vni));
+        assert_eq!(slots, [Some(0), Some(1), Some(0)]);
+        kept.uplinks.remove(&1);
+        assert_eq!(kept.take_uplink(3), Some(0));
+    }
+}

@@ -1,0 +1,148 @@
+//! Loads this host's state at startup: migrates `local.redb`, and handles damaged files.
+//!
+//! A migration merges `local.redb` into `local`, writes that atomically, and only then renames `local.redb` to `local.redb.migrated`.
+//! The merge is idempotent, so the next start completes a migration that a crash or a full disk interrupted.
+//!
+//! A damaged file is renamed to `NAME.damaged`, unless a mounted sandbox is missing from the state that could be read. Starting without
+//! that sandbox would disconnect its endpoints, so the agent exits instead and the data plane keeps running.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use api::error::Failure;
+use desired::local::Kept;
+use tracing::{info, warn};
+
+use super::format::{self, FormatError};
+use super::legacy;
+use crate::storage::data_dir::write_whole;
+
+/// Returns the state stored at `path`. `mounted` names the sandboxes whose namespaces are mounted on this host.
+pub(super) fn load(path: &Path, mounted: &[String]) -> Result<Kept, Failure> {
+    let legacy_path = legacy_path(path);
+    let mut damaged = Vec::new();
+    let current = read(path, format::decode, &mut damaged)?;
+    let legacy = read(&legacy_path, legacy::decode, &mut damaged)?;
+    let migrates = legacy.is_some();
+    let kept = match (current, legacy) {
+        (Some(current), Some(legacy)) => merge(current, legacy),
+        (current, legacy) => current.or(legacy).unwrap_or_default(),
+    };
+
+    let unknown = mounted.iter().filter(|name| kept.endpoints.inside(name).next().is_none());
+    if let (Some(file), unknown @ 1..) = (damaged.first(), unknown.count()) {
+        return Err(file.refusal(unknown));
+    }
+    for DamagedFile { path, why } in damaged {
+        let copy = damaged_copy(&path);
+        fs::rename(&path, &copy).map_err(|error| io_failure("rename", &path, &error))?;
+        warn!(copy = %copy.display(), why, "set a damaged state file aside; no running endpoint depends on it");
+    }
+    if migrates {
+        let copy = legacy_path.with_added_extension("migrated");
+        let written = write_whole(path, &format::encode(&kept));
+        match written.and_then(|()| fs::rename(&legacy_path, &copy)) {
+            Ok(()) => info!(copy = %copy.display(), "migrated local.redb"),
+            // A member keeps running on a full disk.
+            Err(error) => warn!(%error, "local.redb was read; the next start migrates it"),
+        }
+    }
+    Ok(kept)
+}
+
+/// The copies of damaged state files that exist beside `path`.
+pub(crate) fn damaged_copies(path: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    [damaged_copy(path), damaged_copy(&legacy_path(path))].into_iter().filter(|copy| copy.exists())
+}
+
+fn legacy_path(path: &Path) -> PathBuf {
+    path.with_added_extension("redb")
+}
+
+fn damaged_copy(path: &Path) -> PathBuf {
+    path.with_added_extension("damaged")
+}
+
+struct DamagedFile {
+    path: PathBuf,
+    why: String,
+}
+
+impl DamagedFile {
+    fn refusal(&self, sandboxes: usize) -> Failure {
+        let (path, copy) = (self.path.display(), damaged_copy(&self.path));
+        Failure::new(format!("{path} is damaged"))
+            .because_of(self.why.clone())
+            .because_of(format!(
+                "starting without it would disconnect running sandboxes ({sandboxes} on this host)"
+            ))
+            .hint(format!(
+                "they keep running without the agent. Put back an intact copy of the file, or disconnect them: \
+                 mv {path} {}, start the agent, and restart the endpoints that overlayd status lists",
+                copy.display()
+            ))
+    }
+}
+
+/// Returns `None` for a missing file, and for a damaged one, which it adds to `damaged`.
+fn read(
+    path: &Path,
+    decode: fn(&[u8]) -> Result<Kept, FormatError>,
+    damaged: &mut Vec<DamagedFile>,
+) -> Result<Option<Kept>, Failure> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
+        Ok(_) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(io_failure("read", path, &error)),
+    }
+    match decode(&bytes) {
+        Ok(kept) => Ok(Some(kept)),
+        Err(FormatError::Damaged(why)) => {
+            damaged.push(DamagedFile { path: path.to_owned(), why });
+            Ok(None)
+        }
+        Err(error @ FormatError::Newer { .. }) => {
+            let (copy, path) = (damaged_copy(path), path.display());
+            Err(Failure::new(format!("cannot read {path}")).because(&error).hint(format!(
+                "install the newer overlayd that wrote it. If none ever ran here, the file is damaged: \
+                 mv {path} {} starts without this host's endpoints",
+                copy.display()
+            )))
+        }
+    }
+}
+
+fn io_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
+    Failure::new(format!("cannot {action} {}", path.display()))
+        .because(error)
+        .hint("check that its file system is healthy and writable: dmesg, findmnt")
+}
+
+/// Adds the entries that only `legacy` has.
+///
+/// Either file can be the stale one: 109a418 ignores `local.redb`, and c01ca53 ignores `local` after a rollback. A stale endpoint has no
+/// record, and the agent withdraws those at startup. Held ports are not merged: a stale one would take another process's traffic, and the
+/// keeper reports them again.
+fn merge(mut current: Kept, legacy: Kept) -> Kept {
+    for (id, endpoint) in legacy.endpoints.iter() {
+        if !current.endpoints.contains_key(id) {
+            current.endpoints.insert(*id, endpoint.clone());
+            current.engines.extend(legacy.engines.get(id).map(|engine| (*id, engine.clone())));
+            current.given.extend(legacy.given.get(id).map(|path| (*id, path.clone())));
+        }
+    }
+    for (docker_id, network) in legacy.docker_networks {
+        current.docker_networks.entry(docker_id).or_insert(network);
+    }
+    for (vni, slot) in legacy.uplinks {
+        if !current.uplinks.values().any(|taken| *taken == slot) {
+            current.uplinks.entry(vni).or_insert(slot);
+        }
+    }
+    current
+}
+
+/// Far more than either file of a host with tens of thousands of endpoints. A longer file fails to decode.
+const MAX_FILE_BYTES: u64 = 256 << 20;
