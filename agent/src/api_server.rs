@@ -173,7 +173,10 @@ fn of_networks(api: &mut Api) {
     api.on(routes::watch, |agent, (name, request)| async move {
         policies::set(&*agent.joined()?, &name, |settings| settings.watched = !request.undo).await
     });
-    api.on(routes::ipam, |agent, ()| async move { Ok(status::rings(&*agent.joined()?)) });
+    api.on(routes::ipam, |agent, ()| async move {
+        let joined = agent.joined()?;
+        Ok(allocator::ring_status(&joined.state(), &joined.members()))
+    });
     api.on(routes::policies, |agent, ()| async move {
         Ok(requests::policies::list(&agent.joined()?.state()))
     });

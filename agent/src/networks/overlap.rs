@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use allocator::Avoid;
 use api::error::Failure;
-use api::types::Problem;
+
 use desired::addresses::families;
 use gossip::{Body as _, ClusterState, NodeId, Role, Surroundings};
 use ipam::subnet::overlap;
@@ -78,6 +78,16 @@ pub(crate) struct Site<'a> {
     state: &'a ClusterState,
     own: NodeId,
     reached: Vec<Reached>,
+}
+
+/// A subnet of an existing network that overlaps the underlay.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Overlap {
+    /// The network's name.
+    pub(crate) network: String,
+    pub(crate) subnet: IpNet,
+    /// The routes and addresses that it hides, as an abridged list for a message.
+    pub(crate) hidden: String,
 }
 
 /// Addresses that mean machines outside the cluster, or a member.
@@ -149,8 +159,8 @@ impl<'a> Site<'a> {
     }
 
     /// Networks that hide something.
-    pub(crate) fn problems(&self) -> Vec<Problem> {
-        let mut problems = Vec::new();
+    pub(crate) fn overlaps(&self) -> Vec<Overlap> {
+        let mut overlaps = Vec::new();
         for network in self.state.networks.values().filter(|n| !n.body.is_physical()) {
             for (_, subnet) in families(network) {
                 let hidden = self.reached.iter().filter(|reached| reached.refuses());
@@ -162,20 +172,11 @@ impl<'a> Site<'a> {
                 let more = hidden.len().saturating_sub(SHOWN);
                 hidden.truncate(SHOWN);
                 hidden.extend((more > 0).then(|| format!("{more} more")));
-                let name = &network.settings.name;
-                problems.push(Problem {
-                    code: "subnet_overlaps".into(),
-                    message: format!(
-                        "network {name} ({subnet}) overlaps {}: hosts and endpoints on it reach nothing else there",
-                        hidden.join(", ")
-                    ),
-                    hint: Some(format!(
-                        "make it anew elsewhere: overlayd network rm {name}, then overlayd network create {name} --subnet …"
-                    )),
-                });
+                let network = network.settings.name.clone();
+                overlaps.push(Overlap { network, subnet, hidden: hidden.join(", ") });
             }
         }
-        problems
+        overlaps
     }
 
     fn shown(&self, reached: &Reached) -> String {
@@ -265,10 +266,12 @@ mod tests {
         cluster.network(0, "app", "10.9.0.0/24");
         cluster.network(0, "db", "10.8.0.0/24");
         let site = Site::new(&cluster.state, cluster.node(0), &Surroundings::default());
-        let problems = site.problems();
-        assert_eq!(problems.len(), 1);
-        let text = &problems[0].message;
-        assert!(text.contains("network app (10.9.0.0/24) overlaps host1's route to 10.9.0.0/25, host1's name server 10.9.0.53:"), "{text}");
+        let overlap = Overlap {
+            network: "app".into(),
+            subnet: "10.9.0.0/24".parse().expect("a subnet"),
+            hidden: "host1's route to 10.9.0.0/25, host1's name server 10.9.0.53".into(),
+        };
+        assert_eq!(site.overlaps(), [overlap]);
     }
 
     #[test]

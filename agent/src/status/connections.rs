@@ -2,7 +2,7 @@
 
 use api::types::Problem;
 
-use super::problem;
+use super::problem::problem;
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 

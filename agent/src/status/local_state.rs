@@ -4,7 +4,7 @@ use api::types::Status;
 use gossip::{ClusterState, NodeId};
 use requests::names::full_name;
 
-use super::problem;
+use super::problem::problem;
 use crate::state::Agent;
 use crate::storage::local::damaged_copies;
 

@@ -4,8 +4,10 @@ use api::types::Problem;
 use desired::local::LocalNode;
 use gossip::{ClusterState, NodeId};
 
+use super::problem::problem;
 use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{self, Host};
+use crate::networks::overlap::Overlap;
 
 /// Networks that leave by a host that is not there, that have the subnet of another one, since hosts did not hear each other, or that are on an
 /// interface of this host which is down.
@@ -26,34 +28,64 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
             true => "reaches nothing outside",
             false => "leaves by another host of its list",
         };
-        problems.push(Problem {
-            code: "egress_lost".into(),
-            message: format!("network {name} {left}: it cannot leave by {nodes}, which is not there"),
-            hint: Some("for good: other hosts by overlayd apply, if it is a Compose file's (x-overlayd: {egress: [HOST, …]}), else make it anew".into()),
-        });
+        problems.push(problem("egress_lost", format!("network {name} {left}: it cannot leave by {nodes}, which is not there"),
+            "for good: other hosts by overlayd apply, if it is a Compose file's (x-overlayd: {egress: [HOST, …]}), else make it anew"));
     }
     for network in state.networks.values().filter(|network| network.body.is_physical()) {
         let (name, id) = (&network.settings.name, network.id.short());
         if let Some(first) = desired::first_there(state, network) {
             let first = format!("{} ({})", first.settings.name, first.id.short());
-            problems.push(Problem {
-                code: "subnet_shared".into(),
-                message: format!(
+            problems.push(problem("subnet_shared", format!(
                     "networks {name} ({id}) and {first} have the same subnet: an address may be in use on both"
                 ),
-                hint: Some(format!("end what is on {name}, then overlayd network rm {id}")),
-            });
+                &format!("end what is on {name}, then overlayd network rm {id}")));
         }
         let has_endpoints = state.endpoints.on(network.id).any(|e| e.node == local.id);
         let link = desired::parent(state, network, local).ok().flatten();
         if let Some(link) = link.filter(|link| has_endpoints && !link.up) {
             let parent = &link.parent.name;
-            problems.push(Problem {
-                code: "parent_down".into(),
-                message: format!("{parent} is down, by which endpoints here are on network {name}"),
-                hint: Some(format!("ip link set {parent} up")),
-            });
+            problems.push(problem(
+                "parent_down",
+                format!("{parent} is down, by which endpoints here are on network {name}"),
+                &format!("ip link set {parent} up"),
+            ));
         }
     }
     problems
+}
+
+/// Reports networks that lost their name to another, or that were removed while in use.
+pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterState) {
+    for network in state.networks.values() {
+        let name = &network.settings.name;
+        if network.conflict.is_some() {
+            problems.push(problem(
+                "network_conflicted",
+                format!(
+                    "another network holds the name {name}; network {} works by its id",
+                    network.id.short()
+                ),
+                "overlayd network ls, then overlayd network rm ID",
+            ));
+        }
+        if network.removing {
+            problems.push(problem(
+                "network_removing",
+                format!("network {name} was removed while endpoints or services were on it"),
+                &format!("overlayd network inspect {}", network.id.short()),
+            ));
+        }
+    }
+}
+
+/// Reports a network that hides underlay addresses.
+pub(super) fn overlap_problem(overlap: &Overlap) -> Problem {
+    let Overlap { network: name, subnet, hidden } = overlap;
+    let message = format!(
+        "network {name} ({subnet}) overlaps {hidden}: hosts and endpoints on it reach nothing else there"
+    );
+    let hint = format!(
+        "make it anew elsewhere: overlayd network rm {name}, then overlayd network create {name} --subnet …"
+    );
+    problem("subnet_overlaps", message, &hint)
 }

@@ -6,7 +6,7 @@ use gossip::ClusterState;
 use gossip::service::Ineligible;
 use requests::names::full_name;
 
-use super::problem;
+use super::problem::problem;
 
 /// One for each such service.
 pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<Problem> {

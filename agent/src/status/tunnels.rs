@@ -7,7 +7,7 @@ use api::types::{Encryption, Problem, Tunnel};
 use gossip::{ClusterState, MemberState, NodeId};
 use keeper::client;
 
-use super::problem;
+use super::problem::problem;
 use crate::cluster::joined::{Answers, Joined};
 use crate::cluster::reachability::{self, Host};
 use crate::state::Agent;

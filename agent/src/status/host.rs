@@ -1,0 +1,169 @@
+//! Problems on this host: the disk, the reconciler, the metrics listener, other firewalls, Docker and the keeper.
+
+use std::path::Path;
+use std::time::Duration;
+
+use api::error::Chain;
+use api::types::{Problem, Status};
+use firewall::{Blocked, Bypassed, FirewallStatus};
+use keeper::client::KeeperStatus;
+use requests::names::full_name;
+
+use super::problem::problem;
+use crate::dataplane::reconcile;
+use crate::docker_engine::Trouble;
+use crate::state::Agent;
+use crate::storage::data_dir::DataDir;
+
+pub(super) fn problems(status: &mut Status, agent: &Agent) {
+    if let Some(error) = agent.local.trouble() {
+        let message = format!("no endpoint starts or ends here: {}", Chain(&error));
+        let hint = format!("make room: df {}", agent.config.data_dir.display());
+        status.problems.push(problem("disk", message, &hint));
+    }
+    for failed in &status.data_plane.failed {
+        status.problems.push(problem("step_failed", failed.clone(), "overlayd plan"));
+    }
+    let reconcile = agent.reconcile.status();
+    if let Some(lasts) = hanging(&reconcile) {
+        let message = format!(
+            "the kernel is being changed for {} s now and does not answer: what is new here waits, what stands goes on",
+            lasts.as_secs()
+        );
+        let hint = "dmesg says why, if the kernel knows; then systemctl restart overlayd";
+        status.problems.push(problem("pass_hangs", message, hint));
+    }
+    let troubled = &reconcile.troubled;
+    for (sandbox, what) in troubled.iter().take(SANDBOXES_SHOWN) {
+        let message = format!(
+            "the sandbox of {} is left alone for a while, because what is set there fails or is undone: {}",
+            tenants(agent, sandbox),
+            what.first().map_or("", String::as_str)
+        );
+        let hint = "find what changes interfaces or rules in it; CAP_NET_ADMIN allows that";
+        status.problems.push(problem("sandbox_left_alone", message, hint));
+    }
+    if let Some(more) = troubled.len().checked_sub(SANDBOXES_SHOWN).filter(|more| *more > 0) {
+        let message = format!("{more} more sandboxes are left alone for a while");
+        status.problems.push(problem("sandbox_left_alone", message, "overlayd plan"));
+    }
+    if let Some(error) = &*agent.metrics.borrow() {
+        let message = format!("metrics are not served at the address that they should be: {error}");
+        status.problems.push(problem(
+            "metrics_not_served",
+            message,
+            "ss -ltnp shows who has the port",
+        ));
+    }
+    firewall_problems(&mut status.problems, &agent.firewall.borrow().clone());
+    for Trouble { code, message, hint } in &agent.docker.borrow().troubles {
+        status.problems.push(problem(code, message.clone(), hint));
+    }
+    let keeper = agent.keeper.borrow().clone();
+    let answers = keeper_problem(&keeper, &agent.run_dir().join("keeper.log"));
+    for (port, why) in keeper.refused.iter().take(PORTS_SHOWN) {
+        let hint = "stop that process, and the port is held within seconds; or publish another one";
+        let message = format!("port {port}: {why}; not published here");
+        status.problems.push(problem("port_not_held", message, hint));
+    }
+    if let Some(more) = keeper.refused.len().checked_sub(PORTS_SHOWN).filter(|more| *more > 0) {
+        let message = format!("{more} more ports are not published here");
+        status.problems.push(problem("port_not_held", message, "overlayd service inspect NAME"));
+    }
+    status.problems.extend(answers);
+}
+
+/// For how long the kernel has not answered, if that is longer than it should be.
+pub(super) fn hanging(status: &reconcile::ReconcileStatus) -> Option<Duration> {
+    status.under_way().filter(|lasts| *lasts > LONG)
+}
+
+/// Reports a recovery key that is still in the data directory.
+pub(super) fn recovery_key_problem(problems: &mut Vec<Problem>, data_dir: &DataDir) {
+    if data_dir.recovery_key().exists() {
+        problems.push(problem(
+            "recovery_key_here",
+            format!(
+                "the recovery key outranks every manager and lies in {}",
+                data_dir.recovery_key().display()
+            ),
+            "move it offline",
+        ));
+    }
+}
+
+/// The endpoints in a sandbox, by name.
+fn tenants(agent: &Agent, sandbox: &str) -> String {
+    let Ok(joined) = agent.joined() else { return sandbox.to_owned() };
+    let (state, kept) = (joined.state(), agent.local.kept());
+    let inside = kept.endpoints.inside(sandbox);
+    let endpoints = inside.filter_map(|(id, _)| state.endpoints.get(id));
+    let names: Vec<_> = endpoints.map(|e| full_name(e, &state)).collect();
+    names.join(" and ")
+}
+
+/// What is wrong with the keeper itself.
+fn keeper_problem(keeper: &KeeperStatus, log: &Path) -> Option<Problem> {
+    let hint = "systemctl restart overlayd-keeper, which interrupts DNS for about a second; without systemd, end the process overlayd-keeper, and the agent starts another; recreate a keeper's own container from the new image";
+    let cause =
+        keeper.upgrade_error.as_ref().map(|error| format!("it could not be replaced: {error}"));
+    if let Some(build) = &keeper.version_mismatch {
+        let message = format!(
+            "the keeper is of overlayd {build} and speaks another protocol than this agent, so DNS records and published ports are not updated; {}",
+            cause
+                .as_deref()
+                .unwrap_or("the agent replaces it once it has loaded the cluster state")
+        );
+        return Some(problem("keeper_version", message, hint));
+    }
+    if let (Some(cause), None) = (cause, &keeper.error) {
+        let message = format!("the keeper works, but is of another build than this agent; {cause}");
+        return Some(problem("keeper_version", message, hint));
+    }
+    let message = format!("names and published ports are not kept up: {}", keeper.error.as_ref()?);
+    Some(problem("keeper", message, &format!("see {}", log.display())))
+}
+
+fn firewall_problems(problems: &mut Vec<Problem>, firewall: &FirewallStatus) {
+    for Blocked { table, chain, what, command } in &firewall.blocked {
+        let message = format!("chain {chain} of table {table} drops {what}");
+        problems.push(problem("firewall_drops", message, command));
+    }
+    for Bypassed { table, rule, port } in &firewall.bypassed {
+        let message = format!(
+            "port {port} is published, and what comes for it never sees this rule of table {table}: {rule}"
+        );
+        let hint = "filter it in a table of your own: nft add table inet overlayd-user, and a \
+            chain there of type filter, hook prerouting, priority dstnat - 10";
+        problems.push(problem("firewall_bypassed", message, hint));
+    }
+    for failed in &firewall.failed {
+        problems.push(problem("firewall_failed", failed.clone(), "overlayd doctor"));
+    }
+}
+
+/// A pass that writes 180,000 elements takes 4 s.
+const LONG: Duration = Duration::from_secs(10);
+
+/// Ports that are not held: a range of a thousand should not bury what else is wrong.
+const PORTS_SHOWN: usize = 10;
+
+const SANDBOXES_SHOWN: usize = 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_keeper_from_before_an_upgrade_is_one_problem_with_the_command_that_ends_it() {
+        let log = Path::new("/run/overlayd/keeper.log");
+        assert_eq!(keeper_problem(&KeeperStatus::default(), log), None);
+        let error = Some("the keeper is of another version, 0.1.0".to_owned());
+        let version_mismatch = Some("0.1.0".to_owned());
+        let older = KeeperStatus { error, version_mismatch, ..KeeperStatus::default() };
+        let problem = keeper_problem(&older, log).expect("it is one");
+        assert_eq!(problem.code, "keeper_version");
+        assert!(problem.message.contains("of overlayd 0.1.0"), "{}", problem.message);
+        assert!(problem.hint.is_some_and(|hint| hint.contains("restart overlayd-keeper")));
+    }
+}

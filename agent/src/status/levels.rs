@@ -1,0 +1,141 @@
+//! Notices and problems about protocol levels and mixed versions.
+
+use std::collections::BTreeMap;
+
+use api::types::Problem;
+use gossip::{ClusterState, Level, MemberState, Members};
+
+use super::problem::problem;
+use crate::cluster::levels::{UPGRADE_THIS, supported_by_all};
+
+/// What an operator should know during an upgrade. Neither state is a fault.
+pub(super) fn notices(state: &ClusterState) -> Vec<String> {
+    let mut builds = BTreeMap::<_, Vec<_>>::new();
+    for node in state.nodes.values() {
+        if let Some((facts, level)) = node.facts.as_ref().zip(node.level()) {
+            builds.entry((level, &facts.version)).or_default().push(node.id);
+        }
+    }
+    let mut notices = Vec::new();
+    if builds.len() > 1 {
+        let describe = |((level, version), nodes): ((Level, &String), Vec<_>)| {
+            format!("{version} (level {level}) on {}", abridged(&state.node_names(nodes)))
+        };
+        let builds: Vec<_> = builds.into_iter().map(describe).collect();
+        notices.push(format!("the cluster runs mixed versions: {}", builds.join("; ")));
+    }
+    let (level, supported) = (state.level(), supported_by_all(state));
+    if supported > level {
+        notices.push(format!(
+            "every host supports protocol level {supported}, and the cluster is at level {level}; once you no longer need to roll back, run `overlayd cluster raise-level` on a manager"
+        ));
+    }
+    notices
+}
+
+/// Members that are too old for the cluster, and records that are too new for this host.
+pub(super) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let level = state.level();
+    let refused = members.0.iter().filter(|(_, member)| member.outdated.is_some());
+    let refused = state.node_names(refused.map(|(id, _)| *id));
+    if !refused.is_empty() {
+        let message = format!(
+            "overlayd on {} is below the cluster's protocol level {level}, so this host exchanges neither records nor traffic with it",
+            abridged(&refused)
+        );
+        problems.push(problem("member_outdated", message, UPGRADE_THEM));
+    }
+    // One that joined later may never publish its facts. It connects, but answers no SWIM probe.
+    let never_probed = |id| {
+        let member = members.0.get(id);
+        member.is_some_and(|it| it.state == MemberState::Down && it.last_heard.is_some())
+    };
+    let first = state.members_below(Level::ENCRYPTION);
+    let first = first.filter(|node| node.facts.is_some() || never_probed(&node.id));
+    let first = state.node_names(first.map(|node| node.id));
+    if !first.is_empty() && level < Level::EXTENSIONS {
+        let message = format!(
+            "overlayd on {} is the first release (protocol level 1). It shows as down, and it ignores encryption and policies, so those are refused for now",
+            abridged(&first)
+        );
+        problems.push(problem("member_outdated", message, UPGRADE_THEM));
+    }
+    if level > Level::CURRENT {
+        let message = format!(
+            "the cluster is at protocol level {level}, and this overlayd supports only level {}: other hosts refuse it",
+            Level::CURRENT
+        );
+        problems.push(problem("upgrade_required", message, UPGRADE_THIS));
+    }
+    let suspended = state.networks.values().filter(|network| state.is_suspended(network.id));
+    let suspended: Vec<_> = suspended.map(|network| network.settings.name.clone()).collect();
+    if let Some(first) = state.compatibility.unsupported.first() {
+        let message = format!(
+            "{} wrote a restriction that this overlayd does not understand (record kind {}); networks suspended on this host: {}",
+            state.node_name(first.record.origin),
+            first.record.kind,
+            if suspended.is_empty() { "none".into() } else { abridged(&suspended) }
+        );
+        problems.push(problem("upgrade_required", message, UPGRADE_THIS));
+    }
+    problems
+}
+
+fn abridged(names: &[String]) -> String {
+    match names.split_at_checked(NAMES_SHOWN) {
+        Some((shown, more @ [_, ..])) => format!("{} and {} more", shown.join(", "), more.len()),
+        _ => names.join(", "),
+    }
+}
+
+const NAMES_SHOWN: usize = 10;
+
+const UPGRADE_THEM: &str = "upgrade overlayd there, or remove the host: overlayd node rm NAME";
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    fn runs(cluster: &mut Cluster, n: usize, version: &str, level: Level) {
+        let id = cluster.node(n);
+        let node = cluster.state.nodes.get_mut(&id).expect("a member");
+        let facts = node.facts.as_mut().expect("facts");
+        facts.version = version.into();
+        facts.level = Some(level).filter(|level| *level >= Level::EXTENSIONS);
+        node.tunnel = Some(facts.seal).filter(|_| level > Level::FIRST);
+    }
+
+    #[test]
+    fn status_follows_an_upgrade_from_the_first_release() {
+        let mut cluster = Cluster::new(3);
+        let codes = |cluster: &Cluster| -> Vec<_> {
+            problems(&cluster.state, &Members::default()).into_iter().map(|p| p.code).collect()
+        };
+        runs(&mut cluster, 0, "0.2.0", Level::EXTENSIONS);
+        runs(&mut cluster, 1, "0.1.0", Level::ENCRYPTION);
+        runs(&mut cluster, 2, "0.1.0", Level::FIRST);
+        assert_eq!(codes(&cluster), ["member_outdated"]);
+        let mixed = "the cluster runs mixed versions: 0.1.0 (level 1) on host2; 0.1.0 (level 2) on host1; 0.2.0 (level 3) on host0";
+        assert_eq!(notices(&cluster.state), [mixed]);
+
+        runs(&mut cluster, 1, "0.2.0", Level::EXTENSIONS);
+        runs(&mut cluster, 2, "0.2.0", Level::EXTENSIONS);
+        assert!(codes(&cluster).is_empty());
+        assert!(matches!(&notices(&cluster.state)[..], [only] if only.contains("raise-level")));
+
+        cluster.state.compatibility.level = Level::EXTENSIONS;
+        assert!(notices(&cluster.state).is_empty());
+        cluster.state.compatibility.level = Level(Level::CURRENT.0 + 1);
+        assert_eq!(codes(&cluster), ["upgrade_required"]);
+    }
+
+    #[test]
+    fn a_long_list_of_hosts_is_abridged() {
+        let names: Vec<_> = (0..12).map(|n| n.to_string()).collect();
+        assert_eq!(abridged(&names[..10]), "0, 1, 2, 3, 4, 5, 6, 7, 8, 9");
+        assert_eq!(abridged(&names), "0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more");
+    }
+}

@@ -1,0 +1,99 @@
+//! Member counts, and problems with other members: unreachable nodes, too few managers and clock skew.
+
+use api::types::{MemberCounts, Problem};
+use gossip::{ClusterState, MemberState, Members, NodeId};
+
+use super::problem::problem;
+use crate::cluster::joined::Joined;
+use crate::cluster::nodes;
+
+/// Counts the members by SWIM state. This node counts as alive.
+pub(super) fn counts(joined: &Joined, state: &ClusterState, members: &Members) -> MemberCounts {
+    let mut counts = MemberCounts { alive: 1, ..MemberCounts::default() };
+    for id in state.nodes.keys().filter(|id| **id != joined.id) {
+        match members.0.get(id).map_or(MemberState::Unknown, |member| member.state) {
+            MemberState::Alive => counts.alive += 1,
+            MemberState::Suspect => counts.suspect += 1,
+            MemberState::Down | MemberState::Unknown => counts.down += 1,
+        }
+    }
+    counts
+}
+
+/// Reports the members that do not respond. `alive` includes this node.
+pub(super) fn unreachable_problems(problems: &mut Vec<Problem>, joined: &Joined, alive: usize) {
+    let down: Vec<_> = nodes::list(joined)
+        .into_iter()
+        .filter(|node| match node.state.as_str() {
+            "down" | "agent-lost" | "suspect" => true,
+            // not heard of since the start: that takes a moment, but for one who hears of nobody
+            "unknown" => alive == 1,
+            _ => false,
+        })
+        .map(|node| format!("{} ({})", node.name, node.state))
+        .collect();
+    if !down.is_empty() {
+        let message = format!("no answer from {}", down.join(", "));
+        let hint = match alive {
+            1 => {
+                "overlayd node ls; if hosts have new addresses: overlayd join ADDRESS, of one of them"
+            }
+            _ => "overlayd node ls",
+        };
+        problems.push(problem("members_down", message, hint));
+    }
+}
+
+/// Reports a cluster with no live manager, or with only one.
+pub(super) fn manager_problems(
+    problems: &mut Vec<Problem>,
+    joined: &Joined,
+    state: &ClusterState,
+    members: &Members,
+) {
+    let answers =
+        |id: &NodeId| members.0.get(id).is_some_and(|member| member.state == MemberState::Alive);
+    let managers = state.managers().map(|node| node.id);
+    let managers: Vec<_> = managers.filter(|id| *id == joined.id || answers(id)).collect();
+    let few = match managers.as_slice() {
+        [] => Some((
+            "no manager answers: nothing of cluster scope can be changed now".into(),
+            "if none comes back: overlayd node promote --recovery-key FILE, on any member; the file is what overlayd init wrote".into(),
+        )),
+        // where there is one host there is nothing to be done about that
+        [only] if state.nodes.len() > 1 => {
+            let only = state.node_name(*only);
+            Some((
+                format!("{only} is the only live manager: without it nothing of cluster scope can be changed"),
+                format!("overlayd node promote NODE, on {only}"),
+            ))
+        }
+        _ => None,
+    };
+    if let Some((message, hint)) = few {
+        problems.push(problem("few_managers", message, &hint));
+    }
+}
+
+/// Clocks that are minutes apart: time decides when tokens end, and which of two changes is the later one.
+pub(super) fn clock_problem(state: &ClusterState, members: &Members) -> Option<Problem> {
+    let known = members.0.iter().filter_map(|(id, member)| Some((*id, member.clock_ahead_ms?)));
+    let (off, right): (Vec<_>, Vec<_>) =
+        known.partition(|(_, ahead)| ahead.unsigned_abs() > CLOCKS_APART_MS);
+    let shown = |(id, ahead): &(NodeId, i64)| {
+        let way = if *ahead > 0 { "ahead of" } else { "behind" };
+        let minutes = ahead.unsigned_abs() / 60_000;
+        format!("that of {} is {minutes} min {way} this host's", state.node_name(*id))
+    };
+    let others: Vec<_> = off.iter().map(shown).collect();
+    let who = match right.is_empty() && off.len() > 1 {
+        true => "this host's clock seems wrong",
+        false => "clocks differ",
+    };
+    let message = format!("{who}: {}", others.join(", "));
+    let hint = "timedatectl, on these hosts; tokens that one makes may be refused by another";
+    (!off.is_empty()).then(|| problem("clocks_differ", message, hint))
+}
+
+/// Far more than clocks that are kept by NTP differ, or an answer takes.
+const CLOCKS_APART_MS: u64 = 60_000;

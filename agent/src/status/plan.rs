@@ -1,0 +1,45 @@
+//! `overlayd plan` and `overlayd verify`: the difference between the desired state and the kernel.
+
+use std::time::Duration;
+
+use api::error::{Failure, told};
+use api::types::PlanAnswer;
+
+use crate::dataplane::reconcile;
+use crate::state::Agent;
+
+/// What the reconciler would do now.
+///
+/// # Errors
+/// Not joined, or the kernel cannot be read.
+pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
+    agent.joined()?;
+    let wanted = agent.reconcile.known(KNOWN).await.ok_or_else(|| {
+        Failure::unavailable("starting", "it is not known yet what should be there")
+            .hint("try again in a moment")
+    })?;
+    let plan = reconcile::plan(&agent.kernel, &wanted).await;
+    let plan = plan.map_err(|error| Failure::internal("observe", &error))?;
+    let steps = plan.steps.iter().map(|step| told(&step.to_string())).collect();
+    Ok(PlanAnswer { steps, failed: Vec::new() })
+}
+
+/// As [`plan`]; with `repair`, also does it and says what is left.
+///
+/// # Errors
+/// As [`plan`].
+pub(crate) async fn verify(agent: &Agent, repair: bool) -> Result<PlanAnswer, Failure> {
+    let mut found = plan(agent).await?;
+    if repair && !found.steps.is_empty() {
+        agent.kernel.doubt_all();
+        agent.reconcile.looked(REPAIR).await;
+        found.failed = agent.reconcile.status().failed.clone();
+    }
+    Ok(found)
+}
+
+/// How long a host that has just joined may take to find out what it should carry.
+const KNOWN: Duration = Duration::from_secs(5);
+
+/// How long `verify --repair` waits for the pass that repairs.
+const REPAIR: Duration = Duration::from_secs(20);

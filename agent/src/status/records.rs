@@ -1,0 +1,86 @@
+//! Problems with signed records: an unconfirmed or forked log, exhausted quotas and rejected records.
+
+use std::collections::BTreeSet;
+
+use api::error::{FORKED_HINT, FULL_HINT, WAITING_HINT};
+use api::types::Problem;
+use gossip::{ClusterState, OwnLog};
+
+use super::problem::problem;
+use crate::cluster::joined::{EMPTY_LOG_HINT, Joined};
+
+/// What is in doubt about who wrote what.
+pub(super) fn identity_problems(
+    problems: &mut Vec<Problem>,
+    joined: &Joined,
+    state: &ClusterState,
+) {
+    let is_asking = *joined.gossip.own_log().borrow() == OwnLog::Asking;
+    if is_asking && joined.has_empty_log() {
+        let message = "waiting for a peer: the database holds none of this node's records, so nothing is written until another member has sent them";
+        problems.push(problem("waiting_for_peer", message.into(), EMPTY_LOG_HINT));
+    } else if is_asking {
+        let message = "waiting for a peer since this host was booted: its disk may be an old one, so nothing is written until another member has shown what it has of this node's records";
+        problems.push(problem("waiting_for_peer", message.into(), WAITING_HINT));
+    }
+    for (id, forked) in &state.forked {
+        let facts = state.nodes.get(id).and_then(|node| node.facts.as_ref());
+        let said = facts.map(|facts| facts.advertise.ip());
+        let addresses: BTreeSet<_> = forked.addresses.iter().copied().chain(said).collect();
+        let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+        problems.push(problem(
+            "forked",
+            format!(
+                "two machines run with the identity of {}, or its disk was set back: it takes no new addresses and gives none away; it was met at {}",
+                state.node_name(*id),
+                addresses.join(" and ")
+            ),
+            FORKED_HINT,
+        ));
+    }
+}
+
+/// Who has written all that a node may, or more.
+pub(super) fn quota_problems(problems: &mut Vec<Problem>, state: &ClusterState) {
+    for node in state.nodes.values().filter(|node| node.written.reaches(node.share)) {
+        let name = state.node_name(node.id);
+        let written = format!("{} records of {} bytes", node.written.records, node.written.bytes);
+        problems.push(match node.is_overfull() {
+            true => problem(
+                "share_exceeded",
+                format!("{name} has written {written}, more than an overlayd does: no more is taken of it, and its endpoints do not count"),
+                &format!("see who uses that machine; overlayd node rm {name} drops what it wrote"),
+            ),
+            false => problem(
+                "share_used",
+                format!("{name} has written {written}, all that it may: nothing can be added there"),
+                FULL_HINT,
+            ),
+        });
+    }
+    for node in requests::plan::at_their_share(state) {
+        let message = format!(
+            "services of {} publish {} ports or more on the cluster's hosts, all that a worker's may",
+            state.node_name(node),
+            requests::plan::OF_WORKER
+        );
+        problems.push(problem("ports_used", message, "overlayd service ls"));
+    }
+}
+
+/// Reports each record that failed validation.
+pub(super) fn rejected_problems(problems: &mut Vec<Problem>, state: &ClusterState) {
+    for refused in &state.refused {
+        problems.push(problem(
+            "record_refused",
+            format!(
+                "record {} of kind {} by {} does not count: {}",
+                refused.version,
+                refused.kind,
+                state.node_name(refused.origin),
+                refused.reason
+            ),
+            "overlayd node ls shows the role and version of each node",
+        ));
+    }
+}

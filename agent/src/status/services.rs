@@ -1,0 +1,33 @@
+//! Services that were changed concurrently, or whose name, address or port belongs to another service.
+
+use api::types::Problem;
+use gossip::ClusterState;
+
+use super::problem::problem;
+
+pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterState) {
+    for service in state.services.values() {
+        let name = service.body.spec.full_name();
+        if let Some(others) = requests::plan::overruled(service, state) {
+            let by = state.node_name(service.written_by);
+            problems.push(problem(
+                "service_overruled",
+                format!("service {name} was changed on {by} and on {others} while they did not hear each other: what {by} has holds"),
+                &format!("overlayd service inspect {name}; then overlayd apply the file that should hold, on any of them"),
+            ));
+        }
+        for (what, holder) in service.conflicts() {
+            let what = what.shown(state);
+            let holder =
+                state.services.get(&holder).map_or_else(|| holder.to_string(), |s| s.name());
+            problems.push(problem(
+                "service_conflicted",
+                format!("service {name} ({}): {what} is held by {holder}", service.id.short()),
+                &format!(
+                    "overlayd service inspect {}; one of them needs another",
+                    service.id.short()
+                ),
+            ));
+        }
+    }
+}
