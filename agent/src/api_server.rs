@@ -24,13 +24,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{levels, nodes, settings, tokens};
 use crate::dataplane::tunnel_key;
-use crate::membership::lifecycle;
 use crate::policies::Which;
 use crate::ports::{held, not_held};
 use crate::services::traffic;
 use crate::state::Agent;
 use crate::{
-    backup, connectivity, docker_plugin, endpoints, metrics, networks, policies, services, status,
+    backup, connectivity, docker_plugin, endpoints, membership, metrics, networks, policies,
+    services, status,
 };
 
 /// Opens the socket: mode 0660, group `overlayd` where it exists. The run directory is private until then.
@@ -88,12 +88,12 @@ type Shared = State<Arc<Agent>>;
 fn of_this_node(api: &mut Api) {
     api.on(routes::status, |agent, ()| async move { Ok(status::of(&agent).await) });
     api.on(routes::init, |agent, (request,)| {
-        whole(async move { lifecycle::init(&agent, request).await })
+        whole(async move { membership::init(&agent, request).await })
     });
     api.lines(routes::join, join);
-    api.on(routes::leave, |agent, ()| whole(async move { lifecycle::leave(&agent).await }));
+    api.on(routes::leave, |agent, ()| whole(async move { membership::leave(&agent).await }));
     api.on(routes::new_identity, |agent, ()| {
-        whole(async move { lifecycle::new_identity(&agent).await })
+        whole(async move { membership::new_identity(&agent).await })
     });
     api.on(routes::trust_disk, |agent, ()| async move { agent.joined()?.trust_disk().await });
     api.on(routes::backup, |agent, ()| async move {
@@ -258,7 +258,7 @@ async fn apply(agent: Arc<Agent>, request: ApplyRequest) -> Result<ApplyAnswer, 
 fn join(agent: Arc<Agent>, (request,): (JoinRequest,)) -> impl Stream<Item = JoinProgress> {
     let (progress, mut lines) = mpsc::channel(16);
     let closing = agent.closing.clone().cancelled_owned();
-    tokio::spawn(lifecycle::join_reporting(agent, request, progress));
+    tokio::spawn(membership::join_reporting(agent, request, progress));
     stream::poll_fn(move |context| lines.poll_recv(context)).take_until(closing)
 }
 

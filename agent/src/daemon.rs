@@ -19,17 +19,17 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinHandle;
 use tracing::{debug, error, info, warn};
 
-use crate::api_server;
 use crate::cluster::events::Events;
 use crate::cluster::reachability;
 use crate::dataplane::{firewalls, reconcile};
+use crate::host::interfaces::Surroundings;
 use crate::host::netns;
-use crate::membership::{address_change, lifecycle, underlay};
-use crate::metrics;
+use crate::membership::{address_change, underlay};
 use crate::runtime::supervisor::Supervisor;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::{DataDir, lock_dir};
-use crate::storage::local::{LocalStore, Surroundings};
+use crate::storage::local::LocalStore;
+use crate::{api_server, membership, metrics};
 
 /// Runs the agent until SIGTERM, SIGINT or a fault. The data plane and the keeper stay.
 ///
@@ -151,7 +151,7 @@ async fn tell_alive<Never>() -> Never {
 async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result<()> {
     if let Some(passport) = passport {
         check_token_matches(agent, &passport)?;
-        let resumed = lifecycle::resume(agent, passport, None).await;
+        let resumed = membership::resume(agent, passport, None).await;
         resumed.context("cannot go on in the cluster")?;
     } else if !agent.config.join.is_empty() {
         agent.supervisor.follow("join", keep_joining(agent.clone()));
@@ -230,7 +230,7 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
                 timeout_seconds: None,
                 ephemeral_seconds: None,
             };
-            match lifecycle::join(&agent, &request, &progress).await {
+            match membership::join(&agent, &request, &progress).await {
                 Ok(_joined) => return Ok(()),
                 Err(refusal) if refusal.is_temporary() => tokio::time::sleep(JOIN_AGAIN).await,
                 Err(_) if !matches!(&*agent.phase.borrow(), Phase::Unjoined) => {}
@@ -290,7 +290,7 @@ async fn init_alone(agent: &Arc<Agent>) -> anyhow::Result<()> {
         recovery: gossip::Hash::from_bytes(recovery.public().0).to_string(),
         ..InitRequest::default()
     };
-    let made = lifecycle::init(agent, request).await;
+    let made = membership::init(agent, request).await;
     made.context("cannot make a cluster of this host alone")?;
     let path = agent.data_dir.recovery_key();
     warn!(path = %path.display(), "the recovery key outranks every manager: move it offline");

@@ -14,14 +14,14 @@ use keeper::ports::{HostPort, NotHeld};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
 use crate::docker_engine;
-use crate::storage::local;
+use crate::host::interfaces;
 
 /// Asks a node for [`in_use_here`]. What runs there is told to those who decide about services, and to nobody else.
 pub(crate) const IN_USE: Call<Vec<PublishedPort>, Vec<PortInUse>> = Call::new("ports_in_use");
 
 /// Which of these ports another process has on this node.
 pub(crate) async fn in_use_here(joined: &Joined, ports: &[PublishedPort]) -> Vec<PortInUse> {
-    let interfaces = local::interfaces();
+    let interfaces = interfaces::interfaces();
     let asked: Vec<_> = ports.iter().flat_map(|p| host_ports(p, None, &interfaces)).collect();
     let held = joined.kept.borrow().held.clone();
     let mut in_use = in_use::by_others(asked, &held).await;

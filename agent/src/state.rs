@@ -1,5 +1,7 @@
 //! What every part of a running agent shares: its directories, its place in a cluster, and what it watches.
 
+mod local_node;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,9 +26,10 @@ use crate::cluster::events::Events;
 use crate::cluster::joined::Joined;
 use crate::dataplane::reconcile;
 use crate::docker_engine::{Containers, DockerStatus};
+use crate::host::interfaces::Surroundings;
 use crate::runtime::supervisor::Supervisor;
 use crate::storage::data_dir::DataDir;
-use crate::storage::local::{LocalStore, Surroundings};
+use crate::storage::local::LocalStore;
 
 /// A running agent.
 #[derive(Debug)]

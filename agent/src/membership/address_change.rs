@@ -9,9 +9,8 @@ use api::error::Chain;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::{resume, underlay};
 use crate::cluster::joined::Joined;
-use crate::membership;
-use crate::membership::lifecycle;
 use crate::state::Agent;
 
 /// Watches the address by which others reach this host, for the life of the agent.
@@ -33,8 +32,8 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
         info!(now = ?addresses, "this host's address has changed");
         let peer = agent.joined().ok().and_then(|joined| a_peer(&joined));
         // it may have left the cluster meanwhile
-        let Ok(passport) = lifecycle::pause(&agent).await else { continue };
-        while let Err(error) = lifecycle::resume(&agent, passport.clone(), peer).await {
+        let Ok(passport) = resume::pause(&agent).await else { continue };
+        while let Err(error) = resume(&agent, passport.clone(), peer).await {
             warn!(error = %Chain(&error), "cannot go on from the new address yet");
             sleep(AGAIN).await;
         }
@@ -44,14 +43,14 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
 /// The addresses by which others reach this host today, if they are others than they know, or by other links.
 async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     let joined = agent.joined().ok()?;
-    let today = lifecycle::reached_today(agent, a_peer(&joined)).ok()?.addresses();
+    let today = resume::reached_today(agent, a_peer(&joined)).ok()?.addresses();
     let known = [joined.advertise].into_iter().chain(joined.others.iter().copied());
     if !known.map(|known| known.ip()).eq(today.iter().copied()) {
         return Some(today);
     }
     // a link that did not have one at the start may have it by now, and a translator's may lead to another
     let may_change = today != [joined.underlay.address];
-    let now = membership::underlay(agent, &today).await.ok();
+    let now = underlay::detect(agent, &today).await.ok();
     (may_change && now.is_some_and(|now| now != joined.underlay)).then_some(today)
 }
 

@@ -18,9 +18,9 @@ use api::error::Failure;
 use gossip::{Body as _, ClusterState, Lease, MemberState, Members, NodeId, Role};
 use tracing::{info, warn};
 
+use super::shutdown;
 use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{self, Host};
-use crate::membership::shutdown;
 use crate::state::Agent;
 
 /// Gives this node a lease of so many seconds.

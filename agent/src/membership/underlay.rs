@@ -8,7 +8,8 @@ use config::Advertise;
 use gossip::net::{self, Socket};
 use overlay::kernel::ProbeError;
 
-use crate::host::advertise::{AdvertiseError, resolve};
+use crate::cluster::joined::Underlay;
+use crate::host::advertise::{self, AdvertiseError, resolve};
 use crate::state::Agent;
 use crate::storage::data_dir::Advertised;
 
@@ -152,6 +153,42 @@ pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// By which of its links this host reaches others, if they reach it at these. That may be the address of a translator in front of it, as
+/// machines of public clouds have one: then it is the link of the default route.
+///
+/// # Errors
+/// There is none.
+pub(crate) async fn detect(agent: &Agent, advertised: &[IpAddr]) -> Result<Underlay, Failure> {
+    let mut own = Vec::new();
+    for address in advertised {
+        own.extend(link(agent, *address).await?);
+    }
+    if let Some(first) = own.first() {
+        let mtu = own.iter().map(|link| link.mtu).min().unwrap_or(first.mtu);
+        return Ok(Underlay { mtu, by_route: own.len() > 1, ..*first });
+    }
+    let here = advertise::alone(0).map(|found| found.ip()).ok();
+    let is_alike = |here: &IpAddr| advertised.iter().any(|at| at.is_ipv4() == here.is_ipv4());
+    if let Some(here) = here.filter(is_alike)
+        && let Some(link) = link(agent, here).await?
+    {
+        return Ok(link);
+    }
+    let addresses: Vec<_> = advertised.iter().map(ToString::to_string).collect();
+    let message = format!(
+        "no link of this host has the address {}, and no default route leads to where it may be",
+        addresses.join(" or ")
+    );
+    Err(Failure::bad_request("no_address", message)
+        .hint("--advertise names an address that it has, or an interface"))
+}
+
+async fn link(agent: &Agent, address: IpAddr) -> Result<Option<Underlay>, Failure> {
+    let mtu = agent.kernel.underlay_mtu(address).await;
+    let mtu = mtu.map_err(|error| Failure::internal("observe", &error))?;
+    Ok(mtu.map(|mtu| Underlay { address, mtu, by_route: false }))
 }
 
 /// This node's keys.

@@ -23,8 +23,8 @@ use tokio::time::timeout;
 
 use super::held;
 use crate::cluster::joined::Joined;
+use crate::host::interfaces;
 use crate::state::Agent;
-use crate::storage::local;
 
 /// The ports of this node that an endpoint on `network` gets. The caller holds `changing` until they are in its record.
 /// Of those that an engine reserves nobody is asked whether they are free: it may have them already.
@@ -40,7 +40,7 @@ pub(crate) async fn settle(
     if requests.is_empty() {
         return Ok(Vec::new());
     }
-    let (state, interfaces) = (joined.state(), local::interfaces());
+    let (state, interfaces) = (joined.state(), interfaces::interfaces());
     let held = joined.kept.borrow().held.clone();
     let others = others(&state, joined.id, network.id);
     let mut avoid = Avoid::new();
@@ -82,7 +82,7 @@ pub(crate) async fn lead(
     if ports.is_empty() {
         return Ok(());
     }
-    let interfaces = local::interfaces();
+    let interfaces = interfaces::interfaces();
     let wanted = ports.iter().flat_map(|port| host_ports(port, Some(network), &interfaces));
     let wanted: BTreeSet<_> = wanted.collect();
     held::settled(agent, joined, PATIENCE).await;

@@ -1,0 +1,58 @@
+//! Reads the addresses of this host's interfaces and whether IPv6 is enabled, with a cache.
+
+use std::fs::File;
+use std::net::IpAddr;
+use std::os::unix::fs::FileExt as _;
+use std::sync::{Mutex, PoisonError};
+
+use desired::local::Interfaces;
+use overlay::kernel::here;
+
+/// Addresses of this host's interfaces, but for link-local ones. What cannot be read is left out: it is read again at each look.
+pub(crate) fn interfaces() -> Interfaces {
+    let mut interfaces = Interfaces::new();
+    for (link, net) in here::addresses().unwrap_or_default() {
+        if !matches!(net.addr(), IpAddr::V6(address) if address.is_unicast_link_local()) {
+            interfaces.entry(link).or_default().insert(net.addr());
+        }
+    }
+    interfaces
+}
+
+/// What several tasks ask of the host's namespace at each change. Each answer costs the kernel more the more sandboxes there are, so it is kept as long
+/// as it is true.
+#[derive(Debug, Default)]
+pub(crate) struct Surroundings {
+    interfaces: Mutex<Option<(u64, Interfaces)>>,
+    /// Whether IPv6 is switched off, for all interfaces and for new ones. Open: to find the files is what takes long.
+    switches: Mutex<Option<[File; 2]>>,
+}
+
+impl Surroundings {
+    /// As [`interfaces`], which were read anew if this is another number of `changes` than the last time, or none.
+    pub(crate) fn interfaces(&self, changes: Option<u64>) -> Interfaces {
+        let mut kept = self.interfaces.lock().unwrap_or_else(PoisonError::into_inner);
+        match &*kept {
+            Some((at, found)) if Some(*at) == changes => found.clone(),
+            _ => {
+                let found = interfaces();
+                *kept = changes.map(|changes| (changes, found.clone()));
+                found
+            }
+        }
+    }
+
+    /// Whether new interfaces of this host have IPv6: it may be switched off for them, and the kernel may have none.
+    pub(crate) fn has_ipv6(&self) -> bool {
+        let mut switches = self.switches.lock().unwrap_or_else(PoisonError::into_inner);
+        if switches.is_none() {
+            let open = |of| File::open(format!("/proc/sys/net/ipv6/conf/{of}/disable_ipv6"));
+            *switches = open("all").and_then(|all| Ok([all, open("default")?])).ok();
+        }
+        let is_on = |switch: &File| {
+            let mut value = [0];
+            switch.read_at(&mut value, 0).is_ok_and(|length| value[..length] == *b"0")
+        };
+        switches.as_ref().is_some_and(|switches| switches.iter().all(is_on))
+    }
+}

@@ -1,0 +1,88 @@
+//! `overlayd init`: creates a cluster with this host as its first manager.
+
+use std::sync::Arc;
+
+use api::error::Failure;
+use api::types::{InitAnswer, InitRequest, SettingsRequest, TokenRequest};
+use gossip::genesis::{self, GenesisParams};
+use gossip::{Body as _, ClusterLevel, Family, Hlc, Level, Passport, PublicKey, Role};
+use ipam::subnet::Pool;
+
+use super::phase::require_unjoined;
+use super::start::{Entry, enter};
+use super::underlay::{self, identity, reached_at, wanted_advertise};
+use crate::cluster::joined::Joined;
+use crate::cluster::{nodes, settings, tokens};
+use crate::host::advertise;
+use crate::runtime::clock::unix_ms;
+use crate::state::Agent;
+use crate::status;
+
+/// Makes a cluster of this one host.
+///
+/// # Errors
+/// It belongs to a cluster already, no address others could reach it at, a taken port, or a disk that refuses.
+pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<InitAnswer, Failure> {
+    // at once, rather than after a join that takes its time
+    require_unjoined(agent)?;
+    let _changing = agent.changing.lock().await;
+    require_unjoined(agent)?;
+    let recovery = parse_recovery(&request.recovery)?;
+    let pool = request.pool.as_deref().map(str::parse::<Pool>).transpose();
+    let pool = pool.map_err(|error| Failure::bad_request("bad_pool", error))?;
+    if let Some(may) = &request.workers_may {
+        settings::workers_may(may)?;
+    }
+    let identity = identity(agent)?;
+    let wanted = wanted_advertise(agent, request.advertise.as_deref())?;
+    let reached = reached_at(agent, wanted, advertise::alone)?;
+    let advertise = reached.address;
+    underlay::check_vxlan(agent).await?;
+    let socket = underlay::bind(agent, advertise.ip(), &identity).await?;
+    let name = request.name.unwrap_or_else(|| "overlayd".into());
+    let ports = agent.config.ports;
+    let defaults = GenesisParams::new(name, recovery, rand::random());
+    let params = GenesisParams {
+        underlay: if advertise.is_ipv4() { Family::V4 } else { Family::V6 },
+        vxlan_port: ports.vxlan,
+        wireguard_port: ports.wireguard,
+        encrypted_port: ports.encrypted,
+        pool4: pool.map_or(defaults.pool4, |pool| pool.net()),
+        pool4_prefix: pool.map_or(defaults.pool4_prefix, |pool| pool.prefix()),
+        ..defaults
+    };
+    let now = Hlc::from_unix_ms(unix_ms());
+    let (genesis, _) = genesis::create(params, &identity.key, now).map_err(|error| {
+        Failure::bad_request("bad_name", "that cannot name a cluster").because(&error)
+    })?;
+    let passport = Passport(vec![genesis.clone()]);
+    let records = vec![genesis];
+    let entry = Entry { socket, passport, records, reached, contacts: Vec::new(), fresh: true };
+    let joined = enter(agent, entry).await?;
+    joined.write(vec![ClusterLevel { level: Level::CURRENT }.draft()]).await?;
+    let encrypted = Some(request.encrypted);
+    settings::set(&joined, &SettingsRequest { workers_may: request.workers_may, encrypted })
+        .await?;
+    let manager_token = mint(&joined, Role::Manager).await?;
+    let worker_token = mint(&joined, Role::Worker).await?;
+    let (state, members) = (joined.state(), joined.members());
+    Ok(InitAnswer {
+        cluster: status::cluster(&state),
+        node: nodes::shown(&joined, joined.id, &state, &members),
+        advertise: advertise.to_string(),
+        manager_token,
+        worker_token,
+    })
+}
+
+async fn mint(joined: &Joined, role: Role) -> Result<String, Failure> {
+    let request = TokenRequest { role: Some(tokens::role_name(role)), ..TokenRequest::default() };
+    Ok(tokens::create(joined, &request).await?.secret)
+}
+
+fn parse_recovery(text: &str) -> Result<PublicKey, Failure> {
+    let bytes = text.parse::<gossip::Hash>().map_err(|error| {
+        Failure::bad_request("bad_request", "that is no public key").because(&error)
+    })?;
+    Ok(PublicKey(*bytes.as_bytes()))
+}

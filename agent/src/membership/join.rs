@@ -1,0 +1,242 @@
+//! `overlayd join`: asks peers to admit this host, by token or by approval, and reports progress.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::Failure;
+use api::types::{JoinProgress, JoinRequest};
+use gossip::JoinToken;
+use gossip::net::{self, JoinHello, JoinHow, JoinStep};
+use gossip::trust::ParseTokenError;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+
+use super::lease;
+use super::phase::{Joining, require_unjoined};
+use super::start::{Entry, enter, node_name};
+use super::underlay::{self, identity, reached_at, wanted_advertise};
+use crate::cluster::joined::Joined;
+use crate::cluster::{nodes, reconnect};
+use crate::host::advertise;
+use crate::host::resolve::resolve;
+use crate::state::Agent;
+use crate::status;
+
+/// Joins a cluster, reporting each step; ends with `joined` or `failed`. Gives up when nobody listens any more, unless
+/// this host was let in by then.
+pub(crate) async fn join_reporting(
+    agent: Arc<Agent>,
+    request: JoinRequest,
+    progress: mpsc::Sender<JoinProgress>,
+) {
+    let outcome = async {
+        let joined = join(&agent, &request, &progress).await?;
+        if let Some(seconds) = request.ephemeral_seconds {
+            lease::take(&joined, seconds).await?;
+        }
+        Ok::<_, Failure>(joined)
+    };
+    let outcome = outcome.await;
+    let last = match outcome {
+        Ok(joined) => {
+            has_caught_up(&joined).await;
+            let (state, members) = (joined.state(), joined.members());
+            let node = nodes::shown(&joined, joined.id, &state, &members);
+            JoinProgress::Joined { cluster: status::cluster(&state), node }
+        }
+        Err(refusal) => JoinProgress::Failed { error: refusal },
+    };
+    // whoever asked may have gone by now; the join stands all the same
+    let _ = progress.send(last).await;
+}
+
+/// Waits until this host knows what the one knows that let it in: the next command is about what the cluster has.
+async fn has_caught_up(joined: &Joined) {
+    let own = joined.state().nodes.get(&joined.id).and_then(|node| node.admitted_by);
+    let Some((issuer, _)) = own else { return };
+    if timeout(CATCHING_UP, joined.gossip.caught_up_with(issuer, None)).await.is_err() {
+        warn!("this host does not know yet what others know; overlayd wait --converged");
+    }
+}
+
+/// Joins a cluster through any of the peers. A member looks for the others of its cluster there.
+///
+/// # Errors
+/// It belongs to another cluster already, a bad request, or no peer that lets it in within the time.
+pub(crate) async fn join(
+    agent: &Arc<Agent>,
+    request: &JoinRequest,
+    progress: &mpsc::Sender<JoinProgress>,
+) -> Result<Arc<Joined>, Failure> {
+    if let Ok(joined) = agent.joined() {
+        return reconnect::at_peers(joined, request, progress).await;
+    }
+    require_unjoined(agent)?;
+    let _changing = agent.changing.lock().await;
+    require_unjoined(agent)?;
+    let how = match &request.token {
+        Some(token) => JoinHow::Token(parse_token(token)?),
+        None => JoinHow::Approval,
+    };
+    if request.peers.is_empty() {
+        return Err(Failure::bad_request("bad_request", "name at least one member to join"));
+    }
+    let _joining = Joining::begin(agent);
+    let entry = tokio::select! {
+        entry = be_let_in(agent, request, &how, progress) => entry?,
+        // nothing is kept yet, so dropping the attempt undoes it
+        () = progress.closed() => {
+            return Err(Failure::unavailable("given_up", "nobody waits for this join any more"));
+        }
+    };
+    // no way back from here: half a member would be left. A listener that is slow misses this line
+    let _ = progress.try_send(JoinProgress::Syncing);
+    enter(agent, entry).await
+}
+
+/// Why an attempt at one peer failed.
+enum Attempt {
+    /// Another peer, or another time, may do.
+    Again(Failure),
+    /// Nothing will do.
+    Final(Failure),
+}
+
+/// Asks one peer after the other until one lets this host in.
+async fn be_let_in(
+    agent: &Arc<Agent>,
+    request: &JoinRequest,
+    how: &JoinHow,
+    progress: &mpsc::Sender<JoinProgress>,
+) -> Result<Entry, Failure> {
+    let seconds = match how {
+        JoinHow::Token(_) => JOIN_SECONDS,
+        JoinHow::Approval => APPROVAL_SECONDS,
+    };
+    let seconds = request.timeout_seconds.unwrap_or(seconds).min(MAX_JOIN_SECONDS);
+    let deadline = Instant::now() + Duration::from_secs(seconds);
+    let mut last = None;
+    loop {
+        for peer in &request.peers {
+            let attempt = ask_through(agent, request, peer, how, progress);
+            let refusal = match tokio::time::timeout_at(deadline, attempt).await {
+                Ok(Ok(entry)) => return Ok(entry),
+                Ok(Err(Attempt::Final(refusal))) => return Err(refusal),
+                Ok(Err(Attempt::Again(refusal))) => refusal,
+                Err(_elapsed) => return Err(timed_out(request, how, last)),
+            };
+            let error = refusal.to_string();
+            report(progress, JoinProgress::PeerFailed { peer: peer.clone(), error }).await;
+            last = Some(refusal);
+        }
+        if Instant::now() + RETRY >= deadline {
+            return Err(timed_out(request, how, last));
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+async fn ask_through(
+    agent: &Arc<Agent>,
+    request: &JoinRequest,
+    peer: &str,
+    how: &JoinHow,
+    progress: &mpsc::Sender<JoinProgress>,
+) -> Result<Entry, Attempt> {
+    report(progress, JoinProgress::Contacting { peer: peer.to_owned() }).await;
+    let address = resolve(peer).await.map_err(|error| {
+        let message = format!("{peer} is no address and does not resolve to one");
+        Attempt::Again(Failure::unavailable("unknown_peer", message).because(&error))
+    })?;
+    let identity = identity(agent).map_err(Attempt::Final)?;
+    let wanted = wanted_advertise(agent, request.advertise.as_deref()).map_err(Attempt::Final)?;
+    let reached = reached_at(agent, wanted, |port| advertise::toward(address, port))
+        .map_err(Attempt::Again)?;
+    // before anyone is asked: what this host lacks would be noticed as a member only
+    underlay::detect(agent, &reached.addresses()).await.map_err(Attempt::Final)?;
+    underlay::check_vxlan(agent).await.map_err(Attempt::Final)?;
+    let socket =
+        underlay::bind(agent, reached.address.ip(), &identity).await.map_err(Attempt::Final)?;
+    let (steps, mut seen) = mpsc::channel(8);
+    let hello = JoinHello { name: node_name(agent) };
+    let reporting = async {
+        while let Some(step) = seen.recv().await {
+            if let Some(line) = shown(step) {
+                report(progress, line).await;
+            }
+        }
+    };
+    let joining = net::join(&socket, address, how.clone(), hello, steps);
+    // the reporter ends with the join, which holds the other end of the channel
+    let (admitted, ()) = tokio::join!(joining, reporting);
+    let admitted = admitted.map_err(|error| refused(peer, &error))?;
+    let (passport, records) = (admitted.passport, admitted.records);
+    Ok(Entry { socket, passport, records, reached, contacts: vec![address], fresh: true })
+}
+
+async fn report(progress: &mpsc::Sender<JoinProgress>, line: JoinProgress) {
+    // whoever asked may have gone; `join_reporting` notices
+    let _ = progress.send(line).await;
+}
+
+fn shown(step: JoinStep) -> Option<JoinProgress> {
+    match step {
+        JoinStep::Connected { .. } => None,
+        JoinStep::Waiting { code, manager } => Some(JoinProgress::Waiting { code, manager }),
+    }
+}
+
+fn refused(peer: &str, error: &net::JoinError) -> Attempt {
+    let refusal =
+        Failure::conflict(error.code(), format!("{peer} does not let this host in")).because(error);
+    let refusal = match error.hint() {
+        Some(hint) => refusal.hint(hint),
+        None => refusal,
+    };
+    if error.is_final() { Attempt::Final(refusal) } else { Attempt::Again(refusal) }
+}
+
+fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Failure>) -> Failure {
+    let peers = request.peers.join(", ");
+    match (how, last) {
+        (_, Some(last)) => {
+            Failure::unavailable("timeout", format!("none of {peers} let this host in in time"))
+                .because(&last)
+                .hint(
+                    "is overlayd running there, and is its UDP port (7947) open between the hosts?",
+                )
+        }
+        (JoinHow::Approval, None) => Failure::unavailable(
+            "timeout",
+            "nobody approved this host in time",
+        )
+        .hint(
+            "run overlayd join again, then overlayd node approve CODE on the manager that it names",
+        ),
+        (JoinHow::Token(_), None) => {
+            Failure::unavailable("timeout", format!("none of {peers} answered in time")).hint(
+                "is overlayd running there, and is its UDP port (7947) open between the hosts?",
+            )
+        }
+    }
+}
+
+fn parse_token(text: &str) -> Result<JoinToken, Failure> {
+    text.trim().parse().map_err(|error: ParseTokenError| {
+        Failure::bad_request("bad_token", "that is no join token")
+            .because(&error)
+            .hint("overlayd token create, on a manager")
+    })
+}
+
+const JOIN_SECONDS: u64 = 30;
+
+const APPROVAL_SECONDS: u64 = 600;
+
+const MAX_JOIN_SECONDS: u64 = 24 * 3600;
+
+const RETRY: Duration = Duration::from_secs(1);
+
+/// How long a new member may take to know what others know.
+const CATCHING_UP: Duration = Duration::from_secs(15);

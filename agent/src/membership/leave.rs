@@ -1,0 +1,103 @@
+//! `overlayd node leave` and giving up a duplicated identity. Both delete this node's keys and cluster records.
+
+use std::sync::Arc;
+
+use api::error::Failure;
+use gossip::net::LeaveError;
+use requests::names;
+use tracing::{info, warn};
+
+use super::{shutdown, underlay};
+use crate::cluster::joined::not_written;
+use crate::state::{Agent, Phase};
+
+/// Leaves the cluster: gives addresses back, says so, and forgets identity and cluster.
+///
+/// # Errors
+/// Endpoints are left, this is the last manager of others, or nobody takes its addresses.
+pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
+    // at once, rather than after a join that takes its time
+    if matches!(&*agent.phase.borrow(), Phase::Starting | Phase::Joining) {
+        agent.joined()?;
+    }
+    let _changing = agent.changing.lock().await;
+    let phase = agent.phase.borrow().clone();
+    match phase {
+        Phase::Joined(joined) => {
+            let state = joined.state();
+            let own: Vec<_> = state
+                .endpoints
+                .values()
+                .filter(|endpoint| endpoint.node == joined.id)
+                .map(|endpoint| names::full_name(endpoint, &state))
+                .collect();
+            if !own.is_empty() {
+                let message = format!("this node has endpoints: {}", own.join(", "));
+                return Err(Failure::conflict("endpoints_left", message)
+                    .hint("end their commands or detach them first"));
+            }
+            if state.nodes.len() > 1 {
+                let other_manager = state.managers().any(|node| node.id != joined.id);
+                if joined.is_manager() && !other_manager {
+                    return Err(Failure::conflict(
+                        "last_manager",
+                        "this is the cluster's only manager; without one nobody can change it",
+                    )
+                    .hint("let another manager join first: overlayd token create --role manager"));
+                }
+                joined.allocator.give_everything_back().await?;
+                joined.gossip.leave().await.map_err(|error| not_left(&error))?;
+            }
+            shutdown::end(agent, &joined).await;
+        }
+        Phase::Removed { .. } => {}
+        Phase::Starting | Phase::Unjoined | Phase::Joining => {
+            return Err(Failure::conflict("not_joined", "this host belongs to no cluster")
+                .hint("overlayd init makes one, overlayd join PEER joins one"));
+        }
+    }
+    forget(agent).await?;
+    info!("left the cluster");
+    Ok(())
+}
+
+/// Makes this machine a new node: another one runs with its identity, and keeps it. Nothing is announced, since that
+/// would put the other one out.
+///
+/// # Errors
+/// No other machine is known to run with it, or the disk refuses.
+pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
+    let _changing = agent.changing.lock().await;
+    let joined = agent.joined()?;
+    if !joined.state().forked.contains_key(&joined.id) {
+        return Err(Failure::conflict(
+            "not_forked",
+            "no other machine is known to run with this node's identity",
+        )
+        .hint("overlayd node leave takes this node out of its cluster"));
+    }
+    warn!("this machine gives up its identity; its endpoints are stopped");
+    shutdown::end(agent, &joined).await;
+    drop(joined);
+    forget(agent).await
+}
+
+/// Forgets identity and cluster. The membership, if there was one, has ended.
+async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
+    agent.data_dir.forget_identity().map_err(|error| Failure::internal("disk", &error))?;
+    // lets go of the membership, which holds the socket too
+    agent.phase.send_replace(Phase::Unjoined);
+    // the next cluster meets another key, which the socket proves
+    if let Err(error) = underlay::renew(agent).await {
+        warn!(%error, "the next init or join binds the port");
+    }
+    Ok(())
+}
+
+fn not_left(error: &LeaveError) -> Failure {
+    match error {
+        LeaveError::Write(error) => not_written(error),
+        LeaveError::NobodyTold => Failure::unavailable("nobody_told", error)
+            .hint("overlayd node rm NAME on a manager; overlayd node leave here again forgets the cluster"),
+    }
+}

@@ -1,0 +1,54 @@
+//! Guards for the transition out of the `unjoined` phase.
+
+use api::error::Failure;
+
+use crate::state::{Agent, Phase};
+
+pub(super) fn require_unjoined(agent: &Agent) -> Result<(), Failure> {
+    match &*agent.phase.borrow() {
+        Phase::Unjoined => Ok(()),
+        Phase::Starting => {
+            Err(Failure::unavailable("starting", "the agent is starting")
+                .hint("try again in a moment"))
+        }
+        Phase::Joining => {
+            Err(Failure::conflict("joining", "this host is joining a cluster already")
+                .hint("overlayd status"))
+        }
+        Phase::Joined(joined) => {
+            let name = joined.state().genesis.name.clone();
+            Err(Failure::conflict(
+                "already_joined",
+                format!("this host belongs to cluster {name} already"),
+            )
+            .hint("overlayd status; overlayd node leave leaves it"))
+        }
+        Phase::Removed { by } => Err(Failure::conflict(
+            "removed",
+            format!("this node was removed from its cluster by {by}"),
+        )
+        .hint("overlayd node leave forgets the old cluster; then try again")),
+    }
+}
+
+/// The phase `joining`, until dropped without a membership.
+pub(super) struct Joining<'a>(&'a Agent);
+
+impl<'a> Joining<'a> {
+    pub(super) fn begin(agent: &'a Agent) -> Self {
+        agent.phase.send_replace(Phase::Joining);
+        Self(agent)
+    }
+}
+
+impl Drop for Joining<'_> {
+    fn drop(&mut self) {
+        self.0.phase.send_if_modified(|phase| {
+            let undo = matches!(phase, Phase::Joining);
+            if undo {
+                *phase = Phase::Unjoined;
+            }
+            undo
+        });
+    }
+}

@@ -1,0 +1,78 @@
+//! Resumes an existing membership after a restart, and pauses one for an address change.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use api::error::Failure;
+use gossip::Passport;
+use tracing::warn;
+
+use super::shutdown;
+use super::start::{Entry, enter};
+use super::underlay::{self, Reached, identity, reached_at};
+use crate::cluster::joined::Joined;
+use crate::host::advertise;
+use crate::host::resolve::resolve;
+use crate::state::{Agent, Phase};
+use crate::storage::data_dir::Advertised;
+
+/// Goes on as the member that this host was before a restart or a [`pause`]; `peer` is where the others were then.
+///
+/// # Errors
+/// The passport's node is not this one, no address, a taken port, or a disk that refuses.
+pub(crate) async fn resume(
+    agent: &Arc<Agent>,
+    passport: Passport,
+    peer: Option<SocketAddr>,
+) -> Result<Arc<Joined>, Failure> {
+    let _changing = agent.changing.lock().await;
+    let identity = identity(agent)?;
+    let contacts = resolve_all(agent).await;
+    let reached = reached_today(agent, peer.or(contacts.first().copied()))?;
+    let socket = underlay::bind(agent, reached.address.ip(), &identity).await?;
+    let records = Vec::new();
+    enter(agent, Entry { socket, passport, records, reached, contacts, fresh: false }).await
+}
+
+/// Stops this host's part in its cluster, until it is [resumed](resume). Its endpoints, and what they have open, stay.
+///
+/// # Errors
+/// There is none, or the passport cannot be read.
+pub(crate) async fn pause(agent: &Agent) -> Result<Passport, Failure> {
+    let _changing = agent.changing.lock().await;
+    let joined = agent.joined()?;
+    let disk = |error| Failure::internal("disk", &error);
+    let passport = agent.data_dir.passport().map_err(disk)?;
+    let passport =
+        passport.ok_or_else(|| Failure::conflict("not_joined", "no passport is left"))?;
+    agent.phase.send_replace(Phase::Starting);
+    shutdown::pause(&joined).await;
+    drop(joined);
+    underlay::renew(agent).await?;
+    Ok(passport)
+}
+
+/// Where others reach this host today, by what was said when it joined; `peer` is where the others are.
+///
+/// # Errors
+/// There is no such address.
+pub(crate) fn reached_today(agent: &Agent, peer: Option<SocketAddr>) -> Result<Reached, Failure> {
+    let (given, found) = match agent.data_dir.advertised() {
+        Some(Advertised::Given(given)) => (Some(given), None),
+        Some(Advertised::Found(address)) => (None, Some(address)),
+        None => (None, None),
+    };
+    let wanted = agent.config.advertise.clone().or(given);
+    reached_at(agent, wanted, |port| advertise::again(found, peer, port))
+}
+
+async fn resolve_all(agent: &Agent) -> Vec<SocketAddr> {
+    let mut found = Vec::new();
+    for peer in &agent.config.join {
+        match resolve(peer).await {
+            Ok(address) => found.push(address),
+            Err(error) => warn!(%peer, %error, "a peer to join does not resolve"),
+        }
+    }
+    found
+}

@@ -1,0 +1,154 @@
+//! Starts a membership: stores the admission chain, starts gossip and spawns the background tasks.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use allocator::Allocator;
+use api::error::{Chain, Failure};
+use gossip::net::{self, DiskError, RpcCall, Socket, StartError};
+use gossip::{Passport, Record};
+use keeper::process::boot_id;
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio_util::task::TaskTracker;
+use tracing::{info, warn};
+
+use super::tasks::Tasks;
+use super::underlay::{self, Reached, identity};
+use crate::cluster::joined::{Joined, Underlay};
+use crate::state::{Agent, Phase};
+use crate::storage::data_dir::DISK_HINT;
+
+/// What a membership begins with.
+pub(super) struct Entry {
+    pub(super) socket: Socket,
+    pub(super) passport: Passport,
+    pub(super) records: Vec<Record>,
+    pub(super) reached: Reached,
+    pub(super) contacts: Vec<SocketAddr>,
+    /// Whether this host is no member yet.
+    pub(super) fresh: bool,
+}
+
+/// Keeps the passport and starts everything that a member runs. If that fails, a host that was no member is none.
+pub(super) async fn enter(agent: &Arc<Agent>, entry: Entry) -> Result<Arc<Joined>, Failure> {
+    let underlay = underlay::detect(agent, &entry.reached.addresses()).await?;
+    let fresh = entry.fresh;
+    let started = keep_and_start(agent, entry, underlay).await;
+    if started.is_err()
+        && fresh
+        && let Err(error) = agent.data_dir.forget_cluster()
+    {
+        warn!(error = %Chain(&error), "what was kept of the cluster cannot be removed");
+    }
+    started
+}
+
+async fn keep_and_start(
+    agent: &Arc<Agent>,
+    entry: Entry,
+    underlay: Underlay,
+) -> Result<Arc<Joined>, Failure> {
+    let Entry { socket, passport, records, reached, contacts, fresh } = entry;
+    let disk = |error: &crate::storage::data_dir::DataDirError| Failure::internal("disk", error);
+    let advertised = agent.data_dir.keep_advertised(&reached.advertised());
+    if fresh {
+        advertised.and_then(|()| agent.data_dir.keep_passport(&passport)).map_err(|e| disk(&e))?;
+    } else if let Err(error) = advertised {
+        // a member goes on with a full disk
+        warn!(error = %Chain(&error), "this host's address is not kept for the next start");
+    }
+    let records_db = agent.data_dir.cluster_db().map_err(|error| disk(&error))?;
+    let identity = identity(agent)?;
+    let witness = agent.run_dir().join("own-log");
+    let is_restored = agent.data_dir.acknowledge_restore(&witness)?;
+    let config = |rpc| net::Config {
+        socket,
+        identity,
+        passport,
+        records,
+        disk: records_db,
+        witness,
+        boot: boot_id().ok(),
+        name: node_name(agent),
+        advertise: reached.address,
+        others: reached.others,
+        contacts,
+        version: env!("CARGO_PKG_VERSION").into(),
+        rpc,
+    };
+    start(agent, underlay, is_restored, config).await
+}
+
+/// Starts gossip and all that follows it; the phase is `joined` when this returns.
+///
+/// # Errors
+/// Gossip does not start. Nothing runs then.
+async fn start(
+    agent: &Arc<Agent>,
+    underlay: Underlay,
+    is_restored: bool,
+    config: impl FnOnce(mpsc::Sender<RpcCall>) -> net::Config,
+) -> Result<Arc<Joined>, Failure> {
+    let cancel = agent.supervisor.cancel().child_token();
+    let gossip_cancel = cancel.child_token();
+    let (calls, incoming) = mpsc::channel(RPC_QUEUE);
+    let config = config(calls);
+    let (advertise, others) = (config.advertise, config.others.clone());
+    let key = config.identity.key.clone();
+    let is_resumed = config.records.is_empty();
+    let tunnel = agent.data_dir.tunnel_key();
+    let tunnel = tunnel.map_err(|error| Failure::internal("disk", &error))?;
+    let started = net::start(config, gossip_cancel.clone()).await;
+    let (gossip, task) = started.map_err(|error| not_started(&error))?;
+    let state = gossip.state().borrow().clone();
+    let joined = Arc::new(Joined {
+        id: gossip.id(),
+        cluster: state.id,
+        advertise,
+        others,
+        underlay,
+        tunnel: watch::Sender::new(tunnel),
+        docker: agent.config.docker.socket.clone(),
+        api: agent.config.api_socket(),
+        upstreams: agent.config.dns.upstreams.clone(),
+        kept: agent.local.watch(),
+        kernel: agent.kernel.clone(),
+        allocator: Arc::new(Allocator::new(gossip.clone(), key)),
+        creating: Mutex::new(()),
+        participating: Mutex::new(()),
+        health: Mutex::new(()),
+        tunnels: watch::Sender::default(),
+        cancel,
+        gossip_cancel: gossip_cancel.clone(),
+        tasks: TaskTracker::new(),
+        gossip,
+    });
+    agent.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
+    // Running endpoints may be newer than the database, or subject to newer policies. They stay as they are until a peer has answered.
+    let may_be_newer = |id| is_restored || !state.endpoints.contains_key(id);
+    let kept = agent.local.kept();
+    let is_behind =
+        is_resumed && (joined.has_empty_log() || kept.endpoints.keys().any(may_be_newer));
+    Tasks { agent, joined: &joined, is_behind }.start(incoming).await;
+    info!(node = %joined.id.short(), cluster = %state.genesis.name, "member of the cluster");
+    agent.phase.send_replace(Phase::Joined(joined.clone()));
+    Ok(joined)
+}
+
+fn not_started(error: &StartError) -> Failure {
+    Failure::internal("gossip", error).hint(match error {
+        StartError::Disk(DiskError::Newer { .. }) => "install the release that wrote it",
+        StartError::Disk(DiskError::OtherCluster { .. }) => {
+            "move that file away; the agent then fetches this cluster's records from other members"
+        }
+        StartError::Disk(_) => DISK_HINT,
+        _ => "overlayd restore FILE; without a backup, overlayd teardown --purge makes this host a new node",
+    })
+}
+
+pub(super) fn node_name(agent: &Agent) -> String {
+    let own = || nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
+    agent.config.name.clone().or_else(own).unwrap_or_else(|| "unnamed".into())
+}
+
+const RPC_QUEUE: usize = 256;

@@ -1,0 +1,135 @@
+//! Spawns the background tasks of a cluster member, and passes each one the state that it uses.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use gossip::net::RpcCall;
+use gossip::{ClusterState, OwnLog};
+use tokio::sync::mpsc;
+
+use super::{lease, shutdown};
+use crate::cluster::joined::Joined;
+use crate::cluster::reachability::Reach;
+use crate::cluster::reconnect;
+use crate::dataplane::conntrack::Flows;
+use crate::dataplane::host_dns::Names;
+use crate::dataplane::reconcile::{Causes, Reconciler};
+use crate::dataplane::{participation, tunnel_key};
+use crate::endpoints::{cleanup, name_conflicts};
+use crate::networks::overlap;
+use crate::services::external::Outside;
+use crate::services::health;
+use crate::state::Agent;
+use crate::{docker_plugin, ports, rpc_server, services};
+
+/// Starts the tasks of a membership, each with what it uses.
+pub(super) struct Tasks<'a> {
+    pub(super) agent: &'a Arc<Agent>,
+    pub(super) joined: &'a Arc<Joined>,
+    /// The database is older than what runs on this host, or lost. Tasks wait for the records from peers then: applying the old
+    /// state would disconnect running endpoints.
+    pub(super) is_behind: bool,
+}
+
+impl Tasks<'_> {
+    pub(super) async fn start(&self, incoming: mpsc::Receiver<RpcCall>) {
+        let (agent, config, cancel) = (self.agent, &self.agent.config, &self.joined.cancel);
+        let (joined, reconcile) = (|| self.joined.clone(), || agent.reconcile.clone());
+        let at_once = Tasks { is_behind: false, ..*self };
+        at_once.follow("rpc", rpc_server::run(joined(), incoming));
+        at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
+        at_once.follow("removal", shutdown::watch_removal(agent.clone(), joined()));
+        self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
+        ports::held::forget_what_fell(agent);
+        let outside = Outside::recall(&config.run_dir, agent.unreachable.clone());
+        self.spawn("reconcile", reconciler(agent, self.joined).run(cancel.clone()).map(Ok));
+        let (intents, statuses) = (agent.keeper_intent.subscribe(), agent.keeper.subscribe());
+        let (local, events) = (agent.local.clone(), agent.events.clone());
+        self.follow("ports", ports::held::run(intents, statuses, local, reconcile(), events));
+        self.follow("events", agent.events.clone().follow(joined()));
+        self.follow("reach", Reach::new(&config.run_dir, agent.unreachable.clone()).run(joined()));
+        let (kernel, draining) = (agent.kernel.clone(), agent.draining.clone());
+        self.follow("flows", Flows { kernel, reconcile: reconcile(), draining }.run());
+        self.follow("outside", outside.run(joined()));
+        if *self.joined.gossip.own_log().borrow() == OwnLog::Asking {
+            self.follow("own-log", cleanup::withdraw_once_written(agent.clone(), joined()));
+        } else {
+            cleanup::withdraw_what_is_over(agent, self.joined).await;
+        }
+        self.follow("sandboxes", cleanup::run(agent.clone(), joined()));
+        self.follow(
+            "participation",
+            participation::run(joined(), agent.local.clone(), reconcile()),
+        );
+        let has_docker = config.docker_plugin().is_some();
+        if has_docker {
+            self.spawn("docker", docker_plugin::run(agent.clone(), joined(), cancel.clone()));
+        }
+        let ways = health::Ways {
+            run_dir: config.run_dir.clone(),
+            docker: config.docker.socket.clone(),
+            containers: agent.docker_containers.subscribe(),
+        };
+        self.follow("health", health::run(joined(), ways, has_docker));
+        self.follow("site", overlap::run(joined()));
+        if let Some(listen) = config.dns.listen {
+            let (keeper, transfer_keys) =
+                (agent.keeper_intent.clone(), config.dns.transfer_keys.clone());
+            let names = Names { reconcile: reconcile(), keeper, listen, transfer_keys };
+            self.follow("host-names", names.run());
+        }
+        self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
+        self.follow("disputes", name_conflicts::run(joined()));
+        self.follow("homes", services::keep_homes(joined(), agent.unreachable.subscribe()));
+        self.follow("lease", lease::run(agent.clone(), joined()));
+    }
+
+    /// Runs a task, and drops it when the membership ends.
+    fn follow(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        let task = self.joined.cancel.clone().run_until_cancelled_owned(task.boxed());
+        self.spawn(name, task.map(|ended| ended.unwrap_or(Ok(()))));
+    }
+
+    /// Runs a task that has something to finish when the membership ends. One that ends because gossip did has nothing to report: gossip itself
+    /// says why.
+    fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        let (states, scope) = (self.joined.gossip.state(), self.joined.gossip_cancel.clone());
+        let (is_behind, mut own_log) = (self.is_behind, self.joined.gossip.own_log());
+        let task = self.joined.tasks.track_future(async move {
+            let may_run = !is_behind || own_log.wait_for(|it| *it != OwnLog::Asking).await.is_ok();
+            let ended = if may_run { task.await } else { Ok(()) };
+            if states.has_changed().is_ok() && !scope.is_cancelled() {
+                return ended;
+            }
+            scope.cancelled().await;
+            Ok(())
+        });
+        self.agent.supervisor.spawn(name, self.joined.gossip_cancel.clone(), task.boxed());
+    }
+}
+
+fn reconciler(agent: &Arc<Agent>, joined: &Arc<Joined>) -> Reconciler {
+    let local = {
+        let (agent, joined) = (agent.clone(), joined.clone());
+        move |state: &ClusterState| agent.local_node(&joined, state)
+    };
+    Reconciler {
+        kernel: agent.kernel.clone(),
+        causes: Causes {
+            states: joined.gossip.state(),
+            members: joined.gossip.members(),
+            unreachable: agent.unreachable.subscribe(),
+            local: Box::new(local),
+        },
+        handle: agent.reconcile.clone(),
+        keeper: agent.keeper_intent.clone(),
+    }
+}

@@ -1,0 +1,44 @@
+//! Collects this host's inputs to the desired state: its configuration, local state and interfaces.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use desired::local::LocalNode;
+use gossip::{ClusterState, NodeId};
+use overlay::kernel::{HostLink, host_links};
+use overlay::{Secret, Tagged};
+
+use super::Agent;
+use crate::cluster::joined::Joined;
+
+impl Agent {
+    /// This host's own part of the desired state, for threads in the host's own namespace: others do not see its interfaces.
+    pub(crate) fn local_node(&self, joined: &Joined, state: &ClusterState) -> LocalNode {
+        LocalNode {
+            id: joined.id,
+            underlay: joined.underlay.address,
+            by_route: joined.underlay.by_route,
+            gossip: self.config.listen_address(joined.advertise.ip()).port(),
+            tunnel: Secret(*joined.tunnel.borrow().as_bytes()),
+            wireguard_in_kernel: self.wireguard_in_kernel,
+            underlay_mtu: joined.underlay.mtu,
+            kept: self.local.kept(),
+            parents: parents(state, joined.id),
+            interfaces: self.surroundings.interfaces(self.kernel.host_changes()),
+            ipv6: self.surroundings.has_ipv6(),
+            dns_ttl: self.config.dns.ttl,
+            dns_upstreams: self.config.dns.upstreams.clone(),
+        }
+    }
+}
+
+/// This host's interfaces that physical networks are on here.
+fn parents(state: &ClusterState, own: NodeId) -> BTreeMap<String, HostLink> {
+    let physical = state.networks.values().filter(|network| network.body.is_physical());
+    let name = state.node_name(own);
+    let parents: Vec<_> = physical.filter_map(|n| n.settings.parents.of(&name)).collect();
+    if parents.is_empty() {
+        return BTreeMap::new();
+    }
+    let carrying = parents.iter().filter_map(|parent| Some(Tagged::named(parent)?.0));
+    host_links(parents.iter().copied().chain(carrying).collect::<BTreeSet<_>>())
+}
