@@ -6,13 +6,9 @@ use requests::names::full_name;
 
 use super::problem::problem;
 use crate::state::Agent;
-use crate::storage::local::damaged_copies;
 
-/// Adds the damaged files that were set aside, and the disconnected endpoints that have not been started again.
+/// Adds the disconnected endpoints that have not been started again.
 pub(super) fn report(status: &mut Status, agent: &Agent, own: NodeId, state: &ClusterState) {
-    status.notices.extend(damaged_copies(&agent.data_dir.local()).map(|copy| {
-        format!("a damaged state file was set aside; to clear this notice: rm {}", copy.display())
-    }));
     agent.lost_endpoints.send_if_modified(|lost| {
         let before = lost.len();
         if before > 0 {

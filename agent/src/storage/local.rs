@@ -16,8 +16,6 @@ use desired::local::Kept;
 
 use crate::storage::data_dir::write_whole;
 
-pub(crate) use load::damaged_copies;
-
 /// What is kept across restarts, on disk as one document, and a watch of it.
 #[derive(Debug)]
 pub(crate) struct LocalStore {

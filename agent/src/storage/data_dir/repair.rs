@@ -121,11 +121,20 @@ impl DataDir {
 
 /// Whether a file name is one that a damaged file was given.
 pub(super) fn is_damaged_copy(name: &str) -> bool {
-    name.split_once(".damaged").is_some_and(|(original, _)| {
-        ["cluster.redb", "passport", "advertise", "node.key", "seal.key", "tunnel.key"]
-            .contains(&original)
-    })
+    name.split_once(".damaged").is_some_and(|(original, _)| REPLACEABLE.contains(&original))
 }
+
+/// The files that are kept as `NAME.damaged` when they are found damaged.
+const REPLACEABLE: [&str; 8] = [
+    "cluster.redb",
+    "passport",
+    "advertise",
+    "node.key",
+    "seal.key",
+    "tunnel.key",
+    "local",
+    "local.redb",
+];
 
 #[cfg(test)]
 mod tests {

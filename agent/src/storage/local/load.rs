@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use api::error::Failure;
 use desired::local::Kept;
+use gossip::net::keep_damaged;
 use tracing::{info, warn};
 
 use super::format::{self, FormatError};
@@ -35,8 +36,7 @@ pub(super) fn load(path: &Path, mounted: &[String]) -> Result<Kept, Failure> {
         return Err(file.refusal(unknown));
     }
     for DamagedFile { path, why } in damaged {
-        let copy = damaged_copy(&path);
-        fs::rename(&path, &copy).map_err(|error| io_failure("rename", &path, &error))?;
+        let copy = keep_damaged(&path).map_err(|error| io_failure("rename", &path, &error))?;
         warn!(copy = %copy.display(), why, "set a damaged state file aside; no running endpoint depends on it");
     }
     if migrates {
@@ -51,17 +51,8 @@ pub(super) fn load(path: &Path, mounted: &[String]) -> Result<Kept, Failure> {
     Ok(kept)
 }
 
-/// The copies of damaged state files that exist beside `path`.
-pub(crate) fn damaged_copies(path: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    [damaged_copy(path), damaged_copy(&legacy_path(path))].into_iter().filter(|copy| copy.exists())
-}
-
 fn legacy_path(path: &Path) -> PathBuf {
     path.with_added_extension("redb")
-}
-
-fn damaged_copy(path: &Path) -> PathBuf {
-    path.with_added_extension("damaged")
 }
 
 struct DamagedFile {
@@ -71,7 +62,7 @@ struct DamagedFile {
 
 impl DamagedFile {
     fn refusal(&self, sandboxes: usize) -> Failure {
-        let (path, copy) = (self.path.display(), damaged_copy(&self.path));
+        let path = self.path.display();
         Failure::new(format!("{path} is damaged"))
             .because_of(self.why.clone())
             .because_of(format!(
@@ -79,8 +70,7 @@ impl DamagedFile {
             ))
             .hint(format!(
                 "they keep running without the agent. Put back an intact copy of the file, or disconnect them: \
-                 mv {path} {}, start the agent, and restart the endpoints that overlayd status lists",
-                copy.display()
+                 mv {path} {path}.damaged, start the agent, and restart the endpoints that overlayd status lists"
             ))
     }
 }
@@ -104,11 +94,10 @@ fn read(
             Ok(None)
         }
         Err(error @ FormatError::Newer { .. }) => {
-            let (copy, path) = (damaged_copy(path), path.display());
+            let path = path.display();
             Err(Failure::new(format!("cannot read {path}")).because(&error).hint(format!(
                 "install the newer overlayd that wrote it. If none ever ran here, the file is damaged: \
-                 mv {path} {} starts without this host's endpoints",
-                copy.display()
+                 mv {path} {path}.damaged starts without this host's endpoints"
             )))
         }
     }

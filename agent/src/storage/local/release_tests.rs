@@ -11,7 +11,8 @@ use gossip::service::Protocol;
 use keeper::ports::HostPort;
 use serde_json::Value;
 
-use super::{LocalStore, damaged_copies, format, legacy};
+use super::{LocalStore, format, legacy};
+use crate::storage::data_dir::DataDir;
 
 /// The data directory of host h1, and the cluster as the release listed it.
 struct Released {
@@ -179,9 +180,15 @@ fn a_damaged_file_is_set_aside_only_when_no_mounted_sandbox_depends_on_it() {
             assert_eq!(released.read(name), damaged);
 
             assert_eq!(released.open(), Kept::default());
-            let copies: Vec<_> = damaged_copies(&local).collect();
-            assert_eq!(copies, [released.file(&format!("{name}.damaged"))]);
-            assert_eq!(fs::read(&copies[0]).expect("kept"), damaged);
+            assert_eq!(released.read(&format!("{name}.damaged")), damaged);
+
+            released.write(name, b"");
+            assert_eq!(released.open(), Kept::default());
+            let data_dir = DataDir::open(local.parent().expect("a directory")).expect("unlocked");
+            let copies =
+                ["damaged", "damaged.2"].map(|end| released.file(&format!("{name}.{end}")));
+            assert_eq!(data_dir.damaged_files(), copies);
+            assert_eq!(fs::read(&copies[0]).expect("kept"), damaged, "the first copy is intact");
         }
     }
 }
