@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use allocator::Reserved;
 use anyhow::Context as _;
 use api::error::{Chain, Hint as _};
 use api::types::{InitRequest, JoinProgress, JoinRequest};
@@ -22,6 +21,7 @@ use tracing::{debug, error, info, warn};
 use crate::cluster::events::Events;
 use crate::cluster::reachability;
 use crate::dataplane::{firewalls, reconcile};
+use crate::docker_engine::DockerState;
 use crate::host::interfaces::Surroundings;
 use crate::host::netns;
 use crate::membership::{address_change, underlay};
@@ -80,11 +80,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         keeper: watch::Sender::default(),
         metrics: watch::Sender::default(),
         firewall: watch::Sender::default(),
-        docker_addresses: Reserved::default(),
-        docker_pools: watch::Sender::default(),
-        docker: watch::Sender::default(),
-        docker_adopting: Mutex::default(),
-        docker_containers: watch::Sender::default(),
+        docker: DockerState::default(),
         events: Events::new(),
         socket: Mutex::new(None),
         changing: Mutex::new(()),

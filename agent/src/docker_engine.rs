@@ -2,51 +2,19 @@
 
 mod containers;
 mod exec;
+mod state;
 mod withdraw;
 
-use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use bollard::Docker;
-use gossip::{EndpointId, service};
 use keeper::process::Process;
 
 pub(crate) use containers::{HAS_CONTAINERS, has_containers, name_projects, nowhere_else};
 pub(crate) use exec::Container;
+pub(crate) use state::{Containers, DockerState, DockerStatus, Told, Trouble};
 pub use withdraw::withdraw;
-
-/// What Docker and the cluster do not have alike.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DockerStatus {
-    /// Whether Docker runs and answers.
-    pub(crate) answers: bool,
-    /// Networks that only one of them has.
-    pub(crate) troubles: Vec<Trouble>,
-}
-
-/// A problem, as `overlayd status` shows it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Trouble {
-    /// Its stable name.
-    pub(crate) code: &'static str,
-    /// What is wrong.
-    pub(crate) message: String,
-    /// What to do.
-    pub(crate) hint: String,
-}
-
-/// The containers that run, by their endpoints.
-pub(crate) type Containers = BTreeMap<EndpointId, Told>;
-
-/// What Docker tells of a container.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Told {
-    /// Its id, all of it.
-    pub(crate) id: String,
-    /// Its health, if it has a `HEALTHCHECK`, or is paused.
-    pub(crate) health: Option<service::Health>,
-}
 
 /// Whether Docker seems to run. Where systemd holds its socket, connecting would start it, also when somebody has just stopped it.
 pub(crate) fn may_connect(socket: &Path) -> bool {

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allocator::Reserved;
 use api::error::Failure;
 use config::Config;
 use desired::Unreachable;
@@ -16,7 +15,6 @@ use desired::flows::Draining;
 use firewall::FirewallStatus;
 use gossip::EndpointId;
 use gossip::net::Socket;
-use ipnet::IpNet;
 use keeper::client::{KeeperIntent, KeeperStatus};
 use overlay::kernel::Kernel;
 use tokio::sync::{Mutex, watch};
@@ -25,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::events::Events;
 use crate::cluster::joined::Joined;
 use crate::dataplane::reconcile;
-use crate::docker_engine::{Containers, DockerStatus};
+use crate::docker_engine::DockerState;
 use crate::host::interfaces::Surroundings;
 use crate::runtime::supervisor::Supervisor;
 use crate::storage::data_dir::DataDir;
@@ -64,16 +62,8 @@ pub(crate) struct Agent {
     pub(crate) metrics: watch::Sender<Option<String>>,
     /// How other firewalls of this host stand to it.
     pub(crate) firewall: watch::Sender<Arc<FirewallStatus>>,
-    /// Addresses that Docker has asked for, and has not used yet.
-    pub(crate) docker_addresses: Reserved,
-    /// Subnets of networks that are being made in Docker: no endpoint is there yet.
-    pub(crate) docker_pools: watch::Sender<BTreeSet<IpNet>>,
-    /// What Docker and the cluster do not have alike.
-    pub(crate) docker: watch::Sender<Arc<DockerStatus>>,
-    /// Held while what Docker's users have made becomes the cluster's.
-    pub(crate) docker_adopting: Mutex<()>,
-    /// What Docker says of the health of its containers' endpoints; `None` until it has been asked.
-    pub(crate) docker_containers: watch::Sender<Option<Containers>>,
+    /// The Docker integration.
+    pub(crate) docker: DockerState,
     /// What happens, for whoever listens.
     pub(crate) events: Events,
     /// This node's UDP port, held from the first moment, with the address it was bound to.

@@ -130,7 +130,7 @@ pub(super) fn encrypted(value: &str) -> Option<bool> {
 /// # Errors
 /// Nobody looks at this Docker.
 pub(super) async fn is_seen(agent: &Agent) -> Result<(), Failure> {
-    let mut docker = agent.docker.subscribe();
+    let mut docker = agent.docker.status.subscribe();
     let seen = timeout(SEEN_WITHIN, docker.wait_for(|docker| docker.answers)).await;
     if !matches!(seen, Ok(Ok(_))) {
         let socket = agent.config.docker.socket.display();

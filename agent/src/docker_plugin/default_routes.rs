@@ -5,7 +5,7 @@ use std::io;
 
 use desired::local::Elsewhere;
 use gossip::{EndpointId, MacAddr};
-use overlay::kernel::Interface;
+use overlay::kernel::{Interface, Kernel};
 use tracing::{debug, warn};
 
 use crate::cluster::joined::Joined;
@@ -23,7 +23,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
         let (Some(place), Some(mac)) = (kept.endpoints.get(id), mac(id)) else { continue };
         let sandbox = place.sandbox.as_str();
         if !seen.contains_key(sandbox) {
-            match links(agent, sandbox).await {
+            match links(&agent.kernel, sandbox).await {
                 Ok(links) => _ = seen.insert(sandbox, links),
                 // it ends
                 Err(error) => {
@@ -72,9 +72,9 @@ struct Links {
     default: Option<Elsewhere>,
 }
 
-async fn links(agent: &Agent, sandbox: &str) -> io::Result<Links> {
-    let all = agent.kernel.interfaces(sandbox).await?;
-    let netns = netns::open(&agent.kernel, sandbox).map_err(io::Error::other)?;
+async fn links(kernel: &Kernel, sandbox: &str) -> io::Result<Links> {
+    let all = kernel.interfaces(sandbox).await?;
+    let netns = netns::open(kernel, sandbox).map_err(io::Error::other)?;
     let default = netns.spawn(overlay::kernel::here::default_link).await?;
     let default = all.iter().find(|link| Some(&link.name) == default.as_ref());
     let default = default.map(|link| {

@@ -25,12 +25,13 @@ use tracing::{info, warn};
 use super::endpoints::{end, own_id};
 use super::{create, mirror, networks, sandbox};
 use crate::cluster::joined;
-use crate::docker_engine;
-use crate::endpoints;
+use crate::docker_engine::DockerState;
 use crate::endpoints::addresses;
 use crate::networks::remove;
 use crate::ports::per_endpoint;
 use crate::state::{Agent, Phase};
+use crate::storage::local::LocalStore;
+use crate::{docker_engine, endpoints};
 
 /// Answers a call; a failure is an answer too.
 pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Value {
@@ -58,7 +59,7 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
         Call::Leave(_) => Ok(json!({})),
         Call::DeleteEndpoint(request) => delete_endpoint(agent, &request).await,
         Call::RequestPool(request) => request_pool(agent, &request),
-        Call::ReleasePool(request) => release_pool(agent, &request),
+        Call::ReleasePool(request) => release_pool(&agent.docker, &request),
         Call::RequestAddress(request) => request_address(agent, &request).await,
         Call::ReleaseAddress(request) => release_address(agent, &request),
     };
@@ -92,7 +93,7 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
     create::check(request)?;
     let subnet = |data: &PoolData| data.pool.parse().ok();
     let made = request.ipv4.iter().chain(&request.ipv6).filter_map(subnet).collect();
-    no_longer_new(agent, &made);
+    no_longer_new(&agent.docker, &made);
     let subnet = request.ipv4.iter().find_map(subnet);
     let Some(network) = subnet.and_then(|subnet| create::appearing(agent, &state, subnet)) else {
         return create::is_seen(agent).await.map(|()| json!({}));
@@ -110,7 +111,7 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
 /// back. One that this node takes out of Docker is not known by then.
 async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure> {
     // It may be on its way into the cluster.
-    let adopted = timeout(ADOPTED, agent.docker_adopting.lock()).await;
+    let adopted = timeout(ADOPTED, agent.docker.adopting.lock()).await;
     let known = agent.local.kept().docker_networks.get(docker_id).copied();
     let forgotten = agent.local.update(|kept| _ = kept.docker_networks.remove(docker_id));
     forgotten.map_err(|error| Failure::internal("disk", &error))?;
@@ -121,7 +122,7 @@ async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure
     let Some(network) = network.filter(|network| !network.removing) else { return Ok(json!({})) };
     if !network.settings.labels.contains_key(BORN) {
         drop(adopted);
-        mirror::give_back(agent, network).await;
+        mirror::give_back(&agent.config.docker.socket, network).await;
     } else if joined.require_running().is_ok() {
         docker_engine::nowhere_else(&joined, &state, network).await?;
         remove(joined.caller(), &network.id.to_string()).await?;
@@ -134,7 +135,7 @@ async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure
 async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
-    let network = of_docker(agent, &state, &request.at.network)?;
+    let network = of_docker(&agent.local, &state, &request.at.network)?;
     endpoints::validate::check_parent(agent, &joined, network, false)?;
     if let Some(there) = state.endpoints.get(&request.at.endpoint) {
         return again(there, network, &request);
@@ -149,7 +150,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     let wanted = wanted.transpose()?;
     let mut promised: Vec<Addresses> = Vec::new();
     for address in [ipv4, ipv6].into_iter().flatten() {
-        let reserved = match agent.docker_addresses.take(network.id, address) {
+        let reserved = match agent.docker.addresses.take(network.id, address) {
             Some(reserved) => Ok(reserved),
             // the agent that gave it is no more
             None => reserve(agent, &joined, network, address.is_ipv6(), Some(address)).await,
@@ -332,19 +333,19 @@ async fn delete_endpoint(agent: &Arc<Agent>, request: &EndpointRef) -> Result<Va
 /// Docker's pools are the subnets themselves.
 fn request_pool(agent: &Agent, request: &RequestPool) -> Result<Value, Failure> {
     let subnet = create::pool(agent, &*agent.joined()?, request)?;
-    agent.docker_pools.send_modify(|pools| _ = pools.insert(subnet));
+    agent.docker.new_pools.send_modify(|pools| _ = pools.insert(subnet));
     Ok(json!({ "PoolID": subnet, "Pool": subnet, "Data": {} }))
 }
 
 /// A pool is its network's, and ends with it.
-fn release_pool(agent: &Agent, request: &PoolRef) -> Result<Value, Failure> {
-    no_longer_new(agent, &[pool(&request.pool)?].into());
+fn release_pool(docker: &DockerState, request: &PoolRef) -> Result<Value, Failure> {
+    no_longer_new(docker, &[pool(&request.pool)?].into());
     Ok(json!({}))
 }
 
 /// These subnets have a network in Docker now, or will have none.
-fn no_longer_new(agent: &Agent, subnets: &BTreeSet<IpNet>) {
-    agent.docker_pools.send_modify(|pools| pools.retain(|pool| !subnets.contains(pool)));
+fn no_longer_new(docker: &DockerState, subnets: &BTreeSet<IpNet>) {
+    docker.new_pools.send_modify(|pools| pools.retain(|pool| !subnets.contains(pool)));
 }
 
 async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, Failure> {
@@ -368,7 +369,7 @@ async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, F
         return Ok(json!({ "Address": with_prefix(own), "Data": {} }));
     }
     // what the user keeps free there, of which the cluster hears with the network
-    if let Some(aux) = wanted.filter(|_| agent.docker_pools.borrow().contains(&subnet)) {
+    if let Some(aux) = wanted.filter(|_| agent.docker.new_pools.borrow().contains(&subnet)) {
         return Ok(json!({ "Address": with_prefix(aux), "Data": {} }));
     }
     let network = once_there(&joined, subnet).await?;
@@ -379,7 +380,7 @@ async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, F
     let addresses = reserve(agent, &joined, known, subnet.addr().is_ipv6(), wanted).await?;
     let address = addresses.ipv4.map(IpAddr::from).or(addresses.ipv6.map(IpAddr::from));
     let address = address.ok_or_else(|| Failure::not_found("no_address", "no address was had"))?;
-    agent.docker_addresses.keep(network, address, addresses);
+    agent.docker.addresses.keep(network, address, addresses);
     Ok(json!({ "Address": with_prefix(address), "Data": {} }))
 }
 
@@ -389,7 +390,7 @@ fn release_address(agent: &Agent, request: &AddressRef) -> Result<Value, Failure
     let Ok(joined) = agent.joined() else { return Ok(json!({})) };
     let state = joined.state();
     if let (Ok(Some(address)), Some(network)) = (request.wanted(), of_subnet(&state, subnet))
-        && let Some(reserved) = agent.docker_addresses.take(network, address)
+        && let Some(reserved) = agent.docker.addresses.take(network, address)
     {
         reserved.release();
     }
@@ -434,11 +435,11 @@ async fn once_there(joined: &joined::Joined, subnet: IpNet) -> Result<NetworkId,
 
 /// The cluster's network that one of Docker's stands for.
 fn of_docker<'a>(
-    agent: &Agent,
+    local: &LocalStore,
     state: &'a ClusterState,
     docker_id: &str,
 ) -> Result<&'a Network, Failure> {
-    let id = agent.local.kept().docker_networks.get(docker_id).copied();
+    let id = local.kept().docker_networks.get(docker_id).copied();
     let known = id.and_then(|id| state.networks.get(&id));
     let network = known.or_else(|| networks::of_user(state, docker_id));
     let network = network.ok_or_else(|| gone(docker_id))?;

@@ -7,8 +7,7 @@ use tokio::time::timeout;
 
 use super::names::Container;
 use crate::cluster::joined::Joined;
-use crate::docker_engine::{Containers, Told};
-use crate::state::Agent;
+use crate::docker_engine::{Containers, DockerState, Told};
 
 /// Reads the words that `docker ps` has for a container: `Up 2 minutes (unhealthy)`. One that is paused answers nobody.
 pub(super) fn read(status: &str) -> Option<service::Health> {
@@ -23,14 +22,14 @@ pub(super) fn read(status: &str) -> Option<service::Health> {
 
 /// Tells who writes it, and waits until it is written of endpoints that are new: what has no name yet is in no service, and must not be in one before it is
 /// known to be healthy.
-pub(super) async fn tell(agent: &Agent, joined: &Joined, containers: &[Container]) {
+pub(super) async fn tell(docker: &DockerState, joined: &Joined, containers: &[Container]) {
     let of = |container: &Container| {
         let told = Told { id: container.id.clone(), health: container.health };
         let endpoints = container.endpoints.keys().copied();
         endpoints.map(move |id| (id, told.clone())).collect::<Vec<_>>()
     };
     let now: Containers = containers.iter().flat_map(of).collect();
-    crate::runtime::watches::publish(&agent.docker_containers, Some(now.clone()));
+    crate::runtime::watches::publish(&docker.containers, Some(now.clone()));
     let mut states = joined.gossip.state();
     let written = states.wait_for(|state| {
         let is_new = |id: &EndpointId| {

@@ -1,6 +1,7 @@
 //! Networks of the cluster as this node makes them in Docker.
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::time::Duration;
 
 use api::compose;
@@ -12,12 +13,11 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use crate::docker_engine::connect;
-use crate::state::Agent;
 
 /// Makes a network of the cluster anew that Docker's user is removing there: Compose, which does so, would soon make one of its own in that
 /// place. Docker has two of one name for a moment; from version 25 only once the first is gone.
-pub(super) async fn give_back(agent: &Agent, network: &Network) {
-    let socket = agent.config.docker.socket.clone();
+pub(super) async fn give_back(socket: &Path, network: &Network) {
+    let socket = socket.to_owned();
     let wanted = wanted(network);
     let (first, tried) = oneshot::channel();
     tokio::spawn(async move {

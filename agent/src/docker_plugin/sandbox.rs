@@ -8,6 +8,7 @@ use api::error::Chain;
 use gossip::EndpointId;
 use keeper::FileId;
 use overlay::NetnsKey;
+use overlay::kernel::Kernel;
 use overlay::kernel::netns::Netns;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
@@ -33,7 +34,7 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
         };
         // Docker binds the namespace onto a file that is there before; no event tells when.
         if Netns::open(Path::new(&engine.key)).is_ok() {
-            match mount(&agent, Path::new(&engine.key), &place.sandbox) {
+            match mount(&agent.kernel, Path::new(&engine.key), &place.sandbox) {
                 Ok(()) => break,
                 // said once
                 Err(error) if said.as_ref() == Some(&error) => {}
@@ -58,19 +59,19 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
     agent.reconcile.look();
 }
 
-fn mount(agent: &Agent, key: &Path, sandbox: &str) -> Result<(), String> {
-    let path = agent.kernel.mounts().path(&NetnsKey::Sandbox(sandbox.into()));
+fn mount(kernel: &Kernel, key: &Path, sandbox: &str) -> Result<(), String> {
+    let path = kernel.mounts().path(&NetnsKey::Sandbox(sandbox.into()));
     let path = path.map_err(|error| Chain(&error).to_string())?;
-    if netns::open(&agent.kernel, sandbox).is_ok() {
+    if netns::open(kernel, sandbox).is_ok() {
         // another endpoint of the same container came first, or this is what an earlier agent has mounted
         let (there, wanted) = (FileId::of(&path), FileId::of(key));
         if matches!((there, wanted), (Ok(there), Ok(wanted)) if there == wanted) {
             return Ok(());
         }
-        let unmounted = agent.kernel.unmount_sandbox(sandbox);
+        let unmounted = kernel.unmount_sandbox(sandbox);
         unmounted.map_err(|error| Chain(&error).to_string())?;
     }
-    agent.kernel.mount_sandbox(sandbox, key).map_err(|error| Chain(&error).to_string())?;
+    kernel.mount_sandbox(sandbox, key).map_err(|error| Chain(&error).to_string())?;
     Ok(())
 }
 

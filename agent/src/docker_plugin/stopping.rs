@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::cluster::joined::Joined;
+use crate::docker_engine::DockerState;
 use crate::services;
-use crate::state::Agent;
 
 /// Endpoints that were drained for it, and when.
 #[derive(Default)]
@@ -19,13 +19,18 @@ pub(super) struct Ending(BTreeMap<EndpointId, Instant>);
 
 impl Ending {
     /// Drains the endpoints of containers that these events tell to end.
-    pub(super) async fn begin(&mut self, agent: &Agent, joined: &Joined, events: &[EventMessage]) {
+    pub(super) async fn begin(
+        &mut self,
+        docker: &DockerState,
+        joined: &Joined,
+        events: &[EventMessage],
+    ) {
         let told: Vec<_> = events.iter().filter_map(told_to_end).collect();
         let state = joined.state();
         // whom a person has drained he puts back himself
         let serves = |id: &EndpointId| state.endpoints.contains_key(id) && !state.is_draining(*id);
         let ends: Vec<_> = {
-            let containers = agent.docker_containers.borrow();
+            let containers = docker.containers.borrow();
             let own =
                 containers.iter().flatten().filter(|(_, own)| told.contains(&own.id.as_str()));
             own.map(|(id, _)| *id).filter(serves).collect()
@@ -37,9 +42,9 @@ impl Ending {
     }
 
     /// Lets new connections go to those that did not end after all.
-    pub(super) async fn spare(&mut self, agent: &Agent, joined: &Joined) {
+    pub(super) async fn spare(&mut self, docker: &DockerState, joined: &Joined) {
         let runs = |id: &EndpointId| {
-            agent.docker_containers.borrow().as_ref().is_some_and(|all| all.contains_key(id))
+            docker.containers.borrow().as_ref().is_some_and(|all| all.contains_key(id))
         };
         self.0.retain(|id, _| runs(id));
         let spared = self.0.extract_if(.., |_, since| since.elapsed() > ENDS_WITHIN);

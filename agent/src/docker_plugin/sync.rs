@@ -54,7 +54,7 @@ pub(crate) async fn run(
             tokio::spawn(sandbox::mount_when_there(agent.clone(), *id));
         }
     }
-    let (status, socket) = (agent.docker.clone(), agent.config.docker.socket.clone());
+    let (status, socket) = (agent.docker.status.clone(), agent.config.docker.socket.clone());
     let (known, missing, ending) = (BTreeMap::new(), BTreeMap::new(), Ending::default());
     let mut engine = Engine { agent, joined, known, missing, ending };
     let mut said = None;
@@ -96,7 +96,7 @@ impl Engine {
     /// Looks whenever something may have changed, until Docker ends.
     async fn follow(&mut self) -> Result<(), bollard::errors::Error> {
         let docker = connect(&self.agent.config.docker.socket).await?;
-        self.agent.docker.send_modify(|status| Arc::make_mut(status).answers = true);
+        self.agent.docker.status.send_modify(|status| Arc::make_mut(status).answers = true);
         let types = vec!["network".to_owned(), "container".to_owned(), "daemon".to_owned()];
         let filters = HashMap::from([("type".to_owned(), types)]);
         let options = EventsOptions { filters: Some(filters), ..EventsOptions::default() };
@@ -112,7 +112,7 @@ impl Engine {
         let mut quiet = false;
         loop {
             self.look(&docker, quiet).await?;
-            self.ending.spare(&self.agent, &self.joined).await;
+            self.ending.spare(&self.agent.docker, &self.joined).await;
             let mut told = Vec::new();
             let changed = async {
                 tokio::select! {
@@ -131,14 +131,14 @@ impl Engine {
             match changed {
                 Err(_) => {}
                 Ok(Ok(true)) => {
-                    self.ending.begin(&self.agent, &self.joined, &told).await;
+                    self.ending.begin(&self.agent.docker, &self.joined, &told).await;
                     // one look for many changes
                     sleep(PAUSE).await;
                     told.clear();
                     while let Ok(Some(event)) = timeout(Duration::ZERO, events.next()).await {
                         told.push(event?);
                     }
-                    self.ending.begin(&self.agent, &self.joined, &told).await;
+                    self.ending.begin(&self.agent.docker, &self.joined, &told).await;
                 }
                 Ok(Ok(false)) => return Ok(()),
                 Ok(Err(error)) => return Err(error),
@@ -154,7 +154,7 @@ impl Engine {
     ) -> Result<BTreeMap<String, NetworkId>, bollard::errors::Error> {
         let networks = self.networks(docker, quiet).await?;
         let containers = self.containers(docker, &networks).await?;
-        health::tell(&self.agent, &self.joined, &containers).await;
+        health::tell(&self.agent.docker, &self.joined, &containers).await;
         default_routes::look(&self.agent, &self.joined).await;
         self.name(&containers).await;
         self.end_what_is_gone(&containers).await;
@@ -181,7 +181,7 @@ impl Engine {
         docker: &Docker,
         quiet: bool,
     ) -> Result<BTreeMap<String, NetworkId>, bollard::errors::Error> {
-        let adopting = self.agent.docker_adopting.lock().await;
+        let adopting = self.agent.docker.adopting.lock().await;
         let listed = docker.list_networks(None::<ListNetworksOptions>).await?;
         // Not from before: what Docker's user has removed meanwhile is in neither.
         let (state, kept) = (self.joined.state(), self.agent.local.kept());
@@ -237,7 +237,7 @@ impl Engine {
             }
         }
         let status = DockerStatus { answers: true, troubles: changes.troubles };
-        self.agent.docker.send_if_modified(|now| {
+        self.agent.docker.status.send_if_modified(|now| {
             let changed = **now != status;
             if changed {
                 for Trouble { message, .. } in &status.troubles {

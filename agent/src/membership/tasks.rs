@@ -68,7 +68,7 @@ impl Tasks<'_> {
         let ways = health::Ways {
             run_dir: config.run_dir.clone(),
             docker: config.docker.socket.clone(),
-            containers: agent.docker_containers.subscribe(),
+            containers: agent.docker.containers.subscribe(),
         };
         self.follow("health", health::run(joined(), ways, has_docker));
         self.follow("site", overlap::run(joined()));

@@ -56,7 +56,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         ));
     }
     firewall_problems(&mut status.problems, &agent.firewall.borrow().clone());
-    for Trouble { code, message, hint } in &agent.docker.borrow().troubles {
+    for Trouble { code, message, hint } in &agent.docker.status.borrow().troubles {
         status.problems.push(problem(code, message.clone(), hint));
     }
     let keeper = agent.keeper.borrow().clone();

@@ -1,0 +1,59 @@
+//! What the agent knows about Docker, shared by the plugin, the sync task, health checks and `status`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use allocator::Reserved;
+use gossip::{EndpointId, service};
+use ipnet::IpNet;
+use tokio::sync::{Mutex, watch};
+
+/// The state of the Docker integration. It is held in memory only.
+#[derive(Debug, Default)]
+pub(crate) struct DockerState {
+    /// Addresses that Docker has requested and not yet given to an endpoint.
+    pub(crate) addresses: Reserved,
+    /// Subnets of the networks that Docker is creating now.
+    pub(crate) new_pools: watch::Sender<BTreeSet<IpNet>>,
+    /// The result of the last sync.
+    pub(crate) status: watch::Sender<Arc<DockerStatus>>,
+    /// The running containers. `None` until Docker has been asked.
+    pub(crate) containers: watch::Sender<Option<Containers>>,
+    /// Held while a network that a user created or removed in Docker is created or removed in the cluster.
+    ///
+    /// Lock order: before `MemberLocks::objects`, and never together with `Agent::changing`. The sync task calls Docker
+    /// while it holds this lock, so a call from Docker must wait for it with a timeout.
+    pub(crate) adopting: Mutex<()>,
+}
+
+/// What Docker and the cluster do not have alike.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DockerStatus {
+    /// Whether Docker runs and answers.
+    pub(crate) answers: bool,
+    /// Networks that only one of them has.
+    pub(crate) troubles: Vec<Trouble>,
+}
+
+/// A problem, as `overlayd status` shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Trouble {
+    /// Its stable name.
+    pub(crate) code: &'static str,
+    /// What is wrong.
+    pub(crate) message: String,
+    /// What to do.
+    pub(crate) hint: String,
+}
+
+/// The containers that run, by their endpoints.
+pub(crate) type Containers = BTreeMap<EndpointId, Told>;
+
+/// What Docker tells of a container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Told {
+    /// Its id, all of it.
+    pub(crate) id: String,
+    /// Its health, if it has a `HEALTHCHECK`, or is paused.
+    pub(crate) health: Option<service::Health>,
+}
