@@ -101,7 +101,7 @@ fn of_this_node(api: &mut Api) {
     });
     api.on(routes::rotate_key, |agent, ()| {
         whole(async move {
-            tunnel_key::rotate(&agent.data_dir, &agent.reconcile, &*agent.joined()?).await
+            tunnel_key::rotate(&agent.data_dir, &agent.dataplane.reconcile, &*agent.joined()?).await
         })
     });
     api.on(routes::plan, |agent, ()| async move { status::plan(&agent).await });
@@ -217,21 +217,30 @@ fn of_services(api: &mut Api) {
         whole(async move { services::remove(agent.joined()?.caller(), request).await })
     });
     api.on(routes::services, |agent, ()| async move {
-        Ok(requests::services::list(&agent.joined()?.state(), &agent.unreachable.borrow().clone()))
+        Ok(requests::services::list(
+            &agent.joined()?.state(),
+            &agent.backends.unreachable.borrow().clone(),
+        ))
     });
     api.on(routes::service, |agent, (name,)| async move {
         let state = agent.joined()?.state();
-        let mut detail =
-            requests::services::inspect(&state, &agent.unreachable.borrow().clone(), &name)?;
-        services::show_ends(&state, &agent.draining.borrow(), &name, &mut detail.serving)?;
-        detail.not_held = not_held(&detail.service, &agent.keeper.borrow().refused);
+        let mut detail = requests::services::inspect(
+            &state,
+            &agent.backends.unreachable.borrow().clone(),
+            &name,
+        )?;
+        services::show_ends(&state, &agent.backends.draining.borrow(), &name, &mut detail.serving)?;
+        detail.not_held = not_held(&detail.service, &agent.keeper.status.borrow().refused);
         Ok(detail)
     });
     api.on(routes::backends, |agent, (name,)| async move {
         let state = agent.joined()?.state();
-        let mut backends =
-            requests::services::backends(&state, &agent.unreachable.borrow().clone(), &name)?;
-        services::show_ends(&state, &agent.draining.borrow(), &name, &mut backends)?;
+        let mut backends = requests::services::backends(
+            &state,
+            &agent.backends.unreachable.borrow().clone(),
+            &name,
+        )?;
+        services::show_ends(&state, &agent.backends.draining.borrow(), &name, &mut backends)?;
         Ok(backends)
     });
     api.on(routes::remove_service, |agent, (name,)| async move {
@@ -257,7 +266,7 @@ async fn apply(agent: Arc<Agent>, request: ApplyRequest) -> Result<ApplyAnswer, 
 
 fn join(agent: Arc<Agent>, (request,): (JoinRequest,)) -> impl Stream<Item = JoinProgress> {
     let (progress, mut lines) = mpsc::channel(16);
-    let closing = agent.closing.clone().cancelled_owned();
+    let closing = agent.lifetime.api_closing.clone().cancelled_owned();
     tokio::spawn(membership::join_reporting(agent, request, progress));
     stream::poll_fn(move |context| lines.poll_recv(context)).take_until(closing)
 }
@@ -287,7 +296,7 @@ fn events(agent: Arc<Agent>, (): ()) -> impl Stream<Item = Event> {
             }
         }
     });
-    lines.take_until(agent.closing.clone().cancelled_owned())
+    lines.take_until(agent.lifetime.api_closing.clone().cancelled_owned())
 }
 
 async fn unknown(request: Request) -> Failure {

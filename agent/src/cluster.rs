@@ -3,6 +3,7 @@
 pub(crate) mod events;
 pub(crate) mod joined;
 pub(crate) mod levels;
+pub(crate) mod locks;
 pub(crate) mod nodes;
 pub(crate) mod reachability;
 pub(crate) mod reconnect;

@@ -20,11 +20,12 @@ use tracing::{debug, error, info, warn};
 
 use crate::cluster::events::Events;
 use crate::cluster::reachability;
-use crate::dataplane::{firewalls, reconcile};
+use crate::dataplane::firewalls;
+use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::docker_engine::DockerState;
-use crate::host::interfaces::Surroundings;
 use crate::host::netns;
 use crate::membership::{address_change, underlay};
+use crate::runtime::lifetime::AgentLifetime;
 use crate::runtime::supervisor::Supervisor;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::{DataDir, lock_dir};
@@ -63,48 +64,42 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 
     let phase = if passport.is_some() { Phase::Starting } else { Phase::Unjoined };
     let (supervisor, mut ended) = Supervisor::new();
-    let unreachable = watch::Sender::new(Arc::new(reachability::recall(&config.run_dir)));
+    let backends = BackendState::new(reachability::recall(&config.run_dir));
     let agent = Arc::new(Agent {
         config,
         data_dir: Arc::new(data_dir),
         local: Arc::new(local),
         lost_endpoints: watch::Sender::default(),
-        surroundings: Surroundings::default(),
-        kernel,
-        wireguard_in_kernel,
-        phase: watch::Sender::new(phase),
-        reconcile: reconcile::Handle::default(),
-        unreachable,
-        draining: watch::Sender::default(),
-        keeper_intent: watch::Sender::default(),
-        keeper: watch::Sender::default(),
-        metrics: watch::Sender::default(),
-        firewall: watch::Sender::default(),
+        dataplane: DataPlaneState::new(kernel, wireguard_in_kernel),
+        keeper: KeeperState::default(),
+        backends,
         docker: DockerState::default(),
+        metrics_error: watch::Sender::default(),
         events: Events::new(),
+        lifetime: AgentLifetime::new(supervisor.clone()),
+        phase: watch::Sender::new(phase),
         socket: Mutex::new(None),
         changing: Mutex::new(()),
-        closing: supervisor.cancel().child_token(),
-        supervisor: supervisor.clone(),
     });
     underlay::hold(&agent).await?;
-    let closing = agent.closing.clone();
+    let closing = agent.lifetime.api_closing.clone();
     let serving = api_server::run(agent.clone(), listener, closing.clone());
     let api = supervisor.spawn("api", closing, serving);
     let scope = supervisor.cancel().child_token();
     supervisor.spawn("keeper", scope.clone(), {
-        let (run_dir, intent) = (agent.run_dir().to_owned(), agent.keeper_intent.subscribe());
+        let (run_dir, intent) = (agent.run_dir().to_owned(), agent.keeper.intent.subscribe());
         let plugin = agent.config.docker_plugin();
         let options =
             keeper::client::Options::new(run_dir, plugin, agent.config.dns.listen.is_some());
-        let client = keeper::client::run(options, intent, agent.keeper.clone(), scope);
+        let client = keeper::client::run(options, intent, agent.keeper.status.clone(), scope);
         async move {
             client.await;
             Ok(())
         }
     });
-    let (kernel, config, kept) = (agent.kernel.clone(), agent.config.clone(), agent.local.watch());
-    let (told, scope) = (agent.firewall.clone(), supervisor.cancel().child_token());
+    let (kernel, config, kept) =
+        (agent.dataplane.kernel.clone(), agent.config.clone(), agent.local.watch());
+    let (told, scope) = (agent.dataplane.firewall.clone(), supervisor.cancel().child_token());
     supervisor.spawn("firewall", scope.clone(), firewalls::run(kernel, config, kept, told, scope));
     supervisor.follow("address", address_change::run(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {
@@ -150,7 +145,7 @@ async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result
         let resumed = membership::resume(agent, passport, None).await;
         resumed.context("cannot go on in the cluster")?;
     } else if !agent.config.join.is_empty() {
-        agent.supervisor.follow("join", keep_joining(agent.clone()));
+        agent.lifetime.supervisor.follow("join", keep_joining(agent.clone()));
     } else if agent.config.init_if_alone {
         init_alone(agent).await?;
     }
@@ -160,7 +155,7 @@ async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result
 /// Ends everything in an order in which each part still finds what it needs: requests first, then gossip with what they
 /// wrote, then the pass under way. The disk is written at each change, so there is nothing left to save.
 async fn end(agent: &Agent, api: JoinHandle<()>) {
-    agent.closing.cancel();
+    agent.lifetime.api_closing.cancel();
     stage("api", async {
         // it reports its failures itself
         let _ = api.await;
@@ -171,13 +166,13 @@ async fn end(agent: &Agent, api: JoinHandle<()>) {
         _ => None,
     };
     if let Some(joined) = joined {
-        joined.gossip_cancel.cancel();
+        joined.lifetime.gossip_cancel.cancel();
         stage("gossip", joined.gossip.stopped()).await;
-        joined.cancel.cancel();
-        joined.tasks.close();
-        stage("reconcile", joined.tasks.wait()).await;
+        joined.lifetime.cancel.cancel();
+        joined.lifetime.tasks.close();
+        stage("reconcile", joined.lifetime.tasks.wait()).await;
     }
-    stage("rest", agent.supervisor.shut_down()).await;
+    stage("rest", agent.lifetime.supervisor.shut_down()).await;
 }
 
 async fn stage(name: &str, ends: impl Future<Output = ()>) {

@@ -5,4 +5,5 @@ pub(crate) mod firewalls;
 pub(crate) mod host_dns;
 pub(crate) mod participation;
 pub(crate) mod reconcile;
+pub(crate) mod state;
 pub(crate) mod tunnel_key;

@@ -29,6 +29,7 @@ use gossip::{
 };
 use keeper::FileId;
 use keeper::process::Process;
+use overlay::kernel::Kernel;
 use overlay::kernel::netns::Netns;
 use plugins::Attachment;
 use requests::allowed;
@@ -43,7 +44,7 @@ use crate::dataplane::participation;
 use crate::host::netns;
 use crate::ports::per_endpoint;
 use crate::state::Agent;
-
+use crate::storage::local::LocalStore;
 use describe::shown;
 use validate::{check, check_network, sandbox_source};
 
@@ -71,7 +72,7 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
     if process.is_some_and(|process| !process.is_alive()) {
         // the pid may be another's by now, and with it the namespace
         if pinned {
-            let_go(agent, &sandbox);
+            let_go(&agent.dataplane.kernel, &agent.local, &sandbox);
         }
         return Err(Failure::not_found("no_process", "the process has ended"));
     }
@@ -80,7 +81,7 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
     }
     let attached = attach_pinned(agent, &joined, &network, &request, id, &sandbox, process).await;
     if attached.is_err() && pinned {
-        let_go(agent, &sandbox);
+        let_go(&agent.dataplane.kernel, &agent.local, &sandbox);
     }
     attached
 }
@@ -106,8 +107,8 @@ pub(crate) async fn withdraw(
     ids: &[EndpointId],
 ) -> Result<(), Failure> {
     let places = forget(agent, joined, ids).await?;
-    agent.reconcile.settled(SETTLE).await;
-    places.iter().for_each(|place| let_go(agent, &place.sandbox));
+    agent.dataplane.reconcile.settled(SETTLE).await;
+    places.iter().for_each(|place| let_go(&agent.dataplane.kernel, &agent.local, &place.sandbox));
     Ok(())
 }
 
@@ -206,7 +207,7 @@ async fn attach_pinned(
         if let Err(error) = forget_locally(agent, joined, &[id]).await {
             warn!(endpoint = %id.short(), %error, "the place of a failed attach stays for now");
         }
-        agent.reconcile.settled(SETTLE).await;
+        agent.dataplane.reconcile.settled(SETTLE).await;
         addresses.release();
         return Err(refusal);
     }
@@ -259,22 +260,23 @@ fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), F
             .hint("overlayd run makes a fresh one"));
     }
     let kept = agent.local.kept();
-    let known = agent.kernel.sandbox_of(netns, kept.endpoints.values().map(|e| &e.sandbox));
+    let known =
+        agent.dataplane.kernel.sandbox_of(netns, kept.endpoints.values().map(|e| &e.sandbox));
     if let Some(sandbox) = known.map_err(|error| failed(&error))? {
         return Ok((sandbox.clone(), false));
     }
     let sandbox = id.short();
-    agent.kernel.mount_sandbox(&sandbox, source).map_err(|error| failed(&error))?;
+    agent.dataplane.kernel.mount_sandbox(&sandbox, source).map_err(|error| failed(&error))?;
     Ok((sandbox, true))
 }
 
 /// Unmounts a sandbox's namespace once no endpoint of this node is in it.
-pub(crate) fn let_go(agent: &Agent, sandbox: &str) {
-    let kept = agent.local.kept();
+pub(crate) fn let_go(kernel: &Kernel, local: &LocalStore, sandbox: &str) {
+    let kept = local.kept();
     if kept.endpoints.inside(sandbox).next().is_some() {
         return;
     }
-    if let Err(error) = agent.kernel.unmount_sandbox(sandbox) {
+    if let Err(error) = kernel.unmount_sandbox(sandbox) {
         warn!(%sandbox, error = %Chain(&error), "a sandbox's namespace cannot be unmounted");
     }
 }
@@ -302,7 +304,7 @@ async fn place_in_sandbox(
             .hint("overlayd endpoint ls"));
         }
     }
-    let foreign = agent.kernel.interfaces(sandbox).await;
+    let foreign = agent.dataplane.kernel.interfaces(sandbox).await;
     let foreign = foreign.map_err(|error| Failure::internal("netns", &error))?;
     taken.extend(foreign.into_iter().map(|interface| interface.name));
     let ifname = match &request.ifname {
@@ -316,7 +318,7 @@ async fn place_in_sandbox(
         None => (0..).map(|n| format!("eth{n}")).find(|n| !taken.contains(n)).unwrap_or_default(),
     };
     // one that others made stays theirs
-    let foreign = netns::has_default_route(&agent.kernel, sandbox).await;
+    let foreign = netns::has_default_route(&agent.dataplane.kernel, sandbox).await;
     has_default |= foreign.map_err(|error| Failure::internal("netns", &error))?;
     let default_route = !has_default && !network.body.internal;
     Ok(LocalEndpoint { sandbox: sandbox.to_owned(), ifname, default_route, process })
@@ -333,7 +335,7 @@ pub(crate) async fn write(
     body: EndpointBody,
     local: LocalEndpoint,
 ) -> Result<(), Failure> {
-    let _participating = joined.participating.lock().await;
+    let _participating = joined.locks.participation.lock().await;
     let state = joined.state();
     if state.endpoints.parts_of(joined.id) + body.parts() > MAX_PARTS {
         let message =
@@ -385,7 +387,7 @@ async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
         }
     });
     forgotten.map_err(|error| Failure::internal("disk", &error))?;
-    participation::follow(joined, &agent.local, &agent.reconcile).await
+    participation::follow(joined, &agent.local, &agent.dataplane.reconcile).await
 }
 
 /// A sandbox that leaves the network by which it reached the outside does so by its next one. Engines choose for theirs.

@@ -34,12 +34,12 @@ pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0
 /// How this host stands.
 pub(crate) async fn text(agent: &Agent) -> String {
     let mut families = of_status(&status::of(agent).await);
-    families.extend(of_passes(&agent.reconcile.status()));
+    families.extend(of_passes(&agent.dataplane.reconcile.status()));
     if let Ok(joined) = agent.joined() {
         let state = joined.state();
         let mut services: BTreeMap<String, Counts> = BTreeMap::new();
         // without, the rest is worth having
-        for row in traffic::here(&agent.kernel, &state).await.unwrap_or_default() {
+        for row in traffic::here(&agent.dataplane.kernel, &state).await.unwrap_or_default() {
             let service = row.service.parse().ok().and_then(|id| state.services.get(&id));
             if let Some(service) = service {
                 services.entry(service.name()).or_default().add(row.counts);

@@ -36,11 +36,11 @@ pub(crate) async fn create(
         let seen = |state: &ClusterState, made: &Network| state.find_network(&made.id).is_some();
         return caller.relay(api::routes::create_network, (request,), seen).await;
     }
-    let _creating = caller.joined.creating.lock().await;
+    let _creating = caller.joined.locks.objects.lock().await;
     create_locked(caller, request).await
 }
 
-/// As [`create`], on this manager, which holds `creating`.
+/// As [`create`], on this manager, which holds `MemberLocks::objects`.
 ///
 /// # Errors
 /// As there.
@@ -138,7 +138,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
         return caller.relay(api::routes::remove_network, (id.to_string(),), gone).await.map(drop);
     }
     // or an apply puts a service on it meanwhile
-    let _creating = joined.creating.lock().await;
+    let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
     let network = find_one_network(&state, name)?;
     let name = &network.settings.name;

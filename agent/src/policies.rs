@@ -24,7 +24,7 @@ pub(crate) use counters::{FLOWS, Which, here, of_all};
 /// Not understood, a network that is not clear, a worker, or a disk that refuses.
 pub(crate) async fn allow(joined: &Joined, request: &PolicyRequest) -> Result<Policy, Failure> {
     joined.require_manager("change policies")?;
-    let _creating = joined.creating.lock().await;
+    let _creating = joined.locks.objects.lock().await;
     let (new, policy) = policies::allow(&joined.state(), request)?;
     if let Some(new) = new {
         joined.write(vec![new.draft()]).await?;
@@ -38,7 +38,7 @@ pub(crate) async fn allow(joined: &Joined, request: &PolicyRequest) -> Result<Po
 /// None or several, a worker, or a disk that refuses.
 pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Failure> {
     joined.require_manager("change policies")?;
-    let _creating = joined.creating.lock().await;
+    let _creating = joined.locks.objects.lock().await;
     joined.write(vec![policies::remove(&joined.state(), id)?.draft()]).await.map(drop)
 }
 
@@ -52,7 +52,7 @@ pub(crate) async fn set(
     change: impl FnOnce(&mut NetworkSettings),
 ) -> Result<(), Failure> {
     joined.require_manager("change what networks allow")?;
-    let _creating = joined.creating.lock().await;
+    let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
     let network = names::find_network(&state, network)?;
     policies::check_hold(network)?;

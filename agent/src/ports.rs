@@ -23,7 +23,7 @@ pub(crate) const IN_USE: Call<Vec<PublishedPort>, Vec<PortInUse>> = Call::new("p
 pub(crate) async fn in_use_here(joined: &Joined, ports: &[PublishedPort]) -> Vec<PortInUse> {
     let interfaces = interfaces::interfaces();
     let asked: Vec<_> = ports.iter().flat_map(|p| host_ports(p, None, &interfaces)).collect();
-    let held = joined.kept.borrow().held.clone();
+    let held = joined.host.local.borrow().held.clone();
     let mut in_use = in_use::by_others(asked, &held).await;
     docker_engine::name_projects(joined, &mut in_use).await;
     in_use

@@ -62,8 +62,8 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
         connectivity::ECHO, () => ();
         connectivity::TRY, (network, nodes) => connectivity::here(of_manager("have others start a sandbox")?, network, &nodes).await?;
         ports::IN_USE, ports => ports::in_use_here(of_manager("ask for the ports of others")?, &ports).await;
-        traffic::COUNTED, () => traffic::here(&joined.kernel, &joined.state()).await?;
-        policies::FLOWS, which => policies::here(&joined.kernel, which).await?;
+        traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
+        policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;
     }

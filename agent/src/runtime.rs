@@ -4,5 +4,6 @@
 //! next start finds whatever was left undone.
 
 pub(crate) mod clock;
+pub(crate) mod lifetime;
 pub(crate) mod supervisor;
 pub(crate) mod watches;

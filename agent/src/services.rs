@@ -57,7 +57,7 @@ pub(crate) async fn apply(
             .await;
     }
     allowed::check_apply(&joined.state(), from, &request)?;
-    let _creating = joined.creating.lock().await;
+    let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
     let plan = port_conflicts::plan_of_apply(joined, &request, plan::asker(&state, from)).await?;
     // A physical network is one that hosts reach already.
@@ -85,7 +85,7 @@ pub(crate) async fn remove(
             |state: &ClusterState, _: &_| plan(state).is_ok_and(|plan| plan.changes.is_empty());
         return caller.relay(routes::remove, (request.clone(),), gone).await;
     }
-    let _creating = caller.joined.creating.lock().await;
+    let _creating = caller.joined.locks.objects.lock().await;
     write::carry_out(caller, plan(&caller.joined.state())?, request.dry_run).await
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Fai
         let gone = |state: &ClusterState, _: &_| !state.services.contains_key(&id);
         return caller.relay(routes::remove_service, (id.to_string(),), gone).await.map(drop);
     }
-    let _creating = caller.joined.creating.lock().await;
+    let _creating = caller.joined.locks.objects.lock().await;
     let state = caller.joined.state();
     let plan =
         plan::of_end(find_one_service(&state, name)?, &state, plan::asker(&state, caller.from))?;

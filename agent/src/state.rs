@@ -10,70 +10,49 @@ use std::time::Duration;
 
 use api::error::Failure;
 use config::Config;
-use desired::Unreachable;
-use desired::flows::Draining;
-use firewall::FirewallStatus;
 use gossip::EndpointId;
 use gossip::net::Socket;
-use keeper::client::{KeeperIntent, KeeperStatus};
-use overlay::kernel::Kernel;
 use tokio::sync::{Mutex, watch};
-use tokio_util::sync::CancellationToken;
 
 use crate::cluster::events::Events;
 use crate::cluster::joined::Joined;
-use crate::dataplane::reconcile;
+use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::docker_engine::DockerState;
-use crate::host::interfaces::Surroundings;
-use crate::runtime::supervisor::Supervisor;
+use crate::runtime::lifetime::AgentLifetime;
 use crate::storage::data_dir::DataDir;
 use crate::storage::local::LocalStore;
 
-/// A running agent.
+/// The state of a running agent, grouped by subsystem.
 #[derive(Debug)]
 pub(crate) struct Agent {
-    /// As read at start.
+    /// The configuration, as read at startup.
     pub(crate) config: Config,
-    /// Keys and passport.
+    /// The node's keys and admission chain.
     pub(crate) data_dir: Arc<DataDir>,
-    /// What only this host knows.
+    /// The host-local state: sandboxes, uplink slots and held ports.
     pub(crate) local: Arc<LocalStore>,
     /// Full names of the running endpoints that this agent disconnected because they were missing from `local`.
     pub(crate) lost_endpoints: watch::Sender<BTreeSet<String>>,
-    /// What the host's namespace has beside.
-    pub(crate) surroundings: Surroundings,
-    /// The data plane.
-    pub(crate) kernel: Kernel,
-    /// Whether that encrypts networks itself.
-    pub(crate) wireguard_in_kernel: bool,
-    /// Where this agent stands.
-    pub(crate) phase: watch::Sender<Phase>,
-    /// What should be there, and whether it is.
-    pub(crate) reconcile: reconcile::Handle,
-    /// Peers that this node cannot reach through the tunnel now.
-    pub(crate) unreachable: watch::Sender<Arc<Unreachable>>,
-    /// Backends that leave, and when their last connections from here end.
-    pub(crate) draining: watch::Sender<Arc<Draining>>,
-    /// What the keeper should hold; `None` until it is known.
-    pub(crate) keeper_intent: watch::Sender<Option<Arc<KeeperIntent>>>,
-    /// Who holds the sandboxes' DNS sockets.
-    pub(crate) keeper: watch::Sender<Arc<KeeperStatus>>,
-    /// Why metrics are not served where they should be, if they are not.
-    pub(crate) metrics: watch::Sender<Option<String>>,
-    /// How other firewalls of this host stand to it.
-    pub(crate) firewall: watch::Sender<Arc<FirewallStatus>>,
-    /// The Docker integration.
+    pub(crate) dataplane: DataPlaneState,
+    pub(crate) keeper: KeeperState,
+    pub(crate) backends: BackendState,
     pub(crate) docker: DockerState,
-    /// What happens, for whoever listens.
+    /// Why the metrics listener cannot bind its address, while it cannot.
+    pub(crate) metrics_error: watch::Sender<Option<String>>,
+    /// The source of `overlayd events`.
     pub(crate) events: Events,
-    /// This node's UDP port, held from the first moment, with the address it was bound to.
+    pub(crate) lifetime: AgentLifetime,
+    /// Whether this host is a cluster member, and the membership if it is.
+    pub(crate) phase: watch::Sender<Phase>,
+    /// The gossip socket and its listen address. It is bound at startup and outlives memberships.
+    ///
+    /// Lock order: after `changing`. No other lock is taken while it is held.
     pub(crate) socket: Mutex<Option<(SocketAddr, Socket)>>,
-    /// One attach, detach, join or leave at a time.
+    /// Serializes changes of this host's endpoints and of its membership: attach, detach, init, join, resume and leave.
+    ///
+    /// Lock order: first, before `socket` and the `MemberLocks`, and never together with `DockerState::adopting`. Its holder may
+    /// wait for the membership's tasks to exit, so such a task must be cancellable while it waits for this lock.
     pub(crate) changing: Mutex<()>,
-    /// Cancelled when the API answers no more.
-    pub(crate) closing: CancellationToken,
-    /// Runs the long-lived tasks.
-    pub(crate) supervisor: Supervisor,
 }
 
 /// Where an agent stands.
@@ -134,7 +113,8 @@ impl Agent {
         sandbox: Option<&str>,
         patience: Duration,
     ) -> Result<(), Failure> {
-        let (mut passes, mut keeper) = (self.reconcile.statuses(), self.keeper.subscribe());
+        let (mut passes, mut keeper) =
+            (self.dataplane.reconcile.statuses(), self.keeper.status.subscribe());
         let standing = async {
             // each wait ends only with what it waits for, or with the agent
             let placed = passes.wait_for(|status| status.standing.contains(&id)).await.is_ok();
@@ -146,7 +126,8 @@ impl Agent {
         if matches!(tokio::time::timeout(patience, standing).await, Ok(true)) {
             return Ok(());
         }
-        let (passes, keeper) = (self.reconcile.status(), self.keeper.borrow().clone());
+        let (passes, keeper) =
+            (self.dataplane.reconcile.status(), self.keeper.status.borrow().clone());
         let mut refusal = Failure::unavailable("data_plane", "the endpoint does not come to stand")
             .hint("overlayd status; overlayd plan");
         let troubled = sandbox.and_then(|sandbox| passes.troubled.get(sandbox));
@@ -162,9 +143,10 @@ impl Agent {
         let Ok(joined) = self.joined() else { return false };
         let state = joined.state();
         let network = state.endpoints.get(&id).and_then(|on| state.networks.get(&on.body.network));
-        let network = network.filter(|network| network.body.encrypted && !self.wireguard_in_kernel);
+        let network =
+            network.filter(|network| network.body.encrypted && !self.dataplane.wireguard_in_kernel);
         let Some(network) = network else { return true };
-        let mut keeper = self.keeper.subscribe();
+        let mut keeper = self.keeper.status.subscribe();
         keeper.wait_for(|status| status.carried.contains(&network.body.vni)).await.is_ok()
     }
 }

@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 
 use api::types::{Cluster, Convergence, DataPlane, HostNames, MemberCounts, Status};
 use gossip::{ClusterState, MemberState, Members, NodeId};
+use overlay::kernel::Kernel;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::nodes;
@@ -54,7 +55,7 @@ pub(crate) async fn of(agent: &Agent) -> Status {
         problems: Vec::new(),
         notices: Vec::new(),
     };
-    if !agent.surroundings.has_ipv6() {
+    if !agent.dataplane.interfaces.has_ipv6() {
         status.notices.push(NO_IPV6.into());
     }
     for path in agent.data_dir.damaged_files() {
@@ -119,9 +120,9 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     networks::conflict_problems(problems, &state);
     problems.extend(Site::of(joined, &state).overlaps().iter().map(networks::overlap_problem));
     problems.extend(networks::problems(joined, &state, &agent.local_node(joined, &state)));
-    problems.extend(replicas::problems(&state, &agent.unreachable.borrow()));
+    problems.extend(replicas::problems(&state, &agent.backends.unreachable.borrow()));
     services::conflict_problems(problems, &state);
-    endpoints::problems(problems, &state, joined.id, &agent.reconcile.status());
+    endpoints::problems(problems, &state, joined.id, &agent.dataplane.reconcile.status());
     records::rejected_problems(problems, &state);
     host::recovery_key_problem(problems, &agent.data_dir);
 }
@@ -129,12 +130,12 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
 /// Where this host's own programs are answered.
 fn names(agent: &Agent) -> Option<HostNames> {
     let listen = agent.config.dns.listen?;
-    let error = agent.keeper.borrow().host_refused.clone();
+    let error = agent.keeper.status.borrow().host_refused.clone();
     Some(HostNames { domain: dns::DOMAIN.into(), listen, error })
 }
 
 async fn data_plane(agent: &Agent) -> DataPlane {
-    let reconcile = agent.reconcile.status();
+    let reconcile = agent.dataplane.reconcile.status();
     let kept = agent.local.kept();
     DataPlane {
         in_sync: reconcile.in_sync && host::hanging(&reconcile).is_none(),
@@ -142,14 +143,14 @@ async fn data_plane(agent: &Agent) -> DataPlane {
         networks: kept.uplinks.len(),
         endpoints: kept.endpoints.len(),
         failed: reconcile.failed.clone(),
-        dropped: dropped(agent).await,
+        dropped: dropped(&agent.dataplane.kernel).await,
     }
 }
 
 /// Frames dropped by the guards, by reason, over all namespaces.
-async fn dropped(agent: &Agent) -> BTreeMap<String, u64> {
+async fn dropped(kernel: &Kernel) -> BTreeMap<String, u64> {
     let mut dropped = BTreeMap::new();
-    let drops = agent.kernel.drops().await.unwrap_or_default();
+    let drops = kernel.drops().await.unwrap_or_default();
     for ((_, reason), count) in drops.into_iter().filter(|(_, count)| *count > 0) {
         *dropped.entry(reason).or_default() += count;
     }

@@ -9,13 +9,15 @@ use std::time::Instant;
 use allocator::Allocator;
 use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
 use desired::local::Kept;
-use gossip::Members;
 use gossip::net::{Handle, WriteError};
-use gossip::{ClusterId, ClusterState, Draft, LevelError, NodeId, OwnLog, PrepareError, SealKey};
+use gossip::{
+    ClusterId, ClusterState, Draft, LevelError, Members, NodeId, OwnLog, PrepareError, SealKey,
+};
 use overlay::kernel::Kernel;
-use tokio::sync::{Mutex, watch};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio::sync::watch;
+
+use super::locks::MemberLocks;
+use crate::runtime::lifetime::MemberLifetime;
 
 /// The link by which this host reaches others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,49 +30,40 @@ pub(crate) struct Underlay {
     pub(crate) by_route: bool,
 }
 
-/// A membership that runs.
+/// A running membership: this node's identity in its cluster, and its access to the records.
 #[derive(Debug)]
 pub(crate) struct Joined {
-    /// This node.
+    /// This node's id.
     pub(crate) id: NodeId,
-    /// Its cluster.
     pub(crate) cluster: ClusterId,
-    /// Where others reach it.
+    /// The preferred address that this node advertises.
     pub(crate) advertise: SocketAddr,
-    /// Where else, in this order.
-    pub(crate) others: Vec<SocketAddr>,
-    /// Its way to them.
+    /// The other advertised addresses, in order of preference.
+    pub(crate) other_addresses: Vec<SocketAddr>,
     pub(crate) underlay: Underlay,
-    /// The key of this node's tunnels.
-    pub(crate) tunnel: watch::Sender<SealKey>,
-    /// Name servers that are configured instead of the host's.
-    pub(crate) upstreams: Vec<SocketAddr>,
-    /// Docker's socket.
-    pub(crate) docker: PathBuf,
-    /// This agent's own API socket.
-    pub(crate) api: PathBuf,
-    /// Records and peers.
+    /// This node's WireGuard private key.
+    pub(crate) tunnel_key: watch::Sender<SealKey>,
+    /// The probe result for each peer that shares a network with this node.
+    pub(crate) peer_tunnels: watch::Sender<Arc<BTreeMap<NodeId, Answers>>>,
+    /// The records and the peers.
     pub(crate) gossip: Handle,
-    /// What is kept of this host.
-    pub(crate) kept: watch::Receiver<Arc<Kept>>,
-    /// The data plane.
-    pub(crate) kernel: Kernel,
-    /// This node's part in every ring.
+    /// This node's address allocator.
     pub(crate) allocator: Arc<Allocator>,
-    /// One creation of a network at a time: names and subnets are checked first.
-    pub(crate) creating: Mutex<()>,
-    /// One change of what this node takes part in at a time: its records are read first.
-    pub(crate) participating: Mutex<()>,
-    /// One change of the health of an endpoint at a time: its record is read first.
-    pub(crate) health: Mutex<()>,
-    /// Whether the kernel of each peer that shares a network with this node answers through the tunnel now.
-    pub(crate) tunnels: watch::Sender<Arc<BTreeMap<NodeId, Answers>>>,
-    /// Ends this membership's tasks.
-    pub(crate) cancel: CancellationToken,
-    /// Ends its gossip, which is part of them and ends first.
-    pub(crate) gossip_cancel: CancellationToken,
-    /// All of them but gossip.
-    pub(crate) tasks: TaskTracker,
+    pub(crate) host: HostAccess,
+    pub(crate) locks: MemberLocks,
+    pub(crate) lifetime: MemberLifetime,
+}
+
+/// The parts of this host that a member's tasks and RPC handlers read, without access to the whole agent.
+#[derive(Debug)]
+pub(crate) struct HostAccess {
+    pub(crate) kernel: Kernel,
+    /// The host-local state.
+    pub(crate) local: watch::Receiver<Arc<Kept>>,
+    /// The configured upstream DNS servers. Empty if the host's resolvers are used.
+    pub(crate) dns_upstreams: Vec<SocketAddr>,
+    pub(crate) docker_socket: PathBuf,
+    pub(crate) api_socket: PathBuf,
 }
 
 /// Whether a peer answers through the tunnel.
@@ -152,7 +145,7 @@ impl Joined {
     /// # Errors
     /// It is over.
     pub(crate) fn require_running(&self) -> Result<(), Failure> {
-        if self.gossip_cancel.is_cancelled() { Err(over()) } else { Ok(()) }
+        if self.lifetime.gossip_cancel.is_cancelled() { Err(over()) } else { Ok(()) }
     }
 
     /// Refuses what takes or gives addresses while this node does not know all that it has written, or another machine

@@ -52,7 +52,7 @@ pub(crate) enum Host {
 
 /// Says how the host of `node` stands.
 pub(crate) fn host(joined: &Joined, node: NodeId) -> Host {
-    let answers = joined.tunnels.borrow().get(&node).map(|answers| *answers != Answers::No);
+    let answers = joined.peer_tunnels.borrow().get(&node).map(|answers| *answers != Answers::No);
     match (joined.members().0.get(&node).map(|member| member.state), answers) {
         _ if node == joined.id => Host::Up,
         (Some(MemberState::Alive), Some(false)) => Host::NoTunnel,
@@ -78,7 +78,7 @@ impl Reach {
     /// Does so for the life of a membership.
     pub(crate) async fn run(self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
-        let mut kept = joined.kept.clone();
+        let mut kept = joined.host.local.clone();
         let mut verdicts = Verdicts::after(self.unreachable.borrow().nodes.clone());
         let mut echoes = Echoes::default();
         // what hosts without an agent have said to have ended, until its records are gone or they say otherwise
@@ -90,7 +90,7 @@ impl Reach {
             let before = mem::replace(&mut state, states.borrow_and_update().clone());
             let stood =
                 mem::replace(&mut here, self::here(&state, &kept.borrow_and_update().uplinks));
-            echoes.keep(&joined.kernel, &here);
+            echoes.keep(&joined.host.kernel, &here);
             if !Arc::ptr_eq(&before, &state) || stood != here {
                 let interests;
                 (paths, interests) = worth_probing(&state, joined.id, &here);
@@ -116,7 +116,7 @@ impl Reach {
             nodes.extend(down.iter().filter(|node| !paths.contains_key(node)));
             look_elsewhere(&joined, &state, nodes.difference(&self.unreachable.borrow().nodes));
             self.publish(&state, nodes, over);
-            publish(&joined.tunnels, Arc::new(verdicts.answering()));
+            publish(&joined.peer_tunnels, Arc::new(verdicts.answering()));
             let mut next = verdicts.next_due(now).max(now + TURN);
             loop {
                 let (answer, network) = tokio::select! {
@@ -230,8 +230,11 @@ fn look_elsewhere<'a>(
 ) {
     let facts = |node: &NodeId| state.nodes.get(node)?.facts.as_ref();
     for node in lost.copied().filter(|node| facts(node).is_some_and(|f| !f.others.is_empty())) {
-        let (gossip, cancel) = (joined.gossip.clone(), joined.cancel.clone());
-        joined.tasks.spawn(async move { cancel.run_until_cancelled(gossip.look_for(node)).await });
+        let (gossip, cancel) = (joined.gossip.clone(), joined.lifetime.cancel.clone());
+        joined
+            .lifetime
+            .tasks
+            .spawn(async move { cancel.run_until_cancelled(gossip.look_for(node)).await });
     }
 }
 

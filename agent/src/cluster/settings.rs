@@ -13,7 +13,7 @@ use crate::cluster::joined::Joined;
 pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<(), Failure> {
     let workers_may = request.workers_may.as_deref().map(workers_may).transpose()?;
     joined.require_manager("change the cluster's settings")?;
-    let _creating = joined.creating.lock().await;
+    let _creating = joined.locks.objects.lock().await;
     let before = joined.state().settings.clone();
     let after = Settings {
         revision: before.revision,

@@ -69,7 +69,11 @@ async fn from_sandbox(
     };
     let program = std::env::current_exe().map_err(|error| failed(&error.to_string()))?;
     let mut run = Command::new(&program);
-    run.arg("--socket").arg(&joined.api).args(["run", "--network", &network.to_string()]);
+    run.arg("--socket").arg(&joined.host.api_socket).args([
+        "run",
+        "--network",
+        &network.to_string(),
+    ]);
     run.args(["--name", &name_of(joined.id), "--"]).arg(&program).arg("sandbox-try");
     run.args(others.iter().map(|other| name_of(*other)));
     run.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);

@@ -55,7 +55,7 @@ pub(crate) async fn follow(
     local: &LocalStore,
     reconcile: &Handle,
 ) -> Result<(), Failure> {
-    let _participating = joined.participating.lock().await;
+    let _participating = joined.locks.participation.lock().await;
     let state = joined.state();
     let kept = local.kept();
     let Some(change) = change(&state, &kept, joined.id) else { return Ok(()) };

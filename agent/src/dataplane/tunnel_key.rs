@@ -54,7 +54,7 @@ pub(crate) async fn rotate(
 ) -> Result<(), Failure> {
     let mut written = Ok(());
     // one at a time: what is in use is what the disk has
-    joined.tunnel.send_if_modified(|key| {
+    joined.tunnel_key.send_if_modified(|key| {
         written = data_dir.new_tunnel_key().map(|new| *key = new);
         written.is_ok()
     });
@@ -67,7 +67,7 @@ pub(crate) async fn rotate(
 }
 
 async fn tell(joined: &Joined) -> Result<(), Failure> {
-    let own = TunnelKey { key: joined.tunnel.borrow().public() };
+    let own = TunnelKey { key: joined.tunnel_key.borrow().public() };
     let state = joined.state();
     match state.nodes.get(&joined.id) {
         Some(said) if said.tunnel != Some(own.key) => {

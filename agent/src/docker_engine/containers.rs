@@ -21,16 +21,16 @@ pub(crate) const HAS_CONTAINERS: Call<NetworkId, bool> = Call::new("has_containe
 
 /// Whether this host's Docker has containers on a network. If it had the network and does not answer now, it may.
 pub(crate) async fn has_containers(joined: &Joined, network: NetworkId) -> bool {
-    let known = joined.kept.borrow().docker_networks.clone();
+    let known = joined.host.local.borrow().docker_networks.clone();
     if !known.values().any(|id| *id == network) {
         return false;
     }
-    if !may_connect(&joined.docker) {
+    if !may_connect(&joined.host.docker_socket) {
         return true;
     }
     let listed = async {
         let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };
-        connect(&joined.docker).await?.list_containers(Some(all)).await
+        connect(&joined.host.docker_socket).await?.list_containers(Some(all)).await
     };
     let Ok(Ok(containers)) = timeout(PATIENCE, listed).await else { return true };
     let attached = containers.into_iter().filter_map(|one| one.network_settings?.networks);
@@ -40,11 +40,14 @@ pub(crate) async fn has_containers(joined: &Joined, network: NetworkId) -> bool 
 
 /// Adds whose container has a port that Docker publishes by itself, for those that are of a project of Compose's.
 pub(crate) async fn name_projects(joined: &Joined, in_use: &mut [PortInUse]) {
-    if !in_use.iter().any(PortInUse::is_dockers) || !may_connect(&joined.docker) {
+    if !in_use.iter().any(PortInUse::is_dockers) || !may_connect(&joined.host.docker_socket) {
         return;
     }
     let listed = async {
-        connect(&joined.docker).await?.list_containers(None::<ListContainersOptions>).await
+        connect(&joined.host.docker_socket)
+            .await?
+            .list_containers(None::<ListContainersOptions>)
+            .await
     };
     let Ok(Ok(containers)) = timeout(PATIENCE, listed).await else { return };
     for taken in in_use.iter_mut().filter(|taken| taken.is_dockers()) {

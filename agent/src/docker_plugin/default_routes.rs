@@ -23,7 +23,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
         let (Some(place), Some(mac)) = (kept.endpoints.get(id), mac(id)) else { continue };
         let sandbox = place.sandbox.as_str();
         if !seen.contains_key(sandbox) {
-            match links(&agent.kernel, sandbox).await {
+            match links(&agent.dataplane.kernel, sandbox).await {
                 Ok(links) => _ = seen.insert(sandbox, links),
                 // it ends
                 Err(error) => {
@@ -62,7 +62,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
     if let Err(error) = noted {
         warn!(%error, "the interfaces of containers are not noted");
     }
-    agent.reconcile.look();
+    agent.dataplane.reconcile.look();
 }
 
 /// The interfaces in a namespace.

@@ -200,7 +200,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
         promised.into_iter().for_each(Addresses::release);
         return Err(refusal);
     }
-    agent.reconcile.look();
+    agent.dataplane.reconcile.look();
     let chosen =
         if given.is_empty() { json!({ "MacAddress": mac.to_string() }) } else { json!({}) };
     Ok(json!({ "Interface": chosen }))
@@ -256,15 +256,15 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         true => {
             let there = desired::physical(&state, network, &here)
                 .map_err(|reason| Failure::conflict("no_parent", reason))?;
-            agent.kernel.make_engine_link(&there, mac).await
+            agent.dataplane.kernel.make_engine_link(&there, mac).await
         }
         false => {
             let mtu = desired::mtu(network, &here);
-            agent.kernel.make_engine_pair(network.body.vni, mac, mtu).await
+            agent.dataplane.kernel.make_engine_pair(network.body.vni, mac, mtu).await
         }
     };
     let source = made.map_err(|error| Failure::internal("data_plane", &error))?;
-    agent.reconcile.looked(SETTLE).await;
+    agent.dataplane.reconcile.looked(SETTLE).await;
     agent.stands(id, None, SETTLE).await?;
     tokio::spawn(sandbox::mount_when_there(agent.clone(), id));
     let gateways = || families(network).map(|(_, net)| gateway(&network.body, net));
@@ -321,7 +321,7 @@ async fn unpublish(agent: &Agent, request: &EndpointRef) -> Result<Value, Failur
     if let Some(endpoint) = own.filter(|endpoint| !endpoint.body.ports.is_empty()) {
         let body = EndpointBody { ports: Vec::new(), ..(*endpoint.body).clone() };
         joined.write(vec![body.draft()]).await?;
-        per_endpoint::let_go(agent, &endpoint.body.ports).await;
+        per_endpoint::let_go(&agent.dataplane.reconcile, &agent.keeper, &endpoint.body.ports).await;
     }
     Ok(json!({}))
 }

@@ -35,8 +35,10 @@ pub(super) async fn end(
     };
     let agent = agent.clone();
     tokio::spawn(async move {
-        agent.reconcile.settled(SETTLE).await;
-        places.iter().for_each(|place| endpoints::let_go(&agent, &place.sandbox));
+        agent.dataplane.reconcile.settled(SETTLE).await;
+        places.iter().for_each(|place| {
+            endpoints::let_go(&agent.dataplane.kernel, &agent.local, &place.sandbox)
+        });
     });
     Ok(())
 }

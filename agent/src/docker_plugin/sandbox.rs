@@ -34,7 +34,7 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
         };
         // Docker binds the namespace onto a file that is there before; no event tells when.
         if Netns::open(Path::new(&engine.key)).is_ok() {
-            match mount(&agent.kernel, Path::new(&engine.key), &place.sandbox) {
+            match mount(&agent.dataplane.kernel, Path::new(&engine.key), &place.sandbox) {
                 Ok(()) => break,
                 // said once
                 Err(error) if said.as_ref() == Some(&error) => {}
@@ -56,7 +56,7 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
         warn!(%error, "a sandbox stays without names");
     }
     debug!(endpoint = %id.short(), after_ms = begun.elapsed().as_millis(), "sandbox is there");
-    agent.reconcile.look();
+    agent.dataplane.reconcile.look();
 }
 
 fn mount(kernel: &Kernel, key: &Path, sandbox: &str) -> Result<(), String> {

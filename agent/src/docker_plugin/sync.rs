@@ -42,7 +42,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     for (id, engine) in &agent.local.kept().engines {
         let place = agent.local.kept().endpoints.get(id).cloned();
-        let open = |sandbox: &str| crate::host::netns::open(&agent.kernel, sandbox).is_ok();
+        let open =
+            |sandbox: &str| crate::host::netns::open(&agent.dataplane.kernel, sandbox).is_ok();
         let is_mounted = engine.mounted && place.is_some_and(|place| open(&place.sandbox));
         if !is_mounted && !engine.key.is_empty() {
             let update = agent.local.update(|kept| {

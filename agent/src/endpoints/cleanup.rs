@@ -64,7 +64,7 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
 fn may_live(agent: &Agent, id: &EndpointId, sandbox: &str) -> bool {
     let is_told = agent.config.docker_plugin().is_some();
     (is_told && agent.local.kept().engines.contains_key(id))
-        || netns::open(&agent.kernel, sandbox).is_ok()
+        || netns::open(&agent.dataplane.kernel, sandbox).is_ok()
 }
 
 /// The endpoints whose process is gone.
@@ -92,7 +92,7 @@ fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
     let (Some(given), Some(place)) = (kept.given.get(id), kept.endpoints.get(id)) else {
         return false;
     };
-    let ours = agent.kernel.mounts().path(&NetnsKey::Sandbox(place.sandbox.clone()));
+    let ours = agent.dataplane.kernel.mounts().path(&NetnsKey::Sandbox(place.sandbox.clone()));
     match (FileId::of(Path::new(given)), ours.map(|path| FileId::of(&path))) {
         (Err(error), _) => error.kind() == io::ErrorKind::NotFound,
         (Ok(there), Ok(Ok(ours))) => there.is_another(ours),
@@ -128,11 +128,11 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
         withdraw(agent, joined, &ids, reason).await;
     }
     settle_all(agent, joined).await;
-    match agent.kernel.mounts().list() {
+    match agent.dataplane.kernel.mounts().list() {
         Ok(mounted) => {
             for key in mounted {
                 if let NetnsKey::Sandbox(sandbox) = key {
-                    endpoints::let_go(agent, &sandbox);
+                    endpoints::let_go(&agent.dataplane.kernel, &agent.local, &sandbox);
                 }
             }
         }
@@ -157,7 +157,9 @@ async fn without_record(joined: &Joined, mut ids: Vec<EndpointId>) -> Vec<Endpoi
 fn report_lost(agent: &Agent, state: &ClusterState, ids: &[EndpointId]) {
     let kept = agent.local.kept();
     let is_known = |name: &String| kept.endpoints.inside(name).next().is_some();
-    if netns::mounted_sandboxes(&agent.kernel).is_ok_and(|mounted| mounted.iter().all(is_known)) {
+    if netns::mounted_sandboxes(&agent.dataplane.kernel)
+        .is_ok_and(|mounted| mounted.iter().all(is_known))
+    {
         return;
     }
     let endpoints = ids.iter().filter_map(|id| state.endpoints.get(id));

@@ -55,14 +55,14 @@ pub(super) fn shown(
         ("failed", Some("its sandbox is gone".into()))
     } else {
         let (carried, left_out) = {
-            let pass = agent.reconcile.status();
+            let pass = agent.dataplane.reconcile.status();
             let left_out = pass.left_out.get(&body.id).filter(|_| local.is_some()).cloned();
             (local.is_none() || pass.standing.contains(&body.id), left_out)
         };
         match standing.shown(state, endpoint) {
             ("up", None) if left_out.is_some() => ("failed", left_out),
             ("up", None) if !carried => ("starting", None),
-            ("up", None) if agent.unreachable.borrow().ended.contains(&body.id) => {
+            ("up", None) if agent.backends.unreachable.borrow().ended.contains(&body.id) => {
                 let node = state.node_name(endpoint.node);
                 ("down", Some(format!("it has ended, and the agent of {node} is dead")))
             }

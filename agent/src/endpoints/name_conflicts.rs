@@ -18,7 +18,7 @@ use crate::runtime::clock::unix_ms;
 /// Watches over names for the life of a membership.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
-    let mut tunnels = joined.tunnels.subscribe();
+    let mut tunnels = joined.peer_tunnels.subscribe();
     joined.caught_up().await;
     let mut disputes = Disputes::new(states.borrow_and_update().clone());
     loop {

@@ -22,13 +22,13 @@ pub(crate) fn interfaces() -> Interfaces {
 /// What several tasks ask of the host's namespace at each change. Each answer costs the kernel more the more sandboxes there are, so it is kept as long
 /// as it is true.
 #[derive(Debug, Default)]
-pub(crate) struct Surroundings {
+pub(crate) struct InterfaceCache {
     interfaces: Mutex<Option<(u64, Interfaces)>>,
     /// Whether IPv6 is switched off, for all interfaces and for new ones. Open: to find the files is what takes long.
     switches: Mutex<Option<[File; 2]>>,
 }
 
-impl Surroundings {
+impl InterfaceCache {
     /// As [`interfaces`], which were read anew if this is another number of `changes` than the last time, or none.
     pub(crate) fn interfaces(&self, changes: Option<u64>) -> Interfaces {
         let mut kept = self.interfaces.lock().unwrap_or_else(PoisonError::into_inner);

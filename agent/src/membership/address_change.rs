@@ -15,7 +15,7 @@ use crate::state::Agent;
 
 /// Watches the address by which others reach this host, for the life of the agent.
 pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
-    let mut notices = agent.kernel.notices().await;
+    let mut notices = agent.dataplane.kernel.notices().await;
     loop {
         // cancel-safe: a notice, and a point in time
         tokio::select! {
@@ -44,13 +44,13 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
 async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     let joined = agent.joined().ok()?;
     let today = resume::reached_today(agent, a_peer(&joined)).ok()?.addresses();
-    let known = [joined.advertise].into_iter().chain(joined.others.iter().copied());
+    let known = [joined.advertise].into_iter().chain(joined.other_addresses.iter().copied());
     if !known.map(|known| known.ip()).eq(today.iter().copied()) {
         return Some(today);
     }
     // a link that did not have one at the start may have it by now, and a translator's may lead to another
     let may_change = today != [joined.underlay.address];
-    let now = underlay::detect(agent, &today).await.ok();
+    let now = underlay::detect(&agent.dataplane.kernel, &today).await.ok();
     (may_change && now.is_some_and(|now| now != joined.underlay)).then_some(today)
 }
 

@@ -154,7 +154,9 @@ async fn ask_through(
     let reached = reached_at(agent, wanted, |port| advertise::toward(address, port))
         .map_err(Attempt::Again)?;
     // before anyone is asked: what this host lacks would be noticed as a member only
-    underlay::detect(agent, &reached.addresses()).await.map_err(Attempt::Final)?;
+    underlay::detect(&agent.dataplane.kernel, &reached.addresses())
+        .await
+        .map_err(Attempt::Final)?;
     underlay::check_vxlan(agent).await.map_err(Attempt::Final)?;
     let socket =
         underlay::bind(agent, reached.address.ip(), &identity).await.map_err(Attempt::Final)?;

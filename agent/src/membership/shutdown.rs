@@ -43,11 +43,11 @@ pub(crate) async fn put_out(
 
 /// Stops what a membership runs, in an order in which each part still finds what it needs. Its data plane stays. Not for its own tasks to call.
 pub(crate) async fn pause(joined: &Joined) {
-    joined.gossip_cancel.cancel();
+    joined.lifetime.gossip_cancel.cancel();
     joined.gossip.stopped().await;
-    joined.cancel.cancel();
-    joined.tasks.close();
-    if tokio::time::timeout(TASKS_END, joined.tasks.wait()).await.is_err() {
+    joined.lifetime.cancel.cancel();
+    joined.lifetime.tasks.close();
+    if tokio::time::timeout(TASKS_END, joined.lifetime.tasks.wait()).await.is_err() {
         warn!("a task of the membership does not end");
     }
 }
@@ -65,13 +65,13 @@ pub(crate) async fn end(agent: &Agent, joined: &Joined) {
         }
     }
     // names and ports of a cluster that this host has left mean nothing any more
-    agent.keeper_intent.send_replace(Some(Arc::default()));
-    let mut keeper = agent.keeper.subscribe();
+    agent.keeper.intent.send_replace(Some(Arc::default()));
+    let mut keeper = agent.keeper.status.subscribe();
     let let_go = keeper.wait_for(|status| status.serving.is_empty() && status.held.is_empty());
     if tokio::time::timeout(LET_GO, let_go).await.is_err() {
         warn!("the keeper still holds sockets of this node's part in the cluster");
     }
-    match agent.kernel.teardown().await {
+    match agent.dataplane.kernel.teardown().await {
         Ok(report) => {
             for failed in report.failed {
                 warn!(error = %Chain(&failed), "something of the data plane is left");

@@ -8,13 +8,14 @@ use api::error::{Chain, Failure};
 use gossip::net::{self, DiskError, RpcCall, Socket, StartError};
 use gossip::{Passport, Record};
 use keeper::process::boot_id;
-use tokio::sync::{Mutex, mpsc, watch};
-use tokio_util::task::TaskTracker;
+use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
 use super::tasks::Tasks;
 use super::underlay::{self, Reached, identity};
-use crate::cluster::joined::{Joined, Underlay};
+use crate::cluster::joined::{HostAccess, Joined, Underlay};
+use crate::cluster::locks::MemberLocks;
+use crate::runtime::lifetime::MemberLifetime;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::DISK_HINT;
 
@@ -31,7 +32,7 @@ pub(super) struct Entry {
 
 /// Keeps the passport and starts everything that a member runs. If that fails, a host that was no member is none.
 pub(super) async fn enter(agent: &Arc<Agent>, entry: Entry) -> Result<Arc<Joined>, Failure> {
-    let underlay = underlay::detect(agent, &entry.reached.addresses()).await?;
+    let underlay = underlay::detect(&agent.dataplane.kernel, &entry.reached.addresses()).await?;
     let fresh = entry.fresh;
     let started = keep_and_start(agent, entry, underlay).await;
     if started.is_err()
@@ -89,8 +90,8 @@ async fn start(
     is_restored: bool,
     config: impl FnOnce(mpsc::Sender<RpcCall>) -> net::Config,
 ) -> Result<Arc<Joined>, Failure> {
-    let cancel = agent.supervisor.cancel().child_token();
-    let gossip_cancel = cancel.child_token();
+    let lifetime = MemberLifetime::within(agent.lifetime.supervisor.cancel());
+    let gossip_cancel = lifetime.gossip_cancel.clone();
     let (calls, incoming) = mpsc::channel(RPC_QUEUE);
     let config = config(calls);
     let (advertise, others) = (config.advertise, config.others.clone());
@@ -105,25 +106,23 @@ async fn start(
         id: gossip.id(),
         cluster: state.id,
         advertise,
-        others,
+        other_addresses: others,
         underlay,
-        tunnel: watch::Sender::new(tunnel),
-        docker: agent.config.docker.socket.clone(),
-        api: agent.config.api_socket(),
-        upstreams: agent.config.dns.upstreams.clone(),
-        kept: agent.local.watch(),
-        kernel: agent.kernel.clone(),
+        tunnel_key: watch::Sender::new(tunnel),
+        peer_tunnels: watch::Sender::default(),
         allocator: Arc::new(Allocator::new(gossip.clone(), key)),
-        creating: Mutex::new(()),
-        participating: Mutex::new(()),
-        health: Mutex::new(()),
-        tunnels: watch::Sender::default(),
-        cancel,
-        gossip_cancel: gossip_cancel.clone(),
-        tasks: TaskTracker::new(),
+        host: HostAccess {
+            kernel: agent.dataplane.kernel.clone(),
+            local: agent.local.watch(),
+            dns_upstreams: agent.config.dns.upstreams.clone(),
+            docker_socket: agent.config.docker.socket.clone(),
+            api_socket: agent.config.api_socket(),
+        },
+        locks: MemberLocks::default(),
+        lifetime,
         gossip,
     });
-    agent.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
+    agent.lifetime.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
     // Running endpoints may be newer than the database, or subject to newer policies. They stay as they are until a peer has answered.
     let may_be_newer = |id| is_restored || !state.endpoints.contains_key(id);
     let kept = agent.local.kept();

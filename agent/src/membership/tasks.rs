@@ -33,22 +33,27 @@ pub(super) struct Tasks<'a> {
 
 impl Tasks<'_> {
     pub(super) async fn start(&self, incoming: mpsc::Receiver<RpcCall>) {
-        let (agent, config, cancel) = (self.agent, &self.agent.config, &self.joined.cancel);
-        let (joined, reconcile) = (|| self.joined.clone(), || agent.reconcile.clone());
+        let (agent, config, cancel) =
+            (self.agent, &self.agent.config, &self.joined.lifetime.cancel);
+        let (joined, reconcile) = (|| self.joined.clone(), || agent.dataplane.reconcile.clone());
         let at_once = Tasks { is_behind: false, ..*self };
         at_once.follow("rpc", rpc_server::run(joined(), incoming));
         at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
         at_once.follow("removal", shutdown::watch_removal(agent.clone(), joined()));
         self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
-        ports::held::forget_what_fell(agent);
-        let outside = Outside::recall(&config.run_dir, agent.unreachable.clone());
+        ports::held::forget_what_fell(&agent.dataplane.kernel, &agent.local);
+        let outside = Outside::recall(&config.run_dir, agent.backends.unreachable.clone());
         self.spawn("reconcile", reconciler(agent, self.joined).run(cancel.clone()).map(Ok));
-        let (intents, statuses) = (agent.keeper_intent.subscribe(), agent.keeper.subscribe());
+        let (intents, statuses) =
+            (agent.keeper.intent.subscribe(), agent.keeper.status.subscribe());
         let (local, events) = (agent.local.clone(), agent.events.clone());
         self.follow("ports", ports::held::run(intents, statuses, local, reconcile(), events));
         self.follow("events", agent.events.clone().follow(joined()));
-        self.follow("reach", Reach::new(&config.run_dir, agent.unreachable.clone()).run(joined()));
-        let (kernel, draining) = (agent.kernel.clone(), agent.draining.clone());
+        self.follow(
+            "reach",
+            Reach::new(&config.run_dir, agent.backends.unreachable.clone()).run(joined()),
+        );
+        let (kernel, draining) = (agent.dataplane.kernel.clone(), agent.backends.draining.clone());
         self.follow("flows", Flows { kernel, reconcile: reconcile(), draining }.run());
         self.follow("outside", outside.run(joined()));
         if *self.joined.gossip.own_log().borrow() == OwnLog::Asking {
@@ -74,13 +79,16 @@ impl Tasks<'_> {
         self.follow("site", overlap::run(joined()));
         if let Some(listen) = config.dns.listen {
             let (keeper, transfer_keys) =
-                (agent.keeper_intent.clone(), config.dns.transfer_keys.clone());
+                (agent.keeper.intent.clone(), config.dns.transfer_keys.clone());
             let names = Names { reconcile: reconcile(), keeper, listen, transfer_keys };
             self.follow("host-names", names.run());
         }
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
         self.follow("disputes", name_conflicts::run(joined()));
-        self.follow("homes", services::keep_homes(joined(), agent.unreachable.subscribe()));
+        self.follow(
+            "homes",
+            services::keep_homes(joined(), agent.backends.unreachable.subscribe()),
+        );
         self.follow("lease", lease::run(agent.clone(), joined()));
     }
 
@@ -90,7 +98,7 @@ impl Tasks<'_> {
         name: &'static str,
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
-        let task = self.joined.cancel.clone().run_until_cancelled_owned(task.boxed());
+        let task = self.joined.lifetime.cancel.clone().run_until_cancelled_owned(task.boxed());
         self.spawn(name, task.map(|ended| ended.unwrap_or(Ok(()))));
     }
 
@@ -101,9 +109,10 @@ impl Tasks<'_> {
         name: &'static str,
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
-        let (states, scope) = (self.joined.gossip.state(), self.joined.gossip_cancel.clone());
+        let (states, scope) =
+            (self.joined.gossip.state(), self.joined.lifetime.gossip_cancel.clone());
         let (is_behind, mut own_log) = (self.is_behind, self.joined.gossip.own_log());
-        let task = self.joined.tasks.track_future(async move {
+        let task = self.joined.lifetime.tasks.track_future(async move {
             let may_run = !is_behind || own_log.wait_for(|it| *it != OwnLog::Asking).await.is_ok();
             let ended = if may_run { task.await } else { Ok(()) };
             if states.has_changed().is_ok() && !scope.is_cancelled() {
@@ -112,7 +121,11 @@ impl Tasks<'_> {
             scope.cancelled().await;
             Ok(())
         });
-        self.agent.supervisor.spawn(name, self.joined.gossip_cancel.clone(), task.boxed());
+        self.agent.lifetime.supervisor.spawn(
+            name,
+            self.joined.lifetime.gossip_cancel.clone(),
+            task.boxed(),
+        );
     }
 }
 
@@ -122,14 +135,14 @@ fn reconciler(agent: &Arc<Agent>, joined: &Arc<Joined>) -> Reconciler {
         move |state: &ClusterState| agent.local_node(&joined, state)
     };
     Reconciler {
-        kernel: agent.kernel.clone(),
+        kernel: agent.dataplane.kernel.clone(),
         causes: Causes {
             states: joined.gossip.state(),
             members: joined.gossip.members(),
-            unreachable: agent.unreachable.subscribe(),
+            unreachable: agent.backends.unreachable.subscribe(),
             local: Box::new(local),
         },
-        handle: agent.reconcile.clone(),
-        keeper: agent.keeper_intent.clone(),
+        handle: agent.dataplane.reconcile.clone(),
+        keeper: agent.keeper.intent.clone(),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::error::Failure;
 use config::Advertise;
 use gossip::net::{self, Socket};
-use overlay::kernel::ProbeError;
+use overlay::kernel::{Kernel, ProbeError};
 
 use crate::cluster::joined::Underlay;
 use crate::host::advertise::{self, AdvertiseError, resolve};
@@ -144,7 +144,7 @@ pub(crate) async fn bind(
 /// # Errors
 /// It is taken: says by whom.
 pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
-    for lack in agent.kernel.probe(agent.config.ports.vxlan).await {
+    for lack in agent.dataplane.kernel.probe(agent.config.ports.vxlan).await {
         if let ProbeError::PortTaken { port, owner } = &lack {
             let message = format!("UDP port {port}, which VXLAN needs, is taken by {owner}");
             return Err(Failure::conflict("port_taken", message).hint(
@@ -160,10 +160,10 @@ pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
 ///
 /// # Errors
 /// There is none.
-pub(crate) async fn detect(agent: &Agent, advertised: &[IpAddr]) -> Result<Underlay, Failure> {
+pub(crate) async fn detect(kernel: &Kernel, advertised: &[IpAddr]) -> Result<Underlay, Failure> {
     let mut own = Vec::new();
     for address in advertised {
-        own.extend(link(agent, *address).await?);
+        own.extend(link(kernel, *address).await?);
     }
     if let Some(first) = own.first() {
         let mtu = own.iter().map(|link| link.mtu).min().unwrap_or(first.mtu);
@@ -172,7 +172,7 @@ pub(crate) async fn detect(agent: &Agent, advertised: &[IpAddr]) -> Result<Under
     let here = advertise::alone(0).map(|found| found.ip()).ok();
     let is_alike = |here: &IpAddr| advertised.iter().any(|at| at.is_ipv4() == here.is_ipv4());
     if let Some(here) = here.filter(is_alike)
-        && let Some(link) = link(agent, here).await?
+        && let Some(link) = link(kernel, here).await?
     {
         return Ok(link);
     }
@@ -185,8 +185,8 @@ pub(crate) async fn detect(agent: &Agent, advertised: &[IpAddr]) -> Result<Under
         .hint("--advertise names an address that it has, or an interface"))
 }
 
-async fn link(agent: &Agent, address: IpAddr) -> Result<Option<Underlay>, Failure> {
-    let mtu = agent.kernel.underlay_mtu(address).await;
+async fn link(kernel: &Kernel, address: IpAddr) -> Result<Option<Underlay>, Failure> {
+    let mtu = kernel.underlay_mtu(address).await;
     let mtu = mtu.map_err(|error| Failure::internal("observe", &error))?;
     Ok(mtu.map(|mtu| Underlay { address, mtu, by_route: false }))
 }

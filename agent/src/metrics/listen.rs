@@ -53,15 +53,15 @@ async fn bind(agent: &Agent, at: SocketAddr) -> TcpListener {
         let error = match TcpListener::bind(at).await {
             Ok(listener) => {
                 info!(%at, "metrics are served");
-                agent.metrics.send_replace(None);
+                agent.metrics_error.send_replace(None);
                 return listener;
             }
             Err(error) => Chain(&error).to_string(),
         };
-        let is_new = agent.metrics.borrow().as_ref() != Some(&error);
+        let is_new = agent.metrics_error.borrow().as_ref() != Some(&error);
         if is_new {
             warn!(%at, error, "metrics are not served");
-            agent.metrics.send_replace(Some(error));
+            agent.metrics_error.send_replace(Some(error));
         }
         sleep(AGAIN).await;
     }

@@ -29,9 +29,9 @@ use crate::cluster::joined::Joined;
 
 /// Tells the others what this host reaches, for the life of a membership.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
-    let mut notices = joined.kernel.notices().await;
+    let mut notices = joined.host.kernel.notices().await;
     loop {
-        let here = here(&joined.upstreams);
+        let here = here(&joined.host.dns_upstreams);
         let state = joined.state();
         let said = state.nodes.get(&joined.id).map(|node| &node.surroundings);
         if said.is_some_and(|said| *said != here)
@@ -110,7 +110,7 @@ enum What {
 impl<'a> Site<'a> {
     /// The site as this node sees it now.
     pub(crate) fn of(joined: &Joined, state: &'a ClusterState) -> Self {
-        Self::new(state, joined.id, &here(&joined.upstreams))
+        Self::new(state, joined.id, &here(&joined.host.dns_upstreams))
     }
 
     fn new(state: &'a ClusterState, own: NodeId, here: &Surroundings) -> Self {

@@ -48,7 +48,7 @@ pub(crate) struct Row {
 /// # Errors
 /// This node's own namespaces cannot be read.
 pub(crate) async fn of_all(joined: &Joined, which: Which) -> Result<Flows, Failure> {
-    let own = here(&joined.kernel, which).await?;
+    let own = here(&joined.host.kernel, which).await?;
     let (answers, silent) = FLOWS.ask_all(joined, &which).await;
     let state = joined.state();
     let answers = || answers.iter().chain([&own]);

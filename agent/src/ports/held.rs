@@ -17,6 +17,7 @@ use api::error::Chain;
 use keeper::client::{KeeperIntent, KeeperStatus};
 use keeper::ports::{HostPort, NotHeld};
 use overlay::NetnsKey;
+use overlay::kernel::Kernel;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -69,15 +70,17 @@ pub(crate) async fn run(
 /// Returns when this host publishes every port that it should, or knows why not; or when `patience` is over.
 pub(crate) async fn settled(agent: &Agent, joined: &Joined, patience: Duration) {
     let settled = async {
-        if let Err(error) = participation::follow(joined, &agent.local, &agent.reconcile).await {
+        if let Err(error) =
+            participation::follow(joined, &agent.local, &agent.dataplane.reconcile).await
+        {
             warn!(%error, "ports are published late");
         }
         // this pass finds out which ports are wanted
-        agent.reconcile.settled(patience).await;
-        let (mut statuses, mut kept) = (agent.keeper.subscribe(), agent.local.watch());
+        agent.dataplane.reconcile.settled(patience).await;
+        let (mut statuses, mut kept) = (agent.keeper.status.subscribe(), agent.local.watch());
         loop {
             let known = {
-                let (intent, status) = (agent.keeper_intent.borrow(), statuses.borrow_and_update());
+                let (intent, status) = (agent.keeper.intent.borrow(), statuses.borrow_and_update());
                 let held = &kept.borrow_and_update().held;
                 let known = |port| held.contains(port) || status.refused.contains_key(port);
                 let mut wanted = intent.iter().flat_map(|i| i.ports.iter().chain(&i.reserved));
@@ -93,7 +96,7 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, patience: Duration) 
             }
         }
         // and this one brings what is held into the tables
-        agent.reconcile.settled(patience).await;
+        agent.dataplane.reconcile.settled(patience).await;
     };
     // whoever waits for it is told no more than that it was asked for
     let _ = timeout(patience, settled).await;
@@ -101,13 +104,13 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, patience: Duration) 
 
 /// What was held before a restart counts while the data plane of then stands. After a boot or a teardown it does not: by now
 /// another process may have the port, whose traffic would be taken.
-pub(crate) fn forget_what_fell(agent: &Agent) {
-    let mounted = agent.kernel.mounts().list();
+pub(crate) fn forget_what_fell(kernel: &Kernel, local: &LocalStore) {
+    let mounted = kernel.mounts().list();
     let stands = |keys: Vec<_>| keys.iter().any(|key| matches!(key, NetnsKey::Network(_)));
     if mounted.map_or(true, stands) {
         return;
     }
-    if let Err(error) = agent.local.update(|kept| kept.held.clear()) {
+    if let Err(error) = local.update(|kept| kept.held.clear()) {
         warn!(error = %Chain(&error), "the ports that were held before cannot be forgotten");
     }
 }

@@ -23,6 +23,8 @@ use tokio::time::timeout;
 
 use super::held;
 use crate::cluster::joined::Joined;
+use crate::dataplane::reconcile::Handle;
+use crate::dataplane::state::KeeperState;
 use crate::host::interfaces;
 use crate::state::Agent;
 
@@ -41,7 +43,7 @@ pub(crate) async fn settle(
         return Ok(Vec::new());
     }
     let (state, interfaces) = (joined.state(), interfaces::interfaces());
-    let held = joined.kept.borrow().held.clone();
+    let held = joined.host.local.borrow().held.clone();
     let others = others(&state, joined.id, network.id);
     let mut avoid = Avoid::new();
     loop {
@@ -89,7 +91,7 @@ pub(crate) async fn lead(
     if wanted.is_subset(&agent.local.kept().held) {
         return Ok(());
     }
-    let keeper = agent.keeper.borrow().clone();
+    let keeper = agent.keeper.status.borrow().clone();
     Err(match keeper.refused.iter().find(|(port, _)| wanted.contains(port)) {
         Some((port, NotHeld::Taken { by })) => taken(port, by),
         Some((port, why)) => Failure::unavailable("port_not_held", format!("port {port} {why}")),
@@ -99,17 +101,17 @@ pub(crate) async fn lead(
 }
 
 /// Returns when the keeper holds none of these ports any more, but for those that a service publishes here as well.
-pub(crate) async fn let_go(agent: &Agent, ports: &[PublishedPort]) {
+pub(crate) async fn let_go(reconcile: &Handle, keeper: &KeeperState, ports: &[PublishedPort]) {
     // this pass finds out which those are
-    agent.reconcile.settled(PATIENCE).await;
-    let intent = agent.keeper_intent.borrow().clone();
+    reconcile.settled(PATIENCE).await;
+    let intent = keeper.intent.borrow().clone();
     let is_left = |held: &HostPort| {
         let is_wanted = intent
             .as_ref()
             .is_some_and(|intent| intent.ports.contains(held) || intent.reserved.contains(held));
         !is_wanted && ports.iter().any(|port| port.has(held.protocol, held.port))
     };
-    let mut keeper = agent.keeper.subscribe();
+    let mut keeper = keeper.status.subscribe();
     let free = keeper.wait_for(|status| !status.held.iter().any(is_left));
     // whoever wants them next is told if they are not
     let _ = timeout(PATIENCE, free).await;

@@ -57,7 +57,7 @@ pub(crate) async fn drain_backend_for(
     from: NodeId,
 ) -> Result<(), Failure> {
     // its health is written beside this
-    let _writing = joined.health.lock().await;
+    let _writing = joined.locks.health.lock().await;
     let state = joined.state();
     if from != joined.id && !state.is_manager(from) {
         let node = state.node_name(joined.id);
@@ -113,7 +113,7 @@ pub(crate) async fn drain_node(
         let request = (node.to_string(), DrainRequest { undo: !draining });
         return caller.relay(routes::drain_node, request, is_so).await.map(drop);
     }
-    let _creating = joined.creating.lock().await;
+    let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
     if from != node && !state.is_manager(from) {
         return Err(Failure::forbidden(

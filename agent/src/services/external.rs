@@ -52,7 +52,7 @@ impl Outside {
     pub(crate) async fn run(mut self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let mut states = joined.gossip.state();
         let names = &Forwarder::new();
-        let upstreams = &Upstreams { servers: joined.upstreams.clone() };
+        let upstreams = &Upstreams { servers: joined.host.dns_upstreams.clone() };
         loop {
             let wanted = wanted(&states.borrow_and_update(), joined.id);
             let before =

@@ -35,14 +35,14 @@ pub(crate) use exec::{NO_WAY, Ways};
 
 /// Checks this node's endpoints for the life of a membership. Where `asks_docker`, Docker has its word on those of its containers.
 pub(crate) async fn run(joined: Arc<Joined>, ways: Ways, asks_docker: bool) -> anyhow::Result<()> {
-    let (mut states, mut kept) = (joined.gossip.state(), joined.kept.clone());
+    let (mut states, mut kept) = (joined.gossip.state(), joined.host.local.clone());
     let mut docker = ways.containers.clone();
     let mut checks = Checks::new(ways);
     let mut unwritten = None;
     loop {
         let state = states.borrow_and_update().clone();
         let places = kept.borrow_and_update().clone();
-        let mounts = joined.kernel.mounts();
+        let mounts = joined.host.kernel.mounts();
         let netns = |sandbox: &str| mounts.path(&NetnsKey::Sandbox(sandbox.to_owned())).ok();
         checks.follow(selection::wanted(&state, joined.id, &places, netns), &state, unix_ms());
         let mut verdicts = checks.verdicts();
@@ -71,7 +71,7 @@ pub(crate) async fn run(joined: Arc<Joined>, ways: Ways, asks_docker: bool) -> a
 /// Makes the records say what the verdicts say. Returns how long to wait where it is too soon for some.
 async fn write(joined: &Joined, verdicts: &Verdicts) -> Result<Option<Duration>, Failure> {
     // between reading a record and writing it anew nobody else may: `draining` is another's word
-    let _writing = joined.health.lock().await;
+    let _writing = joined.locks.health.lock().await;
     let state = joined.state();
     let (changes, wait) = records::changes(&state, joined.id, verdicts, unix_ms());
     if changes.is_empty() {

@@ -33,7 +33,7 @@ pub(crate) async fn run(
     mut unreachable: watch::Receiver<Arc<Unreachable>>,
 ) -> anyhow::Result<()> {
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
-    let mut tunnels = joined.tunnels.subscribe();
+    let mut tunnels = joined.peer_tunnels.subscribe();
     joined.caught_up().await;
     let mut homes = Homes::default();
     loop {
@@ -44,7 +44,7 @@ pub(crate) async fn run(
         let now = Instant::now();
         // of a node that was only never asked nobody knows
         let is_lost = |node| {
-            joined.tunnels.borrow().get(&node) == Some(&Answers::No)
+            joined.peer_tunnels.borrow().get(&node) == Some(&Answers::No)
                 && host(&joined, node) == Host::Lost
         };
         let is_gone = |one: &Endpoint| ended.contains(&one.body.id) || is_lost(one.node);

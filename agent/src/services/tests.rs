@@ -19,20 +19,21 @@ use gossip::{
 use requests::names::find_service;
 use requests::services::list;
 use tempfile::TempDir;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use overlay::kernel::Kernel;
 
 use super::*;
-use crate::cluster::joined::{Joined, Underlay};
+use crate::cluster::joined::{HostAccess, Joined, Underlay};
+use crate::cluster::locks::MemberLocks;
 use crate::cluster::settings;
 use crate::endpoints::name_conflicts;
 use crate::networks;
 use crate::rpc_server;
 use crate::runtime::clock::unix_ms;
+use crate::runtime::lifetime::MemberLifetime;
 
 struct Member {
     joined: Arc<Joined>,
@@ -97,28 +98,27 @@ impl Member {
             version: "0.0.0".into(),
             rpc,
         };
-        let cancel = CancellationToken::new();
-        let (handle, gossip) = net::start(config, cancel.clone()).await.expect("a good disk");
+        let lifetime = MemberLifetime::within(&CancellationToken::new());
+        let (handle, gossip) =
+            net::start(config, lifetime.gossip_cancel.clone()).await.expect("a good disk");
         let joined = Arc::new(Joined {
             id: handle.id(),
             cluster: handle.state().borrow().id,
             advertise,
-            others: Vec::new(),
+            other_addresses: Vec::new(),
             underlay: Underlay { address: [192, 0, 2, 1].into(), mtu: 1500, by_route: false },
-            tunnel: watch::Sender::new(SealKey::from_bytes([7; 32])),
-            upstreams: Vec::new(),
-            docker: dir.path().join("docker.sock"),
-            api: dir.path().join("api.sock"),
-            kept: watch::Sender::default().subscribe(),
-            kernel: Kernel::new(dir.path()).expect("a directory"),
+            tunnel_key: watch::Sender::new(SealKey::from_bytes([7; 32])),
+            peer_tunnels: watch::Sender::default(),
             allocator: Arc::new(Allocator::new(handle.clone(), key)),
-            creating: Mutex::new(()),
-            participating: Mutex::new(()),
-            health: Mutex::new(()),
-            tunnels: watch::Sender::default(),
-            cancel: cancel.clone(),
-            gossip_cancel: cancel.clone(),
-            tasks: TaskTracker::new(),
+            host: HostAccess {
+                kernel: Kernel::new(dir.path()).expect("a directory"),
+                local: watch::Sender::default().subscribe(),
+                dns_upstreams: Vec::new(),
+                docker_socket: dir.path().join("docker.sock"),
+                api_socket: dir.path().join("api.sock"),
+            },
+            locks: MemberLocks::default(),
+            lifetime,
             gossip: handle,
         });
         tokio::spawn(rpc_server::run(joined.clone(), calls));
@@ -161,7 +161,7 @@ impl Member {
     }
 
     async fn stop(self) {
-        self.joined.cancel.cancel();
+        self.joined.lifetime.cancel.cancel();
         self.gossip.await.expect("no panic").expect("a good disk");
     }
 }

@@ -29,7 +29,7 @@ pub(crate) const COUNTED: Call<(), Vec<Row>> = Call::new("counted");
 /// # Errors
 /// This node's own namespaces cannot be read.
 pub(crate) async fn of_all(joined: &Joined) -> Result<Traffic, Failure> {
-    let mut rows = here(&joined.kernel, &joined.state()).await?;
+    let mut rows = here(&joined.host.kernel, &joined.state()).await?;
     let (answers, silent) = COUNTED.ask_all(joined, &()).await;
     rows.extend(answers.into_iter().flatten());
     Ok(shown(&joined.state(), &rows, &silent))

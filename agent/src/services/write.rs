@@ -16,7 +16,7 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
 use crate::networks;
 
-/// The caller holds `creating`, and made the plan since. Networks come before what is on them; all else is one write, and if
+/// The caller holds `MemberLocks::objects`, and made the plan since. Networks come before what is on them; all else is one write, and if
 /// that cannot be, the networks go again.
 pub(super) async fn carry_out(
     caller: Caller<'_>,

@@ -24,7 +24,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
     for failed in &status.data_plane.failed {
         status.problems.push(problem("step_failed", failed.clone(), "overlayd plan"));
     }
-    let reconcile = agent.reconcile.status();
+    let reconcile = agent.dataplane.reconcile.status();
     if let Some(lasts) = hanging(&reconcile) {
         let message = format!(
             "the kernel is being changed for {} s now and does not answer: what is new here waits, what stands goes on",
@@ -47,7 +47,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         let message = format!("{more} more sandboxes are left alone for a while");
         status.problems.push(problem("sandbox_left_alone", message, "overlayd plan"));
     }
-    if let Some(error) = &*agent.metrics.borrow() {
+    if let Some(error) = &*agent.metrics_error.borrow() {
         let message = format!("metrics are not served at the address that they should be: {error}");
         status.problems.push(problem(
             "metrics_not_served",
@@ -55,11 +55,11 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
             "ss -ltnp shows who has the port",
         ));
     }
-    firewall_problems(&mut status.problems, &agent.firewall.borrow().clone());
+    firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
     for Trouble { code, message, hint } in &agent.docker.status.borrow().troubles {
         status.problems.push(problem(code, message.clone(), hint));
     }
-    let keeper = agent.keeper.borrow().clone();
+    let keeper = agent.keeper.status.borrow().clone();
     let answers = keeper_problem(&keeper, &agent.run_dir().join("keeper.log"));
     for (port, why) in keeper.refused.iter().take(PORTS_SHOWN) {
         let hint = "stop that process, and the port is held within seconds; or publish another one";

@@ -14,11 +14,11 @@ use crate::state::Agent;
 /// Not joined, or the kernel cannot be read.
 pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
     agent.joined()?;
-    let wanted = agent.reconcile.known(KNOWN).await.ok_or_else(|| {
+    let wanted = agent.dataplane.reconcile.known(KNOWN).await.ok_or_else(|| {
         Failure::unavailable("starting", "it is not known yet what should be there")
             .hint("try again in a moment")
     })?;
-    let plan = reconcile::plan(&agent.kernel, &wanted).await;
+    let plan = reconcile::plan(&agent.dataplane.kernel, &wanted).await;
     let plan = plan.map_err(|error| Failure::internal("observe", &error))?;
     let steps = plan.steps.iter().map(|step| told(&step.to_string())).collect();
     Ok(PlanAnswer { steps, failed: Vec::new() })
@@ -31,9 +31,9 @@ pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
 pub(crate) async fn verify(agent: &Agent, repair: bool) -> Result<PlanAnswer, Failure> {
     let mut found = plan(agent).await?;
     if repair && !found.steps.is_empty() {
-        agent.kernel.doubt_all();
-        agent.reconcile.looked(REPAIR).await;
-        found.failed = agent.reconcile.status().failed.clone();
+        agent.dataplane.kernel.doubt_all();
+        agent.dataplane.reconcile.looked(REPAIR).await;
+        found.failed = agent.dataplane.reconcile.status().failed.clone();
     }
     Ok(found)
 }

@@ -60,7 +60,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
 
 /// Peers that answer again and do not count yet: all else says that they are well.
 pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
-    let tunnels = joined.tunnels.borrow().clone();
+    let tunnels = joined.peer_tunnels.borrow().clone();
     let waiting = tunnels.iter().filter_map(|(id, answers)| {
         let Answers::Again { until } = answers else { return None };
         let (name, left) = (state.node_name(*id), until.saturating_duration_since(Instant::now()));
@@ -90,10 +90,10 @@ pub(super) async fn encryption(
     agent: &Agent,
     joined: &Joined,
 ) -> Option<(Encryption, BTreeMap<String, u64>, Vec<Problem>)> {
-    let (backend, peers, drops) = match agent.wireguard_in_kernel {
-        true => ("kernel", agent.kernel.tunnels().await.ok()??, BTreeMap::new()),
+    let (backend, peers, drops) = match agent.dataplane.wireguard_in_kernel {
+        true => ("kernel", agent.dataplane.kernel.tunnels().await.ok()??, BTreeMap::new()),
         false => {
-            agent.keeper_intent.borrow().as_ref()?.tunnels.as_ref()?;
+            agent.keeper.intent.borrow().as_ref()?.tunnels.as_ref()?;
             let status = client::ask(agent.run_dir()).await.ok()??.tunnels?;
             let peers = status.peers.into_iter().map(|peer| {
                 let handshake = peer.handshake_seconds.map(Duration::from_secs);

@@ -17,7 +17,7 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
     let deadline = Duration::from_secs(request.timeout_seconds.unwrap_or(WAIT_SECONDS));
     let joined = agent.joined()?;
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
-    let mut reconciled = agent.reconcile.statuses();
+    let mut reconciled = agent.dataplane.reconcile.statuses();
     let holds = async {
         loop {
             states.borrow_and_update();
@@ -31,7 +31,7 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
                 changed = states.changed() => if changed.is_err() { return },
                 changed = members.changed() => if changed.is_err() { return },
                 changed = reconciled.changed() => if changed.is_err() { return },
-                () = agent.closing.cancelled() => return,
+                () = agent.lifetime.api_closing.cancelled() => return,
             }
         }
     };
@@ -61,7 +61,7 @@ fn missing(agent: &Agent, joined: &Joined, request: &WaitRequest) -> Option<Stri
             return Some(format!("cannot compare with {}", convergence.unreachable.join(", ")));
         }
     }
-    if request.in_sync && !agent.reconcile.status().in_sync {
+    if request.in_sync && !agent.dataplane.reconcile.status().in_sync {
         return Some("the data plane is out of sync".into());
     }
     None

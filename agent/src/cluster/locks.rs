@@ -1,0 +1,20 @@
+//! The locks of a membership. Each makes a read of the records and the write that depends on it one step.
+
+use tokio::sync::Mutex;
+
+/// These locks come last in the lock order: a task that holds one takes no other lock of the agent, including the other two.
+#[derive(Debug, Default)]
+pub(crate) struct MemberLocks {
+    /// Held while this manager checks and writes networks, services, policies, cluster settings or node drains.
+    ///
+    /// Lock order: after `Agent::changing` (in `init`) or `DockerState::adopting`.
+    pub(crate) objects: Mutex<()>,
+    /// Held while this node's participation records and uplink slots change.
+    ///
+    /// Lock order: after `Agent::changing`.
+    pub(crate) participation: Mutex<()>,
+    /// Held while an endpoint's health record is rewritten: health checks and drains each own a part of it.
+    ///
+    /// Lock order: taken alone.
+    pub(crate) health: Mutex<()>,
+}

@@ -1,0 +1,67 @@
+//! The data plane's shared state. It outlives a membership, so that traffic continues while one is restarted.
+
+use std::sync::Arc;
+
+use desired::Unreachable;
+use desired::flows::Draining;
+use firewall::FirewallStatus;
+use keeper::client::{KeeperIntent, KeeperStatus};
+use overlay::kernel::Kernel;
+use tokio::sync::watch;
+
+use super::reconcile;
+use crate::host::interfaces::InterfaceCache;
+
+/// The kernel, and the tasks that program it.
+#[derive(Debug)]
+pub(crate) struct DataPlaneState {
+    pub(crate) kernel: Kernel,
+    /// Whether the kernel's WireGuard carries encrypted networks. Otherwise the keeper does.
+    pub(crate) wireguard_in_kernel: bool,
+    /// The host's interface addresses and IPv6 settings.
+    pub(crate) interfaces: InterfaceCache,
+    /// The desired state, and the result of the last reconcile pass.
+    pub(crate) reconcile: reconcile::Handle,
+    /// What other firewalls on this host do to overlayd's traffic.
+    pub(crate) firewall: watch::Sender<Arc<FirewallStatus>>,
+}
+
+impl DataPlaneState {
+    pub(crate) fn new(kernel: Kernel, wireguard_in_kernel: bool) -> Self {
+        Self {
+            kernel,
+            wireguard_in_kernel,
+            interfaces: InterfaceCache::default(),
+            reconcile: reconcile::Handle::default(),
+            firewall: watch::Sender::default(),
+        }
+    }
+}
+
+/// Both directions of the link to the keeper, the process that holds DNS sockets, ports and tunnels while no agent runs.
+#[derive(Debug, Default)]
+pub(crate) struct KeeperState {
+    /// What the keeper should hold. `None` until the first reconcile pass.
+    pub(crate) intent: watch::Sender<Option<Arc<KeeperIntent>>>,
+    /// What the keeper last reported.
+    pub(crate) status: watch::Sender<Arc<KeeperStatus>>,
+}
+
+/// This host's own observations of service backends, which no record holds.
+#[derive(Debug)]
+pub(crate) struct BackendState {
+    /// Peers, endpoints and external addresses that this host cannot reach.
+    pub(crate) unreachable: watch::Sender<Arc<Unreachable>>,
+    /// Draining backends, with the time at which this host closes its last connections to each.
+    pub(crate) draining: watch::Sender<Arc<Draining>>,
+}
+
+impl BackendState {
+    /// `unreachable` is what the previous agent on this host had found.
+    pub(crate) fn new(unreachable: Unreachable) -> Self {
+        Self {
+            unreachable: watch::Sender::new(Arc::new(unreachable)),
+            draining: watch::Sender::default(),
+        }
+    }
+}
