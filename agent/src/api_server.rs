@@ -300,8 +300,11 @@ fn events(agent: Arc<Agent>, (): ()) -> impl Stream<Item = Event> {
 }
 
 async fn unknown(request: Request) -> Failure {
-    Failure::not_found("unknown_route", format!("no {} {}", request.method(), request.uri().path()))
-        .hint("is the command of another overlayd version than the agent?")
+    Failure::not_found(
+        "unknown_route",
+        format!("unknown API route: {} {}", request.method(), request.uri().path()),
+    )
+    .hint("check that the CLI and the agent are the same overlayd version")
 }
 
 /// Carries out what must not end half-way when whoever asked has gone.

@@ -31,7 +31,7 @@ use crate::networks;
 /// # Errors
 /// A worker is asked, there are no two hosts, too many, or another test is going on. Nothing is left behind.
 pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<Pair>, Failure> {
-    joined.require_manager("have other hosts try each other")?;
+    joined.require_manager("run connectivity tests")?;
     let hosts = hosts(&joined.state(), &request.nodes)?;
     let network = begin(joined).await?;
     let asked = hosts.iter().map(|host| of_one(joined, *host, network, &hosts));
@@ -54,8 +54,10 @@ fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Failure>
         }
     };
     match hosts.len() {
-        0 | 1 => Err(Failure::bad_request("no_pair", "there is no other host to try")
-            .hint("overlayd node ls")),
+        0 | 1 => {
+            Err(Failure::bad_request("no_pair", "a connectivity test needs at least two hosts")
+                .hint("overlayd node ls"))
+        }
         2..=MOST => {
             let mut hosts: Vec<_> = hosts.into_iter().collect();
             hosts.sort_by_key(|host| (state.node_name(*host), *host));
@@ -64,7 +66,7 @@ fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Failure>
         many => Err(Failure::bad_request(
             "too_many_pairs",
             format!(
-                "{many} hosts are {} pairs; {MOST} hosts at a time are tried",
+                "{many} hosts make {} pairs; a test is limited to {MOST} hosts",
                 many * (many - 1)
             ),
         )
@@ -77,8 +79,8 @@ async fn begin(joined: &Joined) -> Result<NetworkId, Failure> {
     let state = joined.state();
     if let Some(before) = state.networks.values().find(|network| is_passing(network)) {
         if state.endpoints.on(before.id).next().is_some() {
-            return Err(Failure::conflict("test_running", "another test is going on")
-                .hint("try again in half a minute"));
+            return Err(Failure::conflict("test_running", "another connectivity test is running")
+                .hint("try again in 30 s"));
         }
         joined.write(vec![NetworkRemoval { network: before.id }.draft()]).await?;
     }

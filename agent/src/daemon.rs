@@ -39,8 +39,10 @@ use crate::{api_server, membership, metrics};
 /// gone on with, or a task that ended early.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     if !Uid::effective().is_root() {
-        return Err(anyhow::anyhow!("the agent makes namespaces and devices, which only root may"))
-            .hint("run it as root: sudo overlayd agent, or systemctl start overlayd");
+        return Err(anyhow::anyhow!(
+            "the agent needs root to create network namespaces and devices"
+        ))
+        .hint("run it as root: sudo overlayd agent, or systemctl start overlayd");
     }
     // read signals from the first moment, so that none is lost
     let mut terminate = signal(SignalKind::terminate())?;
@@ -50,7 +52,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let data_dir = DataDir::open(&config.data_dir)
         .hint("stop the other agent, or give this one another --data-dir that root can write")?;
     let kernel = Kernel::new(&config.run_dir)
-        .with_context(|| format!("cannot keep namespaces in {}", config.run_dir.display()))?;
+        .with_context(|| format!("cannot use {} for namespace mounts", config.run_dir.display()))?;
     let local = LocalStore::open(&data_dir.local(), &netns::mounted_sandboxes(&kernel)?)?;
     probe(&kernel, &config).await?;
     let wireguard_in_kernel = match config.wireguard {
@@ -120,10 +122,10 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     };
     let _ = sd_notify::notify(&[NotifyState::Stopping]);
     if let Err(error) = &outcome {
-        error!(error = %Chain(error.as_ref()), "the agent cannot go on");
+        error!(error = %Chain(error.as_ref()), "the agent is stopping after a fatal error");
     }
     end(&agent, api).await;
-    info!("agent is stopped; networks, endpoints and names stay");
+    info!("agent stopped; networks, endpoints and DNS keep working");
     outcome
 }
 
@@ -143,7 +145,7 @@ async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result
     if let Some(passport) = passport {
         check_token_matches(agent, &passport)?;
         let resumed = membership::resume(agent, passport, None).await;
-        resumed.context("cannot go on in the cluster")?;
+        resumed.context("cannot resume cluster membership")?;
     } else if !agent.config.join.is_empty() {
         agent.lifetime.supervisor.follow("join", keep_joining(agent.clone()));
     } else if agent.config.init_if_alone {
@@ -180,9 +182,9 @@ async fn stage(name: &str, ends: impl Future<Output = ()>) {
     let in_time = tokio::time::timeout(STAGE, ends).await.is_ok();
     let took_ms = begun.elapsed().as_millis();
     if in_time {
-        debug!(stage = name, took_ms, "ended");
+        debug!(stage = name, took_ms, "shutdown stage finished");
     } else {
-        warn!(stage = name, took_ms, "does not end in time");
+        warn!(stage = name, took_ms, "shutdown stage timed out");
     }
 }
 
@@ -196,10 +198,10 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
                 JoinProgress::PeerFailed { peer, error }
                     if said.insert(peer.clone(), error.clone()).as_ref() != Some(&error) =>
                 {
-                    warn!(%peer, %error, "not joined yet");
+                    warn!(%peer, %error, "join attempt failed; retrying");
                 }
                 JoinProgress::Waiting { code, manager } => {
-                    info!(%manager, "waiting: overlayd node approve {code}");
+                    info!(%manager, "waiting for approval: overlayd node approve {code}");
                 }
                 _ => {}
             }
@@ -243,12 +245,12 @@ fn check_token_matches(agent: &Agent, passport: &Passport) -> anyhow::Result<()>
         Ok(None) => return Ok(()),
         Err(error) => {
             // it has done its work
-            debug!(error = %Chain(&error), "the token cannot be read any more");
+            debug!(error = %Chain(&error), "cannot read the join token; it is no longer needed");
             return Ok(());
         }
     };
     let Ok(token) = token.parse::<gossip::JoinToken>() else { return Ok(()) };
-    let own = passport.verify().context("this node's passport does not hold")?.cluster;
+    let own = passport.verify().context("this node's admission chain is invalid")?.cluster;
     if token.cluster() == own {
         return Ok(());
     }
@@ -257,7 +259,7 @@ fn check_token_matches(agent: &Agent, passport: &Passport) -> anyhow::Result<()>
         token.cluster().short(),
         own.short()
     ))
-    .hint("overlayd node leave leaves the old cluster first")
+    .hint("run overlayd node leave first to leave the old cluster")
 }
 
 /// Refuses a host that lacks what the data plane needs, naming all of it.
@@ -271,8 +273,11 @@ async fn probe(kernel: &Kernel, config: &Config) -> anyhow::Result<()> {
         return Ok(());
     }
     let lacks: Vec<_> = lacks.iter().map(|lack| Chain(lack).to_string()).collect();
-    Err(anyhow::anyhow!("this host cannot carry the data plane: {}", lacks.join("; ")))
-        .hint("overlayd doctor looks at all that is needed")
+    Err(anyhow::anyhow!(
+        "this host does not meet the data plane's requirements: {}",
+        lacks.join("; ")
+    ))
+    .hint("overlayd doctor checks all requirements")
 }
 
 async fn init_alone(agent: &Arc<Agent>) -> anyhow::Result<()> {
@@ -282,9 +287,9 @@ async fn init_alone(agent: &Arc<Agent>) -> anyhow::Result<()> {
         ..InitRequest::default()
     };
     let made = membership::init(agent, request).await;
-    made.context("cannot make a cluster of this host alone")?;
+    made.context("cannot create a single-node cluster")?;
     let path = agent.data_dir.recovery_key();
-    warn!(path = %path.display(), "the recovery key outranks every manager: move it offline");
+    warn!(path = %path.display(), "the recovery key overrides every manager: move it offline");
     Ok(())
 }
 

@@ -12,6 +12,7 @@ pub(crate) mod cleanup;
 mod describe;
 mod idempotency;
 pub(crate) mod name_conflicts;
+mod ready;
 pub(crate) mod validate;
 
 use std::collections::BTreeSet;
@@ -49,6 +50,7 @@ use describe::shown;
 use validate::{check, check_network, sandbox_source};
 
 pub(crate) use describe::{inspect, list};
+pub(crate) use ready::wait_until_ready;
 pub(crate) use validate::wanted_mac;
 
 /// Attaches a sandbox of this host to a network; returns when it can talk. Asked again for what stands, it answers with that.
@@ -74,7 +76,7 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
         if pinned {
             let_go(&agent.dataplane.kernel, &agent.local, &sandbox);
         }
-        return Err(Failure::not_found("no_process", "the process has ended"));
+        return Err(Failure::not_found("no_process", "the process has exited"));
     }
     if let Some(endpoint) = standing(agent, &joined, &network, &request, &sandbox) {
         return Ok(endpoint);
@@ -190,7 +192,7 @@ async fn attach_pinned(
             let given = agent.local.update(|kept| _ = kept.given.insert(id, path.clone()));
             given.map_err(|error| Failure::internal("disk", &error))?;
         }
-        agent.stands(id, Some(sandbox), STAND).await?;
+        wait_until_ready(agent, id, Some(sandbox), STAND).await?;
         if let Some(old) = replaced {
             take_over(joined, old, id).await?;
         }
@@ -202,10 +204,10 @@ async fn attach_pinned(
         if let Some(endpoint) = state.endpoints.get(&id)
             && let Err(error) = joined.write(end_of(&state, endpoint)).await
         {
-            warn!(endpoint = %id.short(), %error, "the record of a failed attach stays for now");
+            warn!(endpoint = %id.short(), %error, "cannot delete the record of a failed attach yet");
         }
         if let Err(error) = forget_locally(agent, joined, &[id]).await {
-            warn!(endpoint = %id.short(), %error, "the place of a failed attach stays for now");
+            warn!(endpoint = %id.short(), %error, "cannot delete the local state of a failed attach yet");
         }
         agent.dataplane.reconcile.settled(SETTLE).await;
         addresses.release();
@@ -213,7 +215,7 @@ async fn attach_pinned(
     }
     let state = joined.state();
     let endpoint = state.endpoints.get(&id).ok_or_else(|| {
-        Failure::conflict("refused", "the endpoint's record does not count").hint("overlayd status")
+        Failure::conflict("refused", "the endpoint's record was rejected").hint("overlayd status")
     })?;
     Ok(shown(endpoint, &state, &claim_state(&state, endpoint), agent, joined))
 }
@@ -236,7 +238,7 @@ fn standing(
 /// The namespace at a path.
 async fn open(source: PathBuf) -> Result<Netns, Failure> {
     let refusal =
-        Failure::not_found("no_netns", format!("{} is no network namespace", source.display()));
+        Failure::not_found("no_netns", format!("{} is not a network namespace", source.display()));
     // what is mounted there may not answer
     let opened = tokio::task::spawn_blocking(move || Netns::open(&source));
     match timeout(OPEN, opened).await {
@@ -250,14 +252,17 @@ async fn open(source: PathBuf) -> Result<Netns, Failure> {
 /// Mounts the namespace under the run directory, unless it is there already. Says whether it was mounted now.
 fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), Failure> {
     let failed = |error: &(dyn std::error::Error + 'static)| {
-        Failure::not_found("no_netns", "the namespace cannot be mounted").because(error)
+        Failure::not_found("no_netns", "cannot mount the network namespace").because(error)
     };
     let source = &netns.place();
     let wanted = FileId::of(source).map_err(|error| failed(&error))?;
     let own = FileId::of(Path::new("/proc/self/ns/net")).map_err(|error| failed(&error))?;
     if wanted == own {
-        return Err(Failure::bad_request("host_netns", "that is the host's own namespace")
-            .hint("overlayd run makes a fresh one"));
+        return Err(Failure::bad_request(
+            "host_netns",
+            "cannot attach the host's own network namespace",
+        )
+        .hint("overlayd run creates a new namespace"));
     }
     let kept = agent.local.kept();
     let known =
@@ -277,7 +282,7 @@ pub(crate) fn let_go(kernel: &Kernel, local: &LocalStore, sandbox: &str) {
         return;
     }
     if let Err(error) = kernel.unmount_sandbox(sandbox) {
-        warn!(%sandbox, error = %Chain(&error), "a sandbox's namespace cannot be unmounted");
+        warn!(%sandbox, error = %Chain(&error), "cannot unmount the sandbox's namespace");
     }
 }
 
@@ -299,7 +304,7 @@ async fn place_in_sandbox(
         if state.endpoints.get(id).is_some_and(|e| e.body.network == network.id) {
             return Err(Failure::conflict(
                 "already_attached",
-                format!("that sandbox is on network {} already", network.settings.name),
+                format!("the sandbox is already attached to network {}", network.settings.name),
             )
             .hint("overlayd endpoint ls"));
         }
@@ -311,7 +316,7 @@ async fn place_in_sandbox(
         Some(ifname) if taken.contains(ifname) => {
             return Err(Failure::conflict(
                 "ifname_taken",
-                format!("that sandbox has an interface {ifname}"),
+                format!("the sandbox already has an interface {ifname}"),
             ));
         }
         Some(ifname) => ifname.clone(),
@@ -338,9 +343,10 @@ pub(crate) async fn write(
     let _participating = joined.locks.participation.lock().await;
     let state = joined.state();
     if state.endpoints.parts_of(joined.id) + body.parts() > MAX_PARTS {
-        let message =
-            format!("this host's endpoints would have over {MAX_PARTS} names, labels and ports");
-        return Err(Failure::conflict("share_used", message).hint("fewer aliases or labels"));
+        let message = format!(
+            "this host's endpoints would exceed the quota of {MAX_PARTS} names, labels and ports"
+        );
+        return Err(Failure::conflict("share_used", message).hint("use fewer aliases or labels"));
     }
     let mut has_way = network.body.is_physical();
     agent
@@ -351,7 +357,10 @@ pub(crate) async fn write(
         })
         .map_err(|error| Failure::internal("disk", &error))?;
     if !has_way {
-        return Err(Failure::conflict("too_many_networks", "this host has no uplink left"));
+        return Err(Failure::conflict(
+            "too_many_networks",
+            "this host has no free uplink slot for another network",
+        ));
     }
     let mut drafts: Vec<Draft> = Vec::new();
     let node = state.nodes.get(&joined.id);
@@ -422,10 +431,10 @@ async fn take_over(joined: &Joined, old: EndpointId, new: EndpointId) -> Result<
     let old = state.endpoints.get(&old).map(|old| (place(old, &state), state.node_name(old.node)));
     let (of, node) = old.unwrap_or_default();
     let message = format!(
-        "the name is that of {of}, which does not answer here; no manager that cannot reach it either gave it free"
+        "the name belongs to {of}, which is unreachable from here, and no manager has confirmed that and released the name"
     );
     Err(Failure::conflict("name_taken", message)
-        .hint(format!("if {node} is gone for good: overlayd node rm {node}, on a manager")))
+        .hint(format!("if {node} is permanently gone, run overlayd node rm {node} on a manager")))
 }
 
 /// How long it may take to open a file.

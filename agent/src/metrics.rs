@@ -87,25 +87,38 @@ impl Family {
 fn of_status(status: &Status) -> Vec<Family> {
     let (members, plane) = (&status.members, &status.data_plane);
     let mut families = vec![
-        Family::gauge("build_info", "The version that runs").by("version", [(&status.version, 1)]),
+        Family::gauge("build_info", "Version of the running agent")
+            .by("version", [(&status.version, 1)]),
         Family::gauge("node_joined", "1 if this host belongs to a cluster")
             .is(u64::from(status.phase == "joined")),
-        Family::gauge("data_plane_in_sync", "1 if the last pass left all as it should be")
-            .is(u64::from(plane.in_sync)),
-        Family::gauge("data_plane_networks", "Networks that this host takes part in")
+        Family::gauge(
+            "data_plane_in_sync",
+            "1 if the kernel matched the desired state after the last reconcile pass",
+        )
+        .is(u64::from(plane.in_sync)),
+        Family::gauge("data_plane_networks", "Overlay networks programmed on this host")
             .is(plane.networks),
         Family::gauge("data_plane_endpoints", "Endpoints on this host").is(plane.endpoints),
-        Family::counter("data_plane_dropped_frames", "Frames that guards dropped")
-            .by("reason", plane.dropped.iter().map(|(reason, frames)| (reason, *frames))),
+        Family::counter(
+            "data_plane_dropped_frames",
+            "Frames dropped by anti-spoofing rules or in the userspace WireGuard tunnel, by reason",
+        )
+        .by("reason", plane.dropped.iter().map(|(reason, frames)| (reason, *frames))),
     ];
     if status.cluster.is_some() {
         let states =
             [("alive", members.alive), ("suspect", members.suspect), ("down", members.down)];
         families.extend([
-            Family::gauge("cluster_members", "Members as this host sees them, itself included")
-                .by("state", states.map(|(state, n)| (state, n as u64))),
-            Family::gauge("cluster_members_differing", "Members whose records differ from here")
-                .is(status.converged.differing.len()),
+            Family::gauge(
+                "cluster_members",
+                "Cluster members by state as seen from this host, including itself",
+            )
+            .by("state", states.map(|(state, n)| (state, n as u64))),
+            Family::gauge(
+                "cluster_members_differing",
+                "Members whose records differ from this host's",
+            )
+            .is(status.converged.differing.len()),
         ]);
     }
     if let Some(encryption) = &status.encryption {
@@ -118,7 +131,7 @@ fn of_status(status: &Status) -> Vec<Family> {
     for problem in &status.problems {
         *problems.entry(&problem.code).or_default() += 1;
     }
-    let problem = Family::gauge("problems", "What `overlayd status` says is wrong");
+    let problem = Family::gauge("problems", "Problems reported by `overlayd status`, by code");
     families.push(problem.by("code", problems));
     families
 }
@@ -126,10 +139,12 @@ fn of_status(status: &Status) -> Vec<Family> {
 fn of_passes(status: &ReconcileStatus) -> [Family; 2] {
     let lasts = status.under_way().map_or(0, |lasts| lasts.as_secs());
     [
-        Family::counter("data_plane_passes", "Times that the kernel was compared or changed")
-            .is(status.ended),
-        Family::gauge("data_plane_pass_seconds", "How long the pass that is under way has taken")
-            .is(lasts),
+        Family::counter("data_plane_passes", "Completed reconcile passes").is(status.ended),
+        Family::gauge(
+            "data_plane_pass_seconds",
+            "Duration of the running reconcile pass in seconds, or 0 if none is running",
+        )
+        .is(lasts),
     ]
 }
 
@@ -137,11 +152,23 @@ fn of_services(services: &BTreeMap<String, Counts>) -> [Family; 3] {
     let by = |family: Family, count: fn(&Counts) -> u64| {
         family.by("service", services.iter().map(|(name, counts)| (name, count(counts))))
     };
-    let connections = "Connections to a service that were balanced on this host";
+    let connections = "Connections to the service that this host load-balanced";
     [
         by(Family::counter("service_connections", connections), |c| c.connections),
-        by(Family::counter("service_sent_bytes", "Sent by their clients"), |c| c.sent_bytes),
-        by(Family::counter("service_received_bytes", "Received by them"), |c| c.received_bytes),
+        by(
+            Family::counter(
+                "service_sent_bytes",
+                "Bytes sent by clients on connections that this host load-balanced",
+            ),
+            |c| c.sent_bytes,
+        ),
+        by(
+            Family::counter(
+                "service_received_bytes",
+                "Bytes received by clients on connections that this host load-balanced",
+            ),
+            |c| c.received_bytes,
+        ),
     ]
 }
 

@@ -64,7 +64,7 @@ pub(crate) async fn create_locked(
     if let Some(other) = state.find_network(&request.name) {
         return Err(Failure::conflict(
             "name_taken",
-            format!("network {} exists already", other.settings.name),
+            format!("network {} already exists", other.settings.name),
         )
         .hint(format!("overlayd network inspect {}", other.settings.name)));
     }
@@ -120,7 +120,7 @@ pub(crate) async fn create_locked(
     };
     let state = joined.write(vec![body.draft(), settings.draft()]).await?;
     let network = state.networks.get(&id).ok_or_else(|| {
-        Failure::conflict("refused", "the network does not count: this node is no longer a manager")
+        Failure::conflict("refused", "the network was rejected: this node is no longer a manager")
     })?;
     joined.allocator.share_new_network(id).await?;
     Ok(shown(network, &state))
@@ -146,7 +146,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
         return Err(Failure::forbidden(
             "not_yours",
             format!(
-                "network {name} was asked for by {}, and a worker may remove only what it asked for",
+                "network {name} was created by {}, and a worker may remove only its own networks",
                 state.node_name(network.settings.requested_by)
             ),
         )
@@ -158,7 +158,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
             "network_in_use",
             format!("network {name} has endpoints: {}", on_it.join(", ")),
         )
-        .hint("end or detach them first"));
+        .hint("stop or detach them first"));
     }
     let mut services: Vec<_> =
         state.services_on(network.id).map(|service| service.name()).collect();
@@ -168,7 +168,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
             "network_in_use",
             format!("network {name} has services: {}", services.join(", ")),
         )
-        .hint("overlayd service rm, first"));
+        .hint("remove them first with overlayd service rm"));
     }
     joined.write(vec![NetworkRemoval { network: network.id }.draft()]).await?;
     Ok(())

@@ -51,7 +51,7 @@ pub(crate) async fn set(
     network: &str,
     change: impl FnOnce(&mut NetworkSettings),
 ) -> Result<(), Failure> {
-    joined.require_manager("change what networks allow")?;
+    joined.require_manager("change a network's policy settings")?;
     let _creating = joined.locks.objects.lock().await;
     let state = joined.state();
     let network = names::find_network(&state, network)?;

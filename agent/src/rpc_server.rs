@@ -41,7 +41,7 @@ pub(crate) async fn run(
 }
 
 async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Failure> {
-    let unknown = || Failure::bad_request("bad_request", "the command is not understood");
+    let unknown = || Failure::bad_request("bad_request", "unknown or malformed RPC request");
     let malformed = |error: serde_json::Error| unknown().because(&error);
     let Asked { call, nonce, arguments } = serde_json::from_slice(asked).map_err(malformed)?;
     macro_rules! on {
@@ -55,20 +55,20 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
     }
     let of_manager = |what| match joined.state().is_manager(from) {
         true => Ok(joined),
-        false => Err(Failure::forbidden("not_a_manager", format!("only managers {what}"))),
+        false => Err(Failure::forbidden("not_a_manager", format!("only managers may {what}"))),
     };
     // What only this host can say or do.
     on! {
         connectivity::ECHO, () => ();
-        connectivity::TRY, (network, nodes) => connectivity::here(of_manager("have others start a sandbox")?, network, &nodes).await?;
-        ports::IN_USE, ports => ports::in_use_here(of_manager("ask for the ports of others")?, &ports).await;
+        connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
+        ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;
     }
     // Requests of the API that a worker relays.
-    joined.require_manager("carry out commands of others")?;
+    joined.require_manager("run commands for other nodes")?;
     let caller = Caller { joined, from, nonce };
     on! {
         routes::create_network, (request,) => networks::create(caller, request).await?;

@@ -108,8 +108,11 @@ pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Fai
 
 fn check_project(project: &str) -> Result<(), Failure> {
     if project.contains('.') {
-        return Err(Failure::bad_request("bad_name", format!("{project:?} cannot name a project"))
-            .hint("lower-case letters, digits, - and _, 63 at most"));
+        return Err(Failure::bad_request(
+            "bad_name",
+            format!("{project:?} is not a valid project name"),
+        )
+        .hint("use at most 63 lower-case letters, digits, - and _"));
     }
     check_name("a project", project)
 }

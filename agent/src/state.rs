@@ -6,11 +6,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::error::Failure;
 use config::Config;
-use gossip::EndpointId;
 use gossip::net::Socket;
 use tokio::sync::{Mutex, watch};
 
@@ -82,71 +80,23 @@ impl Agent {
         match &*self.phase.borrow() {
             Phase::Joined(joined) => Ok(joined.clone()),
             Phase::Unjoined => {
-                Err(Failure::conflict("not_joined", "this host belongs to no cluster")
+                Err(Failure::conflict("not_joined", "this host does not belong to a cluster")
                     .hint("overlayd init, or overlayd join PEER --token TOKEN"))
             }
             Phase::Starting => Err(Failure::unavailable("starting", "the agent is starting")
                 .hint("try again in a moment")),
-            Phase::Joining => Err(Failure::unavailable("joining", "this host is being let in")
+            Phase::Joining => Err(Failure::unavailable("joining", "this host is still joining a cluster")
                 .hint("overlayd status shows when it is done")),
             Phase::Removed { by } => Err(Failure::conflict(
                 "removed",
                 format!("this node was removed from its cluster by {by}"),
             )
-            .hint("overlayd node leave forgets the old cluster; then join again as a new node")),
+            .hint("run overlayd node leave to discard the old cluster state, then join again as a new node")),
         }
     }
 
     /// Directory of sockets, namespaces and logs.
     pub(crate) fn run_dir(&self) -> &Path {
         &self.config.run_dir
-    }
-
-    /// Returns when an endpoint stands in the kernel, its network is carried if that is encrypted, and its sandbox is served names, if one is
-    /// given.
-    ///
-    /// # Errors
-    /// It does not within `patience`: says which steps fail.
-    pub(crate) async fn stands(
-        &self,
-        id: EndpointId,
-        sandbox: Option<&str>,
-        patience: Duration,
-    ) -> Result<(), Failure> {
-        let (mut passes, mut keeper) =
-            (self.dataplane.reconcile.statuses(), self.keeper.status.subscribe());
-        let standing = async {
-            // each wait ends only with what it waits for, or with the agent
-            let placed = passes.wait_for(|status| status.standing.contains(&id)).await.is_ok();
-            let served = keeper.wait_for(|status| {
-                sandbox.is_none_or(|sandbox| status.serving.contains_key(sandbox))
-            });
-            placed && served.await.is_ok() && self.carried(id).await
-        };
-        if matches!(tokio::time::timeout(patience, standing).await, Ok(true)) {
-            return Ok(());
-        }
-        let (passes, keeper) =
-            (self.dataplane.reconcile.status(), self.keeper.status.borrow().clone());
-        let mut refusal = Failure::unavailable("data_plane", "the endpoint does not come to stand")
-            .hint("overlayd status; overlayd plan");
-        let troubled = sandbox.and_then(|sandbox| passes.troubled.get(sandbox));
-        let troubled = troubled.into_iter().flatten();
-        for failed in passes.failed.iter().chain(troubled).chain(&keeper.error) {
-            refusal = refusal.because_of(failed);
-        }
-        Err(refusal)
-    }
-
-    /// Returns when the network of an endpoint reaches other hosts, which takes the keeper if that encrypts it. Says whether it came to that.
-    async fn carried(&self, id: EndpointId) -> bool {
-        let Ok(joined) = self.joined() else { return false };
-        let state = joined.state();
-        let network = state.endpoints.get(&id).and_then(|on| state.networks.get(&on.body.network));
-        let network =
-            network.filter(|network| network.body.encrypted && !self.dataplane.wireguard_in_kernel);
-        let Some(network) = network else { return true };
-        let mut keeper = self.keeper.status.subscribe();
-        keeper.wait_for(|status| status.carried.contains(&network.body.vni)).await.is_ok()
     }
 }

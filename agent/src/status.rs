@@ -70,13 +70,13 @@ pub(crate) async fn of(agent: &Agent) -> Status {
             status.names = names(agent);
             let advertised = joined.advertise.ip();
             if advertised != joined.underlay.address {
-                status.notices.push(format!("others are to reach this host at {advertised}, which none of its links has: what is sent there to the UDP ports of gossip, VXLAN and WireGuard has to be led here"));
+                status.notices.push(format!("this host advertises {advertised}, which none of its interfaces has: the NAT gateway must forward the gossip, VXLAN and WireGuard UDP ports from that address to this host"));
             }
             let state = joined.state();
             status.notices.extend(levels::notices(&state));
             for network in state.networks.values().filter(|network| network.settings.watched) {
                 let name = &network.settings.name;
-                status.notices.push(format!("hosts write down who connects to whom on network {name}, for overlayd policy learn; if nobody runs that, overlayd policy learn {name} --for 1s ends it"));
+                status.notices.push(format!("hosts are recording connections on network {name} for overlayd policy learn; if that command is no longer running, stop the recording with overlayd policy learn {name} --for 1s"));
             }
             status.notices.extend(restrictions::notices(&state));
             local_state::report(&mut status, agent, joined.id, &state);
@@ -91,7 +91,7 @@ pub(crate) async fn of(agent: &Agent) -> Status {
         Phase::Removed { by } => status.problems.push(problem(
             "removed",
             format!("this node was removed from its cluster by {by}; its endpoints are stopped"),
-            "overlayd node leave, then join again as a new node",
+            "run overlayd node leave, then join again as a new node",
         )),
         Phase::Starting | Phase::Unjoined | Phase::Joining => {}
     }
@@ -181,7 +181,7 @@ pub(crate) fn cluster(state: &ClusterState) -> Cluster {
 }
 
 const NO_IPV6: &str =
-    "IPv6 is switched off on this host: workloads reach it, and the world outside, by IPv4 alone";
+    "IPv6 is disabled on this host: workloads reach the host and external addresses over IPv4 only";
 
 #[cfg(test)]
 mod tests {

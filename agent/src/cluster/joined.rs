@@ -159,7 +159,7 @@ impl Joined {
             OwnLog::Asking => Err(self.refusal(&WriteError::Prepare(PrepareError::Asking))),
             OwnLog::Contested => Err(Failure::conflict(
                 "forked",
-                "two machines run with this node's identity: it takes no new addresses",
+                "two machines are using this node's identity, so it cannot allocate new addresses",
             )
             .hint(FORKED_HINT)),
         }
@@ -187,13 +187,13 @@ impl Joined {
 pub(crate) fn not_written(error: &WriteError) -> Failure {
     match error {
         WriteError::Removed => Failure::conflict("removed", error)
-            .hint("overlayd node leave forgets the old cluster; then join again as a new node"),
+            .hint("run overlayd node leave to discard the old cluster state, then join again as a new node"),
         WriteError::Ended => over(),
         WriteError::Prepare(source @ PrepareError::Asking) => {
             Failure::unavailable("waiting_for_peer", source).hint(WAITING_HINT)
         }
         WriteError::Prepare(PrepareError::Draft { source, .. }) => {
-            Failure::bad_request("bad_record", "that does not fit into a record").because(source)
+            Failure::bad_request("bad_record", "the data does not fit into a record").because(source)
         }
         WriteError::Prepare(source @ PrepareError::Full { .. }) => {
             Failure::conflict("share_used", source).hint(FULL_HINT)
@@ -206,7 +206,7 @@ pub(crate) fn not_written(error: &WriteError) -> Failure {
         WriteError::Prepare(source) => {
             Failure::unavailable("not_written", "this node cannot write records now")
                 .because(source)
-                .hint("it can as soon as it reaches another member: overlayd node ls")
+                .hint("retry when this node can reach another member: overlayd node ls")
         }
     }
 }
@@ -214,7 +214,7 @@ pub(crate) fn not_written(error: &WriteError) -> Failure {
 /// A change that has to wait for an upgrade, or for a higher cluster level.
 pub(crate) fn upgrade_required(error: &LevelError) -> Failure {
     Failure::conflict("upgrade_required", error).hint(match error.hosts.is_empty() {
-        true => "overlayd cluster raise-level, on a manager",
+        true => "run overlayd cluster raise-level on a manager",
         false => "upgrade overlayd on those hosts, or remove them with overlayd node rm; overlayd node ls shows each host's level",
     })
 }
@@ -223,6 +223,6 @@ pub(crate) fn upgrade_required(error: &LevelError) -> Failure {
 pub(crate) const EMPTY_LOG_HINT: &str = "start another member, or name one: overlayd join ADDRESS; if no other member is left, stop the agent and run overlayd restore FILE";
 
 fn over() -> Failure {
-    Failure::unavailable("ending", "this node's part in the cluster is ending")
+    Failure::unavailable("ending", "this node's cluster membership is shutting down")
         .hint("overlayd status")
 }

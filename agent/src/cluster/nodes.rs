@@ -93,9 +93,9 @@ pub(crate) async fn remove(
     if let (Some(seconds), false) = (recent, force) {
         return Err(Failure::conflict(
             "node_alive",
-            format!("{} was heard of {seconds} s ago; its addresses may be given to others once it is removed", node.name),
+            format!("{} was last seen {seconds} s ago; removing it lets other nodes reuse its addresses", node.name),
         )
-        .hint("switch that machine off or wipe it, then add --force; or run overlayd node leave on it"));
+        .hint("shut down or wipe that machine, then add --force; or run overlayd node leave on it"));
     }
     let removed = RemovedNode {
         endpoints: state
@@ -129,30 +129,30 @@ pub(crate) async fn promote(
     match &request.recovery_key {
         Some(seed) => {
             let key = recovery_key::decode_seed(seed).ok_or_else(|| {
-                Failure::bad_request("bad_key", "that is no recovery key").hint(
-                    "it is in the file that overlayd init wrote: overlayd-recovery-CLUSTER.key",
-                )
+                Failure::bad_request("bad_key", "invalid recovery key")
+                    .hint("use the file that overlayd init wrote: overlayd-recovery-CLUSTER.key")
             })?;
             joined.gossip.recover(key, id).await.map_err(|error| match error {
                 RecoverError::Ended => Failure::unavailable("ending", error),
                 error => Failure::forbidden("not_promoted", error)
-                    .hint("overlayd status shows the start of the cluster's id, as the name of the key's file does"),
+                    .hint("check that the key belongs to this cluster: its file name contains the start of the cluster id that overlayd status shows"),
             })?;
         }
         None => {
             joined.require_manager("promote nodes").map_err(|refusal| {
-                refusal.hint("run it on a manager; if none is left, here: overlayd node promote --recovery-key FILE")
+                refusal.hint("run it on a manager; if no manager is left, run this here: overlayd node promote --recovery-key FILE")
             })?;
             let state = joined.state();
             let key = state.nodes.get(&id).map(|node| node.key);
-            let key = key.ok_or_else(|| Failure::not_found("unknown_node", "it was removed"))?;
+            let key =
+                key.ok_or_else(|| Failure::not_found("unknown_node", "the node has been removed"))?;
             let admitted = joined.gossip.admit(key, Role::Manager, Via::Approval).await;
             admitted.map_err(|error| {
                 let refusal =
                     Failure::conflict("not_promoted", "the node was not promoted").because(&error);
                 match error {
                     AdmitError::Demoted => refusal.hint(
-                        "overlayd node leave, on it; then join again with a token of a manager: overlayd token create --role manager",
+                        "run overlayd node leave on that node, then join it again with a manager token: overlayd token create --role manager",
                     ),
                     _ => refusal,
                 }
@@ -173,24 +173,25 @@ pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure>
     let id = find_node(&state, name)?;
     let name = state.node_name(id);
     if !state.is_manager(id) {
-        return Err(Failure::conflict("not_demoted", format!("{name} is a worker already")));
+        return Err(Failure::conflict("not_demoted", format!("{name} is already a worker")));
     }
     if id == joined.id {
         let others = state.managers().map(|node| node.id).filter(|other| *other != id);
         let others = state.node_names(others);
         return Err(match others.is_empty() {
             true => Failure::conflict("last_manager", format!("{name} is the only manager"))
-                .hint("promote another first: overlayd node promote NODE"),
+                .hint("promote another node first: overlayd node promote NODE"),
             false => Failure::conflict("not_demoted", "this node cannot demote itself")
                 .hint(format!("run it on another manager: {}", others.join(", "))),
         });
     }
     let state = joined.gossip.demote(id).await.map_err(|error| not_written(&error))?;
     if state.is_manager(id) {
-        let message =
-            format!("the recovery key made {name} a manager, and no manager overrules it");
+        let message = format!(
+            "{name} was promoted with the recovery key, so other managers cannot demote it"
+        );
         return Err(Failure::conflict("not_demoted", message)
-            .hint("overlayd node leave, on it; then join again as a worker"));
+            .hint("run overlayd node leave on that node, then join it again as a worker"));
     }
     Ok(shown(joined, id, &state, &joined.members()))
 }
@@ -200,7 +201,7 @@ pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure>
 /// # Errors
 /// This node is a worker.
 pub(crate) async fn pending(joined: &Joined) -> Result<Vec<PendingJoin>, Failure> {
-    joined.require_manager("let nodes in")?;
+    joined.require_manager("admit nodes")?;
     Ok(joined.gossip.pending_joins().iter().map(pending_shown).collect())
 }
 
@@ -213,7 +214,7 @@ pub(crate) async fn approve(
     code: &str,
     request: &ApproveRequest,
 ) -> Result<PendingJoin, Failure> {
-    joined.require_manager("let nodes in")?;
+    joined.require_manager("admit nodes")?;
     let role = parse_role(request.role.as_deref())?;
     let pending = joined.gossip.approve(code, role).await;
     pending.map(|pending| pending_shown(&pending)).map_err(|error| not_decided(code, &error))
@@ -224,7 +225,7 @@ pub(crate) async fn approve(
 /// # Errors
 /// Nobody's does, or this node is a worker.
 pub(crate) async fn reject(joined: &Joined, code: &str) -> Result<PendingJoin, Failure> {
-    joined.require_manager("turn nodes away")?;
+    joined.require_manager("reject join requests")?;
     let pending = joined.gossip.reject(code).await;
     pending.map(|pending| pending_shown(&pending)).map_err(|error| not_decided(code, &error))
 }
@@ -241,20 +242,21 @@ fn pending_shown(pending: &gossip::net::PendingJoin) -> PendingJoin {
 fn not_decided(code: &str, error: &ApproveError) -> Failure {
     match error {
         ApproveError::Parse(source) => {
-            Failure::bad_request("bad_code", format!("{code:?} is no join code"))
+            Failure::bad_request("bad_code", format!("{code:?} is not a valid join code"))
                 .because(source)
                 .hint("type the six characters that the joining host shows")
         }
-        ApproveError::Decide(source) => {
-            Failure::not_found("unknown_code", format!("nobody waits here with the code {code}"))
-                .because(source)
-                .hint("type what the joining host shows, on the manager that it names")
-        }
+        ApproveError::Decide(source) => Failure::not_found(
+            "unknown_code",
+            format!("no pending join request on this node has the code {code}"),
+        )
+        .because(source)
+        .hint("enter the code that the joining host shows, on the manager that it names"),
         ApproveError::Gone => Failure::conflict("gone", error)
-            .hint("run overlayd join there again: it shows a new code"),
+            .hint("run overlayd join on that host again to get a new code"),
         ApproveError::Admit(AdmitError::Write(source)) => not_written(source),
         ApproveError::Admit(source) => {
-            Failure::conflict("not_let_in", "the node was not let in").because(source)
+            Failure::conflict("not_let_in", "cannot admit the node").because(source)
         }
     }
 }

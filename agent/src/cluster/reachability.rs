@@ -153,17 +153,17 @@ impl Reach {
         if before.nodes != nodes {
             let lines: String = nodes.iter().map(|node| format!("{node}\n")).collect();
             if let Err(error) = write_whole(&self.noted, lines.as_bytes()) {
-                debug!(%error, "who is out of reach is not noted for the next agent");
+                debug!(%error, "cannot save the list of unreachable peers");
             }
         }
         for endpoint in ended.difference(&before.ended) {
-            warn!(endpoint = %endpoint.short(), "has ended where no agent can say so: no new flows go there");
+            warn!(endpoint = %endpoint.short(), "endpoint exited while its agent is down; it gets no new connections");
         }
         for peer in nodes.difference(&before.nodes) {
-            warn!(peer = %state.node_name(*peer), "out of reach: no new flows go to its endpoints");
+            warn!(peer = %state.node_name(*peer), "peer is unreachable; its endpoints get no new connections");
         }
         for peer in before.nodes.difference(&nodes) {
-            info!(peer = %state.node_name(*peer), "in reach again");
+            info!(peer = %state.node_name(*peer), "peer is reachable again");
         }
         self.unreachable.send_modify(|now| {
             let now = Arc::make_mut(now);
@@ -303,7 +303,7 @@ impl Echoes {
                 }
                 Err(error) => {
                     if self.failed.insert(*network) {
-                        info!(network = %network.short(), %error, "peers cannot be probed there yet");
+                        info!(network = %network.short(), %error, "cannot probe peers on this network yet");
                     }
                 }
             }
@@ -314,7 +314,7 @@ impl Echoes {
         if let Some(sockets) = self.sockets.get_mut(&network)
             && let Err(error) = sockets.echo.ask(router, peer)
         {
-            debug!(%router, %error, "probe not sent");
+            debug!(%router, %error, "cannot send a probe");
             sockets.failed = true;
         }
     }

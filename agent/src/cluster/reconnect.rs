@@ -28,7 +28,7 @@ pub(crate) async fn run(joined: Arc<Joined>, configured: Vec<String>) -> anyhow:
             pause = (2 * pause).min(LAST);
             for name in names(&configured, &joined.state(), joined.id) {
                 if let Some(node) = find(&joined, &name).await {
-                    info!(%name, node = %node.short(), "found a member by its name");
+                    info!(%name, node = %node.short(), "reconnected to a member by its host name");
                     break;
                 }
             }
@@ -41,7 +41,9 @@ pub(crate) async fn run(joined: Arc<Joined>, configured: Vec<String>) -> anyhow:
 async fn find(joined: &Joined, name: &str) -> Option<NodeId> {
     let address = resolve(name).await.ok()?;
     let found = joined.gossip.meet(address).await;
-    found.inspect_err(|error| debug!(%name, %address, %error, "no member there")).ok()
+    found
+        .inspect_err(|error| debug!(%name, %address, %error, "no member responded at this address"))
+        .ok()
 }
 
 /// Whether there are others, and none answers.
@@ -67,7 +69,7 @@ pub(crate) async fn at_peers(
     progress: &mpsc::Sender<JoinProgress>,
 ) -> Result<Arc<Joined>, Failure> {
     let name = joined.state().genesis.name.clone();
-    let own = format!("this host belongs to cluster {name} already");
+    let own = format!("this host already belongs to cluster {name}");
     let mut last = None;
     for peer in &request.peers {
         // a listener that is slow misses a line
@@ -76,9 +78,9 @@ pub(crate) async fn at_peers(
             Ok(address) => match joined.gossip.meet(address).await {
                 Ok(_) => return Ok(joined),
                 Err(error @ DialError::OtherCluster { .. }) => {
-                    return Err(Failure::conflict("already_joined", own).because(&error).hint(
-                        "overlayd node leave leaves this host's cluster; then it can join another",
-                    ));
+                    return Err(Failure::conflict("already_joined", own)
+                        .because(&error)
+                        .hint("run overlayd node leave first to join another cluster"));
                 }
                 Err(error) => Failure::unavailable("no_member", error),
             },
@@ -88,9 +90,11 @@ pub(crate) async fn at_peers(
         let _ = progress.try_send(JoinProgress::PeerFailed { peer: peer.clone(), error });
         last = Some(refusal);
     }
-    let message = format!("{own}, and no member of it answers at {}", request.peers.join(", "));
-    let refusal = Failure::conflict("already_joined", message)
-        .hint("name a host where another member runs now; overlayd node leave leaves the cluster");
+    let message =
+        format!("{own}, and no member of that cluster responded at {}", request.peers.join(", "));
+    let refusal = Failure::conflict("already_joined", message).hint(
+        "give the current address of another member, or leave the cluster with overlayd node leave",
+    );
     Err(match &last {
         Some(last) => refusal.because(last),
         None => refusal,

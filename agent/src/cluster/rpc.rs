@@ -62,7 +62,7 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
     ) -> Result<Out, Failure> {
         let answer = send(joined, node, &self.request(with, [0; 16]), self.deadline).await;
         decode(&answer.map_err(|why| {
-            Failure::unavailable("unreachable", format!("no answer from {why}"))
+            Failure::unavailable("unreachable", format!("no response from {why}"))
                 .hint("overlayd node ls")
         })?)
     }
@@ -85,7 +85,9 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
 
     fn request(&self, arguments: &In, nonce: [u8; 16]) -> Request {
         let asked = Asked { call: self.name.into(), nonce, arguments };
-        Request::Command(serde_json::to_vec(&asked).expect("keys of maps are text"))
+        Request::Command(
+            serde_json::to_vec(&asked).expect("RPC arguments have only string map keys"),
+        )
     }
 }
 
@@ -150,13 +152,13 @@ async fn ask_a_manager(
                 Err(why) => why,
             },
             _ = members.wait_for(|members| is_down(members)), if !was_down => {
-                format!("{}: it went down", state.node_name(manager))
+                format!("{}: went down during the request", state.node_name(manager))
             }
         });
     }
     let message = format!("no manager can be reached: {}", reasons.join("; "));
     Err(Failure::unavailable("no_manager", message)
-        .hint("this needs a manager; what runs goes on without one"))
+        .hint("this command needs a manager; running workloads are not affected"))
 }
 
 /// An answer for another node.
@@ -192,7 +194,7 @@ async fn send(
     match rpc::call(&joined.gossip, node, request, deadline).await {
         Ok(Response::Command(answer)) => Ok(answer),
         Ok(other) => {
-            Err(format!("{}: unexpected answer {other:?}", joined.state().node_name(node)))
+            Err(format!("{}: unexpected response {other:?}", joined.state().node_name(node)))
         }
         Err(error) => Err(no_answer(joined, node, &error)),
     }
@@ -224,8 +226,8 @@ pub(crate) async fn gather<T, F: Future<Output = Result<T, Failure>>>(
 fn no_answer(joined: &Joined, node: NodeId, error: &RpcError) -> String {
     let last = joined.members().0.get(&node).and_then(|m| m.last_heard);
     let last = last.map_or_else(
-        || "never heard of".into(),
-        |heard| format!("last heard of {} s ago", heard.elapsed().as_secs()),
+        || "never seen".into(),
+        |heard| format!("last seen {} s ago", heard.elapsed().as_secs()),
     );
     format!("{} ({last}): {error}", joined.state().node_name(node))
 }

@@ -22,30 +22,28 @@ pub(crate) async fn create(
     joined: &Joined,
     request: &TokenRequest,
 ) -> Result<MintedToken, Failure> {
-    joined.require_manager("mint tokens")?;
+    joined.require_manager("create tokens")?;
     let role = parse_role(request.role.as_deref())?;
     let uses = request.uses.or((role == Role::Manager).then_some(MANAGER_USES));
     if uses == Some(0) {
-        return Err(Failure::bad_request(
-            "bad_request",
-            "a token that lets in 0 nodes is of no use",
-        ));
+        return Err(Failure::bad_request("bad_request", "a token must allow at least 1 use"));
     }
     let ttl_seconds = request.ttl_seconds.unwrap_or(TTL_SECONDS);
     if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
         return Err(Failure::bad_request(
             "bad_request",
-            "a token lives between 1 second and 10 years",
+            "a token's lifetime must be between 1 second and 10 years",
         ));
     }
     let behind_ms = behind_ms(&joined.members());
     if behind_ms >= ttl_seconds * 1000 {
         let message = format!(
-            "to others the token would have expired: this host's clock is {} min behind theirs",
+            "other nodes would treat the token as expired: this host's clock is {} min behind theirs",
             behind_ms / 60_000
         );
-        return Err(Failure::conflict("clock_behind", message)
-            .hint("set this host's clock: timedatectl; or make the token on another manager"));
+        return Err(Failure::conflict("clock_behind", message).hint(
+            "correct this host's clock with timedatectl, or create the token on another manager",
+        ));
     }
     let secret = JoinToken::new(joined.cluster, rand::random());
     let body = secret.body(role, unix_ms() + ttl_seconds * 1000, uses);
@@ -53,7 +51,7 @@ pub(crate) async fn create(
     let state = joined.write(vec![body.draft()]).await?;
     let token = state.tokens.get(&key).map(|token| shown(token, unix_ms(), &state));
     let token = token.ok_or_else(|| {
-        Failure::conflict("refused", "the token does not count: this node is no longer a manager")
+        Failure::conflict("refused", "the token was rejected: this node is no longer a manager")
     })?;
     Ok(MintedToken { token, secret: secret.to_string() })
 }
@@ -78,11 +76,15 @@ pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Failure> {
         by_secret == Some(**key) || (id.len() >= MIN_ABBREVIATION && token_id(key).starts_with(id))
     });
     let key = *found.next().ok_or_else(|| {
-        Failure::not_found("unknown_token", format!("no token {id}")).hint("overlayd token ls")
+        Failure::not_found("unknown_token", format!("token {id} not found"))
+            .hint("overlayd token ls")
     })?;
     if found.next().is_some() {
-        return Err(Failure::bad_request("ambiguous", format!("several tokens begin with {id}"))
-            .hint("overlayd token ls"));
+        return Err(Failure::bad_request(
+            "ambiguous",
+            format!("several token ids start with {id}"),
+        )
+        .hint("overlayd token ls"));
     }
     joined.write(vec![TokenRevocation { key }.draft()]).await?;
     Ok(())
@@ -96,8 +98,8 @@ pub(crate) fn parse_role(role: Option<&str>) -> Result<Role, Failure> {
     match role {
         None | Some("worker") => Ok(Role::Worker),
         Some("manager") => Ok(Role::Manager),
-        Some(other) => Err(Failure::bad_request("bad_request", format!("{other:?} is no role"))
-            .hint("worker or manager")),
+        Some(other) => Err(Failure::bad_request("bad_request", format!("unknown role {other:?}"))
+            .hint("use worker or manager")),
     }
 }
 

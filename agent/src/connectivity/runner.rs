@@ -65,7 +65,7 @@ async fn from_sandbox(
     others: &[NodeId],
 ) -> Result<Vec<Found>, Failure> {
     let failed = |why: &str| {
-        Failure::unavailable("no_sandbox", format!("no sandbox comes to stand: {}", why.trim()))
+        Failure::unavailable("no_sandbox", format!("cannot start the test sandbox: {}", why.trim()))
     };
     let program = std::env::current_exe().map_err(|error| failed(&error.to_string()))?;
     let mut run = Command::new(&program);
@@ -102,7 +102,7 @@ async fn from_sandbox(
     if let Some(err) = err {
         drop(timeout(GRACE, err.take(MAX_FOUND).read_to_string(&mut why)).await);
     }
-    Err(failed(why.lines().next().unwrap_or("it says nothing in time")))
+    Err(failed(why.lines().next().unwrap_or("it printed no result before the timeout")))
 }
 
 /// Ends a sandbox's command by the end of its input, or else by force.
@@ -125,14 +125,14 @@ fn wrong(pair: &Pair, other: NodeId, state: &ClusterState) -> Option<String> {
     let vxlan = state.genesis.vxlan_port;
     let cut = |way: Option<Through>| way.filter(|way| !way.whole).map(|way| way.mtu);
     match (pair.gossip_ms, pair.ipv4, pair.ipv6) {
-        (None, _, _) => Some(format!("no answer from {at} (UDP)")),
+        (None, _, _) => Some(format!("no response from {at} (UDP)")),
         // the name of a host from which nothing comes leads nowhere after some seconds
-        _ if !pair.named => Some(format!("its name leads nowhere in the sandbox; is UDP {vxlan} open?")),
-        (_, None, None) => Some(format!("no packet comes back through the tunnel (UDP {vxlan})")),
-        (_, None, _) => Some("no IPv4 packet comes back".into()),
-        (_, _, None) => Some("no IPv6 packet comes back".into()),
+        _ if !pair.named => Some(format!("its DNS name does not resolve in the sandbox; check that UDP port {vxlan} is open")),
+        (_, None, None) => Some(format!("no reply through the tunnel (UDP {vxlan})")),
+        (_, None, _) => Some("no reply over IPv4".into()),
+        (_, _, None) => Some("no reply over IPv6".into()),
         (_, ipv4, ipv6) => cut(ipv4).or(cut(ipv6)).map(|mtu| {
-            format!("packets of {mtu} bytes are lost: some link between the hosts takes less than theirs")
+            format!("packets of {mtu} bytes are lost: the path MTU between the hosts is lower than the MTU of their interfaces")
         }),
     }
 }

@@ -125,13 +125,13 @@ impl Flows {
         });
         match ended.await {
             Ok(0) => {}
-            Ok(ended) => debug!(%ns, ended, "flows ended"),
+            Ok(ended) => debug!(%ns, ended, "deleted conntrack entries"),
             // it went, and its flows with it
             Err(FlowsError::Open {
                 source: NetnsError::NotANamespace { .. } | NetnsError::Open { .. },
                 ..
             }) => {}
-            Err(error) => warn!(%ns, error = %Chain(&error), "flows cannot be ended"),
+            Err(error) => warn!(%ns, error = %Chain(&error), "cannot delete conntrack entries"),
         }
     }
 }
@@ -180,7 +180,7 @@ struct Ready {
 
 impl Made {
     fn rules(&self, view: &Arc<Wanted>, clocks: &mut Clocks, now: Instant) -> Arc<Namespaces> {
-        let mut made = self.0.lock().expect("making rules does not panic");
+        let mut made = self.0.lock().expect("the rule cache is not poisoned");
         let holds = |made: &&Ready| {
             Arc::ptr_eq(&made.view, view) && made.until.is_none_or(|until| now < until)
         };

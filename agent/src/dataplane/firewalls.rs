@@ -75,14 +75,14 @@ async fn others_than(ours: &Interfaces, kernel: &Kernel, links: &mut overlay::ke
 fn tell(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>) {
     let Some(before) = publish(told, status.clone()) else { return };
     for failed in status.failed.iter().filter(|failed| !before.failed.contains(failed)) {
-        warn!(failed, "another firewall cannot be changed");
+        warn!(failed, "cannot update another firewall's rules");
     }
     for blocked in status.blocked.iter().filter(|blocked| !before.blocked.contains(blocked)) {
         let Blocked { table, chain, what, .. } = blocked;
-        warn!(table, chain, what, "another firewall drops what networks need");
+        warn!(table, chain, what, "another firewall drops overlay traffic");
     }
     if status.blocked.is_empty() && !before.blocked.is_empty() {
-        info!("no other firewall drops what networks need");
+        info!("other firewalls no longer drop overlay traffic");
     }
 }
 

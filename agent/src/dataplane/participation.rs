@@ -33,7 +33,7 @@ pub(crate) async fn run(
         let followed = follow(&joined, &local, &reconcile).await;
         let error = followed.err().map(|error| error.to_string());
         if let Some(error) = error.as_ref().filter(|_| error != failed) {
-            warn!(%error, "this node's part in networks cannot be written");
+            warn!(%error, "cannot update this node's network participation");
         }
         failed = error;
         tokio::select! {
@@ -75,7 +75,10 @@ pub(crate) async fn follow(
         reconcile.change();
     }
     if lacking {
-        return Err(Failure::conflict("too_many_networks", "this host has no uplink left"));
+        return Err(Failure::conflict(
+            "too_many_networks",
+            "this host has no free uplink slot for another network",
+        ));
     }
     Ok(())
 }

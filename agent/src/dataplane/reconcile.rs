@@ -100,7 +100,7 @@ impl Reconciler {
             } else {
                 let at = Instant::now();
                 let in_sync = self.pass(&mut memory, &wanted, is_new).await;
-                debug!(pass = begun, is_new, in_sync, took = ?at.elapsed(), "looked at the data plane");
+                debug!(pass = begun, is_new, in_sync, took = ?at.elapsed(), "reconcile pass finished");
                 failures = if in_sync { 0 } else { failures + 1 };
                 let now = Instant::now();
                 // what fails is tried again no sooner than it should
@@ -147,7 +147,7 @@ impl Reconciler {
         for (sandbox, what) in &now.troubled {
             if !before.troubled.contains_key(sandbox) {
                 let first = what.first().map(String::as_str).unwrap_or_default();
-                warn!(%sandbox, first, "a sandbox is left alone for a while");
+                warn!(%sandbox, first, "sandbox is in backoff after repeated failures");
             }
         }
         let in_sync = now.in_sync;
@@ -165,7 +165,7 @@ impl Reconciler {
                 Ok(look) => look,
                 Err(error) => return vec![Failed::everything(Chain(&error).to_string())],
             };
-        debug!(?read, of = wanted.namespaces.len(), "namespaces");
+        debug!(?read, of = wanted.namespaces.len(), "observed namespaces");
         let mut sandboxes: BTreeMap<String, Vec<Failed>> = BTreeMap::new();
         for (ns, error) in unseen {
             let NetnsKey::Sandbox(name) = ns else { continue };

@@ -28,11 +28,11 @@ pub(crate) async fn run(
         if data_dir.tunnel_key_age() > LIFETIME
             && let Err(error) = rotate(&data_dir, &reconcile, &joined).await
         {
-            warn!(error = %Chain(&error), "the key of this node's tunnels is old, and stays");
+            warn!(error = %Chain(&error), "cannot rotate the expired WireGuard key");
         }
         states.borrow_and_update();
         if let Err(error) = tell(&joined).await {
-            debug!(error = %Chain(&error), "the key of this node's tunnels is not known yet");
+            debug!(error = %Chain(&error), "cannot announce the WireGuard key yet");
         }
         tokio::select! {
             // cancel-safe: a watch
@@ -62,7 +62,7 @@ pub(crate) async fn rotate(
     // who hears of it begins at once
     reconcile.settled(SETTLE).await;
     tell(joined).await?;
-    info!("this node's tunnels have a new key");
+    info!("rotated the WireGuard key");
     Ok(())
 }
 

@@ -83,10 +83,11 @@ pub(crate) async fn nowhere_else(
         return Ok(());
     }
     let (name, using) = (&network.settings.name, using.join(", "));
-    let message =
-        format!("network {name} stays: there are containers on it on {using}, or no answer");
+    let message = format!(
+        "network {name} was not removed from the cluster: these hosts have containers on it or did not respond: {using}"
+    );
     Err(Failure::conflict("network_in_use", message)
-        .hint(format!("docker rm them there; or overlayd network rm {name}")))
+        .hint(format!("remove those containers with docker rm, or run overlayd network rm {name}")))
 }
 
 /// How long Docker may take to list its containers.

@@ -75,7 +75,7 @@ impl Container {
             container.follow(command, tell).await;
             drop(turn);
         });
-        let lost = |_| "Docker was not asked to the end".to_owned();
+        let lost = |_| "the Docker exec task stopped without a result".to_owned();
         told.await.map_err(lost)?.map_err(|error| Chain(&error).to_string())
     }
 
@@ -103,7 +103,7 @@ impl Container {
         let exec = docker.create_exec(&self.id, config).await?.id;
         match docker.start_exec(&exec, None::<StartExecOptions>).await? {
             StartExecResults::Attached { output, .. } => Ok((docker, exec, output)),
-            StartExecResults::Detached => unreachable!("asked to attach"),
+            StartExecResults::Detached => unreachable!("the exec was started in attached mode"),
         }
     }
 

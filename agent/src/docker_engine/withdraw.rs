@@ -18,8 +18,8 @@ pub async fn withdraw(socket: &Path) -> Vec<String> {
         return Vec::new();
     }
     let removed = timeout(PATIENCE, remove(socket)).await;
-    let failed = removed.unwrap_or_else(|_| Ok(vec!["Docker does not answer in time".into()]));
-    failed.unwrap_or_else(|error| vec![format!("Docker does not answer: {}", Chain(&error))])
+    let failed = removed.unwrap_or_else(|_| Ok(vec!["Docker did not respond in time".into()]));
+    failed.unwrap_or_else(|error| vec![format!("Docker is not responding: {}", Chain(&error))])
 }
 
 async fn remove(socket: &Path) -> Result<Vec<String>, bollard::errors::Error> {
@@ -30,7 +30,7 @@ async fn remove(socket: &Path) -> Result<Vec<String>, bollard::errors::Error> {
     for network in docker.list_networks(Some(options)).await? {
         let (id, name) = (network.id.unwrap_or_default(), network.name.unwrap_or_default());
         if let Err(error) = docker.remove_network(&id).await {
-            stay.push(format!("Docker keeps network {name}: {}", Chain(&error)));
+            stay.push(format!("cannot remove network {name} from Docker: {}", Chain(&error)));
         }
     }
     Ok(stay)

@@ -37,13 +37,13 @@ pub(super) fn pool(
 ) -> Result<IpNet, Failure> {
     let state = joined.state();
     if let Some(option) = request.options.keys().next() {
-        return Err(Failure::bad_request("bad_request", format!("no IPAM option {option}")));
+        return Err(Failure::bad_request("bad_request", format!("unknown IPAM option {option}")));
     }
     if request.pool.is_empty() {
         return free(joined, &state, request.v6);
     }
     let subnet: IpNet = request.pool.parse().map_err(|error: ipnet::AddrParseError| {
-        Failure::bad_request("bad_request", format!("{} is no subnet", request.pool))
+        Failure::bad_request("bad_request", format!("{} is not a valid subnet", request.pool))
             .because(&error)
     })?;
     if appearing(agent, &state, subnet).is_some() {
@@ -52,8 +52,11 @@ pub(super) fn pool(
     let range = Some(&request.sub_pool).filter(|range| !range.is_empty());
     let range = range.map(|range| range.parse()).transpose();
     let range = range.map_err(|error: ipnet::AddrParseError| {
-        Failure::bad_request("bad_request", format!("{} is no range", request.sub_pool))
-            .because(&error)
+        Failure::bad_request(
+            "bad_request",
+            format!("{} is not a valid address range", request.sub_pool),
+        )
+        .because(&error)
     })?;
     check_request(&NetworkRequest {
         name: "new".into(),
@@ -81,7 +84,7 @@ fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Fai
     let avoid = Site::of(joined, state).avoid();
     proposed(state, joined.id, is_v6, &avoid, rand::random()).ok_or_else(|| {
         Failure::conflict("no_subnet", "the cluster's pool has no free subnet")
-            .hint("choose one: --subnet")
+            .hint("choose a subnet with --subnet")
     })
 }
 
@@ -91,7 +94,7 @@ fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Fai
 /// Something that cannot be.
 pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
     if request.ipv4.iter().any(|data| data.space != SPACE) {
-        let message = "each host's Docker would give the same addresses to its own containers, unless overlayd gives them";
+        let message = "the network needs overlayd's IPAM driver: otherwise Docker on each host would assign the same addresses";
         return Err(Failure::bad_request("ipam_driver", message).hint(
             "docker network create -d overlayd --ipam-driver overlayd NAME; in Compose: ipam: {driver: overlayd}",
         ));
@@ -102,18 +105,21 @@ pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
         if name == ENCRYPTED {
             let value = value.as_str().unwrap_or_default();
             encrypted(value).ok_or_else(|| {
-                let message = format!("{ENCRYPTED}={value} is neither true nor false");
+                let message = format!("{ENCRYPTED}={value} must be true or false");
                 Failure::bad_request("bad_request", message)
             })?;
             continue;
         }
         let mtu = value.as_str().and_then(|value| value.parse::<u16>().ok());
         if name != MTU {
-            return Err(Failure::bad_request("bad_request", format!("no option {name}"))
-                .hint(format!("there are {ENCRYPTED} and {MTU}")));
+            return Err(Failure::bad_request("bad_request", format!("unknown option {name}"))
+                .hint(format!("the supported options are {ENCRYPTED} and {MTU}")));
         }
         let mtu = Some(mtu.ok_or_else(|| {
-            Failure::bad_request("bad_request", format!("{MTU}={value} is no number of bytes"))
+            Failure::bad_request(
+                "bad_request",
+                format!("{MTU}={value} is not a valid number of bytes"),
+            )
         })?);
         check_request(&NetworkRequest { name: "new".into(), mtu, ..NetworkRequest::default() })?;
     }
@@ -134,9 +140,9 @@ pub(super) async fn is_seen(agent: &Agent) -> Result<(), Failure> {
     let seen = timeout(SEEN_WITHIN, docker.wait_for(|docker| docker.answers)).await;
     if !matches!(seen, Ok(Ok(_))) {
         let socket = agent.config.docker.socket.display();
-        let message = format!("overlayd's agent does not see Docker at {socket}");
+        let message = format!("the overlayd agent cannot reach Docker at {socket}");
         return Err(Failure::unavailable("docker_unseen", message)
-            .hint("docker: {socket: PATH} in /etc/overlayd/config.yaml says where it is"));
+            .hint("set the socket's path in /etc/overlayd/config.yaml: docker: {socket: PATH}"));
     }
     Ok(())
 }

@@ -27,7 +27,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
                 Ok(links) => _ = seen.insert(sandbox, links),
                 // it ends
                 Err(error) => {
-                    debug!(sandbox, %error, "cannot be looked at");
+                    debug!(sandbox, %error, "cannot list the sandbox's interfaces");
                     continue;
                 }
             }
@@ -60,7 +60,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
         }
     });
     if let Err(error) = noted {
-        warn!(%error, "the interfaces of containers are not noted");
+        warn!(%error, "cannot save the containers' interfaces");
     }
     agent.dataplane.reconcile.look();
 }

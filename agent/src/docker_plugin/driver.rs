@@ -64,7 +64,7 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
         Call::ReleaseAddress(request) => release_address(agent, &request),
     };
     answer.unwrap_or_else(|refusal| {
-        warn!(method, error = %refusal, "Docker is refused");
+        warn!(method, error = %refusal, "rejected a Docker plugin request");
         failure(whole(refusal))
     })
 }
@@ -103,7 +103,11 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
         kept.docker_networks.insert(request.network.clone(), id);
     });
     kept.map_err(|error| Failure::internal("disk", &error))?;
-    info!(network = network.settings.name, docker = request.network, "Docker knows the network");
+    info!(
+        network = network.settings.name,
+        docker = request.network,
+        "registered the network with Docker"
+    );
     Ok(json!({}))
 }
 
@@ -126,7 +130,10 @@ async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure
     } else if joined.require_running().is_ok() {
         docker_engine::nowhere_else(&joined, &state, network).await?;
         remove(joined.caller(), &network.id.to_string()).await?;
-        info!(network = network.settings.name, "removed by Docker's user");
+        info!(
+            network = network.settings.name,
+            "removed the network because it was removed in Docker"
+        );
     }
     Ok(json!({}))
 }
@@ -141,7 +148,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
         return again(there, network, &request);
     }
     let bad = |error: &(dyn std::error::Error + 'static)| {
-        Failure::bad_request("bad_request", "the interface is not understood").because(error)
+        Failure::bad_request("bad_request", "invalid interface address").because(error)
     };
     let ipv4 = address(&request.interface.ipv4).map_err(|error| bad(&error))?;
     let ipv6 = address(&request.interface.ipv6).map_err(|error| bad(&error))?;
@@ -195,7 +202,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     kept.map_err(|error| Failure::internal("disk", &error))?;
     if let Err(refusal) = endpoints::write(agent, &joined, network, body, place).await {
         if let Err(error) = endpoints::forget(agent, &joined, &[id]).await {
-            warn!(endpoint = %id.short(), %error, "a refused endpoint stays for now");
+            warn!(endpoint = %id.short(), %error, "cannot clean up a rejected endpoint yet");
         }
         promised.into_iter().for_each(Addresses::release);
         return Err(refusal);
@@ -220,7 +227,8 @@ fn again(
         && has(&request.interface.ipv6, body.ipv6.map(IpAddr::from))
         && (given.is_empty() || given.eq_ignore_ascii_case(&body.mac.to_string()));
     if !is_same {
-        let message = format!("endpoint {} is there, and another one", body.id.short());
+        let message =
+            format!("endpoint {} already exists with different settings", body.id.short());
         return Err(Failure::conflict("endpoint_exists", message));
     }
     let mac = body.mac.to_string();
@@ -233,11 +241,12 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let id = request.at.endpoint;
-    let unknown = || Failure::not_found("unknown_endpoint", "that endpoint was never created");
+    let unknown =
+        || Failure::not_found("unknown_endpoint", "the endpoint does not exist on this node");
     let endpoint = state.endpoints.get(&id).filter(|e| e.node == joined.id).ok_or_else(unknown)?;
     let network = state.networks.get(&endpoint.body.network).ok_or_else(unknown)?;
     let name = sandbox::name(&request.sandbox_key).ok_or_else(|| {
-        let message = format!("{:?} is no sandbox's place", request.sandbox_key);
+        let message = format!("{:?} is not a valid sandbox key", request.sandbox_key);
         Failure::bad_request("bad_request", message)
     })?;
     let placed = agent.local.update(|kept| {
@@ -250,7 +259,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
 
     let mac = endpoint.body.mac;
     // A pass that began before the endpoint was known may be about to remove the network, with all that is in it.
-    agent.stands(id, None, SETTLE).await?;
+    endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
     let here = agent.local_node(&joined, &state);
     let made = match network.body.is_physical() {
         true => {
@@ -265,7 +274,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     };
     let source = made.map_err(|error| Failure::internal("data_plane", &error))?;
     agent.dataplane.reconcile.looked(SETTLE).await;
-    agent.stands(id, None, SETTLE).await?;
+    endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
     tokio::spawn(sandbox::mount_when_there(agent.clone(), id));
     let gateways = || families(network).map(|(_, net)| gateway(&network.body, net));
     let out = |is_v6: bool| {
@@ -283,7 +292,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
 /// and moves them when that changes.
 async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     let wanted = request.ports().map_err(|error| {
-        Failure::bad_request("bad_request", "the ports are not understood").because(&error)
+        Failure::bad_request("bad_request", "invalid port bindings").because(&error)
     })?;
     if wanted.is_empty() {
         return Ok(json!({}));
@@ -291,7 +300,8 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let _changing = agent.changing.lock().await;
     let state = joined.state();
-    let unknown = || Failure::not_found("unknown_endpoint", "that endpoint was never created");
+    let unknown =
+        || Failure::not_found("unknown_endpoint", "the endpoint does not exist on this node");
     let own = state.endpoints.get(&request.at.endpoint).filter(|e| e.node == joined.id);
     let before = &own.ok_or_else(unknown)?.body;
     if !before.ports.is_empty() {
@@ -375,11 +385,12 @@ async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, F
     let network = once_there(&joined, subnet).await?;
     let state = joined.state();
     let known = state.networks.get(&network);
-    let known =
-        known.ok_or_else(|| Failure::not_found("unknown_network", "the network is gone"))?;
+    let known = known
+        .ok_or_else(|| Failure::not_found("unknown_network", "the network no longer exists"))?;
     let addresses = reserve(agent, &joined, known, subnet.addr().is_ipv6(), wanted).await?;
     let address = addresses.ipv4.map(IpAddr::from).or(addresses.ipv6.map(IpAddr::from));
-    let address = address.ok_or_else(|| Failure::not_found("no_address", "no address was had"))?;
+    let address =
+        address.ok_or_else(|| Failure::not_found("no_address", "no address was allocated"))?;
     agent.docker.addresses.keep(network, address, addresses);
     Ok(json!({ "Address": with_prefix(address), "Data": {} }))
 }
@@ -410,7 +421,7 @@ async fn reserve(
 }
 
 fn pool(id: &str) -> Result<IpNet, Failure> {
-    id.parse().map_err(|_| Failure::bad_request("bad_request", format!("no pool {id:?}")))
+    id.parse().map_err(|_| Failure::bad_request("bad_request", format!("invalid pool id {id:?}")))
 }
 
 /// The network of a subnet. Where a cut has let two have the same, one holds its name.
@@ -429,7 +440,7 @@ async fn once_there(joined: &joined::Joined, subnet: IpNet) -> Result<NetworkId,
     there.and_then(|state| of_subnet(&state, subnet)).ok_or_else(|| {
         let message = format!("the cluster has no network with the subnet {subnet}");
         Failure::not_found("unknown_network", message)
-            .hint("overlayd status says why Docker's network is not the cluster's")
+            .hint("overlayd status shows why the Docker network was not added to the cluster")
     })
 }
 

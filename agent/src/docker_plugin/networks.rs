@@ -64,10 +64,10 @@ pub(super) fn changes(
         match stands_for {
             Some(id) if !is_there(&id) => {
                 changes.known.insert(docker_id.clone(), id);
-                changes.remove.push((docker_id.clone(), "gone from the cluster"));
+                changes.remove.push((docker_id.clone(), "removed from the cluster"));
             }
             Some(id) if there.insert(id) => _ = changes.known.insert(docker_id.clone(), id),
-            Some(_) => changes.remove.push((docker_id.clone(), "a second one")),
+            Some(_) => changes.remove.push((docker_id.clone(), "duplicate")),
             None => changes.adopt.push((docker_id.clone(), request(network))),
         }
     }
@@ -101,21 +101,21 @@ fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<Trouble>
     if let Some(other) = others.iter().find(|other| other.name.as_ref() == Some(name)) {
         let driver = other.driver.as_deref().unwrap_or("unknown");
         let project = other.labels.as_ref().and_then(|labels| labels.get(compose::PROJECT));
-        let replace = |command| format!("{command}: the cluster's takes its place");
+        let replace = |command| format!("{command}; the cluster's network then replaces it");
         let hint = match project {
             _ if is_reserved(name) => format!(
                 "Docker reserves this name; attach containers by id: overlayd attach --network {} --container NAME",
                 network.id
             ),
             Some(project) => {
-                replace(format!("docker compose -p {project} down, and up a moment later"))
+                replace(format!("docker compose -p {project} down, wait a moment, then up"))
             }
             None => replace(format!("docker network rm {name}")),
         };
         return Some(Trouble {
             code: "docker_name_taken",
             message: format!(
-                "network {name} is not in this host's Docker, which has another one of that name, of driver {driver}"
+                "network {name} is missing from this host's Docker, which already has a network of that name with driver {driver}"
             ),
             hint,
         });
@@ -131,9 +131,9 @@ fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<Trouble>
     Some(Trouble {
         code: "docker_subnet_taken",
         message: format!(
-            "network {name} is not in this host's Docker: its subnet overlaps that of Docker's network {other}"
+            "network {name} is missing from this host's Docker: its subnet overlaps Docker network {other}"
         ),
-        hint: format!("docker network rm {other}, and make it anew with another --subnet"),
+        hint: format!("docker network rm {other}, then recreate it with another --subnet"),
     })
 }
 

@@ -40,8 +40,13 @@ pub(super) async fn revive(
             continue;
         }
         match docker.start_container(&id, None::<StartContainerOptions>).await {
-            Ok(()) => info!(container = id, "started: Docker could not while no agent ran"),
-            Err(error) => warn!(container = id, error = %Chain(&error), "cannot be started"),
+            Ok(()) => info!(
+                container = id,
+                "started a container that Docker could not start while the agent was down"
+            ),
+            Err(error) => {
+                warn!(container = id, error = %Chain(&error), "cannot start the container")
+            }
         }
     }
     Ok(())

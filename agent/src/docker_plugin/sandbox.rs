@@ -39,7 +39,7 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
                 // said once
                 Err(error) if said.as_ref() == Some(&error) => {}
                 Err(error) => {
-                    warn!(sandbox = place.sandbox, error, "cannot be mounted");
+                    warn!(sandbox = place.sandbox, error, "cannot mount the sandbox's namespace");
                     said = Some(error);
                 }
             }
@@ -53,9 +53,9 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
         }
     });
     if let Err(error) = mounted {
-        warn!(%error, "a sandbox stays without names");
+        warn!(%error, "cannot save the sandbox's mount; it has no DNS");
     }
-    debug!(endpoint = %id.short(), after_ms = begun.elapsed().as_millis(), "sandbox is there");
+    debug!(endpoint = %id.short(), after_ms = begun.elapsed().as_millis(), "mounted the sandbox");
     agent.dataplane.reconcile.look();
 }
 

@@ -49,7 +49,7 @@ impl Ending {
         self.0.retain(|id, _| runs(id));
         let spared = self.0.extract_if(.., |_, since| since.elapsed() > ENDS_WITHIN);
         for (id, _) in spared.collect::<Vec<_>>() {
-            info!(endpoint = %id.short(), "its container was told to end, and runs on");
+            info!(endpoint = %id.short(), "container kept running after a stop signal; undraining it");
             set(joined, id, false).await;
         }
     }
@@ -57,7 +57,7 @@ impl Ending {
 
 async fn set(joined: &Joined, id: EndpointId, draining: bool) {
     if let Err(refusal) = services::drain_backend_for(joined, id, draining, joined.id).await {
-        warn!(endpoint = %id.short(), %refusal, "it cannot be drained");
+        warn!(endpoint = %id.short(), %refusal, "cannot change the endpoint's drain state");
     }
 }
 

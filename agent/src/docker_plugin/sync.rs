@@ -66,7 +66,7 @@ pub(crate) async fn run(
                 // said once
                 if error != said {
                     if let Some(error) = &error {
-                        info!(error, "Docker does not answer, and is waited for");
+                        info!(error, "Docker is not responding; retrying");
                     }
                     said = error;
                 }
@@ -170,9 +170,9 @@ impl Engine {
         if drafts.is_empty() {
             return;
         }
-        debug!(endpoints = drafts.len(), "named by Docker");
+        debug!(endpoints = drafts.len(), "updating endpoint names from Docker");
         if let Err(error) = self.joined.write(drafts).await {
-            warn!(%error, "names from Docker are not written");
+            warn!(%error, "cannot write endpoint names from Docker");
         }
     }
 
@@ -192,18 +192,18 @@ impl Engine {
             let Some(nonce) = protocol::half(&docker_id) else { continue };
             match create(Caller { nonce, ..self.joined.caller() }, request).await {
                 Ok(made) => {
-                    info!(network = name, "made by Docker's user");
+                    info!(network = name, "added a network created in Docker to the cluster");
                     changes.known.extend(made.id.parse().map(|id| (docker_id, id)));
                 }
                 Err(refusal) => {
                     let message =
-                        format!("Docker's network {name} is not in the cluster: {refusal}");
+                        format!("cannot add Docker network {name} to the cluster: {refusal}");
                     let rule = refusal.hint.map(|hint| format!(" ({hint})"));
                     let rule = rule.unwrap_or_default();
                     changes.troubles.push(Trouble {
                         code: "docker_network_apart",
                         message,
-                        hint: format!("docker network rm {name}, then make it anew{rule}"),
+                        hint: format!("docker network rm {name}, then recreate it{rule}"),
                     });
                 }
             }
@@ -213,7 +213,7 @@ impl Engine {
             let update =
                 self.agent.local.update(|kept| kept.docker_networks.clone_from(&changes.known));
             if let Err(error) = update {
-                warn!(%error, "Docker's networks are not noted");
+                warn!(%error, "cannot save the list of Docker networks");
             }
         }
         drop(adopting);
@@ -224,13 +224,13 @@ impl Engine {
             let name = &network.settings.name;
             match docker.create_network(wanted(network)).await {
                 Ok(made) => {
-                    info!(network = name, "appears in Docker");
+                    info!(network = name, "created the network in Docker");
                     changes.known.insert(made.id, network.id);
                 }
                 Err(error) => changes.troubles.push(Trouble {
                     code: "docker_refuses",
                     message: format!(
-                        "network {name} is not in this host's Docker, which refuses it: {}",
+                        "network {name} is missing from this host's Docker, which refused to create it: {}",
                         Chain(&error)
                     ),
                     hint: "see Docker's log: journalctl -u docker".into(),
@@ -253,9 +253,11 @@ impl Engine {
 
     async fn remove(&self, docker: &Docker, docker_id: &str, why: &str) {
         match docker.remove_network(docker_id).await {
-            Ok(()) => info!(network = docker_id, why, "removed from Docker"),
+            Ok(()) => info!(network = docker_id, why, "removed the network from Docker"),
             // containers are on it: it goes when they have gone
-            Err(error) => debug!(network = docker_id, error = %Chain(&error), "stays in Docker"),
+            Err(error) => {
+                debug!(network = docker_id, error = %Chain(&error), "cannot remove the network from Docker yet")
+            }
         }
     }
 
@@ -323,8 +325,10 @@ impl Engine {
                 continue;
             }
             match end(&self.agent, &self.joined, id).await {
-                Ok(()) => info!(endpoint = %id.short(), "ended: Docker has it no more"),
-                Err(error) => warn!(endpoint = %id.short(), %error, "cannot be ended"),
+                Ok(()) => {
+                    info!(endpoint = %id.short(), "removed an endpoint that Docker no longer has")
+                }
+                Err(error) => warn!(endpoint = %id.short(), %error, "cannot remove the endpoint"),
             }
         }
     }

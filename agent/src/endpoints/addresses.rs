@@ -39,14 +39,15 @@ pub(crate) async fn take(
         };
         let Some(mac) = other(agent, joined, network, ip).await else { return Ok(addresses) };
         let name = &network.settings.name;
-        info!(network = %name, %ip, %mac, "a machine that is none of the cluster's has an address");
+        info!(network = %name, %ip, %mac, "address is in use by a machine outside the cluster");
         let is_wanted = claim.wanted.contains(&ip.into());
         others.push(addresses);
         if is_wanted || others.len() > TRIES {
             let message =
-                format!("{ip} is in use on network {name}: a machine there has it, {mac}");
-            return Err(Failure::conflict("address_in_use", message)
-                .hint("--ip-range and --aux-address of `overlayd network create` say what is not to be given out"));
+                format!("{ip} is in use on network {name} by the machine with MAC address {mac}");
+            return Err(Failure::conflict("address_in_use", message).hint(
+                "exclude addresses with --ip-range or --aux-address of `overlayd network create`",
+            ));
         }
     }
 }
@@ -62,7 +63,7 @@ async fn other(agent: &Agent, joined: &Joined, network: &Network, ip: Ipv4Addr) 
         // an endpoint that had it, and has just ended
         Ok(Ok(mac)) => mac.filter(|mac| *mac != own),
         Ok(Err(error)) => {
-            warn!(network = %network.settings.name, %error, "nobody can be asked whether an address is free");
+            warn!(network = %network.settings.name, %error, "cannot probe whether the address is free");
             None
         }
         Err(_) => None,

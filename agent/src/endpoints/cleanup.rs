@@ -40,7 +40,7 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
                 && let Err(error) = exits.watch(*id, process)
             {
                 // attach has made sure that it can be; its end is found by the next look
-                warn!(endpoint = %id.short(), %error, "a sandbox's process cannot be watched");
+                warn!(endpoint = %id.short(), %error, "cannot watch the sandbox's process");
             }
         }
         watched = now;
@@ -111,9 +111,9 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
         let reason = match kept.endpoints.get(id) {
             None => UNKNOWN,
             Some(local) if local.process.is_some_and(|process| !process.is_alive()) => {
-                "its process is gone"
+                "its process has exited"
             }
-            Some(local) if !may_live(agent, id, &local.sandbox) => "its namespace is gone",
+            Some(local) if !may_live(agent, id, &local.sandbox) => "its namespace no longer exists",
             Some(_) if is_taken_away(agent, id) => TAKEN_AWAY,
             Some(_) => continue,
         };
@@ -136,7 +136,7 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
                 }
             }
         }
-        Err(error) => warn!(%error, "mounted namespaces cannot be listed"),
+        Err(error) => warn!(%error, "cannot list mounted namespaces"),
     }
 }
 
@@ -188,7 +188,7 @@ async fn settle_all(agent: &Agent, joined: &Joined) {
                 settle(agent, joined, &owed).await;
             }
         }
-        Err(error) => warn!(%error, "what was deleted meanwhile cannot be listed"),
+        Err(error) => warn!(%error, "cannot list pending detach requests"),
     }
 }
 
@@ -198,11 +198,11 @@ async fn settle(agent: &Agent, joined: &Joined, owed: &Owed) {
         let own = state.endpoints.values().filter(|e| e.node == joined.id);
         own.filter(|e| owed.means(&e.body.labels)).map(|e| e.body.id).collect::<Vec<_>>()
     };
-    withdraw(agent, joined, &meant(), "it was deleted while no agent answered").await;
+    withdraw(agent, joined, &meant(), "it was deleted while the agent was down").await;
     if meant().is_empty()
         && let Err(error) = owed.settle()
     {
-        warn!(%error, "a note of what was deleted cannot be removed");
+        warn!(%error, "cannot remove a completed detach request");
     }
 }
 
@@ -218,14 +218,16 @@ async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId], reason: &s
     let withdrawn = endpoints::withdraw(agent, joined, &ids).await;
     for id in &ids {
         match &withdrawn {
-            Ok(()) => info!(endpoint = %id.short(), reason, "endpoint withdrawn"),
-            Err(error) => warn!(endpoint = %id.short(), reason, %error, "endpoint not withdrawn"),
+            Ok(()) => info!(endpoint = %id.short(), reason, "removed the endpoint"),
+            Err(error) => {
+                warn!(endpoint = %id.short(), reason, %error, "cannot remove the endpoint")
+            }
         }
     }
 }
 
-const UNKNOWN: &str = "nothing is known of its sandbox";
-const ENDED: &str = "its process ended";
-const TAKEN_AWAY: &str = "its namespace is gone from where it was given";
+const UNKNOWN: &str = "it is missing from the local state";
+const ENDED: &str = "its process exited";
+const TAKEN_AWAY: &str = "its namespace was removed from the path that it was attached by";
 /// How often what no event tells of is looked for.
 const LOOK: Duration = Duration::from_secs(10);

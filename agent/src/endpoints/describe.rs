@@ -52,7 +52,7 @@ pub(super) fn shown(
     let body = &endpoint.body;
     let local = agent.local.kept().endpoints.get(&body.id).cloned();
     let (word, detail) = if endpoint.node == joined.id && local.is_none() {
-        ("failed", Some("its sandbox is gone".into()))
+        ("failed", Some("its sandbox no longer exists".into()))
     } else {
         let (carried, left_out) = {
             let pass = agent.dataplane.reconcile.status();
@@ -64,10 +64,10 @@ pub(super) fn shown(
             ("up", None) if !carried => ("starting", None),
             ("up", None) if agent.backends.unreachable.borrow().ended.contains(&body.id) => {
                 let node = state.node_name(endpoint.node);
-                ("down", Some(format!("it has ended, and the agent of {node} is dead")))
+                ("down", Some(format!("it has exited, and the agent on {node} is down")))
             }
             ("up", None) if reachability::host(joined, endpoint.node) == Host::Lost => {
-                ("down", Some(format!("{} does not answer", state.node_name(endpoint.node))))
+                ("down", Some(format!("{} is unreachable", state.node_name(endpoint.node))))
             }
             shown => shown,
         }

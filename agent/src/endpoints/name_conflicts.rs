@@ -37,14 +37,17 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
         let Some(holders) = verdict(&state, joined.id, &robbed, &outlived, lost) else { continue };
         for endpoint in robbed.iter().filter_map(|id| state.endpoints.get(id)) {
             let name = full_name(endpoint, &state);
-            warn!(name, "claimed with an earlier date than its holder's, who keeps it");
+            warn!(
+                name,
+                "another endpoint claimed the name with an earlier timestamp; the first holder keeps it"
+            );
         }
         for endpoint in outlived.iter().filter_map(|id| state.endpoints.get(id)) {
             let of = place(endpoint, &state);
-            info!(%of, "its host is dead, and another endpoint has asked for its name: that one has it");
+            info!(%of, "the endpoint's host is down; its name passes to the endpoint that has requested it since");
         }
         if let Err(error) = joined.write(vec![holders.draft()]).await {
-            warn!(%error, "who holds a name is not written");
+            warn!(%error, "cannot write the resolution of a name conflict");
         }
     }
 }

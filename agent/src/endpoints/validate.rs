@@ -23,12 +23,15 @@ pub(super) fn sandbox_source(
     match (request.pid, &request.netns) {
         (Some(pid), None) => {
             let process = Process::watchable(pid).map_err(|error| {
-                Failure::not_found("no_process", format!("no process {pid}")).because(&error)
+                Failure::not_found("no_process", format!("process {pid} not found")).because(&error)
             })?;
             Ok((PathBuf::from(format!("/proc/{pid}/ns/net")), Some(process)))
         }
         (None, Some(path)) => Ok((PathBuf::from(path), None)),
-        _ => Err(Failure::bad_request("bad_request", "name a sandbox, either by pid or by netns")),
+        _ => Err(Failure::bad_request(
+            "bad_request",
+            "specify the sandbox by exactly one of pid and netns",
+        )),
     }
 }
 
@@ -46,24 +49,27 @@ pub(super) fn check(request: &AttachRequest) -> Result<(), Failure> {
             && !ifname.contains(['/', ':'])
             && ifname.bytes().all(|b| b.is_ascii_graphic());
         if !good {
-            let message = format!("{ifname:?} cannot name an interface");
+            let message = format!("{ifname:?} is not a valid interface name");
             return Err(Failure::bad_request("bad_name", message)
-                .hint("1 to 15 printable characters, without / and :"));
+                .hint("use 1 to 15 printable characters, without / and :"));
         }
     }
     if request.dns.len() > MOST_NAME_SERVERS {
-        let message = format!("at most {MOST_NAME_SERVERS} name servers");
+        let message = format!("at most {MOST_NAME_SERVERS} DNS servers are allowed");
         return Err(Failure::bad_request("bad_request", message));
     }
     if request.dns.contains(&IpAddr::from([127, 0, 0, 11])) {
-        let message = "127.0.0.11 is the sandbox's own name server, which is to ask another";
+        let message = "127.0.0.11 is the sandbox's own DNS server and cannot be its upstream";
         return Err(Failure::bad_request("bad_request", message));
     }
     // `podman network reload` names one twice
     let ips: BTreeSet<_> = request.ips.iter().collect();
     let v4 = ips.iter().filter(|ip| ip.is_ipv4()).count();
     if v4 > 1 || ips.len() - v4 > 1 {
-        return Err(Failure::bad_request("bad_request", "at most one address of each family"));
+        return Err(Failure::bad_request(
+            "bad_request",
+            "at most one address of each IP family is allowed",
+        ));
     }
     Ok(())
 }
@@ -80,15 +86,14 @@ pub(crate) fn check_parent(
     }
     let name = &network.settings.name;
     if publishes {
-        let message =
-            format!("no ports are published into network {name}, which is a physical one");
+        let message = format!("cannot publish ports on physical network {name}");
         return Err(Failure::bad_request("physical_network", message)
-            .hint("an endpoint there is reached at its own address; ports are of the first --network, if that is an overlay"));
+            .hint("connect to the endpoint's own address instead, or make an overlay network the first --network: ports are published on that one"));
     }
     let state = joined.state();
     if let Some(first) = desired::first_there(&state, network) {
         let first = &first.settings.name;
-        let message = format!("network {name} has the subnet of {first}, which was there first");
+        let message = format!("network {name} has the same subnet as the older network {first}");
         return Err(Failure::conflict("subnet_taken", message).hint(format!(
             "use {first}, and remove the other one: overlayd network rm {}",
             network.id.short()
@@ -101,7 +106,7 @@ pub(crate) fn check_parent(
     });
     there.map_err(|reason| {
         Failure::conflict("no_parent", reason).hint(format!(
-            "overlayd network inspect {name} says which interface each host has for it"
+            "overlayd network inspect {name} shows the parent interface of each host"
         ))
     })
 }
@@ -123,20 +128,20 @@ pub(crate) fn wanted_mac(
     let mac = bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok());
     // the lowest bit of the first byte is a group's (IEEE 802, section 8.2)
     let mac = mac.filter(|mac| mac[0] & 1 == 0 && *mac != [0; 6]).ok_or_else(|| {
-        Failure::bad_request("bad_request", format!("{text:?} is no MAC of one interface"))
-            .hint("as in 02:00:5e:10:00:01")
+        Failure::bad_request("bad_request", format!("{text:?} is not a unicast MAC address"))
+            .hint("for example 02:00:5e:10:00:01")
     })?;
     // `podman network reload` asks for both as they were
     let is_theirs = macs::of_wanted(&network.body, ips) == Some(MacAddr(mac));
     if macs::is_derived(MacAddr(mac)) && !is_theirs || mac == PLACEHOLDER_MAC.0 {
-        let message = format!("{text} is among the MACs that overlayd gives itself");
+        let message = format!("{text} is in the MAC address range that overlayd reserves");
         return Err(Failure::conflict("mac_reserved", message)
-            .hint("begin with another byte, as in 02:00:5e:10:00:01"));
+            .hint("use another first byte, for example 02:00:5e:10:00:01"));
     }
     match state.endpoints.with(Tag::Mac(network.id, MacAddr(mac))).next() {
         None => Ok(MacAddr(mac)),
         Some(owner) => {
-            let message = format!("{text} is the MAC of {}", place(owner, state));
+            let message = format!("{text} is already the MAC address of {}", place(owner, state));
             Err(Failure::conflict("mac_taken", message))
         }
     }
@@ -161,7 +166,7 @@ pub(super) fn check_network(
         Some(other) => Err(Failure::conflict(
             "name_taken",
             format!(
-                "network {} has an endpoint {} already",
+                "network {} already has an endpoint {}",
                 network.settings.name,
                 place(other, state)
             ),
@@ -211,7 +216,7 @@ mod tests {
         }
         let taken = state.endpoints[&web].body.mac.to_string();
         let refused = wanted(&taken).expect_err("web has it").to_string();
-        assert_eq!(refused, format!("{taken} is the MAC of web on host0"));
+        assert_eq!(refused, format!("{taken} is already the MAC address of web on host0"));
         assert!(wanted("02:00:00:00:00:fe").is_err(), "the mesh's placeholder");
         let router = macs::router(cluster.node(0), app).to_string();
         assert!(wanted(&router).is_err(), "a router's");

@@ -107,10 +107,12 @@ pub(crate) enum AdvertiseError {
         name: String,
     },
     /// It leads nowhere from others.
-    #[error("a loopback address is this host's own, and leads others to themselves")]
+    #[error(
+        "a loopback address cannot be advertised together with other addresses: peers would connect to themselves"
+    )]
     Loopback,
     /// Hosts speak with each other in one family.
-    #[error("the addresses are of both IP versions, and a cluster's hosts speak by one")]
+    #[error("the addresses mix IPv4 and IPv6, but a cluster's underlay uses one IP family")]
     Families,
     /// The peer cannot be reached.
     #[error("no route to {peer}")]
@@ -121,10 +123,7 @@ pub(crate) enum AdvertiseError {
         source: std::io::Error,
     },
     /// No default route, and none or several global addresses.
-    #[error(
-        "no default route tells which address others reach this host at; candidates: {}",
-        List(candidates)
-    )]
+    #[error("there is no default route to choose an address by; candidates: {}", List(candidates))]
     Ambiguous {
         /// The global addresses.
         candidates: Vec<IpAddr>,

@@ -22,7 +22,7 @@ pub(crate) async fn resolve(peer: &str) -> std::io::Result<SocketAddr> {
     found
         .first()
         .copied()
-        .ok_or_else(|| std::io::Error::new(std::io::ErrorKind::NotFound, "no address"))
+        .ok_or_else(|| std::io::Error::new(std::io::ErrorKind::NotFound, "the name has no address"))
 }
 
 const DEFAULT_PORT: u16 = 7947;

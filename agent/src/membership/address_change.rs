@@ -34,7 +34,7 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
         // it may have left the cluster meanwhile
         let Ok(passport) = resume::pause(&agent).await else { continue };
         while let Err(error) = resume(&agent, passport.clone(), peer).await {
-            warn!(error = %Chain(&error), "cannot go on from the new address yet");
+            warn!(error = %Chain(&error), "cannot resume from the new address; retrying");
             sleep(AGAIN).await;
         }
     }

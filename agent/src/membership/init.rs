@@ -53,7 +53,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     };
     let now = Hlc::from_unix_ms(unix_ms());
     let (genesis, _) = genesis::create(params, &identity.key, now).map_err(|error| {
-        Failure::bad_request("bad_name", "that cannot name a cluster").because(&error)
+        Failure::bad_request("bad_name", "invalid cluster name").because(&error)
     })?;
     let passport = Passport(vec![genesis.clone()]);
     let records = vec![genesis];
@@ -82,7 +82,7 @@ async fn mint(joined: &Joined, role: Role) -> Result<String, Failure> {
 
 fn parse_recovery(text: &str) -> Result<PublicKey, Failure> {
     let bytes = text.parse::<gossip::Hash>().map_err(|error| {
-        Failure::bad_request("bad_request", "that is no public key").because(&error)
+        Failure::bad_request("bad_request", "invalid public recovery key").because(&error)
     })?;
     Ok(PublicKey(*bytes.as_bytes()))
 }

@@ -56,7 +56,9 @@ async fn has_caught_up(joined: &Joined) {
     let own = joined.state().nodes.get(&joined.id).and_then(|node| node.admitted_by);
     let Some((issuer, _)) = own else { return };
     if timeout(CATCHING_UP, joined.gossip.caught_up_with(issuer, None)).await.is_err() {
-        warn!("this host does not know yet what others know; overlayd wait --converged");
+        warn!(
+            "this host has not caught up with the cluster yet; overlayd wait --converged waits for that"
+        );
     }
 }
 
@@ -80,14 +82,14 @@ pub(crate) async fn join(
         None => JoinHow::Approval,
     };
     if request.peers.is_empty() {
-        return Err(Failure::bad_request("bad_request", "name at least one member to join"));
+        return Err(Failure::bad_request("bad_request", "specify at least one member to join"));
     }
     let _joining = Joining::begin(agent);
     let entry = tokio::select! {
         entry = be_let_in(agent, request, &how, progress) => entry?,
         // nothing is kept yet, so dropping the attempt undoes it
         () = progress.closed() => {
-            return Err(Failure::unavailable("given_up", "nobody waits for this join any more"));
+            return Err(Failure::unavailable("given_up", "the client cancelled the join"));
         }
     };
     // no way back from here: half a member would be left. A listener that is slow misses this line
@@ -146,7 +148,7 @@ async fn ask_through(
 ) -> Result<Entry, Attempt> {
     report(progress, JoinProgress::Contacting { peer: peer.to_owned() }).await;
     let address = resolve(peer).await.map_err(|error| {
-        let message = format!("{peer} is no address and does not resolve to one");
+        let message = format!("cannot resolve {peer} to an address");
         Attempt::Again(Failure::unavailable("unknown_peer", message).because(&error))
     })?;
     let identity = identity(agent).map_err(Attempt::Final)?;
@@ -191,7 +193,7 @@ fn shown(step: JoinStep) -> Option<JoinProgress> {
 
 fn refused(peer: &str, error: &net::JoinError) -> Attempt {
     let refusal =
-        Failure::conflict(error.code(), format!("{peer} does not let this host in")).because(error);
+        Failure::conflict(error.code(), format!("cannot join through {peer}")).because(error);
     let refusal = match error.hint() {
         Some(hint) => refusal.hint(hint),
         None => refusal,
@@ -203,22 +205,22 @@ fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Failure>) -> Fai
     let peers = request.peers.join(", ");
     match (how, last) {
         (_, Some(last)) => {
-            Failure::unavailable("timeout", format!("none of {peers} let this host in in time"))
+            Failure::unavailable("timeout", format!("timed out joining through {peers}"))
                 .because(&last)
                 .hint(
-                    "is overlayd running there, and is its UDP port (7947) open between the hosts?",
+                    "check that overlayd is running there and that its UDP port (7947) is open between the hosts",
                 )
         }
         (JoinHow::Approval, None) => Failure::unavailable(
             "timeout",
-            "nobody approved this host in time",
+            "the join request was not approved in time",
         )
         .hint(
             "run overlayd join again, then overlayd node approve CODE on the manager that it names",
         ),
         (JoinHow::Token(_), None) => {
-            Failure::unavailable("timeout", format!("none of {peers} answered in time")).hint(
-                "is overlayd running there, and is its UDP port (7947) open between the hosts?",
+            Failure::unavailable("timeout", format!("timed out waiting for a response from {peers}")).hint(
+                "check that overlayd is running there and that its UDP port (7947) is open between the hosts",
             )
         }
     }
@@ -226,9 +228,9 @@ fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Failure>) -> Fai
 
 fn parse_token(text: &str) -> Result<JoinToken, Failure> {
     text.trim().parse().map_err(|error: ParseTokenError| {
-        Failure::bad_request("bad_token", "that is no join token")
+        Failure::bad_request("bad_token", "invalid join token")
             .because(&error)
-            .hint("overlayd token create, on a manager")
+            .hint("run overlayd token create on a manager")
     })
 }
 

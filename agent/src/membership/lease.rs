@@ -31,7 +31,10 @@ pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
     let seconds = u32::try_from(seconds).ok().filter(|seconds| Lease::SECONDS.contains(seconds));
     let seconds = seconds.ok_or_else(|| {
         let (from, to) = (Lease::SECONDS.start(), Lease::SECONDS.end() / 86_400);
-        Failure::bad_request("bad_request", format!("a lease lasts between {from} s and {to} d"))
+        Failure::bad_request(
+            "bad_request",
+            format!("a lease must last between {from} s and {to} d"),
+        )
     })?;
     joined.write(vec![Lease { seconds }.draft()]).await.map(drop)
 }
@@ -47,12 +50,12 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             if node == joined.id {
                 let seconds = state.nodes.get(&node).and_then(|node| node.lease);
                 let seconds = seconds.unwrap_or_default();
-                let by = format!("its lease: no manager had answered for {seconds} s");
+                let by = format!("its lease: no manager responded for {seconds} s");
                 return shutdown::put_out(agent, joined, by).await;
             }
-            info!(node = %state.node_name(node), "its lease is over: it is removed");
+            info!(node = %state.node_name(node), "removing a node whose lease has expired");
             if let Err(error) = joined.gossip.remove(node).await {
-                warn!(%error, "a node whose lease is over cannot be removed");
+                warn!(%error, "cannot remove a node whose lease has expired");
             }
         }
     }

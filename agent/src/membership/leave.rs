@@ -34,16 +34,16 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
             if !own.is_empty() {
                 let message = format!("this node has endpoints: {}", own.join(", "));
                 return Err(Failure::conflict("endpoints_left", message)
-                    .hint("end their commands or detach them first"));
+                    .hint("stop their commands or detach them first"));
             }
             if state.nodes.len() > 1 {
                 let other_manager = state.managers().any(|node| node.id != joined.id);
                 if joined.is_manager() && !other_manager {
                     return Err(Failure::conflict(
                         "last_manager",
-                        "this is the cluster's only manager; without one nobody can change it",
+                        "this is the cluster's only manager; the cluster cannot be changed without one",
                     )
-                    .hint("let another manager join first: overlayd token create --role manager"));
+                    .hint("add another manager first: overlayd token create --role manager"));
                 }
                 joined.allocator.give_everything_back().await?;
                 joined.gossip.leave().await.map_err(|error| not_left(&error))?;
@@ -52,8 +52,8 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
         }
         Phase::Removed { .. } => {}
         Phase::Starting | Phase::Unjoined | Phase::Joining => {
-            return Err(Failure::conflict("not_joined", "this host belongs to no cluster")
-                .hint("overlayd init makes one, overlayd join PEER joins one"));
+            return Err(Failure::conflict("not_joined", "this host does not belong to a cluster")
+                .hint("create one with overlayd init, or join one with overlayd join PEER"));
         }
     }
     forget(agent).await?;
@@ -72,11 +72,11 @@ pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
     if !joined.state().forked.contains_key(&joined.id) {
         return Err(Failure::conflict(
             "not_forked",
-            "no other machine is known to run with this node's identity",
+            "no other machine is known to use this node's identity",
         )
-        .hint("overlayd node leave takes this node out of its cluster"));
+        .hint("to leave the cluster, run overlayd node leave"));
     }
-    warn!("this machine gives up its identity; its endpoints are stopped");
+    warn!("discarding this machine's identity and stopping its endpoints");
     shutdown::end(agent, &joined).await;
     drop(joined);
     forget(agent).await
@@ -89,7 +89,7 @@ async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
     agent.phase.send_replace(Phase::Unjoined);
     // the next cluster meets another key, which the socket proves
     if let Err(error) = underlay::renew(agent).await {
-        warn!(%error, "the next init or join binds the port");
+        warn!(%error, "cannot renew the gossip socket; the next init or join binds it");
     }
     Ok(())
 }
@@ -98,6 +98,6 @@ fn not_left(error: &LeaveError) -> Failure {
     match error {
         LeaveError::Write(error) => not_written(error),
         LeaveError::NobodyTold => Failure::unavailable("nobody_told", error)
-            .hint("overlayd node rm NAME on a manager; overlayd node leave here again forgets the cluster"),
+            .hint("run overlayd node rm NAME on a manager, then overlayd node leave here again to discard the cluster state"),
     }
 }

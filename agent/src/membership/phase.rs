@@ -12,22 +12,22 @@ pub(super) fn require_unjoined(agent: &Agent) -> Result<(), Failure> {
                 .hint("try again in a moment"))
         }
         Phase::Joining => {
-            Err(Failure::conflict("joining", "this host is joining a cluster already")
+            Err(Failure::conflict("joining", "this host is already joining a cluster")
                 .hint("overlayd status"))
         }
         Phase::Joined(joined) => {
             let name = joined.state().genesis.name.clone();
             Err(Failure::conflict(
                 "already_joined",
-                format!("this host belongs to cluster {name} already"),
+                format!("this host already belongs to cluster {name}"),
             )
-            .hint("overlayd status; overlayd node leave leaves it"))
+            .hint("see overlayd status; to leave the cluster, run overlayd node leave"))
         }
         Phase::Removed { by } => Err(Failure::conflict(
             "removed",
             format!("this node was removed from its cluster by {by}"),
         )
-        .hint("overlayd node leave forgets the old cluster; then try again")),
+        .hint("run overlayd node leave to discard the old cluster state, then try again")),
     }
 }
 

@@ -43,8 +43,8 @@ pub(crate) async fn pause(agent: &Agent) -> Result<Passport, Failure> {
     let joined = agent.joined()?;
     let disk = |error| Failure::internal("disk", &error);
     let passport = agent.data_dir.passport().map_err(disk)?;
-    let passport =
-        passport.ok_or_else(|| Failure::conflict("not_joined", "no passport is left"))?;
+    let passport = passport
+        .ok_or_else(|| Failure::conflict("not_joined", "this node's admission chain is missing"))?;
     agent.phase.send_replace(Phase::Starting);
     shutdown::pause(&joined).await;
     drop(joined);
@@ -71,7 +71,7 @@ async fn resolve_all(agent: &Agent) -> Vec<SocketAddr> {
     for peer in &agent.config.join {
         match resolve(peer).await {
             Ok(address) => found.push(address),
-            Err(error) => warn!(%peer, %error, "a peer to join does not resolve"),
+            Err(error) => warn!(%peer, %error, "cannot resolve a configured peer"),
         }
     }
     found

@@ -48,7 +48,7 @@ pub(crate) async fn pause(joined: &Joined) {
     joined.lifetime.cancel.cancel();
     joined.lifetime.tasks.close();
     if tokio::time::timeout(TASKS_END, joined.lifetime.tasks.wait()).await.is_err() {
-        warn!("a task of the membership does not end");
+        warn!("timed out waiting for the membership's tasks to exit");
     }
 }
 
@@ -57,7 +57,7 @@ pub(crate) async fn end(agent: &Agent, joined: &Joined) {
     // a pass that is under way would make anew what is removed below
     pause(joined).await;
     if let Err(error) = agent.local.update(|kept| *kept = Default::default()) {
-        warn!(%error, "the local database cannot be emptied");
+        warn!(%error, "cannot clear the local state");
     }
     if agent.config.docker_plugin().is_some() {
         for failed in docker_engine::withdraw(&agent.config.docker.socket).await {
@@ -69,15 +69,15 @@ pub(crate) async fn end(agent: &Agent, joined: &Joined) {
     let mut keeper = agent.keeper.status.subscribe();
     let let_go = keeper.wait_for(|status| status.serving.is_empty() && status.held.is_empty());
     if tokio::time::timeout(LET_GO, let_go).await.is_err() {
-        warn!("the keeper still holds sockets of this node's part in the cluster");
+        warn!("timed out waiting for the keeper to close its DNS sockets and ports");
     }
     match agent.dataplane.kernel.teardown().await {
         Ok(report) => {
             for failed in report.failed {
-                warn!(error = %Chain(&failed), "something of the data plane is left");
+                warn!(error = %Chain(&failed), "cannot remove part of the data plane");
             }
         }
-        Err(error) => warn!(error = %Chain(&error), "the data plane cannot be removed"),
+        Err(error) => warn!(error = %Chain(&error), "cannot remove the data plane"),
     }
 }
 

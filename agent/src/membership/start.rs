@@ -39,7 +39,7 @@ pub(super) async fn enter(agent: &Arc<Agent>, entry: Entry) -> Result<Arc<Joined
         && fresh
         && let Err(error) = agent.data_dir.forget_cluster()
     {
-        warn!(error = %Chain(&error), "what was kept of the cluster cannot be removed");
+        warn!(error = %Chain(&error), "cannot remove the files of a failed init or join");
     }
     started
 }
@@ -56,7 +56,7 @@ async fn keep_and_start(
         advertised.and_then(|()| agent.data_dir.keep_passport(&passport)).map_err(|e| disk(&e))?;
     } else if let Err(error) = advertised {
         // a member goes on with a full disk
-        warn!(error = %Chain(&error), "this host's address is not kept for the next start");
+        warn!(error = %Chain(&error), "cannot save the advertised address for the next start");
     }
     let records_db = agent.data_dir.cluster_db().map_err(|error| disk(&error))?;
     let identity = identity(agent)?;
@@ -129,7 +129,7 @@ async fn start(
     let is_behind =
         is_resumed && (joined.has_empty_log() || kept.endpoints.keys().any(may_be_newer));
     Tasks { agent, joined: &joined, is_behind }.start(incoming).await;
-    info!(node = %joined.id.short(), cluster = %state.genesis.name, "member of the cluster");
+    info!(node = %joined.id.short(), cluster = %state.genesis.name, "running as a cluster member");
     agent.phase.send_replace(Phase::Joined(joined.clone()));
     Ok(joined)
 }

@@ -23,7 +23,8 @@ pub(crate) fn wanted_advertise(
 ) -> Result<Option<Advertise>, Failure> {
     let Some(text) = given else { return Ok(agent.config.advertise.clone()) };
     text.parse().map(Some).map_err(|error: config::ParseValueError| {
-        Failure::bad_request("bad_advertise", "that is nothing to advertise").because(&error)
+        Failure::bad_request("bad_advertise", "invalid address or interface to advertise")
+            .because(&error)
     })
 }
 
@@ -67,9 +68,9 @@ pub(crate) fn reached_at(
     };
     let found = found.map(|mut all| Reached { given: wanted, address: all.remove(0), others: all });
     found.map_err(|error| {
-        Failure::bad_request("no_address", "cannot tell which address others reach this host at")
+        Failure::bad_request("no_address", "cannot determine the address to advertise to peers")
             .because(&error)
-            .hint("say so: --advertise IP or --advertise INTERFACE")
+            .hint("specify it with --advertise IP or --advertise INTERFACE")
     })
 }
 
@@ -133,7 +134,7 @@ pub(crate) async fn bind(
                     .because(&error)
             }
         };
-        refusal.hint(format!("ss -lunp 'sport = :{port}' shows who does; --listen and ports.gossip choose another port"))
+        refusal.hint(format!("ss -lunp 'sport = :{port}' shows which process has the port; --listen and ports.gossip choose another port"))
     })?;
     *held = Some((listen, socket.clone()));
     Ok(socket)
@@ -148,7 +149,7 @@ pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
         if let ProbeError::PortTaken { port, owner } = &lack {
             let message = format!("UDP port {port}, which VXLAN needs, is taken by {owner}");
             return Err(Failure::conflict("port_taken", message).hint(
-                "stop it, or choose another port for the cluster: ports.vxlan, before init",
+                "stop that process, or set ports.vxlan to another port before overlayd init",
             ));
         }
     }
@@ -178,11 +179,11 @@ pub(crate) async fn detect(kernel: &Kernel, advertised: &[IpAddr]) -> Result<Und
     }
     let addresses: Vec<_> = advertised.iter().map(ToString::to_string).collect();
     let message = format!(
-        "no link of this host has the address {}, and no default route leads to where it may be",
+        "no interface of this host has the address {}, and there is no default route to a NAT gateway that could have it",
         addresses.join(" or ")
     );
     Err(Failure::bad_request("no_address", message)
-        .hint("--advertise names an address that it has, or an interface"))
+        .hint("set --advertise to an address or an interface of this host"))
 }
 
 async fn link(kernel: &Kernel, address: IpAddr) -> Result<Option<Underlay>, Failure> {

@@ -52,7 +52,7 @@ async fn bind(agent: &Agent, at: SocketAddr) -> TcpListener {
     loop {
         let error = match TcpListener::bind(at).await {
             Ok(listener) => {
-                info!(%at, "metrics are served");
+                info!(%at, "serving metrics");
                 agent.metrics_error.send_replace(None);
                 return listener;
             }
@@ -60,7 +60,7 @@ async fn bind(agent: &Agent, at: SocketAddr) -> TcpListener {
         };
         let is_new = agent.metrics_error.borrow().as_ref() != Some(&error);
         if is_new {
-            warn!(%at, error, "metrics are not served");
+            warn!(%at, error, "cannot listen for metrics requests; retrying");
             agent.metrics_error.send_replace(Some(error));
         }
         sleep(AGAIN).await;

@@ -37,7 +37,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
         if said.is_some_and(|said| *said != here)
             && let Err(error) = joined.write(vec![here.draft()]).await
         {
-            debug!(%error, "what this host reaches is not written for now");
+            debug!(%error, "cannot publish this host's routes and DNS servers yet");
         }
         // cancel-safe: a notice, and a point in time
         tokio::select! {
@@ -187,7 +187,7 @@ impl<'a> Site<'a> {
         let address = reached.net.addr();
         match reached.what {
             What::Address => format!("{whose} address {address}"),
-            What::Resolver => format!("{whose} name server {address}"),
+            What::Resolver => format!("{whose} DNS server {address}"),
             What::Route => format!("{whose} route to {}", reached.net),
         }
     }
@@ -247,7 +247,7 @@ mod tests {
         };
         for (subnet, by) in [
             ("10.1.7.0/24", "host1's route to 10.1.0.0/16"),
-            ("10.2.0.0/24", "host1's name server 10.2.0.53"),
+            ("10.2.0.0/24", "host1's DNS server 10.2.0.53"),
             ("10.3.7.0/24", "host2's route to 10.3.0.0/16"),
             ("10.5.0.0/24", "this host's route to 10.4.0.0/14"),
             ("192.0.2.0/29", "host1's address 192.0.2.2"),
@@ -269,7 +269,7 @@ mod tests {
         let overlap = Overlap {
             network: "app".into(),
             subnet: "10.9.0.0/24".parse().expect("a subnet"),
-            hidden: "host1's route to 10.9.0.0/25, host1's name server 10.9.0.53".into(),
+            hidden: "host1's route to 10.9.0.0/25, host1's DNS server 10.9.0.53".into(),
         };
         assert_eq!(site.overlaps(), [overlap]);
     }

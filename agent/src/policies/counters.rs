@@ -78,7 +78,7 @@ pub(crate) async fn here(kernel: &Kernel, which: Which) -> Result<Vec<Row>, Fail
                 Ok(counted) => counted,
                 Err(error) => {
                     // it has no policies, or is gone by now
-                    debug!(%ns, set, error = %Chain(&error), "nothing is counted");
+                    debug!(%ns, set, error = %Chain(&error), "cannot read the counters");
                     continue;
                 }
             };

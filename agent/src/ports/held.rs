@@ -50,7 +50,7 @@ pub(crate) async fn run(
             None => Ok(()),
         };
         if let (Err(error), false) = (&written, unwritten) {
-            warn!(error = %Chain(error), "which ports are held cannot be kept");
+            warn!(error = %Chain(error), "cannot save the list of held ports");
         }
         unwritten = written.is_err();
         if status.connected || !status.refused.is_empty() {
@@ -73,7 +73,7 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, patience: Duration) 
         if let Err(error) =
             participation::follow(joined, &agent.local, &agent.dataplane.reconcile).await
         {
-            warn!(%error, "ports are published late");
+            warn!(%error, "cannot update network participation; publishing ports is delayed");
         }
         // this pass finds out which ports are wanted
         agent.dataplane.reconcile.settled(patience).await;
@@ -111,7 +111,7 @@ pub(crate) fn forget_what_fell(kernel: &Kernel, local: &LocalStore) {
         return;
     }
     if let Err(error) = local.update(|kept| kept.held.clear()) {
-        warn!(error = %Chain(&error), "the ports that were held before cannot be forgotten");
+        warn!(error = %Chain(&error), "cannot clear the list of previously held ports");
     }
 }
 
@@ -131,12 +131,12 @@ fn after(
 fn report(events: &Events, before: &KeeperStatus, now: &KeeperStatus) {
     for (port, why) in &now.refused {
         if before.refused.get(port) != Some(why) {
-            warn!(%port, %why, "a published port is not held, and not published here");
+            warn!(%port, %why, "cannot bind a published port; it is not published on this host");
             events.announce("port", port.to_string(), "refused", Some(why.to_string()));
         }
     }
     for port in before.refused.keys().filter(|port| now.held.contains(port)) {
-        info!(%port, "a published port is held by now");
+        info!(%port, "bound a published port that was unavailable");
         events.announce("port", port.to_string(), "held", None);
     }
 }

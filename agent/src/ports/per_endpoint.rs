@@ -95,7 +95,7 @@ pub(crate) async fn lead(
     Err(match keeper.refused.iter().find(|(port, _)| wanted.contains(port)) {
         Some((port, NotHeld::Taken { by })) => taken(port, by),
         Some((port, why)) => Failure::unavailable("port_not_held", format!("port {port} {why}")),
-        None => Failure::unavailable("port_not_held", "its ports cannot be held")
+        None => Failure::unavailable("port_not_held", "cannot bind the endpoint's published ports")
             .hint("overlayd status"),
     })
 }
@@ -200,9 +200,9 @@ fn choose(
     begin: u16,
 ) -> Result<Vec<PublishedPort>, Failure> {
     if requests.iter().any(|request| !request.nodes.is_empty()) {
-        let message = "an endpoint's ports are published on its own node";
+        let message = "an endpoint can publish ports only on its own node";
         return Err(Failure::bad_request("bad_request", message)
-            .hint("services publish on others: overlayd apply"));
+            .hint("to publish on other nodes, define a service with overlayd apply"));
     }
     let at = |request: &PortRequest, first| PublishedPort {
         mode: PublishMode::Host,
@@ -227,7 +227,7 @@ fn choose(
         };
         let begin = if request.published == Published::Dynamic { begin } else { 0 };
         let free = request.choose(begin, is_free).ok_or_else(|| {
-            let message = format!("no port of {first}-{last}/{} is free", request.protocol);
+            let message = format!("no free port in {first}-{last}/{}", request.protocol);
             Failure::conflict("port_taken", message)
         })?;
         ports.push(at(request, free));
@@ -235,7 +235,7 @@ fn choose(
     let ports = in_runs(ports);
     check_ports(&ports).map_err(|errors| {
         let refusals = errors.iter().map(|error| Failure::bad_request("bad_port", error));
-        Failure::several(refusals.collect()).expect("something is wrong")
+        Failure::several(refusals.collect()).expect("a failed check has at least one error")
     })?;
     Ok(ports)
 }
@@ -274,14 +274,15 @@ fn is_given(requests: &[PortRequest], taken: &PortInUse) -> bool {
 
 fn taken(port: &dyn std::fmt::Display, by: &str) -> Failure {
     Failure::conflict("port_taken", format!("port {port} is taken by {by}"))
-        .hint("stop what has it, or publish another port")
+        .hint("stop whatever uses the port, or publish another port")
 }
 
 fn nowhere(port: &PublishedPort, network: &Network) -> Failure {
     let name = &network.settings.name;
     let message = format!("port {port} cannot be published: this host has no such address");
-    Failure::bad_request("no_address", message)
-        .hint(format!("ip address shows them; it has to be of a family that network {name} has"))
+    Failure::bad_request("no_address", message).hint(format!(
+        "use an address that `ip address` lists, of an IP family that network {name} has"
+    ))
 }
 
 /// How long the keeper may take.
@@ -327,11 +328,11 @@ mod tests {
         let range = [one_of(8000, 8004), fixed(8002, 81)];
         assert_eq!(chosen(&range, &[], 0), "8002/tcp to 81, 8003/tcp to 80");
         assert_eq!(chosen(&range, &[8003], 3), "8002/tcp to 81, 8004/tcp to 80");
-        assert_eq!(chosen(&range, &[8003, 8004], 3), "no port of 8000-8004/tcp is free");
+        assert_eq!(chosen(&range, &[8003, 8004], 3), "no free port in 8000-8004/tcp");
         let wide = PortRequest { count: 2, ..one_of(8000, 8003) };
         assert_eq!(chosen(&[wide], &[], 1), "8002-8003/tcp to 80");
         let wider = PortRequest { count: 9, ..one_of(8000, 8003) };
-        assert_eq!(chosen(&[wider], &[], 1), "no port of 8000-8003/tcp is free");
+        assert_eq!(chosen(&[wider], &[], 1), "no free port in 8000-8003/tcp");
         assert_eq!(chosen(&[PortRequest::to(80)], &[], 5), "30005/tcp to 80");
 
         let shared = [Other { port: &web, by: "service web".into(), is_shared: true }];

@@ -53,7 +53,7 @@ impl Supervisor {
             };
             let error = match result {
                 Ok(()) if scope.is_cancelled() => return,
-                Ok(()) => anyhow::anyhow!("it ended early"),
+                Ok(()) => anyhow::anyhow!("the task exited unexpectedly"),
                 Err(error) => error,
             };
             // nobody listens once the daemon is ending

@@ -40,10 +40,9 @@ pub(crate) async fn drain_backend(
     }
     let backends = requests::services::backends(&joined.state(), &Unreachable::default(), service)?;
     let id = endpoint.to_string();
-    backends
-        .into_iter()
-        .find(|backend| backend.id == id)
-        .ok_or_else(|| Failure::not_found("unknown_endpoint", format!("{backend} is gone by now")))
+    backends.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
+        Failure::not_found("unknown_endpoint", format!("backend {backend} no longer exists"))
+    })
 }
 
 /// Drains an endpoint of this node for `from`, or puts it back.
@@ -69,7 +68,10 @@ pub(crate) async fn drain_backend_for(
     }
     let known = state.endpoints.get(&endpoint).filter(|e| e.node == joined.id);
     let known = known.ok_or_else(|| {
-        Failure::not_found("unknown_endpoint", format!("endpoint {} is gone", endpoint.short()))
+        Failure::not_found(
+            "unknown_endpoint",
+            format!("endpoint {} no longer exists", endpoint.short()),
+        )
     })?;
     if state.is_draining(endpoint) == draining {
         return Ok(());
@@ -197,9 +199,9 @@ fn find_backend(
             let names: Vec<_> = several.iter().map(|e| names::place(e, state)).collect();
             Err(Failure::bad_request(
                 "ambiguous",
-                format!("{text} may be any of {}", names.join(", ")),
+                format!("{text} is ambiguous: it matches {}", names.join(", ")),
             )
-            .hint("write network/name, or an id"))
+            .hint("use network/name or an id"))
         }
     }
 }

@@ -74,7 +74,7 @@ impl Outside {
             if self.known != before
                 && let Err(error) = write_whole(&self.file, &wire::encode(&self.known))
             {
-                warn!(%error, "what is outside the cluster is not kept");
+                warn!(%error, "cannot save the state of external backends");
             }
             let others_wanted = states.wait_for(|state| self::wanted(state, joined.id) != wanted);
             tokio::select! {
@@ -97,7 +97,7 @@ impl Outside {
         self.unreachable.send_if_modified(|now| {
             let differs = now.outside != outside;
             if differs {
-                info!(?outside, "outside the cluster");
+                info!(?outside, "external backends changed");
                 Arc::make_mut(now).outside = outside;
             }
             differs
@@ -140,7 +140,7 @@ async fn look(
         let wrong = match timeout(PATIENCE, TcpStream::connect((address, port))).await {
             Ok(Ok(_)) => return (address, (0, String::new())),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer".to_owned(),
+            Err(_) => "connection timed out".to_owned(),
         };
         // one that has answered may miss once
         (address, (misses.map_or(MISSES, |misses| MISSES.min(misses + 1)), wrong))

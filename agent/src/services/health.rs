@@ -53,7 +53,7 @@ pub(crate) async fn run(joined: Arc<Joined>, ways: Ways, asks_docker: bool) -> a
             Err(refusal) => (Some(RETRY), Some(refusal.to_string())),
         };
         if let Some(error) = failed.as_ref().filter(|_| failed != unwritten) {
-            warn!(%error, "the health of endpoints is not written");
+            warn!(%error, "cannot write endpoint health");
         }
         unwritten = failed;
         tokio::select! {
@@ -80,7 +80,7 @@ async fn write(joined: &Joined, verdicts: &Verdicts) -> Result<Option<Duration>,
     let after = joined.write(changes.iter().map(Change::draft).collect()).await?;
     for change in &changes {
         if let Change::Write(EndpointHealth { endpoint, health, output, .. }) = change {
-            info!(endpoint = %endpoint.short(), ?health, output, "health of an endpoint");
+            info!(endpoint = %endpoint.short(), ?health, output, "endpoint health changed");
         }
     }
     // an endpoint that was withdrawn meanwhile took its record along before this one was written

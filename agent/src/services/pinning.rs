@@ -55,10 +55,10 @@ pub(crate) async fn run(
         if !words.is_empty() {
             for Home { service, node, .. } in &words {
                 let node = node.map(|node| state.node_name(node));
-                info!(service, node, "where a service of one replica is");
+                info!(service, node, "pinning a single-replica service");
             }
             if let Err(error) = joined.write(words.iter().map(Home::draft).collect()).await {
-                warn!(%error, "where services are is not written");
+                warn!(%error, "cannot write the pinned nodes of services");
                 next = Some(now + HOLD);
             }
         }
@@ -189,14 +189,15 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
         return Err(plan::not_yours("service", &name, service.body.requested_by, &state));
     }
     if !service.body.spec.one_replica {
-        let message = format!("service {name} serves wherever it runs: there is nothing to move");
-        return Err(Failure::conflict("many_replicas", message)
-            .hint(format!("overlayd service drain {name} BACKEND keeps new flows from one")));
+        let message = format!("service {name} is not pinned to a node, so it cannot be moved");
+        return Err(Failure::conflict("many_replicas", message).hint(format!(
+            "to stop new connections to one backend, run overlayd service drain {name} BACKEND"
+        )));
     }
     let backends = state.backends_of(service);
     let serves = backends.iter().any(|b| b.is_fit() && b.endpoint.node == node);
     if !serves || host(joined, node) == Host::Lost {
-        let message = format!("nothing on {on} can serve {name}");
+        let message = format!("service {name} has no usable backend on {on}");
         return Err(Failure::conflict("no_backend", message)
             .hint(format!("start its container there first; overlayd service ps {name}")));
     }

@@ -196,10 +196,10 @@ fn believed(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<PortInUse>
 }
 
 fn refused(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Failure {
-    let hint = "stop what has it, publish another port, leave that node out of the port's nodes, or apply with --ports-later";
+    let hint = "stop whatever uses the port, publish another port, exclude that node from the port's nodes, or apply with --ports-later";
     let refusal = |message| Failure::conflict("port_taken", message).hint(hint);
     let refusals = named(state, taken).into_iter().map(refusal).collect();
-    Failure::several(refusals).expect("something is taken")
+    Failure::several(refusals).expect("at least one port is taken")
 }
 
 /// Who has which port where.
@@ -209,7 +209,7 @@ fn named(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Vec<String> {
     };
     let mut names: Vec<_> = taken.iter().take(NAMED).map(name).collect();
     if let Some(more) = taken.len().checked_sub(NAMED).filter(|more| *more > 0) {
-        names.push(format!("and so are {more} more"));
+        names.push(format!("{more} more ports are taken"));
     }
     names
 }
@@ -225,7 +225,7 @@ fn unasked(state: &ClusterState, silent: &BTreeSet<NodeId>) -> Option<String> {
         more => format!(" and {more} more"),
     };
     Some(format!(
-        "no answer from {}{more}: whether the ports are free there shows in overlayd status there",
+        "no response from {}{more}: run overlayd status there to see whether the ports are free",
         names.join(", ")
     ))
 }

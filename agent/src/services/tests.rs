@@ -241,7 +241,7 @@ async fn more_services_than_addresses_are_refused_whole() {
     let error = refusal(apply(manager.joined.caller(), request).await);
     assert_eq!(error.code, "no_space");
     assert!(
-        error.message.starts_with("no VIP for service shop_f on network shop_app: "),
+        error.message.starts_with("cannot allocate a VIP for service shop_f on network shop_app: "),
         "{error:?}"
     );
     let state = manager.joined.state();
@@ -295,7 +295,7 @@ async fn a_worker_gets_no_further_by_other_routes_or_by_another_worker() {
         assert_eq!(refusal(asked).code, code);
     }
     let tokens = other.joined.caller().relay(routes::tokens, (), |_, _| true);
-    assert_eq!(refusal(tokens.await).message, "the command is not understood");
+    assert_eq!(refusal(tokens.await).message, "unknown or malformed RPC request");
     assert_eq!(manager.joined.state().networks.len(), 1);
     for member in [manager, owner, other] {
         member.stop().await;

@@ -35,7 +35,7 @@ pub(super) async fn carry_out(
     if written.is_err() && !created.is_empty() {
         let removals = created.into_iter().map(|network| NetworkRemoval { network }.draft());
         if let Err(error) = caller.joined.write(removals.collect()).await {
-            warn!(%error, "networks of an apply that failed stay");
+            warn!(%error, "cannot remove the networks that a failed apply created");
         }
     }
     Ok(with_ids(plan, &*written?))
@@ -96,7 +96,8 @@ async fn take_vips(
         let addresses = addresses.map_err(|(n, error)| {
             let name = state.networks.get(&network).map(|network| network.settings.name.clone());
             let (service, name) = (wanted[n].0, name.unwrap_or_else(|| network.short()));
-            Failure::from(error).within(format!("no VIP for service {service} on network {name}"))
+            Failure::from(error)
+                .within(format!("cannot allocate a VIP for service {service} on network {name}"))
         })?;
         taken.extend(lacking.iter().map(|(n, ..)| (*n, network)).zip(addresses));
     }
@@ -161,7 +162,7 @@ fn with_ids(plan: Plan, state: &ClusterState) -> ApplyAnswer {
         change.id = holders.get(&change.name).map(ToString::to_string);
         if change.id.is_none() {
             answer.notices.push(format!(
-                "service {}: another service has that name by now; overlayd service ls",
+                "service {}: another service has taken that name; see overlayd service ls",
                 change.name
             ));
         }

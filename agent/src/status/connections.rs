@@ -18,8 +18,8 @@ pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
             let name = &network.settings.name;
             problems.push(problem(
                 "connections_full",
-                format!("network {name} has {count} connections on this host, of {most} that it may have: new ones to closed endpoints and published ports fail"),
-                &format!("nsenter --net={}/netns/net-{vni} conntrack -L says whose they are; sysctl net.netfilter.nf_conntrack_max says how many", agent.run_dir().display()),
+                format!("the conntrack table of network {name} on this host has {count} of at most {most} entries: when it is full, new connections to isolated endpoints and published ports fail"),
+                &format!("nsenter --net={}/netns/net-{vni} conntrack -L lists the connections; sysctl net.netfilter.nf_conntrack_max sets the limit", agent.run_dir().display()),
             ));
         }
     }

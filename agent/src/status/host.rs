@@ -17,8 +17,9 @@ use crate::storage::data_dir::DataDir;
 
 pub(super) fn problems(status: &mut Status, agent: &Agent) {
     if let Some(error) = agent.local.trouble() {
-        let message = format!("no endpoint starts or ends here: {}", Chain(&error));
-        let hint = format!("make room: df {}", agent.config.data_dir.display());
+        let message =
+            format!("endpoints cannot be attached or detached on this host: {}", Chain(&error));
+        let hint = format!("free some disk space: df {}", agent.config.data_dir.display());
         status.problems.push(problem("disk", message, &hint));
     }
     for failed in &status.data_plane.failed {
@@ -27,32 +28,32 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
     let reconcile = agent.dataplane.reconcile.status();
     if let Some(lasts) = hanging(&reconcile) {
         let message = format!(
-            "the kernel is being changed for {} s now and does not answer: what is new here waits, what stands goes on",
+            "a reconcile pass has been waiting for the kernel for {} s: changes on this host are delayed, and existing traffic is not affected",
             lasts.as_secs()
         );
-        let hint = "dmesg says why, if the kernel knows; then systemctl restart overlayd";
+        let hint = "check dmesg for the cause, then systemctl restart overlayd";
         status.problems.push(problem("pass_hangs", message, hint));
     }
     let troubled = &reconcile.troubled;
     for (sandbox, what) in troubled.iter().take(SANDBOXES_SHOWN) {
         let message = format!(
-            "the sandbox of {} is left alone for a while, because what is set there fails or is undone: {}",
+            "the sandbox of {} is in backoff, because changes to it fail or are undone: {}",
             tenants(agent, sandbox),
             what.first().map_or("", String::as_str)
         );
-        let hint = "find what changes interfaces or rules in it; CAP_NET_ADMIN allows that";
+        let hint = "find the process that changes interfaces or nftables rules in the sandbox; it needs CAP_NET_ADMIN";
         status.problems.push(problem("sandbox_left_alone", message, hint));
     }
     if let Some(more) = troubled.len().checked_sub(SANDBOXES_SHOWN).filter(|more| *more > 0) {
-        let message = format!("{more} more sandboxes are left alone for a while");
+        let message = format!("{more} more sandboxes are in backoff");
         status.problems.push(problem("sandbox_left_alone", message, "overlayd plan"));
     }
     if let Some(error) = &*agent.metrics_error.borrow() {
-        let message = format!("metrics are not served at the address that they should be: {error}");
+        let message = format!("cannot serve metrics on the configured address: {error}");
         status.problems.push(problem(
             "metrics_not_served",
             message,
-            "ss -ltnp shows who has the port",
+            "ss -ltnp shows which process has the port",
         ));
     }
     firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
@@ -62,7 +63,8 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
     let keeper = agent.keeper.status.borrow().clone();
     let answers = keeper_problem(&keeper, &agent.run_dir().join("keeper.log"));
     for (port, why) in keeper.refused.iter().take(PORTS_SHOWN) {
-        let hint = "stop that process, and the port is held within seconds; or publish another one";
+        let hint =
+            "stop that process, and the port is published within seconds; or publish another port";
         let message = format!("port {port}: {why}; not published here");
         status.problems.push(problem("port_not_held", message, hint));
     }
@@ -84,7 +86,7 @@ pub(super) fn recovery_key_problem(problems: &mut Vec<Problem>, data_dir: &DataD
         problems.push(problem(
             "recovery_key_here",
             format!(
-                "the recovery key outranks every manager and lies in {}",
+                "the recovery key overrides every manager and is still stored in {}",
                 data_dir.recovery_key().display()
             ),
             "move it offline",
@@ -104,12 +106,12 @@ fn tenants(agent: &Agent, sandbox: &str) -> String {
 
 /// What is wrong with the keeper itself.
 fn keeper_problem(keeper: &KeeperStatus, log: &Path) -> Option<Problem> {
-    let hint = "systemctl restart overlayd-keeper, which interrupts DNS for about a second; without systemd, end the process overlayd-keeper, and the agent starts another; recreate a keeper's own container from the new image";
+    let hint = "systemctl restart overlayd-keeper, which interrupts DNS for about a second; without systemd, stop the process overlayd-keeper, and the agent starts a new one; if the keeper has its own container, recreate that from the new image";
     let cause =
         keeper.upgrade_error.as_ref().map(|error| format!("it could not be replaced: {error}"));
     if let Some(build) = &keeper.version_mismatch {
         let message = format!(
-            "the keeper is of overlayd {build} and speaks another protocol than this agent, so DNS records and published ports are not updated; {}",
+            "the keeper runs overlayd {build}, whose protocol differs from this agent's, so DNS records and published ports are not updated; {}",
             cause
                 .as_deref()
                 .unwrap_or("the agent replaces it once it has loaded the cluster state")
@@ -117,10 +119,14 @@ fn keeper_problem(keeper: &KeeperStatus, log: &Path) -> Option<Problem> {
         return Some(problem("keeper_version", message, hint));
     }
     if let (Some(cause), None) = (cause, &keeper.error) {
-        let message = format!("the keeper works, but is of another build than this agent; {cause}");
+        let message =
+            format!("the keeper works, but runs a different build than this agent; {cause}");
         return Some(problem("keeper_version", message, hint));
     }
-    let message = format!("names and published ports are not kept up: {}", keeper.error.as_ref()?);
+    let message = format!(
+        "DNS records and published ports are not being updated: {}",
+        keeper.error.as_ref()?
+    );
     Some(problem("keeper", message, &format!("see {}", log.display())))
 }
 
@@ -130,9 +136,8 @@ fn firewall_problems(problems: &mut Vec<Problem>, firewall: &FirewallStatus) {
         problems.push(problem("firewall_drops", message, command));
     }
     for Bypassed { table, rule, port } in &firewall.bypassed {
-        let message = format!(
-            "port {port} is published, and what comes for it never sees this rule of table {table}: {rule}"
-        );
+        let message =
+            format!("traffic to published port {port} bypasses this rule of table {table}: {rule}");
         let hint = "filter it in a table of your own: nft add table inet overlayd-user, and a \
             chain there of type filter, hook prerouting, priority dstnat - 10";
         problems.push(problem("firewall_bypassed", message, hint));
@@ -163,7 +168,7 @@ mod tests {
         let older = KeeperStatus { error, version_mismatch, ..KeeperStatus::default() };
         let problem = keeper_problem(&older, log).expect("it is one");
         assert_eq!(problem.code, "keeper_version");
-        assert!(problem.message.contains("of overlayd 0.1.0"), "{}", problem.message);
+        assert!(problem.message.contains("runs overlayd 0.1.0"), "{}", problem.message);
         assert!(problem.hint.is_some_and(|hint| hint.contains("restart overlayd-keeper")));
     }
 }

@@ -33,10 +33,10 @@ pub(super) fn unreachable_problems(problems: &mut Vec<Problem>, joined: &Joined,
         .map(|node| format!("{} ({})", node.name, node.state))
         .collect();
     if !down.is_empty() {
-        let message = format!("no answer from {}", down.join(", "));
+        let message = format!("no response from {}", down.join(", "));
         let hint = match alive {
             1 => {
-                "overlayd node ls; if hosts have new addresses: overlayd join ADDRESS, of one of them"
+                "overlayd node ls; if the hosts' addresses have changed, run overlayd join ADDRESS with the new address of one of them"
             }
             _ => "overlayd node ls",
         };
@@ -57,15 +57,15 @@ pub(super) fn manager_problems(
     let managers: Vec<_> = managers.filter(|id| *id == joined.id || answers(id)).collect();
     let few = match managers.as_slice() {
         [] => Some((
-            "no manager answers: nothing of cluster scope can be changed now".into(),
-            "if none comes back: overlayd node promote --recovery-key FILE, on any member; the file is what overlayd init wrote".into(),
+            "no manager is reachable: cluster-wide changes are not possible".into(),
+            "if no manager comes back, run overlayd node promote --recovery-key FILE on any member, with the key file that overlayd init wrote".into(),
         )),
         // where there is one host there is nothing to be done about that
         [only] if state.nodes.len() > 1 => {
             let only = state.node_name(*only);
             Some((
-                format!("{only} is the only live manager: without it nothing of cluster scope can be changed"),
-                format!("overlayd node promote NODE, on {only}"),
+                format!("{only} is the only live manager: if it fails, cluster-wide changes are not possible"),
+                format!("run overlayd node promote NODE on {only}"),
             ))
         }
         _ => None,
@@ -83,7 +83,7 @@ pub(super) fn clock_problem(state: &ClusterState, members: &Members) -> Option<P
     let shown = |(id, ahead): &(NodeId, i64)| {
         let way = if *ahead > 0 { "ahead of" } else { "behind" };
         let minutes = ahead.unsigned_abs() / 60_000;
-        format!("that of {} is {minutes} min {way} this host's", state.node_name(*id))
+        format!("{} is {minutes} min {way} this host", state.node_name(*id))
     };
     let others: Vec<_> = off.iter().map(shown).collect();
     let who = match right.is_empty() && off.len() > 1 {
@@ -91,7 +91,8 @@ pub(super) fn clock_problem(state: &ClusterState, members: &Members) -> Option<P
         false => "clocks differ",
     };
     let message = format!("{who}: {}", others.join(", "));
-    let hint = "timedatectl, on these hosts; tokens that one makes may be refused by another";
+    let hint =
+        "check timedatectl on these hosts; a token created on one may be rejected by another";
     (!off.is_empty()).then(|| problem("clocks_differ", message, hint))
 }
 

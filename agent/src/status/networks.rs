@@ -25,11 +25,11 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
         }
         let (name, nodes) = (&network.settings.name, lost.join(" or "));
         let left = match lost.len() == egress.len() {
-            true => "reaches nothing outside",
-            false => "leaves by another host of its list",
+            true => "has no outbound connectivity",
+            false => "uses a fallback egress host",
         };
-        problems.push(problem("egress_lost", format!("network {name} {left}: it cannot leave by {nodes}, which is not there"),
-            "for good: other hosts by overlayd apply, if it is a Compose file's (x-overlayd: {egress: [HOST, …]}), else make it anew"));
+        problems.push(problem("egress_lost", format!("network {name} {left}: egress through {nodes} is unavailable"),
+            "if the host is permanently gone, set other egress hosts in the Compose file (x-overlayd: {egress: [HOST, …]}) and run overlayd apply, or recreate the network"));
     }
     for network in state.networks.values().filter(|network| network.body.is_physical()) {
         let (name, id) = (&network.settings.name, network.id.short());
@@ -38,7 +38,7 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
             problems.push(problem("subnet_shared", format!(
                     "networks {name} ({id}) and {first} have the same subnet: an address may be in use on both"
                 ),
-                &format!("end what is on {name}, then overlayd network rm {id}")));
+                &format!("detach the endpoints on {name}, then run overlayd network rm {id}")));
         }
         let has_endpoints = state.endpoints.on(network.id).any(|e| e.node == local.id);
         let link = desired::parent(state, network, local).ok().flatten();
@@ -46,7 +46,7 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
             let parent = &link.parent.name;
             problems.push(problem(
                 "parent_down",
-                format!("{parent} is down, by which endpoints here are on network {name}"),
+                format!("{parent} is down; it is the parent interface of this host's endpoints on network {name}"),
                 &format!("ip link set {parent} up"),
             ));
         }
@@ -62,7 +62,7 @@ pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterStat
             problems.push(problem(
                 "network_conflicted",
                 format!(
-                    "another network holds the name {name}; network {} works by its id",
+                    "another network holds the name {name}; network {} can be used only by its id",
                     network.id.short()
                 ),
                 "overlayd network ls, then overlayd network rm ID",
@@ -82,10 +82,10 @@ pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterStat
 pub(super) fn overlap_problem(overlap: &Overlap) -> Problem {
     let Overlap { network: name, subnet, hidden } = overlap;
     let message = format!(
-        "network {name} ({subnet}) overlaps {hidden}: hosts and endpoints on it reach nothing else there"
+        "network {name} ({subnet}) overlaps {hidden}: its hosts and endpoints cannot reach those addresses"
     );
     let hint = format!(
-        "make it anew elsewhere: overlayd network rm {name}, then overlayd network create {name} --subnet …"
+        "recreate it with another subnet: overlayd network rm {name}, then overlayd network create {name} --subnet …"
     );
     problem("subnet_overlaps", message, &hint)
 }

@@ -15,7 +15,7 @@ use crate::state::Agent;
 pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
     agent.joined()?;
     let wanted = agent.dataplane.reconcile.known(KNOWN).await.ok_or_else(|| {
-        Failure::unavailable("starting", "it is not known yet what should be there")
+        Failure::unavailable("starting", "the desired state has not been computed yet")
             .hint("try again in a moment")
     })?;
     let plan = reconcile::plan(&agent.dataplane.kernel, &wanted).await;

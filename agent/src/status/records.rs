@@ -20,7 +20,7 @@ pub(super) fn identity_problems(
         let message = "waiting for a peer: the database holds none of this node's records, so nothing is written until another member has sent them";
         problems.push(problem("waiting_for_peer", message.into(), EMPTY_LOG_HINT));
     } else if is_asking {
-        let message = "waiting for a peer since this host was booted: its disk may be an old one, so nothing is written until another member has shown what it has of this node's records";
+        let message = "waiting for a peer since this host booted: its disk may hold an old copy of the database, so nothing is written until another member has confirmed this node's records";
         problems.push(problem("waiting_for_peer", message.into(), WAITING_HINT));
     }
     for (id, forked) in &state.forked {
@@ -31,7 +31,7 @@ pub(super) fn identity_problems(
         problems.push(problem(
             "forked",
             format!(
-                "two machines run with the identity of {}, or its disk was set back: it takes no new addresses and gives none away; it was met at {}",
+                "two machines are using the identity of {}, or its disk was rolled back: it cannot allocate or hand over addresses; it was seen at {}",
                 state.node_name(*id),
                 addresses.join(" and ")
             ),
@@ -48,19 +48,19 @@ pub(super) fn quota_problems(problems: &mut Vec<Problem>, state: &ClusterState) 
         problems.push(match node.is_overfull() {
             true => problem(
                 "share_exceeded",
-                format!("{name} has written {written}, more than an overlayd does: no more is taken of it, and its endpoints do not count"),
-                &format!("see who uses that machine; overlayd node rm {name} drops what it wrote"),
+                format!("{name} has written {written}, which exceeds its quota: further records from it are rejected, and its endpoints are ignored"),
+                &format!("check who controls that machine; overlayd node rm {name} deletes its records"),
             ),
             false => problem(
                 "share_used",
-                format!("{name} has written {written}, all that it may: nothing can be added there"),
+                format!("{name} has written {written}, which is its full quota: it cannot add more"),
                 FULL_HINT,
             ),
         });
     }
     for node in requests::plan::at_their_share(state) {
         let message = format!(
-            "services of {} publish {} ports or more on the cluster's hosts, all that a worker's may",
+            "the services of {} publish {} or more ports on the cluster's hosts, which is a worker's full quota",
             state.node_name(node),
             requests::plan::OF_WORKER
         );
@@ -74,7 +74,7 @@ pub(super) fn rejected_problems(problems: &mut Vec<Problem>, state: &ClusterStat
         problems.push(problem(
             "record_refused",
             format!(
-                "record {} of kind {} by {} does not count: {}",
+                "record {} of kind {} by {} was rejected: {}",
                 refused.version,
                 refused.kind,
                 state.node_name(refused.origin),

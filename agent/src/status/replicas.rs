@@ -28,12 +28,12 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
         };
         let (what, hint) = match first.filter(|first| !unreachable.has(first)) {
             Some(first) => (
-                format!("{} gets all traffic, {} none", on(first), on(second)),
-                format!("end the one whose data is not wanted; or, {SEVERAL}"),
+                format!("{} gets all traffic, and {} gets none", on(first), on(second)),
+                format!("stop the replica whose data you do not need; or, {SEVERAL}"),
             ),
             None => (
                 format!(
-                    "nothing serves on {}, where its data is, and {} gets no traffic",
+                    "it has no backend on {}, where its data is, and {} gets no traffic",
                     state.node_name(home.id),
                     on(second)
                 ),
@@ -42,11 +42,10 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
                 ),
             ),
         };
-        let what = format!("service {name} is to have one replica: {what}");
+        let what = format!("service {name} should have one replica: {what}");
         problems.push(problem("service_second_replica", what, &hint));
     }
     problems
 }
 
-const SEVERAL: &str =
-    "if the service is made for several: `deploy: {replicas: 2}` in its file, and overlayd apply";
+const SEVERAL: &str = "if the service supports several replicas, set `deploy: {replicas: 2}` in its file and run overlayd apply";

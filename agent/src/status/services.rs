@@ -12,8 +12,8 @@ pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterStat
             let by = state.node_name(service.written_by);
             problems.push(problem(
                 "service_overruled",
-                format!("service {name} was changed on {by} and on {others} while they did not hear each other: what {by} has holds"),
-                &format!("overlayd service inspect {name}; then overlayd apply the file that should hold, on any of them"),
+                format!("service {name} was changed on {by} and on {others} during a partition: the version from {by} is in effect"),
+                &format!("overlayd service inspect {name}; then run overlayd apply with the correct file on any of those hosts"),
             ));
         }
         for (what, holder) in service.conflicts() {
@@ -24,7 +24,7 @@ pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterStat
                 "service_conflicted",
                 format!("service {name} ({}): {what} is held by {holder}", service.id.short()),
                 &format!(
-                    "overlayd service inspect {}; one of them needs another",
+                    "overlayd service inspect {}; change it in one of the two services",
                     service.id.short()
                 ),
             ));

@@ -23,7 +23,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let own = shown(&joined.id);
     let genesis = &state.genesis;
     let lead = format!(
-        "lead the UDP ports {}, {} and {} of a public address to it, and start its agent with --advertise and that address",
+        "forward the UDP ports {}, {} and {} from a public address to the host behind NAT, and start its agent with --advertise and that address",
         joined.advertise.port(),
         genesis.vxlan_port,
         genesis.wireguard_port
@@ -34,12 +34,12 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
         let is_blocked = reachability::host(joined, *id) == Host::NoTunnel;
         if is_blocked && member.last_heard.is_none() {
             let message = format!(
-                "no packet comes through between {own} and {other}, though others hear both: if each is behind an address translator, neither can be the first to speak"
+                "{own} and {other} cannot reach each other, although other hosts reach both: if both are behind NAT, neither can initiate the tunnel"
             );
             problems.push(problem("apart", message, &lead));
         } else if member.last_heard.is_some() && member.address.is_none() && !all_encrypted {
             let message = format!(
-                "{other} speaks from another address than that: behind an address translator it takes part in encrypted networks alone"
+                "{other} connects from a different address than it advertises: a host behind NAT can use only encrypted networks"
             );
             problems.push(problem("translated", message, &lead));
         } else if is_blocked {
@@ -49,7 +49,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     }
     let closed = |(port, peers): (u16, Vec<String>)| {
         let message = format!(
-            "nothing comes through the tunnel between {own} and {}, though both agents live: is UDP port {port} open between them, both ways?",
+            "no traffic passes through the tunnel between {own} and {}, although the agents are up: check that UDP port {port} is open in both directions",
             peers.join(", "),
         );
         problem("tunnel_blocked", message, &look_at(port))
@@ -65,10 +65,10 @@ pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
         let Answers::Again { until } = answers else { return None };
         let (name, left) = (state.node_name(*id), until.saturating_duration_since(Instant::now()));
         let message = format!(
-            "{name} was out of reach again and again: from here, names and services lead to its endpoints once it has answered for {} s more",
+            "{name} is flapping: DNS and services on this host use its endpoints again once it has stayed reachable for {} s more",
             left.as_secs() + 1
         );
-        Some(problem("flapping", message, "the agent's log says when; look at the link between the two hosts"))
+        Some(problem("flapping", message, "check the link between the two hosts; the agent's log shows when it was unreachable"))
     });
     waiting.collect()
 }
@@ -110,7 +110,7 @@ pub(super) async fn encryption(
         if peer.handshake.is_none() && reachability::host(joined, node.id) == Host::Up {
             let port = state.genesis.wireguard_port;
             let message = format!(
-                "encrypted networks do not reach {name}, though it answers: is UDP port {port} open between it and this host, both ways?"
+                "encrypted networks do not reach {name}, although the host is up: check that UDP port {port} is open in both directions"
             );
             problems.push(problem("encryption_blocked", message, &look_at(port)));
         }
@@ -126,5 +126,5 @@ pub(super) async fn encryption(
 }
 
 fn look_at(port: u16) -> String {
-    format!("tcpdump -ni any udp port {port}, on both hosts, shows where it is lost")
+    format!("run tcpdump -ni any udp port {port} on both hosts to see where packets are lost")
 }

@@ -39,13 +39,13 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
     match missing(agent, &joined, request) {
         None => Ok(()),
         // gossip or the agent ended
-        Some(_) if in_time => {
-            joined.require_running().and(Err(
-                Failure::unavailable("ending", "the agent is ending").hint("overlayd status")
-            ))
-        }
+        Some(_) if in_time => joined.require_running().and(Err(Failure::unavailable(
+            "ending",
+            "the agent is shutting down",
+        )
+        .hint("overlayd status"))),
         Some(missing) => {
-            let message = format!("not within {} s: {missing}", deadline.as_secs());
+            let message = format!("timed out after {} s: {missing}", deadline.as_secs());
             Err(Failure::unavailable("timeout", message).hint("overlayd status"))
         }
     }

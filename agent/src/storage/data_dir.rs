@@ -365,7 +365,7 @@ pub(crate) enum DataDirError {
         path: PathBuf,
     },
     /// A key file of the wrong size.
-    #[error("{} holds {len} bytes, a key has 32", path.display())]
+    #[error("{} holds {len} bytes, but a key has 32", path.display())]
     Key {
         /// The file.
         path: PathBuf,
@@ -373,13 +373,13 @@ pub(crate) enum DataDirError {
         len: usize,
     },
     /// The recovery key's file holds something else.
-    #[error("{} holds no recovery key", path.display())]
+    #[error("{} does not hold a valid recovery key", path.display())]
     Recovery {
         /// The file.
         path: PathBuf,
     },
     /// The passport does not verify.
-    #[error("{} is not a passport", path.display())]
+    #[error("{} does not hold a valid admission chain", path.display())]
     Passport {
         /// The file.
         path: PathBuf,

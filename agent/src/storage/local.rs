@@ -92,7 +92,7 @@ impl LocalStore {
 
 /// The disk refused a change.
 #[derive(Debug, thiserror::Error)]
-#[error("what this host knows cannot be kept")]
+#[error("cannot write the local state file")]
 pub(crate) struct LocalStoreError(#[from] io::Error);
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub struct Unnamed {
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The system has no randomness. Nothing was written.
-    #[error("no random bytes for the recovery key")]
+    #[error("cannot get random bytes for the recovery key")]
     Random(#[source] rand::rngs::SysError),
     /// Whoever runs this has no home directory. Nothing was written.
     #[error("no home directory to write the recovery key to")]
@@ -42,7 +42,7 @@ pub enum RecoveryError {
         source: io::Error,
     },
     /// The file cannot get its final name; the key stays where it is.
-    #[error("the recovery key stays in {}: it cannot be named {}", path.display(), name.display())]
+    #[error("the recovery key remains in {}: cannot rename it to {}", path.display(), name.display())]
     Name {
         /// Where it is.
         path: PathBuf,

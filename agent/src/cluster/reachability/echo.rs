@@ -79,7 +79,7 @@ impl Echo {
                 // nothing there after all
                 Err(_would_block) => continue,
                 Ok(Err(error)) => {
-                    tracing::debug!(%error, "an answer cannot be read");
+                    tracing::debug!(%error, "cannot read a probe reply");
                     tokio::time::sleep(PAUSE).await;
                     continue;
                 }

@@ -51,7 +51,7 @@ impl Questions {
             let question = Asked { nonce: rand::random(), endpoints: endpoints.to_vec() };
             let to = SocketAddr::from(SocketAddrV6::new(router, PORT, 0, self.bridge));
             if let Err(error) = self.socket.try_send_to(&question.encode(), to) {
-                tracing::debug!(%router, %error, "question not sent");
+                tracing::debug!(%router, %error, "cannot send a liveness query");
                 continue;
             }
             self.asked.insert(question.nonce, (node, router, question.endpoints));
@@ -69,7 +69,7 @@ impl Questions {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "an answer cannot be read");
+                    tracing::debug!(%error, "cannot read a liveness reply");
                     tokio::time::sleep(PAUSE).await;
                 }
             }

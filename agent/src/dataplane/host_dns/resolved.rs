@@ -59,11 +59,11 @@ impl Resolved {
                 Ok(()) => {
                     info!(
                         network = network.settings.name,
-                        link, "systemd-resolved knows its names"
+                        link, "configured systemd-resolved for the network"
                     );
                     self.told.insert(index, domains);
                 }
-                Err(error) => debug!(link, error, "systemd-resolved is not told"),
+                Err(error) => debug!(link, error, "cannot configure systemd-resolved"),
             }
         }
     }
@@ -92,7 +92,7 @@ fn domains(network: &Network) -> Vec<String> {
 async fn resolvectl(args: &[&str]) -> Result<(), String> {
     let mut command = Command::new("resolvectl");
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
-    let done = timeout(PATIENCE, command.output()).await.map_err(|_| "it does not answer")?;
+    let done = timeout(PATIENCE, command.output()).await.map_err(|_| "resolvectl timed out")?;
     let done = done.map_err(|error| error.to_string())?;
     match done.status.success() {
         true => Ok(()),

@@ -67,7 +67,7 @@ impl Handle {
         let mut passes = self.status.subscribe();
         let later = passes.wait_for(|status| status.ended > before);
         if timeout(patience, later).await.is_err() {
-            warn!("the data plane does not settle");
+            warn!("timed out waiting for a reconcile pass");
         }
     }
 }

@@ -92,7 +92,10 @@ impl Failed {
 
     /// A step that was taken, several times by now.
     pub(super) fn undone(step: &Step) -> Self {
-        let what = format!("{}: done, and undone again by someone else", told(&step.to_string()));
+        let what = format!(
+            "{}: applied, but repeatedly undone by another process",
+            told(&step.to_string())
+        );
         Self { what, at: At::of(step), undone: true }
     }
 

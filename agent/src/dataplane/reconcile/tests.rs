@@ -325,7 +325,7 @@ async fn a_change_that_someone_keeps_undoing_is_reported_and_not_fought_without_
         }
     });
     let undone =
-        |status: &ReconcileStatus| status.failed.iter().any(|f| f.contains("undone again"));
+        |status: &ReconcileStatus| status.failed.iter().any(|f| f.contains("repeatedly undone"));
     host.reports("that someone undoes it", undone).await;
     assert!(host.handle.status().standing.contains(&id), "the endpoint works all the same");
     over.cancel();

@@ -25,7 +25,7 @@ pub(super) fn add<'a>(
 }
 
 /// The engine keeps what its check printed.
-const SAYS: &str = "as docker ps shows";
+const SAYS: &str = "reported by Docker; see docker ps";
 
 #[cfg(test)]
 mod tests {

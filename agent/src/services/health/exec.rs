@@ -95,7 +95,9 @@ impl Way {
         let done = match self {
             Self::Docker(container) => container.run(command).await,
             Self::Run(socket) => ask(socket, command).await.unwrap_or_else(|error| {
-                Err(format!("the `overlayd run` that started it does not answer: {error}"))
+                Err(format!(
+                    "the `overlayd run` process that started it is not responding: {error}"
+                ))
             }),
         };
         let Done { status, output } = done.map_err(|why| format!("cannot run {program}: {why}"))?;
@@ -103,7 +105,7 @@ impl Way {
         match status {
             Some(0) => Ok(output),
             Some(status) if output.is_empty() => {
-                Err(format!("{program} ended with status {status}"))
+                Err(format!("{program} exited with status {status}"))
             }
             Some(status) => Err(format!("status {status}: {output}")),
             None => Err(format!("{program} was killed")),

@@ -54,12 +54,12 @@ pub(super) async fn probe(
                 get(stream, path, &host).await
             }
             Probe::Exec { command } => {
-                way.expect("looked for before a command is tried").run(command).await
+                way.expect("an exec probe has an executor").run(command).await
             }
         }
     };
     let ended = timeout(patience, trying).await;
-    ended.unwrap_or_else(|_| Err(format!("not done within {} s", patience.as_secs_f64())))
+    ended.unwrap_or_else(|_| Err(format!("timed out after {} s", patience.as_secs_f64())))
 }
 
 impl Target {
@@ -86,7 +86,7 @@ async fn get(stream: TcpStream, path: &str, host: &str) -> Outcome {
         .header(header::USER_AGENT, concat!("overlayd/", env!("CARGO_PKG_VERSION")))
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|error| format!("GET {path} is no request: {error}"))?;
+        .map_err(|error| format!("GET {path} is not a valid request: {error}"))?;
     let unanswered = |error: hyper::Error| format!("GET {path}: {}", Chain(&error));
     let mut builder = http1::Builder::new();
     let builder = builder.max_buf_size(MAX_HEAD);

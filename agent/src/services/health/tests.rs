@@ -133,7 +133,7 @@ async fn an_http_probe_goes_by_the_status_and_names_the_host() {
     let output = get("/503", None, PATIENCE).await.expect_err("not a pass");
     assert_eq!(output, "GET /503: 503 Service Unavailable");
     let late = get("/silent", None, Duration::from_millis(200)).await.expect_err("no answer");
-    assert_eq!(late, "not done within 0.2 s");
+    assert_eq!(late, "timed out after 0.2 s");
     get("/end", None, PATIENCE).await.expect_err("closed without an answer");
     let heads = server.join().expect("no panic");
     assert!(heads[0].contains(&format!("host: 10.9.8.7:{port}\r\n")), "{}", heads[0]);

@@ -128,7 +128,7 @@ async fn a_node_that_is_silent_stops_nothing_and_is_named() {
         apply(manager.joined.caller(), publishing(fixed(port))).await.expect("nothing in the way");
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
     assert!(answer.applied);
-    let named = |notice: &String| notice.starts_with("no answer from host1: ");
+    let named = |notice: &String| notice.starts_with("no response from host1: ");
     assert!(answer.notices.iter().any(named), "{:?}", answer.notices);
     manager.stop().await;
 }

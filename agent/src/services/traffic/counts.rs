@@ -53,7 +53,7 @@ pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Ro
                     Ok(elements) => elements,
                     Err(error) => {
                         // it has no services, or is gone by now
-                        debug!(%ns, set, error = %Chain(&error), "nothing is counted");
+                        debug!(%ns, set, error = %Chain(&error), "cannot read the counters");
                         continue;
                     }
                 };

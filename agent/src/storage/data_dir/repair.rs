@@ -72,7 +72,7 @@ impl DataDir {
                 if is_damaged {
                     self.set_aside("passport", "it is rebuilt from the database")?;
                 } else {
-                    warn!("the passport file is missing; it is rebuilt from the database");
+                    warn!("the admission chain file is missing; rebuilding it from the database");
                 }
                 self.keep_passport(&passport)?;
                 Ok(Some(passport))
