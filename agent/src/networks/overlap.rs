@@ -250,11 +250,10 @@ mod tests {
             ("10.2.0.0/24", "host1's DNS server 10.2.0.53"),
             ("10.3.7.0/24", "host2's route to 10.3.0.0/16"),
             ("10.5.0.0/24", "this host's route to 10.4.0.0/14"),
-            ("192.0.2.0/29", "host1's address 192.0.2.2"),
+            ("192.0.2.0/29", "this host's address 192.0.2.1"),
+            ("192.0.2.2/32", "host1's address 192.0.2.2"),
         ] {
-            let text = refused(subnet).expect(subnet);
-            assert!(text.starts_with(&format!("{subnet} overlaps ")), "{text}");
-            assert!(text.ends_with(by) || by.contains("address"), "{text}");
+            assert_eq!(refused(subnet), Some(format!("{subnet} overlaps {by}")));
         }
         assert_eq!(refused("172.16.5.0/24"), None, "a worker says so, of too much");
         assert_eq!(refused("10.9.0.0/24"), None);

@@ -273,15 +273,16 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_doubted_and_answers_is_asked_once_for_it() {
-        let mut scene = Scene::new(Interest::InUse);
-        scene.run(Duration::from_millis(500), true);
-        let mut asked = 0;
-        for _ in 0..100 {
+    fn suspecting_a_responsive_peer_causes_exactly_one_extra_probe() {
+        let mut scene = Scene::new(Interest::Idle);
+        scene.run(Duration::from_secs(2), true);
+        assert_eq!(scene.run(Duration::from_secs(1), true), 0, "an idle peer is not due");
+        scene.verdicts.doubt(scene.now, [PEER].into());
+        assert_eq!(scene.run(Duration::ZERO, true), 1, "a new suspicion causes a probe at once");
+        for _ in 0..50 {
             scene.verdicts.doubt(scene.now, [PEER].into());
-            asked += scene.run(Duration::from_millis(50), true);
+            assert_eq!(scene.run(Duration::from_millis(50), true), 0, "a lasting one does not");
         }
-        assert!(asked <= 12, "asked {asked} times in ten seconds");
         assert!(!scene.is_out());
     }
 

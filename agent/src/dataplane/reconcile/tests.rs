@@ -58,12 +58,8 @@ struct Rig {
 }
 
 impl Host {
-    /// `None`, with the reason printed, where this cannot run.
-    async fn start() -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            eprintln!("skipped: needs root");
-            return None;
-        }
+    async fn start() -> Self {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
         let mounts = Mounts::new(dir.path()).expect("a directory for mounts");
         let ns = mounts.create(&NetnsKey::Sandbox("ovt-host".into())).expect("a namespace");
@@ -104,7 +100,7 @@ impl Host {
             keeper,
         };
         let task = tokio::spawn(reconciler.run(cancel.clone()));
-        Some(Self {
+        Self {
             cluster,
             network,
             states,
@@ -117,7 +113,7 @@ impl Host {
             cancel,
             _task: task,
             _rig: rig,
-        })
+        }
     }
 
     fn sandbox(&self, name: &str) -> Netns {
@@ -203,8 +199,9 @@ async fn eventually(what: &str, holds: impl Fn() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn an_endpoint_comes_is_repaired_and_goes() {
-    let Some(mut host) = Host::start().await else { return };
+    let mut host = Host::start().await;
     host.reports("an empty host in sync", |status| status.in_sync).await;
     let web = host.sandbox("web");
 
@@ -239,8 +236,9 @@ async fn an_endpoint_comes_is_repaired_and_goes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn one_bad_endpoint_leaves_the_others_working_and_is_tried_again() {
-    let Some(mut host) = Host::start().await else { return };
+    let mut host = Host::start().await;
     let good = host.sandbox("good");
 
     let stands = host.attach("good", "10.128.0.2");
@@ -261,8 +259,9 @@ async fn one_bad_endpoint_leaves_the_others_working_and_is_tried_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn who_undoes_everything_in_a_sandbox_is_left_alone_and_holds_up_nobody() {
-    let Some(mut host) = Host::start().await else { return };
+    let mut host = Host::start().await;
     let (web, evil) = (host.sandbox("web"), host.sandbox("evil"));
     let stands = host.attach("web", "10.128.0.2");
     host.attach("evil", "10.128.0.3");
@@ -294,8 +293,9 @@ async fn who_undoes_everything_in_a_sandbox_is_left_alone_and_holds_up_nobody() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_wake_makes_a_pass_that_began_after_it() {
-    let Some(host) = Host::start().await else { return };
+    let host = Host::start().await;
     host.reports("the first pass", |status| status.ended > 0).await;
     for _ in 0..3 {
         let begun = host.handle.status().begun;
@@ -308,8 +308,9 @@ async fn a_wake_makes_a_pass_that_began_after_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_change_that_someone_keeps_undoing_is_reported_and_not_fought_without_end() {
-    let Some(mut host) = Host::start().await else { return };
+    let mut host = Host::start().await;
     let _web = host.sandbox("web");
     let id = host.attach("web", "10.128.0.2");
     host.reports("the endpoint stands", |status| status.in_sync && status.standing.contains(&id))

@@ -28,17 +28,13 @@ const HERE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 8, 7));
 struct Sandbox(String);
 
 impl Sandbox {
-    /// `None`, with a word on stderr, if this process may not make one.
-    fn new(name: &str) -> Option<Self> {
-        if !nix::unistd::Uid::effective().is_root() {
-            eprintln!("not run: needs root to make a network namespace");
-            return None;
-        }
+    fn new(name: &str) -> Self {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let sandbox = Self(format!("ovt-{name}-{}", std::process::id()));
         ip(&["netns", "add", &sandbox.0]);
         ip(&["-n", &sandbox.0, "link", "set", "lo", "up"]);
         ip(&["-n", &sandbox.0, "address", "add", "10.9.8.7/32", "dev", "lo"]);
-        Some(sandbox)
+        sandbox
     }
 
     fn path(&self) -> PathBuf {
@@ -73,8 +69,9 @@ fn ways() -> Ways {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_tcp_probe_passes_where_the_endpoint_accepts_and_only_inside_its_sandbox() {
-    let Some(sandbox) = Sandbox::new("probe-tcp") else { return };
+    let sandbox = Sandbox::new("probe-tcp");
     let listener = sandbox.listen();
     let port = listener.local_addr().expect("bound").port();
     let check = Probe::Tcp { port };
@@ -90,8 +87,9 @@ async fn a_tcp_probe_passes_where_the_endpoint_accepts_and_only_inside_its_sandb
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_http_probe_goes_by_the_status_and_names_the_host() {
-    let Some(sandbox) = Sandbox::new("probe-http") else { return };
+    let sandbox = Sandbox::new("probe-http");
     let listener = sandbox.listen();
     let port = listener.local_addr().expect("bound").port();
     // answers `/STATUS` with that status, and `/silent` never; gives back what it was asked
@@ -141,8 +139,9 @@ async fn an_http_probe_goes_by_the_status_and_names_the_host() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn checks_follow_what_listens_and_what_is_wanted() {
-    let Some(sandbox) = Sandbox::new("checks") else { return };
+    let sandbox = Sandbox::new("checks");
     let state = Cluster::new(1).state;
     let id = EndpointId::from_bytes([7; 16]);
     let listener = sandbox.listen();
