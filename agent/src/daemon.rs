@@ -9,7 +9,7 @@ use api::error::{Chain, Hint as _};
 use api::types::{InitRequest, JoinProgress, JoinRequest};
 use config::{Config, Wireguard};
 use gossip::Passport;
-use nix::unistd::Uid;
+
 use overlay::NetnsKey;
 use overlay::kernel::{Kernel, ProbeError, has_wireguard};
 use sd_notify::NotifyState;
@@ -38,7 +38,7 @@ use crate::{api_server, membership, metrics};
 /// A host that cannot carry the data plane, directories that cannot be used or are in use, a cluster that cannot be
 /// gone on with, or a task that ended early.
 pub async fn run(config: Config) -> anyhow::Result<()> {
-    if !Uid::effective().is_root() {
+    if !rustix::process::geteuid().is_root() {
         return Err(anyhow::anyhow!(
             "the agent needs root to create network namespaces and devices"
         ))

@@ -1,12 +1,15 @@
 //! Reads the addresses of this host's interfaces and whether IPv6 is enabled, with a cache.
 
 use std::fs::File;
+use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::FileExt as _;
+use std::os::unix::net::UnixDatagram;
 use std::sync::{Mutex, PoisonError};
 
 use desired::local::Interfaces;
 use overlay::kernel::here;
+use rustix::net::netdevice::name_to_index;
 
 /// Addresses of this host's interfaces, but for link-local ones. What cannot be read is left out: it is read again at each look.
 pub(crate) fn interfaces() -> Interfaces {
@@ -17,6 +20,12 @@ pub(crate) fn interfaces() -> Interfaces {
         }
     }
     interfaces
+}
+
+/// The index of an interface in the calling thread's network namespace.
+pub(crate) fn index(name: &str) -> io::Result<u32> {
+    // The ioctl needs a socket of any family.
+    Ok(name_to_index(UnixDatagram::unbound()?, name)?)
 }
 
 /// What several tasks ask of the host's namespace at each change. Each answer costs the kernel more the more sandboxes there are, so it is kept as long

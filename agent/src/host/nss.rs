@@ -11,7 +11,8 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::process::Command;
 
-use nix::unistd::{Group, getuid};
+use nix::unistd::Group;
+use rustix::process::getuid;
 
 /// The addresses of a host name or an address literal, in order of preference.
 ///
@@ -44,7 +45,7 @@ pub fn group_id(name: &str) -> io::Result<Option<u32>> {
 /// `$HOME`, or else the user's home directory in the user database.
 pub(crate) fn home_dir() -> Option<PathBuf> {
     if std::env::var_os("HOME").is_none_or(|home| home.is_empty())
-        && let Some(entry) = query_if_static("passwd", &getuid().to_string()).ok()?
+        && let Some(entry) = query_if_static("passwd", &getuid().as_raw().to_string()).ok()?
     {
         return field(&entry, HOME_DIR).map(PathBuf::from);
     }

@@ -146,7 +146,7 @@ fn not_started(error: &StartError) -> Failure {
 }
 
 pub(super) fn node_name(agent: &Agent) -> String {
-    let own = || nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok());
+    let own = || rustix::system::uname().nodename().to_str().ok().map(str::to_owned);
     agent.config.name.clone().or_else(own).unwrap_or_else(|| "unnamed".into())
 }
 

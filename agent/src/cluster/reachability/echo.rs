@@ -14,6 +14,7 @@ use std::time::Duration;
 use gossip::NodeId;
 use overlay::kernel::netns::Netns;
 use rustix::net::RecvFlags;
+use rustix::net::netdevice::name_to_index;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -34,9 +35,9 @@ impl Echo {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let netns = Netns::open(path).map_err(io::Error::other)?;
         let (socket, bridge) = netns.run(|| {
-            let bridge = nix::net::if_::if_nametoindex("br0")?;
             let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
             socket.set_nonblocking(true)?;
+            let bridge = name_to_index(&socket, "br0")?;
             Ok::<_, io::Error>((socket, bridge))
         })??;
         #[expect(

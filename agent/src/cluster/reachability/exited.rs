@@ -7,10 +7,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use gossip::{EndpointId, NodeId};
-use overlay::kernel::netns::Netns;
-use tokio::net::UdpSocket;
-
 use keeper::ended::{AT_ONCE, Asked, BUFFER, PORT};
+use overlay::kernel::netns::Netns;
+use rustix::net::netdevice::name_to_index;
+use tokio::net::UdpSocket;
 
 /// A socket in one network's namespace, and what was asked by it.
 #[derive(Debug)]
@@ -36,9 +36,9 @@ impl Questions {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let netns = Netns::open(path).map_err(io::Error::other)?;
         let (socket, bridge) = netns.run(|| {
-            let bridge = nix::net::if_::if_nametoindex("br0")?;
             let socket = std::net::UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?;
             socket.set_nonblocking(true)?;
+            let bridge = name_to_index(&socket, "br0")?;
             Ok::<_, io::Error>((socket, bridge))
         })??;
         Ok(Self { socket: UdpSocket::from_std(socket)?, bridge, asked: BTreeMap::new() })

@@ -16,6 +16,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 use tracing::{debug, info};
 
+use crate::host::interfaces;
+
 /// What it has been told.
 #[derive(Debug)]
 pub(super) struct Resolved {
@@ -48,7 +50,7 @@ impl Resolved {
                 continue;
             }
             let link = uplink_name(network.body.vni);
-            let Ok(index) = nix::net::if_::if_nametoindex(&*link) else { continue };
+            let Ok(index) = interfaces::index(&link) else { continue };
             let domains = domains(network);
             // it forgets when it is started anew without its files
             let knows = Path::new(STATE).join(format!("netif/{index}")).exists();
