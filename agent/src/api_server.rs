@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{levels, nodes, settings, tokens};
 use crate::dataplane::tunnel_key;
-use crate::policies::Which;
+use crate::policies::FlowKind;
 use crate::ports::{held, not_held};
 use crate::services::traffic;
 use crate::state::Agent;
@@ -88,19 +88,21 @@ type Shared = State<Arc<Agent>>;
 fn of_this_node(api: &mut Api) {
     api.on(routes::status, |agent, ()| async move { Ok(status::of(&agent).await) });
     api.on(routes::init, |agent, (request,)| {
-        whole(async move { membership::init(&agent, request).await })
+        run_to_completion(async move { membership::init(&agent, request).await })
     });
     api.lines(routes::join, join);
-    api.on(routes::leave, |agent, ()| whole(async move { membership::leave(&agent).await }));
+    api.on(routes::leave, |agent, ()| {
+        run_to_completion(async move { membership::leave(&agent).await })
+    });
     api.on(routes::new_identity, |agent, ()| {
-        whole(async move { membership::new_identity(&agent).await })
+        run_to_completion(async move { membership::new_identity(&agent).await })
     });
     api.on(routes::trust_disk, |agent, ()| async move { agent.joined()?.trust_disk().await });
     api.on(routes::backup, |agent, ()| async move {
         backup::create(&agent.data_dir, &*agent.joined()?).await
     });
     api.on(routes::rotate_key, |agent, ()| {
-        whole(async move {
+        run_to_completion(async move {
             tunnel_key::rotate(&agent.data_dir, &agent.dataplane.reconcile, &*agent.joined()?).await
         })
     });
@@ -143,7 +145,7 @@ fn of_members(api: &mut Api) {
         tokens::revoke(&*agent.joined()?, &id).await
     });
     api.on(routes::test, |agent, (request,)| {
-        whole(async move { connectivity::test(&*agent.joined()?, &request).await })
+        run_to_completion(async move { connectivity::test(&*agent.joined()?, &request).await })
     });
 }
 
@@ -190,10 +192,10 @@ fn of_networks(api: &mut Api) {
         requests::policies::test(&agent.joined()?.state(), &request)
     });
     api.on(routes::refused, |agent, ()| async move {
-        policies::of_all(&*agent.joined()?, Which::Refused).await
+        policies::of_all(&*agent.joined()?, FlowKind::Refused).await
     });
     api.on(routes::seen, |agent, ()| async move {
-        policies::of_all(&*agent.joined()?, Which::Seen).await
+        policies::of_all(&*agent.joined()?, FlowKind::Seen).await
     });
 }
 
@@ -201,20 +203,20 @@ fn of_endpoints(api: &mut Api) {
     api.on(routes::endpoints, |agent, (own,)| async move { endpoints::list(&agent, own) });
     api.on(routes::endpoint, |agent, (name,)| async move { endpoints::inspect(&agent, &name) });
     api.on(routes::attach, |agent, (request,)| {
-        whole(async move { endpoints::attach(&agent, request).await })
+        run_to_completion(async move { endpoints::attach(&agent, request).await })
     });
     api.on(routes::drain_endpoint, |agent, (request,)| async move {
         services::drain_endpoint(&*agent.joined()?, &request.endpoint).await
     });
     api.on(routes::detach, |agent, (name,)| {
-        whole(async move { endpoints::detach(&agent, &name).await })
+        run_to_completion(async move { endpoints::detach(&agent, &name).await })
     });
 }
 
 fn of_services(api: &mut Api) {
-    api.on(routes::apply, |agent, (request,)| whole(apply(agent, request)));
+    api.on(routes::apply, |agent, (request,)| run_to_completion(apply(agent, request)));
     api.on(routes::remove, |agent, (request,)| {
-        whole(async move { services::remove(agent.joined()?.caller(), request).await })
+        run_to_completion(async move { services::remove(agent.joined()?.caller(), request).await })
     });
     api.on(routes::services, |agent, ()| async move {
         Ok(requests::services::list(
@@ -282,7 +284,7 @@ async fn docker_call(
     body: Bytes,
 ) -> Json<serde_json::Value> {
     let call = async move { Ok(docker_plugin::answer(&agent, &method, &body).await) };
-    Json(whole(call).await.unwrap_or_else(keeper::docker::failure))
+    Json(run_to_completion(call).await.unwrap_or_else(keeper::docker::failure))
 }
 
 fn events(agent: Arc<Agent>, (): ()) -> impl Stream<Item = Event> {
@@ -308,7 +310,7 @@ async fn unknown(request: Request) -> Failure {
 }
 
 /// Carries out what must not end half-way when whoever asked has gone.
-async fn whole<T: Send + 'static>(
+async fn run_to_completion<T: Send + 'static>(
     command: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
     tokio::spawn(command).await.map_err(|error| Failure::internal("internal", &error))?

@@ -20,7 +20,7 @@ use crate::cluster::joined::{EMPTY_LOG_HINT, Joined};
 use crate::runtime::clock::unix_ms;
 pub use crate::storage::data_dir::remove_copies;
 use crate::storage::data_dir::{
-    Advertised, DISK_HINT, DataDir, DataDirError, RESTORED, write_whole,
+    AdvertiseSetting, DISK_HINT, DataDir, DataDirError, RESTORED, write_whole,
 };
 use format::{FormatError, MAGIC, MAX_LEN, Payload};
 
@@ -122,7 +122,7 @@ impl Backup {
     /// What the backup holds.
     pub fn summary(&self) -> Summary {
         let Payload { node_name, records, created_unix_ms, advertise, .. } = &self.payload;
-        let is_given = |text: &String| matches!(text.parse(), Ok(Advertised::Given(_)));
+        let is_given = |text: &String| matches!(text.parse(), Ok(AdvertiseSetting::Given(_)));
         Summary {
             node: node_name.clone(),
             cluster: self.owner.genesis.name.clone(),

@@ -42,7 +42,7 @@ pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<P
 }
 
 /// Whether a network is there for a test only.
-pub(crate) fn is_passing(network: &Network) -> bool {
+pub(crate) fn is_test_network(network: &Network) -> bool {
     network.settings.name == NAME
 }
 
@@ -77,7 +77,7 @@ fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Failure>
 /// Makes the network, in place of one that was left behind.
 async fn begin(joined: &Joined) -> Result<NetworkId, Failure> {
     let state = joined.state();
-    if let Some(before) = state.networks.values().find(|network| is_passing(network)) {
+    if let Some(before) = state.networks.values().find(|network| is_test_network(network)) {
         if state.endpoints.on(before.id).next().is_some() {
             return Err(Failure::conflict("test_running", "another connectivity test is running")
                 .hint("try again in 30 s"));

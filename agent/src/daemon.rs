@@ -112,7 +112,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         info!(run_dir = %agent.run_dir().display(), "agent is ready");
         // without a service manager there is nobody to tell
         let _ = sd_notify::notify(&[NotifyState::Ready]);
-        tell_alive().await
+        feed_watchdog().await
     };
     let outcome: anyhow::Result<()> = tokio::select! {
         _ = terminate.recv() => Ok(()),
@@ -131,7 +131,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
 
 /// Tells the service manager again and again that the agent lives, if it wants to know (`WatchdogSec` of its unit). An agent of which no thread goes on
 /// says nothing, and is replaced.
-async fn tell_alive<Never>() -> Never {
+async fn feed_watchdog<Never>() -> Never {
     let Some(expected) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {
         // by way of a thread that does the work, which this one does not

@@ -13,7 +13,7 @@ use keeper::process::Process;
 
 pub(crate) use containers::{HAS_CONTAINERS, has_containers, name_projects, nowhere_else};
 pub(crate) use exec::Container;
-pub(crate) use state::{Containers, DockerState, DockerStatus, Told, Trouble};
+pub(crate) use state::{ContainerInfo, Containers, DockerProblem, DockerState, DockerStatus};
 pub use withdraw::withdraw;
 
 /// Whether Docker seems to run. Where systemd holds its socket, connecting would start it, also when somebody has just stopped it.
@@ -52,12 +52,12 @@ fn called(name: &str) -> Option<u32> {
 /// It does not answer.
 pub(crate) async fn connect(socket: &Path) -> Result<Docker, bollard::errors::Error> {
     let socket = socket.to_string_lossy();
-    let docker = Docker::connect_with_unix(&socket, PATIENCE_S, bollard::API_DEFAULT_VERSION)?;
+    let docker = Docker::connect_with_unix(&socket, TIMEOUT_SECONDS, bollard::API_DEFAULT_VERSION)?;
     docker.negotiate_version().await
 }
 
 /// Seconds that Docker may take for an answer.
-const PATIENCE_S: u64 = 60;
+const TIMEOUT_SECONDS: u64 = 60;
 
 #[cfg(test)]
 mod tests {

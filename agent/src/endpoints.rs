@@ -40,7 +40,7 @@ use tracing::warn;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::levels;
-use crate::cluster::reachability::{self, Host};
+use crate::cluster::reachability::{self, HostStatus};
 use crate::dataplane::participation;
 use crate::host::netns;
 use crate::ports::per_endpoint;
@@ -74,16 +74,16 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
     if process.is_some_and(|process| !process.is_alive()) {
         // the pid may be another's by now, and with it the namespace
         if pinned {
-            let_go(&agent.dataplane.kernel, &agent.local, &sandbox);
+            release_sandbox(&agent.dataplane.kernel, &agent.local, &sandbox);
         }
         return Err(Failure::not_found("no_process", "the process has exited"));
     }
-    if let Some(endpoint) = standing(agent, &joined, &network, &request, &sandbox) {
+    if let Some(endpoint) = existing_endpoint(agent, &joined, &network, &request, &sandbox) {
         return Ok(endpoint);
     }
     let attached = attach_pinned(agent, &joined, &network, &request, id, &sandbox, process).await;
     if attached.is_err() && pinned {
-        let_go(&agent.dataplane.kernel, &agent.local, &sandbox);
+        release_sandbox(&agent.dataplane.kernel, &agent.local, &sandbox);
     }
     attached
 }
@@ -110,7 +110,9 @@ pub(crate) async fn withdraw(
 ) -> Result<(), Failure> {
     let places = forget(agent, joined, ids).await?;
     agent.dataplane.reconcile.settled(SETTLE).await;
-    places.iter().for_each(|place| let_go(&agent.dataplane.kernel, &agent.local, &place.sandbox));
+    places
+        .iter()
+        .for_each(|place| release_sandbox(&agent.dataplane.kernel, &agent.local, &place.sandbox));
     Ok(())
 }
 
@@ -151,7 +153,7 @@ async fn attach_pinned(
     process: Option<Process>,
 ) -> Result<Endpoint, Failure> {
     let state = joined.state();
-    let is_lost = |node| reachability::host(joined, node) == Host::Lost;
+    let is_lost = |node| reachability::host(joined, node) == HostStatus::Lost;
     let replaced = check_network(network, request.name.as_deref(), &state, is_lost)?;
     // what an engine calls its containers is no reason not to start them; such names are heard on this host only
     if Attachment::of(&request.labels).is_none() {
@@ -164,7 +166,7 @@ async fn attach_pinned(
         request.mac.as_ref().map(|text| wanted_mac(text, network, &request.ips, &state));
     let wanted_mac = wanted_mac.transpose()?;
     let is_reserved = request.labels.contains_key(RESERVED_BY);
-    let ports = per_endpoint::settle(joined, network, &request.ports, is_reserved).await?;
+    let ports = per_endpoint::allocate(joined, network, &request.ports, is_reserved).await?;
     let claim = Claim { network: network.id, name: request.name.as_deref(), wanted: &request.ips };
     let addresses = addresses::take(agent, joined, network, &claim, None).await?;
     let derived =
@@ -196,7 +198,7 @@ async fn attach_pinned(
         if let Some(old) = replaced {
             take_over(joined, old, id).await?;
         }
-        per_endpoint::lead(agent, joined, network, &ports).await
+        per_endpoint::wait_until_published(agent, joined, network, &ports).await
     };
     if let Err(refusal) = stands.await {
         // undo in the order of detach; what cannot be undone now is withdrawn at the next start
@@ -221,7 +223,7 @@ async fn attach_pinned(
 }
 
 /// The endpoint that a sandbox has on a network already, if it is all that is asked for. Who names an interface wants a new one.
-fn standing(
+fn existing_endpoint(
     agent: &Agent,
     joined: &Joined,
     network: &Network,
@@ -276,7 +278,7 @@ fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), F
 }
 
 /// Unmounts a sandbox's namespace once no endpoint of this node is in it.
-pub(crate) fn let_go(kernel: &Kernel, local: &LocalStore, sandbox: &str) {
+pub(crate) fn release_sandbox(kernel: &Kernel, local: &LocalStore, sandbox: &str) {
     let kept = local.kept();
     if kept.endpoints.inside(sandbox).next().is_some() {
         return;
@@ -451,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_route_goes_on_by_the_next_network_that_leads_out() {
+    fn the_default_route_moves_to_the_next_non_internal_network() {
         let place = |sandbox: &str, ifname: &str| LocalEndpoint {
             sandbox: sandbox.into(),
             ifname: ifname.into(),

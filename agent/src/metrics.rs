@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_no_figures_has_no_line_and_labels_are_escaped() {
+    fn empty_families_are_omitted_and_labels_are_escaped() {
         let families = vec![
             Family::gauge("a", "One").is(7_u64),
             Family::counter("b", "None").by("x", Vec::<(&str, u64)>::new()),

@@ -14,7 +14,7 @@ use requests::names::{find_one_network, place};
 use requests::networks::{check, check_free_in, routes, shown};
 
 use crate::cluster::rpc::Caller;
-use overlap::Site;
+use overlap::UnderlayMap;
 
 /// Creates a network, here or, on a worker, through a manager. The same nonce again is the same network.
 ///
@@ -72,7 +72,7 @@ pub(crate) async fn create_locked(
         check_free_in(*subnet, &state)?;
     }
     routes::check(&state, request.routes.keys())?;
-    let site = Site::of(joined, &state);
+    let site = UnderlayMap::of(joined, &state);
     let is_physical = check::is_physical(&request);
     // a physical network is one that hosts reach already
     let refusals = if is_physical { Vec::new() } else { site.refusals(&request.subnets) };

@@ -16,7 +16,7 @@ use requests::{names, policies};
 
 use crate::cluster::joined::Joined;
 
-pub(crate) use counters::{FLOWS, Which, here, of_all};
+pub(crate) use counters::{FLOWS, FlowKind, here, of_all};
 
 /// Lets one party reach another. What is allowed already stays as it is.
 ///

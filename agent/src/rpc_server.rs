@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Asked, Call, Caller, encode};
+use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::services::traffic;
 use crate::{connectivity, docker_engine, networks, policies, ports, services};
 
@@ -43,7 +43,7 @@ pub(crate) async fn run(
 async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Failure> {
     let unknown = || Failure::bad_request("bad_request", "unknown or malformed RPC request");
     let malformed = |error: serde_json::Error| unknown().because(&error);
-    let Asked { call, nonce, arguments } = serde_json::from_slice(asked).map_err(malformed)?;
+    let RpcRequest { call, nonce, arguments } = serde_json::from_slice(asked).map_err(malformed)?;
     macro_rules! on {
         ($($call:expr, $arguments:pat => $answer:expr;)*) => {$(
             let known = Call::from($call);

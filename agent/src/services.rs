@@ -30,12 +30,12 @@ use requests::networks::check::is_physical;
 use requests::plan;
 
 use crate::cluster::rpc::{Call, Caller};
-use crate::networks::overlap::Site;
+use crate::networks::overlap::UnderlayMap;
 
 pub(crate) use drain::{
     DRAIN, drain_backend, drain_backend_for, drain_endpoint, drain_node, show_ends,
 };
-pub(crate) use pinning::{move_to, run as keep_homes};
+pub(crate) use pinning::{move_to, run as pin_services};
 
 /// Makes a project's networks and services what they should be, here or, on a worker, through a manager.
 ///
@@ -63,7 +63,7 @@ pub(crate) async fn apply(
     // A physical network is one that hosts reach already.
     let overlays = plan.create_networks.iter().filter(|network| !is_physical(network));
     let subnets: Vec<_> = overlays.flat_map(|network| network.subnets.clone()).collect();
-    if let Some(refusal) = Failure::several(Site::of(joined, &state).refusals(&subnets)) {
+    if let Some(refusal) = Failure::several(UnderlayMap::of(joined, &state).refusals(&subnets)) {
         return Err(refusal);
     }
     write::carry_out(caller, plan, request.dry_run).await

@@ -24,7 +24,7 @@ use overlay::kernel::Kernel;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::nodes;
-use crate::networks::overlap::Site;
+use crate::networks::overlap::UnderlayMap;
 use crate::state::{Agent, Phase};
 use problem::problem;
 
@@ -118,7 +118,8 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     records::quota_problems(problems, &state);
     members::manager_problems(problems, joined, &state, &members);
     networks::conflict_problems(problems, &state);
-    problems.extend(Site::of(joined, &state).overlaps().iter().map(networks::overlap_problem));
+    problems
+        .extend(UnderlayMap::of(joined, &state).overlaps().iter().map(networks::overlap_problem));
     problems.extend(networks::problems(joined, &state, &agent.local_node(joined, &state)));
     problems.extend(replicas::problems(&state, &agent.backends.unreachable.borrow()));
     services::conflict_problems(problems, &state);

@@ -58,7 +58,7 @@ impl Events {
             // in a large cluster it is a lot to look at, and mostly for nobody
             if self.0.receiver_count() > 0 {
                 let [before, after] =
-                    [&before, &after].map(|(state, members)| Seen::of(state, members));
+                    [&before, &after].map(|(state, members)| EventSnapshot::of(state, members));
                 for (subject, name, action) in before.changes(&after) {
                     self.announce(subject, name, action, None);
                 }
@@ -73,7 +73,7 @@ const BEHIND: usize = 256;
 
 /// What events are about: names by subject and id.
 #[derive(Default)]
-struct Seen {
+struct EventSnapshot {
     things: BTreeMap<(&'static str, String), String>,
     /// What of services is counted up with each change.
     revisions: BTreeMap<String, u64>,
@@ -83,7 +83,7 @@ struct Seen {
     liveness: BTreeMap<NodeId, (String, &'static str)>,
 }
 
-impl Seen {
+impl EventSnapshot {
     fn of(state: &ClusterState, members: &Members) -> Self {
         let mut seen = Self::default();
         for id in state.nodes.keys() {
@@ -183,14 +183,17 @@ impl Seen {
 mod tests {
     use super::*;
 
-    fn seen(things: &[(&'static str, &str)], liveness: &[(u8, &str, &'static str)]) -> Seen {
+    fn seen(
+        things: &[(&'static str, &str)],
+        liveness: &[(u8, &str, &'static str)],
+    ) -> EventSnapshot {
         let thing = |(subject, name): &(&'static str, &str)| {
             ((*subject, format!("id of {name}")), (*name).to_owned())
         };
         let live = |(id, name, word): &(u8, &str, &'static str)| {
             (NodeId::from_bytes([*id; 16]), ((*name).to_owned(), *word))
         };
-        Seen {
+        EventSnapshot {
             things: things.iter().map(thing).collect(),
             revisions: BTreeMap::new(),
             conflicted: BTreeSet::new(),
@@ -222,7 +225,7 @@ mod tests {
             seen
         };
         let none = seen(&[], &[]);
-        let said = |before: &Seen, after: &Seen| -> Vec<_> {
+        let said = |before: &EventSnapshot, after: &EventSnapshot| -> Vec<_> {
             before.changes(after).into_iter().map(|(_, _, action)| action).collect()
         };
         assert_eq!(said(&none, &at(1)), ["created"]);
@@ -238,7 +241,7 @@ mod tests {
             seen.conflicted.extend(conflicted.then(|| "id of shop_web".into()));
             seen
         };
-        let said = |before: &Seen, after: &Seen| before.changes(after);
+        let said = |before: &EventSnapshot, after: &EventSnapshot| before.changes(after);
         assert_eq!(said(&at(false), &at(true)), [("service", "shop_web".into(), "conflicted")]);
         assert_eq!(said(&at(true), &at(true)), []);
         assert_eq!(said(&at(true), &at(false)), [("service", "shop_web".into(), "settled")]);
@@ -253,7 +256,7 @@ mod tests {
             seen.managers.extend(manager.then(|| "id of h2".into()));
             seen
         };
-        let said = |before: &Seen, after: &Seen| before.changes(after);
+        let said = |before: &EventSnapshot, after: &EventSnapshot| before.changes(after);
         assert_eq!(said(&at(false), &at(true)), [("node", "h2".into(), "promoted")]);
         assert_eq!(said(&at(true), &at(false)), [("node", "h2".into(), "demoted")]);
         assert_eq!(said(&seen(&[], &[]), &at(true)), [("node", "h2".into(), "joined")]);

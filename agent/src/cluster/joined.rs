@@ -44,7 +44,7 @@ pub(crate) struct Joined {
     /// This node's WireGuard private key.
     pub(crate) tunnel_key: watch::Sender<SealKey>,
     /// The probe result for each peer that shares a network with this node.
-    pub(crate) peer_tunnels: watch::Sender<Arc<BTreeMap<NodeId, Answers>>>,
+    pub(crate) peer_tunnels: watch::Sender<Arc<BTreeMap<NodeId, TunnelStatus>>>,
     /// The records and the peers.
     pub(crate) gossip: Handle,
     /// This node's address allocator.
@@ -68,11 +68,11 @@ pub(crate) struct HostAccess {
 
 /// Whether a peer answers through the tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Answers {
-    No,
-    Yes,
+pub(crate) enum TunnelStatus {
+    Down,
+    Up,
     /// It does, after so many silences in a row that it counts only if it goes on until then.
-    Again {
+    Recovering {
         until: Instant,
     },
 }

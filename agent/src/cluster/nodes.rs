@@ -10,7 +10,7 @@ use gossip::{MemberState, Members};
 use requests::names::{find_node, full_name};
 
 use crate::cluster::joined::{Joined, not_written};
-use crate::cluster::reachability::{self, Host};
+use crate::cluster::reachability::{self, HostStatus};
 use crate::cluster::tokens::{parse_role, role_name};
 use crate::storage::recovery_key;
 
@@ -38,10 +38,10 @@ pub(crate) fn shown(joined: &Joined, id: NodeId, state: &ClusterState, members: 
         state: match member.map_or(MemberState::Unknown, |member| member.state) {
             _ if state.forked.contains_key(&id) => "forked",
             _ if this => "alive",
-            MemberState::Alive if host == Host::NoTunnel => "no-tunnel",
+            MemberState::Alive if host == HostStatus::NoTunnel => "no-tunnel",
             MemberState::Alive => "alive",
             MemberState::Suspect => "suspect",
-            MemberState::Down if host == Host::AgentLost => "agent-lost",
+            MemberState::Down if host == HostStatus::AgentLost => "agent-lost",
             MemberState::Down => "down",
             MemberState::Unknown => "unknown",
         }

@@ -30,16 +30,16 @@ use overlay::{NetnsKey, link_local};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use crate::cluster::joined::{Answers, Joined};
+use crate::cluster::joined::{Joined, TunnelStatus};
 use crate::runtime::watches::publish;
 use crate::storage::data_dir::write_whole;
-use detector::{Interest, Verdicts};
-use echo::Echo;
-use exited::Questions;
+use detector::{FailureDetector, Interest};
+use echo::EchoSocket;
+use exited::LivenessSocket;
 
 /// How the host of another member stands, as seen from here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Host {
+pub(crate) enum HostStatus {
     /// Its agent answers, or did a moment ago.
     Up,
     /// Its agent answers, and its kernel does not through the tunnel.
@@ -51,26 +51,27 @@ pub(crate) enum Host {
 }
 
 /// Says how the host of `node` stands.
-pub(crate) fn host(joined: &Joined, node: NodeId) -> Host {
-    let answers = joined.peer_tunnels.borrow().get(&node).map(|answers| *answers != Answers::No);
+pub(crate) fn host(joined: &Joined, node: NodeId) -> HostStatus {
+    let answers =
+        joined.peer_tunnels.borrow().get(&node).map(|answers| *answers != TunnelStatus::Down);
     match (joined.members().0.get(&node).map(|member| member.state), answers) {
-        _ if node == joined.id => Host::Up,
-        (Some(MemberState::Alive), Some(false)) => Host::NoTunnel,
-        (Some(MemberState::Down), Some(true)) => Host::AgentLost,
-        (Some(MemberState::Down), None) | (_, Some(false)) => Host::Lost,
-        _ => Host::Up,
+        _ if node == joined.id => HostStatus::Up,
+        (Some(MemberState::Alive), Some(false)) => HostStatus::NoTunnel,
+        (Some(MemberState::Down), Some(true)) => HostStatus::AgentLost,
+        (Some(MemberState::Down), None) | (_, Some(false)) => HostStatus::Lost,
+        _ => HostStatus::Up,
     }
 }
 
 /// Probes, and tells who is out of reach.
 #[derive(Debug)]
-pub(crate) struct Reach {
+pub(crate) struct Prober {
     unreachable: watch::Sender<Arc<Unreachable>>,
     /// Where the next agent finds who is.
     noted: PathBuf,
 }
 
-impl Reach {
+impl Prober {
     pub(crate) fn new(run_dir: &Path, unreachable: watch::Sender<Arc<Unreachable>>) -> Self {
         Self { unreachable, noted: run_dir.join(LOST) }
     }
@@ -79,8 +80,8 @@ impl Reach {
     pub(crate) async fn run(self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
         let mut kept = joined.host.local.clone();
-        let mut verdicts = Verdicts::after(self.unreachable.borrow().nodes.clone());
-        let mut echoes = Echoes::default();
+        let mut verdicts = FailureDetector::after(self.unreachable.borrow().nodes.clone());
+        let mut echoes = ProbeSockets::default();
         // what hosts without an agent have said to have ended, until its records are gone or they say otherwise
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
         // many peers answer each second: who they are is found once for each change
@@ -131,10 +132,10 @@ impl Reach {
                 };
                 let was_asked = |peer| paths.get(&peer).is_some_and(|on| on.contains_key(&network));
                 match answer {
-                    Answer::Alive(peer) if was_asked(peer) => {
+                    ProbeReply::Alive(peer) if was_asked(peer) => {
                         verdicts.answered(Instant::now(), peer)
                     }
-                    Answer::Ended(said) if was_asked(said.node) => {
+                    ProbeReply::Ended(said) if was_asked(said.node) => {
                         ended.retain(|id, _| !said.live.contains(id));
                         ended.extend(said.ended.into_iter().map(|id| (id, said.node)));
                     }
@@ -252,51 +253,51 @@ const TURN: Duration = Duration::from_millis(25);
 const LOST: &str = "unreachable";
 
 /// What a peer has answered.
-enum Answer {
+enum ProbeReply {
     /// Its kernel answers.
     Alive(NodeId),
     /// Its keeper says what has ended there.
-    Ended(exited::Answer),
+    Ended(exited::LivenessReply),
 }
 
 /// Sockets in each network of this host. An open one would keep its namespace alive, so they go with their networks.
 #[derive(Default)]
-struct Echoes {
-    sockets: BTreeMap<NetworkId, Sockets>,
+struct ProbeSockets {
+    sockets: BTreeMap<NetworkId, NetworkSockets>,
     failed: BTreeSet<NetworkId>,
 }
 
 /// Sockets that speak through the bridge as it was when they were opened.
-struct Sockets {
-    echo: Echo,
-    questions: Questions,
+struct NetworkSockets {
+    echo: EchoSocket,
+    questions: LivenessSocket,
     netns: FileId,
     /// Whether the last probe could not be sent: a bridge that was deleted and made anew has another index.
     failed: bool,
 }
 
-impl Sockets {
+impl NetworkSockets {
     fn open(path: &Path) -> io::Result<Self> {
-        let (echo, questions) = (Echo::open(path)?, Questions::open(path)?);
+        let (echo, questions) = (EchoSocket::open(path)?, LivenessSocket::open(path)?);
         Ok(Self { echo, questions, netns: FileId::of(path)?, failed: false })
     }
 }
 
-impl Echoes {
+impl ProbeSockets {
     fn keep(&mut self, kernel: &Kernel, here: &BTreeMap<NetworkId, u32>) {
         self.sockets.retain(|network, _| here.contains_key(network));
         self.failed.retain(|network| here.contains_key(network));
         for (network, vni) in here {
             // not there yet: the next turn tries again
             let Ok(path) = kernel.mounts().path(&NetnsKey::Network(*vni)) else { continue };
-            let stand = |sockets: &Sockets| {
+            let stand = |sockets: &NetworkSockets| {
                 !sockets.failed && FileId::of(&path).is_ok_and(|netns| netns == sockets.netns)
             };
             if self.sockets.get(network).is_some_and(stand) {
                 continue;
             }
             self.sockets.remove(network);
-            match Sockets::open(&path) {
+            match NetworkSockets::open(&path) {
                 Ok(sockets) => {
                     self.failed.remove(network);
                     self.sockets.insert(*network, sockets);
@@ -326,19 +327,19 @@ impl Echoes {
         peer: NodeId,
         endpoints: &[EndpointId],
     ) {
-        if let Some(Sockets { questions, .. }) = self.sockets.get_mut(&network) {
+        if let Some(NetworkSockets { questions, .. }) = self.sockets.get_mut(&network) {
             questions.ask(peer, router, endpoints);
         }
     }
 
     /// The next answer, from any network.
-    async fn answer(&self) -> (Answer, NetworkId) {
+    async fn answer(&self) -> (ProbeReply, NetworkId) {
         let waits = self.sockets.iter().map(|(network, sockets)| {
             Box::pin(async move {
                 let answer = tokio::select! {
                     // cancel-safe: what is not read stays in its socket
-                    peer = sockets.echo.answer() => Answer::Alive(peer),
-                    said = sockets.questions.answer() => Answer::Ended(said),
+                    peer = sockets.echo.answer() => ProbeReply::Alive(peer),
+                    said = sockets.questions.answer() => ProbeReply::Ended(said),
                 };
                 (answer, *network)
             })
@@ -358,7 +359,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_a_name_leads_to_is_probed_in_earnest() {
+    fn a_host_with_named_endpoints_is_probed_frequently() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         cluster.endpoint(1, app, "db", "10.0.0.2");

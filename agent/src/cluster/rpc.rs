@@ -26,7 +26,7 @@ pub(crate) struct Call<In, Out> {
 
 /// A call as it travels.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Asked<In> {
+pub(crate) struct RpcRequest<In> {
     pub(crate) call: String,
     pub(crate) nonce: [u8; 16],
     pub(crate) arguments: In,
@@ -84,7 +84,7 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
     }
 
     fn request(&self, arguments: &In, nonce: [u8; 16]) -> Request {
-        let asked = Asked { call: self.name.into(), nonce, arguments };
+        let asked = RpcRequest { call: self.name.into(), nonce, arguments };
         Request::Command(
             serde_json::to_vec(&asked).expect("RPC arguments have only string map keys"),
         )
@@ -252,7 +252,7 @@ mod tests {
     use desired::testing::{Cluster, member};
 
     #[test]
-    fn a_failure_survives_the_way_between_nodes() {
+    fn a_failure_round_trips_through_rpc() {
         let failure =
             Failure::unavailable("no_space", "nothing is free").because_of("h1").hint("wait");
         assert_eq!(decode::<()>(&encode(Err(failure.clone()))), Err(failure));

@@ -21,16 +21,16 @@ pub struct ProbeArgs {
 
 /// What was found of one other sandbox.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Found {
+pub(crate) struct ProbeResult {
     pub(crate) name: String,
     pub(crate) named: bool,
-    pub(crate) ipv4: Option<Way>,
-    pub(crate) ipv6: Option<Way>,
+    pub(crate) ipv4: Option<RoundTrip>,
+    pub(crate) ipv6: Option<RoundTrip>,
 }
 
 /// Packets there and back.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Way {
+pub(crate) struct RoundTrip {
     pub(crate) ms: f64,
     /// Bytes of the largest packet that this side sends.
     pub(crate) mtu: u32,
@@ -47,7 +47,7 @@ pub fn run(args: &ProbeArgs) -> io::Result<()> {
     let own = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT))
         .or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
     std::thread::spawn(move || answer(&own));
-    let found: Vec<Found> = std::thread::scope(|scope| {
+    let found: Vec<ProbeResult> = std::thread::scope(|scope| {
         let asked: Vec<_> = args.names.iter().map(|name| scope.spawn(|| reach(name))).collect();
         asked.into_iter().filter_map(|asked| asked.join().ok()).collect()
     });
@@ -66,11 +66,11 @@ fn answer(own: &UdpSocket) {
     }
 }
 
-fn reach(name: &str) -> Found {
+fn reach(name: &str) -> ProbeResult {
     let begun = Instant::now();
     // The others begin at about the same time: their names come one family after the other, and they answer a moment later.
     let (mut ipv4, mut ipv6, mut named) = (None, None, false);
-    while (ipv4.is_none() || ipv6.is_none()) && begun.elapsed() < PATIENCE {
+    while (ipv4.is_none() || ipv6.is_none()) && begun.elapsed() < TIMEOUT {
         let addresses = nss::addresses(name, PORT).unwrap_or_default();
         named |= !addresses.is_empty();
         for address in &addresses {
@@ -81,10 +81,10 @@ fn reach(name: &str) -> Found {
             std::thread::sleep(ANSWER);
         }
     }
-    Found { name: name.to_owned(), named, ipv4, ipv6 }
+    ProbeResult { name: name.to_owned(), named, ipv4, ipv6 }
 }
 
-fn echo(to: SocketAddr) -> io::Result<Way> {
+fn echo(to: SocketAddr) -> io::Result<RoundTrip> {
     let any =
         if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
@@ -104,7 +104,7 @@ fn echo(to: SocketAddr) -> io::Result<Way> {
     };
     let len = (mtu as usize).saturating_sub(headers);
     let whole = (0..TRIES).any(|_| exchange(&socket, len).is_ok());
-    Ok(Way { ms, mtu, whole })
+    Ok(RoundTrip { ms, mtu, whole })
 }
 
 /// Sends a packet that has not been sent before, and waits for it.
@@ -127,4 +127,4 @@ const TRIES: usize = 3;
 /// How long an answer may take.
 const ANSWER: Duration = Duration::from_millis(300);
 /// How long all others may take to be there.
-const PATIENCE: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(8);

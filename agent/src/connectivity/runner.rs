@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::probe::{Found, Way};
+use super::probe::{ProbeResult, RoundTrip};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call};
 
@@ -63,7 +63,7 @@ async fn from_sandbox(
     joined: &Joined,
     network: NetworkId,
     others: &[NodeId],
-) -> Result<Vec<Found>, Failure> {
+) -> Result<Vec<ProbeResult>, Failure> {
     let failed = |why: &str| {
         Failure::unavailable("no_sandbox", format!("cannot start the test sandbox: {}", why.trim()))
     };
@@ -83,7 +83,7 @@ async fn from_sandbox(
     if let Some(out) = out {
         let mut out = BufReader::new(out.take(MAX_FOUND));
         // an empty line says that it failed
-        drop(timeout(PATIENCE, out.read_line(&mut line)).await);
+        drop(timeout(TIMEOUT, out.read_line(&mut line)).await);
     }
     if let Ok(found) = serde_json::from_str(&line) {
         let mut states = joined.gossip.state();
@@ -114,7 +114,7 @@ async fn end(mut run: Child) {
     }
 }
 
-fn through(way: Way) -> Through {
+fn through(way: RoundTrip) -> Through {
     Through { ms: way.ms, mtu: way.mtu, whole: way.whole }
 }
 
@@ -142,7 +142,7 @@ fn name_of(node: NodeId) -> String {
 }
 
 /// How long a sandbox may take to stand and to try all others.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long one answers at most.
 const LIFETIME: Duration = Duration::from_secs(40);
 const GRACE: Duration = Duration::from_secs(2);

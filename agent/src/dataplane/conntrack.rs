@@ -32,13 +32,13 @@ use tokio::sync::watch;
 use tokio::task::coop::consume_budget;
 use tracing::{debug, warn};
 
-use crate::dataplane::reconcile::{Handle, Wanted};
+use crate::dataplane::reconcile::{Handle, Target};
 use crate::runtime::clock::until;
 use crate::runtime::watches::publish;
 
 /// Ends flows.
 #[derive(Debug)]
-pub(crate) struct Flows {
+pub(crate) struct ConntrackCleaner {
     /// Where they are.
     pub(crate) kernel: Kernel,
     /// What should be there, and when it is.
@@ -47,14 +47,14 @@ pub(crate) struct Flows {
     pub(crate) draining: watch::Sender<Arc<Draining>>,
 }
 
-impl Flows {
+impl ConntrackCleaner {
     /// Does so for the life of a membership.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let mut views = self.reconcile.wanted();
         let mut clocks = Clocks::new(Instant::now());
         let mut swept: Option<Namespaces> = None;
-        let mut again: Option<Again> = None;
-        let mut owed = Owed::new(Instant::now());
+        let mut again: Option<SecondSweep> = None;
+        let mut owed = DeferredSweeps::new(Instant::now());
         // without a view nothing ends
         while let Ok(Some(view)) = views.wait_for(Option::is_some).await.map(|view| view.clone()) {
             let now = Instant::now();
@@ -63,7 +63,7 @@ impl Flows {
             let new = rules.due(swept.as_ref());
             let changed = !new.is_empty();
             if changed {
-                self.reconcile.settled(PATIENCE).await;
+                self.reconcile.settled(TIMEOUT).await;
             }
             let mut due = new.clone();
             let due_again = again.take_if(|again| changed || again.at <= now);
@@ -71,7 +71,7 @@ impl Flows {
                 let both = due.remove(&ns).into_iter().fold(again, Due::and);
                 due.insert(ns, both);
             }
-            let made = Arc::new(Made::default());
+            let made = Arc::new(RuleCache::default());
             for (ns, due) in &due {
                 if self.may_have(ns, due) {
                     self.sweep(&clocks, &made, ns).await;
@@ -85,7 +85,7 @@ impl Flows {
             let in_sync = self.reconcile.status().in_sync;
             let (of, wait) = if in_sync { (new, SECOND_LOOK) } else { (due, OUT_OF_SYNC) };
             if !of.is_empty() {
-                again = Some(Again { of, at: Instant::now() + wait });
+                again = Some(SecondSweep { of, at: Instant::now() + wait });
             }
             if let Some(ns) = owed.take(Instant::now()) {
                 self.sweep(&clocks, &made, &ns).await;
@@ -112,7 +112,7 @@ impl Flows {
 
     /// Ends in one namespace what is to end. The rules are made when all flows are listed, of what was wanted before anybody could make them: no flow is
     /// of a backend that they do not know yet.
-    async fn sweep(&self, clocks: &Clocks, made: &Arc<Made>, ns: &NetnsKey) {
+    async fn sweep(&self, clocks: &Clocks, made: &Arc<RuleCache>, ns: &NetnsKey) {
         let (rules, key, views) = (OnceLock::new(), ns.clone(), self.reconcile.wanted());
         let (mut clocks, made) = (clocks.clone(), made.clone());
         let ended = self.kernel.forget_flows(ns, move |flow| {
@@ -137,18 +137,18 @@ impl Flows {
 }
 
 /// Namespaces to look at once more.
-struct Again {
+struct SecondSweep {
     of: BTreeMap<NetnsKey, Due>,
     at: Instant,
 }
 
 /// Sandboxes that were passed over.
-struct Owed {
+struct DeferredSweeps {
     since: BTreeMap<NetnsKey, Instant>,
     not_before: Instant,
 }
 
-impl Owed {
+impl DeferredSweeps {
     fn new(now: Instant) -> Self {
         Self { since: BTreeMap::new(), not_before: now }
     }
@@ -168,33 +168,34 @@ impl Owed {
 
 /// The rules of many namespaces, which are made together: anew only when something has changed since.
 #[derive(Default)]
-struct Made(Mutex<Option<Ready>>);
+struct RuleCache(Mutex<Option<CachedRules>>);
 
 /// Rules by namespace, and what they were made from.
-struct Ready {
-    view: Arc<Wanted>,
+struct CachedRules {
+    view: Arc<Target>,
     /// When a grace period is over, and others hold.
     until: Option<Instant>,
     rules: Arc<Namespaces>,
 }
 
-impl Made {
-    fn rules(&self, view: &Arc<Wanted>, clocks: &mut Clocks, now: Instant) -> Arc<Namespaces> {
+impl RuleCache {
+    fn rules(&self, view: &Arc<Target>, clocks: &mut Clocks, now: Instant) -> Arc<Namespaces> {
         let mut made = self.0.lock().expect("the rule cache is not poisoned");
-        let holds = |made: &&Ready| {
+        let holds = |made: &&CachedRules| {
             Arc::ptr_eq(&made.view, view) && made.until.is_none_or(|until| now < until)
         };
         if let Some(made) = made.as_ref().filter(holds) {
             return made.rules.clone();
         }
         let Ruled { rules, next, .. } = clocks.rule(&view.inputs, now);
-        let made = made.insert(Ready { view: view.clone(), until: next, rules: Arc::new(rules) });
+        let made =
+            made.insert(CachedRules { view: view.clone(), until: next, rules: Arc::new(rules) });
         made.rules.clone()
     }
 }
 
 /// How long the data plane may take to have the change; flows end after it all the same.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// From the first sweep to the second: longer than a packet is on its way through the rules.
 const SECOND_LOOK: Duration = Duration::from_millis(500);
 /// From one sandbox that was passed over to the next.
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_are_made_once_for_many_namespaces_and_anew_when_something_changes() {
+    fn rules_are_cached_until_their_inputs_change() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let web = cluster.service(0, app, "web", "10.0.0.100");
@@ -218,9 +219,9 @@ mod tests {
             let vni = cluster.state.networks[&app].body.vni;
             Arc::make_mut(&mut local.kept).uplinks.insert(vni, 0);
             let inputs = cluster.inputs(local);
-            Arc::new(Wanted { desired: desired::Memory::default().compute(&inputs).into(), inputs })
+            Arc::new(Target { desired: desired::Memory::default().compute(&inputs).into(), inputs })
         };
-        let (made, start) = (Made::default(), Instant::now());
+        let (made, start) = (RuleCache::default(), Instant::now());
         let mut clocks = Clocks::new(start);
         let before = view(&cluster);
         let mut ask = |view, now| made.rules(view, &mut clocks, now);
@@ -235,9 +236,9 @@ mod tests {
     }
 
     #[test]
-    fn of_those_passed_over_each_has_its_turn_however_often_others_are() {
+    fn deferred_sweeps_do_not_starve() {
         let mut now = Instant::now();
-        let mut owed = Owed::new(now);
+        let mut owed = DeferredSweeps::new(now);
         let all = ["a", "b", "c"].map(|name| NetnsKey::Sandbox(name.into()));
         assert_eq!(owed.next(), None);
         for first in all.iter().cycle().take(7) {
@@ -247,7 +248,7 @@ mod tests {
         }
     }
 
-    fn made_until(made: &Made) -> Option<Instant> {
+    fn made_until(made: &RuleCache) -> Option<Instant> {
         made.0.lock().expect("not poisoned").as_ref()?.until
     }
 }

@@ -43,7 +43,7 @@ pub(crate) async fn run(
             others = kept.wait_for(|kept| kept.held != held) => drop(others?),
             () = rules.changed() => {}
             () = others_than(&ours, &kernel, &mut links) => {}
-            () = sleep(LOOK_AGAIN) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
         // one look for many changes
         if cancel.run_until_cancelled(sleep_until(next)).await.is_none() {
@@ -87,7 +87,7 @@ fn tell(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>)
 }
 
 /// How often others' rules are looked at although no change was heard: legacy tables change in silence.
-const LOOK_AGAIN: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// From one look to the next, at least.
 const REST: Duration = Duration::from_secs(1);
 
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn looks_that_take_long_are_rare() {
+    fn slow_firewall_checks_run_less_often() {
         assert_eq!(rest_after(Duration::from_millis(20)), REST);
         assert_eq!(rest_after(Duration::from_secs(2)), Duration::from_secs(20));
     }

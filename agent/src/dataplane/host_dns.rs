@@ -21,11 +21,11 @@ use tokio::time::sleep;
 
 use crate::dataplane::reconcile::Handle;
 
-use resolved::Resolved;
+use resolved::ResolvedConfig;
 
 /// Tells them to whoever answers.
 #[derive(Debug)]
-pub(crate) struct Names {
+pub(crate) struct HostDns {
     /// What is known.
     pub(crate) reconcile: Handle,
     /// What the keeper should hold.
@@ -36,7 +36,7 @@ pub(crate) struct Names {
     pub(crate) transfer_keys: Vec<TransferKey>,
 }
 
-impl Names {
+impl HostDns {
     /// Keeps them current for the life of a membership.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         // Apart: systemd-resolved may be slow to hear, or not there.
@@ -67,14 +67,14 @@ impl Names {
     /// Has systemd-resolved ask there.
     async fn lead(&self) -> Option<()> {
         let mut views = self.reconcile.wanted();
-        let mut resolved = Resolved::new(self.listen);
+        let mut resolved = ResolvedConfig::new(self.listen);
         loop {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
             resolved.follow(&view.inputs.state, &view.inputs.local.kept).await;
             sleep(PAUSE).await;
             tokio::select! {
                 changed = views.changed() => changed.ok()?, // a watch: nothing is lost when the other arm wins
-                () = sleep(LOOK_AGAIN) => {} // it may have come, and links may
+                () = sleep(POLL_INTERVAL) => {} // it may have come, and links may
             }
         }
     }
@@ -98,4 +98,4 @@ const SHARE: u32 = 10;
 /// But no longer than this.
 const LONGEST: Duration = Duration::from_secs(2);
 /// How often systemd-resolved is looked after although nothing changed.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);

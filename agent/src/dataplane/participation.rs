@@ -117,7 +117,7 @@ mod tests {
     use desired::testing::Cluster;
 
     #[test]
-    fn what_is_missing_is_written_and_what_nothing_needs_is_ended() {
+    fn missing_participation_is_written_and_unused_is_deleted() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let old = cluster.network(0, "old", "10.0.1.0/24");

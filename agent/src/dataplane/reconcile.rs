@@ -34,10 +34,10 @@ use tracing::{debug, info, warn};
 
 use backoff::Backoff;
 pub(crate) use handle::Handle;
-use resync::Looks;
+use resync::ResyncSchedule;
 pub(crate) use status::ReconcileStatus;
-use status::{At, Failed};
-pub(crate) use target::{Causes, Wanted};
+use status::{Location, PassFailure};
+pub(crate) use target::{InputSources, Target};
 
 /// What the loop reads and writes.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub(crate) struct Reconciler {
     /// The kernel.
     pub(crate) kernel: Kernel,
     /// What it goes by.
-    pub(crate) causes: Causes,
+    pub(crate) causes: InputSources,
     /// What others have of it.
     pub(crate) handle: Handle,
     /// What the keeper should hold.
@@ -56,7 +56,7 @@ pub(crate) struct Reconciler {
 ///
 /// # Errors
 /// The kernel cannot be read.
-pub(crate) async fn plan(kernel: &Kernel, wanted: &Wanted) -> Result<Plan, ObserveError> {
+pub(crate) async fn plan(kernel: &Kernel, wanted: &Target) -> Result<Plan, ObserveError> {
     let look = kernel.observe_most(NodeState::from_intent(&wanted.desired.intent)).await?;
     Ok(plan::diff(&look.desired, &look.observed))
 }
@@ -71,10 +71,10 @@ impl Reconciler {
     async fn until(&mut self, cancel: CancellationToken) {
         let mut notices = self.kernel.notices().await;
         let mut failures = 0;
-        let mut memory = Memory {
-            repeats: Repeats::default(),
+        let mut memory = PassHistory {
+            repeats: RepeatedPlan::default(),
             backoff: Backoff::default(),
-            looks: Looks::new(Instant::now()),
+            looks: ResyncSchedule::new(Instant::now()),
             desired: desired::Memory::default(),
             served: Default::default(),
             left: None,
@@ -128,9 +128,9 @@ impl Reconciler {
     }
 
     /// One pass; says whether the kernel is now as desired.
-    async fn pass(&mut self, memory: &mut Memory, wanted: &Wanted, is_new: bool) -> bool {
+    async fn pass(&mut self, memory: &mut PassHistory, wanted: &Target, is_new: bool) -> bool {
         let desired = &*wanted.desired;
-        let failed = self.make_so(wanted, is_new, memory).await;
+        let failed = self.apply(wanted, is_new, memory).await;
         if is_new {
             self.tell_keeper(desired, memory);
         }
@@ -156,20 +156,25 @@ impl Reconciler {
     }
 
     /// Returns what failed, but for what is a single sandbox's affair: that goes to memory.
-    async fn make_so(&self, wanted: &Wanted, is_new: bool, memory: &mut Memory) -> Vec<Failed> {
+    async fn apply(
+        &self,
+        wanted: &Target,
+        is_new: bool,
+        memory: &mut PassHistory,
+    ) -> Vec<PassFailure> {
         let (desired, now) = (&wanted.desired, Instant::now());
         let resting = memory.backoff.resting(&memory.backoff.wanted(&desired.intent), now);
         self.kernel.leave_alone(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
         let Look { desired: wanted, observed, read, unseen } =
             match self.look(desired, memory).await {
                 Ok(look) => look,
-                Err(error) => return vec![Failed::everything(Chain(&error).to_string())],
+                Err(error) => return vec![PassFailure::everything(Chain(&error).to_string())],
             };
         debug!(?read, of = wanted.namespaces.len(), "observed namespaces");
-        let mut sandboxes: BTreeMap<String, Vec<Failed>> = BTreeMap::new();
+        let mut sandboxes: BTreeMap<String, Vec<PassFailure>> = BTreeMap::new();
         for (ns, error) in unseen {
             let NetnsKey::Sandbox(name) = ns else { continue };
-            let failed = Failed::in_sandbox(&name, Chain(&error).to_string());
+            let failed = PassFailure::in_sandbox(&name, Chain(&error).to_string());
             sandboxes.entry(name).or_default().push(failed);
         }
         let plan = plan::diff(&wanted, &observed);
@@ -178,7 +183,7 @@ impl Reconciler {
             debug!(steps = plan.steps.len(), "changing the data plane");
             let report = self.kernel.apply(&plan).await;
             for error in &report.failed {
-                let step = Failed::step(error);
+                let step = PassFailure::step(error);
                 let is_blocked = matches!(error.source, ApplyError::Blocked(_));
                 // what rests on something that failed for all is not the sandbox's fault
                 let follows = is_blocked && !failed.is_empty();
@@ -195,7 +200,7 @@ impl Reconciler {
         memory.left = Some(desired.clone());
         let (mut common, mut repaired) = (Plan::default(), BTreeMap::new());
         for step in plan.steps {
-            match At::of(&step).sandbox(desired) {
+            match Location::of(&step).sandbox(desired) {
                 Some(name) => _ = repaired.entry(name).or_insert(step),
                 None => common.steps.push(step),
             }
@@ -206,7 +211,7 @@ impl Reconciler {
             for (name, step) in repaired {
                 // once may be an engine that had not finished its interface when that was looked at first
                 if memory.repaired.insert(name.clone(), now).is_some() {
-                    sandboxes.entry(name).or_insert_with(|| vec![Failed::undone(&step)]);
+                    sandboxes.entry(name).or_insert_with(|| vec![PassFailure::undone(&step)]);
                 }
             }
         }
@@ -214,15 +219,19 @@ impl Reconciler {
         if common.is_empty() {
             memory.repeats.holds(now);
         } else if is_new {
-            memory.repeats = Repeats::default();
+            memory.repeats = RepeatedPlan::default();
         } else if failed.is_empty() && memory.repeats.count(common, Instant::now()) >= TOO_OFTEN {
-            failed.extend(memory.repeats.plan.steps.iter().map(Failed::undone));
+            failed.extend(memory.repeats.plan.steps.iter().map(PassFailure::undone));
         }
         failed
     }
 
     /// What should stand and what does, as far as they may differ.
-    async fn look(&self, desired: &Desired, memory: &mut Memory) -> Result<Look, ObserveError> {
+    async fn look(
+        &self,
+        desired: &Desired,
+        memory: &mut PassHistory,
+    ) -> Result<Look, ObserveError> {
         let (intent, now) = (&desired.intent, Instant::now());
         if memory.looks.is_due(now) {
             self.kernel.listen().await;
@@ -239,7 +248,7 @@ impl Reconciler {
     }
 
     /// Names follow the data plane: a new one is answered once it can be reached.
-    fn tell_keeper(&self, desired: &Desired, memory: &mut Memory) {
+    fn tell_keeper(&self, desired: &Desired, memory: &mut PassHistory) {
         let ((before, sandboxes), now) = (&mut memory.served, &desired.intent.sandboxes);
         for change in mem::replace(before, now.clone()).diff(now) {
             match change {
@@ -280,13 +289,13 @@ impl Reconciler {
 
 /// What the loop remembers of the passes before.
 #[derive(Debug)]
-struct Memory {
+struct PassHistory {
     desired: desired::Memory,
     /// The sandboxes that the keeper was told of, and where each is mounted.
     served: (OrdSet<String>, OrdMap<String, PathBuf>),
-    repeats: Repeats,
+    repeats: RepeatedPlan,
     backoff: Backoff,
-    looks: Looks,
+    looks: ResyncSchedule,
     /// What the last pass left; `None` if it did not get to see what stands, or there was none.
     left: Option<Arc<Desired>>,
     /// Sandboxes in which something was put right lately.
@@ -295,13 +304,13 @@ struct Memory {
 
 /// The same plan, carried out again and again: the kernel, or someone, undoes it.
 #[derive(Debug, Default)]
-struct Repeats {
+struct RepeatedPlan {
     plan: Plan,
     times: u32,
     last: Option<Instant>,
 }
 
-impl Repeats {
+impl RepeatedPlan {
     /// How many passes in a row had this plan.
     fn count(&mut self, plan: Plan, now: Instant) -> u32 {
         self.times = if plan == self.plan { self.times + 1 } else { 1 };

@@ -38,7 +38,7 @@ pub(crate) async fn run(
             // cancel-safe: a watch
             changed = states.changed() => changed?,
             // cancel-safe: a point in time
-            () = sleep(LOOK_AGAIN) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
     }
 }
@@ -79,6 +79,6 @@ async fn tell(joined: &Joined) -> Result<(), Failure> {
 
 /// How old a key may become.
 const LIFETIME: Duration = Duration::from_secs(30 * 86_400);
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the data plane may take to hear of a new one.
 const SETTLE: Duration = Duration::from_secs(5);

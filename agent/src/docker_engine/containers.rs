@@ -32,7 +32,7 @@ pub(crate) async fn has_containers(joined: &Joined, network: NetworkId) -> bool 
         let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };
         connect(&joined.host.docker_socket).await?.list_containers(Some(all)).await
     };
-    let Ok(Ok(containers)) = timeout(PATIENCE, listed).await else { return true };
+    let Ok(Ok(containers)) = timeout(TIMEOUT, listed).await else { return true };
     let attached = containers.into_iter().filter_map(|one| one.network_settings?.networks);
     let mut ids = attached.flatten().filter_map(|(_, settings)| settings.network_id);
     ids.any(|docker_id| known.get(&docker_id) == Some(&network))
@@ -49,7 +49,7 @@ pub(crate) async fn name_projects(joined: &Joined, in_use: &mut [PortInUse]) {
             .list_containers(None::<ListContainersOptions>)
             .await
     };
-    let Ok(Ok(containers)) = timeout(PATIENCE, listed).await else { return };
+    let Ok(Ok(containers)) = timeout(TIMEOUT, listed).await else { return };
     for taken in in_use.iter_mut().filter(|taken| taken.is_dockers()) {
         let has_it = |one: &&ContainerSummary| {
             let mut ports = one.ports.iter().flatten();
@@ -91,4 +91,4 @@ pub(crate) async fn nowhere_else(
 }
 
 /// How long Docker may take to list its containers.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);

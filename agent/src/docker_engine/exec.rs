@@ -59,7 +59,7 @@ impl Container {
             {
                 return docker;
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -163,7 +163,7 @@ fn container_in(groups: &str) -> Option<String> {
 }
 
 /// How often a Docker that does not answer is looked for.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often it is asked whether a command has ended.
 const SOON: Duration = Duration::from_millis(50);
 /// What Docker has not started by then it will not start.

@@ -32,12 +32,12 @@ pub(crate) struct DockerStatus {
     /// Whether Docker runs and answers.
     pub(crate) answers: bool,
     /// Networks that only one of them has.
-    pub(crate) troubles: Vec<Trouble>,
+    pub(crate) problems: Vec<DockerProblem>,
 }
 
 /// A problem, as `overlayd status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Trouble {
+pub(crate) struct DockerProblem {
     /// Its stable name.
     pub(crate) code: &'static str,
     /// What is wrong.
@@ -47,11 +47,11 @@ pub(crate) struct Trouble {
 }
 
 /// The containers that run, by their endpoints.
-pub(crate) type Containers = BTreeMap<EndpointId, Told>;
+pub(crate) type Containers = BTreeMap<EndpointId, ContainerInfo>;
 
 /// What Docker tells of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Told {
+pub(crate) struct ContainerInfo {
     /// Its id, all of it.
     pub(crate) id: String,
     /// Its health, if it has a `HEALTHCHECK`, or is paused.

@@ -17,7 +17,7 @@ pub async fn withdraw(socket: &Path) -> Vec<String> {
     if !may_connect(socket) {
         return Vec::new();
     }
-    let removed = timeout(PATIENCE, remove(socket)).await;
+    let removed = timeout(TIMEOUT, remove(socket)).await;
     let failed = removed.unwrap_or_else(|_| Ok(vec!["Docker did not respond in time".into()]));
     failed.unwrap_or_else(|error| vec![format!("Docker is not responding: {}", Chain(&error))])
 }
@@ -37,4 +37,4 @@ async fn remove(socket: &Path) -> Result<Vec<String>, bollard::errors::Error> {
 }
 
 /// How long all of it may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

@@ -23,7 +23,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::cluster::joined::Joined;
-use crate::networks::overlap::Site;
+use crate::networks::overlap::UnderlayMap;
 use crate::state::Agent;
 
 /// The subnet of a network that is about to be made.
@@ -65,7 +65,7 @@ pub(super) fn pool(
         ..NetworkRequest::default()
     })?;
     check_free_in(subnet, &state)?;
-    Site::of(joined, &state).refusals(&[subnet]).into_iter().next().map_or(Ok(subnet), Err)
+    UnderlayMap::of(joined, &state).refusals(&[subnet]).into_iter().next().map_or(Ok(subnet), Err)
 }
 
 /// The cluster's network that has this subnet, if Docker does not have it yet: this node is about to make it there.
@@ -81,7 +81,7 @@ pub(super) fn appearing<'a>(
 }
 
 fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Failure> {
-    let avoid = Site::of(joined, state).avoid();
+    let avoid = UnderlayMap::of(joined, state).avoid();
     proposed(state, joined.id, is_v6, &avoid, rand::random()).ok_or_else(|| {
         Failure::conflict("no_subnet", "the cluster's pool has no free subnet")
             .hint("choose a subnet with --subnet")

@@ -70,15 +70,15 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
 }
 
 /// Waits until an agent that has just started goes on in its cluster: an end that it refused would never be told again.
-async fn until_started(mut phase: watch::Receiver<Phase>, patience: Duration) {
+async fn until_started(mut phase: watch::Receiver<Phase>, max_wait: Duration) {
     let started = phase.wait_for(|phase| !matches!(phase, Phase::Starting));
-    let _ = timeout(patience, started).await;
+    let _ = timeout(max_wait, started).await;
 }
 
 /// Waits until this node knows its own log: after a boot Docker starts each container once, and leaves one that is refused dead.
-async fn until_known(mut own_log: watch::Receiver<OwnLog>, patience: Duration) {
+async fn until_known(mut own_log: watch::Receiver<OwnLog>, max_wait: Duration) {
     let known = own_log.wait_for(|own_log| *own_log != OwnLog::Asking);
-    let _ = timeout(patience, known).await;
+    let _ = timeout(max_wait, known).await;
 }
 
 /// One line, as `docker run` prints it.
@@ -312,10 +312,11 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
         // as with Docker's own drivers for such networks
         return Ok(json!({}));
     }
-    let ports = per_endpoint::settle(&joined, network, &wanted, false).await?;
+    let ports = per_endpoint::allocate(&joined, network, &wanted, false).await?;
     let body = EndpointBody { ports: ports.clone(), ..(**before).clone() };
     joined.write(vec![body.draft()]).await?;
-    if let Err(refusal) = per_endpoint::lead(agent, &joined, network, &ports).await {
+    if let Err(refusal) = per_endpoint::wait_until_published(agent, &joined, network, &ports).await
+    {
         joined.write(vec![before.draft()]).await?;
         return Err(refusal);
     }
@@ -331,7 +332,12 @@ async fn unpublish(agent: &Agent, request: &EndpointRef) -> Result<Value, Failur
     if let Some(endpoint) = own.filter(|endpoint| !endpoint.body.ports.is_empty()) {
         let body = EndpointBody { ports: Vec::new(), ..(*endpoint.body).clone() };
         joined.write(vec![body.draft()]).await?;
-        per_endpoint::let_go(&agent.dataplane.reconcile, &agent.keeper, &endpoint.body.ports).await;
+        per_endpoint::wait_until_released(
+            &agent.dataplane.reconcile,
+            &agent.keeper,
+            &endpoint.body.ports,
+        )
+        .await;
     }
     Ok(json!({}))
 }
@@ -522,7 +528,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_said_to_an_agent_that_starts_is_not_lost() {
+    async fn a_request_waits_while_the_agent_starts() {
         let phase = watch::Sender::new(Phase::Starting);
         let mut waiting = tokio::spawn(until_started(phase.subscribe(), Duration::MAX));
         assert!(timeout(Duration::from_millis(50), &mut waiting).await.is_err(), "it waits");

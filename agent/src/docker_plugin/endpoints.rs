@@ -37,7 +37,7 @@ pub(super) async fn end(
     tokio::spawn(async move {
         agent.dataplane.reconcile.settled(SETTLE).await;
         places.iter().for_each(|place| {
-            endpoints::let_go(&agent.dataplane.kernel, &agent.local, &place.sandbox)
+            endpoints::release_sandbox(&agent.dataplane.kernel, &agent.local, &place.sandbox)
         });
     });
     Ok(())

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::names::Container;
 use crate::cluster::joined::Joined;
-use crate::docker_engine::{Containers, DockerState, Told};
+use crate::docker_engine::{ContainerInfo, Containers, DockerState};
 
 /// Reads the words that `docker ps` has for a container: `Up 2 minutes (unhealthy)`. One that is paused answers nobody.
 pub(super) fn read(status: &str) -> Option<service::Health> {
@@ -24,7 +24,7 @@ pub(super) fn read(status: &str) -> Option<service::Health> {
 /// known to be healthy.
 pub(super) async fn tell(docker: &DockerState, joined: &Joined, containers: &[Container]) {
     let of = |container: &Container| {
-        let told = Told { id: container.id.clone(), health: container.health };
+        let told = ContainerInfo { id: container.id.clone(), health: container.health };
         let endpoints = container.endpoints.keys().copied();
         endpoints.map(move |id| (id, told.clone())).collect::<Vec<_>>()
     };

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_called_as_its_container_once_and_not_again() {
+    fn an_endpoint_is_named_after_its_container_with_one_write() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let id = cluster.endpoint(0, app, "x", "10.0.0.2");
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_that_are_too_long_are_left_out_and_keep_nobody_from_a_name() {
+    fn oversized_labels_are_dropped_without_affecting_the_name() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let id = cluster.endpoint(0, app, "x", "10.0.0.2");

@@ -15,8 +15,8 @@ use keeper::docker::{BORN, DRIVER, ENCRYPTED, MTU, NETWORK, half};
 use requests::networks::check::is_reserved;
 
 use super::create::encrypted;
-use crate::connectivity::is_passing;
-use crate::docker_engine::Trouble;
+use crate::connectivity::is_test_network;
+use crate::docker_engine::DockerProblem;
 
 /// What brings Docker and the cluster together.
 #[derive(Debug, Default, PartialEq)]
@@ -30,7 +30,7 @@ pub(super) struct Changes {
     /// Made in Docker, and to be made in the cluster, by Docker's ids.
     pub(super) adopt: Vec<(String, NetworkRequest)>,
     /// What cannot be.
-    pub(super) troubles: Vec<Trouble>,
+    pub(super) problems: Vec<DockerProblem>,
 }
 
 /// Compares what Docker lists with the cluster; `known` is that of the last time, `quiet` whether
@@ -72,8 +72,10 @@ pub(super) fn changes(
         }
     }
     there.extend(leaving.into_values());
-    let missing =
-        state.networks.values().filter(|n| !n.removing && !there.contains(&n.id) && !is_passing(n));
+    let missing = state
+        .networks
+        .values()
+        .filter(|n| !n.removing && !there.contains(&n.id) && !is_test_network(n));
     for network in missing.filter(|n| n.conflict.is_none() && n.body.subnet4.is_some()) {
         let name = &network.settings.name;
         if changes.adopt.iter().any(|(_, request)| request.name == *name) {
@@ -81,7 +83,7 @@ pub(super) fn changes(
             continue;
         }
         match in_the_way(network, &others) {
-            Some(trouble) => changes.troubles.push(trouble),
+            Some(trouble) => changes.problems.push(trouble),
             None => changes.make.push(network.id),
         }
     }
@@ -95,7 +97,7 @@ pub(super) fn of_user<'a>(state: &'a ClusterState, docker_id: &str) -> Option<&'
 }
 
 /// What keeps a network from appearing in Docker.
-fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<Trouble> {
+fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<DockerProblem> {
     let name = &network.settings.name;
     let title = |other: &models::Network| other.name.clone().unwrap_or_default();
     if let Some(other) = others.iter().find(|other| other.name.as_ref() == Some(name)) {
@@ -112,7 +114,7 @@ fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<Trouble>
             }
             None => replace(format!("docker network rm {name}")),
         };
-        return Some(Trouble {
+        return Some(DockerProblem {
             code: "docker_name_taken",
             message: format!(
                 "network {name} is missing from this host's Docker, which already has a network of that name with driver {driver}"
@@ -128,7 +130,7 @@ fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<Trouble>
         })
     };
     let other = title(bridges.clone().find(overlapping)?);
-    Some(Trouble {
+    Some(DockerProblem {
         code: "docker_subnet_taken",
         message: format!(
             "network {name} is missing from this host's Docker: its subnet overlaps Docker network {other}"
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_user_makes_in_docker_is_made_in_the_cluster_once_and_not_again_when_it_is_gone() {
+    fn a_docker_network_is_adopted_once_and_not_after_its_removal() {
         let mut cluster = Cluster::new(1);
         let id = "0123456789abcdef".repeat(4);
         let all = [listed(&id, "app", DRIVER, "10.0.0.0/24")];
@@ -262,11 +264,11 @@ mod tests {
         let id = cluster.network(0, "host", "10.0.0.0/24");
         let built_in = [listed("1", "host", "host", "172.17.0.0/16")];
         let found = changes(&cluster.state, &BTreeMap::new(), &built_in, false);
-        assert!(found.troubles[0].hint.contains(&format!("overlayd attach --network {id}")));
+        assert!(found.problems[0].hint.contains(&format!("overlayd attach --network {id}")));
     }
 
     #[test]
-    fn what_docker_has_of_its_own_is_named_and_left_alone() {
+    fn conflicting_docker_networks_are_reported_and_not_removed() {
         let mut cluster = Cluster::new(1);
         cluster.network(0, "app", "10.0.0.0/24");
         for (other, code) in [
@@ -275,7 +277,7 @@ mod tests {
         ] {
             let found = changes(&cluster.state, &BTreeMap::new(), &[other], false);
             assert_eq!(
-                (found.troubles[0].code, found.make.len(), found.remove.len()),
+                (found.problems[0].code, found.make.len(), found.remove.len()),
                 (code, 0, 0)
             );
         }

@@ -44,8 +44,8 @@ pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
                 }
             }
         }
-        let patience = if begun.elapsed() < SOON { OFTEN } else { SELDOM };
-        sleep(patience).await;
+        let max_wait = if begun.elapsed() < SOON { OFTEN } else { SELDOM };
+        sleep(max_wait).await;
     }
     let mounted = agent.local.update(|kept| {
         if let Some(engine) = kept.engines.get_mut(&id) {
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sandbox_is_named_after_its_place_if_that_is_a_name() {
+    fn a_sandbox_name_comes_from_a_valid_sandbox_key() {
         assert_eq!(name("/run/docker/netns/1a2b3c").as_deref(), Some("docker-1a2b3c"));
         for bad in ["", "/", "/run/..", "/run/a b", "/run/a-b"] {
             assert_eq!(name(bad), None, "{bad:?}");

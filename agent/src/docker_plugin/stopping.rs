@@ -15,9 +15,9 @@ use crate::services;
 
 /// Endpoints that were drained for it, and when.
 #[derive(Default)]
-pub(super) struct Ending(BTreeMap<EndpointId, Instant>);
+pub(super) struct StoppingContainers(BTreeMap<EndpointId, Instant>);
 
-impl Ending {
+impl StoppingContainers {
     /// Drains the endpoints of containers that these events tell to end.
     pub(super) async fn begin(
         &mut self,
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_that_ends_is_told_from_one_that_does_not() {
+    fn only_stop_signals_start_a_drain() {
         let event = |action: &str, signal: &str| EventMessage {
             action: Some(action.into()),
             actor: Some(EventActor {

@@ -23,11 +23,11 @@ use tracing::{debug, info, warn};
 use super::endpoints::{end, own_id};
 use super::mirror::wanted;
 use super::names::{self, Container};
-use super::stopping::Ending;
+use super::stopping::StoppingContainers;
 use super::{default_routes, health, networks, restart, sandbox};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
-use crate::docker_engine::{DockerStatus, Trouble, connect, is_up};
+use crate::docker_engine::{DockerProblem, DockerStatus, connect, is_up};
 use crate::networks::create;
 use crate::state::Agent;
 
@@ -56,8 +56,9 @@ pub(crate) async fn run(
         }
     }
     let (status, socket) = (agent.docker.status.clone(), agent.config.docker.socket.clone());
-    let (known, missing, ending) = (BTreeMap::new(), BTreeMap::new(), Ending::default());
-    let mut engine = Engine { agent, joined, known, missing, ending };
+    let (known, missing, ending) =
+        (BTreeMap::new(), BTreeMap::new(), StoppingContainers::default());
+    let mut engine = Synchronizer { agent, joined, known, missing, ending };
     let mut said = None;
     let looking = async {
         loop {
@@ -72,7 +73,7 @@ pub(crate) async fn run(
                 }
                 status.send_replace(Arc::default());
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     };
     tokio::select! {
@@ -83,17 +84,17 @@ pub(crate) async fn run(
     Ok(())
 }
 
-struct Engine {
+struct Synchronizer {
     agent: Arc<Agent>,
     joined: Arc<Joined>,
     /// Aliases of containers that were looked at, by the endpoints that they had then.
     known: BTreeMap<EndpointId, BTreeSet<String>>,
     /// Endpoints that Docker does not show, and since when.
     missing: BTreeMap<EndpointId, Instant>,
-    ending: Ending,
+    ending: StoppingContainers,
 }
 
-impl Engine {
+impl Synchronizer {
     /// Looks whenever something may have changed, until Docker ends.
     async fn follow(&mut self) -> Result<(), bollard::errors::Error> {
         let docker = connect(&self.agent.config.docker.socket).await?;
@@ -109,7 +110,7 @@ impl Engine {
         let mut states = self.joined.gossip.state();
         let networks = self.look(&docker, true).await?;
         restart::revive(&docker, &networks).await?;
-        let mut patience = SETTLED;
+        let mut max_wait = SETTLED;
         let mut quiet = false;
         loop {
             self.look(&docker, quiet).await?;
@@ -126,9 +127,9 @@ impl Engine {
                     changed = states.changed() => Ok(changed.is_ok()),
                 }
             };
-            let changed = timeout(patience, changed).await;
-            quiet = changed.is_err() && patience == LOOK_AGAIN;
-            patience = if changed.is_ok() { SETTLED } else { LOOK_AGAIN };
+            let changed = timeout(max_wait, changed).await;
+            quiet = changed.is_err() && max_wait == POLL_INTERVAL;
+            max_wait = if changed.is_ok() { SETTLED } else { POLL_INTERVAL };
             match changed {
                 Err(_) => {}
                 Ok(Ok(true)) => {
@@ -200,7 +201,7 @@ impl Engine {
                         format!("cannot add Docker network {name} to the cluster: {refusal}");
                     let rule = refusal.hint.map(|hint| format!(" ({hint})"));
                     let rule = rule.unwrap_or_default();
-                    changes.troubles.push(Trouble {
+                    changes.problems.push(DockerProblem {
                         code: "docker_network_apart",
                         message,
                         hint: format!("docker network rm {name}, then recreate it{rule}"),
@@ -227,7 +228,7 @@ impl Engine {
                     info!(network = name, "created the network in Docker");
                     changes.known.insert(made.id, network.id);
                 }
-                Err(error) => changes.troubles.push(Trouble {
+                Err(error) => changes.problems.push(DockerProblem {
                     code: "docker_refuses",
                     message: format!(
                         "network {name} is missing from this host's Docker, which refused to create it: {}",
@@ -237,11 +238,11 @@ impl Engine {
                 }),
             }
         }
-        let status = DockerStatus { answers: true, troubles: changes.troubles };
+        let status = DockerStatus { answers: true, problems: changes.problems };
         self.agent.docker.status.send_if_modified(|now| {
             let changed = **now != status;
             if changed {
-                for Trouble { message, .. } in &status.troubles {
+                for DockerProblem { message, .. } in &status.problems {
                     warn!("{message}");
                 }
                 *now = Arc::new(status);
@@ -347,13 +348,13 @@ fn endpoints(
 }
 
 /// How long after Docker was lost it is looked for again.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Events come in bursts.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Docker tells of a change before it lists it, as of a pause: this much later it is looked at once more.
 const SETTLED: Duration = Duration::from_secs(1);
 /// How often Docker is looked at although nothing seems to have changed.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a container may keep its aliases to itself; they are asked for again.
 const ALIASES: Duration = Duration::from_secs(3);
 /// Between the creation of an endpoint and the moment at which Docker shows it.

@@ -102,7 +102,7 @@ fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
 
 /// Ends what a crash or a reboot left, before the first attach. The caller holds `changing`: records without a sandbox, sandboxes without a record or without a process,
 /// and what an engine deleted while no agent answered.
-pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
+pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     let state = joined.state();
     let kept = agent.local.kept();
     let mut over: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -132,7 +132,7 @@ pub(crate) async fn withdraw_what_is_over(agent: &Agent, joined: &Joined) {
         Ok(mounted) => {
             for key in mounted {
                 if let NetnsKey::Sandbox(sandbox) = key {
-                    endpoints::let_go(&agent.dataplane.kernel, &agent.local, &sandbox);
+                    endpoints::release_sandbox(&agent.dataplane.kernel, &agent.local, &sandbox);
                 }
             }
         }
@@ -168,14 +168,14 @@ fn report_lost(agent: &Agent, state: &ClusterState, ids: &[EndpointId]) {
     agent.lost_endpoints.send_replace(names);
 }
 
-/// As [`withdraw_what_is_over`], as soon as this node knows all that it has written: its disk may be an old one.
-pub(crate) async fn withdraw_once_written(
+/// As [`remove_stale`], as soon as this node knows all that it has written: its disk may be an old one.
+pub(crate) async fn remove_stale_once_synced(
     agent: Arc<Agent>,
     joined: Arc<Joined>,
 ) -> anyhow::Result<()> {
     joined.gossip.own_log().wait_for(|own_log| *own_log != OwnLog::Asking).await?;
     let changing = agent.changing.lock().await;
-    withdraw_what_is_over(&agent, &joined).await;
+    remove_stale(&agent, &joined).await;
     drop(changing);
     std::future::pending().await
 }

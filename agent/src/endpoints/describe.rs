@@ -9,7 +9,7 @@ use gossip::ClusterState;
 use requests::names::{find_endpoint, own_name};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::reachability::{self, Host};
+use crate::cluster::reachability::{self, HostStatus};
 use crate::state::Agent;
 
 /// Every endpoint of the cluster, or this node's own, by network and name.
@@ -57,7 +57,7 @@ pub(super) fn shown(
         let (carried, left_out) = {
             let pass = agent.dataplane.reconcile.status();
             let left_out = pass.left_out.get(&body.id).filter(|_| local.is_some()).cloned();
-            (local.is_none() || pass.standing.contains(&body.id), left_out)
+            (local.is_none() || pass.ready.contains(&body.id), left_out)
         };
         match standing.shown(state, endpoint) {
             ("up", None) if left_out.is_some() => ("failed", left_out),
@@ -66,7 +66,7 @@ pub(super) fn shown(
                 let node = state.node_name(endpoint.node);
                 ("down", Some(format!("it has exited, and the agent on {node} is down")))
             }
-            ("up", None) if reachability::host(joined, endpoint.node) == Host::Lost => {
+            ("up", None) if reachability::host(joined, endpoint.node) == HostStatus::Lost => {
                 ("down", Some(format!("{} is unreachable", state.node_name(endpoint.node))))
             }
             shown => shown,

@@ -36,7 +36,7 @@ mod tests {
     use desired::testing::Cluster;
 
     #[test]
-    fn an_endpoint_is_what_is_asked_for_unless_something_of_it_is_another() {
+    fn a_repeated_request_matches_unless_a_field_differs() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.128.0.0/24");
         let web = cluster.endpoint(0, app, "web", "10.128.0.2");

@@ -12,7 +12,7 @@ use requests::names::{full_name, place};
 use tracing::{info, warn};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::reachability::{Host, host};
+use crate::cluster::reachability::{HostStatus, host};
 use crate::runtime::clock::unix_ms;
 
 /// Watches over names for the life of a membership.
@@ -54,7 +54,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
 
 /// When the last word of a host came of which nothing answers any more.
 fn lost_since(joined: &Joined, node: NodeId) -> Option<Hlc> {
-    if host(joined, node) != Host::Lost {
+    if host(joined, node) != HostStatus::Lost {
         return None;
     }
     let heard = joined.members().0.get(&node).and_then(|member| member.last_heard);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn who_loses_a_name_that_it_had_first_is_vouched_for_once_and_by_managers() {
+    fn only_managers_confirm_the_first_holder_and_only_once() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let victim = cluster.endpoint(1, app, "db", "10.0.0.2");
@@ -220,7 +220,7 @@ mod tests {
         assert!(disputes.look(&Arc::new(cluster.state.clone())).is_empty());
     }
     #[test]
-    fn who_was_first_once_does_not_keep_the_name_for_ever() {
+    fn the_first_holder_loses_priority_after_releasing_the_name() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let victim = cluster.endpoint(1, app, "db", "10.0.0.2");
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_does_not_take_all_that_can_be_said() {
+    fn one_node_cannot_fill_the_name_holders_record() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/16");
         let victim = cluster.endpoint(1, app, "db", "10.0.0.2");
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_a_dead_host_is_for_who_asks_after_its_death() {
+    fn a_dead_hosts_name_passes_only_to_a_later_claim() {
         let mut cluster = Cluster::new(3);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let old = cluster.endpoint(1, app, "db", "10.0.0.2");

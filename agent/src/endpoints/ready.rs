@@ -28,7 +28,7 @@ pub(crate) async fn wait_until_ready(
     let mut pending = "its interfaces are not programmed in the kernel";
     let ready = async {
         // These waits fail only when the agent shuts down.
-        passes.wait_for(|status| status.standing.contains(&id)).await.ok()?;
+        passes.wait_for(|status| status.ready.contains(&id)).await.ok()?;
         pending = "the keeper has not started its DNS server";
         keeper.wait_for(|status| serves_dns(status)).await.ok()?;
         pending = "the WireGuard tunnel of its network is not set up";

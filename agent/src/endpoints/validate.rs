@@ -184,7 +184,7 @@ mod tests {
     use desired::testing::Cluster;
 
     #[test]
-    fn a_name_is_one_endpoints_on_a_network() {
+    fn an_endpoint_name_is_unique_on_its_network() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.128.0.0/24");
         let db = cluster.network(0, "db", "10.128.1.0/24");
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wanted_mac_is_one_interfaces_and_nobody_elses() {
+    fn a_requested_mac_must_be_unicast_and_unused() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.128.0.0/24");
         let web = cluster.endpoint(0, app, "web", "10.128.0.2");

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_gone_is_looked_for_on_the_way_to_a_peer() {
+    fn a_lost_address_is_replaced_by_the_source_address_toward_a_peer() {
         let peer = "127.0.0.1:9".parse().expect("an address");
         // RFC 5737: no host has it
         let gone = "203.0.113.9".parse().expect("an address");
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_to_loopback_is_loopback() {
+    fn the_source_address_toward_loopback_is_loopback() {
         let peer = "127.0.0.1:9".parse().expect("an address");
         let source = toward(peer, 5).expect("lo is up");
         assert_eq!(source.to_string(), "127.0.0.1:5");

@@ -20,7 +20,7 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
         // cancel-safe: a notice, and a point in time
         tokio::select! {
             () = notices.changed() => {}
-            () = sleep(LOOK_AGAIN) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
         sleep(PAUSE).await;
         let Some(addresses) = elsewhere(&agent).await else { continue };
@@ -35,7 +35,7 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
         let Ok(passport) = resume::pause(&agent).await else { continue };
         while let Err(error) = resume(&agent, passport.clone(), peer).await {
             warn!(error = %Chain(&error), "cannot resume from the new address; retrying");
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -62,7 +62,7 @@ fn a_peer(joined: &Joined) -> Option<SocketAddr> {
 }
 
 /// The kernel tells of changes; this is for those that it does not tell.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
-const AGAIN: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// One look for many changes.
 const PAUSE: Duration = Duration::from_secs(1);

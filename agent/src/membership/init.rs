@@ -9,7 +9,7 @@ use gossip::{Body as _, ClusterLevel, Family, Hlc, Level, Passport, PublicKey, R
 use ipam::subnet::Pool;
 
 use super::phase::require_unjoined;
-use super::start::{Entry, enter};
+use super::start::{MemberSetup, enter};
 use super::underlay::{self, identity, reached_at, wanted_advertise};
 use crate::cluster::joined::Joined;
 use crate::cluster::{nodes, settings, tokens};
@@ -57,7 +57,8 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     })?;
     let passport = Passport(vec![genesis.clone()]);
     let records = vec![genesis];
-    let entry = Entry { socket, passport, records, reached, contacts: Vec::new(), fresh: true };
+    let entry =
+        MemberSetup { socket, passport, records, reached, contacts: Vec::new(), fresh: true };
     let joined = enter(agent, entry).await?;
     joined.write(vec![ClusterLevel { level: Level::CURRENT }.draft()]).await?;
     let encrypted = Some(request.encrypted);

@@ -14,7 +14,7 @@ use tracing::warn;
 
 use super::lease;
 use super::phase::{Joining, require_unjoined};
-use super::start::{Entry, enter, node_name};
+use super::start::{MemberSetup, enter, node_name};
 use super::underlay::{self, identity, reached_at, wanted_advertise};
 use crate::cluster::joined::Joined;
 use crate::cluster::{nodes, reconnect};
@@ -86,7 +86,7 @@ pub(crate) async fn join(
     }
     let _joining = Joining::begin(agent);
     let entry = tokio::select! {
-        entry = be_let_in(agent, request, &how, progress) => entry?,
+        entry = request_admission(agent, request, &how, progress) => entry?,
         // nothing is kept yet, so dropping the attempt undoes it
         () = progress.closed() => {
             return Err(Failure::unavailable("given_up", "the client cancelled the join"));
@@ -98,7 +98,7 @@ pub(crate) async fn join(
 }
 
 /// Why an attempt at one peer failed.
-enum Attempt {
+enum JoinFailure {
     /// Another peer, or another time, may do.
     Again(Failure),
     /// Nothing will do.
@@ -106,12 +106,12 @@ enum Attempt {
 }
 
 /// Asks one peer after the other until one lets this host in.
-async fn be_let_in(
+async fn request_admission(
     agent: &Arc<Agent>,
     request: &JoinRequest,
     how: &JoinHow,
     progress: &mpsc::Sender<JoinProgress>,
-) -> Result<Entry, Failure> {
+) -> Result<MemberSetup, Failure> {
     let seconds = match how {
         JoinHow::Token(_) => JOIN_SECONDS,
         JoinHow::Approval => APPROVAL_SECONDS,
@@ -124,8 +124,8 @@ async fn be_let_in(
             let attempt = ask_through(agent, request, peer, how, progress);
             let refusal = match tokio::time::timeout_at(deadline, attempt).await {
                 Ok(Ok(entry)) => return Ok(entry),
-                Ok(Err(Attempt::Final(refusal))) => return Err(refusal),
-                Ok(Err(Attempt::Again(refusal))) => refusal,
+                Ok(Err(JoinFailure::Final(refusal))) => return Err(refusal),
+                Ok(Err(JoinFailure::Again(refusal))) => refusal,
                 Err(_elapsed) => return Err(timed_out(request, how, last)),
             };
             let error = refusal.to_string();
@@ -145,23 +145,24 @@ async fn ask_through(
     peer: &str,
     how: &JoinHow,
     progress: &mpsc::Sender<JoinProgress>,
-) -> Result<Entry, Attempt> {
+) -> Result<MemberSetup, JoinFailure> {
     report(progress, JoinProgress::Contacting { peer: peer.to_owned() }).await;
     let address = resolve(peer).await.map_err(|error| {
         let message = format!("cannot resolve {peer} to an address");
-        Attempt::Again(Failure::unavailable("unknown_peer", message).because(&error))
+        JoinFailure::Again(Failure::unavailable("unknown_peer", message).because(&error))
     })?;
-    let identity = identity(agent).map_err(Attempt::Final)?;
-    let wanted = wanted_advertise(agent, request.advertise.as_deref()).map_err(Attempt::Final)?;
+    let identity = identity(agent).map_err(JoinFailure::Final)?;
+    let wanted =
+        wanted_advertise(agent, request.advertise.as_deref()).map_err(JoinFailure::Final)?;
     let reached = reached_at(agent, wanted, |port| advertise::toward(address, port))
-        .map_err(Attempt::Again)?;
+        .map_err(JoinFailure::Again)?;
     // before anyone is asked: what this host lacks would be noticed as a member only
     underlay::detect(&agent.dataplane.kernel, &reached.addresses())
         .await
-        .map_err(Attempt::Final)?;
-    underlay::check_vxlan(agent).await.map_err(Attempt::Final)?;
+        .map_err(JoinFailure::Final)?;
+    underlay::check_vxlan(agent).await.map_err(JoinFailure::Final)?;
     let socket =
-        underlay::bind(agent, reached.address.ip(), &identity).await.map_err(Attempt::Final)?;
+        underlay::bind(agent, reached.address.ip(), &identity).await.map_err(JoinFailure::Final)?;
     let (steps, mut seen) = mpsc::channel(8);
     let hello = JoinHello { name: node_name(agent) };
     let reporting = async {
@@ -176,7 +177,7 @@ async fn ask_through(
     let (admitted, ()) = tokio::join!(joining, reporting);
     let admitted = admitted.map_err(|error| refused(peer, &error))?;
     let (passport, records) = (admitted.passport, admitted.records);
-    Ok(Entry { socket, passport, records, reached, contacts: vec![address], fresh: true })
+    Ok(MemberSetup { socket, passport, records, reached, contacts: vec![address], fresh: true })
 }
 
 async fn report(progress: &mpsc::Sender<JoinProgress>, line: JoinProgress) {
@@ -191,14 +192,14 @@ fn shown(step: JoinStep) -> Option<JoinProgress> {
     }
 }
 
-fn refused(peer: &str, error: &net::JoinError) -> Attempt {
+fn refused(peer: &str, error: &net::JoinError) -> JoinFailure {
     let refusal =
         Failure::conflict(error.code(), format!("cannot join through {peer}")).because(error);
     let refusal = match error.hint() {
         Some(hint) => refusal.hint(hint),
         None => refusal,
     };
-    if error.is_final() { Attempt::Final(refusal) } else { Attempt::Again(refusal) }
+    if error.is_final() { JoinFailure::Final(refusal) } else { JoinFailure::Again(refusal) }
 }
 
 fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Failure>) -> Failure {

@@ -20,7 +20,7 @@ use tracing::{info, warn};
 
 use super::shutdown;
 use crate::cluster::joined::Joined;
-use crate::cluster::reachability::{self, Host};
+use crate::cluster::reachability::{self, HostStatus};
 use crate::state::Agent;
 
 /// Gives this node a lease of so many seconds.
@@ -41,17 +41,17 @@ pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
 
 /// Ends what is over, for the life of a membership.
 pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
-    let mut silences = Silences::default();
+    let mut silences = UnreachableSince::default();
     loop {
         tokio::time::sleep(LOOK).await;
         let (state, members) = (joined.state(), joined.members());
-        let goes_on = |node| reachability::host(&joined, node) == Host::AgentLost;
+        let goes_on = |node| reachability::host(&joined, node) == HostStatus::AgentLost;
         for node in silences.over(Instant::now(), silent(joined.id, &state, &members, goes_on)) {
             if node == joined.id {
                 let seconds = state.nodes.get(&node).and_then(|node| node.lease);
                 let seconds = seconds.unwrap_or_default();
                 let by = format!("its lease: no manager responded for {seconds} s");
-                return shutdown::put_out(agent, joined, by).await;
+                return shutdown::handle_removal(agent, joined, by).await;
             }
             info!(node = %state.node_name(node), "removing a node whose lease has expired");
             if let Err(error) = joined.gossip.remove(node).await {
@@ -87,9 +87,9 @@ fn silent(
 
 /// Since when nodes are silent.
 #[derive(Default)]
-struct Silences(BTreeMap<NodeId, Instant>);
+struct UnreachableSince(BTreeMap<NodeId, Instant>);
 
-impl Silences {
+impl UnreachableSince {
     /// Of those who are silent now, the ones who have been for longer than they may.
     fn over(&mut self, now: Instant, silent: BTreeMap<NodeId, Duration>) -> Vec<NodeId> {
         self.0.retain(|node, _| silent.contains_key(node));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_goes_without_managers_and_its_manager_removes_it() {
+    fn a_lease_expires_on_the_worker_and_on_its_manager() {
         assert_eq!(seen(2, [false, false, true, true], false), [2]);
         assert_eq!(seen(2, [false, true, true, false], false), [0_usize; 0], "one is enough");
         assert_eq!(seen(0, [true, true, false, true], false), [2]);
@@ -135,15 +135,15 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_removed_who_may_still_be_at_work() {
+    fn a_node_that_may_still_run_workloads_is_not_removed() {
         assert_eq!(seen(0, [true, false, false, true], false), [0_usize; 0], "a manager is away");
         assert_eq!(seen(0, [true, true, false, true], true), [0_usize; 0], "its agent is");
     }
 
     #[test]
-    fn silence_counts_from_its_beginning_and_anew_after_a_word() {
+    fn the_lease_timer_restarts_after_a_response() {
         let (node, lease) = (NodeId::from_bytes([1; 16]), Duration::from_secs(60));
-        let (start, mut silences) = (Instant::now(), Silences::default());
+        let (start, mut silences) = (Instant::now(), UnreachableSince::default());
         let mut at = |seconds, silent: bool| {
             let silent = silent.then_some((node, lease)).into_iter().collect();
             silences.over(start + Duration::from_secs(seconds), silent)

@@ -8,13 +8,13 @@ use gossip::Passport;
 use tracing::warn;
 
 use super::shutdown;
-use super::start::{Entry, enter};
-use super::underlay::{self, Reached, identity, reached_at};
+use super::start::{MemberSetup, enter};
+use super::underlay::{self, AdvertisedAddresses, identity, reached_at};
 use crate::cluster::joined::Joined;
 use crate::host::advertise;
 use crate::host::resolve::resolve;
 use crate::state::{Agent, Phase};
-use crate::storage::data_dir::Advertised;
+use crate::storage::data_dir::AdvertiseSetting;
 
 /// Goes on as the member that this host was before a restart or a [`pause`]; `peer` is where the others were then.
 ///
@@ -31,7 +31,7 @@ pub(crate) async fn resume(
     let reached = reached_today(agent, peer.or(contacts.first().copied()))?;
     let socket = underlay::bind(agent, reached.address.ip(), &identity).await?;
     let records = Vec::new();
-    enter(agent, Entry { socket, passport, records, reached, contacts, fresh: false }).await
+    enter(agent, MemberSetup { socket, passport, records, reached, contacts, fresh: false }).await
 }
 
 /// Stops this host's part in its cluster, until it is [resumed](resume). Its endpoints, and what they have open, stay.
@@ -56,10 +56,13 @@ pub(crate) async fn pause(agent: &Agent) -> Result<Passport, Failure> {
 ///
 /// # Errors
 /// There is no such address.
-pub(crate) fn reached_today(agent: &Agent, peer: Option<SocketAddr>) -> Result<Reached, Failure> {
+pub(crate) fn reached_today(
+    agent: &Agent,
+    peer: Option<SocketAddr>,
+) -> Result<AdvertisedAddresses, Failure> {
     let (given, found) = match agent.data_dir.advertised() {
-        Some(Advertised::Given(given)) => (Some(given), None),
-        Some(Advertised::Found(address)) => (None, Some(address)),
+        Some(AdvertiseSetting::Given(given)) => (Some(given), None),
+        Some(AdvertiseSetting::Found(address)) => (None, Some(address)),
         None => (None, None),
     };
     let wanted = agent.config.advertise.clone().or(given);

@@ -13,12 +13,12 @@ use crate::state::{Agent, Phase};
 /// Whether others have put this node out; ends its endpoints then. Runs for the life of a membership.
 pub(crate) async fn watch_removal(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let by = joined.gossip.removed().wait_for(Option::is_some).await?.clone();
-    put_out(agent, joined, by.unwrap_or_default()).await
+    handle_removal(agent, joined, by.unwrap_or_default()).await
 }
 
 /// Ends the part in the cluster of a node that is no member any more, by whom or what it is put out. For a task of the membership, which ends
 /// with that.
-pub(crate) async fn put_out(
+pub(crate) async fn handle_removal(
     agent: Arc<Agent>,
     joined: Arc<Joined>,
     by: String,

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
 use super::tasks::Tasks;
-use super::underlay::{self, Reached, identity};
+use super::underlay::{self, AdvertisedAddresses, identity};
 use crate::cluster::joined::{HostAccess, Joined, Underlay};
 use crate::cluster::locks::MemberLocks;
 use crate::runtime::lifetime::MemberLifetime;
@@ -20,18 +20,18 @@ use crate::state::{Agent, Phase};
 use crate::storage::data_dir::DISK_HINT;
 
 /// What a membership begins with.
-pub(super) struct Entry {
+pub(super) struct MemberSetup {
     pub(super) socket: Socket,
     pub(super) passport: Passport,
     pub(super) records: Vec<Record>,
-    pub(super) reached: Reached,
+    pub(super) reached: AdvertisedAddresses,
     pub(super) contacts: Vec<SocketAddr>,
     /// Whether this host is no member yet.
     pub(super) fresh: bool,
 }
 
 /// Keeps the passport and starts everything that a member runs. If that fails, a host that was no member is none.
-pub(super) async fn enter(agent: &Arc<Agent>, entry: Entry) -> Result<Arc<Joined>, Failure> {
+pub(super) async fn enter(agent: &Arc<Agent>, entry: MemberSetup) -> Result<Arc<Joined>, Failure> {
     let underlay = underlay::detect(&agent.dataplane.kernel, &entry.reached.addresses()).await?;
     let fresh = entry.fresh;
     let started = keep_and_start(agent, entry, underlay).await;
@@ -46,10 +46,10 @@ pub(super) async fn enter(agent: &Arc<Agent>, entry: Entry) -> Result<Arc<Joined
 
 async fn keep_and_start(
     agent: &Arc<Agent>,
-    entry: Entry,
+    entry: MemberSetup,
     underlay: Underlay,
 ) -> Result<Arc<Joined>, Failure> {
-    let Entry { socket, passport, records, reached, contacts, fresh } = entry;
+    let MemberSetup { socket, passport, records, reached, contacts, fresh } = entry;
     let disk = |error: &crate::storage::data_dir::DataDirError| Failure::internal("disk", error);
     let advertised = agent.data_dir.keep_advertised(&reached.advertised());
     if fresh {

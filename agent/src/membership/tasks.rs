@@ -9,15 +9,15 @@ use tokio::sync::mpsc;
 
 use super::{lease, shutdown};
 use crate::cluster::joined::Joined;
-use crate::cluster::reachability::Reach;
+use crate::cluster::reachability::Prober;
 use crate::cluster::reconnect;
-use crate::dataplane::conntrack::Flows;
-use crate::dataplane::host_dns::Names;
-use crate::dataplane::reconcile::{Causes, Reconciler};
+use crate::dataplane::conntrack::ConntrackCleaner;
+use crate::dataplane::host_dns::HostDns;
+use crate::dataplane::reconcile::{InputSources, Reconciler};
 use crate::dataplane::{participation, tunnel_key};
 use crate::endpoints::{cleanup, name_conflicts};
 use crate::networks::overlap;
-use crate::services::external::Outside;
+use crate::services::external::ExternalProber;
 use crate::services::health;
 use crate::state::Agent;
 use crate::{docker_plugin, ports, rpc_server, services};
@@ -41,8 +41,8 @@ impl Tasks<'_> {
         at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
         at_once.follow("removal", shutdown::watch_removal(agent.clone(), joined()));
         self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
-        ports::held::forget_what_fell(&agent.dataplane.kernel, &agent.local);
-        let outside = Outside::recall(&config.run_dir, agent.backends.unreachable.clone());
+        ports::held::clear_if_stale(&agent.dataplane.kernel, &agent.local);
+        let outside = ExternalProber::recall(&config.run_dir, agent.backends.unreachable.clone());
         self.spawn("reconcile", reconciler(agent, self.joined).run(cancel.clone()).map(Ok));
         let (intents, statuses) =
             (agent.keeper.intent.subscribe(), agent.keeper.status.subscribe());
@@ -51,15 +51,15 @@ impl Tasks<'_> {
         self.follow("events", agent.events.clone().follow(joined()));
         self.follow(
             "reach",
-            Reach::new(&config.run_dir, agent.backends.unreachable.clone()).run(joined()),
+            Prober::new(&config.run_dir, agent.backends.unreachable.clone()).run(joined()),
         );
         let (kernel, draining) = (agent.dataplane.kernel.clone(), agent.backends.draining.clone());
-        self.follow("flows", Flows { kernel, reconcile: reconcile(), draining }.run());
+        self.follow("flows", ConntrackCleaner { kernel, reconcile: reconcile(), draining }.run());
         self.follow("outside", outside.run(joined()));
         if *self.joined.gossip.own_log().borrow() == OwnLog::Asking {
-            self.follow("own-log", cleanup::withdraw_once_written(agent.clone(), joined()));
+            self.follow("own-log", cleanup::remove_stale_once_synced(agent.clone(), joined()));
         } else {
-            cleanup::withdraw_what_is_over(agent, self.joined).await;
+            cleanup::remove_stale(agent, self.joined).await;
         }
         self.follow("sandboxes", cleanup::run(agent.clone(), joined()));
         self.follow(
@@ -70,24 +70,24 @@ impl Tasks<'_> {
         if has_docker {
             self.spawn("docker", docker_plugin::run(agent.clone(), joined(), cancel.clone()));
         }
-        let ways = health::Ways {
+        let executors = health::Executors {
             run_dir: config.run_dir.clone(),
             docker: config.docker.socket.clone(),
             containers: agent.docker.containers.subscribe(),
         };
-        self.follow("health", health::run(joined(), ways, has_docker));
+        self.follow("health", health::run(joined(), executors, has_docker));
         self.follow("site", overlap::run(joined()));
         if let Some(listen) = config.dns.listen {
             let (keeper, transfer_keys) =
                 (agent.keeper.intent.clone(), config.dns.transfer_keys.clone());
-            let names = Names { reconcile: reconcile(), keeper, listen, transfer_keys };
+            let names = HostDns { reconcile: reconcile(), keeper, listen, transfer_keys };
             self.follow("host-names", names.run());
         }
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
         self.follow("disputes", name_conflicts::run(joined()));
         self.follow(
             "homes",
-            services::keep_homes(joined(), agent.backends.unreachable.subscribe()),
+            services::pin_services(joined(), agent.backends.unreachable.subscribe()),
         );
         self.follow("lease", lease::run(agent.clone(), joined()));
     }
@@ -136,7 +136,7 @@ fn reconciler(agent: &Arc<Agent>, joined: &Arc<Joined>) -> Reconciler {
     };
     Reconciler {
         kernel: agent.dataplane.kernel.clone(),
-        causes: Causes {
+        causes: InputSources {
             states: joined.gossip.state(),
             members: joined.gossip.members(),
             unreachable: agent.backends.unreachable.subscribe(),

@@ -11,7 +11,7 @@ use overlay::kernel::{Kernel, ProbeError};
 use crate::cluster::joined::Underlay;
 use crate::host::advertise::{self, AdvertiseError, resolve};
 use crate::state::Agent;
-use crate::storage::data_dir::Advertised;
+use crate::storage::data_dir::AdvertiseSetting;
 
 /// What a command says to advertise, else the configuration.
 ///
@@ -29,7 +29,7 @@ pub(crate) fn wanted_advertise(
 }
 
 /// Where others reach this host: as it was given, unless it was found, and what that is today.
-pub(crate) struct Reached {
+pub(crate) struct AdvertisedAddresses {
     given: Option<Advertise>,
     /// Address and port.
     pub(crate) address: SocketAddr,
@@ -37,17 +37,17 @@ pub(crate) struct Reached {
     pub(crate) others: Vec<SocketAddr>,
 }
 
-impl Reached {
+impl AdvertisedAddresses {
     /// All addresses, the best first.
     pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         [self.address].iter().chain(&self.others).map(SocketAddr::ip).collect()
     }
 
     /// As it is kept for the next start.
-    pub(crate) fn advertised(&self) -> Advertised {
+    pub(crate) fn advertised(&self) -> AdvertiseSetting {
         match &self.given {
-            Some(given) => Advertised::Given(given.clone()),
-            None => Advertised::Found(self.address.ip()),
+            Some(given) => AdvertiseSetting::Given(given.clone()),
+            None => AdvertiseSetting::Found(self.address.ip()),
         }
     }
 }
@@ -60,13 +60,17 @@ pub(crate) fn reached_at(
     agent: &Agent,
     wanted: Option<Advertise>,
     otherwise: impl FnOnce(u16) -> Result<SocketAddr, AdvertiseError>,
-) -> Result<Reached, Failure> {
+) -> Result<AdvertisedAddresses, Failure> {
     let port = gossip_port(agent);
     let found = match &wanted {
         Some(given) => resolve(given, port),
         None => otherwise(port).map(|address| vec![address]),
     };
-    let found = found.map(|mut all| Reached { given: wanted, address: all.remove(0), others: all });
+    let found = found.map(|mut all| AdvertisedAddresses {
+        given: wanted,
+        address: all.remove(0),
+        others: all,
+    });
     found.map_err(|error| {
         Failure::bad_request("no_address", "cannot determine the address to advertise to peers")
             .because(&error)

@@ -27,7 +27,7 @@ pub(crate) async fn run(agent: Arc<Agent>, at: SocketAddr) -> anyhow::Result<()>
     let listener = bind(&agent, at).await;
     let router = Router::new()
         .route("/metrics", get(latest))
-        .with_state(Arc::new(Latest { agent, text: Mutex::default() }));
+        .with_state(Arc::new(MetricsCache { agent, text: Mutex::default() }));
     let room = Arc::new(Semaphore::new(CONNECTIONS));
     loop {
         let permit = room.clone().acquire_owned().await?;
@@ -41,7 +41,7 @@ pub(crate) async fn run(agent: Arc<Agent>, at: SocketAddr) -> anyhow::Result<()>
             http.timer(TokioTimer::new()).header_read_timeout(ASKED).keep_alive(false);
             let connection = http.serve_connection(TokioIo::new(stream), service);
             // whoever is slower has to come again
-            let _ = timeout(PATIENCE, connection).await;
+            let _ = timeout(TIMEOUT, connection).await;
             drop(permit);
         });
     }
@@ -63,16 +63,16 @@ async fn bind(agent: &Agent, at: SocketAddr) -> TcpListener {
             warn!(%at, error, "cannot listen for metrics requests; retrying");
             agent.metrics_error.send_replace(Some(error));
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-struct Latest {
+struct MetricsCache {
     agent: Arc<Agent>,
     text: Mutex<Option<(Instant, Bytes)>>,
 }
 
-async fn latest(State(latest): State<Arc<Latest>>) -> impl IntoResponse {
+async fn latest(State(latest): State<Arc<MetricsCache>>) -> impl IntoResponse {
     let mut last = latest.text.lock().await;
     let text = match &*last {
         Some((at, text)) if at.elapsed() < FRESH => text.clone(),
@@ -90,9 +90,9 @@ const CONNECTIONS: usize = 64;
 /// How long somebody who has connected may take to ask: others wait for his place.
 const ASKED: Duration = Duration::from_secs(2);
 /// How long one lasts at most.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How old an answer may be.
 const FRESH: Duration = Duration::from_secs(1);
 /// After a failure to accept: what is lacking may come back.
 const PAUSE: Duration = Duration::from_millis(100);
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);

@@ -42,7 +42,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
         // cancel-safe: a notice, and a point in time
         tokio::select! {
             () = notices.changed() => {}
-            () = sleep(LOOK_AGAIN) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
         // one look for many changes
         sleep(PAUSE).await;
@@ -74,10 +74,10 @@ fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
 }
 
 /// All that members reach or are reached at, as one node knows it.
-pub(crate) struct Site<'a> {
+pub(crate) struct UnderlayMap<'a> {
     state: &'a ClusterState,
     own: NodeId,
-    reached: Vec<Reached>,
+    reached: Vec<UnderlayPrefix>,
 }
 
 /// A subnet of an existing network that overlaps the underlay.
@@ -91,23 +91,23 @@ pub(crate) struct Overlap {
 }
 
 /// Addresses that mean machines outside the cluster, or a member.
-struct Reached {
+struct UnderlayPrefix {
     node: NodeId,
     net: IpNet,
-    what: What,
+    what: PrefixKind,
     /// This node, a manager, or what the cluster itself needs says so.
     certain: bool,
 }
 
 /// In the order in which they explain most.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum What {
+enum PrefixKind {
     Route,
     Resolver,
     Address,
 }
 
-impl<'a> Site<'a> {
+impl<'a> UnderlayMap<'a> {
     /// The site as this node sees it now.
     pub(crate) fn of(joined: &Joined, state: &'a ClusterState) -> Self {
         Self::new(state, joined.id, &here(&joined.host.dns_upstreams))
@@ -118,15 +118,15 @@ impl<'a> Site<'a> {
         for (id, node) in &state.nodes {
             let certain = *id == own || node.role == Role::Manager;
             let mut add =
-                |what, net, certain| reached.push(Reached { node: *id, net, what, certain });
+                |what, net, certain| reached.push(UnderlayPrefix { node: *id, net, what, certain });
             if let Some(facts) = &node.facts {
                 for address in facts.addresses() {
-                    add(What::Address, address.ip().into(), true);
+                    add(PrefixKind::Address, address.ip().into(), true);
                 }
             }
             let around = if *id == own { here } else { &node.surroundings };
-            around.resolvers.iter().for_each(|ip| add(What::Resolver, (*ip).into(), certain));
-            around.routes.iter().for_each(|net| add(What::Route, *net, certain));
+            around.resolvers.iter().for_each(|ip| add(PrefixKind::Resolver, (*ip).into(), certain));
+            around.routes.iter().for_each(|net| add(PrefixKind::Route, *net, certain));
         }
         reached.sort_by_key(|reached| (reached.node != own, reached.what));
         Self { state, own, reached }
@@ -179,21 +179,21 @@ impl<'a> Site<'a> {
         overlaps
     }
 
-    fn shown(&self, reached: &Reached) -> String {
+    fn shown(&self, reached: &UnderlayPrefix) -> String {
         let whose = match reached.node == self.own {
             true => "this host's".to_owned(),
             false => format!("{}'s", self.state.node_name(reached.node)),
         };
         let address = reached.net.addr();
         match reached.what {
-            What::Address => format!("{whose} address {address}"),
-            What::Resolver => format!("{whose} DNS server {address}"),
-            What::Route => format!("{whose} route to {}", reached.net),
+            PrefixKind::Address => format!("{whose} address {address}"),
+            PrefixKind::Resolver => format!("{whose} DNS server {address}"),
+            PrefixKind::Route => format!("{whose} route to {}", reached.net),
         }
     }
 }
 
-impl Reached {
+impl UnderlayPrefix {
     /// Whether nobody may choose such a subnet. All that one worker can say together is a small part of the private ranges.
     fn refuses(&self) -> bool {
         let shortest = if self.net.addr().is_ipv4() { NEAR } else { 48 };
@@ -208,7 +208,7 @@ const NEAR: u8 = 16;
 /// So much of what a network hides is named.
 const SHOWN: usize = 3;
 /// Name servers change without a notice.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Changes come in bursts.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -240,7 +240,7 @@ mod tests {
             around(&["10.3.0.0/16", "172.16.0.0/12"], &[]),
         );
         let here = around(&["10.4.0.0/14"], &[]);
-        let site = Site::new(&cluster.state, cluster.node(0), &here);
+        let site = UnderlayMap::new(&cluster.state, cluster.node(0), &here);
         let refused = |net: &str| {
             let refusals = site.refusals(&[net.parse().expect("a subnet")]);
             refusals.first().map(ToString::to_string)
@@ -264,7 +264,7 @@ mod tests {
         let mut cluster = cluster(around(&["10.9.0.0/25"], &["10.9.0.53"]), around(&[], &[]));
         cluster.network(0, "app", "10.9.0.0/24");
         cluster.network(0, "db", "10.8.0.0/24");
-        let site = Site::new(&cluster.state, cluster.node(0), &Surroundings::default());
+        let site = UnderlayMap::new(&cluster.state, cluster.node(0), &Surroundings::default());
         let overlap = Overlap {
             network: "app".into(),
             subnet: "10.9.0.0/24".parse().expect("a subnet"),

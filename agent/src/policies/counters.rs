@@ -20,11 +20,11 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
 
 /// Asks a node for the flows that it has counted.
-pub(crate) const FLOWS: Call<Which, Vec<Row>> = Call::new("flows");
+pub(crate) const FLOWS: Call<FlowKind, Vec<Row>> = Call::new("flows");
 
 /// Which flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Which {
+pub(crate) enum FlowKind {
     /// Those that policies refused.
     Refused,
     /// Those that were seen on watched networks.
@@ -47,7 +47,7 @@ pub(crate) struct Row {
 ///
 /// # Errors
 /// This node's own namespaces cannot be read.
-pub(crate) async fn of_all(joined: &Joined, which: Which) -> Result<Flows, Failure> {
+pub(crate) async fn of_all(joined: &Joined, which: FlowKind) -> Result<Flows, Failure> {
     let own = here(&joined.host.kernel, which).await?;
     let (answers, silent) = FLOWS.ask_all(joined, &which).await;
     let state = joined.state();
@@ -63,12 +63,12 @@ pub(crate) async fn of_all(joined: &Joined, which: Which) -> Result<Flows, Failu
 ///
 /// # Errors
 /// Its namespaces cannot be listed.
-pub(crate) async fn here(kernel: &Kernel, which: Which) -> Result<Vec<Row>, Failure> {
+pub(crate) async fn here(kernel: &Kernel, which: FlowKind) -> Result<Vec<Row>, Failure> {
     let listed = kernel.mounts().list();
     let listed = listed.map_err(|error| Failure::internal("observe", &io::Error::other(error)))?;
     let (family, sets) = match which {
-        Which::Refused => (Family::Inet, REFUSED),
-        Which::Seen => (Family::Bridge, SEEN),
+        FlowKind::Refused => (Family::Inet, REFUSED),
+        FlowKind::Seen => (Family::Bridge, SEEN),
     };
     let mut rows = Vec::new();
     for ns in listed {

@@ -68,7 +68,7 @@ pub(crate) async fn run(
 }
 
 /// Returns when this host publishes every port that it should, or knows why not; or when `patience` is over.
-pub(crate) async fn settled(agent: &Agent, joined: &Joined, patience: Duration) {
+pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) {
     let settled = async {
         if let Err(error) =
             participation::follow(joined, &agent.local, &agent.dataplane.reconcile).await
@@ -76,7 +76,7 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, patience: Duration) 
             warn!(%error, "cannot update network participation; publishing ports is delayed");
         }
         // this pass finds out which ports are wanted
-        agent.dataplane.reconcile.settled(patience).await;
+        agent.dataplane.reconcile.settled(max_wait).await;
         let (mut statuses, mut kept) = (agent.keeper.status.subscribe(), agent.local.watch());
         loop {
             let known = {
@@ -96,15 +96,15 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, patience: Duration) 
             }
         }
         // and this one brings what is held into the tables
-        agent.dataplane.reconcile.settled(patience).await;
+        agent.dataplane.reconcile.settled(max_wait).await;
     };
     // whoever waits for it is told no more than that it was asked for
-    let _ = timeout(patience, settled).await;
+    let _ = timeout(max_wait, settled).await;
 }
 
 /// What was held before a restart counts while the data plane of then stands. After a boot or a teardown it does not: by now
 /// another process may have the port, whose traffic would be taken.
-pub(crate) fn forget_what_fell(kernel: &Kernel, local: &LocalStore) {
+pub(crate) fn clear_if_stale(kernel: &Kernel, local: &LocalStore) {
     let mounted = kernel.mounts().list();
     let stands = |keys: Vec<_>| keys.iter().any(|key| matches!(key, NetnsKey::Network(_)));
     if mounted.map_or(true, stands) {
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keeper_that_is_away_takes_nothing_back_but_somebody_who_came_meanwhile_does() {
+    fn ports_stay_held_without_a_keeper_unless_another_process_binds_them() {
         let before = ports(&[80, 443]);
         let intent = wanted(&[80, 443]);
         assert_eq!(after(&before, &intent, &KeeperStatus::default()), before);

@@ -33,7 +33,7 @@ use crate::state::Agent;
 ///
 /// # Errors
 /// They cannot be published here, or somebody has one: says who.
-pub(crate) async fn settle(
+pub(crate) async fn allocate(
     joined: &Joined,
     network: &Network,
     requests: &[PortRequest],
@@ -45,7 +45,7 @@ pub(crate) async fn settle(
     let (state, interfaces) = (joined.state(), interfaces::interfaces());
     let held = joined.host.local.borrow().held.clone();
     let others = others(&state, joined.id, network.id);
-    let mut avoid = Avoid::new();
+    let mut avoid = ExcludedPorts::new();
     loop {
         let ports = choose(requests, &others, &avoid, rand::random())?;
         let mut asked = Vec::new();
@@ -75,7 +75,7 @@ pub(crate) async fn settle(
 ///
 /// # Errors
 /// The keeper does not hold them: says who has one, if somebody does.
-pub(crate) async fn lead(
+pub(crate) async fn wait_until_published(
     agent: &Agent,
     joined: &Joined,
     network: &Network,
@@ -87,7 +87,7 @@ pub(crate) async fn lead(
     let interfaces = interfaces::interfaces();
     let wanted = ports.iter().flat_map(|port| host_ports(port, Some(network), &interfaces));
     let wanted: BTreeSet<_> = wanted.collect();
-    held::settled(agent, joined, PATIENCE).await;
+    held::settled(agent, joined, TIMEOUT).await;
     if wanted.is_subset(&agent.local.kept().held) {
         return Ok(());
     }
@@ -101,9 +101,13 @@ pub(crate) async fn lead(
 }
 
 /// Returns when the keeper holds none of these ports any more, but for those that a service publishes here as well.
-pub(crate) async fn let_go(reconcile: &Handle, keeper: &KeeperState, ports: &[PublishedPort]) {
+pub(crate) async fn wait_until_released(
+    reconcile: &Handle,
+    keeper: &KeeperState,
+    ports: &[PublishedPort],
+) {
     // this pass finds out which those are
-    reconcile.settled(PATIENCE).await;
+    reconcile.settled(TIMEOUT).await;
     let intent = keeper.intent.borrow().clone();
     let is_left = |held: &HostPort| {
         let is_wanted = intent
@@ -114,7 +118,7 @@ pub(crate) async fn let_go(reconcile: &Handle, keeper: &KeeperState, ports: &[Pu
     let mut keeper = keeper.status.subscribe();
     let free = keeper.wait_for(|status| !status.held.iter().any(is_left));
     // whoever wants them next is told if they are not
-    let _ = timeout(PATIENCE, free).await;
+    let _ = timeout(TIMEOUT, free).await;
 }
 
 /// What endpoints publish themselves, by node.
@@ -159,21 +163,21 @@ pub(crate) fn in_the_way(
 pub(crate) type OwnPort<'a> = (&'a Endpoint, &'a PublishedPort);
 
 /// A port that somebody publishes on this node.
-struct Other<'a> {
+struct ExistingPort<'a> {
     port: &'a PublishedPort,
     by: String,
     /// It is a service's of the same network, and may be the new endpoint's as well.
     is_shared: bool,
 }
 
-impl Other<'_> {
+impl ExistingPort<'_> {
     fn is_in_the_way_of(&self, port: &PublishedPort) -> bool {
         self.port.overlaps(port) && !(self.is_shared && self.port.covers(port))
     }
 }
 
 /// All that a node publishes, as a new endpoint on `network` finds it. What another endpoint leaves to a service is the service's.
-fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<Other<'a>> {
+fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<ExistingPort<'a>> {
     let ports = published_on(state, node, |_| true).into_iter();
     let other = |on: NodePort<'a>| {
         let (by, is_shared) = match on.publisher {
@@ -186,7 +190,7 @@ fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<
                 (format!("endpoint {}", full_name(state.endpoints.get(&id)?, state)), false)
             }
         };
-        Some(Other { port: on.port, by, is_shared })
+        Some(ExistingPort { port: on.port, by, is_shared })
     };
     ports.filter_map(other).collect()
 }
@@ -195,8 +199,8 @@ fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<
 /// port is not used again at once.
 fn choose(
     requests: &[PortRequest],
-    others: &[Other<'_>],
-    avoid: &Avoid,
+    others: &[ExistingPort<'_>],
+    avoid: &ExcludedPorts,
     begin: u16,
 ) -> Result<Vec<PublishedPort>, Failure> {
     if requests.iter().any(|request| !request.nodes.is_empty()) {
@@ -286,10 +290,10 @@ fn nowhere(port: &PublishedPort, network: &Network) -> Failure {
 }
 
 /// How long the keeper may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Ports that are not chosen.
-type Avoid = BTreeSet<(Protocol, u16)>;
+type ExcludedPorts = BTreeSet<(Protocol, u16)>;
 
 #[cfg(test)]
 mod tests {
@@ -318,7 +322,7 @@ mod tests {
     #[test]
     fn given_ports_are_taken_as_they_are_and_free_ones_are_found_beside_them() {
         let web = PublishedPort { count: 2, ..PublishedPort::new(8000, 80) };
-        let others = [Other { port: &web, by: "service web".into(), is_shared: false }];
+        let others = [ExistingPort { port: &web, by: "service web".into(), is_shared: false }];
         let chosen = |requests: &[PortRequest], avoid: &[u16], begin| {
             let avoid = avoid.iter().map(|port| (Protocol::Tcp, *port)).collect();
             shown(choose(requests, &others, &avoid, begin))
@@ -335,8 +339,8 @@ mod tests {
         assert_eq!(chosen(&[wider], &[], 1), "no free port in 8000-8003/tcp");
         assert_eq!(chosen(&[PortRequest::to(80)], &[], 5), "30005/tcp to 80");
 
-        let shared = [Other { port: &web, by: "service web".into(), is_shared: true }];
-        let chosen = |request| shown(choose(&[request], &shared, &Avoid::new(), 0));
+        let shared = [ExistingPort { port: &web, by: "service web".into(), is_shared: true }];
+        let chosen = |request| shown(choose(&[request], &shared, &ExcludedPorts::new(), 0));
         assert_eq!(chosen(fixed(8001, 81)), "8001/tcp to 81");
         assert_eq!(chosen(fixed(8001, 80)), "port 8001/tcp is taken by service web");
     }
@@ -351,7 +355,7 @@ mod tests {
         cluster.body(first).ports = vec![PublishedPort { mode: PublishMode::Host, ..port.clone() }];
         let second = |cluster: &Cluster, network, target| {
             let others = others(&cluster.state, cluster.node(0), network);
-            shown(choose(&[fixed(8080, target)], &others, &Avoid::new(), 0))
+            shown(choose(&[fixed(8080, target)], &others, &ExcludedPorts::new(), 0))
         };
         assert_eq!(second(&cluster, app, 80), "port 8080/tcp is taken by endpoint app/web1");
         let web = cluster.service(0, app, "web", "10.0.0.100");
@@ -366,7 +370,7 @@ mod tests {
     #[test]
     fn what_cannot_be_published_is_refused() {
         let chosen = |requests: &[PortRequest]| {
-            shown(choose(requests, &[], &Avoid::new(), 0)).replace('\n', " ")
+            shown(choose(requests, &[], &ExcludedPorts::new(), 0)).replace('\n', " ")
         };
         let twice = chosen(&[fixed(80, 80), fixed(80, 81)]);
         assert_eq!(twice, "80/tcp is published twice: 80/tcp takes it too");
@@ -384,7 +388,7 @@ mod tests {
             .map(|(p, t)| fixed(p, t))
             .into();
         let requests = [requests, vec![udp]].concat();
-        let ports = shown(choose(&requests, &[], &Avoid::new(), 0));
+        let ports = shown(choose(&requests, &[], &ExcludedPorts::new(), 0));
         assert_eq!(ports, "8000-8002/tcp to 90, 8003/tcp to 70, 65535/tcp to 1, 8002/udp to 92");
     }
 

@@ -12,12 +12,12 @@ use tokio_util::task::TaskTracker;
 pub(crate) struct Supervisor {
     tracker: TaskTracker,
     cancel: CancellationToken,
-    ended: mpsc::UnboundedSender<Ended>,
+    ended: mpsc::UnboundedSender<TaskExit>,
 }
 
 /// A task that ended before it was told to.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct TaskExit {
     /// Its name.
     pub(crate) task: &'static str,
     /// Why.
@@ -26,7 +26,7 @@ pub(crate) struct Ended {
 
 impl Supervisor {
     /// A supervisor, and where it tells of tasks that ended early.
-    pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<Ended>) {
+    pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<TaskExit>) {
         let (ended, reports) = mpsc::unbounded_channel();
         (Self { tracker: TaskTracker::new(), cancel: CancellationToken::new(), ended }, reports)
     }
@@ -57,7 +57,7 @@ impl Supervisor {
                 Err(error) => error,
             };
             // nobody listens once the daemon is ending
-            let _ = ended.send(Ended { task: name, error });
+            let _ = ended.send(TaskExit { task: name, error });
         })
     }
 

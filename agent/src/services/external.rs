@@ -26,18 +26,18 @@ use crate::cluster::joined::Joined;
 use crate::storage::data_dir::write_whole;
 
 /// By address, how often in a row it did not answer, and why.
-type Known = BTreeMap<IpAddr, (u32, String)>;
+type AddressHealth = BTreeMap<IpAddr, (u32, String)>;
 
 /// Looks, and tells what it finds.
 #[derive(Debug)]
-pub(crate) struct Outside {
-    known: BTreeMap<External, Known>,
+pub(crate) struct ExternalProber {
+    known: BTreeMap<External, AddressHealth>,
     unreachable: watch::Sender<Arc<Unreachable>>,
     /// Where the next agent finds it.
     file: PathBuf,
 }
 
-impl Outside {
+impl ExternalProber {
     /// Takes up what an agent before this one has found.
     pub(crate) fn recall(run_dir: &Path, unreachable: watch::Sender<Arc<Unreachable>>) -> Self {
         let file = run_dir.join(FILE);
@@ -80,13 +80,13 @@ impl Outside {
             tokio::select! {
                 // what changes meanwhile is seen in the next turn
                 others = others_wanted => drop(others?),
-                () = sleep(AGAIN), if !wanted.is_empty() => {}
+                () = sleep(RETRY_DELAY), if !wanted.is_empty() => {}
             }
         }
     }
 
     fn publish(&self) {
-        let shown = |known: &Known| {
+        let shown = |known: &AddressHealth| {
             let wrong = known.iter().map(|(address, (misses, wrong))| {
                 (*address, (*misses >= MISSES).then(|| wrong.clone()))
             });
@@ -115,10 +115,10 @@ fn wanted(state: &ClusterState, own: NodeId) -> BTreeSet<External> {
 /// Looks once. A name that is not found keeps its addresses.
 async fn look(
     external: &External,
-    before: Known,
+    before: AddressHealth,
     names: &Forwarder,
     upstreams: &Upstreams,
-) -> Known {
+) -> AddressHealth {
     let addresses = match external.address() {
         Some(address) => vec![address],
         None => {
@@ -137,7 +137,7 @@ async fn look(
     let port = external.port;
     let before = addresses.into_iter().take(ADDRESSES).map(|at| (at, before.get(&at).map(|b| b.0)));
     let tries = before.collect::<Vec<_>>().into_iter().map(|(address, misses)| async move {
-        let wrong = match timeout(PATIENCE, TcpStream::connect((address, port))).await {
+        let wrong = match timeout(TIMEOUT, TcpStream::connect((address, port))).await {
             Ok(Ok(_)) => return (address, (0, String::new())),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "connection timed out".to_owned(),
@@ -152,9 +152,9 @@ const FILE: &str = "outside";
 /// Bytes of that file that are read.
 const MOST: usize = 1 << 20;
 /// How long one may take to be found, and to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// How often is looked.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How often in a row an address misses before nothing goes there.
 const MISSES: u32 = 2;
 /// Addresses of one name that count.

@@ -31,13 +31,17 @@ use crate::runtime::clock::unix_ms;
 use checks::Checks;
 use records::{Change, Verdicts};
 
-pub(crate) use exec::{NO_WAY, Ways};
+pub(crate) use exec::{Executors, NO_EXECUTOR};
 
 /// Checks this node's endpoints for the life of a membership. Where `asks_docker`, Docker has its word on those of its containers.
-pub(crate) async fn run(joined: Arc<Joined>, ways: Ways, asks_docker: bool) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    joined: Arc<Joined>,
+    executors: Executors,
+    asks_docker: bool,
+) -> anyhow::Result<()> {
     let (mut states, mut kept) = (joined.gossip.state(), joined.host.local.clone());
-    let mut docker = ways.containers.clone();
-    let mut checks = Checks::new(ways);
+    let mut docker = executors.containers.clone();
+    let mut checks = Checks::new(executors);
     let mut unwritten = None;
     loop {
         let state = states.borrow_and_update().clone();

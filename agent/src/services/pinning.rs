@@ -22,8 +22,8 @@ use requests::plan;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::cluster::joined::{Answers, Joined};
-use crate::cluster::reachability::{Host, host};
+use crate::cluster::joined::{Joined, TunnelStatus};
+use crate::cluster::reachability::{HostStatus, host};
 use crate::cluster::rpc::Caller;
 use crate::runtime::clock::until;
 
@@ -35,7 +35,7 @@ pub(crate) async fn run(
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
     let mut tunnels = joined.peer_tunnels.subscribe();
     joined.caught_up().await;
-    let mut homes = Homes::default();
+    let mut homes = PinTimers::default();
     loop {
         let state = states.borrow_and_update().clone();
         members.borrow_and_update();
@@ -44,8 +44,8 @@ pub(crate) async fn run(
         let now = Instant::now();
         // of a node that was only never asked nobody knows
         let is_lost = |node| {
-            joined.peer_tunnels.borrow().get(&node) == Some(&Answers::No)
-                && host(&joined, node) == Host::Lost
+            joined.peer_tunnels.borrow().get(&node) == Some(&TunnelStatus::Down)
+                && host(&joined, node) == HostStatus::Lost
         };
         let is_gone = |one: &Endpoint| ended.contains(&one.body.id) || is_lost(one.node);
         let (words, mut next) = match joined.is_manager() {
@@ -85,14 +85,14 @@ fn most_answer(joined: &Joined, state: &ClusterState) -> bool {
 
 /// What managers remember of homes beside the records.
 #[derive(Debug, Default)]
-struct Homes {
+struct PinTimers {
     /// Since when nothing serves at a service's home.
     ended: BTreeMap<ServiceId, Instant>,
     /// Since when a node has one beside it.
     beside: BTreeMap<(ServiceId, NodeId), Instant>,
 }
 
-impl Homes {
+impl PinTimers {
     /// What is to be written, and when to look again if nothing happens. Endpoints that are `gone` have no record yet that says so. Only while `most`
     /// members answer a service gets a home, or moves by itself.
     fn look(
@@ -196,7 +196,7 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     }
     let backends = state.backends_of(service);
     let serves = backends.iter().any(|b| b.is_fit() && b.endpoint.node == node);
-    if !serves || host(joined, node) == Host::Lost {
+    if !serves || host(joined, node) == HostStatus::Lost {
         let message = format!("service {name} has no usable backend on {on}");
         return Err(Failure::conflict("no_backend", message)
             .hint(format!("start its container there first; overlayd service ps {name}")));
@@ -219,7 +219,7 @@ mod tests {
 
     struct Scene {
         cluster: Cluster,
-        homes: Homes,
+        homes: PinTimers,
         db: ServiceId,
         app: gossip::NetworkId,
         now: Instant,
@@ -231,7 +231,7 @@ mod tests {
             let app = cluster.network(0, "app", "10.0.0.0/24");
             let db = cluster.service(0, app, "db", "10.0.0.100");
             cluster.state.services.get_mut(&db).expect("made").body.spec.one_replica = true;
-            Self { cluster, homes: Homes::default(), db, app, now: Instant::now() }
+            Self { cluster, homes: PinTimers::default(), db, app, now: Instant::now() }
         }
 
         fn start(&mut self, node: usize, address: &str) -> gossip::EndpointId {
@@ -273,7 +273,7 @@ mod tests {
         assert_eq!(scene.home_after(1, &[]), Some(1), "it restarts");
         scene.end(second);
         scene.start(2, "10.0.0.4");
-        scene.homes = Homes::default();
+        scene.homes = PinTimers::default();
         scene.home_after(0, &[]);
         assert_eq!(scene.home_after(60, &[]), Some(1), "all started again, after a power cut");
         scene.start(1, "10.0.0.5");
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn who_hears_of_few_others_moves_nothing_until_he_knows_more() {
+    fn a_manager_in_a_minority_does_not_move_services() {
         let mut scene = Scene::new();
         let first = scene.start(1, "10.0.0.2");
         assert_eq!(scene.home_after(0, &[0, 3]), None);
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_whose_name_is_anothers_says_nothing_of_the_home() {
+    fn a_service_with_a_name_conflict_does_not_change_the_pin() {
         let mut scene = Scene::new();
         scene.start(1, "10.0.0.2");
         let another = ServiceId::from_bytes([9; 16]);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_many_is_where_it_serves_then() {
+    fn a_service_scaled_down_to_one_is_pinned_where_it_runs() {
         let mut scene = Scene::new();
         scene.start(1, "10.0.0.2");
         scene.home_after(0, &[]);

@@ -24,7 +24,7 @@ use crate::cluster::rpc;
 use crate::ports::{IN_USE, in_use_here, per_endpoint};
 
 /// The ports that each node is asked for.
-type Questions = BTreeMap<NodeId, Vec<PublishedPort>>;
+type PortQueries = BTreeMap<NodeId, Vec<PublishedPort>>;
 
 /// The plan of an apply, whose ports nobody has on the nodes that answer.
 ///
@@ -72,9 +72,9 @@ pub(super) async fn plan_of_apply(
 
 /// What each node is asked: the ports that it would publish, but for those that it publishes for the same service already. And which of them
 /// endpoints there publish themselves: that is known without asking.
-fn questions(state: &ClusterState, plan: &Plan) -> (Questions, Vec<(NodeId, PortInUse)>) {
+fn questions(state: &ClusterState, plan: &Plan) -> (PortQueries, Vec<(NodeId, PortInUse)>) {
     let published_by = per_endpoint::published(state);
-    let (mut questions, mut taken) = (Questions::new(), Vec::new());
+    let (mut questions, mut taken) = (PortQueries::new(), Vec::new());
     for wanted in &plan.services {
         let networks = known_networks(wanted).collect();
         let existing = wanted.existing.and_then(|id| state.services.get(&id));
@@ -164,7 +164,7 @@ fn chosen(plan: &Plan) -> BTreeSet<(Protocol, u16)> {
 /// Asks nodes for what others have of their ports; who says nothing is `silent` then.
 async fn ask_all(
     joined: &Joined,
-    questions: Questions,
+    questions: PortQueries,
     silent: &mut BTreeSet<NodeId>,
 ) -> Vec<(NodeId, PortInUse)> {
     let members = joined.members();
@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_heard_on_what_it_was_asked_and_no_more() {
+    fn a_reply_is_limited_to_the_queried_ports() {
         let asked = [PublishedPort { count: 3, ..PublishedPort::new(8080, 80) }];
         let at = |protocol, port| HostPort { protocol, port, address: None };
         let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);

@@ -334,7 +334,7 @@ async fn a_drained_backend_says_so_and_comes_back() {
 }
 
 #[tokio::test]
-async fn who_held_a_name_first_keeps_it_although_its_record_is_dated_anew() {
+async fn the_first_holder_keeps_its_name_when_its_record_gets_a_later_timestamp() {
     let manager = Member::first().await;
     let joined = &manager.joined;
     tokio::spawn(name_conflicts::run(joined.clone()));

@@ -37,35 +37,35 @@ pub(crate) async fn of_all(joined: &Joined) -> Result<Traffic, Failure> {
 
 /// Sums, by service and backend, also of backends that have nothing.
 fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traffic {
-    let mut sums: BTreeMap<(ServiceId, Place), Counts> = BTreeMap::new();
+    let mut sums: BTreeMap<(ServiceId, BackendKey), Counts> = BTreeMap::new();
     let mut places: BTreeMap<(ServiceId, std::net::IpAddr), EndpointId> = BTreeMap::new();
     for service in state.services.values() {
         for backend in state.backends_of(service) {
             let id = backend.endpoint.body.id;
             let addresses = backend.endpoint.body.addresses();
             places.extend(addresses.map(|address| ((service.id, address), id)));
-            sums.entry((service.id, Place::Endpoint(id))).or_default();
+            sums.entry((service.id, BackendKey::Endpoint(id))).or_default();
         }
     }
     for row in rows {
         let Ok(service) = row.service.parse() else { continue };
         let place = places.get(&(service, row.backend)).copied();
-        let place = place.map_or(Place::Gone(row.backend), Place::Endpoint);
+        let place = place.map_or(BackendKey::Gone(row.backend), BackendKey::Endpoint);
         sums.entry((service, place)).or_default().add(row.counts);
     }
     let known = sums.into_iter().filter_map(|((service, place), counts)| {
         let (name, id) = (state.services.get(&service)?.name(), service.to_string());
         let endpoint = match place {
-            Place::Endpoint(endpoint) => state.endpoints.get(&endpoint),
-            Place::Gone(_) => None,
+            BackendKey::Endpoint(endpoint) => state.endpoints.get(&endpoint),
+            BackendKey::Gone(_) => None,
         };
         let network = endpoint.and_then(|e| state.networks.get(&e.body.network));
         Some(TrafficOfBackend {
             service: name,
             service_id: id,
             backend: match place {
-                Place::Gone(address) => address.to_string(),
-                Place::Endpoint(id) => endpoint.map_or_else(|| id.short(), names::own_name),
+                BackendKey::Gone(address) => address.to_string(),
+                BackendKey::Endpoint(id) => endpoint.map_or_else(|| id.short(), names::own_name),
             },
             backend_id: endpoint.map(|endpoint| endpoint.body.id.to_string()),
             network: network.map(|network| network.settings.name.clone()),
@@ -89,7 +89,7 @@ fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traff
 
 /// Whose traffic it is: an endpoint's, or that of an address that was one's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
+enum BackendKey {
     Endpoint(EndpointId),
     Gone(std::net::IpAddr),
 }

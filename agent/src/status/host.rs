@@ -11,7 +11,7 @@ use requests::names::full_name;
 
 use super::problem::problem;
 use crate::dataplane::reconcile;
-use crate::docker_engine::Trouble;
+use crate::docker_engine::DockerProblem;
 use crate::state::Agent;
 use crate::storage::data_dir::DataDir;
 
@@ -57,7 +57,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         ));
     }
     firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
-    for Trouble { code, message, hint } in &agent.docker.status.borrow().troubles {
+    for DockerProblem { code, message, hint } in &agent.docker.status.borrow().problems {
         status.problems.push(problem(code, message.clone(), hint));
     }
     let keeper = agent.keeper.status.borrow().clone();

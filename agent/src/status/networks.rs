@@ -6,7 +6,7 @@ use gossip::{ClusterState, NodeId};
 
 use super::problem::problem;
 use crate::cluster::joined::Joined;
-use crate::cluster::reachability::{self, Host};
+use crate::cluster::reachability::{self, HostStatus};
 use crate::networks::overlap::Overlap;
 
 /// Networks that leave by a host that is not there, that have the subnet of another one, since hosts did not hear each other, or that are on an
@@ -15,7 +15,8 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
     let mut problems = Vec::new();
     for network in state.networks.values() {
         let is_lost = |node: &&NodeId| {
-            !state.nodes.contains_key(node) || reachability::host(joined, **node) == Host::Lost
+            !state.nodes.contains_key(node)
+                || reachability::host(joined, **node) == HostStatus::Lost
         };
         // those that would be taken before the one that is
         let egress = &network.settings.egress;

@@ -7,7 +7,7 @@ use gossip::service::{HealthGate, Ineligible, Service};
 use gossip::{ClusterState, WorkersMay};
 use requests::networks::check::is_reserved;
 
-use crate::services::health::NO_WAY;
+use crate::services::health::NO_EXECUTOR;
 
 pub(super) fn notices(state: &ClusterState) -> Vec<String> {
     let reserved = state.networks.values().filter(|network| is_reserved(&network.settings.name));
@@ -31,7 +31,7 @@ fn unchecked_backends(state: &ClusterState, service: &Service) -> Option<String>
                  run on a manager: overlayd service rm {name}, then overlayd apply"
             ))
         }
-        Ineligible::Unhealthy { output: NO_WAY } => Some(format!(
+        Ineligible::Unhealthy { output: NO_EXECUTOR } => Some(format!(
             "service {name} has backends that get no traffic because its health check command cannot run in them; \
              restart them with overlayd run, or set `x-overlayd: {{healthcheck: {{tcp: PORT}}}}` and run overlayd apply"
         )),
@@ -102,7 +102,7 @@ mod tests {
             cluster.state.health.insert(endpoint, record);
             notices(&cluster.state).concat()
         };
-        assert!(failing_with(NO_WAY).contains("restart them with overlayd run"));
+        assert!(failing_with(NO_EXECUTOR).contains("restart them with overlayd run"));
         assert_eq!(failing_with("status 1"), "");
         cluster.state.services.get_mut(&id).expect("created").by_manager = false;
         assert!(notices(&cluster.state).concat().contains("overlayd service rm web"));

@@ -8,8 +8,8 @@ use gossip::{ClusterState, MemberState, NodeId};
 use keeper::client;
 
 use super::problem::problem;
-use crate::cluster::joined::{Answers, Joined};
-use crate::cluster::reachability::{self, Host};
+use crate::cluster::joined::{Joined, TunnelStatus};
+use crate::cluster::reachability::{self, HostStatus};
 use crate::state::Agent;
 
 /// Peers that share a network with this node whose frames do not come through, though their agents live.
@@ -31,7 +31,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let (mut problems, mut by_port) = (Vec::new(), BTreeMap::<u16, Vec<String>>::new());
     for (id, member) in members.0.iter().filter(|(_, it)| it.state == MemberState::Alive) {
         let (other, all_encrypted) = (shown(id), all_encrypted(state, joined.id, *id));
-        let is_blocked = reachability::host(joined, *id) == Host::NoTunnel;
+        let is_blocked = reachability::host(joined, *id) == HostStatus::NoTunnel;
         if is_blocked && member.last_heard.is_none() {
             let message = format!(
                 "{own} and {other} cannot reach each other, although other hosts reach both: if both are behind NAT, neither can initiate the tunnel"
@@ -62,7 +62,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
 pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let tunnels = joined.peer_tunnels.borrow().clone();
     let waiting = tunnels.iter().filter_map(|(id, answers)| {
-        let Answers::Again { until } = answers else { return None };
+        let TunnelStatus::Recovering { until } = answers else { return None };
         let (name, left) = (state.node_name(*id), until.saturating_duration_since(Instant::now()));
         let message = format!(
             "{name} is flapping: DNS and services on this host use its endpoints again once it has stayed reachable for {} s more",
@@ -107,7 +107,7 @@ pub(super) async fn encryption(
     for node in state.nodes.values() {
         let Some(peer) = node.tunnel.and_then(|key| peers.get(&key.0)) else { continue };
         let name = state.node_name(node.id);
-        if peer.handshake.is_none() && reachability::host(joined, node.id) == Host::Up {
+        if peer.handshake.is_none() && reachability::host(joined, node.id) == HostStatus::Up {
             let port = state.genesis.wireguard_port;
             let message = format!(
                 "encrypted networks do not reach {name}, although the host is up: check that UDP port {port} is open in both directions"

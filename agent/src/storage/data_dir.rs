@@ -153,7 +153,7 @@ impl DataDir {
     }
 
     /// What was advertised at the last start. A file without its final newline is truncated.
-    pub(crate) fn advertised(&self) -> Option<Advertised> {
+    pub(crate) fn advertised(&self) -> Option<AdvertiseSetting> {
         let text = fs::read_to_string(self.path.join("advertise")).ok()?;
         text.strip_suffix('\n')?.trim().parse().ok()
     }
@@ -162,7 +162,10 @@ impl DataDir {
     ///
     /// # Errors
     /// It cannot be written.
-    pub(crate) fn keep_advertised(&self, advertised: &Advertised) -> Result<(), DataDirError> {
+    pub(crate) fn keep_advertised(
+        &self,
+        advertised: &AdvertiseSetting,
+    ) -> Result<(), DataDirError> {
         self.write("advertise", format!("{advertised}\n").as_bytes())
     }
 
@@ -264,14 +267,14 @@ impl DataDir {
 
 /// What this host advertises.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Advertised {
+pub(crate) enum AdvertiseSetting {
     /// As it was told; an interface is looked up at each start.
     Given(Advertise),
     /// An address that was found, and is looked for again once this host has it no more.
     Found(IpAddr),
 }
 
-impl fmt::Display for Advertised {
+impl fmt::Display for AdvertiseSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Given(given) => write!(f, "{given}"),
@@ -280,7 +283,7 @@ impl fmt::Display for Advertised {
     }
 }
 
-impl FromStr for Advertised {
+impl FromStr for AdvertiseSetting {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
@@ -416,9 +419,9 @@ mod tests {
     #[test]
     fn what_is_advertised_round_trips() {
         for text in ["eth0", "192.0.2.1", "eth0:7000", "found 192.0.2.1", "found fd00::1"] {
-            assert_eq!(text.parse::<Advertised>().expect("well formed").to_string(), text);
+            assert_eq!(text.parse::<AdvertiseSetting>().expect("well formed").to_string(), text);
         }
-        assert!("found nothing".parse::<Advertised>().is_err());
+        assert!("found nothing".parse::<AdvertiseSetting>().is_err());
     }
 
     #[test]

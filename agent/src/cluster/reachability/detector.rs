@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use gossip::NodeId;
 
-use crate::cluster::joined::Answers;
+use crate::cluster::joined::TunnelStatus;
 
 /// How much depends on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(super) enum Interest {
 
 /// What is known of each peer.
 #[derive(Debug, Default)]
-pub(super) struct Verdicts {
+pub(super) struct FailureDetector {
     peers: BTreeMap<NodeId, Peer>,
     /// Whom someone says to be silent; only news of it counts.
     doubted: BTreeSet<NodeId>,
@@ -34,13 +34,13 @@ struct Peer {
     known: bool,
     /// Probes since the last answer.
     silent: u32,
-    reach: Reach,
+    reach: PeerState,
     /// How often it fell silent without having answered for long in between.
     falls: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reach {
+enum PeerState {
     /// Answers, since then.
     In { since: Instant },
     /// Does not answer.
@@ -49,7 +49,7 @@ enum Reach {
     Back { since: Instant },
 }
 
-impl Verdicts {
+impl FailureDetector {
     /// Goes on where another agent of this host ended, to which these were `lost`: they are until they answer.
     pub(super) fn after(lost: BTreeSet<NodeId>) -> Self {
         Self { lost, ..Self::default() }
@@ -66,7 +66,7 @@ impl Verdicts {
                 next: if was_lost { now } else { now + IN_USE },
                 known: was_lost,
                 silent: 0,
-                reach: if was_lost { Reach::Out } else { Reach::In { since: now } },
+                reach: if was_lost { PeerState::Out } else { PeerState::In { since: now } },
                 falls: 0,
             };
             let peer = self.peers.entry(id).or_insert_with(fresh);
@@ -96,7 +96,7 @@ impl Verdicts {
             peer.pass(now);
             peer.silent = peer.silent.saturating_add(1);
             let at_most = if peer.known { SILENT_AT_MOST } else { SILENT_AT_FIRST };
-            if peer.silent > at_most && !matches!(peer.reach, Reach::Out) {
+            if peer.silent > at_most && !matches!(peer.reach, PeerState::Out) {
                 peer.fall(now);
             }
             peer.next = now + peer.pace();
@@ -109,8 +109,8 @@ impl Verdicts {
     pub(super) fn answered(&mut self, now: Instant, peer: NodeId) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         (peer.silent, peer.known) = (0, true);
-        if peer.reach == Reach::Out {
-            peer.reach = Reach::Back { since: now };
+        if peer.reach == PeerState::Out {
+            peer.reach = PeerState::Back { since: now };
         }
         peer.pass(now);
         peer.next = now + peer.pace();
@@ -118,17 +118,18 @@ impl Verdicts {
 
     /// The peers that count as out of reach.
     pub(super) fn unreachable(&self) -> BTreeSet<NodeId> {
-        let out = self.peers.iter().filter(|(_, peer)| !matches!(peer.reach, Reach::In { .. }));
+        let out = self.peers.iter().filter(|(_, peer)| !matches!(peer.reach, PeerState::In { .. }));
         out.map(|(id, _)| *id).collect()
     }
 
     /// Whether each peer answers now; one that has not been asked for long enough is left out.
-    pub(super) fn answering(&self) -> BTreeMap<NodeId, Answers> {
-        let judged = self.peers.iter().filter(|(_, peer)| peer.known || peer.reach == Reach::Out);
+    pub(super) fn answering(&self) -> BTreeMap<NodeId, TunnelStatus> {
+        let judged =
+            self.peers.iter().filter(|(_, peer)| peer.known || peer.reach == PeerState::Out);
         let answers = |peer: &Peer| match peer.reach {
-            Reach::In { .. } => Answers::Yes,
-            Reach::Out => Answers::No,
-            Reach::Back { since } => Answers::Again { until: since + peer.penalty() },
+            PeerState::In { .. } => TunnelStatus::Up,
+            PeerState::Out => TunnelStatus::Down,
+            PeerState::Back { since } => TunnelStatus::Recovering { until: since + peer.penalty() },
         };
         judged.map(|(id, peer)| (*id, answers(peer))).collect()
     }
@@ -144,8 +145,8 @@ impl Peer {
     /// Until the next probe: soon while an answer is missing, so that silence is known after a second or so.
     fn pace(&self) -> Duration {
         match (self.reach, self.silent, self.interest) {
-            (Reach::In { .. }, 1.., _) => HURRY,
-            (Reach::In { .. }, 0, Interest::Idle) if self.known => IDLE,
+            (PeerState::In { .. }, 1.., _) => HURRY,
+            (PeerState::In { .. }, 0, Interest::Idle) if self.known => IDLE,
             _ => IN_USE,
         }
     }
@@ -160,22 +161,22 @@ impl Peer {
 
     /// One that answers again counts once its penalty is over.
     fn pass(&mut self, now: Instant) {
-        if let Reach::Back { since } = self.reach
+        if let PeerState::Back { since } = self.reach
             && now >= since + self.penalty()
         {
-            self.reach = Reach::In { since: now };
+            self.reach = PeerState::In { since: now };
         }
     }
 
     fn fall(&mut self, now: Instant) {
-        if let Reach::In { since } = self.reach
+        if let PeerState::In { since } = self.reach
             && now >= since + FORGIVEN
         {
             self.falls = 0;
         }
         // one that never answered has not flapped
         self.falls = (self.falls + u32::from(self.known)).min(MANY);
-        self.reach = Reach::Out;
+        self.reach = PeerState::Out;
     }
 }
 
@@ -201,14 +202,14 @@ mod tests {
 
     /// A watch with one peer in use, and a clock.
     struct Scene {
-        verdicts: Verdicts,
+        verdicts: FailureDetector,
         now: Instant,
     }
 
     impl Scene {
         fn new(interest: Interest) -> Self {
             let now = Instant::now();
-            let mut verdicts = Verdicts::default();
+            let mut verdicts = FailureDetector::default();
             verdicts.watch(now, [(PEER, interest)].into());
             Self { verdicts, now }
         }
@@ -235,9 +236,9 @@ mod tests {
     }
 
     #[test]
-    fn who_was_lost_to_the_last_agent_is_until_he_answers() {
+    fn a_peer_stays_unreachable_across_a_restart_until_it_responds() {
         let (now, [a, b]) = (Instant::now(), [1, 2].map(|n| NodeId::from_bytes([n; 16])));
-        let mut verdicts = Verdicts::after([a].into());
+        let mut verdicts = FailureDetector::after([a].into());
         verdicts.watch(now, [(a, Interest::Idle), (b, Interest::Idle)].into());
         assert_eq!((verdicts.unreachable(), verdicts.due(now)), ([a].into(), vec![a]));
         verdicts.answered(now, a);
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_known_within_two_seconds_and_one_lost_probe_is_none() {
+    fn failure_is_detected_within_two_seconds_and_one_lost_probe_is_ignored() {
         let mut scene = Scene::new(Interest::InUse);
         scene.run(Duration::from_secs(5), true);
         scene.run(Duration::from_millis(1_200), false);
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn doubt_makes_an_idle_peer_known_as_quickly() {
+    fn suspicion_speeds_up_detection_of_an_idle_peer() {
         let mut scene = Scene::new(Interest::Idle);
         scene.run(Duration::from_secs(11), true);
         scene.verdicts.doubt(scene.now, [PEER].into());
@@ -297,7 +298,8 @@ mod tests {
             let mut wait = 0;
             while scene.is_out() {
                 scene.run(Duration::from_secs(1), true);
-                let says_so = matches!(scene.verdicts.answering()[&PEER], Answers::Again { .. });
+                let says_so =
+                    matches!(scene.verdicts.answering()[&PEER], TunnelStatus::Recovering { .. });
                 assert_eq!(says_so, scene.is_out());
                 wait += 1;
             }

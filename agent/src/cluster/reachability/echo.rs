@@ -21,13 +21,13 @@ use tokio::io::unix::AsyncFd;
 
 /// A raw socket, and what it has asked.
 #[derive(Debug)]
-pub(super) struct Echo {
+pub(super) struct EchoSocket {
     socket: AsyncFd<Socket>,
     bridge: u32,
     asked: BTreeMap<NodeId, ([u8; 16], Ipv6Addr)>,
 }
 
-impl Echo {
+impl EchoSocket {
     /// Opens a socket inside the namespace mounted at `path`.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ use tokio::net::UdpSocket;
 
 /// A socket in one network's namespace, and what was asked by it.
 #[derive(Debug)]
-pub(super) struct Questions {
+pub(super) struct LivenessSocket {
     socket: UdpSocket,
     bridge: u32,
     asked: BTreeMap<[u8; 16], (NodeId, Ipv6Addr, Vec<EndpointId>)>,
@@ -22,13 +22,13 @@ pub(super) struct Questions {
 
 /// What a host has said of endpoints.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct LivenessReply {
     pub(super) node: NodeId,
     pub(super) ended: BTreeSet<EndpointId>,
     pub(super) live: BTreeSet<EndpointId>,
 }
 
-impl Questions {
+impl LivenessSocket {
     /// Opens a socket inside the namespace mounted at `path`.
     ///
     /// # Errors
@@ -59,7 +59,7 @@ impl Questions {
     }
 
     /// Whatever is answered next to a question that was asked.
-    pub(super) async fn answer(&self) -> Answer {
+    pub(super) async fn answer(&self) -> LivenessReply {
         let mut buffer = [0; BUFFER];
         loop {
             match self.socket.recv_from(&mut buffer).await {
@@ -76,7 +76,7 @@ impl Questions {
         }
     }
 
-    fn heed(&self, bytes: &[u8], from: SocketAddr) -> Option<Answer> {
+    fn heed(&self, bytes: &[u8], from: SocketAddr) -> Option<LivenessReply> {
         let answer = Asked::decode(bytes)?;
         let (node, router, asked) = self.asked.get(&answer.nonce)?;
         if from.ip() != *router {
@@ -84,7 +84,7 @@ impl Questions {
         }
         let said: BTreeSet<_> = answer.endpoints.into_iter().collect();
         let (ended, live) = asked.iter().copied().partition(|id| said.contains(id));
-        Some(Answer { node: *node, ended, live })
+        Some(LivenessReply { node: *node, ended, live })
     }
 }
 

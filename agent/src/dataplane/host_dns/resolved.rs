@@ -20,13 +20,13 @@ use crate::host::interfaces;
 
 /// What it has been told.
 #[derive(Debug)]
-pub(super) struct Resolved {
+pub(super) struct ResolvedConfig {
     server: String,
     /// By index of the link.
     told: BTreeMap<u32, Vec<String>>,
 }
 
-impl Resolved {
+impl ResolvedConfig {
     pub(super) fn new(server: SocketAddr) -> Self {
         let server = match server.port() {
             53 => server.ip().to_string(),
@@ -94,7 +94,7 @@ fn domains(network: &Network) -> Vec<String> {
 async fn resolvectl(args: &[&str]) -> Result<(), String> {
     let mut command = Command::new("resolvectl");
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
-    let done = timeout(PATIENCE, command.output()).await.map_err(|_| "resolvectl timed out")?;
+    let done = timeout(TIMEOUT, command.output()).await.map_err(|_| "resolvectl timed out")?;
     let done = done.map_err(|error| error.to_string())?;
     match done.status.success() {
         true => Ok(()),
@@ -106,4 +106,4 @@ async fn resolvectl(args: &[&str]) -> Result<(), String> {
 const STATE: &str = "/run/systemd/resolve";
 /// Reverse zones of a network that it is told of: it takes 256 domains for a link.
 const REVERSE: usize = 200;
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);

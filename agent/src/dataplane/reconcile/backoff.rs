@@ -7,16 +7,16 @@ use std::sync::Arc;
 use overlay::{Intent, Namespace, NetnsKey, NodeState, Scope};
 use tokio::time::{Duration, Instant};
 
-use super::status::Failed;
+use super::status::PassFailure;
 use super::wait;
 
 /// The sandboxes that there was trouble with lately.
 #[derive(Debug, Default)]
-pub(super) struct Backoff(BTreeMap<String, Trouble>);
+pub(super) struct Backoff(BTreeMap<String, BackoffEntry>);
 
 #[derive(Debug)]
-struct Trouble {
-    what: Vec<Failed>,
+struct BackoffEntry {
+    what: Vec<PassFailure>,
     /// Passes with trouble.
     times: u32,
     last: Instant,
@@ -40,7 +40,7 @@ impl Backoff {
 
     /// Sandboxes to leave alone in the pass that begins.
     pub(super) fn resting(&self, wanted: &NodeState, now: Instant) -> BTreeSet<String> {
-        let rests = |(name, trouble): &(&String, &Trouble)| {
+        let rests = |(name, trouble): &(&String, &BackoffEntry)| {
             let wanted = wanted.namespaces.get(&NetnsKey::Sandbox((*name).clone()));
             trouble.until > now && wanted.is_some() && wanted == trouble.wanted.as_ref()
         };
@@ -50,7 +50,7 @@ impl Backoff {
     /// Takes in what a pass found in the sandboxes that did not rest: what failed, or had to be repaired.
     pub(super) fn learn(
         &mut self,
-        mut found: BTreeMap<String, Vec<Failed>>,
+        mut found: BTreeMap<String, Vec<PassFailure>>,
         resting: &BTreeSet<String>,
         wanted: &NodeState,
         now: Instant,
@@ -66,11 +66,11 @@ impl Backoff {
         for (name, what) in found {
             let times = self.0.get(&name).map_or(0, |trouble| trouble.times) + 1;
             // anybody may flush the rules of his container once or twice
-            let free = if what.iter().all(Failed::is_undone) { REPAIRS } else { 0 };
+            let free = if what.iter().all(PassFailure::is_undone) { REPAIRS } else { 0 };
             let rest = times.checked_sub(free).filter(|times| *times > 0);
             let until = now + rest.map_or(Duration::ZERO, wait);
             let wanted = wanted(&name).cloned();
-            self.0.insert(name, Trouble { what, times, last: now, until, wanted });
+            self.0.insert(name, BackoffEntry { what, times, last: now, until, wanted });
         }
     }
 
@@ -80,7 +80,7 @@ impl Backoff {
     }
 
     /// What is wrong with the sandboxes that are left alone from now on.
-    pub(super) fn troubles(&self, now: Instant) -> BTreeMap<String, Vec<Failed>> {
+    pub(super) fn troubles(&self, now: Instant) -> BTreeMap<String, Vec<PassFailure>> {
         let resting = self.0.iter().filter(|(_, trouble)| trouble.until > now);
         resting.map(|(name, trouble)| (name.clone(), trouble.what.clone())).collect()
     }
@@ -110,7 +110,12 @@ mod tests {
     }
 
     /// Passes one after the other, each as soon as the sandbox is looked at again. Returns the rests in seconds.
-    fn rests(backoff: &mut Backoff, now: &mut Instant, what: &Failed, passes: usize) -> Vec<u64> {
+    fn rests(
+        backoff: &mut Backoff,
+        now: &mut Instant,
+        what: &PassFailure,
+        passes: usize,
+    ) -> Vec<u64> {
         let mut rests = Vec::new();
         for _ in 0..passes {
             let found = BTreeMap::from([("web".to_owned(), vec![what.clone()])]);
@@ -123,18 +128,18 @@ mod tests {
     }
 
     #[test]
-    fn two_repairs_are_free_and_then_a_sandbox_rests_ever_longer() {
+    fn backoff_starts_after_two_repairs_and_grows() {
         let (mut backoff, mut now) = (Backoff::default(), Instant::now());
-        let undone = Failed::undone(&Step::DelNamespace { ns: NetnsKey::Host });
+        let undone = PassFailure::undone(&Step::DelNamespace { ns: NetnsKey::Host });
         assert_eq!(rests(&mut backoff, &mut now, &undone, 9), [0, 0, 1, 2, 4, 8, 16, 30, 30]);
         backoff.learn(BTreeMap::new(), &BTreeSet::new(), &state(1), now + MEMORY);
         assert_eq!(rests(&mut backoff, &mut now, &undone, 1), [0], "long forgotten");
     }
 
     #[test]
-    fn what_fails_rests_at_once_unless_something_else_is_wanted() {
+    fn a_failure_starts_backoff_until_the_desired_state_changes() {
         let (mut backoff, mut now) = (Backoff::default(), Instant::now());
-        let failed = Failed::in_sandbox("web", "no".into());
+        let failed = PassFailure::in_sandbox("web", "no".into());
         let before = now;
         assert_eq!(rests(&mut backoff, &mut now, &failed, 1), [1]);
         let web = BTreeSet::from(["web".to_owned()]);

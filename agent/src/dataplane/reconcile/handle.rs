@@ -7,12 +7,12 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{ReconcileStatus, Wanted};
+use super::{ReconcileStatus, Target};
 
 /// Cheap to clone. It outlives the loop, and serves the next one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Handle {
-    pub(super) wanted: watch::Sender<Option<Arc<Wanted>>>,
+    pub(super) wanted: watch::Sender<Option<Arc<Target>>>,
     pub(super) status: watch::Sender<Arc<ReconcileStatus>>,
     pub(super) look: Arc<Notify>,
     pub(super) changed: Arc<Notify>,
@@ -20,14 +20,14 @@ pub(crate) struct Handle {
 
 impl Handle {
     /// What should be there: told before anything of it is done. `None` while no loop runs, or it has only begun.
-    pub(crate) fn wanted(&self) -> watch::Receiver<Option<Arc<Wanted>>> {
+    pub(crate) fn wanted(&self) -> watch::Receiver<Option<Arc<Target>>> {
         self.wanted.subscribe()
     }
 
     /// That, as soon as it is known; `None` if it is not by when `patience` is over.
-    pub(crate) async fn known(&self, patience: Duration) -> Option<Arc<Wanted>> {
+    pub(crate) async fn known(&self, max_wait: Duration) -> Option<Arc<Target>> {
         let mut wanted = self.wanted();
-        let known = timeout(patience, wanted.wait_for(Option::is_some)).await;
+        let known = timeout(max_wait, wanted.wait_for(Option::is_some)).await;
         known.ok()?.ok()?.clone()
     }
 
@@ -52,21 +52,21 @@ impl Handle {
     }
 
     /// Returns when the kernel was looked at in a pass that began after this call, or when `patience` is over.
-    pub(crate) async fn looked(&self, patience: Duration) {
-        self.passed(&self.look, patience).await;
+    pub(crate) async fn looked(&self, max_wait: Duration) {
+        self.passed(&self.look, max_wait).await;
     }
 
     /// Returns when all is made that should be there by now, or when `patience` is over.
-    pub(crate) async fn settled(&self, patience: Duration) {
-        self.passed(&self.changed, patience).await;
+    pub(crate) async fn settled(&self, max_wait: Duration) {
+        self.passed(&self.changed, max_wait).await;
     }
 
-    async fn passed(&self, wake: &Notify, patience: Duration) {
+    async fn passed(&self, wake: &Notify, max_wait: Duration) {
         let before = self.status.borrow().begun;
         wake.notify_one();
         let mut passes = self.status.subscribe();
         let later = passes.wait_for(|status| status.ended > before);
-        if timeout(patience, later).await.is_err() {
+        if timeout(max_wait, later).await.is_err() {
             warn!("timed out waiting for a reconcile pass");
         }
     }

@@ -12,14 +12,14 @@ use super::{PAUSE, RESYNC};
 
 /// What is to be seen again.
 #[derive(Debug)]
-pub(super) struct Looks {
+pub(super) struct ResyncSchedule {
     failed: BTreeSet<NetnsKey>,
     /// The rest of this turn.
     turn: Vec<NetnsKey>,
     next_turn: Instant,
 }
 
-impl Looks {
+impl ResyncSchedule {
     /// The first pass looks everywhere.
     pub(super) fn new(now: Instant) -> Self {
         Self { failed: BTreeSet::new(), turn: Vec::new(), next_turn: now + RESYNC }
@@ -59,9 +59,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_steps_failed_is_looked_at_once_and_all_in_turn() {
+    fn failed_namespaces_are_reread_at_once_and_the_rest_in_turn() {
         let mut now = Instant::now();
-        let mut looks = Looks::new(now);
+        let mut looks = ResyncSchedule::new(now);
         looks.failed(&Step::DelNamespace { ns: NetnsKey::Network(3) });
         assert_eq!(looks.next(now), now + PAUSE);
         assert_eq!(looks.take(), [NetnsKey::Network(3)].into());

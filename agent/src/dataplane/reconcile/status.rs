@@ -29,7 +29,7 @@ pub(crate) struct ReconcileStatus {
     /// Sandboxes that are left alone for a while, and what went wrong there.
     pub(crate) troubled: BTreeMap<String, Vec<String>>,
     /// This node's endpoints that stand in the kernel.
-    pub(crate) standing: Standing,
+    pub(crate) ready: ReadyEndpoints,
     /// Endpoints on this node's networks that are left out, and why.
     pub(crate) left_out: OrdMap<EndpointId, String>,
 }
@@ -44,7 +44,7 @@ impl Default for ReconcileStatus {
             since: Instant::now(),
             failed: Vec::new(),
             troubled: BTreeMap::new(),
-            standing: Standing::default(),
+            ready: ReadyEndpoints::default(),
             left_out: OrdMap::new(),
         }
     }
@@ -52,41 +52,41 @@ impl Default for ReconcileStatus {
 
 /// Something that failed in a pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Failed {
+pub(super) struct PassFailure {
     what: String,
-    at: At,
+    at: Location,
     /// In a step that was taken, so that what rests on it works but for the moment.
     undone: bool,
 }
 
 /// Where a failure is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum At {
+pub(super) enum Location {
     Everywhere,
     Step(NetnsKey, Vec<Object>),
 }
 
 /// What cannot be relied upon because of a failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Reach {
+enum Impact {
     Everything,
     Networks(BTreeSet<u32>),
     Port(u32, MacAddr),
     Sandbox(String),
 }
 
-impl Failed {
+impl PassFailure {
     pub(super) fn everything(what: String) -> Self {
-        Self { what: told(&what), at: At::Everywhere, undone: false }
+        Self { what: told(&what), at: Location::Everywhere, undone: false }
     }
 
     pub(super) fn step(error: &StepError) -> Self {
-        Self { what: told(&Chain(error).to_string()), at: At::of(&error.step), undone: false }
+        Self { what: told(&Chain(error).to_string()), at: Location::of(&error.step), undone: false }
     }
 
     /// A sandbox cannot be read.
     pub(super) fn in_sandbox(sandbox: &str, what: String) -> Self {
-        let at = At::Step(NetnsKey::Sandbox(sandbox.to_owned()), Vec::new());
+        let at = Location::Step(NetnsKey::Sandbox(sandbox.to_owned()), Vec::new());
         Self { what: told(&what), at, undone: false }
     }
 
@@ -96,7 +96,7 @@ impl Failed {
             "{}: applied, but repeatedly undone by another process",
             told(&step.to_string())
         );
-        Self { what, at: At::of(step), undone: true }
+        Self { what, at: Location::of(step), undone: true }
     }
 
     pub(super) fn is_undone(&self) -> bool {
@@ -109,7 +109,7 @@ impl Failed {
     }
 }
 
-impl At {
+impl Location {
     pub(super) fn of(step: &Step) -> Self {
         Self::Step(step.ns().clone(), [step.makes(), step.needs()].concat())
     }
@@ -117,19 +117,19 @@ impl At {
     /// The sandbox whose own affair that is.
     pub(super) fn sandbox(&self, desired: &Desired) -> Option<String> {
         match self.reach(desired) {
-            Reach::Sandbox(sandbox) => Some(sandbox),
-            Reach::Port(vni, mac) => {
+            Impact::Sandbox(sandbox) => Some(sandbox),
+            Impact::Port(vni, mac) => {
                 let mut endpoints = desired.intent.networks.get(&vni)?.endpoints.values();
                 let endpoint = endpoints.find(|endpoint| endpoint.mac == mac);
                 endpoint.map(|endpoint| endpoint.sandbox.clone())
             }
-            Reach::Everything | Reach::Networks(_) => None,
+            Impact::Everything | Impact::Networks(_) => None,
         }
     }
 
-    fn reach(&self, desired: &Desired) -> Reach {
+    fn reach(&self, desired: &Desired) -> Impact {
         let (ns, objects) = match self {
-            Self::Everywhere => return Reach::Everything,
+            Self::Everywhere => return Impact::Everything,
             Self::Step(ns, objects) => (ns, objects),
         };
         let networks = &desired.intent.networks;
@@ -138,27 +138,27 @@ impl At {
             Object::Link(NetnsKey::Network(vni), name) => {
                 let mut endpoints = networks.get(vni)?.endpoints.values();
                 let mac = port_mac(name)?;
-                endpoints.any(|endpoint| endpoint.mac == mac).then_some(Reach::Port(*vni, mac))
+                endpoints.any(|endpoint| endpoint.mac == mac).then_some(Impact::Port(*vni, mac))
             }
             Object::Link(NetnsKey::Host, name) => {
                 let vni = networks.keys().find(|vni| uplink_name(**vni) == *name)?;
-                Some(Reach::Networks([*vni].into()))
+                Some(Impact::Networks([*vni].into()))
             }
             _ => None,
         });
         narrow.unwrap_or_else(|| match ns {
-            NetnsKey::Host => Reach::Everything,
+            NetnsKey::Host => Impact::Everything,
             NetnsKey::Tunnels => {
                 let encrypted = networks.iter().filter(|(_, network)| network.encrypted);
-                Reach::Networks(encrypted.map(|(vni, _)| *vni).collect())
+                Impact::Networks(encrypted.map(|(vni, _)| *vni).collect())
             }
-            NetnsKey::Network(vni) => Reach::Networks([*vni].into()),
-            NetnsKey::Sandbox(sandbox) => Reach::Sandbox(sandbox.clone()),
+            NetnsKey::Network(vni) => Impact::Networks([*vni].into()),
+            NetnsKey::Sandbox(sandbox) => Impact::Sandbox(sandbox.clone()),
         })
     }
 }
 
-impl Reach {
+impl Impact {
     fn covers(&self, vni: u32, endpoint: &LocalEndpoint) -> bool {
         match self {
             Self::Everything => true,
@@ -179,10 +179,10 @@ impl ReconcileStatus {
     pub(super) fn after(
         &self,
         desired: &Desired,
-        failed: &[Failed],
-        troubled: &BTreeMap<String, Vec<Failed>>,
+        failed: &[PassFailure],
+        troubled: &BTreeMap<String, Vec<PassFailure>>,
     ) -> Self {
-        let said = |failed: &[Failed]| {
+        let said = |failed: &[PassFailure]| {
             let mut said: Vec<_> = failed.iter().take(SAID).map(|f| f.what.clone()).collect();
             let more = failed.len().checked_sub(SAID).filter(|more| *more > 0);
             said.extend(more.map(|more| format!("{more} more")));
@@ -198,7 +198,7 @@ impl ReconcileStatus {
             since: if same { self.since } else { Instant::now() },
             failed: said(failed),
             troubled: troubled.iter().map(|(name, what)| (name.clone(), said(what))).collect(),
-            standing: Standing::new(desired, failed.iter().chain(troubled.values().flatten())),
+            ready: ReadyEndpoints::new(desired, failed.iter().chain(troubled.values().flatten())),
             left_out: desired.left_out.clone(),
         }
     }
@@ -209,14 +209,14 @@ const SAID: usize = 20;
 
 /// The endpoints that a pass wanted, but for those that a failure reaches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct ReadyEndpoints {
     /// With the VNI of their network.
     wanted: Vec<(u32, OrdMap<String, LocalEndpoint>)>,
-    reached: Vec<Reach>,
+    reached: Vec<Impact>,
 }
 
-impl Standing {
-    fn new<'a>(desired: &Desired, failed: impl Iterator<Item = &'a Failed>) -> Self {
+impl ReadyEndpoints {
+    fn new<'a>(desired: &Desired, failed: impl Iterator<Item = &'a PassFailure>) -> Self {
         let reached = failed.filter(|failed| !failed.undone).map(|failed| failed.at.reach(desired));
         let networks = desired.intent.networks.iter().map(|(vni, of)| (*vni, of.endpoints.clone()));
         let physical = desired.intent.physical.iter().map(|(vni, of)| (*vni, of.endpoints.clone()));
@@ -270,33 +270,37 @@ mod tests {
         (desired::Memory::default().compute(&cluster.inputs(local)), ends, vnis)
     }
 
-    fn failed(ns: NetnsKey, link: Option<&str>) -> Failed {
+    fn failed(ns: NetnsKey, link: Option<&str>) -> PassFailure {
         let object = link.map(|name| Object::Link(ns.clone(), name.into()));
-        Failed { what: "x".into(), at: At::Step(ns, object.into_iter().collect()), undone: false }
+        PassFailure {
+            what: "x".into(),
+            at: Location::Step(ns, object.into_iter().collect()),
+            undone: false,
+        }
     }
 
     #[test]
-    fn an_endpoint_stands_unless_something_it_rests_on_failed() {
+    fn an_endpoint_is_ready_unless_a_dependency_failed() {
         let (desired, [a, b], [vni_a, vni_b]) = scene();
-        let standing = |failed: Failed| {
-            ReconcileStatus::default().after(&desired, &[failed], &BTreeMap::new()).standing.all()
+        let ready = |failed: PassFailure| {
+            ReconcileStatus::default().after(&desired, &[failed], &BTreeMap::new()).ready.all()
         };
         assert_eq!(
-            ReconcileStatus::default().after(&desired, &[], &BTreeMap::new()).standing.all(),
+            ReconcileStatus::default().after(&desired, &[], &BTreeMap::new()).ready.all(),
             BTreeSet::from([a, b])
         );
-        assert_eq!(standing(failed(NetnsKey::Network(vni_a), None)), BTreeSet::from([b]));
-        assert_eq!(standing(failed(NetnsKey::Network(vni_a), Some("br0"))), BTreeSet::from([b]));
-        assert_eq!(standing(failed(NetnsKey::Sandbox(b.short()), None)), BTreeSet::from([a]));
-        assert_eq!(standing(failed(NetnsKey::Sandbox("other".into()), None)).len(), 2);
+        assert_eq!(ready(failed(NetnsKey::Network(vni_a), None)), BTreeSet::from([b]));
+        assert_eq!(ready(failed(NetnsKey::Network(vni_a), Some("br0"))), BTreeSet::from([b]));
+        assert_eq!(ready(failed(NetnsKey::Sandbox(b.short()), None)), BTreeSet::from([a]));
+        assert_eq!(ready(failed(NetnsKey::Sandbox("other".into()), None)).len(), 2);
         let uplink = uplink_name(vni_b);
-        assert_eq!(standing(failed(NetnsKey::Host, Some(&uplink))), BTreeSet::from([a]));
-        assert_eq!(standing(failed(NetnsKey::Host, None)).len(), 0);
-        assert_eq!(standing(Failed::everything("x".into())).len(), 0);
+        assert_eq!(ready(failed(NetnsKey::Host, Some(&uplink))), BTreeSet::from([a]));
+        assert_eq!(ready(failed(NetnsKey::Host, None)).len(), 0);
+        assert_eq!(ready(PassFailure::everything("x".into())).len(), 0);
     }
 
     #[test]
-    fn a_port_that_failed_is_one_endpoints_affair() {
+    fn a_failed_bridge_port_affects_only_its_endpoint() {
         let (mut desired, [a, _], [vni, _]) = scene();
         let network = desired.intent.networks.get_mut(&vni).expect("the first");
         let mut other = network.endpoints[&a.to_string()].clone();
@@ -306,8 +310,8 @@ mod tests {
         network.endpoints.insert(id.to_string(), other);
         let failed = failed(NetnsKey::Network(vni), Some(&port));
         let troubled = BTreeMap::from([("other".to_owned(), vec![failed.clone()])]);
-        let standing = ReconcileStatus::default().after(&desired, &[], &troubled).standing.all();
-        assert!(standing.contains(&a) && !standing.contains(&id));
+        let ready = ReconcileStatus::default().after(&desired, &[], &troubled).ready.all();
+        assert!(ready.contains(&a) && !ready.contains(&id));
         assert_eq!(failed.sandbox(&desired).as_deref(), Some("other"));
     }
 
@@ -323,7 +327,7 @@ mod tests {
         let second =
             ReconcileStatus { begun: 2, ..first.clone() }.after(&desired, &[], &BTreeMap::new());
         assert_eq!((second.since, second.ended), (first.since, 2));
-        let broken = [Failed::everything("cannot list".into())];
+        let broken = [PassFailure::everything("cannot list".into())];
         let third =
             ReconcileStatus { begun: 3, ..second }.after(&desired, &broken, &BTreeMap::new());
         assert!(!third.in_sync && third.since > first.since);

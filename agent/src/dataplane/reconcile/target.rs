@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 /// What this host should carry, as it follows from all that was known at one moment.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct Target {
     /// That.
     pub(crate) inputs: Inputs,
     /// What follows from that.
@@ -18,7 +18,7 @@ pub(crate) struct Wanted {
 }
 
 /// Where that is read.
-pub(crate) struct Causes {
+pub(crate) struct InputSources {
     /// The view.
     pub(crate) states: watch::Receiver<Arc<ClusterState>>,
     /// The peers.
@@ -29,13 +29,13 @@ pub(crate) struct Causes {
     pub(crate) local: Box<dyn Fn(&ClusterState) -> LocalNode + Send + Sync>,
 }
 
-impl Causes {
+impl InputSources {
     /// What follows from them now. It is `last` itself if none has changed since.
     pub(super) fn wanted(
         &mut self,
         memory: &mut Memory,
-        last: Option<&Arc<Wanted>>,
-    ) -> Arc<Wanted> {
+        last: Option<&Arc<Target>>,
+    ) -> Arc<Target> {
         let state = self.states.borrow_and_update().clone();
         let peers = peers(&self.members.borrow_and_update());
         let unreachable = self.unreachable.borrow_and_update().clone();
@@ -46,7 +46,7 @@ impl Causes {
         }
         let desired = memory.compute(&inputs);
         let same = last.map(|last| last.desired.clone()).filter(|last| **last == desired);
-        Arc::new(Wanted { inputs, desired: same.unwrap_or_else(|| Arc::new(desired)) })
+        Arc::new(Target { inputs, desired: same.unwrap_or_else(|| Arc::new(desired)) })
     }
 
     /// Returns when one may have changed, but for what only this host knows. Cancel-safe.
@@ -62,7 +62,7 @@ impl Causes {
     }
 }
 
-impl fmt::Debug for Causes {
+impl fmt::Debug for InputSources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Causes").finish_non_exhaustive()
     }

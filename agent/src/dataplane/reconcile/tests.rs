@@ -29,7 +29,7 @@ fn only_the_same_plan_in_a_row_counts_as_a_repeat() {
             value: "1".into(),
         }],
     };
-    let mut repeats = Repeats::default();
+    let mut repeats = RepeatedPlan::default();
     let counts: Vec<_> =
         ["a", "a", "b", "a", "a", "a"].map(|p| repeats.count(made(p), Instant::now())).into();
     assert_eq!(counts, [1, 2, 1, 1, 2, 3]);
@@ -90,7 +90,7 @@ impl Host {
         let now = local.clone();
         let reconciler = Reconciler {
             kernel: kernel.clone(),
-            causes: Causes {
+            causes: InputSources {
                 states: seen,
                 members: peers,
                 unreachable: out_of_reach,
@@ -207,7 +207,7 @@ async fn an_endpoint_comes_is_repaired_and_goes() {
 
     let id = host.attach("web", "10.128.0.2");
 
-    host.reports("the endpoint stands", |status| status.standing.contains(&id)).await;
+    host.reports("the endpoint stands", |status| status.ready.contains(&id)).await;
     assert!(sh(&web, "ip -br addr show eth0").contains("10.128.0.2/24"));
     sh(&web, "ping -c1 -W2 10.128.0.1");
     let mut keeper = host.keeper.clone();
@@ -226,10 +226,8 @@ async fn an_endpoint_comes_is_repaired_and_goes() {
     drop(inside);
 
     host.detach(id);
-    host.reports("the endpoint is gone", |status| {
-        status.in_sync && status.standing.all().is_empty()
-    })
-    .await;
+    host.reports("the endpoint is gone", |status| status.in_sync && status.ready.all().is_empty())
+        .await;
     eventually("its interface is gone", || try_sh(&web, "ip link show eth0").is_err()).await;
     let left = host.kernel.mounts().list().expect("a list");
     assert!(!left.iter().any(|key| matches!(key, NetnsKey::Network(_))), "{left:?}");
@@ -245,27 +243,27 @@ async fn one_bad_endpoint_leaves_the_others_working_and_is_tried_again() {
     let fails = host.attach("bad", "10.128.0.3");
 
     host.reports("one stands, one fails", |status| {
-        status.standing.contains(&stands) && status.troubled.contains_key("bad")
+        status.ready.contains(&stands) && status.troubled.contains_key("bad")
     })
     .await;
-    assert!(!host.handle.status().standing.contains(&fails));
+    assert!(!host.handle.status().ready.contains(&fails));
     sh(&good, "ping -c1 -W2 10.128.0.1");
 
     let _bad = host.sandbox("bad");
     host.reports("the other stands after a retry", |status| {
-        status.troubled.is_empty() && status.standing.contains(&fails)
+        status.troubled.is_empty() && status.ready.contains(&fails)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
-async fn who_undoes_everything_in_a_sandbox_is_left_alone_and_holds_up_nobody() {
+async fn a_sandbox_that_undoes_changes_is_backed_off_without_blocking_others() {
     let mut host = Host::start().await;
     let (web, evil) = (host.sandbox("web"), host.sandbox("evil"));
     let stands = host.attach("web", "10.128.0.2");
     host.attach("evil", "10.128.0.3");
-    host.reports("both stand", |status| status.standing.all().len() == 2).await;
+    host.reports("both stand", |status| status.ready.all().len() == 2).await;
     let over = CancellationToken::new();
     let undoing = tokio::task::spawn_blocking({
         let over = over.clone();
@@ -279,7 +277,7 @@ async fn who_undoes_everything_in_a_sandbox_is_left_alone_and_holds_up_nobody() 
     host.reports("whose fault it is", |status| status.troubled.contains_key("evil")).await;
 
     let status = host.handle.status();
-    assert!(status.in_sync && status.standing.contains(&stands), "{status:#?}");
+    assert!(status.in_sync && status.ready.contains(&stands), "{status:#?}");
     sleep(60 * PAUSE).await;
     let passes = host.handle.status().begun - status.begun;
     assert!(passes < 25, "{passes} passes for a port that cannot be made while its sandbox rests");
@@ -313,7 +311,7 @@ async fn a_change_that_someone_keeps_undoing_is_reported_and_not_fought_without_
     let mut host = Host::start().await;
     let _web = host.sandbox("web");
     let id = host.attach("web", "10.128.0.2");
-    host.reports("the endpoint stands", |status| status.in_sync && status.standing.contains(&id))
+    host.reports("the endpoint stands", |status| status.in_sync && status.ready.contains(&id))
         .await;
 
     let (inside, over) = (host.inside(), CancellationToken::new());
@@ -328,7 +326,7 @@ async fn a_change_that_someone_keeps_undoing_is_reported_and_not_fought_without_
     let undone =
         |status: &ReconcileStatus| status.failed.iter().any(|f| f.contains("repeatedly undone"));
     host.reports("that someone undoes it", undone).await;
-    assert!(host.handle.status().standing.contains(&id), "the endpoint works all the same");
+    assert!(host.handle.status().ready.contains(&id), "the endpoint works all the same");
     over.cancel();
     undoing.await.expect("no panic");
     host.reports("all is well again", |status| status.in_sync).await;

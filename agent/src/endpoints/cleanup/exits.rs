@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_that_have_ended_are_told_together_and_once() {
+    async fn exits_are_reported_together_and_once() {
         let mut exits = Exits::new().expect("an instance");
         let ids = [0, 1, 2].map(|n| EndpointId::from_bytes([n; 16]));
         let mut children = ids.map(|id| {

@@ -10,20 +10,20 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
-use super::exec::{LOOK_AGAIN, Ways};
+use super::exec::{Executors, POLL_INTERVAL};
 use super::probe::{Target, probe};
 use super::records::Verdicts;
-use super::selection::Wanted;
+use super::selection::CheckedEndpoint;
 use super::state::{HealthState, Verdict, duration};
 
 /// Every check that runs. Dropped, it ends them with what they have started.
 pub(super) struct Checks {
-    running: BTreeMap<EndpointId, Vec<Running>>,
-    shared: Shared,
+    running: BTreeMap<EndpointId, Vec<RunningCheck>>,
+    shared: CheckContext,
 }
 
 /// A check of one endpoint.
-struct Running {
+struct RunningCheck {
     target: Target,
     check: HealthCheck,
     verdict: watch::Receiver<Option<Verdict>>,
@@ -32,20 +32,21 @@ struct Running {
 
 /// What all checks share.
 #[derive(Clone)]
-struct Shared {
+struct CheckContext {
     /// A verdict has changed.
     changed: Arc<Notify>,
     /// Bounds the probes under way.
     permits: Arc<Semaphore>,
     /// For commands.
-    ways: Arc<Ways>,
+    executors: Arc<Executors>,
 }
 
 impl Checks {
     /// None runs.
-    pub(super) fn new(ways: Ways) -> Self {
+    pub(super) fn new(executors: Executors) -> Self {
         let permits = Arc::new(Semaphore::new(AT_ONCE));
-        let shared = Shared { changed: Arc::default(), permits, ways: Arc::new(ways) };
+        let shared =
+            CheckContext { changed: Arc::default(), permits, executors: Arc::new(executors) };
         Self { running: BTreeMap::new(), shared }
     }
 
@@ -53,7 +54,7 @@ impl Checks {
     /// in `state` says.
     pub(super) fn follow(
         &mut self,
-        mut wanted: BTreeMap<EndpointId, Wanted>,
+        mut wanted: BTreeMap<EndpointId, CheckedEndpoint>,
         state: &ClusterState,
         now_unix_ms: u64,
     ) {
@@ -81,7 +82,7 @@ impl Checks {
 
     /// The worst verdict on each endpoint that is checked; `None` as long as one of its checks has none.
     pub(super) fn verdicts(&self) -> Verdicts {
-        let worst = |running: &Vec<Running>| {
+        let worst = |running: &Vec<RunningCheck>| {
             let verdicts = running.iter().map(|running| running.verdict.borrow().clone());
             let verdicts: Option<Vec<_>> = verdicts.collect();
             verdicts?.into_iter().max_by_key(|verdict| verdict.health)
@@ -95,21 +96,21 @@ impl Checks {
     }
 }
 
-impl Shared {
+impl CheckContext {
     fn start(
         &self,
         target: Target,
         check: HealthCheck,
         age: Duration,
         known: Option<Health>,
-    ) -> Running {
+    ) -> RunningCheck {
         let now = Instant::now();
         let state = HealthState::new(&check, now, age, known.unwrap_or(Health::Starting));
         // one that is about to be probed is not called starting first: it may serve already, for a service without a check
         let told = known.is_some() || state.due() > now;
         let (tell, verdict) = watch::channel(told.then(|| state.verdict().clone()));
         let task = follow(self.clone(), target.clone(), check.clone(), state, tell);
-        Running { target, check, verdict, task: AbortOnDropHandle::new(tokio::spawn(task)) }
+        RunningCheck { target, check, verdict, task: AbortOnDropHandle::new(tokio::spawn(task)) }
     }
 
     fn tell(&self, tell: &watch::Sender<Option<Verdict>>, verdict: &Verdict) {
@@ -126,32 +127,33 @@ impl Shared {
 
 /// Probes an endpoint again and again, never twice at a time.
 async fn follow(
-    shared: Shared,
+    shared: CheckContext,
     target: Target,
     check: HealthCheck,
     mut state: HealthState,
     tell: watch::Sender<Option<Verdict>>,
 ) {
-    let mut way = None;
-    while matches!(check.probe, Probe::Exec { .. }) && way.is_none() {
-        match shared.ways.find(target.inside).await {
-            Ok(found) => way = Some(found),
+    let mut executor = None;
+    while matches!(check.probe, Probe::Exec { .. }) && executor.is_none() {
+        match shared.executors.find(target.inside).await {
+            Ok(found) => executor = Some(found),
             // no use in trying, so this is said at once
             Err(output) => {
                 shared.tell(&tell, &Verdict { health: Health::Unhealthy, output });
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
     loop {
         tokio::time::sleep_until(state.due().into()).await;
-        if let Some(way) = &way {
-            way.ready().await;
+        if let Some(executor) = &executor {
+            executor.ready().await;
         }
         // never closed
         let Ok(permit) = shared.permits.acquire().await else { return };
         let begun = Instant::now();
-        let outcome = probe(&target, way.as_ref(), &check.probe, duration(check.timeout_ms)).await;
+        let outcome =
+            probe(&target, executor.as_ref(), &check.probe, duration(check.timeout_ms)).await;
         drop(permit);
         state.handle_outcome(begun, Instant::now(), outcome);
         shared.tell(&tell, state.verdict());

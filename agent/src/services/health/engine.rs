@@ -32,10 +32,10 @@ mod tests {
     use gossip::service::Health;
 
     use super::*;
-    use crate::docker_engine::Told;
+    use crate::docker_engine::ContainerInfo;
 
     #[test]
-    fn an_engines_word_counts_where_no_service_checks() {
+    fn engine_health_applies_when_no_service_has_a_check() {
         let id = |n| EndpointId::from_bytes([n; 16]);
         let ids = [id(1), id(2), id(3)];
         let checked = Some(Verdict { health: Health::Healthy, output: "200 OK".into() });
@@ -46,7 +46,7 @@ mod tests {
         assert_eq!(verdicts, [(id(1), checked.clone()), (id(2), None), (id(3), None)].into());
 
         let mut verdicts = checks;
-        let told = |health| Told { id: "c0ffee".into(), health };
+        let told = |health| ContainerInfo { id: "c0ffee".into(), health };
         let ill = told(Some(Health::Unhealthy));
         let said = [(id(1), ill.clone()), (id(2), ill), (id(3), told(None))].into();
         add(&mut verdicts, &ids, Some(&said));

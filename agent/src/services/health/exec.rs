@@ -22,7 +22,7 @@ use crate::docker_engine::{Container, Containers};
 
 /// What is known of a sandbox's inside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Inside {
+pub(super) enum ExecContext {
     /// It is that of the container which Docker has this endpoint for.
     Docker(EndpointId),
     /// This process is in it.
@@ -33,7 +33,7 @@ pub(super) enum Inside {
 
 /// What finds the ways into sandboxes.
 #[derive(Clone, Debug)]
-pub(crate) struct Ways {
+pub(crate) struct Executors {
     /// Where `overlayd run` listens.
     pub(crate) run_dir: PathBuf,
     /// Docker's socket.
@@ -44,21 +44,21 @@ pub(crate) struct Ways {
 
 /// A way into one sandbox.
 #[derive(Debug)]
-pub(super) enum Way {
+pub(super) enum Executor {
     /// By Docker.
     Docker(Container),
     /// By the `overlayd run` that listens here.
     Run(PathBuf),
 }
 
-impl Ways {
+impl Executors {
     /// The way into a sandbox. Of a container that Docker has not told of yet, it is waited for.
     ///
     /// # Errors
     /// There is none: for people, with what to do instead.
-    pub(super) async fn find(&self, inside: Inside) -> Result<Way, String> {
+    pub(super) async fn find(&self, inside: ExecContext) -> Result<Executor, String> {
         let found = match inside {
-            Inside::Docker(id) => {
+            ExecContext::Docker(id) => {
                 let mut told = self.containers.clone();
                 let is_known = |told: &Option<Containers>| {
                     told.as_ref().is_some_and(|containers| containers.contains_key(&id))
@@ -66,22 +66,22 @@ impl Ways {
                 let told = told.wait_for(is_known).await;
                 let container =
                     told.ok().and_then(|told| Some(told.as_ref()?.get(&id)?.id.clone()));
-                container.map(|id| Way::Docker(Container::new(&self.docker, id)))
+                container.map(|id| Executor::Docker(Container::new(&self.docker, id)))
             }
-            Inside::Process(process) => {
+            ExecContext::Process(process) => {
                 let socket = sandbox::check_socket(&self.run_dir, process.pid);
                 match socket.exists() {
-                    true => Some(Way::Run(socket)),
-                    false => Container::of(&self.docker, process).await.map(Way::Docker),
+                    true => Some(Executor::Run(socket)),
+                    false => Container::of(&self.docker, process).await.map(Executor::Docker),
                 }
             }
-            Inside::Unknown => None,
+            ExecContext::Unknown => None,
         };
-        found.ok_or_else(|| NO_WAY.to_owned())
+        found.ok_or_else(|| NO_EXECUTOR.to_owned())
     }
 }
 
-impl Way {
+impl Executor {
     /// Returns when who leads there answers: while Docker is replaced, its containers are neither well nor ill.
     pub(super) async fn ready(&self) {
         if let Self::Docker(container) = self {
@@ -125,9 +125,9 @@ async fn ask(socket: &Path, command: &[String]) -> io::Result<Result<Done, Strin
 }
 
 /// How soon a way is looked for again where there was none.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(30);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The health output of an endpoint in which no command can be run.
-pub(crate) const NO_WAY: &str = "no command can be run inside it, only in Docker's containers and what `overlayd run` started: \
+pub(crate) const NO_EXECUTOR: &str = "no command can be run inside it, only in Docker's containers and what `overlayd run` started: \
                       give the service `x-overlayd: {healthcheck: {tcp: PORT}}`, or `http`";
 const LONGEST_ANSWER: u64 = 64 * 1024;
 
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_has_room_for_why_there_is_no_way_and_what_to_do() {
-        assert_eq!(EndpointHealth::cut(NO_WAY), NO_WAY);
+    fn the_no_executor_message_fits_into_a_health_record() {
+        assert_eq!(EndpointHealth::cut(NO_EXECUTOR), NO_EXECUTOR);
     }
 }

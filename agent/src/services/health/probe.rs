@@ -19,7 +19,7 @@ use overlay::kernel::netns::Netns;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use super::exec::{Inside, Way};
+use super::exec::{ExecContext, Executor};
 use super::state::Outcome;
 
 /// Where an endpoint is probed.
@@ -30,15 +30,15 @@ pub(super) struct Target {
     /// Its address, if it has one.
     pub(super) address: Option<IpAddr>,
     /// What a command is run by.
-    pub(super) inside: Inside,
+    pub(super) inside: ExecContext,
 }
 
 /// Tries once, for as long as `patience` lasts; nothing of it goes on afterwards. A command goes `way`.
 pub(super) async fn probe(
     target: &Target,
-    way: Option<&Way>,
+    executor: Option<&Executor>,
     probe: &Probe,
-    patience: Duration,
+    max_wait: Duration,
 ) -> Outcome {
     let trying = async {
         match probe {
@@ -54,12 +54,12 @@ pub(super) async fn probe(
                 get(stream, path, &host).await
             }
             Probe::Exec { command } => {
-                way.expect("an exec probe has an executor").run(command).await
+                executor.expect("an exec probe has an executor").run(command).await
             }
         }
     };
-    let ended = timeout(patience, trying).await;
-    ended.unwrap_or_else(|_| Err(format!("timed out after {} s", patience.as_secs_f64())))
+    let ended = timeout(max_wait, trying).await;
+    ended.unwrap_or_else(|_| Err(format!("timed out after {} s", max_wait.as_secs_f64())))
 }
 
 impl Target {

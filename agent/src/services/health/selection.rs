@@ -8,12 +8,12 @@ use desired::local::Kept;
 use gossip::service::{Backend, HealthCheck, HealthGate, Ineligible};
 use gossip::{ClusterState, EndpointId, NodeId};
 
-use super::exec::Inside;
+use super::exec::ExecContext;
 use super::probe::Target;
 
 /// An endpoint that is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct CheckedEndpoint {
     /// Where.
     pub(super) target: Target,
     /// When it was attached, in Unix milliseconds.
@@ -31,8 +31,8 @@ pub(super) fn wanted(
     node: NodeId,
     kept: &Kept,
     netns: impl Fn(&str) -> Option<PathBuf>,
-) -> BTreeMap<EndpointId, Wanted> {
-    let mut wanted: BTreeMap<EndpointId, Wanted> = BTreeMap::new();
+) -> BTreeMap<EndpointId, CheckedEndpoint> {
+    let mut wanted: BTreeMap<EndpointId, CheckedEndpoint> = BTreeMap::new();
     for (id, check, serves) in checked(state) {
         let Some(endpoint) = state.endpoints.get(&id).filter(|e| e.node == node) else { continue };
         let Some(local) = kept.endpoints.get(&id) else { continue };
@@ -40,13 +40,14 @@ pub(super) fn wanted(
         let body = &endpoint.body;
         let address = body.ipv4.map(IpAddr::from).or(body.ipv6.map(IpAddr::from));
         let inside = match local.process {
-            _ if kept.engines.contains_key(&id) => Inside::Docker(id),
-            Some(process) => Inside::Process(process),
-            None => Inside::Unknown,
+            _ if kept.engines.contains_key(&id) => ExecContext::Docker(id),
+            Some(process) => ExecContext::Process(process),
+            None => ExecContext::Unknown,
         };
         let target = Target { netns, address, inside };
         let started_unix_ms = endpoint.claimed.0.unix_ms();
-        let fresh = || Wanted { target, started_unix_ms, serves: false, checks: Vec::new() };
+        let fresh =
+            || CheckedEndpoint { target, started_unix_ms, serves: false, checks: Vec::new() };
         let wanted = wanted.entry(id).or_insert_with(fresh);
         wanted.serves |= serves;
         if !wanted.checks.contains(check) {
@@ -140,8 +141,8 @@ mod tests {
         assert_eq!(found[&web].target.address, "10.1.0.5".parse().ok());
         assert_eq!(found[&web].target.netns, Path::new("/netns/a"));
         assert_eq!(found[&six].target.address, "fd00::6".parse().ok());
-        assert_eq!(found[&web].target.inside, Inside::Unknown);
-        assert_eq!(found[&six].target.inside, Inside::Docker(six));
+        assert_eq!(found[&web].target.inside, ExecContext::Unknown);
+        assert_eq!(found[&six].target.inside, ExecContext::Docker(six));
         assert!(!found.contains_key(&far) && !found.contains_key(&gone));
     }
 

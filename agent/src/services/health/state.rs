@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn it_takes_as_many_failures_in_a_row_as_it_says_and_one_pass() {
+    fn health_changes_after_retries_failures_or_one_pass() {
         use Health::{Healthy, Starting, Unhealthy};
         let start = Instant::now();
         let mut state = HealthState::new(&check(0), start, 30 * SECOND, Starting);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn times_that_no_specification_may_have_do_no_harm() {
+    fn out_of_range_durations_are_clamped() {
         let absurd = HealthCheck {
             interval_ms: u64::MAX,
             start_period_ms: u64::MAX,

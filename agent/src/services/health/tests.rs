@@ -16,9 +16,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::checks::Checks;
-use super::exec::{Inside, Ways};
+use super::exec::{ExecContext, Executors};
 use super::probe::{Target, probe};
-use super::selection::Wanted;
+use super::selection::CheckedEndpoint;
 use super::state::Verdict;
 
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -42,7 +42,7 @@ impl Sandbox {
     }
 
     fn target(&self) -> Target {
-        Target { netns: self.path(), address: Some(HERE), inside: Inside::Unknown }
+        Target { netns: self.path(), address: Some(HERE), inside: ExecContext::Unknown }
     }
 
     fn listen(&self) -> TcpListener {
@@ -63,9 +63,9 @@ fn ip(args: &[&str]) {
 }
 
 /// Ways of an agent without Docker.
-fn ways() -> Ways {
+fn executors() -> Executors {
     let (_, containers) = watch::channel(None);
-    Ways { run_dir: "/nowhere".into(), docker: "/nowhere/docker.sock".into(), containers }
+    Executors { run_dir: "/nowhere".into(), docker: "/nowhere/docker.sock".into(), containers }
 }
 
 #[tokio::test]
@@ -119,9 +119,9 @@ async fn an_http_probe_goes_by_the_status_and_names_the_host() {
         }
         heads
     });
-    let get = async |path: &str, host: Option<&str>, patience| {
+    let get = async |path: &str, host: Option<&str>, max_wait| {
         let check = Probe::Http { port, path: path.into(), host: host.map(String::from) };
-        probe(&sandbox.target(), None, &check, patience).await
+        probe(&sandbox.target(), None, &check, max_wait).await
     };
     get("/200", None, PATIENCE).await.expect("passes");
     get("/399", Some("shop.example"), PATIENCE).await.expect("passes");
@@ -155,7 +155,7 @@ async fn checks_follow_what_listens_and_what_is_wanted() {
         start_interval_ms: 100,
     };
     let wanted = |started_unix_ms, checks: &[HealthCheck]| {
-        let wanted = Wanted {
+        let wanted = CheckedEndpoint {
             target: sandbox.target(),
             started_unix_ms,
             serves: false,
@@ -163,7 +163,7 @@ async fn checks_follow_what_listens_and_what_is_wanted() {
         };
         BTreeMap::from([(id, wanted)])
     };
-    let mut checks = Checks::new(ways());
+    let mut checks = Checks::new(executors());
 
     // a new endpoint is starting from the first moment on, and then healthy
     checks.follow(wanted(1_000, std::slice::from_ref(&check)), &state, 1_000);

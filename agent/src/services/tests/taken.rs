@@ -103,7 +103,7 @@ async fn a_port_that_may_be_chosen_is_one_that_nobody_has() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_silent_stops_nothing_and_is_named() {
+async fn an_unreachable_node_is_reported_and_does_not_block_an_apply() {
     let manager = Member::first().await;
     let worker = manager.admit(1, Role::Worker).await;
     let (server, port) = server();

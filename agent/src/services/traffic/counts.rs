@@ -155,7 +155,7 @@ mod tests {
     use desired::testing::Cluster;
 
     #[test]
-    fn a_counter_is_its_services() {
+    fn a_counter_key_maps_to_its_service() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let backend = cluster.endpoint(0, app, "both", "10.0.0.2");
