@@ -1,4 +1,4 @@
-//! Answers the API on `<run-dir>/api.sock`. Each handler is one call into the part that does the work.
+//! The HTTP API on `<run-dir>/api.sock`. Each handler is one call into the module that does the work.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -33,7 +33,7 @@ use crate::{
     services, status,
 };
 
-/// Opens the socket: mode 0660, group `overlayd` where it exists. The run directory is private until then.
+/// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory is private until then.
 ///
 /// # Errors
 /// The path cannot be used.
@@ -277,7 +277,7 @@ async fn get_metrics(State(agent): Shared) -> impl IntoResponse {
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::text(&agent).await)
 }
 
-/// What the keeper passes on of what Docker says; Docker knows no other failures than those in the answer.
+/// Handles a Docker plugin request that the keeper forwards. Docker expects errors in the response body.
 async fn docker_call(
     State(agent): Shared,
     UrlPath(method): UrlPath<String>,
@@ -309,7 +309,7 @@ async fn unknown(request: Request) -> Failure {
     .hint("check that the CLI and the agent are the same overlayd version")
 }
 
-/// Carries out what must not end half-way when whoever asked has gone.
+/// Runs a command on its own task, so that a client that disconnects cannot cancel it half-way.
 async fn run_to_completion<T: Send + 'static>(
     command: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -318,5 +318,5 @@ async fn run_to_completion<T: Send + 'static>(
 
 /// Longest request, in bytes.
 const MAX_BODY: usize = 1 << 20;
-/// How long an answer may wait until the ports that were asked for are published here.
+/// How long `apply` waits for its ports to be published on this host.
 const PUBLISHED: Duration = Duration::from_secs(3);

@@ -1,7 +1,7 @@
 //! Backup and restore of one node: its identity, and its copy of the cluster's records.
 //!
-//! A backup leaves out `local`, which describes the sandboxes that run now: a restore keeps the host's current file. It also leaves
-//! out `tunnel.key`, so that a restore cannot undo a key rotation, and the recovery key, which belongs offline.
+//! A backup leaves out `local`, which describes the sandboxes that run now: a restore keeps the host's current file. It also
+//! leaves out `tunnel.key`, so that a restore cannot undo a key rotation, and the recovery key, which belongs offline.
 
 mod format;
 
@@ -42,7 +42,7 @@ pub struct Summary {
     pub records: usize,
     /// Seconds since the backup was made, by this host's clock.
     pub age_seconds: u64,
-    /// What the node was told to advertise; `None` if it found its address itself.
+    /// The configured address to advertise. `None` if the node detected its address.
     pub advertise: Option<String>,
 }
 

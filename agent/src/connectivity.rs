@@ -1,12 +1,9 @@
-//! `overlayd test`: every pair of hosts, tried as workloads use them.
+//! `overlayd test`: checks DNS, reachability and the MTU between every pair of hosts, from real sandboxes.
 //!
-//! ```text
-//!   the manager that is asked -- makes a network for the time ------------------> all hosts
-//!                             -- asks them -----> each starts a sandbox on it, as `overlayd run` does
-//!                             <------------------ what that reached, and how its agent reaches the others
-//!                             -- removes the network --> the sandboxes end
-//! ```
-//! The network is not shown to Docker. One that a killed agent has left is removed by the next test.
+//! The manager creates a temporary network and asks each host to start a sandbox on it. Each host reports what its sandbox and
+//! its agent reached. Removing the network then stops the sandboxes.
+//!
+//! The network is hidden from Docker. If a killed agent leaves it behind, the next test removes it.
 
 pub mod probe;
 mod runner;
@@ -26,10 +23,10 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc;
 use crate::networks;
 
-/// Tries each way between hosts.
+/// Tests each ordered pair of hosts.
 ///
 /// # Errors
-/// A worker is asked, there are no two hosts, too many, or another test is going on. Nothing is left behind.
+/// This node is a worker, there are too few or too many hosts, or another test is running. Nothing is left behind.
 pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<Pair>, Failure> {
     joined.require_manager("run connectivity tests")?;
     let hosts = hosts(&joined.state(), &request.nodes)?;
@@ -74,7 +71,7 @@ fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Failure>
     }
 }
 
-/// Makes the network, in place of one that was left behind.
+/// Creates the test network, and removes one that an earlier test left.
 async fn begin(joined: &Joined) -> Result<NetworkId, Failure> {
     let state = joined.state();
     if let Some(before) = state.networks.values().find(|network| is_test_network(network)) {
@@ -89,7 +86,7 @@ async fn begin(joined: &Joined) -> Result<NetworkId, Failure> {
     network.id.parse().map_err(|error| Failure::internal("internal", &error))
 }
 
-/// What one host finds of the others, or why it does not say.
+/// One host's results for the other hosts, or the reason why it has none.
 async fn of_one(joined: &Joined, host: NodeId, network: NetworkId, hosts: &[NodeId]) -> Vec<Pair> {
     let others: Vec<NodeId> = hosts.iter().filter(|other| **other != host).copied().collect();
     let found = match host == joined.id {
@@ -114,5 +111,5 @@ async fn of_one(joined: &Joined, host: NodeId, network: NetworkId, hosts: &[Node
 }
 
 const NAME: &str = "overlayd-test";
-/// Hosts that are tried at a time: each asks all others at once.
+/// The most hosts in one test. Each probes all others at once.
 const MOST: usize = 64;

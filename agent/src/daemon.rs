@@ -1,4 +1,5 @@
-//! `overlayd agent`: the composition root. Starts what always runs, goes on with a cluster or waits for one, and ends in order.
+//! `overlayd agent`: builds the shared state, starts the permanent tasks, resumes or awaits a membership, and shuts down in
+//! order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,11 +33,11 @@ use crate::storage::data_dir::{DataDir, lock_dir};
 use crate::storage::local::LocalStore;
 use crate::{api_server, membership, metrics};
 
-/// Runs the agent until SIGTERM, SIGINT or a fault. The data plane and the keeper stay.
+/// Runs the agent until SIGTERM, SIGINT or a fatal error. The data plane and the keeper keep running.
 ///
 /// # Errors
-/// A host that cannot carry the data plane, directories that cannot be used or are in use, a cluster that cannot be
-/// gone on with, or a task that ended early.
+/// The host lacks a requirement, a directory is unusable or locked, the membership cannot be resumed, or a task exits
+/// unexpectedly.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Err(anyhow::anyhow!(
@@ -110,7 +111,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let running = async {
         begin(&agent, passport).await?;
         info!(run_dir = %agent.run_dir().display(), "agent is ready");
-        // without a service manager there is nobody to tell
+        // This fails harmlessly without a service manager.
         let _ = sd_notify::notify(&[NotifyState::Ready]);
         feed_watchdog().await
     };
@@ -129,8 +130,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     outcome
 }
 
-/// Tells the service manager again and again that the agent lives, if it wants to know (`WatchdogSec` of its unit). An agent of which no thread goes on
-/// says nothing, and is replaced.
+/// Feeds systemd's watchdog, if the unit sets `WatchdogSec`. An agent whose worker threads all hang is then restarted.
 async fn feed_watchdog<Never>() -> Never {
     let Some(expected) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {
@@ -140,7 +140,7 @@ async fn feed_watchdog<Never>() -> Never {
     }
 }
 
-/// Goes on in the cluster this host belongs to, or does about one what the configuration says.
+/// Resumes this host's membership, or joins or creates a cluster if the configuration says so.
 async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result<()> {
     if let Some(passport) = passport {
         check_token_matches(agent, &passport)?;
@@ -154,8 +154,8 @@ async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result
     Ok(())
 }
 
-/// Ends everything in an order in which each part still finds what it needs: requests first, then gossip with what they
-/// wrote, then the pass under way. The disk is written at each change, so there is nothing left to save.
+/// Shuts down in dependency order: API requests, then gossip with their writes, then the running reconcile pass. Every change
+/// is already on disk.
 async fn end(agent: &Agent, api: JoinHandle<()>) {
     agent.lifetime.api_closing.cancel();
     stage("api", async {
@@ -188,7 +188,7 @@ async fn stage(name: &str, ends: impl Future<Output = ()>) {
     }
 }
 
-/// Joins what the configuration names, for as long as it takes; a refusal that no patience mends ends the agent.
+/// Joins the configured peers, retrying indefinitely. A permanent rejection stops the agent.
 async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
     let (progress, mut lines) = mpsc::channel(8);
     let logged = async {
@@ -238,7 +238,7 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
     std::future::pending().await
 }
 
-/// `--join` with an identity rejoins its own cluster; a token of another is a mistake that should not pass silently.
+/// Rejects a configured join token that belongs to a different cluster than this node.
 fn check_token_matches(agent: &Agent, passport: &Passport) -> anyhow::Result<()> {
     let token = match agent.config.read_token() {
         Ok(Some(token)) => token,
@@ -262,12 +262,12 @@ fn check_token_matches(agent: &Agent, passport: &Passport) -> anyhow::Result<()>
     .hint("run overlayd node leave first to leave the old cluster")
 }
 
-/// Refuses a host that lacks what the data plane needs, naming all of it.
+/// Checks the kernel features that the data plane needs, and reports all missing ones.
 async fn probe(kernel: &Kernel, config: &Config) -> anyhow::Result<()> {
     let mounted = kernel.mounts().list().context("cannot list mounted namespaces")?;
     let running = mounted.iter().any(|key| matches!(key, NetnsKey::Network(_)));
     let mut lacks = kernel.probe(config.ports.vxlan).await;
-    // the devices of networks that stand hold the port for us
+    // Our own VXLAN devices hold the port while networks are programmed.
     lacks.retain(|lack| !(running && matches!(lack, ProbeError::PortTaken { .. })));
     if lacks.is_empty() {
         return Ok(());
@@ -293,6 +293,6 @@ async fn init_alone(agent: &Arc<Agent>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How long each stage of the end may take.
+/// The timeout of each shutdown stage.
 const STAGE: Duration = Duration::from_secs(5);
 const JOIN_AGAIN: Duration = Duration::from_secs(5);

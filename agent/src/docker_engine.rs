@@ -1,4 +1,5 @@
-//! The Docker daemon of this host: how it is reached, and what it has said.
+//! A client of this host's Docker Engine API, and the agent's state about Docker. `docker_plugin` handles the calls that Docker
+//! makes.
 
 mod containers;
 mod exec;
@@ -16,18 +17,18 @@ pub(crate) use exec::Container;
 pub(crate) use state::{ContainerInfo, Containers, DockerProblem, DockerState, DockerStatus};
 pub use withdraw::withdraw;
 
-/// Whether Docker seems to run. Where systemd holds its socket, connecting would start it, also when somebody has just stopped it.
+/// Whether Docker seems to run. With socket activation, connecting would start it, even right after an operator stopped it.
 pub(crate) fn may_connect(socket: &Path) -> bool {
     let by_systemd = || Path::new("/run/systemd/system").exists();
     socket.exists() && (!by_systemd() || called("dockerd").is_some())
 }
 
-/// Whether Docker answers there.
+/// Whether Docker accepts connections on the socket.
 pub(crate) fn is_up(socket: &Path) -> bool {
     may_connect(socket) && UnixStream::connect(socket).is_ok()
 }
 
-/// The daemon that answers there. Where systemd has its socket, that is who seems to.
+/// The process of the daemon. With socket activation the peer is systemd, so the daemon is then found by name.
 pub(crate) async fn daemon(socket: &Path) -> Option<Process> {
     let listener = tokio::net::UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid()?;
     let pid = match listener {
@@ -46,17 +47,17 @@ fn called(name: &str) -> Option<u32> {
     })
 }
 
-/// A connection to it, in words that both know.
+/// Connects and negotiates the API version.
 ///
 /// # Errors
-/// It does not answer.
+/// Docker does not respond.
 pub(crate) async fn connect(socket: &Path) -> Result<Docker, bollard::errors::Error> {
     let socket = socket.to_string_lossy();
     let docker = Docker::connect_with_unix(&socket, TIMEOUT_SECONDS, bollard::API_DEFAULT_VERSION)?;
     docker.negotiate_version().await
 }
 
-/// Seconds that Docker may take for an answer.
+/// The timeout of a Docker API request.
 const TIMEOUT_SECONDS: u64 = 60;
 
 #[cfg(test)]

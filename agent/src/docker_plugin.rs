@@ -1,15 +1,12 @@
-//! Docker: its network and IPAM plugin, and what is learnt by looking at what it runs.
+//! The Docker network and IPAM plugin. `driver` handles the requests that the keeper forwards from the plugin socket. `sync`
+//! uses the Engine API to mirror networks and to read container names, labels and health.
 //!
-//! ```text
-//!   Docker --- plugin socket ---> keeper --- API ---> driver      addresses, endpoints, interfaces
-//!                                                       |
-//!          <-- networks, containers, events ---------> engine     networks appear there; names, labels, health and ends come from there
-//! ```
-//! Docker tells a plugin neither a container's name nor its labels, and must not be asked while it waits for an answer: so endpoints begin
-//! without a name and get it a moment later. A container's sandbox is there some time after its endpoint has joined: then it is mounted in
-//! our run dir too, and has a name server and tables of ours before the container's first process asks.
+//! Docker tells a plugin neither a container's name nor its labels, and must not be called while it waits for the plugin. An
+//! endpoint therefore starts without a name and gets it a moment later. A container's sandbox appears some time after its
+//! endpoint has joined. It is then mounted in the run directory, and gets its DNS server and nftables tables before the
+//! container's first process needs them.
 //!
-//! Of Docker's id of an endpoint, 32 random bytes, the first 16 are the endpoint's id in the cluster.
+//! An endpoint's id is derived from the first 16 of the 32 random bytes of Docker's id.
 
 mod create;
 mod default_routes;

@@ -1,11 +1,12 @@
-//! Endpoints: a sandbox of this host joins a network, and leaves it again.
+//! Attaches sandboxes on this host to networks, and detaches them.
 //!
 //! ```text
-//! attach   pin the namespace -> address -> local database -> signed record -> data plane and names stand -> answer
-//! detach   tombstone -> local database -> data plane gone -> namespace let go
+//! attach   pin the namespace -> allocate addresses -> local state -> signed record -> wait until ready
+//! detach   tombstone -> local state -> wait for the reconciler -> unmount the namespace
 //! ```
-//! A crash between two steps leaves a record without a sandbox or a sandbox without a record; [`sandboxes`](crate::endpoints::cleanup)
-//! withdraws both at start.
+//!
+//! A crash between two steps leaves a record without a sandbox, or a sandbox without a record. [`cleanup`] removes both at
+//! startup.
 
 pub(crate) mod addresses;
 pub(crate) mod cleanup;
@@ -53,10 +54,12 @@ pub(crate) use describe::{inspect, list};
 pub(crate) use ready::wait_until_ready;
 pub(crate) use validate::wanted_mac;
 
-/// Attaches a sandbox of this host to a network; returns when it can talk. Asked again for what stands, it answers with that.
+/// Attaches a sandbox on this host to a network, and returns when it can send and receive. A repeated request returns the
+/// existing endpoint.
 ///
 /// # Errors
-/// A bad request, an unknown network, a taken name or port, no address, or a data plane that refuses. Nothing is left behind.
+/// The request is invalid, the network is unknown, a name or port is taken, no address is free, or the data plane fails.
+/// Nothing is left behind.
 pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Failure> {
     check(&request)?;
     // before anything is held: others need not wait for whatever is at a path
@@ -88,10 +91,10 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
     attached
 }
 
-/// Ends an endpoint of this node.
+/// Detaches an endpoint of this node.
 ///
 /// # Errors
-/// No such endpoint, one of another node, or a disk that refuses.
+/// The endpoint is unknown or on another node, or a write fails.
 pub(crate) async fn detach(agent: &Agent, name: &str) -> Result<(), Failure> {
     let joined = agent.joined()?;
     let id = find_own_endpoint(&joined.state(), joined.id, name)?;
@@ -99,10 +102,10 @@ pub(crate) async fn detach(agent: &Agent, name: &str) -> Result<(), Failure> {
     withdraw(agent, &joined, &[id]).await
 }
 
-/// Ends endpoints of this node at once, whatever is left of them. The caller holds `changing`.
+/// Removes endpoints of this node in one write, however much of them is left. The caller holds `changing`.
 ///
 /// # Errors
-/// The disk refuses.
+/// A write fails.
 pub(crate) async fn withdraw(
     agent: &Agent,
     joined: &Joined,
@@ -116,10 +119,11 @@ pub(crate) async fn withdraw(
     Ok(())
 }
 
-/// Withdraws endpoints' records in one write and forgets their places, which are returned; the data plane follows. The caller holds `changing`.
+/// Deletes endpoints' records in one write, then their local state, which it returns. The reconciler does the rest. The caller
+/// holds `changing`.
 ///
 /// # Errors
-/// The disk refuses.
+/// A write fails.
 pub(crate) async fn forget(
     agent: &Agent,
     joined: &Joined,
@@ -222,7 +226,8 @@ async fn attach_pinned(
     Ok(shown(endpoint, &state, &claim_state(&state, endpoint), agent, joined))
 }
 
-/// The endpoint that a sandbox has on a network already, if it is all that is asked for. Who names an interface wants a new one.
+/// The sandbox's existing endpoint on the network, if it satisfies the request. A request with an interface name always asks
+/// for a new one.
 fn existing_endpoint(
     agent: &Agent,
     joined: &Joined,
@@ -288,7 +293,7 @@ pub(crate) fn release_sandbox(kernel: &Kernel, local: &LocalStore, sandbox: &str
     }
 }
 
-/// Interface name and default route within the sandbox.
+/// Chooses the interface name, and whether the endpoint gets the sandbox's default route.
 async fn place_in_sandbox(
     agent: &Agent,
     network: &Network,
@@ -331,10 +336,10 @@ async fn place_in_sandbox(
     Ok(LocalEndpoint { sandbox: sandbox.to_owned(), ifname, default_route, process })
 }
 
-/// Puts an endpoint where the reconciler finds it, with this node's part in its network.
+/// Stores an endpoint locally and writes its record, together with this node's participation in its network.
 ///
 /// # Errors
-/// The disk refuses, or this host has no uplink left.
+/// A write fails, the quota is used up, or this host has no free uplink slot.
 pub(crate) async fn write(
     agent: &Agent,
     joined: &Joined,
@@ -373,7 +378,7 @@ pub(crate) async fn write(
     joined.write(drafts).await.map(|_| ())
 }
 
-/// Forgets endpoints' places, and ends this node's part in their networks if nothing else needs that.
+/// Deletes endpoints' local state, and leaves networks that nothing else on this node needs.
 async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> Result<(), Failure> {
     let state = joined.state();
     let leads_out = |id: &EndpointId| {
@@ -401,7 +406,7 @@ async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
     participation::follow(joined, &agent.local, &agent.dataplane.reconcile).await
 }
 
-/// A sandbox that leaves the network by which it reached the outside does so by its next one. Engines choose for theirs.
+/// Moves a sandbox's default route to its next non-internal network. Container engines choose for their own sandboxes.
 fn pass_on_default_route(kept: &mut Kept, sandbox: &str, leads_out: impl Fn(&EndpointId) -> bool) {
     let Kept { endpoints, engines, .. } = kept;
     let others =
@@ -411,16 +416,16 @@ fn pass_on_default_route(kept: &mut Kept, sandbox: &str, leads_out: impl Fn(&End
     }
 }
 
-/// Ends all that this node's log says of an endpoint.
+/// The tombstones for all records of an endpoint.
 fn end_of(state: &ClusterState, endpoint: &gossip::Endpoint) -> Vec<Draft> {
     let health = state.health.get(&endpoint.body.id).map(gossip::Body::tombstone);
     [endpoint.body.tombstone()].into_iter().chain(health).collect()
 }
 
-/// Waits until a manager has given `new` the name of `old`, whose host is lost.
+/// Waits until a manager has given `new` the name of `old`, whose host is down.
 ///
 /// # Errors
-/// None does.
+/// No manager does so in time.
 async fn take_over(joined: &Joined, old: EndpointId, new: EndpointId) -> Result<(), Failure> {
     let has_it = |state: &ClusterState| {
         state.endpoints.get(&new).is_none_or(|endpoint| endpoint.conflict != Some(old))
@@ -441,11 +446,11 @@ async fn take_over(joined: &Joined, old: EndpointId, new: EndpointId) -> Result<
 
 /// How long it may take to open a file.
 const OPEN: Duration = Duration::from_secs(5);
-/// How long a new endpoint may take to stand in the kernel and to be served names.
+/// How long a new endpoint may take to become ready.
 const STAND: Duration = Duration::from_secs(10);
 /// How long managers may take to see that a host is lost.
 const TAKE_OVER: Duration = Duration::from_secs(10);
-/// How long the data plane may take to let an endpoint go; the next pass finishes what is left.
+/// How long to wait for the reconciler to remove an endpoint. A later pass finishes the rest.
 const SETTLE: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

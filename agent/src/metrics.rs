@@ -1,11 +1,8 @@
-//! What monitoring reads: this host's figures for graphs and alerts, as OpenMetrics text, version 1.0.0, which Prometheus takes.
+//! This host's metrics in the OpenMetrics 1.0.0 text format, for Prometheus.
 //!
-//! ```text
-//!   status, services' traffic --> families --> GET /metrics on the API's socket
-//!                                          \-> and on `--metrics-listen`, where others can read it
-//! ```
-//! They are taken when they are asked for. Nothing is kept for them, and what has no figures (an encrypted network, a service) has no line. Labels are
-//! what an operator has named, or one of a few words.
+//! `GET /metrics` serves them on the API socket and, if configured, on `--metrics-listen`. They are collected on request from
+//! `status` and the traffic counters. A family without values is omitted. Label values are operator-chosen names or come from a
+//! small fixed set.
 
 mod listen;
 
@@ -28,10 +25,10 @@ use crate::status;
 
 pub(crate) use listen::run;
 
-/// What a text of this kind is announced as.
+/// The media type of the response.
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// How this host stands.
+/// Collects and encodes all metrics.
 pub(crate) async fn text(agent: &Agent) -> String {
     let mut families = of_status(&status::of(agent).await);
     families.extend(of_passes(&agent.dataplane.reconcile.status()));
@@ -50,7 +47,7 @@ pub(crate) async fn text(agent: &Agent) -> String {
     written(Families(families))
 }
 
-/// A figure, or one for each value of a label.
+/// A metric family: one value, or one for each value of a label.
 #[derive(Debug)]
 struct Family {
     name: &'static str,
@@ -172,7 +169,7 @@ fn of_services(services: &BTreeMap<String, Counts>) -> [Family; 3] {
     ]
 }
 
-/// In the order that they are written in.
+/// The families in output order.
 #[derive(Debug)]
 struct Families(Vec<Family>);
 

@@ -1,4 +1,4 @@
-//! Networks: created and removed by managers, for whoever asks.
+//! Creates and removes networks. Managers write the records, and workers relay their requests.
 
 pub(crate) mod inspect;
 pub(crate) mod overlap;
@@ -16,10 +16,10 @@ use requests::networks::{check, check_free_in, routes, shown};
 use crate::cluster::rpc::Caller;
 use overlap::UnderlayMap;
 
-/// Creates a network, here or, on a worker, through a manager. The same nonce again is the same network.
+/// Creates a network, through a manager if this node is a worker. A retry with the same nonce returns the same network.
 ///
 /// # Errors
-/// A bad request, a taken name or subnet, no free number, or no manager that answers.
+/// The request is invalid, the name or subnet is taken, no VNI or subnet is free, or no manager responds.
 pub(crate) async fn create(
     caller: Caller<'_>,
     request: NetworkRequest,
@@ -43,7 +43,7 @@ pub(crate) async fn create(
 /// As [`create`], on this manager, which holds `MemberLocks::objects`.
 ///
 /// # Errors
-/// As there.
+/// As [`create`].
 pub(crate) async fn create_locked(
     caller: Caller<'_>,
     request: NetworkRequest,
@@ -126,10 +126,10 @@ pub(crate) async fn create_locked(
     Ok(shown(network, &state))
 }
 
-/// Removes a network, here or, on a worker, through a manager. A worker may remove what it asked for.
+/// Removes a network, through a manager if this node is a worker. A worker may remove only its own.
 ///
 /// # Errors
-/// Unknown network, another's, endpoints on it, or no manager that answers.
+/// The network is unknown, another node's or in use, or no manager responds.
 pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure> {
     let Caller { joined, from: requested_by, .. } = caller;
     if caller.relays() {

@@ -1,11 +1,7 @@
-//! Who may reach whom inside networks: said on managers, held to on the hosts of both ends.
+//! Network policies: which endpoints may connect to which. Managers write them, and the hosts of both endpoints enforce them.
 //!
-//! ```text
-//!   policy allow, isolate        records of managers
-//!   rules      records ------->  which endpoints are closed, and what reaches them       pure
-//!   desired    rules --------->  tables of this host (overlay::policies)
-//!   flows      tables -------->  who was refused, who was seen, with names
-//! ```
+//! This module handles the requests. The `desired` crate evaluates the records, and `overlay::policies` turns the result into
+//! nftables rules.
 
 mod counters;
 
@@ -18,10 +14,10 @@ use crate::cluster::joined::Joined;
 
 pub(crate) use counters::{FLOWS, FlowKind, here, of_all};
 
-/// Lets one party reach another. What is allowed already stays as it is.
+/// Adds a policy that allows traffic, unless an equal one exists.
 ///
 /// # Errors
-/// Not understood, a network that is not clear, a worker, or a disk that refuses.
+/// The request is invalid or ambiguous, this node is a worker, or the write fails.
 pub(crate) async fn allow(joined: &Joined, request: &PolicyRequest) -> Result<Policy, Failure> {
     joined.require_manager("change policies")?;
     let _creating = joined.locks.objects.lock().await;
@@ -32,10 +28,10 @@ pub(crate) async fn allow(joined: &Joined, request: &PolicyRequest) -> Result<Po
     Ok(policy)
 }
 
-/// Ends a policy, by its id or the start of that.
+/// Removes a policy by id or id prefix.
 ///
 /// # Errors
-/// None or several, a worker, or a disk that refuses.
+/// No policy or several match, this node is a worker, or the write fails.
 pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Failure> {
     joined.require_manager("change policies")?;
     let _creating = joined.locks.objects.lock().await;
@@ -45,7 +41,7 @@ pub(crate) async fn remove(joined: &Joined, id: &str) -> Result<(), Failure> {
 /// Changes settings of a network on this manager.
 ///
 /// # Errors
-/// Unknown network, a worker, or a disk that refuses.
+/// Unknown network, a worker, or a failed write.
 pub(crate) async fn set(
     joined: &Joined,
     network: &str,

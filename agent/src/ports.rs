@@ -1,4 +1,4 @@
-//! Ports of this host that services publish, and endpoints themselves.
+//! Host ports that services and endpoints publish.
 
 pub(crate) mod held;
 pub(crate) mod per_endpoint;
@@ -16,7 +16,7 @@ use crate::cluster::rpc::Call;
 use crate::docker_engine;
 use crate::host::interfaces;
 
-/// Asks a node for [`in_use_here`]. What runs there is told to those who decide about services, and to nobody else.
+/// Runs [`in_use_here`] on another node. Only managers may call it, because it reveals that host's processes.
 pub(crate) const IN_USE: Call<Vec<PublishedPort>, Vec<PortInUse>> = Call::new("ports_in_use");
 
 /// Which of these ports another process has on this node.

@@ -1,5 +1,7 @@
-//! What other nodes may ask of this one: all of it is listed here. Whoever reaches the API's socket is root on this host; a node is not, so a new
-//! route is closed to others until it has a line below. Who asks is known by the key of the connection, never by anything that it says.
+//! Serves RPCs from other nodes. Every permitted call is listed here.
+//!
+//! A client of the API socket is root on this host, but a peer is not, so a new API route is closed to peers until it is added
+//! below. The caller is identified by the key of its connection, never by the request.
 
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::services::traffic;
 use crate::{connectivity, docker_engine, networks, policies, ports, services};
 
-/// Answers what other nodes ask, each call on its own task.
+/// Handles incoming RPCs, each on its own task.
 pub(crate) async fn run(
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,

@@ -1,11 +1,7 @@
-//! Services: asked for on any node, written by managers, served by endpoints wherever they are.
+//! Services: applying, removing, draining and pinning them, their health checks, and their traffic counters.
 //!
-//! ```text
-//!   apply, rm     any node: plan on its own view (dry run ends here)
-//!                 manager:  plan again, take VIPs, write     <- a worker relays it to one
-//!   drain         the endpoint's own node writes its health; a manager writes that of a node
-//!   ls, ps        any node, from its own view
-//! ```
+//! A worker relays `apply` and `rm` to a manager, which plans the change, allocates VIPs and writes the records. An endpoint's
+//! drain is written by its own node, and a node's drain by a manager. Any node lists services from its own state.
 
 mod drain;
 pub(crate) mod external;
@@ -37,10 +33,10 @@ pub(crate) use drain::{
 };
 pub(crate) use pinning::{move_to, run as pin_services};
 
-/// Makes a project's networks and services what they should be, here or, on a worker, through a manager.
+/// Applies a project's networks and services, through a manager if this node is a worker.
 ///
 /// # Errors
-/// Everything that stands in the way of any of it; nothing is changed then. Or no manager that answers.
+/// The plan has conflicts, all of which are listed, or no manager responds. Nothing is changed.
 pub(crate) async fn apply(
     caller: Caller<'_>,
     request: ApplyRequest,
@@ -69,10 +65,10 @@ pub(crate) async fn apply(
     write::carry_out(caller, plan, request.dry_run).await
 }
 
-/// Removes services and networks of a project, here or, on a worker, through a manager.
+/// Removes a project's services and networks, through a manager if this node is a worker.
 ///
 /// # Errors
-/// Everything that stands in the way of any of it; nothing is changed then. Or no manager that answers.
+/// The plan has conflicts, all of which are listed, or no manager responds. Nothing is changed.
 pub(crate) async fn remove(
     caller: Caller<'_>,
     request: RemoveRequest,
@@ -92,7 +88,7 @@ pub(crate) async fn remove(
 /// Removes one service, here or, on a worker, through a manager.
 ///
 /// # Errors
-/// Unknown or ambiguous, one that this worker did not ask for, or no manager that answers.
+/// Unknown or ambiguous, one that this worker did not ask for, or no manager that responds.
 pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Failure> {
     if caller.relays() {
         let id = find_one_service(&caller.joined.state(), name)?.id;
@@ -117,6 +113,6 @@ fn check_project(project: &str) -> Result<(), Failure> {
     check_name("a project", project)
 }
 
-/// How long a manager may take for it. One that is still at it when another is asked makes networks twice: it asks nodes for ports in use, and
-/// owners for addresses, many at a time.
+/// The timeout for a relayed apply. It is long, because the manager queries many nodes for ports and addresses, and a retry on
+/// a second manager while the first still works would create networks twice.
 const APPLY: Duration = Duration::from_secs(20);

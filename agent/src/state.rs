@@ -1,4 +1,4 @@
-//! What every part of a running agent shares: its directories, its place in a cluster, and what it watches.
+//! `Agent`, the state that all parts of a running agent share, and its membership phase.
 
 mod local_node;
 
@@ -53,20 +53,20 @@ pub(crate) struct Agent {
     pub(crate) changing: Mutex<()>,
 }
 
-/// Where an agent stands.
+/// The agent's membership state.
 #[derive(Clone, Debug)]
 pub(crate) enum Phase {
-    /// Belongs to a cluster, and is about to go on in it.
+    /// The host is a member, and its membership is about to resume.
     Starting,
-    /// Belongs to no cluster.
+    /// The host belongs to no cluster.
     Unjoined,
-    /// Is being let in.
+    /// A join is in progress.
     Joining,
-    /// Belongs to a cluster.
+    /// The membership is running.
     Joined(Arc<Joined>),
-    /// Was put out by others, and has stopped its endpoints.
+    /// The node was removed from its cluster, and has stopped its endpoints.
     Removed {
-        /// Who says so.
+        /// What removed it: a manager, or its lease.
         by: String,
     },
 }
@@ -75,7 +75,7 @@ impl Agent {
     /// The running membership.
     ///
     /// # Errors
-    /// There is none: says what to do.
+    /// There is none. The hint says what to do.
     pub(crate) fn joined(&self) -> Result<Arc<Joined>, Failure> {
         match &*self.phase.borrow() {
             Phase::Joined(joined) => Ok(joined.clone()),

@@ -1,4 +1,5 @@
-//! `overlayd status`, `plan`, `verify` and `ipam status`: how things stand.
+//! `overlayd status`: assembles the report. Each submodule detects the problems of one subject, except `plan` and `wait`, which
+//! serve their own commands.
 
 mod connections;
 mod endpoints;
@@ -31,7 +32,7 @@ use problem::problem;
 pub(crate) use plan::{plan, verify};
 pub(crate) use wait::wait;
 
-/// Who am I, who is alive, is the data plane in sync, what is wrong.
+/// Builds the response of `overlayd status`.
 pub(crate) async fn of(agent: &Agent) -> Status {
     let phase = agent.phase.borrow().clone();
     let word = match &phase {
@@ -128,7 +129,7 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     host::recovery_key_problem(problems, &agent.data_dir);
 }
 
-/// Where this host's own programs are answered.
+/// The state of the DNS server for the host's own programs.
 fn names(agent: &Agent) -> Option<HostNames> {
     let listen = agent.config.dns.listen?;
     let error = agent.keeper.status.borrow().host_refused.clone();
@@ -148,7 +149,7 @@ async fn data_plane(agent: &Agent) -> DataPlane {
     }
 }
 
-/// Frames dropped by the guards, by reason, over all namespaces.
+/// Frames dropped by the anti-spoofing rules, by reason, summed over all namespaces.
 async fn dropped(kernel: &Kernel) -> BTreeMap<String, u64> {
     let mut dropped = BTreeMap::new();
     let drops = kernel.drops().await.unwrap_or_default();
@@ -172,7 +173,7 @@ fn convergence(own: NodeId, state: &ClusterState, members: &Members) -> Converge
     convergence
 }
 
-/// A cluster as people see it.
+/// The cluster's id, name and protocol level.
 pub(crate) fn cluster(state: &ClusterState) -> Cluster {
     Cluster {
         id: state.id.to_string(),

@@ -1,4 +1,4 @@
-//! The backup file.
+//! The backup file format.
 //!
 //! ```text
 //!  0                     16        20       28        28 + length
@@ -7,6 +7,7 @@
 //!  | 16 bytes            | u32 = 1 | u64    | bincode | 32 bytes              |
 //!  +---------------------+---------+--------+-- - - --+-----------------------+
 //! ```
+//!
 //! Integers are little endian. Every version keeps this frame, so a reader can tell a newer file from a damaged one.
 
 use std::collections::BTreeMap;

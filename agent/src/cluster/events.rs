@@ -1,4 +1,4 @@
-//! Turns changes of the view into events for `overlayd events`.
+//! Derives the events of `overlayd events` from changes of the cluster state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::sync::broadcast;
 use crate::cluster::joined::Joined;
 use crate::runtime::clock::unix_ms;
 
-/// Tells whoever listens what happens.
+/// The broadcast channel behind `overlayd events`.
 #[derive(Clone, Debug)]
 pub(crate) struct Events(broadcast::Sender<Event>);
 
@@ -19,12 +19,12 @@ impl Events {
         Self(broadcast::Sender::new(BEHIND))
     }
 
-    /// What happens from now on.
+    /// Subscribes to future events.
     pub(crate) fn listen(&self) -> broadcast::Receiver<Event> {
         self.0.subscribe()
     }
 
-    /// Tells that something became of a thing, and more of it if there is more to say.
+    /// Sends an event to all subscribers.
     pub(crate) fn announce(
         &self,
         subject: &str,
@@ -39,7 +39,7 @@ impl Events {
             action: action.into(),
             detail,
         };
-        // nobody listening is no failure
+        // Having no subscribers is not an error.
         let _ = self.0.send(event);
     }
 
@@ -55,7 +55,7 @@ impl Events {
                 changed = members.changed() => changed?,
             }
             let after = (states.borrow_and_update().clone(), members.borrow_and_update().clone());
-            // in a large cluster it is a lot to look at, and mostly for nobody
+            // The diff is expensive in a large cluster, and usually there is no subscriber.
             if self.0.receiver_count() > 0 {
                 let [before, after] =
                     [&before, &after].map(|(state, members)| EventSnapshot::of(state, members));
@@ -68,16 +68,16 @@ impl Events {
     }
 }
 
-/// Events that a slow listener may be behind.
+/// How many events a slow subscriber may lag behind.
 const BEHIND: usize = 256;
 
-/// What events are about: names by subject and id.
+/// The parts of the cluster state that events are derived from.
 #[derive(Default)]
 struct EventSnapshot {
     things: BTreeMap<(&'static str, String), String>,
-    /// What of services is counted up with each change.
+    /// The revision of each service, by id.
     revisions: BTreeMap<String, u64>,
-    /// Services of which another holds the name or a port.
+    /// Services whose name or port is held by another service.
     conflicted: BTreeSet<String>,
     managers: BTreeSet<String>,
     liveness: BTreeMap<NodeId, (String, &'static str)>,

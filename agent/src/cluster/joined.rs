@@ -1,4 +1,4 @@
-//! A membership that runs: what a node knows of its cluster, and writes into it.
+//! The handle of a running membership: reads the cluster state, writes records, and converts write failures into API errors.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,14 +19,14 @@ use tokio::sync::watch;
 use super::locks::MemberLocks;
 use crate::runtime::lifetime::MemberLifetime;
 
-/// The link by which this host reaches others.
+/// The underlay interface through which this host reaches its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Underlay {
-    /// This host's address there.
+    /// This host's address on it.
     pub(crate) address: IpAddr,
     /// Its MTU in bytes.
     pub(crate) mtu: u32,
-    /// Whether others may be on the way of another link, so that each is spoken to from the address of the link that leads there.
+    /// Whether several interfaces are advertised. The source address for each peer then follows the route to it.
     pub(crate) by_route: bool,
 }
 
@@ -66,48 +66,49 @@ pub(crate) struct HostAccess {
     pub(crate) api_socket: PathBuf,
 }
 
-/// Whether a peer answers through the tunnel.
+/// Whether a peer responds to probes through the tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TunnelStatus {
     Down,
     Up,
-    /// It does, after so many silences in a row that it counts only if it goes on until then.
+    /// It responds after flapping, and is used again if it keeps responding until `until`.
     Recovering {
         until: Instant,
     },
 }
 
 impl Joined {
-    /// The records' meaning now.
+    /// The current cluster state.
     pub(crate) fn state(&self) -> Arc<ClusterState> {
         self.gossip.state().borrow().clone()
     }
 
-    /// The peers now.
+    /// The current SWIM state of the peers.
     pub(crate) fn members(&self) -> Arc<Members> {
         self.gossip.members().borrow().clone()
     }
 
-    /// Whether this node may write cluster scope.
+    /// Whether this node may write cluster-wide records.
     pub(crate) fn is_manager(&self) -> bool {
         self.state().is_manager(self.id)
     }
 
-    /// Returns when this node holds what another member does, or is alone: until then what was written while it was away comes in any order.
+    /// Waits until this node has the same records as some peer, or is the only node. Before that, missed records arrive in any
+    /// order.
     pub(crate) async fn caught_up(&self) {
         let mut members = self.gossip.members();
         let caught_up = members.wait_for(|members| {
             let is_alone = self.state().nodes.len() == 1;
             is_alone || members.0.values().any(|member| member.equal == Some(true))
         });
-        // where gossip has ended, whoever waits for its news learns it there
+        // If gossip has stopped, the caller finds out from its own watches.
         drop(caught_up.await);
     }
 
-    /// Writes to this node's log, durably; returns the view that holds it.
+    /// Writes records to this node's log, durably, and returns the state that includes them.
     ///
     /// # Errors
-    /// The disk refuses, or the membership is over. Nothing was written.
+    /// The write fails, or the membership is over. Nothing was written.
     pub(crate) async fn write(&self, drafts: Vec<Draft>) -> Result<Arc<ClusterState>, Failure> {
         let written = self.gossip.write(drafts).await;
         written.map_err(|error| self.refusal(&error))
@@ -140,19 +141,18 @@ impl Joined {
         }
     }
 
-    /// Refuses what was asked of a membership that is over by now.
+    /// Checks that the membership is still running.
     ///
     /// # Errors
-    /// It is over.
+    /// It has stopped.
     pub(crate) fn require_running(&self) -> Result<(), Failure> {
         if self.lifetime.gossip_cancel.is_cancelled() { Err(over()) } else { Ok(()) }
     }
 
-    /// Refuses what takes or gives addresses while this node does not know all that it has written, or another machine
-    /// writes in its name.
+    /// Checks that this node may allocate and release addresses.
     ///
     /// # Errors
-    /// That is so.
+    /// It has not confirmed its own log yet, or another machine uses its identity.
     pub(crate) fn require_own_log(&self) -> Result<(), Failure> {
         match *self.gossip.own_log().borrow() {
             OwnLog::Current => Ok(()),
@@ -165,10 +165,10 @@ impl Joined {
         }
     }
 
-    /// Refuses what only managers may do, naming them.
+    /// Checks that this node is a manager. `what` names the operation in the error.
     ///
     /// # Errors
-    /// This node is a worker.
+    /// This node is a worker. The hint lists the managers.
     pub(crate) fn require_manager(&self, what: &str) -> Result<(), Failure> {
         if self.is_manager() {
             return Ok(());
@@ -183,7 +183,7 @@ impl Joined {
     }
 }
 
-/// Why records were not written, for whoever asked.
+/// Converts a failed write into an API error.
 pub(crate) fn not_written(error: &WriteError) -> Failure {
     match error {
         WriteError::Removed => Failure::conflict("removed", error)

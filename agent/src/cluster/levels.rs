@@ -1,4 +1,4 @@
-//! Protocol levels for operators: raising the cluster's, and what `overlayd status` says about them.
+//! Raises the cluster's protocol level, and rejects attaches to networks that need a newer overlayd.
 
 use api::error::Failure;
 use api::types::RaisedLevel;
@@ -9,7 +9,7 @@ use crate::cluster::joined::{Joined, upgrade_required};
 /// Raises the cluster to the highest level that every member supports.
 ///
 /// # Errors
-/// This node is a worker, a member holds the level down, or the disk refuses.
+/// This node is a worker, a member holds the level down, or the write fails.
 pub(crate) async fn raise(joined: &Joined) -> Result<RaisedLevel, Failure> {
     joined.require_manager("raise the cluster's protocol level")?;
     let state = joined.state();

@@ -1,4 +1,4 @@
-//! Members: listed, let in, put out.
+//! Node administration: list, admit, promote, demote and remove.
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::cluster::reachability::{self, HostStatus};
 use crate::cluster::tokens::{parse_role, role_name};
 use crate::storage::recovery_key;
 
-/// Every member, by name.
+/// Lists the members, sorted by name.
 pub(crate) fn list(joined: &Joined) -> Vec<Node> {
     let (state, members) = (joined.state(), joined.members());
     let mut nodes: Vec<_> =
@@ -23,7 +23,7 @@ pub(crate) fn list(joined: &Joined) -> Vec<Node> {
     nodes
 }
 
-/// One member as this node sees it.
+/// Describes one member as this node sees it.
 pub(crate) fn shown(joined: &Joined, id: NodeId, state: &ClusterState, members: &Members) -> Node {
     let node = state.nodes.get(&id);
     let facts = node.and_then(|node| node.facts.as_ref());
@@ -72,7 +72,7 @@ pub(crate) fn shown(joined: &Joined, id: NodeId, state: &ClusterState, members: 
     }
 }
 
-/// Puts a member out, at once and for ever.
+/// Removes a member, immediately and permanently.
 ///
 /// # Errors
 /// Unknown or ambiguous node, this node itself, a worker asking, or a node seen a moment ago without `force`.
@@ -162,7 +162,7 @@ pub(crate) async fn promote(
     Ok(shown(joined, id, &joined.state(), &joined.members()))
 }
 
-/// Makes a manager a worker, for good.
+/// Demotes a manager to a worker, permanently.
 ///
 /// # Errors
 /// Unknown or ambiguous node, a worker asking, no other manager, or a node that is a worker, this one, or a manager by the
@@ -196,7 +196,7 @@ pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure>
     Ok(shown(joined, id, &state, &joined.members()))
 }
 
-/// Who waits to be let in, as far as this node knows.
+/// Lists the join requests that wait for approval on this node.
 ///
 /// # Errors
 /// This node is a worker.
@@ -205,10 +205,10 @@ pub(crate) async fn pending(joined: &Joined) -> Result<Vec<PendingJoin>, Failure
     Ok(joined.gossip.pending_joins().iter().map(pending_shown).collect())
 }
 
-/// Lets in whoever's screen shows `code`.
+/// Admits the host that shows `code`.
 ///
 /// # Errors
-/// Nobody's does, or this node is a worker.
+/// No pending request has that code, or this node is a worker.
 pub(crate) async fn approve(
     joined: &Joined,
     code: &str,
@@ -220,10 +220,10 @@ pub(crate) async fn approve(
     pending.map(|pending| pending_shown(&pending)).map_err(|error| not_decided(code, &error))
 }
 
-/// Turns away whoever's screen shows `code`.
+/// Rejects the host that shows `code`.
 ///
 /// # Errors
-/// Nobody's does, or this node is a worker.
+/// No pending request has that code, or this node is a worker.
 pub(crate) async fn reject(joined: &Joined, code: &str) -> Result<PendingJoin, Failure> {
     joined.require_manager("reject join requests")?;
     let pending = joined.gossip.reject(code).await;
@@ -261,5 +261,5 @@ fn not_decided(code: &str, error: &ApproveError) -> Failure {
     }
 }
 
-/// Below this, a removal needs `--force`.
+/// Removing a node that was seen more recently needs `--force`.
 const SEEN_RECENTLY_SECONDS: u64 = 60;

@@ -1,13 +1,10 @@
-//! Whom this node reaches through the tunnels now: pairwise, local, for services and names.
+//! Probes peers through the tunnels to find which are unreachable from this host. Services and DNS use the result.
 //!
-//! ```text
-//!   members of networks here --> who is worth probing, how often --+
-//!   SWIM: suspect, down ----------------- probe at once -----------+--> echo request to the peer's router address, through vx0
-//!                                                                       its kernel answers, agent or not
-//!                                                                   and if its agent does not: its keeper, which endpoints have ended
-//!   answers, silence --> verdicts (pure) --> watch of peers out of reach --> reconciler: slots and names
-//! ```
-//! Membership decides nothing here: it only makes a probe come sooner.
+//! The probe is an ICMPv6 echo request to the peer's router address on a shared network. The peer's kernel replies, whether its
+//! agent runs or not. If its agent is down, its keeper is also asked which endpoints have exited. The unreachable set is
+//! published on a watch for the reconciler.
+//!
+//! SWIM decides nothing here: a suspicion only makes the next probe come sooner.
 
 mod detector;
 mod echo;
@@ -37,20 +34,20 @@ use detector::{FailureDetector, Interest};
 use echo::EchoSocket;
 use exited::LivenessSocket;
 
-/// How the host of another member stands, as seen from here.
+/// The state of a peer's host, from SWIM and tunnel probes combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HostStatus {
-    /// Its agent answers, or did a moment ago.
+    /// Its agent responds, or did a moment ago.
     Up,
-    /// Its agent answers, and its kernel does not through the tunnel.
+    /// Its agent responds, but probes through the tunnel fail.
     NoTunnel,
-    /// Its agent does not answer, and its kernel does: what runs there goes on.
+    /// Its agent is down, but its kernel responds, so its workloads keep running.
     AgentLost,
-    /// Nothing of it answers.
+    /// Neither its agent nor its kernel responds.
     Lost,
 }
 
-/// Says how the host of `node` stands.
+/// The state of the host of `node`.
 pub(crate) fn host(joined: &Joined, node: NodeId) -> HostStatus {
     let answers =
         joined.peer_tunnels.borrow().get(&node).map(|answers| *answers != TunnelStatus::Down);
@@ -63,11 +60,11 @@ pub(crate) fn host(joined: &Joined, node: NodeId) -> HostStatus {
     }
 }
 
-/// Probes, and tells who is out of reach.
+/// Probes peers and publishes which ones are unreachable.
 #[derive(Debug)]
 pub(crate) struct Prober {
     unreachable: watch::Sender<Arc<Unreachable>>,
-    /// Where the next agent finds who is.
+    /// The file that passes the unreachable peers on to the next agent.
     noted: PathBuf,
 }
 
@@ -76,7 +73,7 @@ impl Prober {
         Self { unreachable, noted: run_dir.join(LOST) }
     }
 
-    /// Does so for the life of a membership.
+    /// Runs for the life of a membership.
     pub(crate) async fn run(self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
         let mut kept = joined.host.local.clone();
@@ -125,7 +122,7 @@ impl Prober {
                     changed = states.changed() => break changed?,
                     changed = members.changed() => break changed?,
                     changed = kept.changed() => break changed?,
-                    // cancel-safe: a point in time
+                    // cancel-safe: a timer
                     () = tokio::time::sleep_until(next.into()) => break,
                     // cancel-safe: an answer that is not read stays in its socket
                     answered = echoes.answer() => answered,
@@ -173,7 +170,7 @@ impl Prober {
     }
 }
 
-/// VNIs of the networks that stand on this host, by id.
+/// The VNIs of the networks that are programmed on this host, by network id.
 fn here(state: &ClusterState, uplinks: &BTreeMap<u32, u16>) -> BTreeMap<NetworkId, u32> {
     let networks = state.networks.values().map(|network| (network.id, network.body.vni));
     networks.filter(|(_, vni)| uplinks.contains_key(vni)).collect()
@@ -182,7 +179,8 @@ fn here(state: &ClusterState, uplinks: &BTreeMap<u32, u16>) -> BTreeMap<NetworkI
 /// The router address of each peer in each network it shares with this node.
 type Paths = BTreeMap<NodeId, BTreeMap<NetworkId, Ipv6Addr>>;
 
-/// Peers whose endpoints have a name here, or may serve something, are probed in earnest, others that share a network now and then.
+/// Selects the peers to probe. Those with named endpoints or possible backends are probed often, and others that share a
+/// network rarely.
 fn worth_probing(
     state: &ClusterState,
     this: NodeId,
@@ -223,7 +221,7 @@ fn doubted(members: &Members) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
     (of(&[MemberState::Suspect, MemberState::Down]), of(&[MemberState::Down]))
 }
 
-/// Looks for those of the lost peers at their other addresses that have some: one link of theirs may be dead, or of this host.
+/// Tries the other advertised addresses of newly unreachable peers, because only one link may have failed.
 fn look_elsewhere<'a>(
     joined: &Joined,
     state: &ClusterState,
@@ -239,40 +237,40 @@ fn look_elsewhere<'a>(
     }
 }
 
-/// Who was out of reach when the last agent of this host ended. A new one would lead flows, names and what leaves a network to a dead host again,
-/// for the seconds that it takes to notice.
+/// Loads the peers that were unreachable when the previous agent stopped. Otherwise a restart would send connections, DNS
+/// clients and egress traffic to a dead host until it is detected again.
 pub(crate) fn recall(run_dir: &Path) -> Unreachable {
     let text = fs::read_to_string(run_dir.join(LOST)).unwrap_or_default();
     let nodes = text.lines().filter_map(|line| line.parse().ok()).collect();
     Unreachable { nodes, ..Unreachable::default() }
 }
 
-/// All peers are gone through this often at most, for answers and for probes that are due.
+/// The shortest interval between two passes over all peers.
 const TURN: Duration = Duration::from_millis(25);
-/// In the run dir: nodes that are out of reach, one a line.
+/// The file in the run directory that lists unreachable nodes, one per line.
 const LOST: &str = "unreachable";
 
-/// What a peer has answered.
+/// A reply from a peer.
 enum ProbeReply {
-    /// Its kernel answers.
+    /// Its kernel replied to an echo request.
     Alive(NodeId),
-    /// Its keeper says what has ended there.
+    /// Its keeper reported which endpoints have exited.
     Ended(exited::LivenessReply),
 }
 
-/// Sockets in each network of this host. An open one would keep its namespace alive, so they go with their networks.
+/// The probe sockets of each network on this host. An open socket keeps its namespace alive, so it is closed with its network.
 #[derive(Default)]
 struct ProbeSockets {
     sockets: BTreeMap<NetworkId, NetworkSockets>,
     failed: BTreeSet<NetworkId>,
 }
 
-/// Sockets that speak through the bridge as it was when they were opened.
+/// The sockets of one network, tied to the bridge that existed when they were opened.
 struct NetworkSockets {
     echo: EchoSocket,
     questions: LivenessSocket,
     netns: FileId,
-    /// Whether the last probe could not be sent: a bridge that was deleted and made anew has another index.
+    /// Whether the last send failed. A recreated bridge has a new index, so the sockets must be reopened.
     failed: bool,
 }
 
@@ -332,7 +330,7 @@ impl ProbeSockets {
         }
     }
 
-    /// The next answer, from any network.
+    /// Waits for the next reply on any network.
     async fn answer(&self) -> (ProbeReply, NetworkId) {
         let waits = self.sockets.iter().map(|(network, sockets)| {
             Box::pin(async move {

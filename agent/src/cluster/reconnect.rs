@@ -1,7 +1,7 @@
-//! Members that lost each other: hosts that all came back with new addresses are where no record says.
+//! Reconnects members that lost each other, for example because all hosts restarted with new addresses.
 //!
-//! Whoever answers proves by its key that it is a member, and tells where the others are; so it does no harm to ask anybody. A
-//! node that is alone asks by the names that it knows, its peers' and those of the configuration; a person can name an address.
+//! An isolated node resolves its peers' host names and the names in its configuration. An operator can also give an address.
+//! Dialling any address is safe, because a peer must prove its membership with its key.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use tracing::{debug, info};
 use crate::cluster::joined::Joined;
 use crate::host::resolve::resolve;
 
-/// Looks for the others by name while none answers, for the life of a membership. Some names are `configured`.
+/// Resolves and dials peer names while no peer responds, for the life of a membership. `configured` holds the names from
+/// `--join`.
 pub(crate) async fn run(joined: Arc<Joined>, configured: Vec<String>) -> anyhow::Result<()> {
     let mut members = joined.gossip.members();
     // ends with gossip, which says why
@@ -37,7 +38,7 @@ pub(crate) async fn run(joined: Arc<Joined>, configured: Vec<String>) -> anyhow:
     Ok(())
 }
 
-/// Whoever has that name, if it is a member.
+/// Dials `name`, and returns its node id if it is a member.
 async fn find(joined: &Joined, name: &str) -> Option<NodeId> {
     let address = resolve(name).await.ok()?;
     let found = joined.gossip.meet(address).await;
@@ -46,13 +47,12 @@ async fn find(joined: &Joined, name: &str) -> Option<NodeId> {
         .ok()
 }
 
-/// Whether there are others, and none answers.
+/// Whether the cluster has other members and none of them responds.
 fn is_alone(members: &Members) -> bool {
     !members.0.is_empty() && members.0.values().all(|member| member.state != MemberState::Alive)
 }
 
-/// Under which names others may be found. What a member calls itself is looked up as it is: no more of them than would be
-/// asked in a few seconds.
+/// The host names to try. Members choose their own names, so the list is capped.
 fn names(configured: &[String], state: &ClusterState, this: NodeId) -> BTreeSet<String> {
     let others = state.nodes.values().filter(|node| node.id != this);
     let named = others.filter_map(|node| {
@@ -62,7 +62,7 @@ fn names(configured: &[String], state: &ClusterState, this: NodeId) -> BTreeSet<
     configured.iter().cloned().chain(named).take(MAX_NAMES).collect()
 }
 
-/// Has a member look for the others at the peers that a person names, one after the other.
+/// `overlayd join` on a member: tries to reconnect through each given peer in turn.
 pub(crate) async fn at_peers(
     joined: Arc<Joined>,
     request: &JoinRequest,

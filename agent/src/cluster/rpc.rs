@@ -1,6 +1,6 @@
-//! Asks other nodes: a worker relays a request of the API to a manager, and any node asks another what only that can say or do.
+//! The RPC client: a worker relays API requests to a manager, and any node queries another for host-local data.
 //!
-//! Both travel as JSON inside an RPC. What is answered, and to whom, is said in `answers`.
+//! Arguments and results are JSON inside a gossip RPC. `rpc_server` lists the calls that are served, and to which nodes.
 
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
@@ -17,14 +17,14 @@ use serde_json::Value;
 
 use crate::cluster::joined::Joined;
 
-/// What a node may ask of another with `In`, which answers `Out`.
+/// An RPC with arguments `In` and result `Out`.
 pub(crate) struct Call<In, Out> {
     pub(crate) name: &'static str,
     deadline: Duration,
     types: PhantomData<fn(In) -> Out>,
 }
 
-/// A call as it travels.
+/// The wire format of a call.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RpcRequest<In> {
     pub(crate) call: String,
@@ -43,17 +43,17 @@ impl<In, Out> Call<In, Out> {
         Self { name, deadline: DEADLINE, types: PhantomData }
     }
 
-    /// One whose answer may take longer than others.
+    /// Sets a longer timeout for a slow call.
     pub(crate) const fn within(self, deadline: Duration) -> Self {
         Self { deadline, ..self }
     }
 }
 
 impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<In, Out> {
-    /// Asks one node.
+    /// Calls one node.
     ///
     /// # Errors
-    /// What it says; or that it does not answer.
+    /// The node returns an error or does not respond.
     pub(crate) async fn ask(
         &self,
         joined: &Joined,
@@ -67,18 +67,18 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
         })?)
     }
 
-    /// Asks all other members, as [`gather`] does.
+    /// Calls all other members, as [`gather`] does.
     pub(crate) async fn ask_all(&self, joined: &Joined, with: &In) -> (Vec<Out>, BTreeSet<NodeId>) {
         let others = joined.state().nodes.keys().copied().filter(|id| *id != joined.id).collect();
         gather(others, |node| self.ask(joined, node, with)).await
     }
 
-    /// Reads what it was asked with.
+    /// Decodes the arguments.
     pub(crate) fn arguments(&self, arguments: Value) -> serde_json::Result<In> {
         serde_json::from_value(arguments)
     }
 
-    /// Its answer, as it travels.
+    /// Encodes the result.
     pub(crate) fn answer(&self, answer: impl Into<Out>) -> Result<Value, Failure> {
         serde_json::to_value(answer.into()).map_err(|error| Failure::internal("internal", &error))
     }
@@ -91,32 +91,33 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
     }
 }
 
-/// Who asks for a change of the cluster: this node, or one that has relayed it to this manager.
+/// The origin of a cluster change: this node, or a worker that relayed it to this manager.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
     pub(crate) joined: &'a Joined,
     pub(crate) from: NodeId,
-    /// The same for each manager that is asked: that makes a retry harmless.
+    /// The same for every manager that is tried, which makes retries idempotent.
     pub(crate) nonce: [u8; 16],
 }
 
 impl Joined {
-    /// This node, with a new request.
+    /// This node as the origin of a new request.
     pub(crate) fn caller(&self) -> Caller<'_> {
         Caller { joined: self, from: self.id, nonce: rand::random() }
     }
 }
 
 impl Caller<'_> {
-    /// Whether a manager has to be asked. Never with another's request, which would go on in this node's name.
+    /// Whether the request must go to a manager. Another node's request is never relayed, because it would gain this node's
+    /// identity.
     pub(crate) fn relays(self) -> bool {
         self.from == self.joined.id && !self.joined.is_manager()
     }
 
-    /// Has a manager carry out a request of the API, and waits a moment until that is `seen` here.
+    /// Runs an API request on a manager, and waits briefly until `seen` holds for the local state.
     ///
     /// # Errors
-    /// What the manager says; or that none answers, naming them.
+    /// The manager returns an error, or no manager responds.
     pub(crate) async fn relay<
         In: Serialize + DeserializeOwned,
         Out: Serialize + DeserializeOwned,
@@ -134,7 +135,7 @@ impl Caller<'_> {
     }
 }
 
-/// Any manager's answer, of those that answer first. One that goes down meanwhile is given up.
+/// Tries the managers in turn, live ones first. A manager that goes down during the call is skipped.
 async fn ask_a_manager(
     joined: &Joined,
     request: &Request,
@@ -161,7 +162,7 @@ async fn ask_a_manager(
         .hint("this command needs a manager; running workloads are not affected"))
 }
 
-/// An answer for another node.
+/// Encodes a result for the calling node.
 pub(crate) fn encode(answer: Result<Value, Failure>) -> Vec<u8> {
     serde_json::to_vec(&answer.map_err(|failure| (failure.status, failure))).unwrap_or_default()
 }
@@ -172,7 +173,7 @@ fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Failure> {
     answer.map_err(|(status, failure)| Failure { status, ..failure })
 }
 
-/// Every manager, those that answer first.
+/// All managers, live ones first.
 fn managers(state: &ClusterState, members: &Members) -> Vec<NodeId> {
     let alive = |id: &NodeId| is_in(members, *id, MemberState::Alive);
     let mut managers: Vec<_> = state.managers().map(|node| node.id).collect();
@@ -184,7 +185,7 @@ fn is_in(members: &Members, node: NodeId, state: MemberState) -> bool {
     members.0.get(&node).is_some_and(|member| member.state == state)
 }
 
-/// The answer of a node, or why there is none.
+/// Returns the node's response, or a description of why there is none.
 async fn send(
     joined: &Joined,
     node: NodeId,
@@ -200,7 +201,7 @@ async fn send(
     }
 }
 
-/// Asks nodes, many at a time. Returns what has come after two seconds, and who has not answered by then.
+/// Calls nodes concurrently. Returns the results that arrive within two seconds, and the nodes that gave none.
 pub(crate) async fn gather<T, F: Future<Output = Result<T, Failure>>>(
     nodes: BTreeSet<NodeId>,
     ask: impl Fn(NodeId) -> F,
@@ -222,7 +223,7 @@ pub(crate) async fn gather<T, F: Future<Output = Result<T, Failure>>>(
     (heard, silent)
 }
 
-/// Who does not answer, since when, and why.
+/// Describes a failed call: the node, when it was last seen, and the cause.
 fn no_answer(joined: &Joined, node: NodeId, error: &RpcError) -> String {
     let last = joined.members().0.get(&node).and_then(|m| m.last_heard);
     let last = last.map_or_else(
@@ -232,7 +233,7 @@ fn no_answer(joined: &Joined, node: NodeId, error: &RpcError) -> String {
     format!("{} ({last}): {error}", joined.state().node_name(node))
 }
 
-/// Waits a moment until this node's own view shows what a manager did.
+/// Waits briefly until the local state shows a change that another node made.
 pub(crate) async fn until_seen(joined: &Joined, seen: impl Fn(&ClusterState) -> bool) {
     let mut states = joined.gossip.state();
     // in vain only in a partition; the command was carried out all the same
@@ -240,7 +241,7 @@ pub(crate) async fn until_seen(joined: &Joined, seen: impl Fn(&ClusterState) -> 
 }
 
 const DEADLINE: Duration = Duration::from_secs(5);
-/// How long all nodes together may take to answer.
+/// The timeout for a call to many nodes, in total.
 const TOGETHER: Duration = Duration::from_secs(2);
 const ASKED_AT_ONCE: usize = 64;
 

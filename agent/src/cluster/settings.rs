@@ -1,4 +1,4 @@
-//! Settings of the whole cluster, which managers write.
+//! Cluster-wide settings, which only managers may change.
 
 use api::error::Failure;
 use api::types::SettingsRequest;
@@ -6,10 +6,10 @@ use gossip::{Body as _, Settings, WorkersMay};
 
 use crate::cluster::joined::Joined;
 
-/// Changes them on this manager.
+/// Changes the settings.
 ///
 /// # Errors
-/// Not understood, a worker, or a disk that refuses.
+/// The request is invalid, this node is a worker, or the write fails.
 pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<(), Failure> {
     let workers_may = request.workers_may.as_deref().map(workers_may).transpose()?;
     joined.require_manager("change the cluster's settings")?;
@@ -27,10 +27,10 @@ pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<()
     Ok(())
 }
 
-/// Reads what workers may do.
+/// Parses the workers' permissions.
 ///
 /// # Errors
-/// Not understood.
+/// The text is invalid.
 pub(crate) fn workers_may(text: &str) -> Result<WorkersMay, Failure> {
     text.parse().map_err(|error| Failure::bad_request("bad_request", error))
 }

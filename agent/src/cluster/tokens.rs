@@ -1,4 +1,4 @@
-//! Join tokens: minted and ended by any manager; only their public half is shared.
+//! Join tokens. Any manager can create and revoke them, and only their public half is replicated.
 
 use api::error::Failure;
 use api::types::{MintedToken, Token, TokenRequest};
@@ -14,10 +14,10 @@ pub(crate) fn list(joined: &Joined) -> Vec<Token> {
     state.tokens.values().map(|token| shown(token, now, &state)).collect()
 }
 
-/// Mints a token.
+/// Creates a token.
 ///
 /// # Errors
-/// This node is a worker, the request is wrong, or the disk refuses.
+/// This node is a worker, the request is invalid, or the write fails.
 pub(crate) async fn create(
     joined: &Joined,
     request: &TokenRequest,
@@ -64,7 +64,7 @@ fn behind_ms(members: &Members) -> u64 {
     middle.max(0).unsigned_abs()
 }
 
-/// Ends a token, by the start of its id or by the secret itself.
+/// Revokes a token, given by an id prefix or by its secret.
 ///
 /// # Errors
 /// No such token, or this node is a worker.
@@ -90,7 +90,7 @@ pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `worker` unless told.
+/// Parses a role. The default is `worker`.
 ///
 /// # Errors
 /// Neither `worker` nor `manager`.

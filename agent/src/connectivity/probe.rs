@@ -1,4 +1,4 @@
-//! What a test runs in the sandbox of each host: it answers the others, and asks them, by UDP echo (RFC 862).
+//! The program that runs in each test sandbox: a UDP echo (RFC 862) server and client.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -15,11 +15,11 @@ use crate::host::nss;
 /// Arguments of the hidden `overlayd sandbox-try`.
 #[derive(Debug, clap::Args)]
 pub struct ProbeArgs {
-    /// Names of the others
+    /// DNS names of the sandboxes to probe
     names: Vec<String>,
 }
 
-/// What was found of one other sandbox.
+/// The result of probing one other sandbox.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ProbeResult {
     pub(crate) name: String,
@@ -28,20 +28,20 @@ pub(crate) struct ProbeResult {
     pub(crate) ipv6: Option<RoundTrip>,
 }
 
-/// Packets there and back.
+/// A successful round trip in one IP family.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct RoundTrip {
     pub(crate) ms: f64,
     /// Bytes of the largest packet that this side sends.
     pub(crate) mtu: u32,
-    /// Such a packet came back.
+    /// Whether a packet of that size came back.
     pub(crate) whole: bool,
 }
 
-/// Tries all others, prints what was found in a line of JSON, and answers until the input ends.
+/// Probes the other sandboxes, prints the results as one line of JSON, and echoes packets until stdin closes.
 ///
 /// # Errors
-/// The port is taken, or nobody reads.
+/// The port is taken, or stdout is closed.
 pub fn run(args: &ProbeArgs) -> io::Result<()> {
     // one socket for both families, where there are two
     let own = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT))
@@ -107,7 +107,7 @@ fn echo(to: SocketAddr) -> io::Result<RoundTrip> {
     Ok(RoundTrip { ms, mtu, whole })
 }
 
-/// Sends a packet that has not been sent before, and waits for it.
+/// Sends a unique packet and waits for its echo.
 fn exchange(socket: &UdpSocket, len: usize) -> io::Result<()> {
     let mut packet = vec![0; len.max(16)];
     packet[..16].copy_from_slice(&rand::random::<[u8; 16]>());
@@ -124,7 +124,7 @@ fn exchange(socket: &UdpSocket, len: usize) -> io::Result<()> {
 /// `echo` of RFC 862.
 const PORT: u16 = 7;
 const TRIES: usize = 3;
-/// How long an answer may take.
+/// The timeout for one echo.
 const ANSWER: Duration = Duration::from_millis(300);
-/// How long all others may take to be there.
+/// How long the other sandboxes may take to start.
 const TIMEOUT: Duration = Duration::from_secs(8);

@@ -1,4 +1,4 @@
-//! One host's part in a test.
+//! One host's part of a connectivity test: starts the sandbox and interprets its results.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -15,16 +15,16 @@ use super::probe::{ProbeResult, RoundTrip};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call};
 
-/// Asks a node for no more than an answer.
+/// A call that does nothing, to measure the round trip.
 pub(crate) const ECHO: Call<(), ()> = Call::new("echo");
-/// Has a node do [`here`].
+/// Runs [`here`] on another node.
 pub(crate) const TRY: Call<(NetworkId, Vec<NodeId>), Vec<Pair>> =
     Call::new("try").within(Duration::from_secs(25));
 
-/// Tries `others` from a sandbox of this host, and by gossip. The sandbox answers the others until the network goes.
+/// Probes `others` from a sandbox on this host, and over gossip. The sandbox keeps echoing until the network is removed.
 ///
 /// # Errors
-/// No sandbox comes to stand on the network.
+/// The sandbox cannot be started.
 pub(crate) async fn here(
     joined: &Joined,
     network: NetworkId,
@@ -91,7 +91,7 @@ async fn from_sandbox(
             let is_over = |state: &ClusterState| {
                 state.networks.get(&network).is_none_or(|network| network.removing)
             };
-            // whoever asked may be gone
+            // The timeout covers a manager that died during the test.
             drop(timeout(LIFETIME, states.wait_for(|state| is_over(state))).await.map(drop));
             end(run).await;
         });
@@ -105,7 +105,7 @@ async fn from_sandbox(
     Err(failed(why.lines().next().unwrap_or("it printed no result before the timeout")))
 }
 
-/// Ends a sandbox's command by the end of its input, or else by force.
+/// Stops the sandbox's command by closing its stdin, and kills it if it does not exit.
 async fn end(mut run: Child) {
     drop(run.stdin.take());
     if timeout(GRACE, run.wait()).await.is_err() {
@@ -118,7 +118,7 @@ fn through(way: RoundTrip) -> Through {
     Through { ms: way.ms, mtu: way.mtu, whole: way.whole }
 }
 
-/// What a person has to look at first.
+/// The most fundamental failure of a pair, if it has one.
 fn wrong(pair: &Pair, other: NodeId, state: &ClusterState) -> Option<String> {
     let at = state.nodes.get(&other).and_then(|node| node.facts.as_ref()).map(|f| f.advertise);
     let at = at.map_or_else(|| "its address".into(), |at| at.to_string());
@@ -126,7 +126,7 @@ fn wrong(pair: &Pair, other: NodeId, state: &ClusterState) -> Option<String> {
     let cut = |way: Option<Through>| way.filter(|way| !way.whole).map(|way| way.mtu);
     match (pair.gossip_ms, pair.ipv4, pair.ipv6) {
         (None, _, _) => Some(format!("no response from {at} (UDP)")),
-        // the name of a host from which nothing comes leads nowhere after some seconds
+        // DNS stops returning an unreachable host's addresses after a few seconds.
         _ if !pair.named => Some(format!("its DNS name does not resolve in the sandbox; check that UDP port {vxlan} is open")),
         (_, None, None) => Some(format!("no reply through the tunnel (UDP {vxlan})")),
         (_, None, _) => Some("no reply over IPv4".into()),
@@ -141,9 +141,9 @@ fn name_of(node: NodeId) -> String {
     format!("try-{}", node.short())
 }
 
-/// How long a sandbox may take to stand and to try all others.
+/// How long the sandbox may take to start and probe all others.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How long one answers at most.
+/// The longest time that a sandbox keeps echoing.
 const LIFETIME: Duration = Duration::from_secs(40);
 const GRACE: Duration = Duration::from_secs(2);
 const MAX_FOUND: u64 = 64 * 1024;

@@ -1,22 +1,18 @@
-//! Ends flows that connection tracking still sends where nothing new goes: to backends that drain, fail, are out of reach or are gone, and
-//! by ports that are published no more.
+//! Deletes conntrack entries that point to draining, unhealthy, unreachable or removed backends, or that belong to unpublished
+//! ports.
 //!
-//! ```text
-//!   records, reach, sandboxes here --> rules (pure): in each namespace, what ends --+
-//!   grace periods --------------------------------------------------------------- --+--> a pass of the reconciler, then a sweep
-//! ```
-//! Level-triggered: what ends follows from what is, not from what happened, so an agent that was dead meanwhile misses nothing. Only grace
-//! periods are counted from when this agent first saw a drain; a restart counts anew.
+//! The task is level-triggered: the rules follow from the current state, so an agent that was down misses nothing. Only grace
+//! periods count from when this agent first saw a drain, and they restart with the agent.
 //!
-//! Elements change first and flows end after, or they would be made again to where they went. A flow that is made while elements
-//! change can slip by the first sweep: a second one follows.
+//! A sweep follows the reconcile pass that updates the nftables elements. Otherwise a deleted entry would be recreated with the
+//! old backend. A second sweep catches connections that were opened during the update.
 //!
-//! The kernel has one table for all namespaces, and goes through all of it to list the flows of one: some 10 ms, for each of hundreds of sandboxes. So when a
-//! backend leaves, those come first that have counted a packet to it. The others follow one each second, for what no count tells of: a flow that has been
-//! silent for a day, or since its table was written anew.
+//! The kernel has one conntrack table for all namespaces and walks all of it to list one, which takes about 10 ms for each of
+//! hundreds of sandboxes. Sandboxes whose counters show traffic to the backend are therefore swept first. The rest follow at
+//! one per second, for entries that no counter shows: those idle for a day, or since their table was rewritten.
 //!
-//! A TCP connection whose entry is gone is reset by whoever gets its next segment. Idle ones live: each namespace has its own time for
-//! established connections, 5 days unless someone changes it, and the entry of a longer silence is made anew to the same slot.
+//! A TCP connection that loses its entry is reset by the receiver of its next segment. Idle connections survive: each namespace
+//! has its own timeout for established connections, 5 days by default, and an expired entry is recreated with the same slot.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -36,19 +32,19 @@ use crate::dataplane::reconcile::{Handle, Target};
 use crate::runtime::clock::until;
 use crate::runtime::watches::publish;
 
-/// Ends flows.
+/// Deletes stale conntrack entries.
 #[derive(Debug)]
 pub(crate) struct ConntrackCleaner {
-    /// Where they are.
+    /// Access to the namespaces' conntrack tables.
     pub(crate) kernel: Kernel,
-    /// What should be there, and when it is.
+    /// The source of the desired state.
     pub(crate) reconcile: Handle,
-    /// Backends that leave, and when their last connections from here end.
+    /// Receives the draining backends and the end of their grace periods.
     pub(crate) draining: watch::Sender<Arc<Draining>>,
 }
 
 impl ConntrackCleaner {
-    /// Does so for the life of a membership.
+    /// Runs for the life of a membership.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let mut views = self.reconcile.wanted();
         let mut clocks = Clocks::new(Instant::now());
@@ -96,22 +92,22 @@ impl ConntrackCleaner {
             tokio::select! {
                 // cancel-safe: a watch, whose sender lives as long as the agent
                 _ = views.changed() => {}
-                // cancel-safe: a point in time
+                // cancel-safe: a timer
                 () = until(wake) => {}
             }
         }
         Ok(())
     }
 
-    /// Whether flows that are due may be in a namespace.
+    /// Whether a namespace may have entries that are due for deletion.
     fn may_have(&self, ns: &NetnsKey, due: &Due) -> bool {
         let (NetnsKey::Sandbox(_), Due::To(backends)) = (ns, due) else { return true };
         let has_sent = |set: &String| self.kernel.may_have(ns, Family::Inet, set, backends);
         !backends.is_empty() && Counted::Sent.in_sandbox().iter().any(has_sent)
     }
 
-    /// Ends in one namespace what is to end. The rules are made when all flows are listed, of what was wanted before anybody could make them: no flow is
-    /// of a backend that they do not know yet.
+    /// Deletes the stale entries of one namespace. The rules are computed after the entries are listed, so that no entry
+    /// belongs to a backend that the rules do not know yet.
     async fn sweep(&self, clocks: &Clocks, made: &Arc<RuleCache>, ns: &NetnsKey) {
         let (rules, key, views) = (OnceLock::new(), ns.clone(), self.reconcile.wanted());
         let (mut clocks, made) = (clocks.clone(), made.clone());
@@ -136,13 +132,13 @@ impl ConntrackCleaner {
     }
 }
 
-/// Namespaces to look at once more.
+/// Namespaces to sweep a second time.
 struct SecondSweep {
     of: BTreeMap<NetnsKey, Due>,
     at: Instant,
 }
 
-/// Sandboxes that were passed over.
+/// Sandboxes whose sweep was deferred, because their counters show no traffic to the backend.
 struct DeferredSweeps {
     since: BTreeMap<NetnsKey, Instant>,
     not_before: Instant,
@@ -166,14 +162,14 @@ impl DeferredSweeps {
     }
 }
 
-/// The rules of many namespaces, which are made together: anew only when something has changed since.
+/// The rules of all namespaces, recomputed only when their inputs change.
 #[derive(Default)]
 struct RuleCache(Mutex<Option<CachedRules>>);
 
-/// Rules by namespace, and what they were made from.
+/// Rules by namespace, and the inputs that they were computed from.
 struct CachedRules {
     view: Arc<Target>,
-    /// When a grace period is over, and others hold.
+    /// When a grace period expires and invalidates them.
     until: Option<Instant>,
     rules: Arc<Namespaces>,
 }
@@ -194,11 +190,11 @@ impl RuleCache {
     }
 }
 
-/// How long the data plane may take to have the change; flows end after it all the same.
+/// How long to wait for the reconciler before sweeping anyway.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// From the first sweep to the second: longer than a packet is on its way through the rules.
+/// The delay before the second sweep. It is longer than a packet takes to pass through the rules.
 const SECOND_LOOK: Duration = Duration::from_millis(500);
-/// From one sandbox that was passed over to the next.
+/// The interval between deferred sweeps.
 const IN_TURN: Duration = Duration::from_secs(1);
 /// From sweep to sweep while the data plane is out of sync.
 const OUT_OF_SYNC: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! When other firewalls of this host are looked at, and who is told what they do.
+//! Schedules checks of the host's other firewalls, and publishes the result. The `firewall` crate does the work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use tracing::{info, warn};
 
 use crate::runtime::watches::publish;
 
-/// Keeps other firewalls as they should be, until cancelled. A look that has begun is finished: their programs must not be ended half-way.
+/// Keeps other firewalls configured until cancelled. A running check is finished first, because their tools must not be killed
+/// half-way.
 pub(crate) async fn run(
     kernel: Kernel,
     config: Config,
@@ -29,7 +30,7 @@ pub(crate) async fn run(
         let begun = Instant::now();
         let ours = Interfaces::here();
         let held = kept.borrow_and_update().held.clone();
-        // with nothing to let through, and nothing of ours left, nobody has to look
+        // Skip the check if there is no traffic to allow and no rule of ours to remove.
         let idle = ours.is_empty() && before.as_ref() == Some(&ours);
         if !idle {
             let status = settle(&config.run_dir, may_add, &ours, &held).await;
@@ -45,20 +46,20 @@ pub(crate) async fn run(
             () = others_than(&ours, &kernel, &mut links) => {}
             () = sleep(POLL_INTERVAL) => {}
         }
-        // one look for many changes
+        // Batches bursts of changes.
         if cancel.run_until_cancelled(sleep_until(next)).await.is_none() {
             return Ok(());
         }
     }
 }
 
-/// From the beginning of one look, which took so long, to the next. Long rulesets take long to list, and may change all the time: a tenth of it is
-/// spent on them.
+/// The interval between the starts of two checks. Large rulesets are slow to list and may change constantly, so checks use at
+/// most a tenth of the time.
 fn rest_after(took: Duration) -> Duration {
     REST.max(took.saturating_mul(10))
 }
 
-/// Returns when this host has other interfaces of ours.
+/// Waits until the set of overlayd's interfaces on this host changes.
 async fn others_than(ours: &Interfaces, kernel: &Kernel, links: &mut overlay::kernel::Notices) {
     let mut seen = None;
     loop {
@@ -86,9 +87,9 @@ fn tell(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>)
     }
 }
 
-/// How often others' rules are looked at although no change was heard: legacy tables change in silence.
+/// The polling interval. Legacy iptables sends no change notifications.
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
-/// From one look to the next, at least.
+/// The shortest interval between two checks.
 const REST: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

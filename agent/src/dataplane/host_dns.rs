@@ -1,10 +1,7 @@
-//! Names for this host's own programs: `web.app.overlay.internal` is `web` on network `app`.
+//! DNS for the host's own programs: `web.app.overlay.internal` resolves to `web` on network `app`.
 //!
-//! ```text
-//!   records, reach --> names of all networks --> keeper, which answers at `dns.listen`
-//!                  \-> domains of the networks of this host --> systemd-resolved, which asks there
-//! ```
-//! Apart from the reconciler, whose passes should not take longer for networks that this host has no part in.
+//! The keeper serves the zones of all networks on `dns.listen`, and systemd-resolved is configured to forward this host's
+//! networks there. This task is separate from the reconciler, so that networks without local endpoints do not slow its passes.
 
 mod resolved;
 
@@ -23,28 +20,28 @@ use crate::dataplane::reconcile::Handle;
 
 use resolved::ResolvedConfig;
 
-/// Tells them to whoever answers.
+/// Publishes the host DNS zones.
 #[derive(Debug)]
 pub(crate) struct HostDns {
-    /// What is known.
+    /// The source of the cluster state and reachability.
     pub(crate) reconcile: Handle,
     /// What the keeper should hold.
     pub(crate) keeper: watch::Sender<Option<Arc<KeeperIntent>>>,
-    /// Where it answers this host.
+    /// The address on which the keeper serves the host.
     pub(crate) listen: SocketAddr,
-    /// Keys of name servers that may copy the domain.
+    /// TSIG keys of the DNS servers that may transfer the zone.
     pub(crate) transfer_keys: Vec<TransferKey>,
 }
 
 impl HostDns {
-    /// Keeps them current for the life of a membership.
+    /// Runs for the life of a membership.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         // Apart: systemd-resolved may be slow to hear, or not there.
         tokio::join!(self.answer(), self.lead());
         Ok(())
     }
 
-    /// Tells the keeper what to answer.
+    /// Sends the zones to the keeper.
     async fn answer(&self) -> Option<()> {
         let mut views = self.reconcile.wanted();
         let mut names = desired::AllNames::default();
@@ -64,7 +61,7 @@ impl HostDns {
         }
     }
 
-    /// Has systemd-resolved ask there.
+    /// Routes the networks' domains to the keeper in systemd-resolved.
     async fn lead(&self) -> Option<()> {
         let mut views = self.reconcile.wanted();
         let mut resolved = ResolvedConfig::new(self.listen);
@@ -91,11 +88,11 @@ impl HostDns {
     }
 }
 
-/// One look for many changes.
+/// Batches bursts of changes.
 const PAUSE: Duration = Duration::from_millis(200);
-/// So many times longer than a look takes is the pause after it.
+/// The pause after an update, as a multiple of the time that the update took.
 const SHARE: u32 = 10;
-/// But no longer than this.
+/// The longest such pause.
 const LONGEST: Duration = Duration::from_secs(2);
-/// How often systemd-resolved is looked after although nothing changed.
+/// How often systemd-resolved is checked without a change.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,9 +1,7 @@
-//! Which networks this node takes part in: those of its endpoints, and those through which it publishes ports.
+//! Maintains which networks this node participates in: those of its endpoints, and those through which it publishes ports.
 //!
-//! ```text
-//!   endpoints here, ports published here --> networks wanted --> record, uplink slot --> reconciler
-//! ```
-//! An attach writes its own part at once; whatever else is missing or needed no more is found here.
+//! Each such network needs a participation record and, unless it is physical, an uplink slot. An attach writes both at once.
+//! This task adds whatever else is missing and removes what is unused.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +17,7 @@ use crate::cluster::joined::Joined;
 use crate::dataplane::reconcile::Handle;
 use crate::storage::local::LocalStore;
 
-/// Keeps this node's part in networks what it needs, for the life of a membership.
+/// Keeps this node's participation up to date for the life of a membership.
 pub(crate) async fn run(
     joined: Arc<Joined>,
     local: Arc<LocalStore>,
@@ -40,16 +38,16 @@ pub(crate) async fn run(
             // cancel-safe: watches
             changed = states.changed() => changed?,
             changed = kept.changed() => changed?,
-            // cancel-safe: a point in time
+            // cancel-safe: a timer
             () = tokio::time::sleep(RETRY), if failed.is_some() => {}
         }
     }
 }
 
-/// Writes what is missing of this node's part in networks, and ends what nothing needs any more.
+/// Writes missing participation records and deletes unused ones.
 ///
 /// # Errors
-/// The disk refuses, the membership is over, or there are more networks than uplinks.
+/// A write fails, the membership is over, or there are more networks than uplink slots.
 pub(crate) async fn follow(
     joined: &Joined,
     local: &LocalStore,
@@ -83,13 +81,13 @@ pub(crate) async fn follow(
     Ok(())
 }
 
-/// What has to be written, and the VNIs that have a slot then.
+/// The records to write, and the VNIs that need an uplink slot.
 struct Change {
     drafts: Vec<Draft>,
     vnis: BTreeSet<u32>,
 }
 
-/// `None` if all is as it should be, or this node is out of the cluster.
+/// `None` if nothing needs to change, or this node is no longer a member.
 fn change(state: &ClusterState, kept: &Kept, node: NodeId) -> Option<Change> {
     let part = &state.nodes.get(&node)?.participations;
     let wanted = wanted_networks(state, node, |id| kept.endpoints.contains_key(id));

@@ -1,11 +1,12 @@
-//! The loop that makes the kernel what it should be: observe, diff, apply, report; woken by whatever may have changed anything.
+//! The reconcile loop: computes the desired state, observes the kernel, diffs, applies and reports.
 //!
 //! ```text
 //!   records, peers, local store --> desired --+
-//!                                             +--> diff --> plan --> apply --> status, names
+//!                                             +--> diff --> plan --> apply --> status, keeper
 //!   kernel events, retries, resync --> observed --+
 //! ```
-//! A wake-up says where at most: each pass looks for itself.
+//!
+//! The loop is level-triggered. A wake-up at most narrows down where to look, and each pass reads the state itself.
 
 mod backoff;
 mod handle;
@@ -39,20 +40,20 @@ pub(crate) use status::ReconcileStatus;
 use status::{Location, PassFailure};
 pub(crate) use target::{InputSources, Target};
 
-/// What the loop reads and writes.
+/// The reconcile loop.
 #[derive(Debug)]
 pub(crate) struct Reconciler {
-    /// The kernel.
+    /// The kernel to program.
     pub(crate) kernel: Kernel,
-    /// What it goes by.
+    /// The inputs of the desired state.
     pub(crate) causes: InputSources,
-    /// What others have of it.
+    /// Where the loop publishes its target and status.
     pub(crate) handle: Handle,
     /// What the keeper should hold.
     pub(crate) keeper: watch::Sender<Option<Arc<KeeperIntent>>>,
 }
 
-/// What the kernel would have to be told now, without telling it.
+/// Computes the steps that a pass would take now, without applying them.
 ///
 /// # Errors
 /// The kernel cannot be read.
@@ -62,7 +63,7 @@ pub(crate) async fn plan(kernel: &Kernel, wanted: &Target) -> Result<Plan, Obser
 }
 
 impl Reconciler {
-    /// Keeps the kernel as it should be until cancelled; a pass that has begun is finished. What stands stays.
+    /// Reconciles until cancelled. A running pass is finished, and the kernel state stays in place.
     pub(crate) async fn run(mut self, cancel: CancellationToken) {
         self.until(cancel).await;
         self.handle.wanted.send_replace(None);
@@ -88,7 +89,7 @@ impl Reconciler {
                 let status = Arc::make_mut(status);
                 (status.begun, status.begun_at) = (begun, std::time::Instant::now());
             });
-            // only now: whoever has read a lower number must find what came before in this pass
+            // Read the inputs only now: a caller that saw a lower pass number expects its earlier changes in this pass.
             let last = self.handle.wanted.borrow().clone();
             let wanted = self.causes.wanted(&mut memory.desired, last.as_ref());
             if last.as_ref().is_none_or(|last| !Arc::ptr_eq(last, &wanted)) {
@@ -112,7 +113,7 @@ impl Reconciler {
             forced = tokio::select! {
                 // cancel-safe: a token
                 () = cancel.cancelled() => return,
-                // cancel-safe: see there
+                // cancel-safe: see its documentation
                 changed = self.causes.changed() => if changed.is_ok() { false } else { return },
                 // cancel-safe: a permit that is not taken stays
                 () = self.handle.look.notified() => true,
@@ -121,13 +122,13 @@ impl Reconciler {
                 // cancel-safe: a notice that is not taken stays; the pause is lost at worst. While something fails, our own
                 // steps must not set off the next pass: the retry comes anyway
                 () = async { notices.changed().await; sleep(PAUSE).await }, if failures == 0 => true,
-                // cancel-safe: a point in time
+                // cancel-safe: a timer
                 () = sleep_until(again) => true,
             };
         }
     }
 
-    /// One pass; says whether the kernel is now as desired.
+    /// Runs one pass, and returns whether the kernel now matches the desired state.
     async fn pass(&mut self, memory: &mut PassHistory, wanted: &Target, is_new: bool) -> bool {
         let desired = &*wanted.desired;
         let failed = self.apply(wanted, is_new, memory).await;
@@ -155,7 +156,7 @@ impl Reconciler {
         in_sync
     }
 
-    /// Returns what failed, but for what is a single sandbox's affair: that goes to memory.
+    /// Observes, diffs and applies. Returns the failures, except those of single sandboxes, which go to the backoff.
     async fn apply(
         &self,
         wanted: &Target,
@@ -226,7 +227,7 @@ impl Reconciler {
         failed
     }
 
-    /// What should stand and what does, as far as they may differ.
+    /// Reads the desired and observed state of the namespaces in which they may differ.
     async fn look(
         &self,
         desired: &Desired,
@@ -247,7 +248,8 @@ impl Reconciler {
         self.kernel.observe_changed(intent, known).await
     }
 
-    /// Names follow the data plane: a new one is answered once it can be reached.
+    /// Updates the keeper's intent. This runs after the kernel is programmed, so that a new DNS name resolves only once it is
+    /// reachable.
     fn tell_keeper(&self, desired: &Desired, memory: &mut PassHistory) {
         let ((before, sandboxes), now) = (&mut memory.served, &desired.intent.sandboxes);
         for change in mem::replace(before, now.clone()).diff(now) {
@@ -287,22 +289,22 @@ impl Reconciler {
     }
 }
 
-/// What the loop remembers of the passes before.
+/// The state that the loop carries from one pass to the next.
 #[derive(Debug)]
 struct PassHistory {
     desired: desired::Memory,
-    /// The sandboxes that the keeper was told of, and where each is mounted.
+    /// The sandboxes in the keeper's intent, and their mount paths.
     served: (OrdSet<String>, OrdMap<String, PathBuf>),
     repeats: RepeatedPlan,
     backoff: Backoff,
     looks: ResyncSchedule,
-    /// What the last pass left; `None` if it did not get to see what stands, or there was none.
+    /// The state that the last pass programmed. `None` before the first pass, and after one that could not read the kernel.
     left: Option<Arc<Desired>>,
-    /// Sandboxes in which something was put right lately.
+    /// Sandboxes that were repaired recently, and when.
     repaired: BTreeMap<String, Instant>,
 }
 
-/// The same plan, carried out again and again: the kernel, or someone, undoes it.
+/// Detects a plan that is applied repeatedly because something undoes it.
 #[derive(Debug, Default)]
 struct RepeatedPlan {
     plan: Plan,
@@ -318,7 +320,8 @@ impl RepeatedPlan {
         self.times
     }
 
-    /// A pass had nothing to do. The one that the notices of a repair set off comes too early to say that it holds.
+    /// Records a pass with nothing to do. The pass triggered by a repair's own notifications is too early to prove that the
+    /// repair lasted.
     fn holds(&mut self, now: Instant) {
         if self.last.is_some_and(|last| now.duration_since(last) >= RETRY) {
             *self = Self::default();
@@ -326,7 +329,7 @@ impl RepeatedPlan {
     }
 }
 
-/// Until the next pass, if nothing wakes the loop before: soon after a failure, later after each further one.
+/// The delay until the next pass if nothing wakes the loop. It grows exponentially with consecutive failures.
 fn wait(failures: u32) -> Duration {
     match failures {
         0 => RESYNC,
@@ -334,13 +337,13 @@ fn wait(failures: u32) -> Duration {
     }
 }
 
-/// So many passes in a row with one plan are no repair any more.
+/// The same plan in this many consecutive passes is reported as a failure.
 const TOO_OFTEN: u32 = 3;
-/// What is put right in a sandbox again within this time is undone there.
+/// A second repair of a sandbox within this time means that something in it undoes the changes.
 const ONCE: Duration = Duration::from_secs(10);
 /// Kernel events come in bursts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Everything is looked at this often, even if nobody saw a change.
+/// The interval of the full resync.
 const RESYNC: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(1);
 const RETRY_AT_MOST: Duration = Duration::from_secs(30);

@@ -1,9 +1,7 @@
-//! The key of this node's tunnels: known to all, and replaced by a new one every month, or when somebody asks.
+//! Announces this node's WireGuard key, and rotates it every 30 days or on request.
 //!
-//! ```text
-//!   disk --> keeper: begins tunnels by the new key, and goes on by the old ones --> record --> others do the same
-//! ```
-//! Frames are sealed by keys that each handshake makes anew, every two minutes; this one says only who takes part in a handshake.
+//! A new key is written to disk, applied to the tunnels, and then announced in a record. Existing sessions keep working
+//! meanwhile. The key only authenticates handshakes: traffic is encrypted with session keys that are renewed every two minutes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +15,7 @@ use crate::cluster::joined::Joined;
 use crate::dataplane::reconcile::Handle;
 use crate::storage::data_dir::DataDir;
 
-/// Tells the others, and changes the key when it is old, for the life of a membership.
+/// Announces the public key and rotates an expired key, for the life of a membership.
 pub(crate) async fn run(
     data_dir: Arc<DataDir>,
     reconcile: Handle,
@@ -37,16 +35,16 @@ pub(crate) async fn run(
         tokio::select! {
             // cancel-safe: a watch
             changed = states.changed() => changed?,
-            // cancel-safe: a point in time
+            // cancel-safe: a timer
             () = sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-/// Gives this node's tunnels a new key. What is under way arrives.
+/// Rotates the key. Packets in flight are not lost.
 ///
 /// # Errors
-/// The disk refuses. If that was the record's, the others hear of the key later.
+/// A write fails. If it was the record's, peers learn the new key later.
 pub(crate) async fn rotate(
     data_dir: &DataDir,
     reconcile: &Handle,
@@ -80,5 +78,5 @@ async fn tell(joined: &Joined) -> Result<(), Failure> {
 /// How old a key may become.
 const LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// How long the data plane may take to hear of a new one.
+/// How long the data plane may take to apply a new key.
 const SETTLE: Duration = Duration::from_secs(5);

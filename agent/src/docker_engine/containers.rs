@@ -1,5 +1,7 @@
-//! Containers that do not run are on their networks all the same. Docker on one host, asked to remove or prune a network, knows nothing of
-//! those on another.
+//! Queries about Docker's containers: which networks they are on, and which Compose project publishes a port.
+//!
+//! A stopped container is still attached to its networks. Docker on one host does not know the containers of other hosts when
+//! it removes or prunes a network, so those hosts are asked first.
 
 use std::time::Duration;
 
@@ -38,7 +40,7 @@ pub(crate) async fn has_containers(joined: &Joined, network: NetworkId) -> bool 
     ids.any(|docker_id| known.get(&docker_id) == Some(&network))
 }
 
-/// Adds whose container has a port that Docker publishes by itself, for those that are of a project of Compose's.
+/// Fills in the Compose project for each port that Docker itself publishes for a Compose container.
 pub(crate) async fn name_projects(joined: &Joined, in_use: &mut [PortInUse]) {
     if !in_use.iter().any(PortInUse::is_dockers) || !may_connect(&joined.host.docker_socket) {
         return;
@@ -60,10 +62,10 @@ pub(crate) async fn name_projects(joined: &Joined, in_use: &mut [PortInUse]) {
     }
 }
 
-/// Makes sure that no other host's Docker has containers on a network that this one's has removed.
+/// Checks that no other host's Docker has containers on a network.
 ///
 /// # Errors
-/// One has, or does not answer: says which.
+/// Some host has containers on it or does not respond. The error names those hosts.
 pub(crate) async fn nowhere_else(
     joined: &Joined,
     state: &ClusterState,

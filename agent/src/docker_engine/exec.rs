@@ -1,4 +1,5 @@
-//! Commands in containers, by Docker's own exec: they have the container's control group, seccomp filter, user and environment.
+//! Runs commands in containers through Docker's exec API, so that they get the container's cgroup, seccomp filter, user and
+//! environment.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,14 +28,14 @@ use super::{connect, may_connect};
 pub(crate) struct Container {
     socket: PathBuf,
     id: String,
-    /// Held until a command has ended.
+    /// Held until the running command has exited.
     turn: Arc<Mutex<()>>,
 }
 
 type Output = Pin<Box<dyn Stream<Item = Result<LogOutput, Error>> + Send>>;
 
 impl Container {
-    /// The container with this id, all of it.
+    /// The container with this full id.
     pub(crate) fn new(socket: &Path, id: String) -> Self {
         Self { socket: socket.to_owned(), id, turn: Arc::default() }
     }
@@ -51,7 +52,7 @@ impl Container {
         (first == i64::from(process.pid) && process.is_alive()).then_some(container)
     }
 
-    /// Returns when Docker answers.
+    /// Waits until Docker responds.
     pub(crate) async fn ready(&self) -> Docker {
         loop {
             if may_connect(&self.socket)
@@ -63,10 +64,10 @@ impl Container {
         }
     }
 
-    /// Runs a command until it ends. Dropped, it ends the command, and the next one waits for that.
+    /// Runs a command to completion. Dropping the future kills the command, and the next one waits for that.
     ///
     /// # Errors
-    /// Docker refuses: for people.
+    /// Docker rejects the exec. The text is meant for people.
     pub(crate) async fn run(&self, command: &[String]) -> Result<Done, String> {
         let turn = self.turn.clone().lock_owned().await;
         let (tell, told) = oneshot::channel();
@@ -79,11 +80,11 @@ impl Container {
         told.await.map_err(lost)?.map_err(|error| Chain(&error).to_string())
     }
 
-    /// Runs a command for as long as somebody waits for it.
+    /// Runs a command, and kills it if the receiver is dropped.
     async fn follow(&self, command: Vec<String>, mut tell: oneshot::Sender<Result<Done, Error>>) {
         let (docker, exec, output) = match self.start(command).await {
             Ok(started) => started,
-            // nobody may be left to tell, here and below
+            // The receiver may be gone, here and below.
             Err(error) => return drop(tell.send(Err(error))),
         };
         tokio::select! {
@@ -110,7 +111,7 @@ impl Container {
     /// Kills a command; Docker has no request for that. Returns when it has ended.
     async fn end(&self, docker: &Docker, exec: &str) {
         let begun = Instant::now();
-        // an error says that the container is gone, or Docker, and the command with it or out of reach
+        // An error means that the container or Docker is gone, so the command has exited or cannot be killed.
         while let Ok(seen) = docker.inspect_exec(exec).await {
             let is_over = seen.exit_code.is_some() || begun.elapsed() > STARTS_WITHIN;
             if seen.running != Some(true) && is_over {
@@ -126,7 +127,7 @@ impl Container {
     }
 }
 
-/// Reads what a command writes, and then how it ended.
+/// Reads a command's output and then its exit status.
 async fn finish(docker: &Docker, exec: &str, mut output: Output) -> Result<Done, Error> {
     let mut kept = Vec::new();
     while let Some(more) = output.next().await {
@@ -142,7 +143,7 @@ async fn finish(docker: &Docker, exec: &str, mut output: Output) -> Result<Done,
     }
 }
 
-/// Kills a process and what it has started, as far as it leads a group.
+/// Kills a process, and its process group if it leads one.
 fn kill(pid: u32) {
     let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
     // it may have ended
@@ -162,11 +163,11 @@ fn container_in(groups: &str) -> Option<String> {
     words.find(|word| word.len() == 64).map(str::to_owned)
 }
 
-/// How often a Docker that does not answer is looked for.
+/// The polling interval while Docker is down.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How often it is asked whether a command has ended.
+/// The polling interval for a command's exit.
 const SOON: Duration = Duration::from_millis(50);
-/// What Docker has not started by then it will not start.
+/// An exec that has not started after this long never will.
 const STARTS_WITHIN: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

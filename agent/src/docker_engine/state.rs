@@ -26,19 +26,19 @@ pub(crate) struct DockerState {
     pub(crate) adopting: Mutex<()>,
 }
 
-/// What Docker and the cluster do not have alike.
+/// The result of the last sync with Docker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DockerStatus {
-    /// Whether Docker runs and answers.
+    /// Whether Docker runs and responds.
     pub(crate) answers: bool,
-    /// Networks that only one of them has.
+    /// Networks that exist in only one of Docker and the cluster.
     pub(crate) problems: Vec<DockerProblem>,
 }
 
-/// A problem, as `overlayd status` shows it.
+/// A sync failure, which `overlayd status` reports as a problem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DockerProblem {
-    /// Its stable name.
+    /// The stable problem code.
     pub(crate) code: &'static str,
     /// What is wrong.
     pub(crate) message: String,
@@ -46,13 +46,13 @@ pub(crate) struct DockerProblem {
     pub(crate) hint: String,
 }
 
-/// The containers that run, by their endpoints.
+/// The running containers, by endpoint.
 pub(crate) type Containers = BTreeMap<EndpointId, ContainerInfo>;
 
-/// What Docker tells of a container.
+/// What Docker reports about a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ContainerInfo {
-    /// Its id, all of it.
+    /// The full container id.
     pub(crate) id: String,
     /// Its health, if it has a `HEALTHCHECK`, or is paused.
     pub(crate) health: Option<service::Health>,

@@ -1,4 +1,4 @@
-//! Takes the cluster's networks out of Docker, when this host leaves the cluster or overlayd.
+//! Removes the cluster's networks from Docker, when this host leaves the cluster or is torn down.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -11,8 +11,8 @@ use tokio::time::timeout;
 
 use super::{connect, may_connect};
 
-/// Removes all networks of our driver; says which ones stay, and why. A Docker that does not run keeps them: the next agent that is in a
-/// cluster removes them.
+/// Removes all networks of the overlayd driver from Docker, and returns a message for each failure. If Docker is not running,
+/// they stay until the next agent that is a cluster member removes them.
 pub async fn withdraw(socket: &Path) -> Vec<String> {
     if !may_connect(socket) {
         return Vec::new();
@@ -36,5 +36,5 @@ async fn remove(socket: &Path) -> Result<Vec<String>, bollard::errors::Error> {
     Ok(stay)
 }
 
-/// How long all of it may take.
+/// The timeout for the whole removal.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,12 +1,9 @@
-//! `docker network create -d overlayd --ipam-driver overlayd NAME`: what can be refused is refused here.
+//! Validates `docker network create -d overlayd --ipam-driver overlayd NAME`.
 //!
-//! ```text
-//!   Docker --- RequestPool ------> a subnet is proposed, or the user's is checked
-//!          --- CreateNetwork ----> options are checked
-//!          <-- networks ---------- the engine sees it a moment later, with its name, which Docker does not tell a plugin
-//!                                  and makes it in the cluster
-//! ```
-//! Without our IPAM driver each host's Docker would give addresses from a pool of its own, the same to containers of two hosts.
+//! `RequestPool` proposes or checks the subnet, and `CreateNetwork` checks the options. Docker does not tell a plugin the
+//! network's name, so the sync task creates the network in the cluster a moment later.
+//!
+//! The IPAM driver is required. Without it, Docker on each host would assign the same addresses from its own pool.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,10 +23,10 @@ use crate::cluster::joined::Joined;
 use crate::networks::overlap::UnderlayMap;
 use crate::state::Agent;
 
-/// The subnet of a network that is about to be made.
+/// Chooses or validates the subnet of a new network.
 ///
 /// # Errors
-/// What was asked for is none, or taken.
+/// The requested subnet is invalid or taken.
 pub(super) fn pool(
     agent: &Agent,
     joined: &Joined,
@@ -68,7 +65,7 @@ pub(super) fn pool(
     UnderlayMap::of(joined, &state).refusals(&[subnet]).into_iter().next().map_or(Ok(subnet), Err)
 }
 
-/// The cluster's network that has this subnet, if Docker does not have it yet: this node is about to make it there.
+/// The cluster network with this subnet, if Docker does not have it yet. This node is then about to create it in Docker.
 pub(super) fn appearing<'a>(
     agent: &Agent,
     state: &'a ClusterState,
@@ -88,10 +85,10 @@ fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Fai
     })
 }
 
-/// Checks what is wanted of a network, as far as Docker tells.
+/// Validates the IPAM driver and options of a new network.
 ///
 /// # Errors
-/// Something that cannot be.
+/// One of them is not supported.
 pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
     if request.ipv4.iter().any(|data| data.space != SPACE) {
         let message = "the network needs overlayd's IPAM driver: otherwise Docker on each host would assign the same addresses";
@@ -126,15 +123,15 @@ pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What the option says; without a value it is set.
+/// Parses the option. An empty value means true.
 pub(super) fn encrypted(value: &str) -> Option<bool> {
     if value.is_empty() { Some(true) } else { value.parse().ok() }
 }
 
-/// Makes sure that somebody will see a network that Docker's user makes.
+/// Checks that the sync task is connected to Docker, and so will adopt the new network.
 ///
 /// # Errors
-/// Nobody looks at this Docker.
+/// It is not connected.
 pub(super) async fn is_seen(agent: &Agent) -> Result<(), Failure> {
     let mut docker = agent.docker.status.subscribe();
     let seen = timeout(SEEN_WITHIN, docker.wait_for(|docker| docker.answers)).await;
@@ -147,5 +144,5 @@ pub(super) async fn is_seen(agent: &Agent) -> Result<(), Failure> {
     Ok(())
 }
 
-/// How long a Docker that has just started may take to be seen.
+/// How long the sync task may take to connect to a Docker that has just started.
 const SEEN_WITHIN: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! Which interfaces containers have, and by which their default routes go: both are Docker's to choose, and seen in their namespaces.
+//! Reads each container's interface names and default route from its namespace, because Docker chooses both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,7 +12,7 @@ use crate::cluster::joined::Joined;
 use crate::host::netns;
 use crate::state::Agent;
 
-/// Notes how this node's containers are connected now: answers of published ports depend on it.
+/// Records the interface names and default routes of this node's containers. Replies from published ports depend on them.
 pub(super) async fn look(agent: &Agent, joined: &Joined) {
     let (kept, state) = (agent.local.kept(), joined.state());
     let mac = |id: &EndpointId| state.endpoints.get(id).map(|endpoint| endpoint.body.mac);
@@ -68,7 +68,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
 /// The interfaces in a namespace.
 struct Links {
     names: BTreeMap<MacAddr, String>,
-    /// The one that the default route goes by.
+    /// The interface of the default route.
     default: Option<Elsewhere>,
 }
 
@@ -78,7 +78,7 @@ async fn links(kernel: &Kernel, sandbox: &str) -> io::Result<Links> {
     let default = netns.spawn(overlay::kernel::here::default_link).await?;
     let default = all.iter().find(|link| Some(&link.name) == default.as_ref());
     let default = default.map(|link| {
-        // an engine gives it one of each family; whoever is inside may add any number
+        // An engine assigns one address per family, but the container can add any number.
         let addresses = link.addresses.iter().take(ADDRESSES).copied().collect();
         Elsewhere { ifname: link.name.clone(), addresses }
     });
@@ -86,5 +86,5 @@ async fn links(kernel: &Kernel, sandbox: &str) -> io::Result<Links> {
     Ok(Links { names: all.into_iter().filter_map(name).collect(), default })
 }
 
-/// So many addresses of a default route's interface count.
+/// The most addresses that are read from that interface.
 const ADDRESSES: usize = 16;

@@ -1,4 +1,4 @@
-//! The plugin's methods that are the agent's.
+//! The handlers of Docker's network driver and IPAM driver protocols.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ use crate::state::{Agent, Phase};
 use crate::storage::local::LocalStore;
 use crate::{docker_engine, endpoints};
 
-/// Answers a call; a failure is an answer too.
+/// Handles a plugin request. Errors are returned in the response body.
 pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Value {
     let mut call = match parse(method, body) {
         Ok(call) => call,
@@ -69,25 +69,25 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
     })
 }
 
-/// Waits until an agent that has just started goes on in its cluster: an end that it refused would never be told again.
+/// Waits until a starting agent has resumed its membership. Docker does not repeat a deletion that was rejected.
 async fn until_started(mut phase: watch::Receiver<Phase>, max_wait: Duration) {
     let started = phase.wait_for(|phase| !matches!(phase, Phase::Starting));
     let _ = timeout(max_wait, started).await;
 }
 
-/// Waits until this node knows its own log: after a boot Docker starts each container once, and leaves one that is refused dead.
+/// Waits until this node has confirmed its own log. After a boot, Docker starts each container once and does not retry.
 async fn until_known(mut own_log: watch::Receiver<OwnLog>, max_wait: Duration) {
     let known = own_log.wait_for(|own_log| *own_log != OwnLog::Asking);
     let _ = timeout(max_wait, known).await;
 }
 
-/// One line, as `docker run` prints it.
+/// Formats an error as the single line that `docker run` prints.
 fn whole(failure: Failure) -> String {
     let hint = failure.hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
     format!("overlayd: {failure}{hint}")
 }
 
-/// A network that this node makes in Docker stands for one of the cluster's, which its subnet tells; a user's has none yet.
+/// Links a Docker network to the cluster network with the same subnet. A network created by a user has none yet.
 async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value, Failure> {
     let state = agent.joined()?.state();
     create::check(request)?;
@@ -111,8 +111,8 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
     Ok(json!({}))
 }
 
-/// A network that was made in Docker ends there too, unless something is on it: then Docker, which does not heed a refusal here, gets it
-/// back. One that this node takes out of Docker is not known by then.
+/// Removes a network from the cluster too if it was created in Docker and is unused. Otherwise it is recreated in Docker, which
+/// ignores errors here. Networks that this node removes from Docker are already unlinked.
 async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure> {
     // It may be on its way into the cluster.
     let adopted = timeout(ADOPTED, agent.docker.adopting.lock()).await;
@@ -213,7 +213,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     Ok(json!({ "Interface": chosen }))
 }
 
-/// The answer to a request that came before: whoever asked may not have heard it.
+/// Responds to a repeated request, whose first response may have been lost.
 fn again(
     there: &gossip::Endpoint,
     network: &Network,
@@ -288,8 +288,8 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     serde_json::to_value(joined).map_err(|error| Failure::internal("internal", &error))
 }
 
-/// Gives an endpoint the ports of its container. Docker has one endpoint of each container publish them, on a network of ours or of its own,
-/// and moves them when that changes.
+/// Publishes a container's ports on an endpoint. Docker picks one endpoint per container, and moves the ports when its choice
+/// changes.
 async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     let wanted = request.ports().map_err(|error| {
         Failure::bad_request("bad_request", "invalid port bindings").because(&error)
@@ -323,7 +323,7 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     Ok(json!({}))
 }
 
-/// Takes an endpoint's ports back, and returns when they are free: Docker may be about to publish them on a bridge of its own.
+/// Unpublishes an endpoint's ports and waits until they are free, because Docker may publish them on its own bridge next.
 async fn unpublish(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let _changing = agent.changing.lock().await;
@@ -353,13 +353,13 @@ fn request_pool(agent: &Agent, request: &RequestPool) -> Result<Value, Failure> 
     Ok(json!({ "PoolID": subnet, "Pool": subnet, "Data": {} }))
 }
 
-/// A pool is its network's, and ends with it.
+/// Releases a pool. The subnet itself is freed with its network.
 fn release_pool(docker: &DockerState, request: &PoolRef) -> Result<Value, Failure> {
     no_longer_new(docker, &[pool(&request.pool)?].into());
     Ok(json!({}))
 }
 
-/// These subnets have a network in Docker now, or will have none.
+/// Marks subnets as no longer being created.
 fn no_longer_new(docker: &DockerState, subnets: &BTreeSet<IpNet>) {
     docker.new_pools.send_modify(|pools| pools.retain(|pool| !subnets.contains(pool)));
 }
@@ -401,7 +401,7 @@ async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, F
     Ok(json!({ "Address": with_prefix(address), "Data": {} }))
 }
 
-/// One that an endpoint has had goes with its record.
+/// Releases a reserved address. An endpoint's address is freed with its record.
 fn release_address(agent: &Agent, request: &AddressRef) -> Result<Value, Failure> {
     let subnet = pool(&request.pool)?;
     let Ok(joined) = agent.joined() else { return Ok(json!({})) };
@@ -430,7 +430,7 @@ fn pool(id: &str) -> Result<IpNet, Failure> {
     id.parse().map_err(|_| Failure::bad_request("bad_request", format!("invalid pool id {id:?}")))
 }
 
-/// The network of a subnet. Where a cut has let two have the same, one holds its name.
+/// The network with a subnet. If a partition produced two, the one that holds its name is preferred.
 fn of_subnet(state: &ClusterState, subnet: IpNet) -> Option<NetworkId> {
     let live = state.networks.values().filter(|network| !network.removing);
     let mut having = live.filter(|network| families(network).any(|(_, net)| net == subnet));
@@ -438,7 +438,7 @@ fn of_subnet(state: &ClusterState, subnet: IpNet) -> Option<NetworkId> {
     having.find(|network| network.conflict.is_none()).or(any).map(|network| network.id)
 }
 
-/// The network of a subnet, which the cluster has a moment after Docker if Docker's user has made it.
+/// Waits for the network with a subnet. One created in Docker reaches the cluster a moment later.
 async fn once_there(joined: &joined::Joined, subnet: IpNet) -> Result<NetworkId, Failure> {
     let mut states = joined.gossip.state();
     let there = states.wait_for(|state| of_subnet(state, subnet).is_some());
@@ -450,7 +450,7 @@ async fn once_there(joined: &joined::Joined, subnet: IpNet) -> Result<NetworkId,
     })
 }
 
-/// The cluster's network that one of Docker's stands for.
+/// The cluster network behind a Docker network.
 fn of_docker<'a>(
     local: &LocalStore,
     state: &'a ClusterState,
@@ -474,9 +474,9 @@ fn gone(network: &str) -> Failure {
 
 /// How long a container may wait for a peer that has this node's own log.
 const OWN_LOG: Duration = Duration::from_secs(30);
-/// How long a network that Docker's user has just made may take to be the cluster's.
+/// How long a network created in Docker may take to reach the cluster.
 const APPEARS: Duration = Duration::from_secs(5);
-/// How long a network that is to go may take to be the cluster's first.
+/// How long a deletion waits for a running adoption.
 const ADOPTED: Duration = Duration::from_secs(2);
 /// How long the data plane may take.
 const SETTLE: Duration = Duration::from_secs(5);

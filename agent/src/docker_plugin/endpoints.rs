@@ -1,4 +1,4 @@
-//! Endpoints of Docker's: which are ours, and their end.
+//! Maps Docker's endpoint ids to the cluster's, and deletes Docker's endpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use crate::cluster::joined::Joined;
 use crate::endpoints;
 use crate::state::Agent;
 
-/// Our id of an endpoint of Docker's on this node, of which `docker` is half of Docker's id. One that has that itself, from before ids were
-/// bound to nodes, keeps it.
+/// Derives the cluster's endpoint id from the first half of Docker's id. An endpoint created before ids were bound to nodes
+/// keeps Docker's.
 pub(super) fn own_id(agent: &Agent, node: NodeId, docker: EndpointId) -> EndpointId {
     if agent.local.kept().engines.contains_key(&docker) {
         return docker;
@@ -20,7 +20,7 @@ pub(super) fn own_id(agent: &Agent, node: NodeId, docker: EndpointId) -> Endpoin
     EndpointId::of(node, *seed)
 }
 
-/// Ends an endpoint of Docker's. What it leaves in the kernel goes a moment later.
+/// Deletes a Docker endpoint. Its kernel objects are removed shortly afterwards.
 pub(super) async fn end(
     agent: &Arc<Agent>,
     joined: &Joined,
@@ -43,5 +43,5 @@ pub(super) async fn end(
     Ok(())
 }
 
-/// How long what an endpoint leaves may take to go.
+/// How long the reconciler may take to remove an endpoint.
 const SETTLE: Duration = Duration::from_secs(5);

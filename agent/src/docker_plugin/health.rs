@@ -1,4 +1,4 @@
-//! What Docker says of the health of containers.
+//! Passes the health status of Docker's containers to the health task.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::names::Container;
 use crate::cluster::joined::Joined;
 use crate::docker_engine::{ContainerInfo, Containers, DockerState};
 
-/// Reads the words that `docker ps` has for a container: `Up 2 minutes (unhealthy)`. One that is paused answers nobody.
+/// Parses a `docker ps` status such as `Up 2 minutes (unhealthy)`. A paused container is unhealthy.
 pub(super) fn read(status: &str) -> Option<service::Health> {
     let (_, last) = status.rsplit_once('(')?;
     match last {
@@ -20,8 +20,8 @@ pub(super) fn read(status: &str) -> Option<service::Health> {
     }
 }
 
-/// Tells who writes it, and waits until it is written of endpoints that are new: what has no name yet is in no service, and must not be in one before it is
-/// known to be healthy.
+/// Publishes the containers' health, and waits until it is written for new endpoints. An unnamed endpoint is in no service, and
+/// must not enter one before its health is known.
 pub(super) async fn tell(docker: &DockerState, joined: &Joined, containers: &[Container]) {
     let of = |container: &Container| {
         let told = ContainerInfo { id: container.id.clone(), health: container.health };
@@ -41,7 +41,7 @@ pub(super) async fn tell(docker: &DockerState, joined: &Joined, containers: &[Co
     let _ = timeout(WRITTEN_WITHIN, written).await;
 }
 
-/// A disk may be slow; names are not held up for longer.
+/// The longest that a slow disk may delay naming.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Networks of the cluster as this node makes them in Docker.
+//! Creates the Docker network that mirrors a cluster network.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::docker_engine::connect;
 
-/// Makes a network of the cluster anew that Docker's user is removing there: Compose, which does so, would soon make one of its own in that
-/// place. Docker has two of one name for a moment; from version 25 only once the first is gone.
+/// Recreates a cluster network that a user is removing from Docker. Otherwise Compose would create its own in its place. Docker
+/// briefly has two networks of that name; from version 25 on, the creation succeeds only once the first is gone.
 pub(super) async fn give_back(socket: &Path, network: &Network) {
     let socket = socket.to_owned();
     let wanted = wanted(network);
@@ -37,7 +37,7 @@ pub(super) async fn give_back(socket: &Path, network: &Network) {
     let _ = timeout(FIRST, tried).await;
 }
 
-/// A network of the cluster as Docker is to have it.
+/// The request that creates a cluster network in Docker.
 pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
     // Compose looks for labels and options of its own.
     let mut labels: HashMap<_, _> = network.settings.labels.clone().into_iter().collect();
@@ -70,7 +70,7 @@ pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
     }
 }
 
-/// How often it is tried to give back a network, every 10 ms; then it is left to the next look.
+/// The number of attempts, 10 ms apart. After that, the next sync recreates the network.
 const GIVING_BACK: usize = 20;
 /// How long the first try may take.
 const FIRST: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! What endpoints are called, by what Docker says of their containers.
+//! Derives an endpoint's name, aliases, labels and service from its container.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,22 +10,22 @@ use gossip::{Body as _, ClusterState, Draft, EndpointBody, EndpointId, NodeId};
 
 use keeper::docker as protocol;
 
-/// A container that runs, as far as it matters.
+/// The relevant fields of a running container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Container {
-    /// Its id, all of it.
+    /// The full container id.
     pub(super) id: String,
-    /// Its name.
+    /// The container name, without the leading slash.
     pub(super) name: String,
-    /// Its labels.
+    /// All labels of the container.
     pub(super) labels: BTreeMap<String, String>,
-    /// Its endpoints on networks of ours, and their aliases there.
+    /// Its endpoints on overlayd networks, with their aliases.
     pub(super) endpoints: BTreeMap<EndpointId, BTreeSet<String>>,
     /// Whether it passes its `HEALTHCHECK`, if it has one.
     pub(super) health: Option<Health>,
 }
 
-/// What a container's endpoints are called besides its name, which may change.
+/// The aliases of each endpoint of a container. They exclude the container's name, which can change.
 pub(super) fn aliases(
     container: ContainerInspectResponse,
 ) -> BTreeMap<EndpointId, BTreeSet<String>> {
@@ -40,7 +40,7 @@ pub(super) fn aliases(
     endpoints.collect()
 }
 
-/// The records of this node's endpoints that say something else than Docker does.
+/// The updated records of this node's endpoints whose names or labels differ from Docker's.
 pub(super) fn drafts(state: &ClusterState, node: NodeId, containers: &[Container]) -> Vec<Draft> {
     let mut drafts = Vec::new();
     for container in containers {
@@ -86,7 +86,7 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
 
 /// Characters of an id that Docker shows.
 const SHORT: usize = 12;
-/// A record has its limits.
+/// The most aliases in a record.
 const ALIASES: usize = 32;
 const LABELS: usize = 32;
 /// Bytes of a label's name, and of its value.

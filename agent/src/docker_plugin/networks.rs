@@ -1,7 +1,8 @@
-//! Which networks Docker has, and which it should have: each of the cluster's; and those that Docker's users make are the cluster's too.
+//! Diffs Docker's networks against the cluster's. Cluster networks are mirrored into Docker, and networks created in Docker are
+//! adopted.
 //!
-//! Docker allows two networks of one name. So a network that this node has made there is known by its label, and one that a user has made
-//! by Docker's id of it, which the cluster's network has as its nonce.
+//! Docker allows two networks with one name. A mirrored network is therefore identified by its label, and an adopted one by its
+//! Docker id, which is the cluster network's nonce.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,23 +19,23 @@ use super::create::encrypted;
 use crate::connectivity::is_test_network;
 use crate::docker_engine::DockerProblem;
 
-/// What brings Docker and the cluster together.
+/// The actions that bring Docker and the cluster into agreement.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Changes {
-    /// Which network of the cluster Docker's networks stand for, by Docker's ids; also if one of them is gone.
+    /// The cluster network behind each Docker network, by Docker id, even if one of the two is gone.
     pub(super) known: BTreeMap<String, NetworkId>,
-    /// To be removed from Docker, and why.
+    /// Docker networks to remove, with the reason.
     pub(super) remove: Vec<(String, &'static str)>,
-    /// To appear in Docker.
+    /// Cluster networks to create in Docker.
     pub(super) make: Vec<NetworkId>,
-    /// Made in Docker, and to be made in the cluster, by Docker's ids.
+    /// Docker networks to create in the cluster, by Docker id.
     pub(super) adopt: Vec<(String, NetworkRequest)>,
-    /// What cannot be.
+    /// Conflicts that need an operator.
     pub(super) problems: Vec<DockerProblem>,
 }
 
-/// Compares what Docker lists with the cluster; `known` is that of the last time, `quiet` whether
-/// Docker is at nothing that it has begun.
+/// Compares Docker's networks with the cluster's. `known` is the previous mapping, and `quiet` says that Docker has no
+/// operation in progress.
 pub(super) fn changes(
     state: &ClusterState,
     known: &BTreeMap<String, NetworkId>,
@@ -90,13 +91,13 @@ pub(super) fn changes(
     changes
 }
 
-/// The cluster's network that a user has made in Docker.
+/// The cluster network that was adopted from a Docker network.
 pub(super) fn of_user<'a>(state: &'a ClusterState, docker_id: &str) -> Option<&'a Network> {
     let nonce = half(docker_id)?;
     state.networks.values().find(|network| network.body.nonce == nonce)
 }
 
-/// What keeps a network from appearing in Docker.
+/// The conflict that prevents creating a network in Docker, if there is one.
 fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<DockerProblem> {
     let name = &network.settings.name;
     let title = |other: &models::Network| other.name.clone().unwrap_or_default();
@@ -139,7 +140,7 @@ fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<DockerPr
     })
 }
 
-/// The cluster's network that a user's network in Docker is to be.
+/// The request that creates a user's Docker network in the cluster.
 fn request(network: &models::Network) -> NetworkRequest {
     let subnets = subnets(network);
     let pools = || network.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());

@@ -1,7 +1,7 @@
-//! Containers that Docker should have restarted, and did not for want of this agent.
+//! Starts containers that Docker failed to restart because the agent was down.
 //!
-//! Docker tries once when it starts, and once when a container has ended; one whose network cannot be had then stays dead, whatever its
-//! restart policy says. So such containers are started again by an agent that comes later.
+//! Docker tries once at its own start and once after a container exits. If the network is unavailable then, the container stays
+//! stopped regardless of its restart policy.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use keeper::docker::DRIVER;
 
-/// Starts those containers on our networks whose last start failed because of us, if they are to restart.
+/// Starts the containers on overlayd networks that have a restart policy and whose last start failed in the overlayd driver.
 pub(super) async fn revive(
     docker: &Docker,
     networks: &BTreeMap<String, NetworkId>,

@@ -1,4 +1,4 @@
-//! Sandboxes of Docker's: mounted in our run dir as soon as they are there.
+//! Mounts a Docker container's network namespace in the run directory as soon as it exists.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use tracing::{debug, warn};
 use crate::host::netns;
 use crate::state::Agent;
 
-/// Our name for the sandbox whose namespace Docker mounts at a place.
+/// The sandbox name for a Docker sandbox key, which is the path of its namespace.
 pub(super) fn name(key: &str) -> Option<String> {
     let base = Path::new(key).file_name()?.to_str()?;
     let good = (1..=64).contains(&base.len()) && base.bytes().all(|b| b.is_ascii_alphanumeric());
     good.then(|| format!("docker-{base}"))
 }
 
-/// Mounts an endpoint's sandbox when it is there; gives up when the endpoint is gone.
+/// Mounts an endpoint's sandbox once Docker has created it. Gives up when the endpoint is deleted.
 pub(super) async fn mount_when_there(agent: Arc<Agent>, id: EndpointId) {
     let begun = Instant::now();
     let mut said = None;
@@ -75,7 +75,7 @@ fn mount(kernel: &Kernel, key: &Path, sandbox: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A container's sandbox comes within this time, but for one that waits for something.
+/// A sandbox normally appears within this time. Polling slows down afterwards.
 const SOON: Duration = Duration::from_secs(5);
 const OFTEN: Duration = Duration::from_millis(2);
 const SELDOM: Duration = Duration::from_millis(200);

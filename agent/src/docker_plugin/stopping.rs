@@ -1,5 +1,4 @@
-//! Containers that are told to end, as by `docker stop`. Docker says so as soon as it has told them: from then on they get no new connections, and
-//! those that they have go on.
+//! Drains a container's endpoints when it gets a stop signal, as from `docker stop`. Existing connections continue.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,12 +12,12 @@ use crate::cluster::joined::Joined;
 use crate::docker_engine::DockerState;
 use crate::services;
 
-/// Endpoints that were drained for it, and when.
+/// The endpoints that were drained because of a stop signal, and when.
 #[derive(Default)]
 pub(super) struct StoppingContainers(BTreeMap<EndpointId, Instant>);
 
 impl StoppingContainers {
-    /// Drains the endpoints of containers that these events tell to end.
+    /// Drains the endpoints of the containers that got a stop signal in these events.
     pub(super) async fn begin(
         &mut self,
         docker: &DockerState,
@@ -27,7 +26,7 @@ impl StoppingContainers {
     ) {
         let told: Vec<_> = events.iter().filter_map(told_to_end).collect();
         let state = joined.state();
-        // whom a person has drained he puts back himself
+        // Skip endpoints that an operator drained: they must not be undrained automatically.
         let serves = |id: &EndpointId| state.endpoints.contains_key(id) && !state.is_draining(*id);
         let ends: Vec<_> = {
             let containers = docker.containers.borrow();
@@ -41,7 +40,7 @@ impl StoppingContainers {
         }
     }
 
-    /// Lets new connections go to those that did not end after all.
+    /// Undrains the endpoints of containers that kept running.
     pub(super) async fn spare(&mut self, docker: &DockerState, joined: &Joined) {
         let runs = |id: &EndpointId| {
             docker.containers.borrow().as_ref().is_some_and(|all| all.contains_key(id))
@@ -61,7 +60,7 @@ async fn set(joined: &Joined, id: EndpointId, draining: bool) {
     }
 }
 
-/// The container that an event tells to end: it was sent one of the signals that images name as their `STOPSIGNAL`.
+/// The container of an event that reports one of the usual `STOPSIGNAL` signals.
 fn told_to_end(event: &EventMessage) -> Option<&str> {
     let actor = event.actor.as_ref().filter(|_| event.action.as_deref() == Some("kill"))?;
     let signal = actor.attributes.as_ref()?.get("signal")?.parse().ok()?;
@@ -70,7 +69,7 @@ fn told_to_end(event: &EventMessage) -> Option<&str> {
 
 /// SIGINT, SIGQUIT (nginx), SIGTERM, SIGWINCH (httpd) and SIGRTMIN+3 (systemd): `signal(7)`.
 const STOP_SIGNALS: [u32; 5] = [2, 3, 15, 28, 37];
-/// One that runs for longer was not meant to end.
+/// A container that runs for longer after the signal is not stopping.
 const ENDS_WITHIN: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
-//! What Docker has, and what it should have: networks appear there, names and labels come from there, and endpoints that it has no more end.
+//! The task that keeps Docker and the cluster in sync: it mirrors networks, copies names and labels, and removes orphaned
+//! endpoints.
 //!
-//! Level-triggered: each look lists everything, whether an event, a change of the cluster or the clock was its cause.
+//! It is level-triggered: every sync lists everything, whether a Docker event, a cluster change or a timer caused it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::ready;
@@ -31,10 +32,10 @@ use crate::docker_engine::{DockerProblem, DockerStatus, connect, is_up};
 use crate::networks::create;
 use crate::state::Agent;
 
-/// Keeps Docker and this node's endpoints in step for the life of a membership.
+/// Synchronizes Docker and the cluster for the life of a membership.
 ///
 /// # Errors
-/// None: a Docker that does not run is waited for.
+/// The local state cannot be written. A Docker that is not running is waited for.
 pub(crate) async fn run(
     agent: Arc<Agent>,
     joined: Arc<Joined>,
@@ -87,7 +88,7 @@ pub(crate) async fn run(
 struct Synchronizer {
     agent: Arc<Agent>,
     joined: Arc<Joined>,
-    /// Aliases of containers that were looked at, by the endpoints that they had then.
+    /// The aliases of the containers that were inspected, by endpoint.
     known: BTreeMap<EndpointId, BTreeSet<String>>,
     /// Endpoints that Docker does not show, and since when.
     missing: BTreeMap<EndpointId, Instant>,
@@ -95,7 +96,7 @@ struct Synchronizer {
 }
 
 impl Synchronizer {
-    /// Looks whenever something may have changed, until Docker ends.
+    /// Synchronizes after every possible change, until the connection to Docker closes.
     async fn follow(&mut self) -> Result<(), bollard::errors::Error> {
         let docker = connect(&self.agent.config.docker.socket).await?;
         self.agent.docker.status.send_modify(|status| Arc::make_mut(status).answers = true);
@@ -134,7 +135,7 @@ impl Synchronizer {
                 Err(_) => {}
                 Ok(Ok(true)) => {
                     self.ending.begin(&self.agent.docker, &self.joined, &told).await;
-                    // one look for many changes
+                    // Batches bursts of changes.
                     sleep(PAUSE).await;
                     told.clear();
                     while let Ok(Some(event)) = timeout(Duration::ZERO, events.next()).await {
@@ -148,7 +149,7 @@ impl Synchronizer {
         }
     }
 
-    /// `quiet` says that Docker is at nothing that it has begun.
+    /// Synchronizes once. `quiet` says that Docker has no operation in progress.
     async fn look(
         &mut self,
         docker: &Docker,
@@ -177,7 +178,7 @@ impl Synchronizer {
         }
     }
 
-    /// Makes Docker's networks what the cluster's are, and the other way round; returns those that are known, by Docker's ids.
+    /// Synchronizes networks in both directions, and returns the mapping by Docker id.
     async fn networks(
         &self,
         docker: &Docker,
@@ -262,7 +263,7 @@ impl Synchronizer {
         }
     }
 
-    /// The containers on our networks. Aliases are asked for once: that waits while a container starts.
+    /// Lists the containers on overlayd networks. Aliases are fetched once, because inspecting blocks while a container starts.
     async fn containers(
         &mut self,
         docker: &Docker,
@@ -307,7 +308,7 @@ impl Synchronizer {
         own_id(&self.agent, self.joined.id, docker)
     }
 
-    /// Ends endpoints that Docker has no more and whose sandbox is gone: of their end it told nobody who lives.
+    /// Deletes endpoints that Docker no longer lists and whose sandbox is gone. Their deletion was missed.
     async fn end_what_is_gone(&mut self, containers: &[Container]) {
         let shown: BTreeSet<_> = containers.iter().flat_map(|c| c.endpoints.keys()).collect();
         let kept = self.agent.local.kept();
@@ -347,15 +348,15 @@ fn endpoints(
     ours.filter_map(|settings| protocol::endpoint(settings.endpoint_id.as_deref()?)).collect()
 }
 
-/// How long after Docker was lost it is looked for again.
+/// The delay before reconnecting to Docker.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Events come in bursts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Docker tells of a change before it lists it, as of a pause: this much later it is looked at once more.
+/// Docker emits some events, such as a pause, before its listing changes. A second sync follows after this delay.
 const SETTLED: Duration = Duration::from_secs(1);
-/// How often Docker is looked at although nothing seems to have changed.
+/// How often to synchronize without a change.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// How long a container may keep its aliases to itself; they are asked for again.
+/// The timeout for fetching a container's aliases. The next sync retries.
 const ALIASES: Duration = Duration::from_secs(3);
 /// Between the creation of an endpoint and the moment at which Docker shows it.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! On a physical network there are machines that nobody here knows of: what they have is given to no endpoint.
+//! Allocates an endpoint's addresses. On a physical network, it probes for machines outside the cluster that already use them.
 
 use std::net::Ipv4Addr;
 
@@ -14,11 +14,11 @@ use tracing::{info, warn};
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// Takes addresses of all families of a network, or of one: IPv6 or not. On a physical network others are taken as long as a machine there answers
-/// for the IPv4 address.
+/// Allocates addresses in all families of a network, or in the one that `is_v6` selects. On a physical network, it skips IPv4
+/// addresses that another machine responds to.
 ///
 /// # Errors
-/// None can be had, or another machine has the one that is wanted.
+/// No address is free, or another machine has the requested one.
 pub(crate) async fn take(
     agent: &Agent,
     joined: &Joined,
@@ -27,7 +27,7 @@ pub(crate) async fn take(
     is_v6: Option<bool>,
 ) -> Result<Addresses, Failure> {
     let allocator = &joined.allocator;
-    // those of others are kept until one is found that is nobody's, and then rest
+    // Addresses in use stay reserved until a free one is found, and are then quarantined.
     let mut others = Vec::new();
     loop {
         let addresses = match is_v6 {
@@ -52,7 +52,7 @@ pub(crate) async fn take(
     }
 }
 
-/// The MAC of a machine that has an address by which this host's endpoints are about to speak.
+/// The MAC address of another machine on the physical network that has `ip`.
 async fn other(agent: &Agent, joined: &Joined, network: &Network, ip: Ipv4Addr) -> Option<MacAddr> {
     let state = joined.state();
     let local = agent.local_node(joined, &state);
@@ -70,5 +70,5 @@ async fn other(agent: &Agent, joined: &Joined, network: &Network, ip: Ipv4Addr) 
     }
 }
 
-/// So many addresses in a row may be others'.
+/// The most consecutive addresses in use that are skipped.
 const TRIES: usize = 16;

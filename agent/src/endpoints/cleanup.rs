@@ -1,5 +1,5 @@
-//! Ends endpoints whose sandbox is over: at once when their process ends, soon when their namespace is gone from where it was
-//! given, at start when either came meanwhile.
+//! Detaches endpoints whose sandbox is gone: at once when their process exits, periodically when their namespace path
+//! disappears, and at startup for whatever happened while the agent was down.
 
 mod exits;
 
@@ -26,7 +26,7 @@ use crate::state::Agent;
 
 use exits::Exits;
 
-/// Watches over this node's sandboxes for the life of a membership.
+/// Watches this node's sandboxes for the life of a membership.
 pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut kept = agent.local.watch();
     let mut watched = Arc::<Kept>::default();
@@ -49,7 +49,7 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
             changed = kept.changed() => changed?,
             // cancel-safe: a clock
             _ = looks.tick() => look(&agent, &joined).await,
-            // cancel-safe: see there
+            // cancel-safe: see its documentation
             ended = exits.any() => {
                 ended?;
                 let _changing = agent.changing.lock().await;
@@ -60,7 +60,8 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     }
 }
 
-/// Whether an endpoint's sandbox is there, or may come: an engine's comes after its endpoint, and of its end the engine tells.
+/// Whether an endpoint's sandbox exists or may still appear. Docker creates the sandbox after the endpoint, and reports its
+/// removal itself.
 fn may_live(agent: &Agent, id: &EndpointId, sandbox: &str) -> bool {
     let is_told = agent.config.docker_plugin().is_some();
     (is_told && agent.local.kept().engines.contains_key(id))
@@ -73,7 +74,7 @@ fn without_process(kept: &Kept) -> Vec<EndpointId> {
     kept.endpoints.iter().filter(|(_, place)| is_gone(place)).map(|(id, _)| *id).collect()
 }
 
-/// Ends what no event tells of, and what could not be ended when one did, as with a full disk.
+/// The periodic check. It finds what causes no event, and retries removals that failed, for example on a full disk.
 async fn look(agent: &Agent, joined: &Joined) {
     let _changing = agent.changing.lock().await;
     if joined.require_own_log().is_err() {
@@ -86,7 +87,8 @@ async fn look(agent: &Agent, joined: &Joined) {
     settle_all(agent, joined).await;
 }
 
-/// Whether nothing is any more at the path by which a sandbox was given, or another namespace: nobody but us holds it then.
+/// Whether the path that a sandbox was attached by is gone or names another namespace. Only the agent's mount then keeps it
+/// alive.
 fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
     let kept = agent.local.kept();
     let (Some(given), Some(place)) = (kept.given.get(id), kept.endpoints.get(id)) else {
@@ -100,8 +102,8 @@ fn is_taken_away(agent: &Agent, id: &EndpointId) -> bool {
     }
 }
 
-/// Ends what a crash or a reboot left, before the first attach. The caller holds `changing`: records without a sandbox, sandboxes without a record or without a process,
-/// and what an engine deleted while no agent answered.
+/// Removes what a crash or a reboot left, before the first attach: records without a sandbox, sandboxes without a record or a
+/// process, and endpoints that an engine deleted while the agent was down. The caller holds `changing`.
 pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     let state = joined.state();
     let kept = agent.local.kept();
@@ -140,7 +142,8 @@ pub(crate) async fn remove_stale(agent: &Agent, joined: &Joined) {
     }
 }
 
-/// Those of `ids` that this node's log does not hold. The view also omits an endpoint whose network has not arrived yet, as after a restore.
+/// Those of `ids` that this node's log does not hold. The view also omits an endpoint whose network has not arrived yet, as
+/// after a restore.
 async fn without_record(joined: &Joined, mut ids: Vec<EndpointId>) -> Vec<EndpointId> {
     if !ids.is_empty()
         && let Some(snapshot) = joined.gossip.snapshot().await
@@ -152,8 +155,8 @@ async fn without_record(joined: &Joined, mut ids: Vec<EndpointId>) -> Vec<Endpoi
     ids
 }
 
-/// Reports endpoints that have a record but no entry in `local`, if a sandbox without an entry is still mounted. The file was lost or
-/// replaced by an older one, and withdrawing these endpoints disconnects running workloads.
+/// Reports endpoints that have a record but no entry in `local`, if a sandbox without an entry is still mounted. The file was
+/// lost or replaced by an older one, and withdrawing these endpoints disconnects running workloads.
 fn report_lost(agent: &Agent, state: &ClusterState, ids: &[EndpointId]) {
     let kept = agent.local.kept();
     let is_known = |name: &String| kept.endpoints.inside(name).next().is_some();
@@ -180,7 +183,7 @@ pub(crate) async fn remove_stale_once_synced(
     std::future::pending().await
 }
 
-/// Ends what was deleted while no agent answered; what cannot be ended now stays owed.
+/// Carries out the detach requests that plugins left while the agent was down. A failed one stays pending.
 async fn settle_all(agent: &Agent, joined: &Joined) {
     match Owed::all(agent.run_dir()) {
         Ok(all) => {
@@ -229,5 +232,5 @@ async fn withdraw(agent: &Agent, joined: &Joined, ids: &[EndpointId], reason: &s
 const UNKNOWN: &str = "it is missing from the local state";
 const ENDED: &str = "its process exited";
 const TAKEN_AWAY: &str = "its namespace was removed from the path that it was attached by";
-/// How often what no event tells of is looked for.
+/// The interval of the periodic check.
 const LOOK: Duration = Duration::from_secs(10);

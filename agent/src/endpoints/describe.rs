@@ -1,4 +1,4 @@
-//! Endpoints as people see them.
+//! Lists and inspects endpoints for the API.
 
 use std::net::IpAddr;
 
@@ -41,7 +41,7 @@ pub(crate) fn inspect(agent: &Agent, name: &str) -> Result<Endpoint, Failure> {
     Ok(shown(endpoint, &state, &claim_state(&state, endpoint), agent, &joined))
 }
 
-/// An endpoint with its state, as this node sees it.
+/// Describes an endpoint and its state as this node sees it.
 pub(super) fn shown(
     endpoint: &gossip::Endpoint,
     state: &ClusterState,

@@ -1,11 +1,11 @@
-//! What is asked for a second time.
+//! Recognizes a repeated attach request.
 
 use std::net::IpAddr;
 
 use api::types::{AttachRequest, PortRequest, Published};
 use gossip::EndpointBody;
 
-/// Whether an endpoint is all that a request says.
+/// Whether an endpoint satisfies everything in a request.
 pub(super) fn is_all(body: &EndpointBody, request: &AttachRequest) -> bool {
     let has_ip = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => body.ipv4 == Some(*ip),

@@ -1,6 +1,9 @@
-//! Names whose holders change though they still claim them. Managers say in a record what is to be, which decides (`gossip::view`):
-//! - Another claim has an earlier date, which is false, or comes from the other side of a cut. Managers remember who was first.
-//! - The holder's host is dead, and somebody has claimed the name since. He has it, also once that host is back.
+//! Resolves conflicts over endpoint names. Managers write the outcome in a record, which `gossip::view` applies.
+//!
+//! The first holder keeps its name against a claim with an earlier timestamp, which is forged or comes from across a partition.
+//!
+//! If the holder's host is down and another endpoint has claimed the name since, that endpoint gets it and keeps it when the
+//! host returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +18,7 @@ use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{HostStatus, host};
 use crate::runtime::clock::unix_ms;
 
-/// Watches over names for the life of a membership.
+/// Resolves name conflicts for the life of a membership.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
     let mut tunnels = joined.peer_tunnels.subscribe();
@@ -52,7 +55,7 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     }
 }
 
-/// When the last word of a host came of which nothing answers any more.
+/// When an unreachable host was last seen. `None` if it is reachable.
 fn lost_since(joined: &Joined, node: NodeId) -> Option<Hlc> {
     if host(joined, node) != HostStatus::Lost {
         return None;
@@ -77,11 +80,11 @@ fn outlived(
     disputed.filter(asked_since).map(|(_, holder)| holder.body.id).collect()
 }
 
-/// What a manager has seen of the names that several endpoints claim.
+/// A manager's history of the names that several endpoints claim.
 #[derive(Debug)]
 struct Disputes {
     before: Arc<ClusterState>,
-    /// Who was first to hold each.
+    /// The first holder of each name.
     first: BTreeMap<Name, EndpointId>,
 }
 
@@ -93,7 +96,7 @@ impl Disputes {
         Self { before: state, first: BTreeMap::new() }
     }
 
-    /// Looks at the next view. Returns the endpoints that were first to hold their names, and do not now.
+    /// Processes the next cluster state. Returns the endpoints that held their names first and have lost them.
     fn look(&mut self, state: &Arc<ClusterState>) -> BTreeSet<EndpointId> {
         let mut disputed: BTreeMap<Name, (EndpointId, BTreeSet<EndpointId>)> = BTreeMap::new();
         for loser in state.endpoints.with(Tag::Disputed).filter(|e| e.replaced_for.is_empty()) {
@@ -122,9 +125,9 @@ impl Disputes {
     }
 }
 
-/// What manager `node` has to say, if it has not said that of all who were robbed or outlived. What it said of others stays while they hold
-/// their names: one that was first and let go of its name has no right to it afterwards. Nor does one stay replaced that is back and has
-/// its name again.
+/// The record that manager `node` must write, if its current one does not cover all `robbed` and `outlived` endpoints. An
+/// earlier entry stays while its endpoint holds the name, so a first holder that releases its name loses its priority. A
+/// replaced endpoint that is back and holds its name again is dropped too.
 fn verdict(
     state: &ClusterState,
     node: NodeId,
@@ -161,7 +164,7 @@ fn verdict(
     (holders != before).then_some(holders)
 }
 
-/// The claims of these endpoints. If there are too many, each node has its share.
+/// The name claims of these endpoints. If they exceed the record's limit, each node gets an equal part.
 fn shared_out<'a>(endpoints: impl Iterator<Item = &'a Endpoint>) -> BTreeSet<Hash> {
     let mut of_node: BTreeMap<NodeId, usize> = BTreeMap::new();
     let mut claims = Vec::new();

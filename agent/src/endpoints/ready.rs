@@ -10,8 +10,8 @@ use tokio::time::timeout;
 
 use crate::state::Agent;
 
-/// Waits until the endpoint is programmed in the kernel and its network's tunnel is set up. With `sandbox`, it also waits for that
-/// sandbox's DNS server.
+/// Waits until the endpoint is programmed in the kernel and its network's tunnel is set up. With `sandbox`, it also waits for
+/// that sandbox's DNS server.
 ///
 /// # Errors
 /// The endpoint is not ready after `max_wait`. The error names the step that did not finish.
@@ -53,7 +53,8 @@ pub(crate) async fn wait_until_ready(
     Err(failure)
 }
 
-/// Waits until the keeper carries the endpoint's network, if that uses userspace WireGuard. Returns `None` if the membership is over.
+/// Waits until the keeper carries the endpoint's network, if that uses userspace WireGuard. Returns `None` if the membership is
+/// over.
 async fn wait_for_tunnel(agent: &Agent, id: EndpointId) -> Option<()> {
     let state = agent.joined().ok()?.state();
     let network = state.endpoints.get(&id).and_then(|on| state.networks.get(&on.body.network));

@@ -1,4 +1,4 @@
-//! What may be asked for.
+//! Validates attach requests.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use requests::names::place;
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// Where the namespace comes from, and the process that the endpoint lives as long as.
+/// The path of the namespace, and the process whose exit detaches the endpoint.
 pub(super) fn sandbox_source(
     request: &AttachRequest,
 ) -> Result<(PathBuf, Option<Process>), Failure> {
@@ -35,7 +35,7 @@ pub(super) fn sandbox_source(
     }
 }
 
-/// Refuses names, interfaces and addresses that no endpoint can have.
+/// Rejects invalid names, interface names and addresses.
 pub(super) fn check(request: &AttachRequest) -> Result<(), Failure> {
     for name in request.name.iter().chain(&request.aliases) {
         check_name("an endpoint", name)?;
@@ -74,7 +74,7 @@ pub(super) fn check(request: &AttachRequest) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses an endpoint on a physical network that this host is not on, or one whose ports are to be published there.
+/// On a physical network, rejects published ports, a duplicate subnet and a missing parent interface.
 pub(crate) fn check_parent(
     agent: &Agent,
     joined: &Joined,
@@ -111,10 +111,10 @@ pub(crate) fn check_parent(
     })
 }
 
-/// A MAC that was asked for, if nobody on the network has it.
+/// Parses a requested MAC address and checks that it is free on the network.
 ///
 /// # Errors
-/// It is none of one interface, or somebody's.
+/// It is not a unicast address, is reserved, or is taken.
 pub(crate) fn wanted_mac(
     text: &str,
     network: &Network,
@@ -147,7 +147,8 @@ pub(crate) fn wanted_mac(
     }
 }
 
-/// Refuses what cannot be on the network. Returns the endpoint whose name is taken over, since its host is lost.
+/// Rejects a network that is being removed, and a taken name. Returns the endpoint on a dead host whose name will be taken
+/// over.
 pub(super) fn check_network(
     network: &Network,
     name: Option<&str>,
@@ -175,7 +176,7 @@ pub(super) fn check_network(
     }
 }
 
-/// They are asked one after the other, and a question ends after some seconds.
+/// Upstreams are tried in turn, and a query times out after a few seconds.
 const MOST_NAME_SERVERS: usize = 8;
 
 #[cfg(test)]

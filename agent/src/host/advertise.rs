@@ -1,4 +1,4 @@
-//! Which underlay address this host is reached at.
+//! Chooses the underlay addresses that this host advertises to its peers.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -7,7 +7,8 @@ use config::{Advertise, AdvertiseHost, AdvertisedPlace};
 use gossip::net::source_toward;
 use overlay::kernel::here;
 
-/// The addresses and ports meant, today, each once: one at least. An interface that is missing is left out if there is another place.
+/// Resolves the configured addresses and interfaces to at least one distinct socket address. A missing interface is skipped if
+/// another entry resolves.
 ///
 /// # Errors
 /// No interface exists and has a usable address, or they are of both families.
@@ -45,7 +46,7 @@ fn address_of(place: &AdvertisedPlace, default_port: u16) -> Result<SocketAddr, 
     Ok(SocketAddr::new(address, place.port.unwrap_or(default_port)))
 }
 
-/// The source address of the route to `peer`: what a joiner advertises unless told.
+/// The source address of the route to `peer`. It is the default for a joining host.
 ///
 /// # Errors
 /// There is no route.
@@ -55,10 +56,10 @@ pub(crate) fn toward(peer: SocketAddr, port: u16) -> Result<SocketAddr, Advertis
     Ok(SocketAddr::new(address, port))
 }
 
-/// The source address of the default route, else the only global address: what the first host advertises unless told.
+/// The source address of the default route, or else the only global address. It is the default for the first host.
 ///
 /// # Errors
-/// Neither exists: candidates are named.
+/// Neither exists. The error lists the candidates.
 pub(crate) fn alone(port: u16) -> Result<SocketAddr, AdvertiseError> {
     if let Some(address) = SOMEWHERE.into_iter().find_map(|to| source_toward(to).ok()) {
         return Ok(SocketAddr::new(address, port));
@@ -72,11 +73,11 @@ pub(crate) fn alone(port: u16) -> Result<SocketAddr, AdvertiseError> {
     }
 }
 
-/// What a member advertises after a restart unless told: `before` while this host has it, else the source address of the
-/// route to `peer`, or of the default route. Never a mere guess: at boot the right address may only be late.
+/// The default after a restart: `before` if this host still has it, or else the source address toward `peer` or of the default
+/// route. It never guesses, because at boot the right address may only be late.
 ///
 /// # Errors
-/// None of these exists: candidates are named.
+/// None of these exists. The error lists the candidates.
 pub(crate) fn again(
     before: Option<IpAddr>,
     peer: Option<SocketAddr>,
@@ -100,26 +101,26 @@ pub(crate) fn again(
 /// Why no underlay address was found.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AdvertiseError {
-    /// No such interface, or none of its addresses can be reached by others.
+    /// The interface does not exist or has no global address.
     #[error("interface {name} does not exist here or has no global address")]
     Interface {
-        /// Its name.
+        /// The interface's name.
         name: String,
     },
-    /// It leads nowhere from others.
+    /// A loopback address is listed beside others.
     #[error(
         "a loopback address cannot be advertised together with other addresses: peers would connect to themselves"
     )]
     Loopback,
-    /// Hosts speak with each other in one family.
+    /// The addresses mix IPv4 and IPv6.
     #[error("the addresses mix IPv4 and IPv6, but a cluster's underlay uses one IP family")]
     Families,
     /// The peer cannot be reached.
     #[error("no route to {peer}")]
     NoRoute {
-        /// The peer.
+        /// The address that has no route.
         peer: IpAddr,
-        /// Why.
+        /// The error of the route look-up.
         source: std::io::Error,
     },
     /// No default route, and none or several global addresses.
@@ -154,7 +155,7 @@ fn interface_address(name: &str) -> Result<IpAddr, AdvertiseError> {
         .ok_or_else(|| AdvertiseError::Interface { name: name.to_owned() })
 }
 
-/// This host's addresses that others may reach, with their interfaces; ours and loopback are left out.
+/// This host's global addresses and their interfaces, except overlayd's own.
 fn addresses() -> Result<Vec<(String, IpAddr)>, AdvertiseError> {
     let all = here::addresses()?.into_iter().map(|(link, net)| (link, net.addr()));
     Ok(all.filter(|(link, address)| is_global(*address) && !link.starts_with("ov-")).collect())
@@ -167,7 +168,7 @@ fn is_global(address: IpAddr) -> bool {
     }
 }
 
-/// Addresses that only default routes lead to (RFC 5737 TEST-NET-2, RFC 9637); nothing is sent there.
+/// Addresses that only a default route matches (RFC 5737 TEST-NET-2, RFC 9637). Nothing is sent to them.
 const SOMEWHERE: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(198, 51, 100, 1)), 9),
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1)), 9),

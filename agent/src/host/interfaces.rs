@@ -11,7 +11,7 @@ use desired::local::Interfaces;
 use overlay::kernel::here;
 use rustix::net::netdevice::name_to_index;
 
-/// Addresses of this host's interfaces, but for link-local ones. What cannot be read is left out: it is read again at each look.
+/// The addresses of this host's interfaces, except link-local ones. A failed read yields none, and the next call retries.
 pub(crate) fn interfaces() -> Interfaces {
     let mut interfaces = Interfaces::new();
     for (link, net) in here::addresses().unwrap_or_default() {
@@ -28,17 +28,17 @@ pub(crate) fn index(name: &str) -> io::Result<u32> {
     Ok(name_to_index(UnixDatagram::unbound()?, name)?)
 }
 
-/// What several tasks ask of the host's namespace at each change. Each answer costs the kernel more the more sandboxes there are, so it is kept as long
-/// as it is true.
+/// Caches what several tasks read from the host's namespace on every change. Each read gets slower with the number of
+/// sandboxes.
 #[derive(Debug, Default)]
 pub(crate) struct InterfaceCache {
     interfaces: Mutex<Option<(u64, Interfaces)>>,
-    /// Whether IPv6 is switched off, for all interfaces and for new ones. Open: to find the files is what takes long.
+    /// The `disable_ipv6` sysctls for all and for new interfaces. They stay open, because the path look-up is the slow part.
     switches: Mutex<Option<[File; 2]>>,
 }
 
 impl InterfaceCache {
-    /// As [`interfaces`], which were read anew if this is another number of `changes` than the last time, or none.
+    /// Like [`interfaces`], but reread only if the change counter `changes` differs from the last call or is `None`.
     pub(crate) fn interfaces(&self, changes: Option<u64>) -> Interfaces {
         let mut kept = self.interfaces.lock().unwrap_or_else(PoisonError::into_inner);
         match &*kept {

@@ -1,4 +1,4 @@
-//! The namespace of a sandbox, whoever made it.
+//! Opens and inspects the network namespaces of mounted sandboxes.
 
 use std::io;
 

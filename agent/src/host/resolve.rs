@@ -1,4 +1,4 @@
-//! Hosts as people name them.
+//! Resolves a peer given as an address or a host name, with an optional port.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,5 +1,5 @@
-//! A host whose address changes while the agent runs: a new lease, a new uplink. Its part in the cluster goes on from the new address as
-//! after a restart of the agent; the data plane stays meanwhile.
+//! Handles a change of this host's address, for example by DHCP. The membership is paused and resumed from the new address, and
+//! the data plane stays in place meanwhile.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::{resume, underlay};
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// Watches the address by which others reach this host, for the life of the agent.
+/// Watches the advertised addresses for the life of the agent.
 pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
     let mut notices = agent.dataplane.kernel.notices().await;
     loop {
@@ -40,7 +40,7 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
     }
 }
 
-/// The addresses by which others reach this host today, if they are others than they know, or by other links.
+/// The addresses to advertise now, if they or their interfaces have changed.
 async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     let joined = agent.joined().ok()?;
     let today = resume::reached_today(agent, a_peer(&joined)).ok()?.addresses();
@@ -48,21 +48,21 @@ async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     if !known.map(|known| known.ip()).eq(today.iter().copied()) {
         return Some(today);
     }
-    // a link that did not have one at the start may have it by now, and a translator's may lead to another
+    // An interface may have gained an address since the start, or the route to the NAT gateway may have moved.
     let may_change = today != [joined.underlay.address];
     let now = underlay::detect(&agent.dataplane.kernel, &today).await.ok();
     (may_change && now.is_some_and(|now| now != joined.underlay)).then_some(today)
 }
 
-/// Where some other member is.
+/// The address of any other member.
 fn a_peer(joined: &Joined) -> Option<SocketAddr> {
     let state = joined.state();
     let mut others = state.nodes.values().filter(|node| node.id != joined.id);
     others.find_map(|node| Some(node.facts.as_ref()?.advertise))
 }
 
-/// The kernel tells of changes; this is for those that it does not tell.
+/// The polling interval, for changes that cause no kernel notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// One look for many changes.
+/// Batches bursts of changes.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -18,10 +18,10 @@ use crate::runtime::clock::unix_ms;
 use crate::state::Agent;
 use crate::status;
 
-/// Makes a cluster of this one host.
+/// Creates a cluster of this one host.
 ///
 /// # Errors
-/// It belongs to a cluster already, no address others could reach it at, a taken port, or a disk that refuses.
+/// The host is already a member, has no address to advertise, a port is taken, or a write fails.
 pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<InitAnswer, Failure> {
     // at once, rather than after a join that takes its time
     require_unjoined(agent)?;

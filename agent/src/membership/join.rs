@@ -23,8 +23,8 @@ use crate::host::resolve::resolve;
 use crate::state::Agent;
 use crate::status;
 
-/// Joins a cluster, reporting each step; ends with `joined` or `failed`. Gives up when nobody listens any more, unless
-/// this host was let in by then.
+/// Joins a cluster and reports each step, ending with `joined` or `failed`. It gives up if the client disconnects before the
+/// host is admitted.
 pub(crate) async fn join_reporting(
     agent: Arc<Agent>,
     request: JoinRequest,
@@ -47,11 +47,11 @@ pub(crate) async fn join_reporting(
         }
         Err(refusal) => JoinProgress::Failed { error: refusal },
     };
-    // whoever asked may have gone by now; the join stands all the same
+    // The join has taken effect even if the client is gone.
     let _ = progress.send(last).await;
 }
 
-/// Waits until this host knows what the one knows that let it in: the next command is about what the cluster has.
+/// Waits until this host has the records of the node that admitted it, so that the next command sees the whole cluster.
 async fn has_caught_up(joined: &Joined) {
     let own = joined.state().nodes.get(&joined.id).and_then(|node| node.admitted_by);
     let Some((issuer, _)) = own else { return };
@@ -62,10 +62,10 @@ async fn has_caught_up(joined: &Joined) {
     }
 }
 
-/// Joins a cluster through any of the peers. A member looks for the others of its cluster there.
+/// Joins a cluster through any of the peers. A host that is already a member reconnects through them instead.
 ///
 /// # Errors
-/// It belongs to another cluster already, a bad request, or no peer that lets it in within the time.
+/// The host belongs to another cluster, the request is invalid, or no peer admits it in time.
 pub(crate) async fn join(
     agent: &Arc<Agent>,
     request: &JoinRequest,
@@ -99,13 +99,13 @@ pub(crate) async fn join(
 
 /// Why an attempt at one peer failed.
 enum JoinFailure {
-    /// Another peer, or another time, may do.
+    /// Another peer or a later attempt may succeed.
     Again(Failure),
-    /// Nothing will do.
+    /// Retrying cannot help.
     Final(Failure),
 }
 
-/// Asks one peer after the other until one lets this host in.
+/// Tries the peers in turn until one admits this host.
 async fn request_admission(
     agent: &Arc<Agent>,
     request: &JoinRequest,
@@ -181,7 +181,7 @@ async fn ask_through(
 }
 
 async fn report(progress: &mpsc::Sender<JoinProgress>, line: JoinProgress) {
-    // whoever asked may have gone; `join_reporting` notices
+    // `join` notices a client that is gone.
     let _ = progress.send(line).await;
 }
 
@@ -243,5 +243,5 @@ const MAX_JOIN_SECONDS: u64 = 24 * 3600;
 
 const RETRY: Duration = Duration::from_secs(1);
 
-/// How long a new member may take to know what others know.
+/// How long a new member may take to catch up.
 const CATCHING_UP: Duration = Duration::from_secs(15);

@@ -1,14 +1,10 @@
-//! Hosts that come and go by themselves, as under an autoscaler: `overlayd join --ephemeral`.
+//! Leases of ephemeral workers (`overlayd join --ephemeral`), for hosts under an autoscaler.
 //!
-//! Such a worker has a lease. It ends its part in the cluster when no manager has answered it for that long, and a manager
-//! removes it a little later: what it held can be had again with nobody's help, and by then nobody uses it any more.
+//! A worker stops its endpoints when no manager has responded for the length of its lease. The first manager removes it after
+//! the lease plus a tenth, so its addresses are reused only after it has stopped using them.
 //!
-//! ```text
-//!   the worker           |-- no manager answers ---------- lease --| its endpoints end
-//!   the first manager    |-- it is down ------------------ lease, and a tenth --| it is removed
-//! ```
-//! Managers remove nobody while one of them is out of reach, since the node may stand with that one; nor a node whose agent
-//! alone is dead, since what runs there goes on.
+//! No node is removed while a manager is unreachable, because the node may be in that manager's partition. A node is also kept
+//! if only its agent is down, because its workloads still run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,10 +19,10 @@ use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{self, HostStatus};
 use crate::state::Agent;
 
-/// Gives this node a lease of so many seconds.
+/// Gives this node a lease.
 ///
 /// # Errors
-/// Too short or too long, or the disk refuses.
+/// The duration is out of range, or the write fails.
 pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
     let seconds = u32::try_from(seconds).ok().filter(|seconds| Lease::SECONDS.contains(seconds));
     let seconds = seconds.ok_or_else(|| {
@@ -39,7 +35,7 @@ pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
     joined.write(vec![Lease { seconds }.draft()]).await.map(drop)
 }
 
-/// Ends what is over, for the life of a membership.
+/// Enforces lease expiry for the life of a membership.
 pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut silences = UnreachableSince::default();
     loop {
@@ -61,7 +57,7 @@ pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Resul
     }
 }
 
-/// Whose silence counts for `this` node now, and how long it may last.
+/// The nodes whose lease timer runs on node `this` now, with the time after which each expires.
 fn silent(
     this: NodeId,
     state: &ClusterState,
@@ -85,12 +81,12 @@ fn silent(
     silent.map(|(id, lease)| (id, lease + lease / 10 + 2 * LOOK)).collect()
 }
 
-/// Since when nodes are silent.
+/// When the lease timer of each node started.
 #[derive(Default)]
 struct UnreachableSince(BTreeMap<NodeId, Instant>);
 
 impl UnreachableSince {
-    /// Of those who are silent now, the ones who have been for longer than they may.
+    /// Updates the timers to the nodes in `silent`, and returns those that have expired.
     fn over(&mut self, now: Instant, silent: BTreeMap<NodeId, Duration>) -> Vec<NodeId> {
         self.0.retain(|node, _| silent.contains_key(node));
         let is_over = |(node, may): (NodeId, Duration)| {
@@ -101,7 +97,7 @@ impl UnreachableSince {
     }
 }
 
-/// How often it is looked who is silent.
+/// The interval between lease checks.
 const LOOK: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -11,10 +11,10 @@ use super::{shutdown, underlay};
 use crate::cluster::joined::not_written;
 use crate::state::{Agent, Phase};
 
-/// Leaves the cluster: gives addresses back, says so, and forgets identity and cluster.
+/// Leaves the cluster: hands back address ranges, announces the departure, and deletes the identity and the records.
 ///
 /// # Errors
-/// Endpoints are left, this is the last manager of others, or nobody takes its addresses.
+/// Endpoints remain, this is the last manager of other nodes, or no peer takes over its addresses.
 pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
     // at once, rather than after a join that takes its time
     if matches!(&*agent.phase.borrow(), Phase::Starting | Phase::Joining) {
@@ -61,11 +61,11 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes this machine a new node: another one runs with its identity, and keeps it. Nothing is announced, since that
-/// would put the other one out.
+/// Makes this machine a new node, when another machine runs with the same identity. Nothing is announced, because that would
+/// remove the other one.
 ///
 /// # Errors
-/// No other machine is known to run with it, or the disk refuses.
+/// No such machine is known, or a file cannot be removed.
 pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
     let _changing = agent.changing.lock().await;
     let joined = agent.joined()?;
@@ -82,7 +82,7 @@ pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
     forget(agent).await
 }
 
-/// Forgets identity and cluster. The membership, if there was one, has ended.
+/// Deletes the identity and the records. Any membership has already stopped.
 async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
     agent.data_dir.forget_identity().map_err(|error| Failure::internal("disk", &error))?;
     // lets go of the membership, which holds the socket too

@@ -31,7 +31,7 @@ pub(super) fn require_unjoined(agent: &Agent) -> Result<(), Failure> {
     }
 }
 
-/// The phase `joining`, until dropped without a membership.
+/// Sets the phase `joining`, and resets it on drop unless a membership has started.
 pub(super) struct Joining<'a>(&'a Agent);
 
 impl<'a> Joining<'a> {

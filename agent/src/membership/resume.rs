@@ -16,10 +16,10 @@ use crate::host::resolve::resolve;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::AdvertiseSetting;
 
-/// Goes on as the member that this host was before a restart or a [`pause`]; `peer` is where the others were then.
+/// Resumes the membership after a restart or a [`pause`]. `peer` is a member's last known address.
 ///
 /// # Errors
-/// The passport's node is not this one, no address, a taken port, or a disk that refuses.
+/// The admission chain is not this node's, there is no address to advertise, the port is taken, or the disk fails.
 pub(crate) async fn resume(
     agent: &Arc<Agent>,
     passport: Passport,
@@ -34,10 +34,10 @@ pub(crate) async fn resume(
     enter(agent, MemberSetup { socket, passport, records, reached, contacts, fresh: false }).await
 }
 
-/// Stops this host's part in its cluster, until it is [resumed](resume). Its endpoints, and what they have open, stay.
+/// Stops the membership until it is [resumed](resume). Endpoints and their connections are not affected.
 ///
 /// # Errors
-/// There is none, or the passport cannot be read.
+/// There is no membership, or the admission chain cannot be read.
 pub(crate) async fn pause(agent: &Agent) -> Result<Passport, Failure> {
     let _changing = agent.changing.lock().await;
     let joined = agent.joined()?;
@@ -52,7 +52,7 @@ pub(crate) async fn pause(agent: &Agent) -> Result<Passport, Failure> {
     Ok(passport)
 }
 
-/// Where others reach this host today, by what was said when it joined; `peer` is where the others are.
+/// The addresses to advertise now, from the configuration or the setting saved at join. `peer` is a member's address.
 ///
 /// # Errors
 /// There is no such address.

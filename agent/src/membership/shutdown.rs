@@ -1,4 +1,4 @@
-//! The end of a membership, whoever wants it.
+//! Stops a membership: on leave, on removal by a manager, on lease expiry, or for an address change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +10,13 @@ use crate::cluster::joined::Joined;
 use crate::docker_engine;
 use crate::state::{Agent, Phase};
 
-/// Whether others have put this node out; ends its endpoints then. Runs for the life of a membership.
+/// Waits until this node is removed from the cluster, and then stops its endpoints.
 pub(crate) async fn watch_removal(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let by = joined.gossip.removed().wait_for(Option::is_some).await?.clone();
     handle_removal(agent, joined, by.unwrap_or_default()).await
 }
 
-/// Ends the part in the cluster of a node that is no member any more, by whom or what it is put out. For a task of the membership, which ends
-/// with that.
+/// Stops the membership of a node that has been removed by `by`. It is for the membership's own tasks, and never returns.
 pub(crate) async fn handle_removal(
     agent: Arc<Agent>,
     joined: Arc<Joined>,
@@ -41,7 +40,7 @@ pub(crate) async fn handle_removal(
     std::future::pending().await
 }
 
-/// Stops what a membership runs, in an order in which each part still finds what it needs. Its data plane stays. Not for its own tasks to call.
+/// Stops a membership's tasks in dependency order, and leaves its data plane in place. Those tasks must not call it.
 pub(crate) async fn pause(joined: &Joined) {
     joined.lifetime.gossip_cancel.cancel();
     joined.gossip.stopped().await;
@@ -52,9 +51,10 @@ pub(crate) async fn pause(joined: &Joined) {
     }
 }
 
-/// Ends a membership and its data plane; identity and records stay. Not for its own tasks to call: it waits for them.
+/// Stops a membership and removes its data plane. The identity and the records stay. Its own tasks must not call it, because it
+/// waits for them.
 pub(crate) async fn end(agent: &Agent, joined: &Joined) {
-    // a pass that is under way would make anew what is removed below
+    // A running reconcile pass would recreate what is removed below.
     pause(joined).await;
     if let Err(error) = agent.local.update(|kept| *kept = Default::default()) {
         warn!(%error, "cannot clear the local state");

@@ -19,18 +19,18 @@ use crate::runtime::lifetime::MemberLifetime;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::DISK_HINT;
 
-/// What a membership begins with.
+/// The inputs for starting a membership.
 pub(super) struct MemberSetup {
     pub(super) socket: Socket,
     pub(super) passport: Passport,
     pub(super) records: Vec<Record>,
     pub(super) reached: AdvertisedAddresses,
     pub(super) contacts: Vec<SocketAddr>,
-    /// Whether this host is no member yet.
+    /// Whether this host is becoming a member, as opposed to resuming.
     pub(super) fresh: bool,
 }
 
-/// Keeps the passport and starts everything that a member runs. If that fails, a host that was no member is none.
+/// Stores the admission chain and starts the membership. If that fails, a new member reverts to unjoined.
 pub(super) async fn enter(agent: &Arc<Agent>, entry: MemberSetup) -> Result<Arc<Joined>, Failure> {
     let underlay = underlay::detect(&agent.dataplane.kernel, &entry.reached.addresses()).await?;
     let fresh = entry.fresh;
@@ -80,7 +80,7 @@ async fn keep_and_start(
     start(agent, underlay, is_restored, config).await
 }
 
-/// Starts gossip and all that follows it; the phase is `joined` when this returns.
+/// Starts gossip and the background tasks. The phase is `joined` when this returns.
 ///
 /// # Errors
 /// Gossip does not start. Nothing runs then.
@@ -123,7 +123,8 @@ async fn start(
         gossip,
     });
     agent.lifetime.supervisor.spawn("gossip", gossip_cancel, async move { Ok(task.await??) });
-    // Running endpoints may be newer than the database, or subject to newer policies. They stay as they are until a peer has answered.
+    // Running endpoints may be newer than the database, or subject to newer policies. They stay as they are until a peer has
+    // answered.
     let may_be_newer = |id| is_restored || !state.endpoints.contains_key(id);
     let kept = agent.local.kept();
     let is_behind =

@@ -102,8 +102,7 @@ impl Tasks<'_> {
         self.spawn(name, task.map(|ended| ended.unwrap_or(Ok(()))));
     }
 
-    /// Runs a task that has something to finish when the membership ends. One that ends because gossip did has nothing to report: gossip itself
-    /// says why.
+    /// Spawns a task that handles cancellation itself. If it exits because gossip stopped, only gossip reports an error.
     fn spawn(
         &self,
         name: &'static str,

@@ -1,4 +1,4 @@
-//! Where others reach this host: the address that it advertises, and the UDP port that it holds.
+//! This host's place on the underlay: the advertised addresses, the interface behind them, and the gossip socket.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::host::advertise::{self, AdvertiseError, resolve};
 use crate::state::Agent;
 use crate::storage::data_dir::AdvertiseSetting;
 
-/// What a command says to advertise, else the configuration.
+/// The addresses to advertise from the command, or else from the configuration.
 ///
 /// # Errors
-/// It is nothing that can be advertised.
+/// The text is invalid.
 pub(crate) fn wanted_advertise(
     agent: &Agent,
     given: Option<&str>,
@@ -28,12 +28,12 @@ pub(crate) fn wanted_advertise(
     })
 }
 
-/// Where others reach this host: as it was given, unless it was found, and what that is today.
+/// The addresses that this host advertises, and the setting that they were resolved from.
 pub(crate) struct AdvertisedAddresses {
     given: Option<Advertise>,
-    /// Address and port.
+    /// The preferred address.
     pub(crate) address: SocketAddr,
-    /// Where else, in this order.
+    /// The other addresses, in order of preference.
     pub(crate) others: Vec<SocketAddr>,
 }
 
@@ -43,7 +43,7 @@ impl AdvertisedAddresses {
         [self.address].iter().chain(&self.others).map(SocketAddr::ip).collect()
     }
 
-    /// As it is kept for the next start.
+    /// The setting to save for the next start.
     pub(crate) fn advertised(&self) -> AdvertiseSetting {
         match &self.given {
             Some(given) => AdvertiseSetting::Given(given.clone()),
@@ -52,7 +52,7 @@ impl AdvertisedAddresses {
     }
 }
 
-/// What is `wanted`, today, or what is found `otherwise`.
+/// Resolves `wanted`, or detects an address with `otherwise` if nothing is configured.
 ///
 /// # Errors
 /// There is no such address.
@@ -92,10 +92,10 @@ pub(crate) async fn hold(agent: &Agent) -> Result<(), Failure> {
     bind(agent, Ipv4Addr::UNSPECIFIED.into(), &identity).await.map(drop)
 }
 
-/// Has the port prove the identity that this host has by now. Connections of the last membership end.
+/// Gives the socket this host's current identity, which closes the previous membership's connections.
 ///
 /// # Errors
-/// The identity cannot be read, or the system has no more descriptors. Whoever needs the port next binds it.
+/// The identity cannot be read, or no file descriptor is free. The next user of the port binds it again.
 pub(crate) async fn renew(agent: &Agent) -> Result<(), Failure> {
     let identity = identity(agent)?;
     let mut held = agent.socket.lock().await;
@@ -106,7 +106,7 @@ pub(crate) async fn renew(agent: &Agent) -> Result<(), Failure> {
     Ok(())
 }
 
-/// This node's socket, which outlives memberships and joins that fail. It is bound anew for another family.
+/// Returns the gossip socket, which outlives memberships and failed joins. It is rebound if the IP family changes.
 ///
 /// # Errors
 /// The port is taken, or the address is not this host's.
@@ -144,10 +144,10 @@ pub(crate) async fn bind(
     Ok(socket)
 }
 
-/// The cluster's VXLAN port must be free on this host before it becomes a member.
+/// Checks that the VXLAN port is free, before this host becomes a member.
 ///
 /// # Errors
-/// It is taken: says by whom.
+/// It is taken. The error names the process.
 pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
     for lack in agent.dataplane.kernel.probe(agent.config.ports.vxlan).await {
         if let ProbeError::PortTaken { port, owner } = &lack {
@@ -160,11 +160,11 @@ pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
     Ok(())
 }
 
-/// By which of its links this host reaches others, if they reach it at these. That may be the address of a translator in front of it, as
-/// machines of public clouds have one: then it is the link of the default route.
+/// Finds the underlay interface for the advertised addresses. If no interface has one of them, as behind the NAT of a public
+/// cloud, it is the interface of the default route.
 ///
 /// # Errors
-/// There is none.
+/// There is no such interface.
 pub(crate) async fn detect(kernel: &Kernel, advertised: &[IpAddr]) -> Result<Underlay, Failure> {
     let mut own = Vec::new();
     for address in advertised {
@@ -199,10 +199,10 @@ async fn link(kernel: &Kernel, address: IpAddr) -> Result<Option<Underlay>, Fail
 /// This node's keys.
 ///
 /// # Errors
-/// The disk refuses.
+/// They cannot be read or created.
 pub(crate) fn identity(agent: &Agent) -> Result<net::Identity, Failure> {
     agent.data_dir.identity().map_err(|error| Failure::internal("disk", &error))
 }
 
-/// How long connections may take to drain before the port is bound anew.
+/// How long connections may take to drain before the port is rebound.
 const CLOSE: Duration = Duration::from_secs(2);

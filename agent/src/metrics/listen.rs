@@ -1,5 +1,5 @@
-//! Metrics by TCP, for a Prometheus on another machine. Whoever reaches the port reads them, and can do nothing else: of many askers at once each waits
-//! for his turn, and however often they ask, the figures are taken once a second at most.
+//! The TCP listener for metrics. It is unauthenticated and serves nothing else. Concurrent connections are limited, and metrics
+//! are collected at most once a second.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use tracing::{info, warn};
 
 use crate::state::Agent;
 
-/// Serves them at `at`. While the address cannot be had `status` says so, and it is tried again.
+/// Serves metrics on `at`. While the address cannot be bound, `status` reports that and the bind is retried.
 pub(crate) async fn run(agent: Arc<Agent>, at: SocketAddr) -> anyhow::Result<()> {
     let listener = bind(&agent, at).await;
     let router = Router::new()
@@ -40,14 +40,14 @@ pub(crate) async fn run(agent: Arc<Agent>, at: SocketAddr) -> anyhow::Result<()>
             let mut http = http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(ASKED).keep_alive(false);
             let connection = http.serve_connection(TokioIo::new(stream), service);
-            // whoever is slower has to come again
+            // A slower client is disconnected.
             let _ = timeout(TIMEOUT, connection).await;
             drop(permit);
         });
     }
 }
 
-/// The address may be another program's now, or none of this host's yet.
+/// Binds the listener, retrying while the address is in use or not yet assigned.
 async fn bind(agent: &Agent, at: SocketAddr) -> TcpListener {
     loop {
         let error = match TcpListener::bind(at).await {
@@ -85,14 +85,14 @@ async fn latest(State(latest): State<Arc<MetricsCache>>) -> impl IntoResponse {
     ([(CONTENT_TYPE, super::CONTENT_TYPE)], text)
 }
 
-/// Connections at once; who comes later waits.
+/// The most concurrent connections. Further clients wait.
 const CONNECTIONS: usize = 64;
-/// How long somebody who has connected may take to ask: others wait for his place.
+/// The timeout for reading a request's headers.
 const ASKED: Duration = Duration::from_secs(2);
-/// How long one lasts at most.
+/// The timeout for a whole connection.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How old an answer may be.
+/// How long a response is cached.
 const FRESH: Duration = Duration::from_secs(1);
-/// After a failure to accept: what is lacking may come back.
+/// The delay after a failed accept.
 const PAUSE: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(5);

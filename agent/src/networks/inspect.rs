@@ -1,4 +1,4 @@
-//! A network with what is on it.
+//! `overlayd network inspect`: a network and its endpoints.
 
 use std::collections::BTreeSet;
 

@@ -1,12 +1,11 @@
-//! What members' hosts reach beyond the cluster, and at which addresses they are reached themselves. A network that takes any of it hides
-//! those machines from its endpoints, and from the hosts that carry it.
+//! Keeps overlay subnets from overlapping the underlay. An overlapping network would hide real machines from its endpoints and
+//! hosts.
 //!
-//! ```text
-//!   routes, resolv.conf --> record of each node --> whoever makes a network keeps clear of all of it
-//!                                               --> status names what overlaps all the same
-//! ```
-//! What managers say counts in full. A worker may be somebody else's machine: what it says steers the choice of a subnet, as far as that
-//! leaves a choice, and refuses no large part of all addresses.
+//! Each node publishes its routes and DNS servers. New subnets avoid them and the members' addresses, and `status` reports
+//! existing overlaps.
+//!
+//! Managers' records are fully trusted. A worker may be a third party's machine, so its record only steers automatic choices
+//! and can block only small ranges.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +26,7 @@ use tracing::debug;
 
 use crate::cluster::joined::Joined;
 
-/// Tells the others what this host reaches, for the life of a membership.
+/// Publishes this host's routes and DNS servers for the life of a membership.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut notices = joined.host.kernel.notices().await;
     loop {
@@ -44,12 +43,12 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
             () = notices.changed() => {}
             () = sleep(POLL_INTERVAL) => {}
         }
-        // one look for many changes
+        // Batches bursts of changes.
         sleep(PAUSE).await;
     }
 }
 
-/// What this host reaches now: private ranges first, since a record has its limits.
+/// This host's routes and DNS servers. Private ranges come first, because the record's size is limited.
 fn here(upstreams: &[SocketAddr]) -> Surroundings {
     let routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
     let mut routes: Vec<_> = routes.into_iter().collect();
@@ -73,7 +72,7 @@ fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
     resolv_conf.lines().filter_map(server).collect()
 }
 
-/// All that members reach or are reached at, as one node knows it.
+/// The routes, DNS servers and addresses of all members, as one node knows them.
 pub(crate) struct UnderlayMap<'a> {
     state: &'a ClusterState,
     own: NodeId,
@@ -90,16 +89,16 @@ pub(crate) struct Overlap {
     pub(crate) hidden: String,
 }
 
-/// Addresses that mean machines outside the cluster, or a member.
+/// A prefix that is in use outside the overlay.
 struct UnderlayPrefix {
     node: NodeId,
     net: IpNet,
     what: PrefixKind,
-    /// This node, a manager, or what the cluster itself needs says so.
+    /// Whether the source is trusted: this node, a manager, or a member's advertised address.
     certain: bool,
 }
 
-/// In the order in which they explain most.
+/// The kinds, most informative first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum PrefixKind {
     Route,
@@ -108,7 +107,7 @@ enum PrefixKind {
 }
 
 impl<'a> UnderlayMap<'a> {
-    /// The site as this node sees it now.
+    /// The map as this node sees it now.
     pub(crate) fn of(joined: &Joined, state: &'a ClusterState) -> Self {
         Self::new(state, joined.id, &here(&joined.host.dns_upstreams))
     }
@@ -132,7 +131,7 @@ impl<'a> UnderlayMap<'a> {
         Self { state, own, reached }
     }
 
-    /// What a network's subnets keep clear of when they are chosen. Near a machine of the site there are others, as a rule.
+    /// The prefixes to avoid when a subnet is chosen. The neighbourhood of a known address probably has other machines too.
     pub(crate) fn avoid(&self) -> Avoid {
         let (certain, heard): (Vec<_>, Vec<_>) = self.reached.iter().partition(|r| r.certain);
         let near = self.reached.iter().filter_map(|reached| match reached.net {
@@ -147,7 +146,7 @@ impl<'a> UnderlayMap<'a> {
         }
     }
 
-    /// Refuses each of these subnets that would hide something, and says what.
+    /// An error for each subnet that would hide an underlay prefix.
     pub(crate) fn refusals(&self, subnets: &[IpNet]) -> Vec<Failure> {
         let taken = |subnet: &IpNet| {
             let mut reached = self.reached.iter().filter(|reached| reached.refuses());
@@ -158,7 +157,7 @@ impl<'a> UnderlayMap<'a> {
         subnets.iter().filter_map(taken).collect()
     }
 
-    /// Networks that hide something.
+    /// The existing networks that hide an underlay prefix.
     pub(crate) fn overlaps(&self) -> Vec<Overlap> {
         let mut overlaps = Vec::new();
         for network in self.state.networks.values().filter(|n| !n.body.is_physical()) {
@@ -194,20 +193,21 @@ impl<'a> UnderlayMap<'a> {
 }
 
 impl UnderlayPrefix {
-    /// Whether nobody may choose such a subnet. All that one worker can say together is a small part of the private ranges.
+    /// Whether an overlapping subnet is rejected. A worker's prefixes count only if they are small, so that one worker cannot
+    /// block the private ranges.
     fn refuses(&self) -> bool {
         let shortest = if self.net.addr().is_ipv4() { NEAR } else { 48 };
         self.certain || self.net.prefix_len() >= shortest
     }
 }
 
-/// The second is what stands behind systemd's own name server on loopback.
+/// The second file lists the upstreams of systemd-resolved's loopback stub.
 const RESOLV_CONF: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 /// Prefix length of an IPv4 neighbourhood.
 const NEAR: u8 = 16;
-/// So much of what a network hides is named.
+/// The most overlaps that are listed per subnet.
 const SHOWN: usize = 3;
-/// Name servers change without a notice.
+/// The polling interval. DNS servers change without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Changes come in bursts.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Who was refused, and who connects to whom on networks that are watched, by the tables of every member.
+//! Collects the policy flow counters of all members: refused connections, and connections seen on watched networks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use crate::cluster::rpc::Call;
 /// Asks a node for the flows that it has counted.
 pub(crate) const FLOWS: Call<FlowKind, Vec<Row>> = Call::new("flows");
 
-/// Which flows.
+/// Which flow counters to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FlowKind {
     /// Those that policies refused.
@@ -59,7 +59,7 @@ pub(crate) async fn of_all(joined: &Joined, which: FlowKind) -> Result<Flows, Fa
     Ok(Flows { flows: shown(&state, rows), silent, cut })
 }
 
-/// The flows that this node has counted. Of more than an answer holds the least are left out.
+/// The flows that this node has counted. If they exceed the response limit, the smallest are dropped.
 ///
 /// # Errors
 /// Its namespaces cannot be listed.
@@ -99,7 +99,7 @@ fn read(vni: u32, flow: &[Value], count: overlay::kernel::Count) -> Option<Row> 
     Some(Row { vni, from, to, protocol: protocol.to_string(), port, packets: count.packets })
 }
 
-/// Sums, with what people call the endpoints: all that serve a service are that service.
+/// Sums the rows by endpoint name. All backends of a service count under the service's name.
 fn shown(state: &ClusterState, rows: impl Iterator<Item = Row>) -> Vec<Flow> {
     let networks: BTreeMap<_, _> =
         state.networks.values().map(|network| (network.body.vni, network)).collect();
@@ -125,7 +125,7 @@ fn shown(state: &ClusterState, rows: impl Iterator<Item = Row>) -> Vec<Flow> {
     sums.into_iter().map(flow).collect()
 }
 
-/// What endpoints are called in a policy.
+/// The name that a policy would use for each address.
 struct Names(BTreeMap<(NetworkId, IpAddr), String>);
 
 impl Names {

@@ -1,13 +1,8 @@
-//! Which published ports this host holds: what the keeper says, kept across restarts, so that the host's table carries these
-//! ports and no others.
+//! Tracks which published ports the keeper has bound. The set is stored across restarts, and the host's nftables table forwards
+//! only these ports.
 //!
-//! ```text
-//!   desired --> what is wanted --> keeper --> what is held, what is refused
-//!      ^                                          |
-//!      +---- local store <------------------------+
-//! ```
-//! A keeper that is away takes nothing back, however long: what is published goes on. A port goes when it is not wanted any more, or when
-//! somebody has taken it while no keeper held it, which is looked for every second then.
+//! Ports stay published while the keeper is down, however long. A port is dropped when it is no longer wanted, or when another
+//! process has bound it meanwhile, which is then checked every second.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -67,7 +62,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns when this host publishes every port that it should, or knows why not; or when `patience` is over.
+/// Waits up to `max_wait` until every wanted port is either published or known to be unavailable.
 pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) {
     let settled = async {
         if let Err(error) =
@@ -98,12 +93,12 @@ pub(crate) async fn settled(agent: &Agent, joined: &Joined, max_wait: Duration) 
         // and this one brings what is held into the tables
         agent.dataplane.reconcile.settled(max_wait).await;
     };
-    // whoever waits for it is told no more than that it was asked for
+    // A timeout is not an error: callers check the ports that they need.
     let _ = timeout(max_wait, settled).await;
 }
 
-/// What was held before a restart counts while the data plane of then stands. After a boot or a teardown it does not: by now
-/// another process may have the port, whose traffic would be taken.
+/// Clears the stored ports if the data plane is gone, as after a boot or a teardown. Another process may have such a port by
+/// now, and its traffic must not be taken.
 pub(crate) fn clear_if_stale(kernel: &Kernel, local: &LocalStore) {
     let mounted = kernel.mounts().list();
     let stands = |keys: Vec<_>| keys.iter().any(|key| matches!(key, NetnsKey::Network(_)));
@@ -115,7 +110,7 @@ pub(crate) fn clear_if_stale(kernel: &Kernel, local: &LocalStore) {
     }
 }
 
-/// What is held, given what was.
+/// The new set of held ports.
 fn after(
     before: &BTreeSet<HostPort>,
     intent: &KeeperIntent,
@@ -127,7 +122,7 @@ fn after(
     held.chain(&intent.reserved).copied().collect()
 }
 
-/// Tells of ports that could not be held, and of those that can be again.
+/// Logs and emits an event for each port that became unavailable or available.
 fn report(events: &Events, before: &KeeperStatus, now: &KeeperStatus) {
     for (port, why) in &now.refused {
         if before.refused.get(port) != Some(why) {
@@ -141,7 +136,7 @@ fn report(events: &Events, before: &KeeperStatus, now: &KeeperStatus) {
     }
 }
 
-/// When to write again what could not be written.
+/// The delay before a failed write is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -1,10 +1,8 @@
-//! Ports that an endpoint publishes itself: on its own node, to itself alone, as long as it lives.
+//! Ports that an endpoint publishes itself (`-p`): on its own node, for as long as it exists.
 //!
-//! ```text
-//!   asked for --> which are free --> record --> the keeper holds them --> the host's table leads to them --> answer
-//! ```
-//! Endpoints of a node come one after the other, so two never get the same port. Somebody else who takes one after it was looked
-//! is found when the keeper cannot hold it.
+//! The ports are chosen, written to the record, bound by the keeper and forwarded by nftables, in that order. Attaches on a
+//! node are serialized, so two endpoints never get the same port. A process that binds a port after the check is detected when
+//! the keeper's bind fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,11 +26,11 @@ use crate::dataplane::state::KeeperState;
 use crate::host::interfaces;
 use crate::state::Agent;
 
-/// The ports of this node that an endpoint on `network` gets. The caller holds `changing` until they are in its record.
-/// Of those that an engine reserves nobody is asked whether they are free: it may have them already.
+/// Chooses the host ports for an endpoint on `network`. The caller holds `changing` until they are in its record. Ports that a
+/// container engine reserves are not checked, because the engine may have bound them already.
 ///
 /// # Errors
-/// They cannot be published here, or somebody has one: says who.
+/// A port cannot be published here or is taken. The error names its user.
 pub(crate) async fn allocate(
     joined: &Joined,
     network: &Network,
@@ -71,10 +69,10 @@ pub(crate) async fn allocate(
     }
 }
 
-/// Returns when this host leads an endpoint's ports to it.
+/// Waits until this host forwards the ports to their endpoint.
 ///
 /// # Errors
-/// The keeper does not hold them: says who has one, if somebody does.
+/// The keeper cannot bind a port. The error names the process that has it, if known.
 pub(crate) async fn wait_until_published(
     agent: &Agent,
     joined: &Joined,
@@ -100,7 +98,7 @@ pub(crate) async fn wait_until_published(
     })
 }
 
-/// Returns when the keeper holds none of these ports any more, but for those that a service publishes here as well.
+/// Waits until the keeper has released these ports, except those that a service also publishes here.
 pub(crate) async fn wait_until_released(
     reconcile: &Handle,
     keeper: &KeeperState,
@@ -117,7 +115,7 @@ pub(crate) async fn wait_until_released(
     };
     let mut keeper = keeper.status.subscribe();
     let free = keeper.wait_for(|status| !status.held.iter().any(is_left));
-    // whoever wants them next is told if they are not
+    // After a timeout, the next user of a port gets the error.
     let _ = timeout(TIMEOUT, free).await;
 }
 
@@ -131,8 +129,8 @@ pub(crate) fn published(state: &ClusterState) -> BTreeMap<NodeId, Vec<OwnPort<'_
     published
 }
 
-/// Which numbers of a port endpoints of a node, which has `published` these, have in the way of a service on these networks that is to
-/// have it, there at these addresses.
+/// The port numbers that a node's endpoints have `published` and that conflict with a service on `networks` publishing `port`
+/// at `address`.
 pub(crate) fn in_the_way(
     state: &ClusterState,
     published: &[OwnPort<'_>],
@@ -162,11 +160,11 @@ pub(crate) fn in_the_way(
 /// A port and the endpoint that publishes it.
 pub(crate) type OwnPort<'a> = (&'a Endpoint, &'a PublishedPort);
 
-/// A port that somebody publishes on this node.
+/// A port that a service or an endpoint already publishes on this node.
 struct ExistingPort<'a> {
     port: &'a PublishedPort,
     by: String,
-    /// It is a service's of the same network, and may be the new endpoint's as well.
+    /// Whether it belongs to a service on the same network, so that the new endpoint may share it.
     is_shared: bool,
 }
 
@@ -176,7 +174,8 @@ impl ExistingPort<'_> {
     }
 }
 
-/// All that a node publishes, as a new endpoint on `network` finds it. What another endpoint leaves to a service is the service's.
+/// All ports that a node publishes, as seen by a new endpoint on `network`. A port that an endpoint shares with a service
+/// counts as the service's.
 fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<ExistingPort<'a>> {
     let ports = published_on(state, node, |_| true).into_iter();
     let other = |on: NodePort<'a>| {
@@ -195,8 +194,8 @@ fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<
     ports.filter_map(other).collect()
 }
 
-/// The ports that are given, and a free one for each that is not: the first of a range, or any. Then the search begins at `begin`, so that a
-/// port is not used again at once.
+/// Takes the fixed ports as given, and picks a free one for each other request: the first of its range, or any. The search for
+/// any port starts at `begin`, so that a port is not reused at once.
 fn choose(
     requests: &[PortRequest],
     others: &[ExistingPort<'_>],

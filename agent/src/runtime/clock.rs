@@ -1,8 +1,8 @@
-//! The time, and waiting for it.
+//! Time helpers.
 
 use std::time::Instant;
 
-/// Returns at that time; never if there is none.
+/// Sleeps until `at`, or forever if it is `None`.
 pub(crate) async fn until(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at.into()).await,

@@ -1,4 +1,4 @@
-//! Starts every long-lived task by name, and tells the daemon when one ends that should not have.
+//! Spawns named long-lived tasks, and reports to the daemon when one exits unexpectedly.
 
 use std::future::Future;
 
@@ -15,29 +15,28 @@ pub(crate) struct Supervisor {
     ended: mpsc::UnboundedSender<TaskExit>,
 }
 
-/// A task that ended before it was told to.
+/// A task that exited before it was cancelled.
 #[derive(Debug)]
 pub(crate) struct TaskExit {
-    /// Its name.
+    /// The task's name.
     pub(crate) task: &'static str,
-    /// Why.
+    /// The error or panic that stopped it.
     pub(crate) error: anyhow::Error,
 }
 
 impl Supervisor {
-    /// A supervisor, and where it tells of tasks that ended early.
+    /// Returns a supervisor and the channel on which it reports unexpected exits.
     pub(crate) fn new() -> (Self, mpsc::UnboundedReceiver<TaskExit>) {
         let (ended, reports) = mpsc::unbounded_channel();
         (Self { tracker: TaskTracker::new(), cancel: CancellationToken::new(), ended }, reports)
     }
 
-    /// Cancelled when everything is to end.
+    /// The root token, which is cancelled on shutdown.
     pub(crate) fn cancel(&self) -> &CancellationToken {
         &self.cancel
     }
 
-    /// Runs `task` until `scope`, which it holds too, is cancelled; its end before that is reported. The handle tells when
-    /// it has ended.
+    /// Spawns `task`, which must run until `scope` is cancelled. An earlier exit is reported.
     pub(crate) fn spawn(
         &self,
         name: &'static str,
@@ -56,12 +55,12 @@ impl Supervisor {
                 Ok(()) => anyhow::anyhow!("the task exited unexpectedly"),
                 Err(error) => error,
             };
-            // nobody listens once the daemon is ending
+            // The receiver is gone once the daemon shuts down.
             let _ = ended.send(TaskExit { task: name, error });
         })
     }
 
-    /// Runs `task` until everything is to end, and drops it then.
+    /// Spawns `task` and drops it on shutdown.
     pub(crate) fn follow(
         &self,
         name: &'static str,

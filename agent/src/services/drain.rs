@@ -1,4 +1,4 @@
-//! Drains: no new flows to an endpoint, or to any endpoint of a node.
+//! Drains an endpoint or a whole node, so that it gets no new connections.
 
 use std::time::Instant;
 
@@ -16,13 +16,13 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call, Caller};
 use crate::runtime::clock::unix_ms;
 
-/// Has a node drain an endpoint of its own, or put it back.
+/// Drains or undrains an endpoint on its own node.
 pub(crate) const DRAIN: Call<(EndpointId, bool), ()> = Call::new("drain_own");
 
-/// Drains a backend of a service, or puts it back: here, or at the node that it is on.
+/// Drains or undrains a backend of a service, on the backend's node.
 ///
 /// # Errors
-/// Unknown or ambiguous, a node that does not answer, or a worker asking for another node's endpoint.
+/// Unknown or ambiguous, a node that does not respond, or a worker asking for another node's endpoint.
 pub(crate) async fn drain_backend(
     joined: &Joined,
     service: &str,
@@ -45,7 +45,7 @@ pub(crate) async fn drain_backend(
     })
 }
 
-/// Drains an endpoint of this node for `from`, or puts it back.
+/// Drains or undrains an endpoint of this node on behalf of `from`.
 ///
 /// # Errors
 /// Not of this node, or a worker asking.
@@ -83,7 +83,7 @@ pub(crate) async fn drain_backend_for(
 /// Drains an endpoint of this node that is about to be detached.
 ///
 /// # Errors
-/// Unknown, ambiguous, of another node, or a disk that refuses.
+/// Unknown, ambiguous, of another node, or a failed write.
 pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Drained, Failure> {
     let endpoint = names::find_own_endpoint(&joined.state(), joined.id, name)?;
     drain_backend_for(joined, endpoint, true, joined.id).await?;
@@ -99,10 +99,10 @@ pub(crate) async fn drain_endpoint(joined: &Joined, name: &str) -> Result<Draine
     Ok(Drained { grace_ms })
 }
 
-/// Drains a node, or puts it back, here or, on a worker, through a manager.
+/// Drains or undrains a node, through a manager if this node is a worker.
 ///
 /// # Errors
-/// Unknown or ambiguous, a worker asking for another, or no manager that answers.
+/// Unknown or ambiguous, a worker asking for another, or no manager that responds.
 pub(crate) async fn drain_node(
     caller: Caller<'_>,
     node: &str,
@@ -132,7 +132,7 @@ pub(crate) async fn drain_node(
     Ok(())
 }
 
-/// Adds when the connections from here to backends of a service end.
+/// Adds to each draining backend the time left until this host closes its connections.
 ///
 /// # Errors
 /// Unknown or ambiguous.
@@ -151,7 +151,7 @@ pub(crate) fn show_ends(
     Ok(())
 }
 
-/// The endpoint's health, as it is known, with the word on draining changed.
+/// The endpoint's current health record, with `draining` set as given.
 fn drained(
     state: &ClusterState,
     endpoint: &Endpoint,

@@ -1,6 +1,6 @@
-//! What services lead to outside the cluster: its addresses, and whether it accepts connections, as this host finds it.
+//! Resolves and probes the external backends of services, from this host.
 //!
-//! What was found last is kept in `<run-dir>/outside`: an agent that starts goes on from there, whether a name server answers it or not.
+//! The last results are stored in `<run-dir>/outside`, so that a restarted agent has them even if DNS is unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,20 +25,20 @@ use tracing::{info, warn};
 use crate::cluster::joined::Joined;
 use crate::storage::data_dir::write_whole;
 
-/// By address, how often in a row it did not answer, and why.
+/// For each address, the number of consecutive failed probes and the last error.
 type AddressHealth = BTreeMap<IpAddr, (u32, String)>;
 
-/// Looks, and tells what it finds.
+/// Resolves and probes external backends, and publishes the results.
 #[derive(Debug)]
 pub(crate) struct ExternalProber {
     known: BTreeMap<External, AddressHealth>,
     unreachable: watch::Sender<Arc<Unreachable>>,
-    /// Where the next agent finds it.
+    /// The file that passes the results on to the next agent.
     file: PathBuf,
 }
 
 impl ExternalProber {
-    /// Takes up what an agent before this one has found.
+    /// Loads the results of the previous agent.
     pub(crate) fn recall(run_dir: &Path, unreachable: watch::Sender<Arc<Unreachable>>) -> Self {
         let file = run_dir.join(FILE);
         let bytes = fs::read(&file).unwrap_or_default();
@@ -48,7 +48,7 @@ impl ExternalProber {
         recalled
     }
 
-    /// Looks for the life of a membership.
+    /// Runs for the life of a membership.
     pub(crate) async fn run(mut self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let mut states = joined.gossip.state();
         let names = &Forwarder::new();
@@ -68,7 +68,7 @@ impl ExternalProber {
             let mut looking = pin!(stream::iter(looks).buffer_unordered(AT_ONCE));
             while let Some((external, found)) = looking.next().await {
                 self.known.insert(external, found);
-                // one that takes its time keeps nobody waiting
+                // Publish each result at once, so that a slow backend delays no other.
                 self.publish();
             }
             if self.known != before
@@ -105,14 +105,14 @@ impl ExternalProber {
     }
 }
 
-/// What this node's endpoints may be led to: others need not ask whoever is there.
+/// The external backends of the services on this node's networks. Others are not probed from here.
 fn wanted(state: &ClusterState, own: NodeId) -> BTreeSet<External> {
     let Some(node) = state.nodes.get(&own) else { return BTreeSet::new() };
     let is_here = |s: &&Service| s.body.networks.keys().any(|n| node.participations.contains(n));
     state.services.values().filter(is_here).flat_map(Service::external).cloned().collect()
 }
 
-/// Looks once. A name that is not found keeps its addresses.
+/// Resolves and probes one backend. A name that fails to resolve keeps its previous addresses.
 async fn look(
     external: &External,
     before: AddressHealth,
@@ -131,7 +131,7 @@ async fn look(
             }
         }
     };
-    // What a name leads to is for whoever has its zone to say.
+    // The zone's owner controls these addresses, so they are untrusted.
     let addresses: BTreeSet<_> =
         addresses.into_iter().filter(|address| External::may_be_at(*address)).collect();
     let port = external.port;
@@ -151,13 +151,13 @@ async fn look(
 const FILE: &str = "outside";
 /// Bytes of that file that are read.
 const MOST: usize = 1 << 20;
-/// How long one may take to be found, and to answer.
+/// The connect timeout.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// How often is looked.
+/// The interval between probes.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How often in a row an address misses before nothing goes there.
+/// Consecutive failures before an address gets no new connections.
 const MISSES: u32 = 2;
-/// Addresses of one name that count.
+/// The most addresses used per name.
 const ADDRESSES: usize = 16;
-/// So many are looked at together.
+/// The most backends probed concurrently.
 const AT_ONCE: usize = 32;

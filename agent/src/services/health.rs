@@ -1,11 +1,10 @@
-//! Whether this node's endpoints are healthy: runs the checks of the services that select them, and writes what they say.
+//! Runs the health checks of this node's endpoints, and writes the results as records.
 //!
-//! ```text
-//!   services, endpoints ---> wanted ---> checks: one task for each endpoint and check ---> records
-//!   local sandboxes ------/                      sleeps, probes, tells its verdict when it changes
-//! ```
-//! Level-triggered: each turn compares what is wanted with what runs, and what runs says with what the records say. Of an
-//! endpoint that no check selects its container engine may have a word; without one it has no record, unless it is draining.
+//! `selection` decides which checks run, `checks` runs one task for each endpoint and check, and `records` turns their verdicts
+//! into writes. The loop is level-triggered.
+//!
+//! An endpoint without a service check uses the health that its container engine reports. Without either it has no record,
+//! unless it is draining.
 
 mod checks;
 mod engine;
@@ -33,7 +32,7 @@ use records::{Change, Verdicts};
 
 pub(crate) use exec::{Executors, NO_EXECUTOR};
 
-/// Checks this node's endpoints for the life of a membership. Where `asks_docker`, Docker has its word on those of its containers.
+/// Checks this node's endpoints for the life of a membership. With `asks_docker`, Docker reports the health of its containers.
 pub(crate) async fn run(
     joined: Arc<Joined>,
     executors: Executors,
@@ -72,9 +71,9 @@ pub(crate) async fn run(
     }
 }
 
-/// Makes the records say what the verdicts say. Returns how long to wait where it is too soon for some.
+/// Writes the health records that differ from the verdicts. Returns how long to wait if some are rate-limited.
 async fn write(joined: &Joined, verdicts: &Verdicts) -> Result<Option<Duration>, Failure> {
-    // between reading a record and writing it anew nobody else may: `draining` is another's word
+    // Drains rewrite the same record.
     let _writing = joined.locks.health.lock().await;
     let state = joined.state();
     let (changes, wait) = records::changes(&state, joined.id, verdicts, unix_ms());

@@ -1,9 +1,10 @@
-//! Where services of one replica are. Each host that runs one has data of its own, so traffic must not follow whoever is there at the moment: not while a
-//! container restarts, and not while its host is cut off. Managers write down where the first one is, and which hosts have had one beside it or before. It
-//! moves
-//! - by command;
-//! - when its node is removed, or may not serve any more;
-//! - by itself once nothing has served there for a moment, to a host that never had one: whoever starts one there means it.
+//! Pins each single-replica service to one node (its `Home` record).
+//!
+//! Every host that runs such a service has its own data, so traffic must not fail over during a container restart or a
+//! partition. Managers record the first node, and the nodes that have had a replica before or at the same time.
+//!
+//! The pin moves on `overlayd service move`, or when its node is removed or may no longer serve. It also moves when its node
+//! has had no backend for 10 s and one runs on a host that never had one, because starting it there was deliberate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -27,7 +28,7 @@ use crate::cluster::reachability::{HostStatus, host};
 use crate::cluster::rpc::Caller;
 use crate::runtime::clock::until;
 
-/// Looks after homes for the life of a membership.
+/// Maintains the pins for the life of a membership.
 pub(crate) async fn run(
     joined: Arc<Joined>,
     mut unreachable: watch::Receiver<Arc<Unreachable>>,
@@ -42,7 +43,7 @@ pub(crate) async fn run(
         tunnels.borrow_and_update();
         let ended = unreachable.borrow_and_update().ended.clone();
         let now = Instant::now();
-        // of a node that was only never asked nobody knows
+        // A node that was never probed is not known to be down.
         let is_lost = |node| {
             joined.peer_tunnels.borrow().get(&node) == Some(&TunnelStatus::Down)
                 && host(&joined, node) == HostStatus::Lost
@@ -68,13 +69,13 @@ pub(crate) async fn run(
             changed = members.changed() => changed?,
             changed = tunnels.changed() => changed?,
             changed = unreachable.changed() => changed?,
-            // cancel-safe: a point in time
+            // cancel-safe: a timer
             () = until(next) => {}
         }
     }
 }
 
-/// Whether most members answer: else it is more likely this one that is cut off.
+/// Whether a majority of members responds. Otherwise this node is probably the one that is partitioned.
 fn most_answer(joined: &Joined, state: &ClusterState) -> bool {
     let members = joined.members();
     let answers = |id: &&NodeId| {
@@ -83,18 +84,18 @@ fn most_answer(joined: &Joined, state: &ClusterState) -> bool {
     2 * state.nodes.keys().filter(answers).count() > state.nodes.len()
 }
 
-/// What managers remember of homes beside the records.
+/// A manager's timers for pinning decisions, which no record holds.
 #[derive(Debug, Default)]
 struct PinTimers {
-    /// Since when nothing serves at a service's home.
+    /// Since when a service has had no backend on its pinned node.
     ended: BTreeMap<ServiceId, Instant>,
-    /// Since when a node has one beside it.
+    /// Since when another node has had a backend at the same time as the pinned node.
     beside: BTreeMap<(ServiceId, NodeId), Instant>,
 }
 
 impl PinTimers {
-    /// What is to be written, and when to look again if nothing happens. Endpoints that are `gone` have no record yet that says so. Only while `most`
-    /// members answer a service gets a home, or moves by itself.
+    /// Returns the pins to write, and when to run again without a change. `gone` marks dead endpoints that still have a record.
+    /// A service is pinned or moved automatically only while `most` members respond.
     fn look(
         &mut self,
         state: &ClusterState,
@@ -157,7 +158,7 @@ impl PinTimers {
     }
 }
 
-/// The next word on where a service is; `also` had one beside it.
+/// The next pin record of a service. `also` lists further nodes that have had a replica.
 fn after(service: &Service, node: Option<NodeId>, also: impl IntoIterator<Item = NodeId>) -> Home {
     let before = service.home.as_ref();
     let is_move = before.is_none_or(|home| home.node != node);
@@ -168,10 +169,11 @@ fn after(service: &Service, node: Option<NodeId>, also: impl IntoIterator<Item =
     Home { service: service.body.spec.full_name(), revision, node, others }
 }
 
-/// Has a service of one replica serve on another node, here or, on a worker, through a manager.
+/// Pins a single-replica service to another node, through a manager if this node is a worker.
 ///
 /// # Errors
-/// Unknown or ambiguous, nothing to move or nothing there, another's service, or no manager that answers.
+/// The service or node is unknown or ambiguous, the service is not pinned or is another node's, the node has no backend, or no
+/// manager responds.
 pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Result<(), Failure> {
     let Caller { joined, from, .. } = caller;
     let state = joined.state();
@@ -209,7 +211,7 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     Ok(())
 }
 
-/// From the end of the last one at home until another host may have it: containers restart, and are made anew.
+/// How long a pinned node may have no backend before the service moves. It covers container restarts and recreation.
 const HOLD: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

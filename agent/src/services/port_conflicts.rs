@@ -1,12 +1,7 @@
-//! Whether processes or endpoints have the ports that a plan publishes, asked of the nodes that would publish them before anything is
-//! written.
+//! Checks, before an apply is written, that its ports are free on the nodes that would publish them.
 //!
-//! ```text
-//!   plan --> each node that would publish: which of these ports has somebody? --> nobody:           go on
-//!    ^                                                                       --> one that was given: refused, naming process and node
-//!    +--------- choose others <--------------------------------------------- --> one that was chosen
-//! ```
-//! A node that does not answer stops nothing: its own status says what it cannot hold.
+//! A taken port that the request specified fails the apply, naming the process and the node. A taken port that the planner
+//! chose is replaced. A node that does not respond does not block the apply; its own `status` reports any conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -26,7 +21,7 @@ use crate::ports::{IN_USE, in_use_here, per_endpoint};
 /// The ports that each node is asked for.
 type PortQueries = BTreeMap<NodeId, Vec<PublishedPort>>;
 
-/// The plan of an apply, whose ports nobody has on the nodes that answer.
+/// Plans an apply so that its ports are free on all nodes that respond.
 ///
 /// # Errors
 /// As [`of_apply`](plan::of_apply); or a process has a port that the request gives.
@@ -70,8 +65,8 @@ pub(super) async fn plan_of_apply(
     }
 }
 
-/// What each node is asked: the ports that it would publish, but for those that it publishes for the same service already. And which of them
-/// endpoints there publish themselves: that is known without asking.
+/// The ports to query on each node, except those that it already publishes for the same service. Also returns the conflicts
+/// with endpoints' own ports, which the records show without a query.
 fn questions(state: &ClusterState, plan: &Plan) -> (PortQueries, Vec<(NodeId, PortInUse)>) {
     let published_by = per_endpoint::published(state);
     let (mut questions, mut taken) = (PortQueries::new(), Vec::new());
@@ -152,7 +147,7 @@ fn allows(nodes: &BTreeSet<NodeId>, node: NodeId) -> bool {
     nodes.is_empty() || nodes.contains(&node)
 }
 
-/// The ports that the planner has chosen, which may be others as well.
+/// The ports that the planner chose, and that it may replace.
 fn chosen(plan: &Plan) -> BTreeSet<(Protocol, u16)> {
     let ports = plan
         .services
@@ -161,7 +156,7 @@ fn chosen(plan: &Plan) -> BTreeSet<(Protocol, u16)> {
     ports.flat_map(|port| port.ports().map(|number| (port.protocol, number))).collect()
 }
 
-/// Asks nodes for what others have of their ports; who says nothing is `silent` then.
+/// Queries nodes for ports in use, and adds those that do not respond to `silent`.
 async fn ask_all(
     joined: &Joined,
     questions: PortQueries,
@@ -185,7 +180,7 @@ async fn ask_all(
     taken.concat()
 }
 
-/// What counts of what a node says: what it was asked, in no more words than fit a message.
+/// Sanitizes a node's reply: only the queried ports, with owner names of bounded length.
 fn believed(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<PortInUse> {
     let is_asked = |at: &HostPort| asked.iter().any(|port| port.has(at.protocol, at.port));
     said.retain(|taken| is_asked(&taken.port));
@@ -202,7 +197,7 @@ fn refused(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Failure {
     Failure::several(refusals).expect("at least one port is taken")
 }
 
-/// Who has which port where.
+/// One line for each taken port, with its user and node.
 fn named(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Vec<String> {
     let name = |(node, PortInUse { port, by, .. }): &(NodeId, PortInUse)| {
         format!("port {port} is taken by {by} on {}", state.node_name(*node))
@@ -214,7 +209,7 @@ fn named(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Vec<String> {
     names
 }
 
-/// What to say of nodes that could not be asked.
+/// The notice for nodes that did not respond.
 fn unasked(state: &ClusterState, silent: &BTreeSet<NodeId>) -> Option<String> {
     if silent.is_empty() {
         return None;

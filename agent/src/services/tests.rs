@@ -1,4 +1,4 @@
-//! Members on loopback, with real gossip between them.
+//! Tests with several members that gossip over loopback.
 
 mod taken;
 

@@ -1,10 +1,6 @@
-//! What comes and goes by services, by the counters in the namespaces of every member.
+//! Sums the service traffic counters of all members, by service and backend. Nodes that do not respond within 2 s are listed.
 //!
-//! ```text
-//!   each node      counters of its sandboxes and networks --> by service and backend, as it knows them
-//!   who is asked   all nodes, 2 s together --> sums, with names; a node that does not answer is named
-//! ```
-//! A flow is counted once, where its destination is translated: in the client's sandbox, or at the node that it came in by.
+//! A connection is counted once, where its DNAT happens: in the client's sandbox, or on the ingress node.
 
 mod counts;
 
@@ -21,7 +17,7 @@ use crate::runtime::clock::unix_ms;
 
 pub(crate) use counts::{Counts, Row, here};
 
-/// Asks a node what it has counted.
+/// Reads another node's counters.
 pub(crate) const COUNTED: Call<(), Vec<Row>> = Call::new("counted");
 
 /// The traffic of all services, as all members have counted it.
@@ -87,7 +83,7 @@ fn shown(state: &ClusterState, rows: &[Row], silent: &BTreeSet<NodeId>) -> Traff
     Traffic { at_unix_ms: unix_ms(), backends, silent }
 }
 
-/// Whose traffic it is: an endpoint's, or that of an address that was one's.
+/// A backend: a live endpoint, or the address of one that is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum BackendKey {
     Endpoint(EndpointId),

@@ -1,4 +1,4 @@
-//! Carries plans out, on a manager.
+//! Executes an apply plan on a manager: creates networks, allocates VIPs and writes the records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
 use crate::networks;
 
-/// The caller holds `MemberLocks::objects`, and made the plan since. Networks come before what is on them; all else is one write, and if
-/// that cannot be, the networks go again.
+/// Executes a plan that the caller made while holding `MemberLocks::objects`. Networks are created first. Everything else is
+/// one write, and if that fails, the new networks are removed again.
 pub(super) async fn carry_out(
     caller: Caller<'_>,
     plan: Plan,
@@ -143,7 +143,7 @@ fn resolve(state: &ClusterState, network: &NetworkRef) -> Result<NetworkId, Fail
     }
 }
 
-/// The same for a retry, and nothing that anyone else could meet by chance.
+/// Derives an id that is the same on a retry and does not collide with those of other requests.
 fn derived(nonce: &[u8; 16], subject: &str, name: &str) -> [u8; 16] {
     Hash::of(&[b"ovl-apply", nonce, subject.as_bytes(), b"/", name.as_bytes()]).truncated()
 }

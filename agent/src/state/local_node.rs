@@ -11,7 +11,7 @@ use super::Agent;
 use crate::cluster::joined::Joined;
 
 impl Agent {
-    /// This host's own part of the desired state, for threads in the host's own namespace: others do not see its interfaces.
+    /// The host-local inputs of the desired state. Call it only on a thread in the host's network namespace.
     pub(crate) fn local_node(&self, joined: &Joined, state: &ClusterState) -> LocalNode {
         LocalNode {
             id: joined.id,
@@ -31,7 +31,7 @@ impl Agent {
     }
 }
 
-/// This host's interfaces that physical networks are on here.
+/// The parent interfaces of the physical networks on this host.
 fn parents(state: &ClusterState, own: NodeId) -> BTreeMap<String, HostLink> {
     let physical = state.networks.values().filter(|network| network.body.is_physical());
     let name = state.node_name(own);

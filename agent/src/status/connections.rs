@@ -1,4 +1,4 @@
-//! Networks on which this host can take hardly any more connections.
+//! Networks whose conntrack table on this host is nearly full.
 
 use api::types::Problem;
 
@@ -6,7 +6,7 @@ use super::problem::problem;
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// One for each network whose table of connections is nearly full. Containers fill it, each for all.
+/// One problem for each network whose conntrack table is 90 % full. All containers on the network share the table.
 pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
     let (kept, state) = (agent.local.kept(), joined.state());
     let mut problems = Vec::new();

@@ -36,8 +36,8 @@ pub(super) fn problems(
     }
 }
 
-/// Whether an endpoint's only fault is that its name is held by another one of the same service: as on hosts that each run the same Compose
-/// file. The service is what people ask for, and both serve it.
+/// Whether an endpoint lost its name to another backend of the same service, as when hosts run the same Compose file. That is
+/// harmless, because clients use the service's name.
 fn serves_with_its_namesake(state: &ClusterState, endpoint: &gossip::Endpoint) -> bool {
     let holder = endpoint.conflict.and_then(|holder| state.endpoints.get(&holder));
     let service = endpoint.body.service.as_ref();

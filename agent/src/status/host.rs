@@ -75,7 +75,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
     status.problems.extend(answers);
 }
 
-/// For how long the kernel has not answered, if that is longer than it should be.
+/// How long the running pass has taken, if that is too long.
 pub(super) fn hanging(status: &reconcile::ReconcileStatus) -> Option<Duration> {
     status.under_way().filter(|lasts| *lasts > LONG)
 }
@@ -150,7 +150,7 @@ fn firewall_problems(problems: &mut Vec<Problem>, firewall: &FirewallStatus) {
 /// A pass that writes 180,000 elements takes 4 s.
 const LONG: Duration = Duration::from_secs(10);
 
-/// Ports that are not held: a range of a thousand should not bury what else is wrong.
+/// The most unavailable ports that are listed, so that a large range does not bury other problems.
 const PORTS_SHOWN: usize = 10;
 
 const SANDBOXES_SHOWN: usize = 10;

@@ -26,7 +26,7 @@ pub(super) fn unreachable_problems(problems: &mut Vec<Problem>, joined: &Joined,
         .into_iter()
         .filter(|node| match node.state.as_str() {
             "down" | "agent-lost" | "suspect" => true,
-            // not heard of since the start: that takes a moment, but for one who hears of nobody
+            // A member is unknown for a moment after startup. Report it only if no peer responds at all.
             "unknown" => alive == 1,
             _ => false,
         })
@@ -75,7 +75,7 @@ pub(super) fn manager_problems(
     }
 }
 
-/// Clocks that are minutes apart: time decides when tokens end, and which of two changes is the later one.
+/// Reports clocks that are minutes apart. Time decides when tokens expire, and which of two changes is the later one.
 pub(super) fn clock_problem(state: &ClusterState, members: &Members) -> Option<Problem> {
     let known = members.0.iter().filter_map(|(id, member)| Some((*id, member.clock_ahead_ms?)));
     let (off, right): (Vec<_>, Vec<_>) =

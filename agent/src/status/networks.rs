@@ -1,4 +1,4 @@
-//! Networks that are not what they seem.
+//! Problems with networks: conflicts, overlaps, egress hosts and parent interfaces.
 
 use api::types::Problem;
 use desired::local::LocalNode;
@@ -9,8 +9,8 @@ use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{self, HostStatus};
 use crate::networks::overlap::Overlap;
 
-/// Networks that leave by a host that is not there, that have the subnet of another one, since hosts did not hear each other, or that are on an
-/// interface of this host which is down.
+/// Reports unavailable egress hosts, physical networks that got the same subnet during a partition, and parent interfaces that
+/// are down.
 pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
     let mut problems = Vec::new();
     for network in state.networks.values() {

@@ -8,7 +8,7 @@ use api::types::PlanAnswer;
 use crate::dataplane::reconcile;
 use crate::state::Agent;
 
-/// What the reconciler would do now.
+/// The steps that the reconciler would take now.
 ///
 /// # Errors
 /// Not joined, or the kernel cannot be read.
@@ -24,7 +24,7 @@ pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
     Ok(PlanAnswer { steps, failed: Vec::new() })
 }
 
-/// As [`plan`]; with `repair`, also does it and says what is left.
+/// Like [`plan`]. With `repair`, it also applies the steps and reports those that failed.
 ///
 /// # Errors
 /// As [`plan`].
@@ -38,7 +38,7 @@ pub(crate) async fn verify(agent: &Agent, repair: bool) -> Result<PlanAnswer, Fa
     Ok(found)
 }
 
-/// How long a host that has just joined may take to find out what it should carry.
+/// How long a new member may take to compute its desired state.
 const KNOWN: Duration = Duration::from_secs(5);
 
 /// How long `verify --repair` waits for the pass that repairs.

@@ -9,7 +9,7 @@ use gossip::{ClusterState, OwnLog};
 use super::problem::problem;
 use crate::cluster::joined::{EMPTY_LOG_HINT, Joined};
 
-/// What is in doubt about who wrote what.
+/// Reports that this node's log is unconfirmed, and identities that two machines use.
 pub(super) fn identity_problems(
     problems: &mut Vec<Problem>,
     joined: &Joined,
@@ -40,7 +40,7 @@ pub(super) fn identity_problems(
     }
 }
 
-/// Who has written all that a node may, or more.
+/// Reports nodes that have reached or exceeded their quota of records or ports.
 pub(super) fn quota_problems(problems: &mut Vec<Problem>, state: &ClusterState) {
     for node in state.nodes.values().filter(|node| node.written.reaches(node.share)) {
         let name = state.node_name(node.id);

@@ -1,4 +1,4 @@
-//! Services that are to have one backend and have several, with data apart on each.
+//! Single-replica services that have more than one backend, each with its own data.
 
 use api::types::Problem;
 use desired::Unreachable;

@@ -1,4 +1,4 @@
-//! Tunnels to other hosts, plain and encrypted, for people.
+//! The status and problems of the VXLAN and WireGuard tunnels to other hosts.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::cluster::joined::{Joined, TunnelStatus};
 use crate::cluster::reachability::{self, HostStatus};
 use crate::state::Agent;
 
-/// Peers that share a network with this node whose frames do not come through, though their agents live.
+/// Reports peers whose agents are up but whose tunnel passes no traffic, including because of NAT.
 pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let shown = |id: &NodeId| {
         let facts = state.nodes.get(id).and_then(|node| node.facts.as_ref());
@@ -58,7 +58,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     problems
 }
 
-/// Peers that answer again and do not count yet: all else says that they are well.
+/// Reports peers that are serving a flap penalty. Everything else shows them as healthy.
 pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let tunnels = joined.peer_tunnels.borrow().clone();
     let waiting = tunnels.iter().filter_map(|(id, answers)| {
@@ -84,8 +84,8 @@ fn all_encrypted(state: &ClusterState, one: NodeId, other: NodeId) -> bool {
     })
 }
 
-/// What carries this node's encrypted networks, frames that were not carried by reason, and what is wrong; `None` without such networks, or if
-/// the kernel or the keeper says nothing.
+/// The WireGuard status, dropped frames by reason, and problems. `None` without encrypted networks, or if the kernel or the
+/// keeper cannot be queried.
 pub(super) async fn encryption(
     agent: &Agent,
     joined: &Joined,

@@ -1,4 +1,4 @@
-//! `overlayd wait`: until a host knows what the others know, or carries what it should.
+//! `overlayd wait`: blocks until the records have converged or the data plane is in sync.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use super::convergence;
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// Returns when what was asked for holds.
+/// Waits until the requested conditions hold.
 ///
 /// # Errors
-/// Not joined, or it does not hold in time: says what is missing.
+/// The host is not a member, or the wait times out. The error names the unmet condition.
 pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Failure> {
     let deadline = Duration::from_secs(request.timeout_seconds.unwrap_or(WAIT_SECONDS));
     let joined = agent.joined()?;

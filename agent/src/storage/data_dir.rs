@@ -1,15 +1,15 @@
-//! The data directory: this node's keys and passport, and the lock that keeps a second agent out.
+//! The data directory: this node's keys, admission chain and records, and the lock that excludes a second agent.
 //!
 //! | file | mode | holds |
 //! |---|---|---|
 //! | `lock` | 0600 | nothing; locked while an agent runs |
 //! | `node.key`, `seal.key`, `tunnel.key` | 0600 | 32 bytes each: the Ed25519 seed, the X25519 keys |
-//! | `passport` | 0600 | proof of membership; there exactly while this node belongs to a cluster |
-//! | `passport.left` | 0600 | the former passport, while the rest of that membership is being forgotten |
-//! | `advertise` | 0600 | what this host advertises, as it was given or found |
+//! | `passport` | 0600 | the admission chain; exists exactly while this node belongs to a cluster |
+//! | `passport.left` | 0600 | the former admission chain, while that membership's files are being deleted |
+//! | `advertise` | 0600 | the configured or detected address to advertise |
 //! | `cluster.redb` | 0600 | every record of the cluster |
-//! | `local` | 0600 | what only this host knows |
-//! | `restored` | 0600 | nothing; there from a restore until the next start of the agent |
+//! | `local` | 0600 | the host-local state |
+//! | `restored` | 0600 | nothing; exists from a restore until the next start of the agent |
 //! | `NAME.damaged`, `replaced.N/` | | what a repair or a restore has replaced |
 
 mod repair;
@@ -68,18 +68,18 @@ impl DataDir {
         }
     }
 
-    /// Where what only this host knows is kept.
+    /// The path of the host-local state file.
     pub(crate) fn local(&self) -> PathBuf {
         self.path.join("local")
     }
 
-    /// Where a recovery key goes that no person was there to take.
+    /// The path of the recovery key of a cluster that was created unattended.
     pub(crate) fn recovery_key(&self) -> PathBuf {
         self.path.join("recovery.key")
     }
 
-    /// After a restore, deletes the `witness` file that would let the node write without asking its peers. Returns whether this is the
-    /// first start after a restore.
+    /// After a restore, deletes the `witness` file that would let the node write without asking its peers. Returns whether this
+    /// is the first start after a restore.
     ///
     /// # Errors
     /// A file cannot be removed.
@@ -109,7 +109,7 @@ impl DataDir {
         Ok(Identity { key: NodeKey::from_seed(key), seal: SealKey::from_bytes(seal) })
     }
 
-    /// The key of this node's tunnels; made on first use.
+    /// This node's WireGuard key. It is created on first use.
     ///
     /// # Errors
     /// As [`identity`](Self::identity).
@@ -117,7 +117,7 @@ impl DataDir {
         Ok(SealKey::from_bytes(self.key("tunnel.key")?))
     }
 
-    /// Another key for them, in place of the old one.
+    /// Replaces the WireGuard key.
     ///
     /// # Errors
     /// It cannot be written; the old one stays.
@@ -127,16 +127,16 @@ impl DataDir {
         Ok(SealKey::from_bytes(key))
     }
 
-    /// Since when their key is in use; no time if nobody can tell.
+    /// The age of the WireGuard key, or zero if it is unknown.
     pub(crate) fn tunnel_key_age(&self) -> Duration {
         let written = fs::metadata(self.path.join("tunnel.key")).and_then(|file| file.modified());
         written.ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
     }
 
-    /// The passport, while this node belongs to a cluster.
+    /// The admission chain, while this node belongs to a cluster.
     ///
     /// # Errors
-    /// The file is there and cannot be read, or is no passport.
+    /// The file exists but cannot be read or decoded.
     pub(crate) fn passport(&self) -> Result<Option<Passport>, DataDirError> {
         let decode = |bytes: Vec<u8>| wire::decode::<Passport, { trust::MAX_MESSAGE }>(&bytes);
         let passport = self.read("passport")?.map(decode).transpose();
@@ -144,7 +144,7 @@ impl DataDir {
             .map_err(|source| DataDirError::Passport { path: self.path.join("passport"), source })
     }
 
-    /// Keeps the passport: from now on this node belongs to its cluster.
+    /// Stores the admission chain, which makes this node a member.
     ///
     /// # Errors
     /// It cannot be written; the node does not belong to the cluster then.
@@ -169,8 +169,8 @@ impl DataDir {
         self.write("advertise", format!("{advertised}\n").as_bytes())
     }
 
-    /// The recovery key of a cluster that is made with no person there to take it. One that lies here already is used
-    /// again: it may be some cluster's only one.
+    /// The recovery key for a cluster that is created unattended. An existing key is reused, because it may be some cluster's
+    /// only copy.
     ///
     /// # Errors
     /// It cannot be read or written, or the file holds something else.
@@ -199,8 +199,8 @@ impl DataDir {
         self.remove(&["passport", "cluster.redb", "advertise"])
     }
 
-    /// Forgets cluster and keys: a removed key is never admitted again, so the next cluster meets a new node. From its
-    /// first step on this node belongs to no cluster; what a crash leaves undone is done by the next start.
+    /// Deletes the records and the keys. A removed key is never admitted again, so the host joins its next cluster as a new
+    /// node. The first step ends the membership, and the next start finishes after a crash.
     ///
     /// # Errors
     /// A file cannot be removed.
@@ -265,12 +265,12 @@ impl DataDir {
     }
 }
 
-/// What this host advertises.
+/// How the advertised address was chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AdvertiseSetting {
-    /// As it was told; an interface is looked up at each start.
+    /// It was configured. An interface is resolved again at each start.
     Given(Advertise),
-    /// An address that was found, and is looked for again once this host has it no more.
+    /// It was detected, and is detected again when this host loses it.
     Found(IpAddr),
 }
 
@@ -333,7 +333,7 @@ pub(crate) fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     }
 }
 
-/// What a crash leaves of [`write_whole`].
+/// The temporary files that a crash in [`write_whole`] can leave.
 const HALF_WRITTEN: [&str; 7] = [
     "local.new",
     "passport.new",
@@ -350,18 +350,18 @@ pub(crate) const RESTORED: &str = "restored";
 pub(crate) const DISK_HINT: &str =
     "check that the data directory is writable by this user and has free space, and see dmesg";
 
-/// What is wrong with a directory of the agent.
+/// An error in the data directory or the run directory.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DataDirError {
-    /// The file system refuses.
+    /// A file system operation failed.
     #[error("cannot use {}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The system's error.
         source: io::Error,
     },
-    /// Another agent runs with it.
+    /// Another agent holds the lock.
     #[error("{} is in use by another overlayd agent", path.display())]
     Locked {
         /// The directory.
@@ -381,12 +381,12 @@ pub(crate) enum DataDirError {
         /// The file.
         path: PathBuf,
     },
-    /// The passport does not verify.
+    /// The admission chain cannot be decoded.
     #[error("{} does not hold a valid admission chain", path.display())]
     Passport {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The decoder's error.
         source: wire::DecodeError,
     },
 }

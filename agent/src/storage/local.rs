@@ -1,4 +1,4 @@
-//! What only this host knows: its sandboxes, and the host-local numbers it has given out. Kept in `<data-dir>/local`.
+//! The host-local state in `<data-dir>/local`: sandboxes, uplink slots and held ports. It is never replicated.
 
 mod format;
 mod legacy;
@@ -16,18 +16,18 @@ use desired::local::Kept;
 
 use crate::storage::data_dir::write_whole;
 
-/// What is kept across restarts, on disk as one document, and a watch of it.
+/// The host-local state. It is stored as one file, and can be watched.
 #[derive(Debug)]
 pub(crate) struct LocalStore {
     path: PathBuf,
-    /// Whether the disk refused the last change.
+    /// Whether the last write failed.
     refused: AtomicBool,
     now: tokio::sync::watch::Sender<Arc<Kept>>,
 }
 
 impl LocalStore {
-    /// Reads the file, or migrates the first release's database beside it; the state is empty if neither exists. `mounted` names the
-    /// sandboxes whose namespaces are mounted on this host.
+    /// Reads the file, or migrates the first release's database beside it; the state is empty if neither exists. `mounted`
+    /// names the sandboxes whose namespaces are mounted on this host.
     ///
     /// # Errors
     /// A file cannot be read, was written by a newer overlayd, or is damaged while a mounted sandbox depends on it.
@@ -37,11 +37,11 @@ impl LocalStore {
         Ok(Self { path: path.to_owned(), refused: AtomicBool::new(false), now })
     }
 
-    /// Why nothing can be kept now, if the last change was refused and still would be.
+    /// If the last write failed, retries it and returns the error if it still fails.
     pub(crate) fn trouble(&self) -> Option<LocalStoreError> {
         let mut trouble = None;
         if self.refused.load(Ordering::Relaxed) {
-            // nobody changes it meanwhile
+            // Holding the watch's lock excludes concurrent updates.
             self.now.send_if_modified(|now| {
                 trouble = self.save(now).err();
                 false
@@ -50,20 +50,20 @@ impl LocalStore {
         trouble
     }
 
-    /// What is kept now.
+    /// The current state.
     pub(crate) fn kept(&self) -> Arc<Kept> {
         self.now.borrow().clone()
     }
 
-    /// Follows what is kept.
+    /// Watches the state.
     pub(crate) fn watch(&self) -> tokio::sync::watch::Receiver<Arc<Kept>> {
         self.now.subscribe()
     }
 
-    /// Makes one change, durably, before anyone sees it.
+    /// Applies a change and stores it durably before any reader sees it.
     ///
     /// # Errors
-    /// The disk refuses; nothing has changed then.
+    /// The write fails. Nothing has changed.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Kept)) -> Result<(), LocalStoreError> {
         let mut result = Ok(());
         self.now.send_if_modified(|now| {
@@ -90,7 +90,7 @@ impl LocalStore {
     }
 }
 
-/// The disk refused a change.
+/// The state file cannot be written.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot write the local state file")]
 pub(crate) struct LocalStoreError(#[from] io::Error);

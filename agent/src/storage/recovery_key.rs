@@ -1,7 +1,7 @@
-//! The recovery key: made where a cluster is made, outranks every manager, and belongs offline.
+//! The recovery key. It is generated with the cluster, overrides every manager, and should be stored offline.
 //!
-//! Its file holds the seed in base32 (RFC 4648, section 6; lower case, no padding) and a newline. It is on disk before
-//! the cluster exists, under a name that is final only once the cluster's id is known.
+//! Its file holds the seed in base32 (RFC 4648, section 6; lower case, no padding) and a newline. The file is written before
+//! the cluster is created, and gets its final name once the cluster id is known.
 
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -24,13 +24,13 @@ pub struct Unnamed {
     kept: bool,
 }
 
-/// Why there is no recovery key, or no file of it.
+/// Why a recovery key cannot be generated or saved.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The system has no randomness. Nothing was written.
     #[error("cannot get random bytes for the recovery key")]
     Random(#[source] rand::rngs::SysError),
-    /// Whoever runs this has no home directory. Nothing was written.
+    /// The user has no home directory. Nothing was written.
     #[error("no home directory to write the recovery key to")]
     Homeless,
     /// The file cannot be written. Nothing is left of it.
@@ -38,17 +38,17 @@ pub enum RecoveryError {
     Write {
         /// The directory.
         dir: PathBuf,
-        /// Why.
+        /// The system's error.
         source: io::Error,
     },
     /// The file cannot get its final name; the key stays where it is.
     #[error("the recovery key remains in {}: cannot rename it to {}", path.display(), name.display())]
     Name {
-        /// Where it is.
+        /// The file's temporary path.
         path: PathBuf,
-        /// Where it should be.
+        /// The intended path.
         name: PathBuf,
-        /// Why; usually that there is such a file.
+        /// The system's error, usually that the file exists.
         source: io::Error,
     },
 }
@@ -107,7 +107,7 @@ impl Unnamed {
         }
     }
 
-    /// Keeps the file as it is, for when nobody knows whether the cluster was made.
+    /// Keeps the file under its temporary name, for when it is unknown whether the cluster was created.
     pub fn keep(mut self) -> PathBuf {
         self.kept = true;
         self.path.clone()
@@ -123,11 +123,10 @@ impl Drop for Unnamed {
     }
 }
 
-/// Where the file goes if nobody says where: the home directory, and not where a person happens to stand, which may be a
-/// repository.
+/// The default directory for the key: the home directory, because the working directory may be a repository.
 ///
 /// # Errors
-/// There is none.
+/// The user has no home directory.
 pub fn home() -> Result<PathBuf, RecoveryError> {
     crate::host::nss::home_dir().filter(|home| home.is_absolute()).ok_or(RecoveryError::Homeless)
 }

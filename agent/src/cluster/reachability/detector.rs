@@ -1,4 +1,4 @@
-//! When a peer counts as out of reach, and when it counts again. Pure: the time is an argument.
+//! The failure detector: when to probe a peer, when it is unreachable, and flap damping. Pure: the time is an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,19 +10,19 @@ use crate::cluster::joined::TunnelStatus;
 /// How much depends on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interest {
-    /// Names or services lead to its endpoints from here.
+    /// DNS records or services on this host point to its endpoints.
     InUse,
     /// It shares a network with this node.
     Idle,
 }
 
-/// What is known of each peer.
+/// The probe schedule and reachability of each peer.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
     peers: BTreeMap<NodeId, Peer>,
-    /// Whom someone says to be silent; only news of it counts.
+    /// Peers that SWIM suspects or reports down. Only a change triggers a probe.
     doubted: BTreeSet<NodeId>,
-    /// Who was out of reach when another agent of this host watched last.
+    /// Peers that the previous agent on this host found unreachable.
     lost: BTreeSet<NodeId>,
 }
 
@@ -30,32 +30,32 @@ pub(super) struct FailureDetector {
 struct Peer {
     interest: Interest,
     next: Instant,
-    /// Whether it has ever answered: a new one may still be making its end.
+    /// Whether it has ever responded. A new peer may still be programming its side.
     known: bool,
-    /// Probes since the last answer.
+    /// Probes since the last reply.
     silent: u32,
     reach: PeerState,
-    /// How often it fell silent without having answered for long in between.
+    /// How often it became unreachable without a long stable period in between.
     falls: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PeerState {
-    /// Answers, since then.
+    /// Reachable.
     In { since: Instant },
-    /// Does not answer.
+    /// Unreachable.
     Out,
-    /// Answers again, since then, and does not count yet.
+    /// Responding again, but not used until its flap penalty has passed.
     Back { since: Instant },
 }
 
 impl FailureDetector {
-    /// Goes on where another agent of this host ended, to which these were `lost`: they are until they answer.
+    /// Starts with the peers that the previous agent found unreachable. They stay so until they respond.
     pub(super) fn after(lost: BTreeSet<NodeId>) -> Self {
         Self { lost, ..Self::default() }
     }
 
-    /// Takes over who is worth probing. A new peer counts until it has been silent.
+    /// Sets the peers to probe. A new peer is reachable until its probes fail.
     pub(super) fn watch(&mut self, now: Instant, interests: BTreeMap<NodeId, Interest>) {
         self.peers.retain(|id, _| interests.contains_key(id));
         for (id, interest) in interests {
@@ -75,8 +75,8 @@ impl FailureDetector {
         }
     }
 
-    /// Whom someone says to be silent. One that was not said to be before is asked at once, and then in quick succession
-    /// unless it answers; a peer whose agent is dead goes on answering, and is not asked more often for it.
+    /// Sets the peers that SWIM suspects. A newly suspected peer is probed at once, and then quickly until it responds. A peer
+    /// whose agent is down keeps responding, and is not probed more often.
     pub(super) fn doubt(&mut self, now: Instant, doubted: BTreeSet<NodeId>) {
         for id in doubted.difference(&self.doubted) {
             if let Some(peer) = self.peers.get_mut(id) {
@@ -86,7 +86,7 @@ impl FailureDetector {
         self.doubted = doubted;
     }
 
-    /// The peers to ask now; the next time of each is set.
+    /// Returns the peers to probe now, and schedules their next probes.
     pub(super) fn due(&mut self, now: Instant) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (id, peer) in &mut self.peers {
@@ -105,7 +105,7 @@ impl FailureDetector {
         due
     }
 
-    /// A peer has answered.
+    /// Records a reply.
     pub(super) fn answered(&mut self, now: Instant, peer: NodeId) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         (peer.silent, peer.known) = (0, true);
@@ -116,13 +116,13 @@ impl FailureDetector {
         peer.next = now + peer.pace();
     }
 
-    /// The peers that count as out of reach.
+    /// The peers that are unreachable or serving a flap penalty.
     pub(super) fn unreachable(&self) -> BTreeSet<NodeId> {
         let out = self.peers.iter().filter(|(_, peer)| !matches!(peer.reach, PeerState::In { .. }));
         out.map(|(id, _)| *id).collect()
     }
 
-    /// Whether each peer answers now; one that has not been asked for long enough is left out.
+    /// The status of each peer. A new peer is omitted until it has responded or failed.
     pub(super) fn answering(&self) -> BTreeMap<NodeId, TunnelStatus> {
         let judged =
             self.peers.iter().filter(|(_, peer)| peer.known || peer.reach == PeerState::Out);
@@ -134,7 +134,7 @@ impl FailureDetector {
         judged.map(|(id, peer)| (*id, answers(peer))).collect()
     }
 
-    /// When somebody is to be asked next.
+    /// When the next probe is due.
     pub(super) fn next_due(&self, now: Instant) -> Instant {
         let next = self.peers.values().map(|peer| peer.next).min();
         next.unwrap_or(now + IDLE).min(now + IDLE)
@@ -142,7 +142,7 @@ impl FailureDetector {
 }
 
 impl Peer {
-    /// Until the next probe: soon while an answer is missing, so that silence is known after a second or so.
+    /// The interval to the next probe. It is short while a reply is missing, so that a failure is detected in about a second.
     fn pace(&self) -> Duration {
         match (self.reach, self.silent, self.interest) {
             (PeerState::In { .. }, 1.., _) => HURRY,
@@ -151,7 +151,7 @@ impl Peer {
         }
     }
 
-    /// How long it must answer before it counts again: not at all after one cut, and longer each time it flaps.
+    /// How long it must respond before it is used again: zero after one outage, and longer with each flap.
     fn penalty(&self) -> Duration {
         match self.falls {
             0 | 1 => Duration::ZERO,
@@ -159,7 +159,7 @@ impl Peer {
         }
     }
 
-    /// One that answers again counts once its penalty is over.
+    /// Marks a recovering peer as reachable once its penalty has passed.
     fn pass(&mut self, now: Instant) {
         if let PeerState::Back { since } = self.reach
             && now >= since + self.penalty()
@@ -180,18 +180,19 @@ impl Peer {
     }
 }
 
-/// Probes without an answer before a peer is out of reach: of a link that loses every tenth packet each way, one silence in 20,000 is so long.
+/// Unanswered probes before a peer is unreachable. With 10 % loss in each direction, about one run of probes in 20,000 fails
+/// this often.
 const SILENT_AT_MOST: u32 = 6;
-/// The same of a peer that has never answered, which has two and a half seconds in all to make its end.
+/// The same for a peer that has never responded. It gets 2.5 s in all to program its side.
 const SILENT_AT_FIRST: u32 = 11;
 const HURRY: Duration = Duration::from_millis(150);
 const IN_USE: Duration = Duration::from_secs(1);
 const IDLE: Duration = Duration::from_secs(10);
 const FIRST_PENALTY: Duration = Duration::from_secs(5);
 const LAST_PENALTY: Duration = Duration::from_secs(300);
-/// Falls after which the penalty grows no more.
+/// The number of flaps at which the penalty stops growing.
 const MANY: u32 = 10;
-/// A peer that has answered for so long does not flap.
+/// The flap count resets after a peer has been reachable for this long.
 const FORGIVEN: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

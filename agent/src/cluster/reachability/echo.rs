@@ -1,9 +1,10 @@
 //! ICMPv6 echo (RFC 4443, section 4) in one network's namespace.
 //!
 //! ```text
-//!   request: type 128, code 0, checksum (the kernel's), identifier 16, sequence 16, then the peer's id, 16 bytes, and 16 random ones
+//!   request: type 128 | code 0 | checksum | identifier | sequence | peer id (16 bytes) | nonce (16 bytes)
 //! ```
-//! An answer counts only if it brings back the random bytes of the last request to that peer, from the address that was asked.
+//!
+//! A reply is valid only if it comes from the probed address and carries the random bytes of the last request to that peer.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,7 +20,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// A raw socket, and what it has asked.
+/// A raw ICMPv6 socket and its outstanding requests.
 #[derive(Debug)]
 pub(super) struct EchoSocket {
     socket: AsyncFd<Socket>,
@@ -48,7 +49,7 @@ impl EchoSocket {
         Ok(Self { socket, bridge, asked: BTreeMap::new() })
     }
 
-    /// Asks a peer's router. What cannot be sent counts as silence.
+    /// Sends an echo request to a peer's router address. A failed send counts as a lost probe.
     ///
     /// # Errors
     /// It was not sent, as after the bridge was deleted.
@@ -63,7 +64,7 @@ impl EchoSocket {
         self.socket.get_ref().send_to(&request, &to).map(drop)
     }
 
-    /// Whoever answers next.
+    /// Waits for the next valid reply and returns its sender.
     pub(super) async fn answer(&self) -> NodeId {
         loop {
             let Ok(mut ready) = self.socket.readable().await else {
@@ -103,7 +104,7 @@ impl EchoSocket {
     }
 }
 
-/// After an error that may be back at once.
+/// The delay after a receive error, which may repeat at once.
 const PAUSE: Duration = Duration::from_millis(100);
 const REQUEST: u8 = 128;
 const REPLY: u8 = 129;

@@ -1,4 +1,4 @@
-//! Asks hosts whose agents do not answer which of their endpoints have ended ([`crate::keeper`] has the exchange).
+//! Asks the keeper of a host whose agent is down which of its endpoints have exited. `keeper::ended` defines the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,7 +12,7 @@ use overlay::kernel::netns::Netns;
 use rustix::net::netdevice::name_to_index;
 use tokio::net::UdpSocket;
 
-/// A socket in one network's namespace, and what was asked by it.
+/// A UDP socket in one network's namespace, and its outstanding queries.
 #[derive(Debug)]
 pub(super) struct LivenessSocket {
     socket: UdpSocket,
@@ -20,7 +20,7 @@ pub(super) struct LivenessSocket {
     asked: BTreeMap<[u8; 16], (NodeId, Ipv6Addr, Vec<EndpointId>)>,
 }
 
-/// What a host has said of endpoints.
+/// Which of the queried endpoints of a node have exited.
 #[derive(Debug)]
 pub(super) struct LivenessReply {
     pub(super) node: NodeId,
@@ -44,7 +44,7 @@ impl LivenessSocket {
         Ok(Self { socket: UdpSocket::from_std(socket)?, bridge, asked: BTreeMap::new() })
     }
 
-    /// Asks a host about its endpoints. Earlier questions to it count no more.
+    /// Queries a host about its endpoints. Replies to earlier queries are then ignored.
     pub(super) fn ask(&mut self, node: NodeId, router: Ipv6Addr, endpoints: &[EndpointId]) {
         self.asked.retain(|_, (asked, ..)| *asked != node);
         for endpoints in endpoints.chunks(AT_ONCE) {
@@ -58,7 +58,7 @@ impl LivenessSocket {
         }
     }
 
-    /// Whatever is answered next to a question that was asked.
+    /// Waits for the next valid reply.
     pub(super) async fn answer(&self) -> LivenessReply {
         let mut buffer = [0; BUFFER];
         loop {
@@ -88,5 +88,5 @@ impl LivenessSocket {
     }
 }
 
-/// After an error that may be back at once.
+/// The delay after a receive error, which may repeat at once.
 const PAUSE: Duration = Duration::from_millis(100);

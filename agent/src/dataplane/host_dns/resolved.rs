@@ -1,5 +1,5 @@
-//! Tells systemd-resolved which names it asks this host's name server for: those of each network on the link that leads there. So they
-//! go with the link, whoever removes it.
+//! Configures split DNS in systemd-resolved. Each network's domains are set on its uplink, so they disappear with that
+//! interface.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,11 +18,11 @@ use tracing::{debug, info};
 
 use crate::host::interfaces;
 
-/// What it has been told.
+/// The configuration that systemd-resolved has been given.
 #[derive(Debug)]
 pub(super) struct ResolvedConfig {
     server: String,
-    /// By index of the link.
+    /// The routing domains, by interface index.
     told: BTreeMap<u32, Vec<String>>,
 }
 
@@ -35,7 +35,7 @@ impl ResolvedConfig {
         Self { server, told: BTreeMap::new() }
     }
 
-    /// Tells it what it does not know yet, if there is one on this host.
+    /// Updates systemd-resolved, if it runs on this host.
     pub(super) async fn follow(&mut self, state: &ClusterState, kept: &Kept) {
         if !Path::new(STATE).exists() {
             self.told.clear();
@@ -52,7 +52,7 @@ impl ResolvedConfig {
             let link = uplink_name(network.body.vni);
             let Ok(index) = interfaces::index(&link) else { continue };
             let domains = domains(network);
-            // it forgets when it is started anew without its files
+            // systemd-resolved loses its configuration if it restarts without its state files.
             let knows = Path::new(STATE).join(format!("netif/{index}")).exists();
             if knows && self.told.get(&index) == Some(&domains) {
                 continue;
@@ -72,7 +72,7 @@ impl ResolvedConfig {
 
     async fn tell(&self, link: &str, domains: &[String]) -> Result<(), String> {
         let domains: Vec<_> = domains.iter().map(String::as_str).collect();
-        // No signatures lead to it, and nobody on the network is asked by multicast. The server comes last: without it nothing counts.
+        // The zones are unsigned, and LLMNR must not reach the network. The server comes last, because it activates the rest.
         resolvectl(&["dnssec", link, "no"]).await?;
         resolvectl(&["llmnr", link, "no"]).await?;
         resolvectl(&["default-route", link, "no"]).await?;
@@ -81,7 +81,7 @@ impl ResolvedConfig {
     }
 }
 
-/// `~` before a domain: it is asked for here, and not searched for short names.
+/// A network's routing domains. The `~` prefix keeps them out of the search list.
 fn domains(network: &Network) -> Vec<String> {
     let own = format!("~{}.{DOMAIN}", network.settings.name.to_lowercase());
     // the reverse zone of less would be others' too
@@ -102,8 +102,8 @@ async fn resolvectl(args: &[&str]) -> Result<(), String> {
     }
 }
 
-/// Where it keeps what it was told, by link.
+/// Where systemd-resolved stores its per-link state.
 const STATE: &str = "/run/systemd/resolve";
-/// Reverse zones of a network that it is told of: it takes 256 domains for a link.
+/// The most reverse zones per network. systemd-resolved accepts 256 domains per link.
 const REVERSE: usize = 200;
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,5 +1,7 @@
-//! Backoff with sandboxes. Whoever has `CAP_NET_ADMIN` in one can undo what is done there, or see to it that it fails. That concerns nobody else:
-//! such a sandbox is left alone for a while, longer each time, and holds up neither the host nor its networks nor other sandboxes.
+//! Per-sandbox exponential backoff.
+//!
+//! A process with `CAP_NET_ADMIN` in a sandbox can undo changes there or make them fail. Such a sandbox is skipped for
+//! increasing periods, so that it cannot delay the host, its networks or other sandboxes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,24 +12,24 @@ use tokio::time::{Duration, Instant};
 use super::status::PassFailure;
 use super::wait;
 
-/// The sandboxes that there was trouble with lately.
+/// The sandboxes with recent failures.
 #[derive(Debug, Default)]
 pub(super) struct Backoff(BTreeMap<String, BackoffEntry>);
 
 #[derive(Debug)]
 struct BackoffEntry {
     what: Vec<PassFailure>,
-    /// Passes with trouble.
+    /// The number of passes with a failure.
     times: u32,
     last: Instant,
-    /// It is left alone until then.
+    /// The end of the backoff.
     until: Instant,
-    /// What it should be; something else is tried at once.
+    /// The desired state that failed. A different one is tried at once.
     wanted: Option<Arc<Namespace>>,
 }
 
 impl Backoff {
-    /// What the sandboxes should be that there was trouble with lately.
+    /// The desired state of the sandboxes with recent failures.
     pub(super) fn wanted(&self, intent: &Intent) -> NodeState {
         if self.0.is_empty() {
             return NodeState::default();
@@ -38,7 +40,7 @@ impl Backoff {
         NodeState::from_intent(&intent)
     }
 
-    /// Sandboxes to leave alone in the pass that begins.
+    /// The sandboxes to skip in this pass.
     pub(super) fn resting(&self, wanted: &NodeState, now: Instant) -> BTreeSet<String> {
         let rests = |(name, trouble): &(&String, &BackoffEntry)| {
             let wanted = wanted.namespaces.get(&NetnsKey::Sandbox((*name).clone()));
@@ -47,7 +49,7 @@ impl Backoff {
         self.0.iter().filter(rests).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Takes in what a pass found in the sandboxes that did not rest: what failed, or had to be repaired.
+    /// Records the failures and repairs of a pass in the sandboxes that were not skipped.
     pub(super) fn learn(
         &mut self,
         mut found: BTreeMap<String, Vec<PassFailure>>,
@@ -65,7 +67,7 @@ impl Backoff {
         found.retain(|name, _| !resting.contains(name));
         for (name, what) in found {
             let times = self.0.get(&name).map_or(0, |trouble| trouble.times) + 1;
-            // anybody may flush the rules of his container once or twice
+            // Flushing a container's rules once or twice is harmless.
             let free = if what.iter().all(PassFailure::is_undone) { REPAIRS } else { 0 };
             let rest = times.checked_sub(free).filter(|times| *times > 0);
             let until = now + rest.map_or(Duration::ZERO, wait);
@@ -74,26 +76,26 @@ impl Backoff {
         }
     }
 
-    /// Those that there was trouble with lately: nobody may tell when they are well again.
+    /// The sandboxes with recent failures. They must be reread, because their recovery may cause no notification.
     pub(super) fn doubtful(&self) -> impl Iterator<Item = NetnsKey> {
         self.0.keys().map(|name| NetnsKey::Sandbox(name.clone()))
     }
 
-    /// What is wrong with the sandboxes that are left alone from now on.
+    /// The failures of the sandboxes that are in backoff now.
     pub(super) fn troubles(&self, now: Instant) -> BTreeMap<String, Vec<PassFailure>> {
         let resting = self.0.iter().filter(|(_, trouble)| trouble.until > now);
         resting.map(|(name, trouble)| (name.clone(), trouble.what.clone())).collect()
     }
 
-    /// When the next of them is looked at again.
+    /// When the next backoff expires.
     pub(super) fn next(&self, now: Instant) -> Option<Instant> {
         self.0.values().map(|trouble| trouble.until).filter(|until| *until > now).min()
     }
 }
 
-/// So many repairs are made without a rest.
+/// The number of repairs before backoff starts.
 const REPAIRS: u32 = 2;
-/// Trouble is forgotten after a time without any.
+/// An entry is dropped after this long without a failure.
 const MEMORY: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

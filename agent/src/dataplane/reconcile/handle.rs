@@ -1,4 +1,4 @@
-//! What others have of the loop: what it wants, how far it is, and how to wait for it.
+//! The handle through which other tasks read the target and status, trigger a pass, and wait for one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tracing::warn;
 
 use super::{ReconcileStatus, Target};
 
-/// Cheap to clone. It outlives the loop, and serves the next one.
+/// A handle to the reconcile loop. It is cheap to clone, outlives the loop, and serves the next one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Handle {
     pub(super) wanted: watch::Sender<Option<Arc<Target>>>,
@@ -19,44 +19,44 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    /// What should be there: told before anything of it is done. `None` while no loop runs, or it has only begun.
+    /// Watches the target, which is published before it is applied. `None` while no loop runs and before its first pass.
     pub(crate) fn wanted(&self) -> watch::Receiver<Option<Arc<Target>>> {
         self.wanted.subscribe()
     }
 
-    /// That, as soon as it is known; `None` if it is not by when `patience` is over.
+    /// Waits up to `max_wait` for the first target.
     pub(crate) async fn known(&self, max_wait: Duration) -> Option<Arc<Target>> {
         let mut wanted = self.wanted();
         let known = timeout(max_wait, wanted.wait_for(Option::is_some)).await;
         known.ok()?.ok()?.clone()
     }
 
-    /// The data plane against that, after the last pass.
+    /// The result of the last pass.
     pub(crate) fn status(&self) -> Arc<ReconcileStatus> {
         self.status.borrow().clone()
     }
 
-    /// Follows it.
+    /// Watches the result of each pass.
     pub(crate) fn statuses(&self) -> watch::Receiver<Arc<ReconcileStatus>> {
         self.status.subscribe()
     }
 
-    /// Starts a pass, also when nothing seems to have changed.
+    /// Triggers a pass, even if the desired state is unchanged.
     pub(crate) fn look(&self) {
         self.look.notify_one();
     }
 
-    /// Starts one if what only this host knows has changed, and other things should be there now.
+    /// Recomputes the desired state after a host-local change, and applies it if it differs.
     pub(crate) fn change(&self) {
         self.changed.notify_one();
     }
 
-    /// Returns when the kernel was looked at in a pass that began after this call, or when `patience` is over.
+    /// Like [`look`](Self::look), and waits up to `max_wait` for a pass that began after this call.
     pub(crate) async fn looked(&self, max_wait: Duration) {
         self.passed(&self.look, max_wait).await;
     }
 
-    /// Returns when all is made that should be there by now, or when `patience` is over.
+    /// Like [`change`](Self::change), and waits up to `max_wait` for a pass that began after this call.
     pub(crate) async fn settled(&self, max_wait: Duration) {
         self.passed(&self.changed, max_wait).await;
     }

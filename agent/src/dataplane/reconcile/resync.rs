@@ -1,5 +1,5 @@
-//! Where a pass looks although the kernel has told of nothing there: where steps failed, and in all namespaces in turn, a few at a time. Switches
-//! change without a notice.
+//! Schedules namespaces to be reread without a kernel notification: those with failed steps, and all others in small batches.
+//! Sysctls change without a notification.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -10,17 +10,17 @@ use tokio::time::Instant;
 
 use super::{PAUSE, RESYNC};
 
-/// What is to be seen again.
+/// The namespaces that are due to be reread.
 #[derive(Debug)]
 pub(super) struct ResyncSchedule {
     failed: BTreeSet<NetnsKey>,
-    /// The rest of this turn.
+    /// The rest of the current round.
     turn: Vec<NetnsKey>,
     next_turn: Instant,
 }
 
 impl ResyncSchedule {
-    /// The first pass looks everywhere.
+    /// The first pass reads every namespace, so the first round starts one interval later.
     pub(super) fn new(now: Instant) -> Self {
         Self { failed: BTreeSet::new(), turn: Vec::new(), next_turn: now + RESYNC }
     }
@@ -34,7 +34,7 @@ impl ResyncSchedule {
         (self.turn, self.next_turn) = (all.into_iter().collect(), now + RESYNC);
     }
 
-    /// Where the pass that begins has to look.
+    /// The namespaces to reread in this pass.
     pub(super) fn take(&mut self) -> BTreeSet<NetnsKey> {
         let mut doubted = mem::take(&mut self.failed);
         doubted.extend(self.turn.split_off(self.turn.len().saturating_sub(AT_ONCE)));
@@ -45,7 +45,7 @@ impl ResyncSchedule {
         self.failed.extend(step.namespaces());
     }
 
-    /// When there is something to look at, if nothing happens.
+    /// When the next namespace is due.
     pub(super) fn next(&self, now: Instant) -> Instant {
         if self.turn.is_empty() && self.failed.is_empty() { self.next_turn } else { now + PAUSE }
     }

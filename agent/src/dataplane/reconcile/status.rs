@@ -1,4 +1,4 @@
-//! How the data plane stands against what it should be.
+//! The result of a reconcile pass: its failures, and the endpoints that they affect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,21 +16,21 @@ use overlay::{LocalEndpoint, MacAddr, NetnsKey, port_mac, uplink_name};
 pub(crate) struct ReconcileStatus {
     /// Number of the last pass that has begun; 0 before the first.
     pub(crate) begun: u64,
-    /// When that was.
+    /// When that pass began.
     pub(crate) begun_at: Instant,
     /// Number of the last pass that has ended.
     pub(crate) ended: u64,
-    /// Whether that pass found or made everything as it should be.
+    /// Whether the kernel matched the desired state after that pass.
     pub(crate) in_sync: bool,
-    /// Since when it is, or is not.
+    /// When `in_sync` last changed.
     pub(crate) since: Instant,
-    /// What failed in it, with the reason; not in single sandboxes.
+    /// The failures of that pass with their causes, except those of single sandboxes.
     pub(crate) failed: Vec<String>,
-    /// Sandboxes that are left alone for a while, and what went wrong there.
+    /// The sandboxes in backoff, and their failures.
     pub(crate) troubled: BTreeMap<String, Vec<String>>,
-    /// This node's endpoints that stand in the kernel.
+    /// This node's endpoints that are programmed in the kernel.
     pub(crate) ready: ReadyEndpoints,
-    /// Endpoints on this node's networks that are left out, and why.
+    /// Endpoints on this node's networks that were not programmed, with the reason.
     pub(crate) left_out: OrdMap<EndpointId, String>,
 }
 
@@ -55,18 +55,18 @@ impl Default for ReconcileStatus {
 pub(super) struct PassFailure {
     what: String,
     at: Location,
-    /// In a step that was taken, so that what rests on it works but for the moment.
+    /// Whether the step succeeded and was undone later. Endpoints that depend on it still count as ready.
     undone: bool,
 }
 
-/// Where a failure is.
+/// Where a failure occurred.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Location {
     Everywhere,
     Step(NetnsKey, Vec<Object>),
 }
 
-/// What cannot be relied upon because of a failure.
+/// The endpoints that a failure affects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Impact {
     Everything,
@@ -103,7 +103,7 @@ impl PassFailure {
         self.undone
     }
 
-    /// The sandbox whose own affair it is.
+    /// The sandbox, if the failure affects only one.
     pub(super) fn sandbox(&self, desired: &Desired) -> Option<String> {
         self.at.sandbox(desired)
     }
@@ -114,7 +114,7 @@ impl Location {
         Self::Step(step.ns().clone(), [step.makes(), step.needs()].concat())
     }
 
-    /// The sandbox whose own affair that is.
+    /// The sandbox, if the location belongs to only one.
     pub(super) fn sandbox(&self, desired: &Desired) -> Option<String> {
         match self.reach(desired) {
             Impact::Sandbox(sandbox) => Some(sandbox),
@@ -204,13 +204,13 @@ impl ReconcileStatus {
     }
 }
 
-/// So many failures are told one by one.
+/// The most failures that are listed individually.
 const SAID: usize = 20;
 
-/// The endpoints that a pass wanted, but for those that a failure reaches.
+/// The endpoints of a pass, minus those that a failure affects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReadyEndpoints {
-    /// With the VNI of their network.
+    /// All endpoints, with the VNI of their network.
     wanted: Vec<(u32, OrdMap<String, LocalEndpoint>)>,
     reached: Vec<Impact>,
 }
@@ -223,7 +223,7 @@ impl ReadyEndpoints {
         Self { wanted: networks.chain(physical).collect(), reached: reached.collect() }
     }
 
-    /// Whether one of them stands.
+    /// Whether an endpoint is ready.
     pub(crate) fn contains(&self, id: &EndpointId) -> bool {
         let key = id.to_string();
         let mut wanted = self.wanted.iter().filter_map(|(vni, all)| Some((*vni, all.get(&key)?)));

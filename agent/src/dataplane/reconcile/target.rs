@@ -1,4 +1,4 @@
-//! What should be there, and what that follows from.
+//! Reads the reconciler's inputs and computes the desired state from them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,29 +8,29 @@ use desired::{Desired, Inputs, Memory, Peers, Unreachable};
 use gossip::{ClusterState, Member, Members, NodeId};
 use tokio::sync::watch;
 
-/// What this host should carry, as it follows from all that was known at one moment.
+/// The desired state, together with the inputs that it was computed from.
 #[derive(Debug)]
 pub(crate) struct Target {
-    /// That.
+    /// A consistent snapshot of the inputs.
     pub(crate) inputs: Inputs,
-    /// What follows from that.
+    /// The state that this host should converge to.
     pub(crate) desired: Arc<Desired>,
 }
 
-/// Where that is read.
+/// The watches that the inputs are read from.
 pub(crate) struct InputSources {
-    /// The view.
+    /// The cluster state.
     pub(crate) states: watch::Receiver<Arc<ClusterState>>,
-    /// The peers.
+    /// The peers and their addresses.
     pub(crate) members: watch::Receiver<Arc<Members>>,
-    /// What is out of reach.
+    /// The unreachable peers and endpoints.
     pub(crate) unreachable: watch::Receiver<Arc<Unreachable>>,
-    /// What only this host knows, now, in a cluster of this state.
+    /// Reads the host-local inputs for a given cluster state.
     pub(crate) local: Box<dyn Fn(&ClusterState) -> LocalNode + Send + Sync>,
 }
 
 impl InputSources {
-    /// What follows from them now. It is `last` itself if none has changed since.
+    /// Computes the current target. Returns `last` itself if no input has changed.
     pub(super) fn wanted(
         &mut self,
         memory: &mut Memory,
@@ -49,10 +49,10 @@ impl InputSources {
         Arc::new(Target { inputs, desired: same.unwrap_or_else(|| Arc::new(desired)) })
     }
 
-    /// Returns when one may have changed, but for what only this host knows. Cancel-safe.
+    /// Waits until an input may have changed, except the host-local ones. Cancel-safe.
     ///
     /// # Errors
-    /// There are no more changes to come.
+    /// A sender was dropped.
     pub(super) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
         tokio::select! {
             changed = self.states.changed() => changed,
@@ -68,7 +68,7 @@ impl fmt::Debug for InputSources {
     }
 }
 
-/// Members' addresses that an exchange has proved, whether they answer now or not.
+/// The verified addresses of the members, whether they respond now or not.
 fn peers(members: &Members) -> Peers {
     let known = |(id, member): (&NodeId, &Member)| {
         let others = member.others.iter().copied();

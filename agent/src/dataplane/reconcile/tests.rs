@@ -1,4 +1,4 @@
-//! The loop against the kernel, in namespaces of its own.
+//! Tests of the reconcile loop against the real kernel, in their own namespaces.
 
 use std::process::Command;
 use std::sync::Mutex;

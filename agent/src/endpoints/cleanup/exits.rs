@@ -1,4 +1,4 @@
-//! The ends of many processes, all in one `epoll(7)` instance: one question tells of all that have ended, and costs nothing for the others.
+//! Watches many processes through pidfds in one `epoll(7)` instance, so that one call returns all that have exited.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,10 +12,10 @@ use rustix::event::{Timespec, epoll};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// Processes that endpoints live as long as.
+/// The processes whose exit detaches an endpoint.
 pub(super) struct Exits {
     epoll: AsyncFd<OwnedFd>,
-    /// By the number that the kernel tells.
+    /// The endpoint and pidfd for each epoll token.
     watched: BTreeMap<u64, (EndpointId, OwnedFd)>,
     next: u64,
     ended: BTreeSet<EndpointId>,
@@ -54,7 +54,7 @@ impl Exits {
         Ok(())
     }
 
-    /// The endpoints whose processes have ended by now; each is told once.
+    /// The endpoints whose processes have exited. Each is returned once.
     pub(super) fn take(&mut self) -> io::Result<Vec<EndpointId>> {
         self.ask()?;
         Ok(mem::take(&mut self.ended).into_iter().collect())

@@ -1,4 +1,4 @@
-//! The checks that run: a task for each endpoint and check.
+//! Runs one task for each endpoint and health check.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::records::Verdicts;
 use super::selection::CheckedEndpoint;
 use super::state::{HealthState, Verdict, duration};
 
-/// Every check that runs. Dropped, it ends them with what they have started.
+/// All running checks. Dropping it stops them and their commands.
 pub(super) struct Checks {
     running: BTreeMap<EndpointId, Vec<RunningCheck>>,
     shared: CheckContext,
@@ -37,12 +37,12 @@ struct CheckContext {
     changed: Arc<Notify>,
     /// Bounds the probes under way.
     permits: Arc<Semaphore>,
-    /// For commands.
+    /// Finds the executor for a command probe.
     executors: Arc<Executors>,
 }
 
 impl Checks {
-    /// None runs.
+    /// Starts with no checks.
     pub(super) fn new(executors: Executors) -> Self {
         let permits = Arc::new(Semaphore::new(AT_ONCE));
         let shared =
@@ -50,8 +50,8 @@ impl Checks {
         Self { running: BTreeMap::new(), shared }
     }
 
-    /// Makes exactly these run: what goes on unchanged is left alone. A check that begins takes the endpoint to be as its record
-    /// in `state` says.
+    /// Starts and stops checks to match `wanted`, and leaves unchanged ones running. A new check starts from the endpoint's
+    /// health record in `state`.
     pub(super) fn follow(
         &mut self,
         mut wanted: BTreeMap<EndpointId, CheckedEndpoint>,

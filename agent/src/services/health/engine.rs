@@ -1,4 +1,4 @@
-//! What a container engine says of its containers' health. Pure.
+//! Merges the health that a container engine reports with the verdicts of service checks. Pure.
 
 use gossip::EndpointId;
 
@@ -6,8 +6,8 @@ use super::records::Verdicts;
 use super::state::Verdict;
 use crate::docker_engine::Containers;
 
-/// Adds what the engine `said` of its endpoints to the verdicts of services' own checks. As in Compose, a check that a service has stands in for
-/// the container's. `said` is `None` before the engine was asked.
+/// Adds the health that the engine reports to `verdicts`. As in Compose, a service's own check overrides the container's.
+/// `said` is `None` until the engine has been asked.
 pub(super) fn add<'a>(
     verdicts: &mut Verdicts,
     engines: impl IntoIterator<Item = &'a EndpointId>,
@@ -24,7 +24,7 @@ pub(super) fn add<'a>(
     }
 }
 
-/// The engine keeps what its check printed.
+/// The output in the health record. The engine keeps the real output of its check.
 const SAYS: &str = "reported by Docker; see docker ps";
 
 #[cfg(test)]

@@ -1,10 +1,7 @@
-//! A command inside a sandbox, started by who confined what runs there: the agent, root on its host, starts none itself.
+//! Runs a health check command inside a sandbox.
 //!
-//! ```text
-//!   a container of Docker's ----------> Docker's own exec
-//!   what `overlayd run` has started --> that `overlayd run`, which starts it beside its command (`sandbox::beside`)
-//!   any other sandbox ----------------> nobody
-//! ```
+//! The agent is root on the host, so it never starts the command itself. Docker's exec API starts it in a container, and
+//! `overlayd run` starts it beside its own command (`sandbox::beside`). Other sandboxes cannot run commands.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,42 +17,42 @@ use tokio::sync::watch;
 use super::state::Outcome;
 use crate::docker_engine::{Container, Containers};
 
-/// What is known of a sandbox's inside.
+/// What runs in a sandbox, which decides how a command can be run there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExecContext {
-    /// It is that of the container which Docker has this endpoint for.
+    /// The Docker container that has this endpoint.
     Docker(EndpointId),
-    /// This process is in it.
+    /// A known process.
     Process(Process),
-    /// Nothing.
+    /// Nothing is known about it.
     Unknown,
 }
 
-/// What finds the ways into sandboxes.
+/// Finds the executor for a sandbox.
 #[derive(Clone, Debug)]
 pub(crate) struct Executors {
     /// Where `overlayd run` listens.
     pub(crate) run_dir: PathBuf,
     /// Docker's socket.
     pub(crate) docker: PathBuf,
-    /// What Docker has, once it was asked.
+    /// Docker's containers, once it has been asked.
     pub(crate) containers: watch::Receiver<Option<Containers>>,
 }
 
-/// A way into one sandbox.
+/// Runs commands in one sandbox.
 #[derive(Debug)]
 pub(super) enum Executor {
-    /// By Docker.
+    /// Docker's exec API.
     Docker(Container),
-    /// By the `overlayd run` that listens here.
+    /// The `overlayd run` process that listens on this socket.
     Run(PathBuf),
 }
 
 impl Executors {
-    /// The way into a sandbox. Of a container that Docker has not told of yet, it is waited for.
+    /// Finds the executor, and waits for a container that Docker has not reported yet.
     ///
     /// # Errors
-    /// There is none: for people, with what to do instead.
+    /// There is none. The text tells the user what to do instead.
     pub(super) async fn find(&self, inside: ExecContext) -> Result<Executor, String> {
         let found = match inside {
             ExecContext::Docker(id) => {
@@ -82,14 +79,14 @@ impl Executors {
 }
 
 impl Executor {
-    /// Returns when who leads there answers: while Docker is replaced, its containers are neither well nor ill.
+    /// Waits until the executor responds. While Docker restarts, the health of its containers is unknown.
     pub(super) async fn ready(&self) {
         if let Self::Docker(container) = self {
             container.ready().await;
         }
     }
 
-    /// Runs a command until it ends. Dropped, it ends the command.
+    /// Runs a command to completion. Dropping the future kills the command.
     pub(super) async fn run(&self, command: &[String]) -> Outcome {
         let program = command.first().map_or("", String::as_str);
         let done = match self {
@@ -124,9 +121,10 @@ async fn ask(socket: &Path, command: &[String]) -> io::Result<Result<Done, Strin
     Ok(serde_json::from_slice(&answer)?)
 }
 
-/// How soon a way is looked for again where there was none.
+/// How soon to search again for a missing executor.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// The health output of an endpoint in which no command can be run.
+/// The health output of an endpoint in which no command can be run. Other nodes, including older releases, compare the record
+/// with this text, so it must not change.
 pub(crate) const NO_EXECUTOR: &str = "no command can be run inside it, only in Docker's containers and what `overlayd run` started: \
                       give the service `x-overlayd: {healthcheck: {tcp: PORT}}`, or `http`";
 const LONGEST_ANSWER: u64 = 64 * 1024;

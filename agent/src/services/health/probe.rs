@@ -1,7 +1,7 @@
-//! One probe of one endpoint, from within its sandbox.
+//! One TCP, HTTP or command probe of an endpoint, from inside its sandbox.
 //!
-//! Sockets are opened on a short-lived thread inside the namespace and used outside. Only the endpoint's own address is
-//! tried: a server that listens on localhost alone serves nobody else.
+//! Sockets are opened on a short-lived thread in the namespace and used outside it. Only the endpoint's own address is probed,
+//! because a server that listens only on localhost cannot serve clients.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -29,11 +29,11 @@ pub(super) struct Target {
     pub(super) netns: PathBuf,
     /// Its address, if it has one.
     pub(super) address: Option<IpAddr>,
-    /// What a command is run by.
+    /// Decides how a command probe is run.
     pub(super) inside: ExecContext,
 }
 
-/// Tries once, for as long as `patience` lasts; nothing of it goes on afterwards. A command goes `way`.
+/// Probes once, for at most `max_wait`, and leaves nothing running. A command runs through `executor`.
 pub(super) async fn probe(
     target: &Target,
     executor: Option<&Executor>,

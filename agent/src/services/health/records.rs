@@ -1,4 +1,4 @@
-//! From verdicts to records: what is to be written so that they say the same. Pure.
+//! Computes the writes that make the health records match the verdicts. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,20 +8,20 @@ use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, NodeId};
 
 use super::state::Verdict;
 
-/// What is said of endpoints; `None` of one that nothing can be said of yet: its record stays.
+/// The verdict for each checked endpoint. `None` means that there is none yet, and the record stays as it is.
 pub(super) type Verdicts = BTreeMap<EndpointId, Option<Verdict>>;
 
 /// One record to write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// To write.
+    /// Creates or updates the record.
     Write(EndpointHealth),
-    /// To delete.
+    /// Deletes the record.
     Delete(EndpointHealth),
 }
 
 impl Change {
-    /// What makes it.
+    /// The record or tombstone to write.
     pub(super) fn draft(&self) -> Draft {
         match self {
             Self::Write(record) => record.draft(),
@@ -29,7 +29,7 @@ impl Change {
         }
     }
 
-    /// What deletes a record whose endpoint is not there.
+    /// The tombstone for a written record whose endpoint no longer exists.
     pub(super) fn undone_without(&self, endpoints: &Endpoints) -> Option<Draft> {
         match self {
             Self::Write(record) if !endpoints.contains_key(&record.endpoint) => {

@@ -1,4 +1,4 @@
-//! Which checks run on this node, and where. Pure.
+//! Selects the health checks that run on this node, and their targets. Pure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,13 +14,13 @@ use super::probe::Target;
 /// An endpoint that is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CheckedEndpoint {
-    /// Where.
+    /// Where to probe it.
     pub(super) target: Target,
     /// When it was attached, in Unix milliseconds.
     pub(super) started_unix_ms: u64,
-    /// Whether a service that has a new check goes on sending flows there.
+    /// Whether it already gets traffic. A new check then starts from healthy.
     pub(super) serves: bool,
-    /// What is tried: services with the same check share it.
+    /// Its distinct checks. Services with the same check share it.
     pub(super) checks: Vec<HealthCheck>,
 }
 

@@ -1,4 +1,4 @@
-//! From the results of one check to the health of its endpoint, by Compose's rules. Pure: time is an argument.
+//! The state machine of one health check, following Compose's rules. Pure: time is an argument.
 //!
 //! ```text
 //!              a pass                  `retries` failures in a row
@@ -7,23 +7,24 @@
 //!      |                    +-------------------- a pass ----------------|---+
 //!      +---------- `retries` failures in a row after `start_period` -----+
 //! ```
-//! The next probe begins `interval` after the last one ended, and `start_interval` after it while the endpoint is starting
-//! within its `start_period`. One without a start period has `interval` for that, in which Docker would not ask at all: so a new backend
-//! gets its first flows soon after it can take them. The first probe comes a moment after the endpoint's own start.
+//!
+//! The next probe starts `interval` after the last one ended, or `start_interval` while the endpoint is starting within its
+//! `start_period`. The start period defaults to `interval`, during which Docker would not probe at all, so a new backend gets
+//! traffic soon after it is ready. The first probe runs shortly after the endpoint starts.
 
 use std::time::{Duration, Instant};
 
 use gossip::service::{Health, HealthCheck};
 
-/// What a probe said: why the endpoint passes, or why it does not.
+/// The output of a probe that passed or failed.
 pub(super) type Outcome = Result<String, String>;
 
-/// A check's word on its endpoint.
+/// The result of a check for its endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Verdict {
     /// Whether it passes.
     pub(super) health: Health,
-    /// What the probe that decided it said.
+    /// The output of the last probe.
     pub(super) output: String,
 }
 
@@ -65,7 +66,7 @@ impl HealthState {
         self.due
     }
 
-    /// The word now.
+    /// The current verdict.
     pub(super) fn verdict(&self) -> &Verdict {
         &self.verdict
     }
@@ -93,7 +94,7 @@ impl HealthState {
     }
 }
 
-/// A time of a check, which others wrote: no longer than a specification may have it.
+/// Converts a duration from a record, capped at the limit for a specification.
 pub(super) fn duration(ms: u64) -> Duration {
     Duration::from_millis(ms).min(DAY)
 }

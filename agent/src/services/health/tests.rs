@@ -1,4 +1,4 @@
-//! Probes and checks in a real network namespace. As root.
+//! Probes and checks in a real network namespace. They need root.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};

@@ -1,4 +1,4 @@
-//! Ports that a process has, asked of members before an apply.
+//! The check for ports in use that precedes an apply.
 
 use std::net::TcpListener;
 use std::time::Instant;

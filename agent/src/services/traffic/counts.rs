@@ -1,4 +1,4 @@
-//! What this node has counted, and of which services it is.
+//! Reads this node's nftables traffic counters and attributes them to services.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,11 +13,11 @@ use overlay::{Family, NetnsKey, Value};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
-/// What was counted.
+/// The connection and byte counters of a backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Counts {
     pub(crate) connections: u64,
-    /// By clients.
+    /// Bytes sent by clients.
     pub(crate) sent_bytes: u64,
     pub(crate) received_bytes: u64,
 }
@@ -32,7 +32,7 @@ pub(crate) struct Row {
     pub(crate) counts: Counts,
 }
 
-/// What this node has counted. Of more rows than an answer holds the least are left out.
+/// This node's counters. If the rows exceed the response limit, the smallest are dropped.
 ///
 /// # Errors
 /// Its namespaces cannot be listed.
@@ -84,7 +84,7 @@ pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Ro
 }
 
 impl Counts {
-    /// Of another node, or of a sandbox, which may say anything.
+    /// Adds with saturation, because other nodes and sandboxes can report any value.
     pub(crate) fn add(&mut self, other: Self) {
         for (sum, more) in [
             (&mut self.connections, other.connections),
@@ -96,10 +96,10 @@ impl Counts {
     }
 }
 
-/// Whose a counter is.
+/// Maps counter keys to services.
 struct Services<'a> {
     vips: BTreeMap<IpAddr, ServiceId>,
-    /// By backend, those that publish ports.
+    /// The services that publish ports, by backend address.
     published: BTreeMap<IpAddr, Vec<&'a Service>>,
 }
 
@@ -122,8 +122,8 @@ impl<'a> Services<'a> {
         services
     }
 
-    /// By a counter's key: `ORIGINAL DESTINATION . BACKEND` or `BACKEND . PROTOCOL . PORT`. Of several services that publish ports of one
-    /// backend, by its port; where that is not counted, or several publish the same, the first.
+    /// By a counter's key: `ORIGINAL DESTINATION . BACKEND` or `BACKEND . PROTOCOL . PORT`. Of several services that publish
+    /// ports of one backend, by its port; where that is not counted, or several publish the same, the first.
     fn of(&self, key: &[Value]) -> Option<(ServiceId, IpAddr)> {
         match *key {
             [Value::Address(asked), Value::Address(backend)] => {

@@ -1,4 +1,5 @@
-//! The check of the data directory when the agent starts. A damaged file is kept as `NAME.damaged` and replaced where that is safe.
+//! The check of the data directory when the agent starts. A damaged file is kept as `NAME.damaged` and replaced where that is
+//! safe.
 //!
 //! | damaged or missing | of a cluster member |
 //! |---|---|

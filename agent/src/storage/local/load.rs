@@ -1,10 +1,11 @@
 //! Loads this host's state at startup: migrates `local.redb`, and handles damaged files.
 //!
-//! A migration merges `local.redb` into `local`, writes that atomically, and only then renames `local.redb` to `local.redb.migrated`.
-//! The merge is idempotent, so the next start completes a migration that a crash or a full disk interrupted.
+//! A migration merges `local.redb` into `local`, writes that atomically, and only then renames `local.redb` to
+//! `local.redb.migrated`. The merge is idempotent, so the next start completes a migration that a crash or a full disk
+//! interrupted.
 //!
-//! A damaged file is renamed to `NAME.damaged`, unless a mounted sandbox is missing from the state that could be read. Starting without
-//! that sandbox would disconnect its endpoints, so the agent exits instead and the data plane keeps running.
+//! A damaged file is kept as `NAME.damaged`, unless a mounted sandbox is missing from the state that could be read. Starting
+//! without that sandbox would disconnect its endpoints, so the agent exits instead and the data plane keeps running.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -111,9 +112,9 @@ fn io_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
 
 /// Adds the entries that only `legacy` has.
 ///
-/// Either file can be the stale one: 109a418 ignores `local.redb`, and c01ca53 ignores `local` after a rollback. A stale endpoint has no
-/// record, and the agent withdraws those at startup. Held ports are not merged: a stale one would take another process's traffic, and the
-/// keeper reports them again.
+/// Either file can be the stale one: 109a418 ignores `local.redb`, and c01ca53 ignores `local` after a rollback. A stale
+/// endpoint has no record, and the agent withdraws those at startup. Held ports are not merged: a stale one would take another
+/// process's traffic, and the keeper reports them again.
 fn merge(mut current: Kept, legacy: Kept) -> Kept {
     for (id, endpoint) in legacy.endpoints.iter() {
         if !current.endpoints.contains_key(id) {
