@@ -543,6 +543,6 @@ mod tests {
         assert!(timeout(Duration::from_millis(50), &mut waiting).await.is_err(), "it waits");
         until_known(asked, Duration::ZERO).await;
         own_log.send_replace(OwnLog::Contested);
-        waiting.await.expect("whoever is told why waits no more");
+        waiting.await.expect("the wait ends once the log is known");
     }
 }

@@ -122,7 +122,7 @@ mod tests {
         let shop = [
             ("com.docker.compose.project", "shop"),
             ("com.docker.compose.service", "web"),
-            ("maintainer", "somebody"),
+            ("maintainer", "ops"),
         ];
         let web = container(id, "Shop_web_1", &shop);
         let body = named(&cluster.state.endpoints[&id].body, &web, &web.endpoints[&id]);

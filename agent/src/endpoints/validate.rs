@@ -195,7 +195,7 @@ mod tests {
             check_network(network, name, &cluster.state, |_| lost)
         };
         let refused = check(&network, Some("web"), false).expect_err("taken");
-        assert_eq!(refused.to_string(), "network app has an endpoint web on host0 already");
+        assert_eq!(refused.to_string(), "network app already has an endpoint web on host0");
         assert_eq!(check(&network, Some("web"), true).expect("its host is lost"), Some(web));
         assert_eq!(check(&network, None, false).expect("without a name"), None);
         assert_eq!(check(&cluster.state.networks[&db], Some("web"), false).expect("free"), None);
@@ -222,7 +222,7 @@ mod tests {
         let router = macs::router(cluster.node(0), app).to_string();
         assert!(wanted(&router).is_err(), "a router's");
         let follows = "d2:00:0a:80:00:09";
-        assert!(wanted(follows).is_err(), "that of whoever gets 10.128.0.9");
+        assert!(wanted(follows).is_err(), "it is derived from 10.128.0.9");
         let with = |ip: [u8; 4]| wanted_mac(follows, &state.networks[&app], &[ip.into()], state);
         assert!(with([10, 128, 0, 9]).is_ok() && with([10, 128, 0, 8]).is_err());
     }

@@ -18,7 +18,7 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
             !state.nodes.contains_key(node)
                 || reachability::host(joined, **node) == HostStatus::Lost
         };
-        // those that would be taken before the one that is
+        // The unavailable hosts that rank before the first usable one.
         let egress = &network.settings.egress;
         let lost: Vec<_> = egress.iter().take_while(is_lost).map(|n| state.node_name(*n)).collect();
         if lost.is_empty() {
@@ -29,17 +29,19 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
             true => "has no outbound connectivity",
             false => "uses a fallback egress host",
         };
-        problems.push(problem("egress_lost", format!("network {name} {left}: egress through {nodes} is unavailable"),
-            "if the host is permanently gone, set other egress hosts in the Compose file (x-overlayd: {egress: [HOST, …]}) and run overlayd apply, or recreate the network"));
+        let message = format!("network {name} {left}: egress through {nodes} is unavailable");
+        let hint = "if the host is permanently gone, set other egress hosts in the Compose file (x-overlayd: {egress: [HOST, …]}) and run overlayd apply, or recreate the network";
+        problems.push(problem("egress_lost", message, hint));
     }
     for network in state.networks.values().filter(|network| network.body.is_physical()) {
         let (name, id) = (&network.settings.name, network.id.short());
         if let Some(first) = desired::first_there(state, network) {
             let first = format!("{} ({})", first.settings.name, first.id.short());
-            problems.push(problem("subnet_shared", format!(
-                    "networks {name} ({id}) and {first} have the same subnet: an address may be in use on both"
-                ),
-                &format!("detach the endpoints on {name}, then run overlayd network rm {id}")));
+            let message = format!(
+                "networks {name} ({id}) and {first} have the same subnet: an address may be in use on both"
+            );
+            let hint = format!("detach the endpoints on {name}, then run overlayd network rm {id}");
+            problems.push(problem("subnet_shared", message, &hint));
         }
         let has_endpoints = state.endpoints.on(network.id).any(|e| e.node == local.id);
         let link = desired::parent(state, network, local).ok().flatten();

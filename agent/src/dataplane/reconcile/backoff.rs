@@ -151,7 +151,7 @@ mod tests {
         assert_eq!(backoff.troubles(before).keys().collect::<Vec<_>>(), ["web"]);
 
         backoff.learn(BTreeMap::new(), &web, &state(1), before);
-        assert_eq!(backoff.resting(&state(1), before), web, "nobody looked");
+        assert_eq!(backoff.resting(&state(1), before), web, "the sandbox was skipped");
         backoff.learn(BTreeMap::new(), &BTreeSet::new(), &state(1), before);
         assert!(backoff.troubles(before).is_empty(), "it was found well");
     }
