@@ -6,6 +6,7 @@ pub mod flows;
 mod inputs;
 pub mod local;
 pub mod macs;
+mod nftables;
 mod own;
 pub mod participation;
 mod physical;
@@ -19,7 +20,6 @@ pub mod rules;
 mod services;
 mod site;
 mod srv;
-mod tables;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod tunnels;
@@ -80,8 +80,8 @@ pub struct Desired {
 #[derive(Debug, Default)]
 pub struct Memory {
     roster: Following,
-    vips: tables::Vips,
-    sandboxes: tables::Sandboxes,
+    vips: nftables::Vips,
+    sandboxes: nftables::Sandboxes,
     /// The sandboxes that are served names, and what that was taken from.
     served: (OrdSet<String>, OrdMap<String, Arc<SandboxView>>),
 }
@@ -119,7 +119,7 @@ impl Memory {
         self.vips.follow(&balanced);
         let mut rules =
             self.sandboxes.tables(inputs, &sites, &roster.attached, &balanced, &self.vips);
-        rules.extend(tables::mesh(state, local, &sites, &networks, &balanced, &self.vips, &own));
+        rules.extend(nftables::mesh(state, local, &sites, &networks, &balanced, &self.vips, &own));
         let tunnels = tunnels::tunnels(state, peers, local, &stations);
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
         let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));

@@ -16,11 +16,11 @@ use keeper::ended::Life;
 use crate::addresses::{ClaimState, Rings, claim_states_of};
 use crate::inputs::Inputs;
 use crate::local::LocalNode;
+use crate::nftables::Attached;
 use crate::participation::Need;
 use crate::placement::{self, Stations};
 use crate::policy_routing::PolicyRouting;
 use crate::site::{Placed, Site, by_sandbox};
-use crate::tables::Attached;
 use crate::{physical, zones};
 
 /// The roster of the last inputs.
