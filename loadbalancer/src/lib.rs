@@ -49,7 +49,7 @@ pub use nft::{Elements, Rules};
 pub use publish::Node;
 pub use sandbox::{Interface, published_ports, sandbox};
 pub use service::{
-    Affinity, Backend, EndpointMode, Protocol, PublishMode, Published, Service, SourceIp,
+    Affinity, Backend, EndpointMode, Protocol, PublishMode, Published, Service, SourceIp, select,
 };
 pub use vip::virtual_addresses;
 pub use words::MacAddr;

@@ -1,5 +1,6 @@
 //! What a service is, and which of its backends get new flows.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -94,17 +95,8 @@ impl Service {
 
     /// Of `these` backends the ones that get new flows.
     fn chosen(&self, these: impl Fn(&str, &Backend) -> bool) -> Vec<(&str, &Backend)> {
-        let mut chosen: Vec<(&str, &Backend)> = self
-            .backends
-            .iter()
-            .map(|(key, b)| (key.as_str(), b))
-            .filter(|(key, b)| b.healthy && !b.draining && b.weight > 0 && these(key, b))
-            .collect();
-        prefer(&mut chosen, |b| b.reachable);
-        if self.local_first {
-            prefer(&mut chosen, |b| b.local);
-        }
-        chosen
+        let backends = self.backends.iter().map(|(key, b)| (key.as_str(), b));
+        select(backends.filter(|(key, b)| these(key, b)), self.local_first)
     }
 
     /// Deals the slots of one family among `these` backends.
@@ -148,10 +140,28 @@ impl Ip {
     }
 }
 
-/// Keeps the ones that `are`, if there are any.
-fn prefer(chosen: &mut Vec<(&str, &Backend)>, are: impl Fn(&Backend) -> bool) {
-    if chosen.iter().any(|(_, b)| are(b)) {
-        chosen.retain(|(_, b)| are(b));
+/// Selects the backends that get new connections, each with a key of the caller's choice.
+///
+/// Unhealthy, draining and zero-weight backends are never selected. Unreachable backends are selected only if all others are
+/// unreachable too, because the fault is then more likely in this node or in the probe. With `local_first`, local backends
+/// displace the remote ones.
+pub fn select<K, B: Borrow<Backend>>(
+    backends: impl IntoIterator<Item = (K, B)>,
+    local_first: bool,
+) -> Vec<(K, B)> {
+    let is_eligible = |b: &Backend| b.healthy && !b.draining && b.weight > 0;
+    let mut selected = backends.into_iter().filter(|(_, b)| is_eligible(b.borrow())).collect();
+    prefer(&mut selected, |b| b.reachable);
+    if local_first {
+        prefer(&mut selected, |b| b.local);
+    }
+    selected
+}
+
+/// Keeps only the preferred backends, if there are any.
+fn prefer<K, B: Borrow<Backend>>(backends: &mut Vec<(K, B)>, is_preferred: fn(&Backend) -> bool) {
+    if backends.iter().any(|(_, b)| is_preferred(b.borrow())) {
+        backends.retain(|(_, b)| is_preferred(b.borrow()));
     }
 }
 

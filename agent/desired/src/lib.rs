@@ -7,7 +7,6 @@ mod inputs;
 pub mod local;
 pub mod macs;
 mod nftables;
-mod own;
 pub mod participation;
 mod physical;
 mod placement;
@@ -17,7 +16,7 @@ pub mod ports;
 mod published;
 mod roster;
 pub mod rules;
-mod services;
+pub mod services;
 mod site;
 mod srv;
 #[cfg(any(test, feature = "testing"))]
@@ -45,6 +44,7 @@ use crate::addresses::Rings;
 use crate::local::LocalNode;
 use crate::participation::Need;
 use crate::roster::Following;
+use crate::services::ServiceTable;
 use crate::site::Site;
 
 pub use inputs::{Inputs, Peers};
@@ -61,6 +61,8 @@ pub use unreachable::Unreachable;
 pub struct Desired {
     /// The data plane.
     pub intent: Intent,
+    /// The frontends and backends of services. The service rules in `intent` and records in `zones` are derived from it.
+    pub services: ServiceTable,
     /// What the resolvers answer.
     pub zones: Arc<Zones>,
     /// Published ports that this host should hold.
@@ -80,8 +82,8 @@ pub struct Desired {
 #[derive(Debug, Default)]
 pub struct Memory {
     roster: Following,
-    vips: nftables::Vips,
-    sandboxes: nftables::Sandboxes,
+    services: ServiceTable,
+    nftables: nftables::Renderer,
     /// The sandboxes that are served names, and what that was taken from.
     served: (OrdSet<String>, OrdMap<String, Arc<SandboxView>>),
 }
@@ -113,13 +115,10 @@ impl Memory {
         }
         let ports = published_on(state, local.id, |id| local.kept.endpoints.contains_key(id));
         let published = Published::new(&ports, local);
-        let balanced = services::balanced(inputs, &rings, &sites, &published, counts);
-        let own = own::balanced(state, &published, counts);
+        self.services = self.services.next(inputs, &rings, &sites, &published, &roster.void);
+        let services = self.services.clone();
+        let rules = self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
         let others = state.nodes.keys().filter(|node| **node != local.id);
-        self.vips.follow(&balanced);
-        let mut rules =
-            self.sandboxes.tables(inputs, &sites, &roster.attached, &balanced, &self.vips);
-        rules.extend(nftables::mesh(state, local, &sites, &networks, &balanced, &self.vips, &own));
         let tunnels = tunnels::tunnels(state, peers, local, &stations);
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
         let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));
@@ -127,7 +126,7 @@ impl Memory {
         let zones = Zones {
             sandboxes: roster.views.clone(),
             upstreams: Upstreams { servers: local.dns_upstreams.clone() },
-            ..zones::with_services(inputs, asked.map(|id| (id, &roster.networks[&id].1)), &balanced)
+            ..zones::with_services(inputs, asked.map(|id| (id, &roster.networks[&id].1)), &services)
         };
         let (served, before) = &mut self.served;
         for (sandbox, [_, view]) in
@@ -159,6 +158,7 @@ impl Memory {
         let reserved = published.reserved(state);
         Desired {
             intent,
+            services,
             zones: Arc::new(zones),
             ports: published.ports,
             reserved,
@@ -183,12 +183,13 @@ impl AllNames {
         let site = |network| Site { network, need: Need::default(), meshed: false };
         let sites: Vec<_> = inputs.state.networks.values().map(site).collect();
         let roster = self.0.follow(inputs, &rings, &sites);
-        let counts = |id: &EndpointId| !roster.void.contains_key(id);
-        let balanced = services::balanced(inputs, &rings, &sites, &Published::default(), counts);
+        let no_ports = Published::default();
+        let services =
+            ServiceTable::default().next(inputs, &rings, &sites, &no_ports, &roster.void);
         zones::with_services(
             inputs,
             roster.networks.iter().map(|(id, (_, zone))| (*id, zone)),
-            &balanced,
+            &services,
         )
     }
 }

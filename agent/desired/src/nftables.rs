@@ -1,88 +1,142 @@
-//! Rules of services in the tables of this host, its networks and its sandboxes.
+//! Lowers the service table to the nftables rules of the host, network and sandbox namespaces.
+//!
+//! No other module calls `loadbalancer`'s renderers. The results are cached per service and per sandbox, and unchanged parts keep
+//! their `Arc`, so that the planner can skip them by pointer comparison.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use gossip::{ClusterState, NetworkId, ServiceId};
+use gossip::{NetworkId, ServiceId};
 use imbl::OrdMap;
 use ipnet::IpNet;
-use loadbalancer::{Host, HostNetwork, Interface, Network, Service};
+use loadbalancer::{Host, HostNetwork, Interface, Network};
 use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, uplink_name};
 use words::Diff;
 
-use super::published::Within;
-use super::services::Balanced;
 use super::{Inputs, Site};
 use crate::local::LocalNode;
+use crate::services::{Service, ServiceTable};
 
 /// Tables by namespace.
 pub(super) type Tables = OrdMap<NetnsKey, overlay::Tables>;
 
-/// What the table of a sandbox follows from, beside services.
+/// Renders service tables, and caches what the next call can reuse.
+#[derive(Debug, Default)]
+pub(super) struct Renderer {
+    services: LoweredServices,
+    sandboxes: SandboxTables,
+}
+
+/// The inputs of a sandbox's table, apart from the services.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Attached {
     pub(super) networks: BTreeSet<NetworkId>,
-    /// If answers need help there.
+    /// Empty unless replies need policy routing.
     pub(super) interfaces: Vec<Interface>,
 }
 
-/// The tables of this host's sandboxes, and what they were made of.
+/// The tables of this host's sandboxes, with the inputs that they were rendered from.
 #[derive(Debug, Default)]
-pub(super) struct Sandboxes {
-    brought: Brought,
+struct SandboxTables {
+    elements: NetworkElements,
     attached: OrdMap<String, Attached>,
     tables: Tables,
-    /// Sandboxes on the same networks have the very same.
+    /// Sandboxes on the same networks share one table.
     alike: BTreeMap<BTreeSet<NetworkId>, overlay::Tables>,
 }
 
-/// What each network brings, which is made once for all its sandboxes.
-type Brought = BTreeMap<NetworkId, Vec<Arc<Elements>>>;
+/// The set elements of each network, rendered once for all its sandboxes.
+type NetworkElements = BTreeMap<NetworkId, Vec<Arc<Elements>>>;
 
-/// The elements of each service's virtual addresses, and what they were made of: to deal all slots anew takes longer than all else that a change does.
+/// The lowered form of every service. It is cached because assigning all slots again costs more than the rest of a change.
 #[derive(Debug, Default)]
-pub(super) struct Vips(BTreeMap<NetworkId, BTreeMap<ServiceId, (Service, Arc<Elements>)>>);
+struct LoweredServices(BTreeMap<NetworkId, BTreeMap<ServiceId, LoweredService>>);
 
-impl Vips {
-    /// Deals anew for the services that have changed.
-    pub(super) fn follow(&mut self, balanced: &Balanced) {
-        let mut before = mem::take(&mut self.0);
-        for (network, services) in balanced {
-            let mut before = before.remove(network).unwrap_or_default();
-            let now = services.iter().map(|(id, service)| {
-                let deal = || (service.clone(), Arc::new(loadbalancer::virtual_addresses(service)));
-                (*id, before.remove(id).filter(|(was, _)| was == service).unwrap_or_else(deal))
-            });
-            self.0.insert(*network, now.collect());
-        }
-    }
+#[derive(Debug)]
+struct LoweredService {
+    source: Arc<Service>,
+    balancer: loadbalancer::Service,
+    vips: Arc<Elements>,
+}
 
-    fn on(&self, network: NetworkId) -> Vec<Arc<Elements>> {
-        let services = self.0.get(&network).into_iter().flat_map(BTreeMap::values);
-        services.map(|(_, elements)| elements.clone()).collect()
+impl Renderer {
+    /// The tables that implement `table` in every namespace.
+    pub(super) fn render(
+        &mut self,
+        table: &ServiceTable,
+        inputs: &Inputs,
+        sites: &[Site<'_>],
+        networks: &BTreeMap<u32, NetworkIntent>,
+        attached: &OrdMap<String, Attached>,
+    ) -> Tables {
+        self.services.update(table);
+        let elements = network_elements(table, sites, &self.services);
+        let mut tables = self.sandboxes.update(attached, elements);
+        tables.extend(mesh(table, inputs, sites, networks, &self.services));
+        tables
     }
 }
 
-impl Sandboxes {
-    /// The tables as they are now.
-    pub(super) fn tables(
-        &mut self,
-        inputs: &Inputs,
-        sites: &[Site<'_>],
-        attached: &OrdMap<String, Attached>,
-        balanced: &Balanced,
-        vips: &Vips,
-    ) -> Tables {
-        let brought = brought(inputs, sites, balanced, vips);
-        let changed: BTreeSet<_> = self.brought.changed(&brought).map(|(id, _)| *id).collect();
+fn lower(service: &Service) -> loadbalancer::Service {
+    let backends = service.backends.iter();
+    loadbalancer::Service {
+        name: service.key.clone(),
+        mode: service.mode.clone(),
+        affinity: service.affinity,
+        local_first: service.local_first,
+        backends: backends.filter_map(|(key, b)| Some((key.clone(), b.candidate()?))).collect(),
+        ports: service.ports.clone(),
+    }
+}
+
+impl LoweredService {
+    fn new(source: &Arc<Service>, previous: Option<Self>) -> Self {
+        let previous = match previous {
+            Some(previous) if previous.source == *source => return previous,
+            other => other,
+        };
+        let balancer = lower(source);
+        // A new reason alone, such as from starting to unhealthy, changes no element.
+        let vips = match previous {
+            Some(previous) if previous.balancer == balancer => previous.vips,
+            _ => Arc::new(loadbalancer::virtual_addresses(&balancer)),
+        };
+        Self { source: source.clone(), balancer, vips }
+    }
+}
+
+impl LoweredServices {
+    fn update(&mut self, table: &ServiceTable) {
+        let mut previous = mem::take(&mut self.0);
+        for (network, services) in &table.services {
+            let mut previous = previous.remove(network).unwrap_or_default();
+            let lowered =
+                services.iter().map(|(id, s)| (*id, LoweredService::new(s, previous.remove(id))));
+            self.0.insert(*network, lowered.collect());
+        }
+    }
+
+    fn on(&self, network: NetworkId) -> impl Iterator<Item = &LoweredService> {
+        self.0.get(&network).into_iter().flat_map(BTreeMap::values)
+    }
+
+    fn vips(&self, network: NetworkId) -> Vec<Arc<Elements>> {
+        self.on(network).map(|service| service.vips.clone()).collect()
+    }
+}
+
+impl SandboxTables {
+    /// Renders the tables of the sandboxes whose inputs changed, and returns all tables.
+    fn update(&mut self, attached: &OrdMap<String, Attached>, elements: NetworkElements) -> Tables {
+        let changed: BTreeSet<_> = self.elements.changed(&elements).map(|(id, _)| *id).collect();
         let before = mem::replace(&mut self.attached, attached.clone());
         let mut due: Vec<_> =
             before.changed(attached).map(|(name, [_, now])| (name, now)).collect();
         if !changed.is_empty() {
-            self.brought.retain(|id, _| !changed.contains(id));
-            self.brought.extend(brought.into_iter().filter(|(id, _)| changed.contains(id)));
+            self.elements.retain(|id, _| !changed.contains(id));
+            self.elements.extend(elements.into_iter().filter(|(id, _)| changed.contains(id)));
             let on_those = attached.iter().filter(|(_, to)| !to.networks.is_disjoint(&changed));
             due.extend(on_those.map(|(name, to)| (name, Some(to))));
         }
@@ -93,7 +147,7 @@ impl Sandboxes {
                 self.tables.remove(&ns);
                 continue;
             };
-            let make = || of_sandbox(to, &self.brought);
+            let make = || of_sandbox(to, &self.elements);
             let tables = match to.interfaces.is_empty() {
                 true => self.alike.entry(to.networks.clone()).or_insert_with(make).clone(),
                 false => make(),
@@ -104,28 +158,26 @@ impl Sandboxes {
     }
 }
 
-fn brought(inputs: &Inputs, sites: &[Site<'_>], balanced: &Balanced, vips: &Vips) -> Brought {
-    let within = Within::new(&inputs.state, &inputs.peers, &inputs.local);
-    let (nodes, ports) = (within.nodes(), within.ports());
-    let brings = |network: NetworkId| {
-        let services = balanced.get(&network)?;
-        let ports = ports.get(&network).into_iter().flatten();
+fn network_elements(
+    table: &ServiceTable,
+    sites: &[Site<'_>],
+    lowered: &LoweredServices,
+) -> NetworkElements {
+    let of = |network: NetworkId| {
+        let services = lowered.0.get(&network)?;
+        let ports = table.cluster_ports.get(&network).into_iter().flatten();
         let ports: Vec<_> =
-            ports.filter_map(|(id, at)| Some((services.get(id)?, at.clone()))).collect();
-        let mut parts = vips.on(network);
-        parts.push(Arc::new(loadbalancer::published_ports(&ports, &nodes)));
+            ports.filter_map(|(id, at)| Some((&services.get(id)?.balancer, at.clone()))).collect();
+        let mut parts = lowered.vips(network);
+        parts.push(Arc::new(loadbalancer::published_ports(&ports, &table.nodes)));
         Some((network, parts))
     };
-    sites
-        .iter()
-        .filter(|site| site.need.endpoint)
-        .filter_map(|site| brings(site.network.id))
-        .collect()
+    sites.iter().filter(|site| site.need.endpoint).filter_map(|site| of(site.network.id)).collect()
 }
 
-fn of_sandbox(to: &Attached, brought: &Brought) -> overlay::Tables {
+fn of_sandbox(to: &Attached, elements: &NetworkElements) -> overlay::Tables {
     let shared: Vec<_> =
-        to.networks.iter().filter_map(|id| brought.get(id)).flatten().cloned().collect();
+        to.networks.iter().filter_map(|id| elements.get(id)).flatten().cloned().collect();
     let is_balanced = !shared.is_empty() || !to.interfaces.is_empty();
     let balance = || loadbalancer::sandbox(&to.interfaces);
     let mut rules = Rules { shared, ..is_balanced.then(balance).unwrap_or_default() };
@@ -133,24 +185,25 @@ fn of_sandbox(to: &Attached, brought: &Brought) -> overlay::Tables {
     Arc::new(BTreeMap::from([(Family::Inet, rules)]))
 }
 
-/// What carries published ports: the tables of networks through which some node publishes one, and this host's, if it publishes any itself.
-pub(super) fn mesh(
-    state: &ClusterState,
-    local: &LocalNode,
+/// The routing mesh: a table for each network through which some node publishes a port, and one for the host if it publishes any.
+fn mesh(
+    table: &ServiceTable,
+    Inputs { state, local, .. }: &Inputs,
     sites: &[Site<'_>],
     networks: &BTreeMap<u32, NetworkIntent>,
-    balanced: &Balanced,
-    vips: &Vips,
-    own: &BTreeMap<NetworkId, Vec<Service>>,
+    lowered: &LoweredServices,
 ) -> Tables {
+    let lower_all = |of: &BTreeMap<_, Arc<Service>>| of.values().map(|s| lower(s)).collect();
+    let endpoints: BTreeMap<NetworkId, Vec<_>> =
+        table.endpoints.iter().map(|(network, of)| (*network, lower_all(of))).collect();
     let mut tables = Tables::new();
     let mut published = Vec::new();
     for site in sites.iter().filter(|site| site.meshed) {
         let vni = site.network.body.vni;
         let Some(intent) = networks.get(&vni) else { continue };
-        let services = balanced.get(&site.network.id).into_iter().flat_map(BTreeMap::values);
-        let own = own.get(&site.network.id).into_iter().flatten();
-        let services: Vec<&Service> = services.chain(own).collect();
+        let services = lowered.on(site.network.id).map(|service| &service.balancer);
+        let own = endpoints.get(&site.network.id).into_iter().flatten();
+        let services: Vec<_> = services.chain(own).collect();
         let publishing = services.iter().copied().filter(|service| !service.ports.is_empty());
         let network = Network {
             services: services.clone(),
@@ -161,7 +214,7 @@ pub(super) fn mesh(
         let both = [
             (
                 Family::Inet,
-                Rules { shared: vips.on(site.network.id), ..loadbalancer::network(&network) },
+                Rules { shared: lowered.vips(site.network.id), ..loadbalancer::network(&network) },
             ),
             (Family::Bridge, loadbalancer::bridge(&network)),
         ];
@@ -197,8 +250,8 @@ fn own_addresses(local: &LocalNode) -> impl Iterator<Item = IpAddr> {
     [local.underlay].into_iter().chain(link.into_iter().flatten().copied())
 }
 
-/// Leads questions at the name server's address to ours, before an engine's chain at -100 takes them to its own: the first chain that sets up a
-/// translation wins. Those that our name server asks the engine's are left to that chain.
+/// Redirects DNS queries to overlayd's resolver. It runs before the engine's chain at priority -100, because the first chain that
+/// sets up NAT wins. Queries from overlayd's resolver to the engine's resolver are left to that chain.
 fn names() -> overlay::Chain {
     let (at, asker, ours) = (keeper::ADDRESS, keeper::ASKER, keeper::LISTENS);
     let (ip, port) = (at.ip(), at.port());

@@ -1,160 +1,203 @@
-//! Services inside networks: who gets new flows from here, and their names.
+//! The typed service table: the frontends (VIPs and published ports) and backends of every service on this host's networks.
+//!
+//! The table says where new connections from this host go, and why a backend gets none. It knows nothing about nftables: the
+//! nftables rules and the DNS records of services are both derived from it.
+//!
+//! The decision has two steps. [`Backend::ineligible`] judges one backend in isolation. [`Service::backend_states`] then selects
+//! among the backends of one frontend, because the address family, the publish mode and the other backends matter too.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+mod build;
+mod eligibility;
+mod records;
 
-use dns::Zone;
-use gossip::service::{self, EndpointMode, Ineligible};
-use gossip::{ClusterState, EndpointId, NetworkId, ServiceId};
-use loadbalancer::{Backend, Service};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
-use super::published::Published;
-use super::{Inputs, Site};
-use crate::addresses::{ClaimState, Rings, vips_on};
-use crate::ports::Publisher;
+use gossip::{EndpointId, Family, NetworkId, NodeId, ServiceId};
 
-/// The services of each network of this host.
-pub(super) type Balanced = BTreeMap<NetworkId, BTreeMap<ServiceId, Service>>;
+pub use eligibility::Ineligible;
+pub use loadbalancer::{Affinity, EndpointMode, Node, PublishMode, Published};
+pub(crate) use records::add_records;
+pub use records::names_of;
 
-/// Every service of this host's networks, with its backends as seen from here.
-pub(super) fn balanced(
-    inputs: &Inputs,
-    rings: &Rings<'_>,
-    sites: &[Site<'_>],
-    published: &Published,
-    counts: impl Fn(&EndpointId) -> bool,
-) -> Balanced {
-    let state = &inputs.state;
-    let held: Vec<_> = sites.iter().map(|site| vips_on(state, rings, site.network)).collect();
-    let mut balanced = Balanced::new();
-    for service in state.services.values() {
-        for (site, held) in sites.iter().zip(&held) {
-            let Some(on) = service.body.networks.get(&site.network.id) else { continue };
-            let mode = match service.body.spec.mode {
-                EndpointMode::Vip => {
-                    let counts = |vip: &IpAddr| {
-                        held.get(&(service.id, *vip)).is_some_and(ClaimState::counts)
-                    };
-                    loadbalancer::EndpointMode::Vip(on.vips().filter(counts).collect())
-                }
-                EndpointMode::Dnsrr => loadbalancer::EndpointMode::DnsRoundRobin,
-            };
-            let seen = Service {
-                name: service.id.to_string(),
-                mode,
-                affinity: service.body.spec.affinity,
-                local_first: service.body.spec.local_first,
-                backends: backends(inputs, service, site.network.id, &counts),
-                ports: published.of(Publisher::Service(service.id), site.network.id).to_vec(),
-            };
-            balanced.entry(site.network.id).or_default().insert(service.id, seen);
-        }
-    }
-    balanced
+/// The services of this host's networks, as seen from this host.
+///
+/// An entry that did not change shares its `Arc` with the previous table, so readers can find changes with `Arc::ptr_eq`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServiceTable {
+    /// The services on each network. A network without services has no entry.
+    pub services: BTreeMap<NetworkId, BTreeMap<ServiceId, Arc<Service>>>,
+    /// Local endpoints that publish ports themselves. Each is a service without a VIP whose only backend is the endpoint.
+    ///
+    /// Other nodes and the sandbox rules ignore these, because endpoints are more numerous and change more often than services.
+    pub endpoints: BTreeMap<NetworkId, BTreeMap<EndpointId, Arc<Service>>>,
+    /// The ports that any node publishes through each network with a local endpoint, in order of claim. Local sandboxes connect
+    /// straight to the backends of these ports, bypassing the node that they addressed.
+    pub cluster_ports: BTreeMap<NetworkId, Vec<(ServiceId, Published)>>,
+    /// The node addresses at which `cluster_ports` are published. Empty if there are no such ports.
+    pub nodes: Vec<Node>,
 }
 
-/// Puts the services of one network among its names, where they go before endpoints.
-pub(super) fn name(
-    state: &ClusterState,
-    network: NetworkId,
-    services: &BTreeMap<ServiceId, Service>,
-    zone: &mut Zone,
-) {
-    let (mut own, mut aliases) = (BTreeMap::new(), BTreeMap::<String, Vec<IpAddr>>::new());
-    for (id, balanced) in services {
-        let Some(service) = state.services.get(id) else { continue };
-        let backends = eligible(balanced);
-        let addresses = match &balanced.mode {
-            loadbalancer::EndpointMode::Vip(vips) => {
-                // clients that try one address alone get one that somebody can answer at
-                let all = || balanced.backends.values();
-                let has = |v4| all().any(|b| if v4 { b.v4.is_some() } else { b.v6.is_some() });
-                let is_of_use = |vip: &&IpAddr| all().len() == 0 || has(vip.is_ipv4());
-                vips.iter().filter(is_of_use).copied().collect()
-            }
-            loadbalancer::EndpointMode::DnsRoundRobin => backends.clone(),
+/// One service on one network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Service {
+    /// The id of the service or endpoint, as text. It seeds the slot assignment, so it is the same on every node.
+    pub key: String,
+    /// The VIPs that the service validly holds, or DNS round robin.
+    pub mode: EndpointMode,
+    /// The ports that this host publishes for the service through this network.
+    pub ports: Vec<Published>,
+    /// Session affinity.
+    pub affinity: Affinity,
+    /// Whether backends on this host are preferred while any is eligible.
+    pub local_first: bool,
+    /// All backends, eligible or not, by endpoint id or external address as text. The key is hashed to assign slots.
+    pub backends: BTreeMap<String, Backend>,
+}
+
+/// An address or port that clients connect to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Frontend<'a> {
+    /// A virtual IP, for all protocols and ports.
+    Vip(IpAddr),
+    /// A port published on this host, in one address family.
+    Port(&'a Published, Family),
+}
+
+/// An endpoint or external address behind a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Backend {
+    /// The endpoint and its node. `None` for a backend outside the cluster.
+    pub endpoint: Option<(EndpointId, NodeId)>,
+    /// The IPv4 address.
+    pub v4: Option<Ipv4Addr>,
+    /// The IPv6 address.
+    pub v6: Option<Ipv6Addr>,
+    /// The weight, relative to the other backends.
+    pub weight: u16,
+    /// Whether the backend runs on this host.
+    pub local: bool,
+    /// Why the backend should get no new connections, whatever the frontend. `None` if it is eligible.
+    pub ineligible: Option<Ineligible>,
+}
+
+/// Whether a backend gets new connections through one frontend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackendState {
+    /// It gets new connections.
+    Active,
+    /// It is unreachable but gets new connections, because no eligible backend is reachable. The fault is then more likely in
+    /// this host or in the probe.
+    LastResort(Ineligible),
+    /// It gets no new connections, for a reason of its own.
+    Ineligible(Ineligible),
+    /// It gets no new connections, because it has no address in the frontend's family.
+    WrongFamily,
+    /// It gets no new connections, because the port is published in host mode and the backend runs on another node.
+    OtherNode,
+    /// It gets no new connections, because the service has `local_first` and a local backend is eligible.
+    LocalPreferred,
+}
+
+impl Service {
+    /// The VIPs, then the ports published on this host.
+    ///
+    /// A port appears once for each family that it is published in. It accepts traffic only while [`Published::held`] is true.
+    pub fn frontends(&self) -> impl Iterator<Item = Frontend<'_>> {
+        let vips = match &self.mode {
+            EndpointMode::Vip(vips) => vips.as_slice(),
+            EndpointMode::DnsRoundRobin => &[],
         };
-        if let Some(on) = service.body.networks.get(&network) {
-            for alias in &on.aliases {
-                aliases.entry(alias.to_lowercase()).or_default().extend(&addresses);
-            }
-        }
-        let names = names_of(service, network);
-        if let (Some(name), loadbalancer::EndpointMode::Vip(vips)) = (names.first(), &balanced.mode)
-        {
-            zone.pointers.extend(vips.iter().map(|vip| (*vip, name.clone())));
-        }
-        for name in names {
-            own.insert(format!("tasks.{name}"), backends.clone());
-            own.insert(name, addresses.clone());
-        }
+        let ports = self.ports.iter().flat_map(|port| {
+            let families = [Family::V4, Family::V6].into_iter();
+            families
+                .filter(|family| port.host_ip.is_none_or(|ip| family_of(ip) == *family))
+                .map(move |family| Frontend::Port(port, family))
+        });
+        vips.iter().copied().map(Frontend::Vip).chain(ports)
     }
-    zone.names.extend(aliases);
-    zone.names.extend(own);
-}
 
-/// The names that a service holds on a network, lower case: its own, and that of its project with it. None if another service holds
-/// the first: then it works by its addresses.
-pub fn names_of(service: &service::Service, network: NetworkId) -> Vec<String> {
-    if service.names.get(&network).is_none_or(|claimed| claimed.conflict.is_some()) {
-        return Vec::new();
-    }
-    let spec = &service.body.spec;
-    let full = service.conflict.is_none().then(|| spec.full_name());
-    [spec.name.clone()].into_iter().chain(full).map(|name| name.to_lowercase()).collect()
-}
-
-fn backends(
-    Inputs { state, unreachable, local, .. }: &Inputs,
-    service: &service::Service,
-    network: NetworkId,
-    counts: impl Fn(&EndpointId) -> bool,
-) -> BTreeMap<String, Backend> {
-    let mut backends = BTreeMap::new();
-    for backend in state.backends_of(service) {
-        let endpoint = backend.endpoint;
-        let here = endpoint.body.network == network;
-        if !here
-            || !counts(&endpoint.body.id)
-            || backend.ineligible == Some(Ineligible::NodeNotAllowed)
-        {
-            continue;
-        }
-        let draining =
-            matches!(backend.ineligible, Some(Ineligible::Draining | Ineligible::NodeDraining));
-        let seen = Backend {
-            v4: endpoint.body.ipv4,
-            v6: endpoint.body.ipv6,
-            weight: backend.weight,
-            local: endpoint.node == local.id,
-            healthy: backend.ineligible.is_none() || draining,
-            reachable: !unreachable.has(endpoint),
-            draining,
+    /// The state of every backend for one frontend, by the keys of [`Service::backends`].
+    pub fn backend_states(&self, frontend: Frontend<'_>) -> BTreeMap<&str, BackendState> {
+        let selected = self.select(|backend| frontend.excludes(backend).is_none());
+        let selected: BTreeSet<&str> = selected.into_iter().map(|(key, _)| key).collect();
+        let state = |key: &str, backend: &Backend| match backend.ineligible {
+            None if selected.contains(key) => BackendState::Active,
+            Some(reason) if selected.contains(key) => BackendState::LastResort(reason),
+            Some(reason) => BackendState::Ineligible(reason),
+            None => frontend.excludes(backend).unwrap_or(BackendState::LocalPreferred),
         };
-        backends.insert(endpoint.body.id.to_string(), seen);
+        self.backends.iter().map(|(key, backend)| (key.as_str(), state(key, backend))).collect()
     }
-    for (_, address, wrong) in unreachable.outside(service) {
-        let seen = Backend {
-            v4: if let IpAddr::V4(v4) = address { Some(v4) } else { None },
-            v6: if let IpAddr::V6(v6) = address { Some(v6) } else { None },
-            weight: 1,
-            local: false,
-            healthy: wrong.is_none(),
-            reachable: true,
-            draining: false,
-        };
-        // several of its ports may be asked for
-        let known = backends.entry(address.to_string()).or_insert_with(|| seen.clone());
-        known.healthy |= seen.healthy;
+
+    /// The backends that get new connections, regardless of the frontend. DNS returns these.
+    pub fn selected(&self) -> Vec<(&str, &Backend)> {
+        self.select(|_| true)
     }
-    backends
+
+    fn select(&self, filter: impl Fn(&Backend) -> bool) -> Vec<(&str, &Backend)> {
+        let backends = self.backends.iter().filter(|(_, backend)| filter(backend));
+        let candidates = backends
+            .filter_map(|(key, backend)| Some(((key.as_str(), backend), backend.candidate()?)));
+        loadbalancer::select(candidates, self.local_first).into_iter().map(|(of, _)| of).collect()
+    }
 }
 
-/// Addresses of the backends that get new flows from here.
-fn eligible(service: &Service) -> Vec<IpAddr> {
-    let eligible = service.eligible().into_iter();
-    let backends = eligible.filter_map(|key| service.backends.get(key));
-    backends
-        .flat_map(|b| b.v4.map(IpAddr::from).into_iter().chain(b.v6.map(IpAddr::from)))
-        .collect()
+impl Frontend<'_> {
+    /// The address family.
+    pub fn family(self) -> Family {
+        match self {
+            Self::Vip(address) => family_of(address),
+            Self::Port(_, family) => family,
+        }
+    }
+
+    /// The state of a backend that this frontend can never use.
+    fn excludes(self, backend: &Backend) -> Option<BackendState> {
+        if !backend.addresses().any(|address| family_of(address) == self.family()) {
+            return Some(BackendState::WrongFamily);
+        }
+        let host_mode = matches!(self, Self::Port(port, _) if port.mode == PublishMode::Host);
+        (host_mode && !backend.local).then_some(BackendState::OtherNode)
+    }
+}
+
+impl Backend {
+    /// The backend's addresses, IPv4 first.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        self.v4.map(IpAddr::from).into_iter().chain(self.v6.map(IpAddr::from))
+    }
+
+    /// The backend as input for selection. `None` if it must not influence the service at all, not even its number of slots.
+    pub(crate) fn candidate(&self) -> Option<loadbalancer::Backend> {
+        let (mut healthy, mut reachable, mut draining) = (true, true, false);
+        match self.ineligible {
+            None => {}
+            Some(Ineligible::NodeNotAllowed | Ineligible::InvalidAddress(_)) => return None,
+            Some(Ineligible::Draining | Ineligible::NodeDraining) => draining = true,
+            Some(Ineligible::Unreachable | Ineligible::Exited) => reachable = false,
+            Some(
+                Ineligible::NoWeight
+                | Ineligible::CheckNotAllowed
+                | Ineligible::Standby { .. }
+                | Ineligible::ExternalReplica
+                | Ineligible::Starting
+                | Ineligible::Unhealthy,
+            ) => healthy = false,
+        }
+        let Self { v4, v6, weight, local, .. } = *self;
+        Some(loadbalancer::Backend { v4, v6, weight, local, healthy, reachable, draining })
+    }
+}
+
+impl BackendState {
+    /// Whether the backend gets new connections.
+    pub fn gets_connections(self) -> bool {
+        matches!(self, Self::Active | Self::LastResort(_))
+    }
+}
+
+fn family_of(address: IpAddr) -> Family {
+    if address.is_ipv4() { Family::V4 } else { Family::V6 }
 }

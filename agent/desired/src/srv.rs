@@ -3,30 +3,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use dns::{Served, ServedPorts, Target, Zone};
 use gossip::service::ServiceSpec;
-use gossip::{ClusterState, EndpointId, NetworkId, ServiceId};
-use loadbalancer::{EndpointMode, Service};
+use gossip::{ClusterState, NetworkId, ServiceId};
 
-use super::services::names_of;
+use super::services::{EndpointMode, Service, names_of};
 
 /// Adds to a zone, whose names are complete, what SRV answers.
 pub(super) fn serve(
     state: &ClusterState,
     network: NetworkId,
-    services: &BTreeMap<ServiceId, Service>,
+    services: &BTreeMap<ServiceId, Arc<Service>>,
     zone: &mut Zone,
 ) {
-    for (id, balanced) in services {
+    for (id, entry) in services {
         let Some(service) = state.services.get(id) else { continue };
         let names = names_of(service, network);
         let ports = ports(&service.body.spec);
         let Some(name) = names.first().filter(|_| !ports.is_empty()) else { continue };
-        let targets = match balanced.mode {
+        let targets = match entry.mode {
             // with one target there is nothing to weigh
             EndpointMode::Vip(_) => vec![Target { name: name.clone(), weight: 0 }],
-            EndpointMode::DnsRoundRobin => backends(state, balanced, zone),
+            EndpointMode::DnsRoundRobin => backends(state, entry, zone),
         };
         let served = Served { ports, targets };
         zone.services.extend(names.into_iter().map(|name| (name, served.clone())));
@@ -54,9 +54,9 @@ fn ports(spec: &ServiceSpec) -> Vec<ServedPorts> {
 /// its id.
 fn backends(state: &ClusterState, service: &Service, zone: &mut Zone) -> Vec<Target> {
     let mut targets = Vec::new();
-    for key in service.eligible() {
-        let endpoint = key.parse().ok().and_then(|id: EndpointId| state.endpoints.get(&id));
-        let Some((endpoint, backend)) = endpoint.zip(service.backends.get(key)) else { continue };
+    for (key, backend) in service.selected() {
+        let endpoint = backend.endpoint.and_then(|(id, _)| state.endpoints.get(&id));
+        let Some(endpoint) = endpoint else { continue };
         let addresses: Vec<IpAddr> = endpoint.body.addresses().collect();
         let own = endpoint.body.name.as_deref().filter(|_| endpoint.conflict.is_none());
         let own = own.map(str::to_lowercase).filter(|own| zone.names.get(own) == Some(&addresses));
@@ -71,10 +71,11 @@ fn backends(state: &ClusterState, service: &Service, zone: &mut Zone) -> Vec<Tar
 
 #[cfg(test)]
 mod tests {
+    use gossip::EndpointId;
     use gossip::service::{Claimed, Exposed, Protocol, PublishedPort};
-    use loadbalancer::{Affinity, Backend};
 
     use super::*;
+    use crate::services::{Affinity, Backend};
     use crate::testing::Cluster;
 
     /// A network with three endpoints: `w1`, `web` whose name a service takes, and one without a name.
@@ -123,24 +124,23 @@ mod tests {
                 v6: None,
                 weight: n as u16 + 1,
                 local: true,
-                healthy: true,
-                reachable: true,
-                draining: false,
+                endpoint: Some((self.endpoints[n], self.cluster.node(0))),
+                ineligible: None,
             };
             let backends = self.endpoints.iter().enumerate();
-            let balanced = Service {
-                name: id.to_string(),
+            let entry = Service {
+                key: id.to_string(),
                 mode,
                 affinity: Affinity::None,
                 local_first: false,
                 backends: backends.map(|(n, id)| (id.to_string(), backend(n))).collect(),
                 ports: Vec::new(),
             };
-            (id, balanced)
+            (id, entry)
         }
 
         fn serve(&mut self, service: (ServiceId, Service)) {
-            let services = BTreeMap::from([service]);
+            let services = BTreeMap::from([(service.0, Arc::new(service.1))]);
             serve(&self.cluster.state, self.network, &services, &mut self.zone);
         }
     }

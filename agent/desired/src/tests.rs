@@ -4,6 +4,7 @@ mod changes;
 mod mesh;
 mod outside;
 mod policies;
+mod services;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use super::*;
 use crate::local::{Kept, LocalEndpoint};
 use crate::macs;
 use crate::testing::{Cluster, Edit};
+use gossip::service::{EndpointHealth, Health};
 use gossip::{MacAddr, NetworkId};
 
 /// Host 0 and its cluster; every other host's address is proved.
@@ -68,6 +70,12 @@ impl Scene {
 
     fn kept(&mut self) -> &mut Kept {
         Arc::make_mut(&mut self.local.kept)
+    }
+
+    fn set_health(&mut self, endpoint: EndpointId, health: Health, draining: bool) {
+        let output = "exit 1".into();
+        let record = EndpointHealth { endpoint, health, draining, since_unix_ms: 1, output };
+        self.cluster.state.health.insert(endpoint, record);
     }
 
     fn inputs(&self) -> Inputs {

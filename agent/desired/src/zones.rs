@@ -9,7 +9,7 @@ use dns::{SandboxView, Upstreams, Zone, Zones};
 use gossip::{ClusterState, Endpoint, Network, NetworkId};
 use imbl::OrdMap;
 
-use super::services::{self, Balanced};
+use super::services::{self, ServiceTable};
 use super::site::{Placed, Site, by_sandbox};
 use super::{Inputs, srv, uplink};
 use crate::local::LocalNode;
@@ -18,12 +18,12 @@ use crate::local::LocalNode;
 pub(super) fn with_services<'a>(
     Inputs { state, local, .. }: &Inputs,
     of_endpoints: impl Iterator<Item = (NetworkId, &'a Zone)>,
-    balanced: &Balanced,
+    table: &ServiceTable,
 ) -> Zones {
     let zone = |(network, zone): (NetworkId, &Zone)| {
         let mut zone = zone.clone();
-        if let Some(services) = balanced.get(&network) {
-            services::name(state, network, services, &mut zone);
+        if let Some(services) = table.services.get(&network) {
+            services::add_records(state, network, services, &mut zone);
             srv::serve(state, network, services, &mut zone);
         }
         (network.to_string(), zone)

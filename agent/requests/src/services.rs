@@ -111,17 +111,9 @@ impl<'a> View<'a> {
     fn backend(&self, service: &Known, selected: &Selected<'_>) -> Backend {
         let endpoint = selected.endpoint;
         let id = endpoint.body.id;
-        let standing = self.claims.get(&id).unwrap_or(&ClaimState::Unaddressed);
-        let unaddressed = (!standing.counts()).then(|| standing.reason(self.state)).flatten();
-        let out_of_reach = || {
-            let why = match self.unreachable.ended.contains(&id) {
-                true => "it has ended, and its node's agent is dead",
-                false => "this node cannot reach its node",
-            };
-            self.unreachable.has(endpoint).then(|| why.to_owned())
-        };
-        let reason = selected.ineligible.map(|why| why.to_string());
-        let reason = reason.or(unaddressed).or_else(out_of_reach);
+        let claim = self.claims.get(&id).copied().unwrap_or(ClaimState::Unaddressed);
+        let reason = desired::services::Ineligible::of(selected, claim, self.unreachable);
+        let reason = reason.map(|reason| reason.describe(self.state, id));
         let network = self.state.networks.get(&endpoint.body.network);
         Backend {
             id: id.to_string(),
@@ -325,6 +317,31 @@ mod tests {
                 ("conflicted".into(), detail, vec!["*:80->8080/tcp not a".into()]),
             ]
         );
+    }
+
+    #[test]
+    fn backend_reasons_match_the_service_table() {
+        let (mut cluster, app, [a, _]) = two(PublishMode::Ingress);
+        cluster.deed(0, 1, app, (100, 127));
+        serve(&mut cluster, 0, app, "a", "10.0.0.2");
+        serve(&mut cluster, 1, app, "a", "10.0.0.100");
+        serve(&mut cluster, 1, app, "a", "10.0.0.3");
+        let unreachable = Unreachable { nodes: [cluster.node(1)].into(), ..Unreachable::default() };
+        let shown = backends(&cluster.state, &unreachable, "a").expect("the service exists");
+        let mut inputs = cluster.inputs(cluster.local_node());
+        inputs.unreachable = unreachable.into();
+        let table = desired::Memory::default().compute(&inputs).services;
+        let reasons: BTreeSet<_> = shown.iter().map(|backend| &backend.reason).collect();
+        assert_eq!(reasons.len(), 3, "{reasons:?}");
+        for backend in &shown {
+            let entry = &table.services[&app][&a].backends[&backend.id];
+            let (id, _) = entry.endpoint.expect("an endpoint");
+            assert_eq!(
+                backend.reason,
+                entry.ineligible.map(|why| why.describe(&cluster.state, id))
+            );
+            assert_eq!(backend.ready, entry.ineligible.is_none());
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! What is computed with the memory of the last time is what is computed from scratch, and what a change does not concern is not made again.
 
-use gossip::service::PublishedPort;
+use gossip::service::{Claimed, EndpointMode, PublishMode, PublishedPort};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -24,6 +24,8 @@ fn scene() -> (Scene, [NetworkId; 3]) {
     });
     let web = scene.cluster.service(0, networks[0], "web", "10.0.0.2");
     scene.cluster.publish(web, vec![PublishedPort::new(8080, 80)]);
+    let service = scene.cluster.state.services.get_mut(&web).expect("just made");
+    service.names.insert(networks[0], Claimed { at: service.claimed, conflict: None });
     (scene, networks)
 }
 
@@ -44,7 +46,7 @@ fn act(
     };
     drop(ids);
     let (far, yes) = (scene.cluster.node(1), b % 2 == 0);
-    match what % 32 {
+    match what % 44 {
         0..6 => _ = scene.here(networks[on], name, &address(2)),
         6..10 => _ = scene.cluster.endpoint(1, networks[on], name, &address(127)),
         10..13 => _ = scene.cluster.state.endpoints.remove(&id),
@@ -70,6 +72,26 @@ fn act(
         29 => _ = scene.cluster.service(0, networks[on], name, &address(2)),
         30 if yes => _ = scene.cluster.deed(0, 1, networks[on], (127, 127)),
         30 => scene.local.underlay_mtu = 1300 + u32::from(c),
+        32..35 => {
+            let health = [Health::Healthy, Health::Starting, Health::Unhealthy][usize::from(c % 3)];
+            scene.set_health(id, health, b % 4 == 0);
+        }
+        35..39 => scene.body(id).service = Some("web".into()),
+        39 => unreachable.ended = yes.then_some(id).into_iter().collect(),
+        40 => scene.cluster.state.drained = yes.then_some(far).into_iter().collect(),
+        41..44 => {
+            let web = scene.cluster.state.services.values_mut().next().expect("the first service");
+            let spec = &mut web.body.spec;
+            match c % 5 {
+                0 => spec.local_first = yes,
+                1 => spec.one_replica = yes,
+                2 => spec.mode = if yes { EndpointMode::Dnsrr } else { EndpointMode::Vip },
+                3 => {
+                    spec.ports[0].mode = if yes { PublishMode::Host } else { PublishMode::Ingress }
+                }
+                _ => web.body.nodes = yes.then_some(far).into_iter().collect(),
+            }
+        }
         _ if yes => {
             let node = scene.cluster.node(usize::from(a % 2));
             scene.cluster.state.nodes.entry(node).and_modify(|node| node.participations.clear());
@@ -88,7 +110,9 @@ proptest! {
         for acts in rounds {
             acts.into_iter().for_each(|one| act(&mut scene, &networks, &mut unreachable, one));
             let inputs = Inputs { unreachable: Arc::new(unreachable.clone()), ..scene.inputs() };
-            prop_assert_eq!(memory.compute(&inputs), Memory::default().compute(&inputs));
+            let desired = memory.compute(&inputs);
+            prop_assert_eq!(&desired, &Memory::default().compute(&inputs));
+            super::services::assert_rules_match_table(&scene, &desired);
             prop_assert_eq!(names.compute(&inputs), AllNames::default().compute(&inputs));
         }
     }

@@ -43,7 +43,7 @@ impl Scene {
 }
 
 /// The elements of a set in one of a namespace's tables.
-fn elements(desired: &Desired, ns: NetnsKey, set: &str) -> Vec<String> {
+pub(super) fn elements(desired: &Desired, ns: NetnsKey, set: &str) -> Vec<String> {
     let none = Rules::default();
     let rules = desired.intent.rules.get(&ns).and_then(|tables| tables.get(&Family::Inet));
     let rules = rules.unwrap_or(&none);

@@ -1,0 +1,157 @@
+//! Builds the service table from the cluster state and from what this host can reach.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, service};
+use imbl::OrdMap;
+
+use super::{Affinity, Backend, EndpointMode, Ineligible, Service, ServiceTable};
+use crate::Inputs;
+use crate::addresses::{ClaimState, Rings, vips_on};
+use crate::ports::Publisher;
+use crate::published::{Published, Within};
+use crate::site::Site;
+
+/// The endpoints whose address claims are not valid.
+type InvalidClaims = OrdMap<EndpointId, ClaimState>;
+
+/// Table entries by network and id.
+type Entries<Id> = BTreeMap<NetworkId, BTreeMap<Id, Arc<Service>>>;
+
+impl ServiceTable {
+    /// The table for the networks in `sites`. Entries that equal those of `self` are shared with it.
+    pub(crate) fn next(
+        &self,
+        inputs: &Inputs,
+        rings: &Rings<'_>,
+        sites: &[Site<'_>],
+        published: &Published,
+        invalid: &InvalidClaims,
+    ) -> Self {
+        let state = &inputs.state;
+        let mut table = Self::default();
+        let claims: Vec<_> = sites.iter().map(|site| vips_on(state, rings, site.network)).collect();
+        for service in state.services.values() {
+            for (site, claims) in sites.iter().zip(&claims) {
+                let (network, spec) = (site.network.id, &service.body.spec);
+                let Some(on) = service.body.networks.get(&network) else { continue };
+                let is_valid =
+                    |vip: &IpAddr| claims.get(&(service.id, *vip)).is_some_and(ClaimState::counts);
+                let entry = Service {
+                    key: service.id.to_string(),
+                    mode: match spec.mode {
+                        service::EndpointMode::Vip => {
+                            EndpointMode::Vip(on.vips().filter(is_valid).collect())
+                        }
+                        service::EndpointMode::Dnsrr => EndpointMode::DnsRoundRobin,
+                    },
+                    ports: published.of(Publisher::Service(service.id), network).to_vec(),
+                    affinity: spec.affinity,
+                    local_first: spec.local_first,
+                    backends: backends(inputs, service, network, invalid),
+                };
+                insert(&mut table.services, &self.services, network, service.id, entry);
+            }
+        }
+        for (id, network, ports) in published.endpoints() {
+            if let Some(endpoint) = state.endpoints.get(&id).filter(|_| !invalid.contains_key(&id))
+            {
+                let entry = of_endpoint(state, endpoint, ports);
+                insert(&mut table.endpoints, &self.endpoints, network, id, entry);
+            }
+        }
+        table.add_cluster_ports(inputs, sites);
+        table
+    }
+
+    fn add_cluster_ports(&mut self, inputs: &Inputs, sites: &[Site<'_>]) {
+        let with_sandboxes = || sites.iter().filter(|site| site.need.endpoint);
+        if with_sandboxes().next().is_none() {
+            return;
+        }
+        let cluster = Within::new(&inputs.state, &inputs.peers, &inputs.local);
+        let mut ports = cluster.ports();
+        self.cluster_ports =
+            with_sandboxes().filter_map(|site| ports.remove_entry(&site.network.id)).collect();
+        if !self.cluster_ports.is_empty() {
+            self.nodes = cluster.nodes();
+        }
+    }
+}
+
+/// Inserts an entry, reusing the previous allocation if nothing changed.
+fn insert<Id: Ord>(
+    entries: &mut Entries<Id>,
+    previous: &Entries<Id>,
+    network: NetworkId,
+    id: Id,
+    entry: Service,
+) {
+    let previous = previous.get(&network).and_then(|entries| entries.get(&id));
+    let entry = previous.filter(|old| ***old == entry).cloned().unwrap_or_else(|| Arc::new(entry));
+    entries.entry(network).or_default().insert(id, entry);
+}
+
+fn backends(
+    Inputs { state, unreachable, local, .. }: &Inputs,
+    service: &service::Service,
+    network: NetworkId,
+    invalid: &InvalidClaims,
+) -> BTreeMap<String, Backend> {
+    let mut backends = BTreeMap::new();
+    for selected in state.backends_of(service) {
+        let Endpoint { node, body, .. } = selected.endpoint;
+        if body.network != network {
+            continue;
+        }
+        let claim = invalid.get(&body.id).copied().unwrap_or(ClaimState::Held);
+        let backend = Backend {
+            endpoint: Some((body.id, *node)),
+            v4: body.ipv4,
+            v6: body.ipv6,
+            weight: selected.weight,
+            local: *node == local.id,
+            ineligible: Ineligible::of(&selected, claim, unreachable),
+        };
+        backends.insert(body.id.to_string(), backend);
+    }
+    for (_, address, failure) in unreachable.outside(service) {
+        let backend = backends.entry(address.to_string()).or_insert(Backend {
+            endpoint: None,
+            v4: if let IpAddr::V4(v4) = address { Some(v4) } else { None },
+            v6: if let IpAddr::V6(v6) = address { Some(v6) } else { None },
+            weight: 1,
+            local: false,
+            ineligible: Some(Ineligible::Unhealthy),
+        });
+        // The service may list an address with several ports. It is healthy if any of them responds.
+        if failure.is_none() {
+            backend.ineligible = None;
+        }
+    }
+    backends
+}
+
+/// The entry for a local endpoint that publishes ports itself. Health checks do not apply to it.
+fn of_endpoint(state: &ClusterState, endpoint: &Endpoint, ports: &[super::Published]) -> Service {
+    let Endpoint { node, body, .. } = endpoint;
+    let node_draining = state.drained.contains(node).then_some(Ineligible::NodeDraining);
+    let backend = Backend {
+        endpoint: Some((body.id, *node)),
+        v4: body.ipv4,
+        v6: body.ipv6,
+        weight: 1,
+        local: true,
+        ineligible: node_draining.or(state.is_draining(body.id).then_some(Ineligible::Draining)),
+    };
+    Service {
+        key: body.id.to_string(),
+        mode: EndpointMode::DnsRoundRobin,
+        ports: ports.to_vec(),
+        affinity: Affinity::None,
+        local_first: false,
+        backends: BTreeMap::from([(body.id.to_string(), backend)]),
+    }
+}

@@ -1,0 +1,65 @@
+//! DNS address and pointer records for services.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use dns::Zone;
+use gossip::{ClusterState, NetworkId, ServiceId, service};
+
+use super::{EndpointMode, Service};
+
+/// Adds the address and pointer records of a network's services to its zone. Service names override endpoint names.
+pub(crate) fn add_records(
+    state: &ClusterState,
+    network: NetworkId,
+    services: &BTreeMap<ServiceId, Arc<Service>>,
+    zone: &mut Zone,
+) {
+    let (mut own, mut aliases) = (BTreeMap::new(), BTreeMap::<String, Vec<IpAddr>>::new());
+    for (id, entry) in services {
+        let Some(service) = state.services.get(id) else { continue };
+        let backends = eligible(entry);
+        let addresses = match &entry.mode {
+            EndpointMode::Vip(vips) => {
+                // Return only families that have a backend, because some clients try just one address.
+                let all = || entry.backends.values().filter(|b| b.candidate().is_some());
+                let has = |v4| all().any(|b| if v4 { b.v4.is_some() } else { b.v6.is_some() });
+                let is_of_use = |vip: &&IpAddr| all().next().is_none() || has(vip.is_ipv4());
+                vips.iter().filter(is_of_use).copied().collect()
+            }
+            EndpointMode::DnsRoundRobin => backends.clone(),
+        };
+        if let Some(on) = service.body.networks.get(&network) {
+            for alias in &on.aliases {
+                aliases.entry(alias.to_lowercase()).or_default().extend(&addresses);
+            }
+        }
+        let names = names_of(service, network);
+        if let (Some(name), EndpointMode::Vip(vips)) = (names.first(), &entry.mode) {
+            zone.pointers.extend(vips.iter().map(|vip| (*vip, name.clone())));
+        }
+        for name in names {
+            own.insert(format!("tasks.{name}"), backends.clone());
+            own.insert(name, addresses.clone());
+        }
+    }
+    zone.names.extend(aliases);
+    zone.names.extend(own);
+}
+
+/// The lower-case DNS names of a service on a network: `NAME` and `PROJECT_NAME`. Empty if another service holds `NAME`; the
+/// service is then reachable only by address.
+pub fn names_of(service: &service::Service, network: NetworkId) -> Vec<String> {
+    if service.names.get(&network).is_none_or(|claimed| claimed.conflict.is_some()) {
+        return Vec::new();
+    }
+    let spec = &service.body.spec;
+    let full = service.conflict.is_none().then(|| spec.full_name());
+    [spec.name.clone()].into_iter().chain(full).map(|name| name.to_lowercase()).collect()
+}
+
+/// The addresses of the backends that get new connections from this host.
+fn eligible(service: &Service) -> Vec<IpAddr> {
+    service.selected().into_iter().flat_map(|(_, backend)| backend.addresses()).collect()
+}
