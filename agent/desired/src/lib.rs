@@ -34,9 +34,9 @@ use dns::{SandboxView, Upstreams, Zones};
 use gossip::{ClusterState, EndpointId, Network};
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use keeper::ended::Life;
-use keeper::ports::HostPort;
-use keeper::tunnels::Tunnels;
+use keeper_types::HostPort;
+use keeper_types::Life;
+use keeper_types::Tunnels;
 use overlay::{Intent, Uplink};
 use words::Diff;
 

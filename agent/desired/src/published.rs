@@ -7,7 +7,7 @@ use api::types::RESERVED_BY;
 use gossip::service::{PublishMode, PublishedPort, Service};
 use gossip::{ClusterState, EndpointId, Network, NetworkId, NodeId, ServiceId};
 use ipnet::IpNet;
-use keeper::ports::HostPort;
+use keeper_types::HostPort;
 
 use super::Peers;
 use crate::local::{Interfaces, LocalNode};

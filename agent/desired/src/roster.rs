@@ -11,7 +11,7 @@ use std::sync::Arc;
 use dns::{SandboxView, Zone};
 use gossip::{Endpoint, EndpointId, NetworkId};
 use imbl::OrdMap;
-use keeper::ended::Life;
+use keeper_types::Life;
 
 use crate::addresses::{ClaimState, Rings, claim_states_of};
 use crate::inputs::Inputs;

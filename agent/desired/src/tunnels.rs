@@ -6,7 +6,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use gossip::{ClusterState, Hash, NodeId, SealKey};
 use imbl::OrdMap;
 use ipnet::Ipv6Net;
-use keeper::tunnels::{Own, Peer, Tunnels};
+use keeper_types::{Own, Peer, Tunnels};
 use overlay::{MacAddr, Wireguard, WireguardPeer};
 
 use super::{Peers, UPLINK_SUBNET};

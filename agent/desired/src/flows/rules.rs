@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::ports::Publisher;
 use gossip::{Endpoints, NetworkId, Tag};
 use ipnet::IpNet;
-use keeper::ports::HostPort;
+use keeper_types::HostPort;
 use overlay::kernel::Flow;
 
 /// What ends in one namespace.

@@ -4,7 +4,7 @@ use std::ops::Deref;
 
 use gossip::EndpointId;
 use imbl::{OrdMap, OrdSet};
-use keeper::process::Process;
+use keeper_types::Process;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::as_map;

@@ -11,7 +11,7 @@ use gossip::service::{
 };
 use gossip::{ClusterState, NetworkSettings, NodeId, Parents};
 use ipnet::IpNet;
-use keeper::docker::BORN;
+use keeper_types::BORN;
 
 use super::wanted::{NetworkRef, Wanted, selects_by_default};
 use crate::networks::check;

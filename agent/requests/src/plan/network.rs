@@ -7,7 +7,7 @@ use api::error::Failure;
 use api::types::NetworkRequest;
 use gossip::{Network, NetworkSettings};
 use ipnet::IpNet;
-use keeper::docker::BORN;
+use keeper_types::BORN;
 
 use super::{Planner, facts};
 use crate::allowed;

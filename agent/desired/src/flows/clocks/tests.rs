@@ -8,7 +8,7 @@ use overlay::kernel::Flow;
 
 use super::super::rules::{Compared, Due};
 use super::*;
-use keeper::ports::HostPort;
+use keeper_types::HostPort;
 
 const VIP: &str = "10.0.0.100";
 const GRACE: Duration = Duration::from_secs(10);
