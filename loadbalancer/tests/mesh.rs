@@ -30,8 +30,8 @@ fn one(name: &str, backend_of: (&'static str, Backend), port: u16) -> Service {
 }
 
 /// Backends `E` on B and `F` on A at ports 8080 and 8081; `c1` and `c2` on A, in the same network and another.
-fn start(test: &str) -> Option<Mesh> {
-    let mut mesh = mesh(test)?;
+fn start(test: &str) -> Mesh {
+    let mut mesh = mesh(test);
     for host in ["A", "B", "C"] {
         mesh.network(host, 1);
     }
@@ -46,7 +46,7 @@ fn start(test: &str) -> Option<Mesh> {
     for sandbox in ["E", "F"] {
         mesh.lab.serve(sandbox, 80);
     }
-    Some(mesh)
+    mesh
 }
 
 /// TCP and UDP from `client` to the port at each address: `server` answers, and has seen the source beside the address.
@@ -63,8 +63,9 @@ fn assert_answers(mesh: &Mesh, client: &str, port: u16, server: &str, seen: &[(&
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_client_reaches_every_backend_and_is_seen_as_itself() {
-    let Some(mesh) = start("mesh") else { return };
+    let mesh = start("mesh");
     let nodes = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
     let nodes6 = ["2001:db8::1", "2001:db8::2", "2001:db8::3"];
     for (server, port) in [("E", 8080), ("F", 8081)] {
@@ -95,8 +96,9 @@ fn every_client_reaches_every_backend_and_is_seen_as_itself() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn one_client_port_through_two_nodes_makes_two_flows() {
-    let Some(mesh) = start("zones") else { return };
+    let mesh = start("zones");
     for (protocol, source) in [("tcp", "5555"), ("udp", "5556")] {
         let args = ["same", protocol, source, "8080", "192.0.2.1", "192.0.2.3"];
         assert_eq!(mesh.lab.client("cl", &args), ["E 192.0.2.9"; 4], "{protocol}");
@@ -109,8 +111,9 @@ fn counted(mesh: &Mesh) -> [BTreeMap<String, (u64, u64)>; 3] {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn backends_come_and_go_behind_a_port() {
-    let Some(mut mesh) = start("roll") else { return };
+    let mut mesh = start("roll");
     mesh.services =
         vec![Service { backends: BTreeMap::new(), ..one("web", ("E", backend(9)), 8080) }];
     let both = [("E", Backend { weight: 3, ..backend(9) }), ("F", backend(7))];
@@ -152,8 +155,9 @@ fn backends_come_and_go_behind_a_port() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn where_and_as_whom_a_port_is_published() {
-    let Some(mut mesh) = start("modes") else { return };
+    let mut mesh = start("modes");
     let mut web = one("web", ("E", backend(9)), 8080);
     web.backends.insert("F".into(), backend(7));
     let with = |port, change: fn(&mut Published)| {
@@ -205,8 +209,9 @@ fn where_and_as_whom_a_port_is_published() {
 
 /// Errors cross both translations and the tunnel, and so do segments of the right size.
 #[test]
+#[ignore = "needs root"]
 fn errors_and_sizes_come_through() {
-    let Some(mut mesh) = start("icmp") else { return };
+    let mut mesh = start("icmp");
     mesh.services[0].ports.extend(published(8085, 9));
     mesh.load();
     for node in ["192.0.2.1", "2001:db8::1"] {
@@ -230,8 +235,9 @@ fn errors_and_sizes_come_through() {
 
 /// For `localhost` the host routes loopback addresses to networks; the other way is closed.
 #[test]
+#[ignore = "needs root"]
 fn loopback_of_the_host_is_closed_to_networks() {
-    let Some(mut mesh) = start("guard") else { return };
+    let mut mesh = start("guard");
     mesh.lab.serve("hA", 9000);
     let network = inner(1, "A");
     mesh.lab.sh(
@@ -252,8 +258,9 @@ fn loopback_of_the_host_is_closed_to_networks() {
 
 /// Its default route is on the other network, by which answers would leave.
 #[test]
+#[ignore = "needs root"]
 fn a_backend_on_two_networks_answers_by_the_right_one() {
-    let Some(mut mesh) = start("legs") else { return };
+    let mut mesh = start("legs");
     mesh.network("B", 2);
     mesh.leg("c3", ("A", 2, 6), "eth0");
     mesh.leg("M", ("B", 2, 8), "eth0");

@@ -14,8 +14,8 @@ use loadbalancer::{
 const LASTS: [(&str, u8); 4] = [("c", 5), ("b1", 11), ("b2", 12), ("b3", 13)];
 
 /// Client `c` and backends `b1` to `b3`, each a server on port 80.
-fn start(test: &str) -> Option<Lab> {
-    let mut lab = lab(test)?;
+fn start(test: &str) -> Lab {
+    let mut lab = lab(test);
     lab.namespace("sw");
     lab.sh("sw", "ip link add br0 type bridge; ip link set br0 up");
     for (ns, last) in LASTS {
@@ -32,7 +32,7 @@ fn start(test: &str) -> Option<Lab> {
         );
         lab.serve(ns, 80);
     }
-    Some(lab)
+    lab
 }
 
 fn web(vip: u8) -> Service {
@@ -58,8 +58,9 @@ fn assert_shares(answers: &BTreeMap<String, u32>, source: &str, shares: &[(&str,
 }
 
 #[test]
+#[ignore = "needs root"]
 fn flows_are_dealt_by_weight_and_keep_their_source() {
-    let Some(lab) = start("weight") else { return };
+    let lab = start("weight");
     let web = web(100);
     lab.load("c", &of([&web]));
     let shares = [("b1", 0.25), ("b2", 0.5), ("b3", 0.25)];
@@ -83,8 +84,9 @@ fn flows_are_dealt_by_weight_and_keep_their_source() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn affinity_hairpin_and_icmp() {
-    let Some(lab) = start("icmp") else { return };
+    let lab = start("icmp");
     let sticky = Service { affinity: Affinity::ClientIp, ..web(101) };
     let own = service("own", 102, [("c", backend(5))]);
     lab.load("c", &of([&sticky, &own]));
@@ -108,8 +110,9 @@ fn affinity_hairpin_and_icmp() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn draining_backends_keep_old_flows_only() {
-    let Some(lab) = start("drain") else { return };
+    let lab = start("drain");
     let mut web = web(100);
     let before = of([&web]);
     lab.load("c", &before);
@@ -168,8 +171,9 @@ fn nobody_left_is_refused_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn published_ports_of_the_own_network_are_translated_here() {
-    let Some(lab) = start("ports") else { return };
+    let lab = start("ports");
     let mut web = Service { mode: EndpointMode::DnsRoundRobin, ..web(100) };
     let published = |port, mode, host_ip: Option<&str>| Published {
         protocol: Protocol::Tcp,

@@ -31,8 +31,8 @@ pub(crate) struct Mesh {
     places: Vec<(String, &'static str)>,
 }
 
-pub(crate) fn mesh(test: &str) -> Option<Mesh> {
-    let mut lab = lab(test)?;
+pub(crate) fn mesh(test: &str) -> Mesh {
+    let mut lab = lab(test);
     lab.namespace("fab");
     lab.sh("fab", "ip link add br0 type bridge; ip link set br0 up");
     for (ns, n) in [("hA", 1), ("hB", 2), ("hC", 3), ("cl", 9)] {
@@ -47,7 +47,7 @@ pub(crate) fn mesh(test: &str) -> Option<Mesh> {
         lab.sh(&host, "sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.default.rp_filter=1");
         lab.nft(&host, HOST_REST);
     }
-    Some(Mesh { lab, networks: Vec::new(), services: Vec::new(), places: Vec::new() })
+    Mesh { lab, networks: Vec::new(), services: Vec::new(), places: Vec::new() }
 }
 
 pub(crate) fn router(host: &str) -> MacAddr {

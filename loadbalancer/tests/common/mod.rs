@@ -54,17 +54,14 @@ pub(crate) struct Lab {
     servers: Vec<Child>,
 }
 
-/// `None`, with the reason printed, where this cannot run.
-pub(crate) fn lab(test: &str) -> Option<Lab> {
+/// Creates an empty lab. Panics without root.
+pub(crate) fn lab(test: &str) -> Lab {
     let status = fs::read_to_string("/proc/self/status").expect("a status");
     let root =
         status.lines().any(|l| l.starts_with("Uid:") && l.split_whitespace().nth(2) == Some("0"));
-    if !root {
-        eprintln!("skipped: needs root");
-        return None;
-    }
+    assert!(root, "this test needs root");
     let prefix = format!("ovt-{test}-{}-", std::process::id());
-    Some(Lab { prefix, namespaces: Vec::new(), servers: Vec::new() })
+    Lab { prefix, namespaces: Vec::new(), servers: Vec::new() }
 }
 
 impl Lab {
