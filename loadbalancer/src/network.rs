@@ -19,7 +19,7 @@ use nft::{Rules, Value, element};
 use words::MacAddr;
 
 use crate::count;
-use crate::publish::{self, Deals, Local, Picked, Place};
+use crate::publish::{self, Destination, KeyKind, LocalPort, SlotCache};
 use crate::service::Service;
 use crate::vip;
 
@@ -48,7 +48,7 @@ pub const PLACEHOLDER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
 /// The `inet` table of a network's namespace. The elements of its [virtual addresses](crate::virtual_addresses) go beside these.
 pub fn network(network: &Network<'_>) -> Rules {
     let mut table = Rules::default();
-    publish::declare(&mut table, "mesh", Place::Any);
+    publish::declare(&mut table, "mesh", KeyKind::Any);
     table.map("mesh_zones", "typeof meta mark : ct zone");
     for mark in marks(&network.routers).values() {
         // Zone 0 is that of everything else. Two routers that share a zone meet in it only by the same client port at both.
@@ -110,12 +110,12 @@ pub fn network(network: &Network<'_>) -> Rules {
         ["tcp flags & (syn|rst) == syn tcp option maxseg size set rt mtu"],
     );
     count::in_network(&mut table);
-    let mut deals = Deals::default();
-    for Local { service, published, alias } in publish::local(&network.services) {
+    let mut deals = SlotCache::default();
+    for LocalPort { service, published, alias } in publish::local(&network.services) {
         let key = [published.protocol.into(), alias.into()];
         for ip in published.families() {
             let dealt = deals.here(service, ip, published.mode);
-            let picked = Picked { service, target: Some(published.target), ip };
+            let picked = Destination { service, target: Some(published.target), ip };
             picked.fill(&mut table.elements, "mesh", &key, dealt);
         }
     }

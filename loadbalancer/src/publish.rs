@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use nft::{Element, Elements, Rules, Value, add_element};
 
 use crate::pick::{SLOT, pick_chain, pick_chains};
-use crate::service::{Dealt, Ip, Protocol, PublishMode, Published, Service};
+use crate::service::{Ip, Protocol, PublishMode, Published, Service, SlotAssignment};
 
 /// An address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Node {
 
 /// What a published port's key begins with.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum KeyKind {
     /// Protocol and port.
     Any,
     /// Destination address, protocol and port.
@@ -27,12 +27,12 @@ pub(crate) enum Place {
 }
 
 /// Sets, maps and chains that pick a backend by published port.
-pub(crate) fn declare(table: &mut Rules, prefix: &str, place: Place) {
+pub(crate) fn declare(table: &mut Rules, prefix: &str, place: KeyKind) {
     for (ip, name) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
         let d = ip.digit();
         let (address, daddr) = match place {
-            Place::Any => (String::new(), String::new()),
-            Place::Address => (format!("ipv{d}_addr . "), format!("{name} daddr . ")),
+            KeyKind::Any => (String::new(), String::new()),
+            KeyKind::Address => (format!("ipv{d}_addr . "), format!("{name} daddr . ")),
         };
         let kind = format!("type {address}inet_proto . inet_service : verdict");
         table.map(format!("{prefix}_pick{d}"), kind);
@@ -41,9 +41,9 @@ pub(crate) fn declare(table: &mut Rules, prefix: &str, place: Place) {
         table.map(format!("{prefix}_slot{d}"), slots);
     }
     let key = |ip| match (place, ip) {
-        (Place::Any, _) => "meta l4proto . th dport".to_string(),
-        (Place::Address, Ip::V4) => "ip daddr . meta l4proto . th dport".into(),
-        (Place::Address, Ip::V6) => "ip6 daddr . meta l4proto . th dport".into(),
+        (KeyKind::Any, _) => "meta l4proto . th dport".to_string(),
+        (KeyKind::Address, Ip::V4) => "ip daddr . meta l4proto . th dport".into(),
+        (KeyKind::Address, Ip::V6) => "ip6 daddr . meta l4proto . th dport".into(),
     };
     pick_chains(table, prefix, key, "th sport", &format!("{prefix}_slot"));
 }
@@ -51,12 +51,12 @@ pub(crate) fn declare(table: &mut Rules, prefix: &str, place: Place) {
 /// A port's elements in a sandbox. What this leaves out goes to the node that was asked, which knows.
 pub(crate) fn translate_here<'a>(
     elements: &mut Elements,
-    deals: &mut Deals<'a>,
+    deals: &mut SlotCache<'a>,
     service: &'a Service,
     port: &Published,
     nodes: &[Node],
 ) {
-    let picked = |ip| Picked { service, target: Some(port.target), ip };
+    let picked = |ip| Destination { service, target: Some(port.target), ip };
     let at = |address: IpAddr| [address.into(), port.protocol.into(), port.port.into()];
     match (port.mode, port.host_ip) {
         (PublishMode::Ingress, Some(address)) if address.is_loopback() => {}
@@ -82,17 +82,22 @@ pub(crate) fn translate_here<'a>(
 
 /// Slots that were dealt already: a service has them in common for all its ports.
 #[derive(Default)]
-pub(crate) struct Deals<'a>(BTreeMap<(&'a str, Ip, bool), Dealt>);
+pub(crate) struct SlotCache<'a>(BTreeMap<(&'a str, Ip, bool), SlotAssignment>);
 
-impl<'a> Deals<'a> {
+impl<'a> SlotCache<'a> {
     /// All backends' slots.
-    pub(crate) fn among_all(&mut self, service: &'a Service, ip: Ip) -> &Dealt {
+    pub(crate) fn among_all(&mut self, service: &'a Service, ip: Ip) -> &SlotAssignment {
         let deal = || service.deal(ip, |_, _| true);
         self.0.entry((&service.name, ip, false)).or_insert_with(deal)
     }
 
     /// The slots of those that a port published this way leads to on this node.
-    pub(crate) fn here(&mut self, service: &'a Service, ip: Ip, mode: PublishMode) -> &Dealt {
+    pub(crate) fn here(
+        &mut self,
+        service: &'a Service,
+        ip: Ip,
+        mode: PublishMode,
+    ) -> &SlotAssignment {
         match mode {
             PublishMode::Ingress => self.among_all(service, ip),
             PublishMode::Host => {
@@ -104,16 +109,22 @@ impl<'a> Deals<'a> {
 }
 
 /// What a virtual address or a published port leads to in one family.
-pub(crate) struct Picked<'a> {
+pub(crate) struct Destination<'a> {
     pub(crate) service: &'a Service,
     /// `None` where the port stays.
     pub(crate) target: Option<u16>,
     pub(crate) ip: Ip,
 }
 
-impl Picked<'_> {
+impl Destination<'_> {
     /// Adds its elements under `key`; none without backends.
-    pub(crate) fn fill(&self, elements: &mut Elements, prefix: &str, key: &[Value], dealt: &Dealt) {
+    pub(crate) fn fill(
+        &self,
+        elements: &mut Elements,
+        prefix: &str,
+        key: &[Value],
+        dealt: &SlotAssignment,
+    ) {
         if dealt.owners.is_empty() {
             return;
         }
@@ -147,7 +158,7 @@ impl Published {
 }
 
 /// A port as this node publishes it.
-pub(crate) struct Local<'a> {
+pub(crate) struct LocalPort<'a> {
     pub(crate) service: &'a Service,
     pub(crate) published: &'a Published,
     /// The port on the network's end of the uplink that stands for it.
@@ -156,7 +167,7 @@ pub(crate) struct Local<'a> {
 
 /// The ports that this node publishes for one network: the host's table and the network's agree on them by calling this. A port that is
 /// published once keeps its number; where several host addresses share one, all but the first get numbers from the top.
-pub(crate) fn local<'a>(services: &[&'a Service]) -> Vec<Local<'a>> {
+pub(crate) fn local<'a>(services: &[&'a Service]) -> Vec<LocalPort<'a>> {
     let mut ports: Vec<(&Service, &Published)> = services
         .iter()
         .flat_map(|s| s.ports.iter().map(|p| (*s, p)))
@@ -176,7 +187,7 @@ pub(crate) fn local<'a>(services: &[&'a Service]) -> Vec<Local<'a>> {
             Some(published.port)
         };
         // More ports than there are numbers: the rest is not published.
-        local.extend(alias.map(|alias| Local { service, published, alias }));
+        local.extend(alias.map(|alias| LocalPort { service, published, alias }));
     }
     local
 }

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use nft::{Elements, Rules, add_element, element};
 
 use crate::count;
-use crate::publish::{self, Deals, Node, Place};
+use crate::publish::{self, KeyKind, Node, SlotCache};
 use crate::service::{Ip, Published, Service};
 use crate::vip;
 
@@ -44,8 +44,8 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
     let mut table = Rules::default();
     vip::declare(&mut table);
     vip::refuse(&mut table, "output", "");
-    publish::declare(&mut table, "mesh", Place::Any);
-    publish::declare(&mut table, "mesh_at", Place::Address);
+    publish::declare(&mut table, "mesh", KeyKind::Any);
+    publish::declare(&mut table, "mesh_at", KeyKind::Address);
     for ip in ["4", "6"] {
         table.set(format!("mesh_nodes{ip}"), format!("type ipv{ip}_addr"));
     }
@@ -68,7 +68,7 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
 /// answer it directly, past the node that was asked. Of two ports under one key the first stands.
 pub fn published_ports(ports: &[(&Service, Published)], nodes: &[Node]) -> Elements {
     let mut elements = Elements::new();
-    let mut deals = Deals::default();
+    let mut deals = SlotCache::default();
     for (service, port) in ports {
         publish::translate_here(&mut elements, &mut deals, service, port, nodes);
     }
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_to_any_address_are_answered_from_that_of_the_default_leg_or_else_the_first() {
+    fn wildcard_udp_is_translated_to_the_default_or_first_interface() {
         let two = |default| {
             [
                 interface("eth0", 1, default, "10.0.1.8/24"),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leg_alone_with_the_default_routes_needs_no_help() {
+    fn single_default_interface_needs_no_policy_routing() {
         assert!(
             !sandbox(&[interface("eth0", 1, true, "10.0.1.8/24")])
                 .ruleset

@@ -80,7 +80,7 @@ pub(crate) enum Ip {
 }
 
 /// Slots of a service in one family, as dealt.
-pub(crate) struct Dealt {
+pub(crate) struct SlotAssignment {
     pub(crate) class: u32,
     /// Owner of each slot; empty if there is nobody.
     pub(crate) owners: Vec<IpAddr>,
@@ -100,7 +100,7 @@ impl Service {
     }
 
     /// Deals the slots of one family among `these` backends.
-    pub(crate) fn deal(&self, ip: Ip, these: impl Fn(&str, &Backend) -> bool) -> Dealt {
+    pub(crate) fn deal(&self, ip: Ip, these: impl Fn(&str, &Backend) -> bool) -> SlotAssignment {
         let these = |key: &str, b: &Backend| b.address(ip).is_some() && these(key, b);
         let all = self.backends.iter().filter(|(key, b)| these(key, b));
         let class = slots::count(all.map(|(_, b)| u32::from(b.weight)));
@@ -111,7 +111,7 @@ impl Service {
             .into_iter()
             .filter_map(|key| self.backends[*key].address(ip))
             .collect();
-        Dealt { class, owners }
+        SlotAssignment { class, owners }
     }
 }
 
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn sick_draining_and_weightless_backends_get_nothing() {
+    fn unhealthy_draining_and_zero_weight_backends_are_not_selected() {
         let sick = Backend { healthy: false, ..backend(1) };
         let leaving = Backend { draining: true, ..backend(2) };
         let weightless = Backend { weight: 0, ..backend(3) };
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn all_out_of_reach_are_kept() {
+    fn unreachable_backends_are_used_if_none_is_reachable() {
         let far = Backend { reachable: false, ..backend(1) };
         assert_eq!(service([far.clone(), backend(2)]).eligible(), ["b1"]);
         assert_eq!(service([far.clone(), far]).eligible(), ["b0", "b1"]);

@@ -49,35 +49,35 @@ where
     K: Ord + AsRef<[u8]>,
 {
     let seed = digest(0, seed.as_bytes());
-    let mut dealers: Vec<Dealer<'a, K>> = backends
+    let mut candidates: Vec<Candidate<'a, K>> = backends
         .iter()
         .filter(|(_, weight)| **weight > 0)
-        .map(|(key, weight)| Dealer {
+        .map(|(key, weight)| Candidate {
             key,
             weight: *weight,
             hash: digest(seed, key.as_ref()),
             left: 0,
         })
         .collect();
-    if dealers.is_empty() {
+    if candidates.is_empty() {
         return Vec::new();
     }
-    fill_quotas(n, &mut dealers);
+    fill_quotas(n, &mut candidates);
     let mut owners: Vec<Option<&K>> = vec![None; n as usize];
     // The best pair of slot and backend goes first. Of each slot only its best open backend is in the heap.
-    let mut heap: BinaryHeap<_> = (0..n).filter_map(|slot| best(slot, &dealers)).collect();
-    while let Some(Reverse((_, slot, dealer))) = heap.pop() {
-        if dealers[dealer].left == 0 {
-            heap.extend(best(slot, &dealers));
+    let mut heap: BinaryHeap<_> = (0..n).filter_map(|slot| best(slot, &candidates)).collect();
+    while let Some(Reverse((_, slot, candidate))) = heap.pop() {
+        if candidates[candidate].left == 0 {
+            heap.extend(best(slot, &candidates));
             continue;
         }
-        dealers[dealer].left -= 1;
-        owners[slot as usize] = Some(dealers[dealer].key);
+        candidates[candidate].left -= 1;
+        owners[slot as usize] = Some(candidates[candidate].key);
     }
     owners.into_iter().flatten().collect()
 }
 
-struct Dealer<'a, K> {
+struct Candidate<'a, K> {
     key: &'a K,
     weight: u32,
     hash: u64,
@@ -86,24 +86,24 @@ struct Dealer<'a, K> {
 }
 
 /// By largest remainder; among equal remainders by hash, so that who is favoured does not depend on names.
-fn fill_quotas<K: Ord>(n: u32, dealers: &mut [Dealer<'_, K>]) {
-    let total: u64 = dealers.iter().map(|d| u64::from(d.weight)).sum();
+fn fill_quotas<K: Ord>(n: u32, candidates: &mut [Candidate<'_, K>]) {
+    let total: u64 = candidates.iter().map(|d| u64::from(d.weight)).sum();
     let mut rest = n;
-    let mut order = Vec::with_capacity(dealers.len());
-    for (i, dealer) in dealers.iter_mut().enumerate() {
-        let exact = u64::from(n) * u64::from(dealer.weight);
-        dealer.left = u32::try_from(exact / total).expect("a share of n");
-        rest -= dealer.left;
-        order.push((Reverse(exact % total), dealer.hash, i));
+    let mut order = Vec::with_capacity(candidates.len());
+    for (i, candidate) in candidates.iter_mut().enumerate() {
+        let exact = u64::from(n) * u64::from(candidate.weight);
+        candidate.left = u32::try_from(exact / total).expect("a share of n");
+        rest -= candidate.left;
+        order.push((Reverse(exact % total), candidate.hash, i));
     }
     order.sort_unstable();
     for (_, _, i) in order.into_iter().take(rest as usize) {
-        dealers[i].left += 1;
+        candidates[i].left += 1;
     }
 }
 
-fn best<K>(slot: u32, dealers: &[Dealer<'_, K>]) -> Option<Reverse<(u64, u32, usize)>> {
-    let open = dealers.iter().enumerate().filter(|(_, d)| d.left > 0);
+fn best<K>(slot: u32, candidates: &[Candidate<'_, K>]) -> Option<Reverse<(u64, u32, usize)>> {
+    let open = candidates.iter().enumerate().filter(|(_, d)| d.left > 0);
     open.map(|(i, d)| (cost(mix(d.hash ^ mix(u64::from(slot))), d.weight), slot, i))
         .min()
         .map(Reverse)
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_with_a_weight_has_no_slots() {
+    fn no_slots_are_assigned_without_weights() {
         assert!(assign("s", 16, &BTreeMap::from([("a", 0)])).is_empty());
         assert!(assign::<&str>("s", 16, &BTreeMap::new()).is_empty());
     }
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn next_class_moves_less_than_dealing_anew() {
+    fn next_class_moves_less_than_a_random_assignment() {
         for (k, bound) in [(2, 0.67), (8, 0.80), (32, 0.85)] {
             let mut moves = 0.0;
             for of in 0..20 {
@@ -253,7 +253,7 @@ mod tests {
 
         /// Of the slots of those that stay, few move: never a third, where dealing anew moves nearly all.
         #[test]
-        fn who_stays_keeps_most_slots(k in 4_u32..24, of in 0_u32..1_000_000, gone in 0_u32..4) {
+        fn remaining_backends_keep_most_slots(k in 4_u32..24, of in 0_u32..1_000_000, gone in 0_u32..4) {
             let all = equal(of, 0..k);
             let n = count(all.values().copied());
             let before = assign("s", n, &all);

@@ -3,7 +3,7 @@
 use nft::{Elements, Rules, add_element, element};
 
 use crate::pick::{SLOT, pick_chains};
-use crate::publish::Picked;
+use crate::publish::Destination;
 use crate::service::{EndpointMode, Ip, Service};
 
 /// Sets and maps of a table, and the chains that translate what their verdicts lead there: `ip daddr vmap @vip_pick4`.
@@ -42,7 +42,12 @@ pub fn virtual_addresses(service: &Service) -> Elements {
         let ip = Ip::of(*vip);
         add_element(&mut elements, format!("vip_all{}", ip.digit()), element![*vip]);
         let dealt = service.deal(ip, |_, _| true);
-        Picked { service, target: None, ip }.fill(&mut elements, "vip", &[(*vip).into()], &dealt);
+        Destination { service, target: None, ip }.fill(
+            &mut elements,
+            "vip",
+            &[(*vip).into()],
+            &dealt,
+        );
     }
     elements
 }

@@ -156,7 +156,7 @@ fn backends_come_and_go_behind_a_port() {
 
 #[test]
 #[ignore = "needs root"]
-fn where_and_as_whom_a_port_is_published() {
+fn publish_mode_host_ip_and_source_nat() {
     let mut mesh = start("modes");
     let mut web = one("web", ("E", backend(9)), 8080);
     web.backends.insert("F".into(), backend(7));

@@ -59,7 +59,7 @@ fn assert_shares(answers: &BTreeMap<String, u32>, source: &str, shares: &[(&str,
 
 #[test]
 #[ignore = "needs root"]
-fn flows_are_dealt_by_weight_and_keep_their_source() {
+fn flows_are_spread_by_weight_and_keep_their_source() {
     let lab = start("weight");
     let web = web(100);
     lab.load("c", &of([&web]));
@@ -145,7 +145,7 @@ fn draining_backends_keep_old_flows_only() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "this is about the real clock")]
-fn nobody_left_is_refused_at_once() {
+fn service_without_backends_rejects_at_once() {
     let Some(lab) = start("none") else { return };
     let mut web = web(100);
     let before = of([&web]);

@@ -2,17 +2,17 @@
 
 mod claims;
 mod plan;
-mod relied;
+mod removed_donors;
 mod rings;
-mod stated;
+mod vip_claims;
 mod vips;
 
 pub use claims::{ClaimState, User, claim_state, claim_states, claim_states_of, with_prefix};
 pub use plan::{gateway, purpose};
-pub use relied::{ReliedOn, VipsOfRemoved, vips_of_removed};
+pub use removed_donors::{ReliedOn, VipsOfRemoved, vips_of_removed};
 pub use rings::{
     MANAGER_RINGS, RECLAIMED, Rings, Space, ULA_PREFIX, address_of, families, label, to_holder,
     to_node,
 };
-pub use stated::{stated_vips, vip_label};
+pub use vip_claims::{stated_vips, vip_label};
 pub use vips::{vip_user, vips_on};

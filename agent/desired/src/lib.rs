@@ -13,7 +13,7 @@ mod placement;
 mod policies;
 mod policy_routing;
 pub mod ports;
-mod published;
+mod publishing;
 mod roster;
 pub mod rules;
 pub mod services;
@@ -43,17 +43,17 @@ use words::Diff;
 use crate::addresses::Rings;
 use crate::local::LocalNode;
 use crate::participation::Need;
-use crate::roster::Following;
+use crate::roster::RosterCache;
 use crate::services::ServiceTable;
 use crate::site::Site;
 
 pub use inputs::{Inputs, Peers};
 pub use physical::{first_there, parent, without_endpoints as physical};
 use ports::{Publisher, published_on};
-use published::Published;
-pub use published::{host_ports, pairs, ways_in};
+use publishing::LocalPorts;
+pub use publishing::{host_ports, pairs, ways_in};
 pub use services::names_of;
-use tunnels::Sealed;
+use tunnels::EncryptedMacs;
 pub use unreachable::Unreachable;
 
 /// Everything that this host should carry.
@@ -81,7 +81,7 @@ pub struct Desired {
 /// a change does not concern.
 #[derive(Debug, Default)]
 pub struct Memory {
-    roster: Following,
+    roster: RosterCache,
     services: ServiceTable,
     nftables: nftables::Renderer,
     /// The sandboxes that are served names, and what that was taken from.
@@ -94,8 +94,8 @@ impl Memory {
         let Inputs { state, peers, local, .. } = inputs;
         let (rings, sites) = (Rings::new(state), Site::all(state, local));
         let roster = self.roster.follow(inputs, &rings, &sites);
-        let counts = |id: &EndpointId| !roster.void.contains_key(id);
-        let (mut networks, mut stations) = (BTreeMap::new(), Sealed::new());
+        let counts = |id: &EndpointId| !roster.invalid_claims.contains_key(id);
+        let (mut networks, mut stations) = (BTreeMap::new(), EncryptedMacs::new());
         let mut physical = BTreeMap::new();
         for site in &sites {
             let (vni, (on_it, _)) = (site.network.body.vni, &roster.networks[&site.network.id]);
@@ -114,8 +114,9 @@ impl Memory {
             }
         }
         let ports = published_on(state, local.id, |id| local.kept.endpoints.contains_key(id));
-        let published = Published::new(&ports, local);
-        self.services = self.services.next(inputs, &rings, &sites, &published, &roster.void);
+        let published = LocalPorts::new(&ports, local);
+        self.services =
+            self.services.next(inputs, &rings, &sites, &published, &roster.invalid_claims);
         let services = self.services.clone();
         let rules = self.nftables.render(&services, inputs, &sites, &networks, &roster.attached);
         let others = state.nodes.keys().filter(|node| **node != local.id);
@@ -171,7 +172,7 @@ impl Memory {
 
 /// As [`Memory`], for the names of every network, as this host answers its own programs.
 #[derive(Debug, Default)]
-pub struct AllNames(Following);
+pub struct AllNames(RosterCache);
 
 impl AllNames {
     /// Those that follow from these inputs.
@@ -183,9 +184,9 @@ impl AllNames {
         let site = |network| Site { network, need: Need::default(), meshed: false };
         let sites: Vec<_> = inputs.state.networks.values().map(site).collect();
         let roster = self.0.follow(inputs, &rings, &sites);
-        let no_ports = Published::default();
+        let no_ports = LocalPorts::default();
         let services =
-            ServiceTable::default().next(inputs, &rings, &sites, &no_ports, &roster.void);
+            ServiceTable::default().next(inputs, &rings, &sites, &no_ports, &roster.invalid_claims);
         zones::with_services(
             inputs,
             roster.networks.iter().map(|(id, (_, zone))| (*id, zone)),

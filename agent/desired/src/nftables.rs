@@ -31,7 +31,7 @@ pub(super) struct Renderer {
 
 /// The inputs of a sandbox's table, apart from the services.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Attached {
+pub(super) struct SandboxNetworks {
     pub(super) networks: BTreeSet<NetworkId>,
     /// Empty unless replies need policy routing.
     pub(super) interfaces: Vec<Interface>,
@@ -41,7 +41,7 @@ pub(super) struct Attached {
 #[derive(Debug, Default)]
 struct SandboxTables {
     elements: NetworkElements,
-    attached: OrdMap<String, Attached>,
+    attached: OrdMap<String, SandboxNetworks>,
     tables: Tables,
     /// Sandboxes on the same networks share one table.
     alike: BTreeMap<BTreeSet<NetworkId>, overlay::Tables>,
@@ -69,7 +69,7 @@ impl Renderer {
         inputs: &Inputs,
         sites: &[Site<'_>],
         networks: &BTreeMap<u32, NetworkIntent>,
-        attached: &OrdMap<String, Attached>,
+        attached: &OrdMap<String, SandboxNetworks>,
     ) -> Tables {
         self.services.update(table);
         let elements = network_elements(table, sites, &self.services);
@@ -129,7 +129,11 @@ impl LoweredServices {
 
 impl SandboxTables {
     /// Renders the tables of the sandboxes whose inputs changed, and returns all tables.
-    fn update(&mut self, attached: &OrdMap<String, Attached>, elements: NetworkElements) -> Tables {
+    fn update(
+        &mut self,
+        attached: &OrdMap<String, SandboxNetworks>,
+        elements: NetworkElements,
+    ) -> Tables {
         let changed: BTreeSet<_> = self.elements.changed(&elements).map(|(id, _)| *id).collect();
         let before = mem::replace(&mut self.attached, attached.clone());
         let mut due: Vec<_> =
@@ -175,7 +179,7 @@ fn network_elements(
     sites.iter().filter(|site| site.need.endpoint).filter_map(|site| of(site.network.id)).collect()
 }
 
-fn of_sandbox(to: &Attached, elements: &NetworkElements) -> overlay::Tables {
+fn of_sandbox(to: &SandboxNetworks, elements: &NetworkElements) -> overlay::Tables {
     let shared: Vec<_> =
         to.networks.iter().filter_map(|id| elements.get(id)).flatten().cloned().collect();
     let is_balanced = !shared.is_empty() || !to.interfaces.is_empty();

@@ -9,7 +9,7 @@ use ipam::subnet::overlap;
 use overlay::kernel::HostLink;
 use overlay::{BRIDGE, Parent, PhysicalIntent, Sharing, Tagged};
 
-use super::placement::{self, Stations};
+use super::placement::{self, Placements};
 use super::policy_routing::PolicyRouting;
 use super::{Inputs, Site};
 use crate::addresses::families;
@@ -23,9 +23,9 @@ pub(super) fn stations(
     endpoints: &[&Endpoint],
     routing: &PolicyRouting,
     left_out: &mut OrdMap<EndpointId, String>,
-) -> Stations {
+) -> Placements {
     let unfit = without_endpoints(state, network, local).err();
-    let (mut stations, mut taken) = (Stations::default(), BTreeSet::new());
+    let (mut stations, mut taken) = (Placements::default(), BTreeSet::new());
     for endpoint in endpoints {
         let Some(own) = placement::here(endpoint, network, local, routing) else { continue };
         let id = endpoint.body.id;
@@ -44,7 +44,7 @@ pub(super) fn network(
     state: &ClusterState,
     local: &LocalNode,
     network: &Network,
-    stations: &Stations,
+    stations: &Placements,
 ) -> Option<PhysicalIntent> {
     let intent = without_endpoints(state, network, local).ok().or_else(|| detached(network))?;
     Some(PhysicalIntent { endpoints: stations.here.clone(), ..intent })

@@ -34,7 +34,7 @@ pub(crate) fn leaves_by(
 
 /// Where the endpoints of a network are.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Stations {
+pub(super) struct Placements {
     /// By id.
     pub(super) here: OrdMap<String, LocalEndpoint>,
     pub(super) remotes: OrdMap<MacAddr, RemoteEndpoint>,
@@ -49,9 +49,9 @@ pub(super) fn stations(
     endpoints: &[&Endpoint],
     routing: &PolicyRouting,
     left_out: &mut OrdMap<EndpointId, String>,
-) -> Stations {
+) -> Placements {
     let Inputs { state, local, .. } = inputs;
-    let mut stations = Stations::default();
+    let mut stations = Placements::default();
     if !takes_part(inputs, network) {
         return stations;
     }
@@ -114,11 +114,11 @@ fn vtep(inputs: &Inputs, network: &Network, node: NodeId) -> Option<IpAddr> {
     }
 }
 
-/// What this host carries of a network, and [`Stations::nodes`] with the routers; `None` before this node takes part.
+/// What this host carries of a network, and [`Placements::nodes`] with the routers; `None` before this node takes part.
 pub(super) fn network(
     inputs: &Inputs,
     site: &Site<'_>,
-    stations: &Stations,
+    stations: &Placements,
     counts: impl Fn(&EndpointId) -> bool,
 ) -> Option<(NetworkIntent, OrdMap<MacAddr, NodeId>)> {
     let (Inputs { state, unreachable, local, .. }, network) = (inputs, site.network);

@@ -24,7 +24,7 @@ pub(super) struct PolicyRouting {
 impl PolicyRouting {
     /// Looks at the sandboxes of these endpoints.
     pub(super) fn new(local: &LocalNode, sites: &[(&Site<'_>, Vec<&Endpoint>)]) -> Self {
-        let mut sandboxes: BTreeMap<&str, Vec<At<'_>>> = BTreeMap::new();
+        let mut sandboxes: BTreeMap<&str, Vec<SandboxEndpoint<'_>>> = BTreeMap::new();
         for (site, endpoints) in sites {
             for endpoint in endpoints {
                 let Some(place) = local.place(endpoint) else { continue };
@@ -36,7 +36,8 @@ impl PolicyRouting {
                 let (id, vni) = (endpoint.body.id, site.network.body.vni);
                 let engine = local.kept.engines.get(&id);
                 let elsewhere = engine.and_then(|engine| engine.elsewhere.as_ref());
-                let at = At { id, vni, place, addresses, meshed: site.meshed, elsewhere };
+                let at =
+                    SandboxEndpoint { id, vni, place, addresses, meshed: site.meshed, elsewhere };
                 sandboxes.entry(&place.sandbox).or_default().push(at);
             }
         }
@@ -59,14 +60,14 @@ impl PolicyRouting {
         self.sandboxes.get(sandbox).map_or(&[], Vec::as_slice)
     }
 
-    fn add(&mut self, sandbox: &str, on: &[At<'_>]) {
+    fn add(&mut self, sandbox: &str, on: &[SandboxEndpoint<'_>]) {
         if !on.iter().any(|at| at.meshed && !at.place.default_route) {
             return;
         }
         let elsewhere = on.iter().find_map(|at| at.elsewhere);
         let ours = on.iter().map(|at| at.place.ifname.as_str());
         let indices = indices(ours.chain(elsewhere.map(|link| link.ifname.as_str())).collect());
-        let interface = |at: &At<'_>| Interface {
+        let interface = |at: &SandboxEndpoint<'_>| Interface {
             ifname: at.place.ifname.clone(),
             index: indices[at.place.ifname.as_str()],
             default: at.place.default_route,
@@ -91,7 +92,7 @@ impl PolicyRouting {
 }
 
 /// An endpoint of a sandbox.
-struct At<'a> {
+struct SandboxEndpoint<'a> {
     id: EndpointId,
     vni: u32,
     place: &'a LocalEndpoint,

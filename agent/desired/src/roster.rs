@@ -16,16 +16,16 @@ use keeper_types::Life;
 use crate::addresses::{ClaimState, Rings, claim_states_of};
 use crate::inputs::Inputs;
 use crate::local::LocalNode;
-use crate::nftables::Attached;
+use crate::nftables::SandboxNetworks;
 use crate::participation::Need;
-use crate::placement::{self, Stations};
+use crate::placement::{self, Placements};
 use crate::policy_routing::PolicyRouting;
-use crate::site::{Placed, Site, by_sandbox};
+use crate::site::{PlacedEndpoint, Site, by_sandbox};
 use crate::{physical, zones};
 
 /// The roster of the last inputs.
 #[derive(Debug, Default)]
-pub(super) struct Following {
+pub(super) struct RosterCache {
     inputs: Option<Inputs>,
     sites: Vec<(NetworkId, Need, bool)>,
     roster: Roster,
@@ -34,17 +34,17 @@ pub(super) struct Following {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Roster {
     /// Endpoints whose claims to addresses do not count.
-    pub(super) void: OrdMap<EndpointId, ClaimState>,
+    pub(super) invalid_claims: OrdMap<EndpointId, ClaimState>,
     pub(super) left_out: OrdMap<EndpointId, String>,
     pub(super) lives: OrdMap<EndpointId, Life>,
     /// Of each site: who is where, and the names of endpoints.
-    pub(super) networks: BTreeMap<NetworkId, (Stations, Zone)>,
+    pub(super) networks: BTreeMap<NetworkId, (Placements, Zone)>,
     /// By sandbox.
     pub(super) views: OrdMap<String, Arc<SandboxView>>,
-    pub(super) attached: OrdMap<String, Attached>,
+    pub(super) attached: OrdMap<String, SandboxNetworks>,
 }
 
-impl Following {
+impl RosterCache {
     /// The roster of these sites.
     pub(super) fn follow(
         &mut self,
@@ -92,9 +92,9 @@ impl Roster {
             let claims = claim_states_of(state, rings, site.network, endpoints);
             for (id, claim) in claims.into_iter().filter(|(_, claim)| !claim.counts()) {
                 roster.left_out.extend(claim.reason(state).map(|reason| (id, reason)));
-                roster.void.insert(id, claim);
+                roster.invalid_claims.insert(id, claim);
             }
-            endpoints.retain(|endpoint| !roster.void.contains_key(&endpoint.body.id));
+            endpoints.retain(|endpoint| !roster.invalid_claims.contains_key(&endpoint.body.id));
             // of two that collide the first holds
             endpoints.sort_by_cached_key(|endpoint| (endpoint.claimed, endpoint.body.id));
         }
@@ -106,7 +106,7 @@ impl Roster {
         for (Site { network, need, .. }, endpoints) in &some {
             let left_out = &mut roster.left_out;
             let stations = match network.body.is_physical() {
-                _ if *need == Need::default() => Stations::default(),
+                _ if *need == Need::default() => Placements::default(),
                 true => physical::stations(inputs, network, endpoints, &routing, left_out),
                 false => placement::stations(inputs, network, endpoints, &routing, left_out),
             };
@@ -115,7 +115,7 @@ impl Roster {
         for (sandbox, its) in by_sandbox(&here) {
             let networks = its.iter().map(|(endpoint, _)| endpoint.body.network).collect();
             let interfaces = routing.of(sandbox).to_vec();
-            roster.attached.insert(sandbox.clone(), Attached { networks, interfaces });
+            roster.attached.insert(sandbox.clone(), SandboxNetworks { networks, interfaces });
         }
         Self {
             views: zones::sandboxes(state, local, &here, sites),
@@ -126,8 +126,8 @@ impl Roster {
 
     /// Puts a part in the place of another.
     fn replace(&mut self, old: &Self, new: Self) {
-        let Self { void, left_out, lives, mut networks, views, attached } = new;
-        replace(&mut self.void, &old.void, void);
+        let Self { invalid_claims, left_out, lives, mut networks, views, attached } = new;
+        replace(&mut self.invalid_claims, &old.invalid_claims, invalid_claims);
         replace(&mut self.left_out, &old.left_out, left_out);
         replace(&mut self.lives, &old.lives, lives);
         replace(&mut self.views, &old.views, views);
@@ -135,7 +135,8 @@ impl Roster {
         let none = Default::default();
         for (id, (stations, zone)) in &mut self.networks {
             let old = old.networks.get(id).unwrap_or(&none);
-            let (Stations { here, remotes, nodes }, new) = networks.remove(id).unwrap_or_default();
+            let (Placements { here, remotes, nodes }, new) =
+                networks.remove(id).unwrap_or_default();
             replace(&mut stations.here, &old.0.here, here);
             replace(&mut stations.remotes, &old.0.remotes, remotes);
             replace(&mut stations.nodes, &old.0.nodes, nodes);
@@ -157,8 +158,8 @@ fn replace<K: Ord + Clone, V: Clone>(
 }
 
 /// An endpoint ends with its process, or when the namespace is gone from where an engine or a person has it.
-fn lives(here: &[Placed<'_>], local: &LocalNode) -> OrdMap<EndpointId, Life> {
-    let life = |(endpoint, place): &Placed<'_>| {
+fn lives(here: &[PlacedEndpoint<'_>], local: &LocalNode) -> OrdMap<EndpointId, Life> {
+    let life = |(endpoint, place): &PlacedEndpoint<'_>| {
         let id = endpoint.body.id;
         let engine =
             local.kept.engines.get(&id).map(|engine| &engine.key).filter(|key| !key.is_empty());

@@ -22,7 +22,7 @@ pub struct Rules<'a> {
 #[derive(Debug)]
 pub struct Rule {
     /// What says so.
-    pub by: By,
+    pub by: RuleSource,
     /// Everybody if `None`, also from outside what is published.
     from: Option<BTreeSet<EndpointId>>,
     to: BTreeSet<EndpointId>,
@@ -32,7 +32,7 @@ pub struct Rule {
 
 /// What says so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-pub enum By {
+pub enum RuleSource {
     /// A policy.
     Policy(PolicyId),
     /// Its `allow_from`.
@@ -55,7 +55,7 @@ pub enum Verdict<'r> {
 }
 
 /// The endpoints of a network by what a policy can call them.
-struct Names<'n, 'a> {
+struct NameIndex<'n, 'a> {
     endpoints: &'n BTreeMap<EndpointId, &'a Endpoint>,
     named: BTreeMap<String, BTreeSet<EndpointId>>,
     /// Those that only say that they are called so: another has the name, or the service is gone.
@@ -74,39 +74,45 @@ impl<'a> Rules<'a> {
         }
         let endpoints: BTreeMap<_, _> =
             state.endpoints.on(network.id).map(|endpoint| (endpoint.body.id, endpoint)).collect();
-        let (mut rules, names) = (Vec::new(), Names::new(state, network, &endpoints));
+        let (mut rules, names) = (Vec::new(), NameIndex::new(state, network, &endpoints));
         for (id, policy) in state.policies_on(network.id) {
             let from = match policy.from {
                 Party::Everyone => None,
                 _ => Some(names.members(&policy.from)),
             };
             let (to, ports) = (names.closed(&policy.to), policy.ports.clone());
-            rules.push(Rule { by: By::Policy(id), from, to, ports });
+            rules.push(Rule { by: RuleSource::Policy(id), from, to, ports });
         }
         for service in state.services_on(network.id) {
             let to = backends(state, service, network);
             if let Some(allowed) = &service.body.spec.allow_from {
                 let from = (!allowed.contains(&Party::Everyone))
                     .then(|| allowed.iter().flat_map(|party| names.members(party)).collect());
-                let (by, to) = (By::Service(service.id), to.clone());
+                let (by, to) = (RuleSource::Service(service.id), to.clone());
                 rules.push(Rule { by, from, to, ports: BTreeSet::new() });
             }
             let ports = targets(&service.body.spec.ports);
             if !ports.is_empty() {
-                rules.push(Rule { by: By::Published(service.id), from: None, to, ports });
+                rules.push(Rule { by: RuleSource::Published(service.id), from: None, to, ports });
             }
         }
         for endpoint in endpoints.values() {
             let (id, ports) = (endpoint.body.id, targets(&endpoint.body.ports));
             if !ports.is_empty() {
-                rules.push(Rule { by: By::Endpoint(id), from: None, to: [id].into(), ports });
+                rules.push(Rule {
+                    by: RuleSource::Endpoint(id),
+                    from: None,
+                    to: [id].into(),
+                    ports,
+                });
             }
         }
         let mut closed: BTreeMap<EndpointId, Vec<usize>> = BTreeMap::new();
         if network.settings.isolated {
             closed.extend(endpoints.keys().map(|id| (*id, Vec::new())));
         }
-        let closing = rules.iter().filter(|r| matches!(r.by, By::Policy(_) | By::Service(_)));
+        let closing =
+            rules.iter().filter(|r| matches!(r.by, RuleSource::Policy(_) | RuleSource::Service(_)));
         closed.extend(closing.flat_map(|rule| &rule.to).map(|id| (*id, Vec::new())));
         for (index, rule) in rules.iter().enumerate() {
             for id in &rule.to {
@@ -125,7 +131,7 @@ impl<'a> Rules<'a> {
         let mut groups = BTreeMap::new();
         for (id, about) in &self.closed {
             let number = *numbers.entry(about).or_insert_with(|| {
-                let by: Vec<By> = about.iter().map(|index| self.rules[*index].by).collect();
+                let by: Vec<RuleSource> = about.iter().map(|index| self.rules[*index].by).collect();
                 let digest = Hash::of(&[&wire::encode(&by)]);
                 let [a, b, c, d, ..] = *digest.as_bytes();
                 let mut number = u32::from_be_bytes([a, b, c, d]) >> 1;
@@ -180,7 +186,7 @@ impl Rule {
     }
 }
 
-impl<'n, 'a> Names<'n, 'a> {
+impl<'n, 'a> NameIndex<'n, 'a> {
     fn new(
         state: &ClusterState,
         network: &Network,
@@ -235,7 +241,7 @@ impl<'n, 'a> Names<'n, 'a> {
 pub fn members(state: &ClusterState, network: &Network, party: &Party) -> BTreeSet<EndpointId> {
     let endpoints: BTreeMap<_, _> =
         state.endpoints.on(network.id).map(|endpoint| (endpoint.body.id, endpoint)).collect();
-    Names::new(state, network, &endpoints).members(party)
+    NameIndex::new(state, network, &endpoints).members(party)
 }
 
 /// What an endpoint says that it is called, or that it serves.
@@ -316,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_closed_by_what_leads_to_it() {
+    fn policy_isolates_its_target() {
         let (mut cluster, app, [web, db, cron]) = three();
         let pairs = [(web, db), (cron, db), (db, web), (cron, web)];
         assert_eq!(verdicts(&cluster, app, &pairs), "none");
@@ -335,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_party_is_whoever_the_name_leads_to_and_has_the_label() {
+    fn party_matches_by_name_alias_service_or_label() {
         let (mut cluster, app, [web, db, cron]) = three();
         let service = cluster.service(0, app, "pool", "10.0.0.100");
         cluster.body(db).service = Some("pool".into());
@@ -368,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_published_is_for_everybody() {
+    fn published_ports_are_open_to_all() {
         let (mut cluster, app, [web, db, _]) = three();
         cluster.body(db).ports = vec![PublishedPort::new(8080, 80)];
         assert_eq!(verdicts(&cluster, app, &[(web, db)]), "none", "that closes nothing");
@@ -379,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_the_same_may_reach_have_one_number_that_lasts() {
+    fn endpoints_with_the_same_rules_share_a_stable_group() {
         let (mut cluster, app, [web, db, cron]) = three();
         allow(&mut cluster, app, "web", "*", &[80]);
         let groups = |cluster: &Cluster| {

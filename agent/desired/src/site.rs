@@ -32,11 +32,11 @@ impl<'a> Site<'a> {
 }
 
 /// An endpoint of this host, and where it is.
-pub(super) type Placed<'a> = (&'a Endpoint, &'a LocalEndpoint);
+pub(super) type PlacedEndpoint<'a> = (&'a Endpoint, &'a LocalEndpoint);
 
 /// Each sandbox with its endpoints, of those in order of their sandboxes.
 pub(super) fn by_sandbox<'a>(
-    here: &'a [Placed<'a>],
-) -> impl Iterator<Item = (&'a String, &'a [Placed<'a>])> {
+    here: &'a [PlacedEndpoint<'a>],
+) -> impl Iterator<Item = (&'a String, &'a [PlacedEndpoint<'a>])> {
     here.chunk_by(|(_, a), (_, b)| a.sandbox == b.sandbox).map(|its| (&its[0].1.sandbox, its))
 }

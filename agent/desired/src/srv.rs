@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn each_backend_is_a_target_by_a_name_that_leads_to_it_alone() {
+    fn each_backend_is_an_srv_target_with_a_unique_name() {
         let mut scene = Scene::new();
         let service = scene.service(EndpointMode::DnsRoundRobin);
         scene.serve(service);

@@ -1,8 +1,8 @@
 //! A small cluster, seen from its first host.
 
 mod changes;
+mod external;
 mod mesh;
-mod outside;
 mod policies;
 mod services;
 
@@ -101,7 +101,7 @@ fn ips(texts: &[&str]) -> Vec<IpAddr> {
 }
 
 #[test]
-fn hosts_know_the_names_of_networks_that_they_have_no_part_in() {
+fn host_zones_include_networks_without_local_endpoints() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     scene.cluster.endpoint(1, app, "web", "10.0.0.200");
@@ -112,7 +112,7 @@ fn hosts_know_the_names_of_networks_that_they_have_no_part_in() {
 }
 
 #[test]
-fn a_network_without_a_local_endpoint_is_not_carried() {
+fn network_without_a_local_endpoint_is_not_programmed() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     scene.cluster.endpoint(1, app, "web", "10.0.0.200");
@@ -126,7 +126,7 @@ fn a_network_without_a_local_endpoint_is_not_carried() {
 }
 
 #[test]
-fn a_local_endpoint_brings_its_network_with_everyone_on_it() {
+fn local_endpoint_programs_its_network_and_remote_endpoints() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24,fd00::/64");
     scene.cluster.deed_of(gossip::RingId::Addresses6(app), 0, 1, (1 << 63, (1 << 64) - 1), None);
@@ -169,7 +169,7 @@ fn uplinks_are_counted_by_slot_in_both_families() {
 }
 
 #[test]
-fn an_internal_network_has_no_way_out_and_forwards_no_names() {
+fn internal_network_has_no_uplink_and_forwards_no_dns() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     scene.here(app, "web", "10.0.0.2");
@@ -242,7 +242,7 @@ fn a_peer_whose_address_is_not_proved_gets_no_traffic_and_sends_none() {
 }
 
 #[test]
-fn nobody_takes_a_mac_from_an_endpoint_of_this_host() {
+fn remote_endpoint_cannot_take_a_local_mac() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     let thief = scene.cluster.endpoint(1, app, "thief", "10.0.0.200");
@@ -259,7 +259,7 @@ fn nobody_takes_a_mac_from_an_endpoint_of_this_host() {
 }
 
 #[test]
-fn a_record_that_is_set_back_takes_no_mac_from_a_router_or_the_holder_of_an_address() {
+fn backdated_record_cannot_take_a_derived_mac() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
     scene.here(app, "web", "10.0.0.2");
@@ -303,7 +303,7 @@ fn of_two_remote_endpoints_with_one_mac_that_of_the_older_member_holds_it() {
 }
 
 #[test]
-fn names_are_lower_case_and_held_and_aliases_are_shared_but_give_way() {
+fn names_are_lower_case_and_override_shared_aliases() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     let web = scene.here(app, "Web", "10.0.0.2");
@@ -325,7 +325,7 @@ fn names_are_lower_case_and_held_and_aliases_are_shared_but_give_way() {
 }
 
 #[test]
-fn a_workers_names_with_a_dot_are_heard_on_its_own_host_only() {
+fn dotted_worker_names_resolve_only_on_that_worker() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");
     scene.cluster.deed(0, 2, app, (64, 127));
@@ -383,7 +383,7 @@ fn a_network_that_lost_its_name_is_a_zone_by_its_id() {
 }
 
 #[test]
-fn a_node_that_was_removed_carries_nothing() {
+fn removed_node_programs_nothing() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     scene.here(app, "web", "10.0.0.2");
@@ -394,7 +394,7 @@ fn a_node_that_was_removed_carries_nothing() {
 }
 
 #[test]
-fn nothing_is_carried_before_this_nodes_own_participation_stands() {
+fn network_waits_for_the_local_participation_record() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     scene.here(app, "web", "10.0.0.2");
@@ -404,7 +404,7 @@ fn nothing_is_carried_before_this_nodes_own_participation_stands() {
 }
 
 #[test]
-fn an_encrypted_network_goes_by_tunnels_to_who_has_the_keys() {
+fn encrypted_network_tunnels_to_peers_with_keys() {
     let mut scene = Scene::new(4);
     let app = scene.network("app", "10.0.0.0/24");
     scene.here(app, "web", "10.0.0.2");

@@ -13,14 +13,14 @@ use super::{Peers, UPLINK_SUBNET};
 use crate::local::LocalNode;
 
 /// The node that each station is on that is elsewhere, by VNI and MAC.
-pub(super) type Sealed = BTreeMap<u32, OrdMap<MacAddr, NodeId>>;
+pub(super) type EncryptedMacs = BTreeMap<u32, OrdMap<MacAddr, NodeId>>;
 
 /// What carries these networks; `None` if there are none.
 pub(super) fn tunnels(
     state: &ClusterState,
     peers: &Peers,
     local: &LocalNode,
-    stations: &Sealed,
+    stations: &EncryptedMacs,
 ) -> Option<Tunnels> {
     if stations.is_empty() {
         return None;

@@ -10,7 +10,7 @@ use gossip::{ClusterState, Endpoint, Network, NetworkId};
 use imbl::OrdMap;
 
 use super::services::{self, ServiceTable};
-use super::site::{Placed, Site, by_sandbox};
+use super::site::{PlacedEndpoint, Site, by_sandbox};
 use super::{Inputs, srv, uplink};
 use crate::local::LocalNode;
 
@@ -83,7 +83,7 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
 pub(super) fn sandboxes(
     state: &ClusterState,
     local: &LocalNode,
-    placed: &[Placed<'_>],
+    placed: &[PlacedEndpoint<'_>],
     sites: &[Site<'_>],
 ) -> OrdMap<String, Arc<SandboxView>> {
     let view = |(on, servers): &(Vec<usize>, &[IpAddr])| {
@@ -104,7 +104,7 @@ pub(super) fn sandboxes(
             upstreams: Upstreams { servers },
         })
     };
-    let site = |(endpoint, _): &Placed<'_>| {
+    let site = |(endpoint, _): &PlacedEndpoint<'_>| {
         let is_there = local.kept.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
         sites.iter().position(|site| site.network.id == endpoint.body.network).filter(|_| is_there)
     };

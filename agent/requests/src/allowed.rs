@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn services_ports_and_names_of_others_are_a_managers_unless_the_cluster_says_otherwise() {
+    fn workers_need_permission_for_services_ports_and_dotted_names() {
         let mut cluster = Cluster::new(3);
         let (manager, worker) = (cluster.node(1), cluster.node(2));
         let refused = |cluster: &Cluster, command: &ApplyRequest| {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_has_so_many_networks_and_a_manager_any_number() {
+    fn network_quota_applies_to_workers_only() {
         let mut cluster = Cluster::new(3);
         cluster.state.settings.workers_may.networks = 1;
         let (manager, worker) = (cluster.node(0), cluster.node(2));

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_takes_an_id_by_a_name() {
+    fn full_id_takes_precedence_over_a_name() {
         let mut cluster = Cluster::new(3);
         let (node, worker) = (cluster.node(1), cluster.node(2));
         let facts = cluster.state.nodes.get_mut(&worker).and_then(|worker| worker.facts.as_mut());

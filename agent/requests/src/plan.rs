@@ -2,10 +2,10 @@
 
 mod facts;
 mod network;
+mod planned_service;
 mod ports;
+mod quota;
 mod service;
-mod share;
-mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,8 +19,8 @@ use gossip::{ClusterState, NetworkId, NetworkSettings, NodeId, ServiceId};
 use crate::policies;
 
 pub use facts::overruled;
-pub use share::{OF_WORKER, at_their_share};
-pub use wanted::{NetworkRef, OnNetwork, Wanted};
+pub use planned_service::{NetworkRef, OnNetwork, Wanted};
+pub use quota::{OF_WORKER, at_their_share};
 
 /// Who asks.
 #[derive(Clone, Copy, Debug)]
@@ -105,7 +105,7 @@ pub fn of_apply_avoiding(
         }
     }
     planner.leftovers(request);
-    planner.check_share();
+    planner.check_quota();
     planner.done()
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::error::Failure;
 use api::types::{Policy, PolicyRequest, PolicyTest, PolicyVerdict};
 use desired::names_of;
-use desired::rules::{self, By, Rule, Rules, Verdict, members};
+use desired::rules::{self, Rule, RuleSource, Rules, Verdict, members};
 use gossip::service::{Backend, Service};
 use gossip::{ClusterState, Network, NetworkId, Party, PolicyBody, PolicyId};
 
@@ -264,13 +264,15 @@ fn why(state: &ClusterState, rule: &Rule) -> String {
     };
     let ports = || rule.ports.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     match &rule.by {
-        By::Policy(id) => {
+        RuleSource::Policy(id) => {
             let said = state.policies.get(id).map_or_else(String::new, ToString::to_string);
             format!("policy {} ({said})", id.short())
         }
-        By::Service(id) => format!("allow_from of {}", service(id)),
-        By::Published(id) => format!("{} publishes {}, for everybody", service(id), ports()),
-        By::Endpoint(_) => format!("its host publishes {}, for everybody", ports()),
+        RuleSource::Service(id) => format!("allow_from of {}", service(id)),
+        RuleSource::Published(id) => {
+            format!("{} publishes {}, for everybody", service(id), ports())
+        }
+        RuleSource::Endpoint(_) => format!("its host publishes {}, for everybody", ports()),
     }
 }
 

@@ -8,8 +8,8 @@ use api::types::{Backend, Port, PortConflict, Service, ServiceDetail, ServiceNet
 use desired::Unreachable;
 use desired::addresses::{ClaimState, Rings, claim_states, vips_on};
 use gossip::service::{
-    Backend as Selected, External, Health, HealthGate, Ineligible, PublishMode, PublishedPort,
-    Service as Known,
+    Backend as SelectedBackend, External, Health, HealthGate, Ineligible, PublishMode,
+    PublishedPort, Service as ServiceRecord,
 };
 use gossip::{ClusterState, EndpointId, NetworkId, NodeId, ServiceId};
 
@@ -90,7 +90,7 @@ impl<'a> View<'a> {
         Self { state, unreachable, claims, vips, held_on }
     }
 
-    fn backends(&self, service: &Known) -> Vec<Backend> {
+    fn backends(&self, service: &ServiceRecord) -> Vec<Backend> {
         let selected = self.state.backends_of(service);
         let mut backends: Vec<_> =
             selected.iter().map(|selected| self.backend(service, selected)).collect();
@@ -108,7 +108,7 @@ impl<'a> View<'a> {
         backends
     }
 
-    fn backend(&self, service: &Known, selected: &Selected<'_>) -> Backend {
+    fn backend(&self, service: &ServiceRecord, selected: &SelectedBackend<'_>) -> Backend {
         let endpoint = selected.endpoint;
         let id = endpoint.body.id;
         let claim = self.claims.get(&id).copied().unwrap_or(ClaimState::Unaddressed);
@@ -141,7 +141,7 @@ impl<'a> View<'a> {
         }
     }
 
-    fn service(&self, service: &Known, backends: &[Backend]) -> Service {
+    fn service(&self, service: &ServiceRecord, backends: &[Backend]) -> Service {
         let (body, state) = (&service.body, self.state);
         let spec = body.spec.clone();
         let named =
@@ -214,7 +214,7 @@ impl<'a> View<'a> {
         }
     }
 
-    fn port(&self, service: &Known, index: usize, port: &PublishedPort) -> Port {
+    fn port(&self, service: &ServiceRecord, index: usize, port: &PublishedPort) -> Port {
         let state = self.state;
         let named = |id: &ServiceId| {
             state.services.get(id).map_or_else(|| id.to_string(), |service| service.name())
@@ -237,7 +237,8 @@ impl<'a> View<'a> {
 
 /// Who holds, on which nodes, what services want to publish where their backends run.
 fn held_on(state: &ClusterState) -> BTreeMap<(ServiceId, usize), BTreeMap<ServiceId, Vec<NodeId>>> {
-    let on_hosts = |s: &&Known| s.body.spec.ports.iter().any(|p| p.mode == PublishMode::Host);
+    let on_hosts =
+        |s: &&ServiceRecord| s.body.spec.ports.iter().any(|p| p.mode == PublishMode::Host);
     let mut services_on: BTreeMap<NodeId, BTreeSet<ServiceId>> = BTreeMap::new();
     for service in state.services.values().filter(on_hosts) {
         for backend in state.backends_of(service) {

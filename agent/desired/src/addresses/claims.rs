@@ -8,7 +8,7 @@ use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, Ser
 use ipnet::IpNet;
 
 use super::rings::{Rings, Space, address_of, families, to_node};
-use super::stated::{claims, stated_vips};
+use super::vip_claims::{claims, stated_vips};
 
 /// Who uses an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -132,7 +132,7 @@ pub fn claim_state(state: &ClusterState, endpoint: &Endpoint) -> ClaimState {
     judge_all(
         endpoint,
         &spaces,
-        &Latest::at(state, endpoint.body.network, endpoint.body.addresses()),
+        &LatestClaims::at(state, endpoint.body.network, endpoint.body.addresses()),
     )
 }
 
@@ -144,16 +144,16 @@ pub fn claim_states_of(
     endpoints: &[&Endpoint],
 ) -> Vec<(EndpointId, ClaimState)> {
     let spaces = rings.of_network(network);
-    let latest = Latest::among(state, network.id, endpoints.iter().copied());
+    let latest = LatestClaims::among(state, network.id, endpoints.iter().copied());
     endpoints.iter().map(|e| (e.body.id, judge_all(e, &spaces, &latest))).collect()
 }
 
 /// Of those to whom one node gave one address, the last: the others end, and that has not arrived yet.
 /// Only of addresses that were given more than once.
 #[derive(Debug, Default)]
-pub(super) struct Latest(BTreeMap<(NodeId, IpAddr), User>);
+pub(super) struct LatestClaims(BTreeMap<(NodeId, IpAddr), User>);
 
-impl Latest {
+impl LatestClaims {
     /// Of these addresses of one network.
     pub(super) fn at(
         state: &ClusterState,
@@ -211,7 +211,7 @@ pub(super) fn judge(
     address: IpAddr,
     space: &Space,
     claim: impl Fn(NodeId) -> bool,
-    latest: &Latest,
+    latest: &LatestClaims,
 ) -> ClaimState {
     let index = space.index(address).filter(|index| !space.reserved.contains(index));
     let Some(owner) = index.and_then(|index| space.ring.owner(index)) else {
@@ -241,7 +241,7 @@ pub fn with_prefix(endpoint: &Endpoint, network: &Network) -> Vec<IpNet> {
     endpoint.body.addresses().filter_map(placed).collect()
 }
 
-fn judge_all(endpoint: &Endpoint, spaces: &[Space], latest: &Latest) -> ClaimState {
+fn judge_all(endpoint: &Endpoint, spaces: &[Space], latest: &LatestClaims) -> ClaimState {
     let claimed = endpoint.body.addresses().count();
     let mut standing = if claimed == 0 { ClaimState::Unaddressed } else { ClaimState::Held };
     let mut judged = 0;
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_pending_until_its_deed_arrives() {
+    fn endpoint_is_pending_until_its_range_grant_arrives() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let web = cluster.endpoint(1, app, "web", "10.0.0.200");

@@ -69,7 +69,7 @@ mod tests {
     use crate::testing::Cluster;
 
     #[test]
-    fn endpoints_get_what_is_neither_a_gateways_nor_anothers() {
+    fn gateway_and_aux_addresses_are_reserved() {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.0.0.0/24,fd00::/64");
         let mut body = cluster.state.networks[&app].body.clone();

@@ -8,8 +8,8 @@ use ipam::{Deed, DeedId, History, Holder, Ring, Span, Stock, subnet};
 use ipnet::IpNet;
 
 use super::plan;
-use super::relied::ReliedOn;
-use super::stated::stated_vips;
+use super::removed_donors::ReliedOn;
+use super::vip_claims::stated_vips;
 
 /// The rings of one view.
 #[derive(Debug)]
@@ -255,7 +255,7 @@ mod tests {
     use crate::testing::Cluster;
 
     #[test]
-    fn a_networks_creator_owns_its_addresses_until_it_deeds_them() {
+    fn network_creator_owns_addresses_until_it_grants_them() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/29,fd00::/64");
         cluster.deed(0, 1, app, (4, 6));

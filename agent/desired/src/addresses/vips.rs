@@ -10,9 +10,9 @@ use std::net::IpAddr;
 use gossip::service::Service;
 use gossip::{ClusterState, Network, RingId, ServiceId};
 
-use super::claims::{ClaimState, Latest, User, judge};
+use super::claims::{ClaimState, LatestClaims, User, judge};
 use super::rings::{Rings, Space};
-use super::stated::{claims, stated_vips};
+use super::vip_claims::{claims, stated_vips};
 
 /// How each virtual address of a network stands.
 pub fn vips_on(
@@ -22,7 +22,7 @@ pub fn vips_on(
 ) -> BTreeMap<(ServiceId, IpAddr), ClaimState> {
     let spaces = rings.of_network(network);
     let vips: BTreeSet<_> = stated_vips(state, network.id).map(|(_, vip)| vip).collect();
-    let latest = Latest::at(state, network.id, vips);
+    let latest = LatestClaims::at(state, network.id, vips);
     let stated = stated_vips(state, network.id);
     let judge = |(service, address): (&Service, IpAddr)| {
         let user = User::Service(service.id);

@@ -16,7 +16,7 @@ use gossip::{ClusterState, EndpointId, Network, NetworkId, ServiceId};
 use overlay::NetnsKey;
 
 use super::namespaces::Namespaces;
-use super::rules::{Ends, Family, NetworkRules, Published, Rules, ServiceRules};
+use super::rules::{Eviction, Family, HostNat, NetworkRules, Rules, ServiceRules};
 
 /// When the last connections to backends that leave end, as far as they come from this node.
 pub type Draining = BTreeMap<(ServiceId, EndpointId), Instant>;
@@ -43,7 +43,7 @@ pub struct Ruled {
 }
 
 /// One look at everything.
-struct Look<'a> {
+struct Evaluation<'a> {
     state: &'a ClusterState,
     unreachable: &'a Unreachable,
     now: Instant,
@@ -64,7 +64,7 @@ impl Clocks {
         Inputs { state, unreachable, local, peers }: &Inputs,
         now: Instant,
     ) -> Ruled {
-        let mut look = Look {
+        let mut look = Evaluation {
             state,
             unreachable,
             now,
@@ -105,7 +105,7 @@ impl Clocks {
             rules.selected.extend(endpoint.body.addresses());
             // what came by its own ports lives as long as it does
             let backends =
-                endpoint.body.addresses().map(|address| (address, Ends::Nothing)).collect();
+                endpoint.body.addresses().map(|address| (address, Eviction::Nothing)).collect();
             let of = ServiceRules { backends, ..ServiceRules::default() };
             rules.services.insert(on.publisher, of);
         }
@@ -118,7 +118,7 @@ impl Clocks {
             let networks = [(*id, of.clone())].into();
             rules.insert(ns, Rules { networks, ingress: true, ..Rules::default() });
         }
-        let published = Published {
+        let published = HostNat {
             ports: crate::ways_in(state, &ports, local),
             addresses: local.interfaces.values().flatten().copied().collect(),
             uplinks: crate::uplinks(state),
@@ -134,7 +134,7 @@ impl Clocks {
     }
 }
 
-impl Look<'_> {
+impl Evaluation<'_> {
     /// A network without its services.
     fn network(&self, network: &Network) -> NetworkRules {
         NetworkRules {
@@ -158,7 +158,7 @@ impl Look<'_> {
         let others = match service.body.spec.external.is_empty() {
             true => self.connections_end(self.started + grace),
             // whose name has other addresses now is still there
-            false => Ends::Nothing,
+            false => Eviction::Nothing,
         };
         for (network, on) in &service.body.networks {
             let Some(rules) = networks.get_mut(network) else { continue };
@@ -172,13 +172,13 @@ impl Look<'_> {
                 let fails = matches!(backend.ineligible, Some(Ineligible::Unhealthy { .. }));
                 // out of reach with all others: then it is more likely this node's fault
                 let lost = another && !in_reach(backend);
-                let ends = if fails || lost { Ends::Datagrams } else { Ends::Nothing };
+                let ends = if fails || lost { Eviction::Datagrams } else { Eviction::Nothing };
                 of.backends
                     .extend(backend.endpoint.body.addresses().map(|address| (address, ends)));
             }
             let serving = here.iter().filter(gets).flat_map(|b| b.endpoint.body.addresses());
             let outside: Vec<_> = self.unreachable.outside(service).collect();
-            of.backends.extend(outside.iter().map(|(_, address, _)| (*address, Ends::Nothing)));
+            of.backends.extend(outside.iter().map(|(_, address, _)| (*address, Eviction::Nothing)));
             let serving = serving.chain(outside.iter().filter(|o| o.2.is_none()).map(|o| o.1));
             of.serves = serving.map(Family::of).collect();
             for (id, since) in leaving.iter() {
@@ -236,12 +236,12 @@ impl Look<'_> {
     }
 
     /// What ends while a grace period runs, and once it is over.
-    fn connections_end(&mut self, over: Instant) -> Ends {
+    fn connections_end(&mut self, over: Instant) -> Eviction {
         if over <= self.now {
-            return Ends::All;
+            return Eviction::All;
         }
         self.next = Some(self.next.map_or(over, |next| next.min(over)));
-        Ends::Datagrams
+        Eviction::Datagrams
     }
 }
 

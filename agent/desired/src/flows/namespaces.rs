@@ -6,7 +6,7 @@ use gossip::Endpoints;
 use overlay::NetnsKey;
 use words::Diff;
 
-use super::rules::{Compared, Due, Rules};
+use super::rules::{Due, DueCache, Rules};
 use crate::local::Places;
 
 /// What ends in each namespace that translates.
@@ -34,7 +34,7 @@ impl Namespaces {
 
     /// Those where something is to end that was not `before`. At the start that is any; one that is new later has no old flows.
     pub fn due(&self, before: Option<&Self>) -> BTreeMap<NetnsKey, Due> {
-        let mut compared = Compared::default();
+        let mut compared = DueCache::default();
         let places: Vec<_> = match before {
             Some(before) if compared.due(&self.inside, &before.inside).is_none() => {
                 // they may be on one more network

@@ -18,12 +18,12 @@ pub struct Rules {
     /// It is a network's: all that is translated there came in by a published port.
     pub(super) ingress: bool,
     /// What the host sends into networks.
-    pub(super) published: Published,
+    pub(super) published: HostNat,
 }
 
 /// What the host translates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Published {
+pub(super) struct HostNat {
     /// Ports, each with the addresses of the network that it leads into.
     pub(super) ports: BTreeMap<HostPort, BTreeSet<IpAddr>>,
     /// The host's own addresses.
@@ -54,16 +54,16 @@ pub(super) struct NetworkRules {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ServiceRules {
     /// Of those to each endpoint that it selects, or has selected since this agent runs.
-    pub(super) backends: BTreeMap<IpAddr, Ends>,
+    pub(super) backends: BTreeMap<IpAddr, Eviction>,
     /// Of those to other endpoints: it selected them once.
-    pub(super) others: Ends,
+    pub(super) others: Eviction,
     /// Families in which somebody gets new flows.
     pub(super) serves: BTreeSet<Family>,
 }
 
 /// What ends of the flows to one backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Ends {
+pub(super) enum Eviction {
     #[default]
     Nothing,
     /// Flows without a connection: their next packet goes to another backend, and nobody notices.
@@ -108,12 +108,12 @@ impl Due {
 
 /// Rules of networks that were held against those before: many namespaces have the same.
 #[derive(Debug, Default)]
-pub(super) struct Compared {
+pub(super) struct DueCache {
     none: Arc<NetworkRules>,
     due: BTreeMap<[*const NetworkRules; 2], Option<Due>>,
 }
 
-impl Compared {
+impl DueCache {
     /// The flows that may end by the rules of `now` and did not by those of `before`, if there are any.
     pub(super) fn due(&mut self, now: &Rules, before: &Rules) -> Option<Due> {
         let networks = now.networks.iter().filter_map(|(id, network)| {
@@ -126,7 +126,7 @@ impl Compared {
     }
 }
 
-impl Published {
+impl HostNat {
     /// Datagrams to a port that go to nobody, or to whoever had it: their sender spoke before it was published, or led elsewhere, and goes on.
     fn end(&self, flow: &Flow) -> bool {
         let to = flow.destination;
@@ -177,22 +177,22 @@ impl NetworkRules {
             && !self.vips.contains_key(&flow.destination)
             && !self.has_endpoint(flow.destination);
         let ends = if !self.contains(flow.answers) {
-            Ends::Nothing
+            Eviction::Nothing
         } else if gone() || (ingress && self.is_published_no_more(flow)) {
-            Ends::All
+            Eviction::All
         } else {
             let ends = self.service_of(flow).map(|service| service.ends(flow.answers));
             let moved = if is_orphan || self.leads_elsewhere(flow) {
-                Ends::Datagrams
+                Eviction::Datagrams
             } else {
-                Ends::Nothing
+                Eviction::Nothing
             };
             ends.unwrap_or_default().max(moved)
         };
         match ends {
-            Ends::Nothing => false,
-            Ends::Datagrams => !CONNECTIONS.contains(&flow.protocol),
-            Ends::All => true,
+            Eviction::Nothing => false,
+            Eviction::Datagrams => !CONNECTIONS.contains(&flow.protocol),
+            Eviction::All => true,
         }
     }
 
@@ -271,7 +271,7 @@ impl NetworkRules {
 }
 
 impl ServiceRules {
-    fn ends(&self, backend: IpAddr) -> Ends {
+    fn ends(&self, backend: IpAddr) -> Eviction {
         self.backends.get(&backend).copied().unwrap_or(self.others)
     }
 }

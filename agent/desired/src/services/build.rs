@@ -11,7 +11,7 @@ use super::{Affinity, Backend, EndpointMode, Ineligible, Service, ServiceTable};
 use crate::Inputs;
 use crate::addresses::{ClaimState, Rings, vips_on};
 use crate::ports::Publisher;
-use crate::published::{Published, Within};
+use crate::publishing::{ClusterPorts, LocalPorts};
 use crate::site::Site;
 
 /// The endpoints whose address claims are not valid.
@@ -27,7 +27,7 @@ impl ServiceTable {
         inputs: &Inputs,
         rings: &Rings<'_>,
         sites: &[Site<'_>],
-        published: &Published,
+        published: &LocalPorts,
         invalid: &InvalidClaims,
     ) -> Self {
         let state = &inputs.state;
@@ -71,7 +71,7 @@ impl ServiceTable {
         if with_sandboxes().next().is_none() {
             return;
         }
-        let cluster = Within::new(&inputs.state, &inputs.peers, &inputs.local);
+        let cluster = ClusterPorts::new(&inputs.state, &inputs.peers, &inputs.local);
         let mut ports = cluster.ports();
         self.cluster_ports =
             with_sandboxes().filter_map(|site| ports.remove_entry(&site.network.id)).collect();

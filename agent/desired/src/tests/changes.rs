@@ -104,7 +104,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn memory_has_no_say_in_the_result(rounds in vec(vec(any::<[u8; 4]>(), 1..4), 1..25)) {
+    fn incremental_result_equals_result_from_scratch(rounds in vec(vec(any::<[u8; 4]>(), 1..4), 1..25)) {
         let ((mut scene, networks), mut unreachable) = (scene(), Unreachable::default());
         let (mut memory, mut names) = (Memory::default(), AllNames::default());
         for acts in rounds {
@@ -119,7 +119,7 @@ proptest! {
 }
 
 #[test]
-fn what_a_new_endpoint_does_not_concern_is_not_made_again() {
+fn new_endpoint_reuses_unaffected_results() {
     let ((mut scene, [app, ..]), mut memory) = (scene(), Memory::default());
     let (inputs, before) = (scene.inputs(), memory.compute(&scene.inputs()));
     let new = scene.here(app, "new", "10.0.0.9");
@@ -132,7 +132,7 @@ fn what_a_new_endpoint_does_not_concern_is_not_made_again() {
 }
 
 #[test]
-fn a_new_backend_has_only_the_slots_of_its_own_service_dealt_again() {
+fn new_backend_reassigns_only_its_own_services_slots() {
     let ((mut scene, [app, ..]), mut memory) = (scene(), Memory::default());
     scene.cluster.service(0, app, "db", "10.0.0.3");
     let before = memory.compute(&scene.inputs());

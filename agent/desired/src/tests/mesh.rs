@@ -62,7 +62,7 @@ fn at(host_ip: &str, published: u16) -> PublishedPort {
 }
 
 #[test]
-fn a_network_is_carried_for_the_port_that_is_published_through_it() {
+fn network_is_programmed_for_its_published_port() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24,fd00::/64");
     scene.cluster.deed_of(gossip::RingId::Addresses6(app), 0, 1, (1 << 63, (1 << 64) - 1), None);
@@ -162,7 +162,7 @@ fn only_the_holder_of_a_port_publishes_it() {
 }
 
 #[test]
-fn a_port_of_an_endpoint_leads_from_its_own_host_to_it_alone() {
+fn endpoint_port_is_forwarded_only_on_its_own_host() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     let web = scene.here(app, "web", "10.0.0.2");
@@ -286,7 +286,7 @@ fn sandboxes_reach_ports_on_the_nodes_that_publish_them() {
 }
 
 #[test]
-fn of_two_services_with_one_port_where_their_backends_run_the_first_has_it_where_both_do() {
+fn earlier_service_wins_a_shared_host_mode_port() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     for (name, near, far) in [("a", "10.0.0.2", "10.0.0.200"), ("b", "10.0.0.4", "")] {
@@ -310,7 +310,7 @@ fn of_two_services_with_one_port_where_their_backends_run_the_first_has_it_where
 }
 
 #[test]
-fn a_sandbox_on_two_networks_answers_by_the_one_that_was_asked() {
+fn multi_network_sandbox_replies_on_the_incoming_network() {
     let mut scene = Scene::new(2);
     let front = scene.network("front", "10.0.0.0/24");
     let back = scene.network("back", "10.0.1.0/24");
@@ -338,7 +338,7 @@ fn a_sandbox_on_two_networks_answers_by_the_one_that_was_asked() {
 }
 
 #[test]
-fn a_container_whose_default_route_is_an_engines_answers_by_the_network_that_was_asked() {
+fn container_with_engine_default_route_replies_on_the_incoming_network() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     let web = scene.here(app, "web", "10.0.0.2");
@@ -362,7 +362,7 @@ fn a_container_whose_default_route_is_an_engines_answers_by_the_network_that_was
 }
 
 #[test]
-fn what_a_network_brings_is_shared_by_its_sandboxes() {
+fn sandboxes_share_their_networks_elements() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     for (name, address) in [("a", "10.0.0.2"), ("b", "10.0.0.4")] {
@@ -381,7 +381,7 @@ fn what_a_network_brings_is_shared_by_its_sandboxes() {
 }
 
 #[test]
-fn nobody_takes_the_mac_that_stands_for_all_routers() {
+fn no_endpoint_can_take_the_placeholder_mac() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     scene.here(app, "web", "10.0.0.2");

@@ -50,7 +50,7 @@ fn a_host_knows_what_may_reach_its_own_endpoints_and_what_they_may_reach() {
 }
 
 #[test]
-fn an_endpoint_that_lost_its_mac_closes_nobody_else() {
+fn endpoint_that_lost_its_mac_does_not_isolate_the_holder() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     let vni = scene.vni(app);

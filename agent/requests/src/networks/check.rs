@@ -24,16 +24,16 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
     // what a manager has written of a network stays when that is gone
     let labels = request.labels.iter();
     let labels: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
-    if labels > MOST {
-        return Err(bad(format!("labels of {labels} bytes, {MOST} allowed")));
+    if labels > MAX_BYTES {
+        return Err(bad(format!("labels of {labels} bytes, {MAX_BYTES} allowed")));
     }
     if request.internal && request.hosts {
         return Err(
             bad("hosts do not reach an internal network".into()).hint("leave out one of both")
         );
     }
-    if request.egress.len() > MOST_EGRESS {
-        return Err(bad(format!("a network leaves by {MOST_EGRESS} hosts at most")));
+    if request.egress.len() > MAX_EGRESS_NODES {
+        return Err(bad(format!("a network leaves by {MAX_EGRESS_NODES} hosts at most")));
     }
     if request.internal && !request.egress.is_empty() {
         return Err(bad("nothing leaves an internal network".into()).hint("leave out one of both"));
@@ -164,7 +164,7 @@ fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
         }
     }
     let names: usize = request.aux_addresses.keys().map(|name| name.len() + 16).sum();
-    if names > MOST {
+    if names > MAX_BYTES {
         return Err(bad(format!("{} aux addresses are too many", request.aux_addresses.len())));
     }
     for (name, address) in &request.aux_addresses {
@@ -182,7 +182,7 @@ fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
 /// What an endpoint leads to is beyond the network, and some of the world at most: answers to others leave by the host.
 fn check_routes(request: &NetworkRequest) -> Result<(), Failure> {
     let names: usize = request.routes.values().map(|name| name.len() + 17).sum();
-    if names > MOST {
+    if names > MAX_BYTES {
         return Err(bad(format!("{} routes are too many", request.routes.len())));
     }
     if request.isolated && !request.routes.is_empty() {
@@ -219,8 +219,8 @@ fn check_physical(request: &NetworkRequest, driver: &str) -> Result<(), Failure>
     }
     let parents = request.parent.iter().chain(request.parents.values());
     let bytes: usize = request.parents.iter().map(|(node, of)| node.len() + of.len()).sum();
-    if bytes > MOST {
-        return Err(bad(format!("parents of {bytes} bytes, {MOST} allowed")));
+    if bytes > MAX_BYTES {
+        return Err(bad(format!("parents of {bytes} bytes, {MAX_BYTES} allowed")));
     }
     for parent in parents.clone() {
         let is_name = |byte: u8| byte.is_ascii_graphic() && byte != b'/';
@@ -261,11 +261,11 @@ fn bad(message: String) -> Failure {
 /// The hint where a physical network lacks its subnet. The host may know which that is.
 pub const WHICH_SUBNET: &str = "--subnet CIDR";
 /// Hosts that a network may leave by.
-const MOST_EGRESS: usize = 8;
+const MAX_EGRESS_NODES: usize = 8;
 /// What Docker calls the networks that it always has.
 const RESERVED: [&str; 3] = ["bridge", "host", "none"];
 /// Bytes of a network's labels, of its parents, and of what it keeps free, at most.
-const MOST: usize = 4 * 1024;
+const MAX_BYTES: usize = 4 * 1024;
 const DRIVERS: &str = "-d overlay is for networks in tunnels; -d bridge, -d macvlan and -d ipvlan are for one that the hosts are on themselves";
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use gossip::{ClusterState, NetworkSettings, NodeId, Parents};
 use ipnet::IpNet;
 use keeper_types::BORN;
 
-use super::wanted::{NetworkRef, Wanted, selects_by_default};
+use super::planned_service::{NetworkRef, Wanted, selects_by_default};
 use crate::networks::check;
 
 /// Settings that are not left at their default, by name.

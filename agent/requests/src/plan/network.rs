@@ -158,7 +158,7 @@ impl Planner<'_> {
 /// The project that a network belongs to.
 pub(super) fn project_of(network: &Network) -> Option<&str> {
     let labels = &network.settings.labels;
-    labels.get(compose::PROJECT).or_else(|| labels.get(ONCE)).map(String::as_str)
+    labels.get(compose::PROJECT).or_else(|| labels.get(LEGACY_PROJECT_LABEL)).map(String::as_str)
 }
 
 pub(super) fn removing(name: &str) -> Failure {
@@ -222,4 +222,4 @@ fn immutable_differences(network: &Network, wanted: &NetworkRequest) -> Vec<Stri
 }
 
 /// The label that said which project a network belongs to, before it was Compose's own.
-const ONCE: &str = "overlayd.project";
+const LEGACY_PROJECT_LABEL: &str = "overlayd.project";

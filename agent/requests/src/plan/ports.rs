@@ -29,7 +29,7 @@ impl<'a> Planner<'a> {
     pub(super) fn ports(
         &mut self,
         request: &ApplyRequest,
-        avoid: &Avoid,
+        avoid: &AvoidedPorts,
     ) -> BTreeMap<String, Ports> {
         let mut asked = self.asked(request);
         let others = self.others(request);
@@ -53,7 +53,7 @@ impl<'a> Planner<'a> {
             self.check_port(port, wanted, before_it, others);
             before.add(wanted, index);
         }
-        let mut by_service: BTreeMap<String, Vec<Asked<'_>>> = BTreeMap::new();
+        let mut by_service: BTreeMap<String, Vec<RequestedPort<'_>>> = BTreeMap::new();
         for port in asked {
             by_service.entry(port.service.to_owned()).or_default().push(port);
         }
@@ -73,7 +73,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Every port of the request that can be meant.
-    fn asked<'b>(&mut self, request: &'b ApplyRequest) -> Vec<Asked<'b>>
+    fn asked<'b>(&mut self, request: &'b ApplyRequest) -> Vec<RequestedPort<'b>>
     where
         'a: 'b,
     {
@@ -96,14 +96,23 @@ impl<'a> Planner<'a> {
                 }
                 let (name, service) = (name.clone(), service.name.as_str());
                 let (port, chosen) = (None, false);
-                asked.push(Asked { service, name, what, existing, request, nodes, port, chosen });
+                asked.push(RequestedPort {
+                    service,
+                    name,
+                    what,
+                    existing,
+                    request,
+                    nodes,
+                    port,
+                    chosen,
+                });
             }
         }
         asked
     }
 
     /// What services publish that neither end nor are asked for.
-    fn others(&self, request: &ApplyRequest) -> Vec<Other<'a>> {
+    fn others(&self, request: &ApplyRequest) -> Vec<ExistingPort<'a>> {
         let asked: BTreeSet<_> = request.services.iter().map(|service| &service.name).collect();
         let of_project = |s: &Service| s.body.spec.project.as_deref() == Some(self.project);
         let stays = |s: &&Service| {
@@ -116,7 +125,12 @@ impl<'a> Planner<'a> {
 
     /// Gives a free port to each that has none yet. Where the search begins depends on the name of the service, so that
     /// managers that do not hear of each other seldom choose the same for two.
-    fn choose(&mut self, asked: &mut [Asked<'_>], others: &[Other<'_>], avoid: &Avoid) {
+    fn choose(
+        &mut self,
+        asked: &mut [RequestedPort<'_>],
+        others: &[ExistingPort<'_>],
+        avoid: &AvoidedPorts,
+    ) {
         for index in 0..asked.len() {
             let (port, request) = (&asked[index], asked[index].request);
             let Some((first, last)) = request.published.choices() else { continue };
@@ -154,10 +168,10 @@ impl<'a> Planner<'a> {
     /// A port is the cluster's own, that of another service of the request, or of another of the cluster.
     fn check_port<'b>(
         &mut self,
-        port: &Asked<'_>,
+        port: &RequestedPort<'_>,
         wanted: &PublishedPort,
-        mut before: impl Iterator<Item = &'b Asked<'b>>,
-        mut others: impl Iterator<Item = Other<'b>>,
+        mut before: impl Iterator<Item = &'b RequestedPort<'b>>,
+        mut others: impl Iterator<Item = ExistingPort<'b>>,
     ) {
         let what = &port.what;
         let own = self.own_ports(wanted.protocol, &wanted.nodes);
@@ -221,7 +235,7 @@ impl<'a> Planner<'a> {
 }
 
 /// A port of one service of the request.
-struct Asked<'a> {
+struct RequestedPort<'a> {
     service: &'a str,
     /// The service's full name.
     name: String,
@@ -237,12 +251,12 @@ struct Asked<'a> {
 }
 
 /// Ports that are not chosen.
-type Avoid = BTreeSet<(Protocol, u16)>;
+type AvoidedPorts = BTreeSet<(Protocol, u16)>;
 
 /// A port that stays, and whose it is.
-type Other<'a> = (&'a PublishedPort, &'a Service);
+type ExistingPort<'a> = (&'a PublishedPort, &'a Service);
 
-impl Asked<'_> {
+impl RequestedPort<'_> {
     fn at(&self, first: u16) -> PublishedPort {
         PublishedPort { nodes: self.nodes.clone(), ..self.request.at(first) }
     }
@@ -259,7 +273,7 @@ impl Asked<'_> {
 }
 
 /// Lets those that ask for any port keep one that their service has and holds, if `alike` takes it for the same.
-fn keep(asked: &mut [Asked<'_>], alike: impl Fn(&PublishedPort, &PublishedPort) -> bool) {
+fn keep(asked: &mut [RequestedPort<'_>], alike: impl Fn(&PublishedPort, &PublishedPort) -> bool) {
     for index in 0..asked.len() {
         let port = &asked[index];
         let Some((first, last)) = port.request.published.choices() else { continue };
@@ -280,7 +294,7 @@ fn keep(asked: &mut [Asked<'_>], alike: impl Fn(&PublishedPort, &PublishedPort) 
     }
 }
 
-fn settled(mut asked: Vec<Asked<'_>>) -> Ports {
+fn settled(mut asked: Vec<RequestedPort<'_>>) -> Ports {
     asked.retain(|port| port.port.is_some());
     asked.sort_by_key(|asked| {
         let place = |p: &PublishedPort| (p.published, p.protocol, p.host_ip, p.target);

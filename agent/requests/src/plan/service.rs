@@ -12,8 +12,8 @@ use gossip::service::{
 };
 use gossip::{Endpoint, Network, NetworkId, NodeId, Party};
 
+use super::planned_service::{NetworkRef, OnNetwork, Wanted};
 use super::ports::Ports;
-use super::wanted::{NetworkRef, OnNetwork, Wanted};
 use super::{Planner, facts, network};
 use crate::names::place;
 use crate::networks::check;

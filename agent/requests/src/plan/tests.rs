@@ -220,7 +220,7 @@ fn a_change_to_round_robin_gives_the_vip_back() {
 }
 
 #[test]
-fn everything_that_is_in_the_way_is_told_at_once() {
+fn all_errors_are_reported_together() {
     let mut cluster = Cluster::new(1);
     cluster.network(0, "app", "10.0.0.0/24");
     let mut web = service("web", &["nowhere"]);
@@ -288,7 +288,7 @@ fn two_services_of_one_name_on_one_network_are_refused() {
 }
 
 #[test]
-fn what_is_not_asked_for_any_more_stays_unless_it_is_to_be_pruned() {
+fn leftovers_are_removed_only_with_prune() {
     let cluster = cluster_with(&shop(
         &["shop_app", "shop_old"],
         vec![service("web", &["shop_app"]), service("db", &["shop_old"])],

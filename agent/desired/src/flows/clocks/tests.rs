@@ -6,7 +6,7 @@ use gossip::Hlc;
 use gossip::service::{Claimed, EndpointHealth, Health, Protocol, Selector};
 use overlay::kernel::Flow;
 
-use super::super::rules::{Compared, Due};
+use super::super::rules::{Due, DueCache};
 use super::*;
 use keeper_types::HostPort;
 
@@ -93,7 +93,7 @@ impl Scene {
 }
 
 fn ends_more(now: &Rules, before: &Rules) -> bool {
-    Compared::default().due(now, before).is_some()
+    DueCache::default().due(now, before).is_some()
 }
 
 fn ip(text: &str) -> IpAddr {
@@ -113,7 +113,7 @@ fn to(backend: &str, protocol: u8) -> Flow {
 }
 
 #[test]
-fn nothing_ends_while_all_is_well() {
+fn healthy_backends_keep_their_flows() {
     let mut scene = scene();
     assert_eq!(scene.ended_after(GRACE * 2), "");
     let rules = scene.rules_after(GRACE * 2);
@@ -168,7 +168,7 @@ fn a_drained_node_drains_all_of_its_backends_and_an_unselected_one_drains_too() 
 }
 
 #[test]
-fn a_backend_that_is_gone_keeps_nothing_and_one_that_fails_its_connections() {
+fn removed_backend_loses_all_flows_and_unhealthy_one_keeps_connections() {
     let mut first = scene();
     first.cluster.state.endpoints.remove(&first.backends[1]);
     assert_eq!(first.ended_after(GRACE), "TU");
@@ -189,7 +189,7 @@ fn a_backend_that_is_gone_keeps_nothing_and_one_that_fails_its_connections() {
 }
 
 #[test]
-fn what_was_sent_before_anybody_served_ends_once_somebody_does() {
+fn flows_from_before_the_first_backend_are_evicted() {
     let mut scene = scene();
     let early = Flow { translated: false, answered: false, ..to(VIP, 17) };
     assert!(scene.rules_after(GRACE).end(&early));
@@ -214,11 +214,11 @@ fn what_was_sent_before_anybody_served_ends_once_somebody_does() {
     let before = scene.rules_after(GRACE);
     assert!(before.end(&early) && !before.end(&to_node));
     scene.drain(0, false, Health::Healthy);
-    assert_eq!(Compared::default().due(&scene.rules_after(GRACE), &before), Some(Due::Any));
+    assert_eq!(DueCache::default().due(&scene.rules_after(GRACE), &before), Some(Due::Any));
 }
 
 #[test]
-fn what_came_in_by_a_published_port_ends_inside_its_network() {
+fn published_port_flows_are_evicted_in_the_network_namespace() {
     let mut scene = scene();
     let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
     let network = *web.body.networks.keys().next().expect("one");
@@ -258,7 +258,7 @@ fn what_came_in_by_a_published_port_ends_inside_its_network() {
 }
 
 #[test]
-fn what_came_in_by_an_endpoints_own_port_lives_as_long_as_it_does() {
+fn endpoint_port_flows_last_as_long_as_the_endpoint() {
     let mut scene = scene();
     let [here, _] = scene.backends;
     scene.cluster.body(here).ports = vec![PublishedPort::new(8080, 80)];
@@ -327,7 +327,7 @@ fn datagrams_to_a_port_from_before_it_was_published_end() {
 }
 
 #[test]
-fn only_what_ends_more_is_worth_a_sweep() {
+fn sweep_is_due_only_when_rules_evict_more() {
     let mut scene = scene();
     let before = scene.rules_after(GRACE);
     let network = scene.cluster.state.endpoints[&scene.backends[0]].body.network;
@@ -376,12 +376,12 @@ fn a_sandbox_is_swept_when_more_ends_on_its_networks_or_it_joins_another() {
 }
 
 #[test]
-fn what_comes_and_goes_with_endpoints_is_due_for_the_flows_to_them_alone() {
+fn endpoint_changes_sweep_only_flows_to_those_endpoints() {
     let mut scene = scene();
     let mut before = scene.rules_after(GRACE);
     let mut due = |scene: &mut Scene| {
         let now = scene.rules_after(GRACE);
-        Compared::default().due(&now, &std::mem::replace(&mut before, now.clone()))
+        DueCache::default().due(&now, &std::mem::replace(&mut before, now.clone()))
     };
     let to =
         |backends: &[&str]| Some(Due::To(Arc::new(backends.iter().map(|at| ip(at)).collect())));

@@ -81,7 +81,7 @@ fn ports_are_written_as_they_are_asked_for_and_in_one_order() {
 }
 
 #[test]
-fn a_workers_services_take_few_ports_and_a_managers_as_many_as_it_says() {
+fn port_quota_applies_to_workers_only() {
     let mut cluster = Cluster::new(3);
     let ports = |first, count| PortRequest { count, ..fixed(first) };
     let worker = |cluster: &Cluster| asker(&cluster.state, cluster.node(2));
@@ -104,7 +104,7 @@ fn a_workers_services_take_few_ports_and_a_managers_as_many_as_it_says() {
 }
 
 #[test]
-fn what_is_wrong_with_a_port_is_told_at_its_place() {
+fn port_errors_include_the_file_position() {
     let cluster = Cluster::new(1);
     let at = |place: &str, port: PortRequest| PortRequest { place: Some(place.into()), ..port };
     let mut request = web(&[
@@ -235,7 +235,7 @@ fn a_free_port_is_chosen_once_and_kept() {
 }
 
 #[test]
-fn a_free_port_is_none_that_anyone_publishes() {
+fn chosen_port_avoids_published_ports() {
     let one_of = |first, last| PortRequest {
         published: Published::OneOf(first, last),
         ..PortRequest::to(80)
@@ -262,7 +262,7 @@ fn a_free_port_is_none_that_anyone_publishes() {
 }
 
 #[test]
-fn a_chosen_port_that_was_lost_to_another_is_chosen_anew() {
+fn chosen_port_lost_in_a_conflict_is_replaced() {
     let request =
         web(&[PortRequest { published: Published::OneOf(90, 92), ..PortRequest::to(80) }]);
     let mut cluster = cluster_with(&request);

@@ -5,7 +5,7 @@ use gossip::service::{Claimed, External};
 use super::*;
 
 #[test]
-fn one_address_serves_if_any_of_its_ports_answers_and_gives_a_name_to_its_family_alone() {
+fn external_address_is_healthy_if_any_port_responds_and_resolves_only_in_its_family() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24,fd00::/64");
     scene.here(app, "web", "10.0.0.2,fd00::2");

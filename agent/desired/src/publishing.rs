@@ -15,13 +15,13 @@ use crate::ports::{NodePort, Publisher, held, is_carried, mesh_network};
 
 /// The ports that this host publishes.
 #[derive(Debug, Default)]
-pub(super) struct Published {
+pub(super) struct LocalPorts {
     /// What it should hold for them.
     pub(super) ports: BTreeMap<HostPort, Publisher>,
     by_publisher: BTreeMap<Publisher, (NetworkId, Vec<loadbalancer::Published>)>,
 }
 
-impl Published {
+impl LocalPorts {
     pub(super) fn new(ports: &[NodePort<'_>], local: &LocalNode) -> Self {
         let mut published = Self::default();
         for NodePort { publisher, port, network } in
@@ -95,7 +95,7 @@ pub fn ways_in(
     ports: &[NodePort<'_>],
     local: &LocalNode,
 ) -> BTreeMap<HostPort, BTreeSet<IpAddr>> {
-    let published = Published::new(ports, local);
+    let published = LocalPorts::new(ports, local);
     let way = |port: &HostPort| {
         let (network, _) = published.by_publisher.get(published.ports.get(port)?)?;
         let network = state.networks.get(network)?;
@@ -158,12 +158,12 @@ fn addresses(
 
 /// What sandboxes of this host are to reach without leaving: the ports published through each network, on the nodes whose addresses are known
 /// here. The rest goes to the node that is asked, by way of this host.
-pub(super) struct Within<'a> {
+pub(super) struct ClusterPorts<'a> {
     state: &'a ClusterState,
     nodes: BTreeMap<NodeId, BTreeSet<IpAddr>>,
 }
 
-impl<'a> Within<'a> {
+impl<'a> ClusterPorts<'a> {
     /// Known are the addresses that an exchange has proved, and this host's own.
     pub(super) fn new(state: &'a ClusterState, peers: &Peers, local: &LocalNode) -> Self {
         let proved = peers.iter().map(|(node, at)| (*node, at.iter().copied().collect()));

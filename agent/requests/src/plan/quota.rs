@@ -12,7 +12,7 @@ use super::Planner;
 
 impl Planner<'_> {
     /// Refuses ports of a worker's request that are more than its share, or make those of all workers too many.
-    pub(super) fn check_share(&mut self) {
+    pub(super) fn check_quota(&mut self) {
         let wanted: usize = self.plan.services.iter().map(|wanted| count(&wanted.spec)).sum();
         if self.asker.may_all || wanted == 0 {
             return;
@@ -24,7 +24,9 @@ impl Planner<'_> {
         let all = wanted + others.values().sum::<usize>();
         let (who, ports, limit) = match own > OF_WORKER {
             true => (self.state.node_name(self.asker.node), own, OF_WORKER),
-            false if all > OF_WORKERS => ("all workers".into(), all, OF_WORKERS),
+            false if all > TOTAL_WORKER_PORT_QUOTA => {
+                ("all workers".into(), all, TOTAL_WORKER_PORT_QUOTA)
+            }
             false => return,
         };
         let managers = self.state.managers().map(|node| node.id);
@@ -67,4 +69,4 @@ fn count(spec: &ServiceSpec) -> usize {
 /// Ports that the services of one worker may publish.
 pub const OF_WORKER: usize = 256;
 /// Ports that the services of all workers may publish: one in fourteen of those that Linux takes for connections.
-const OF_WORKERS: usize = 2_048;
+const TOTAL_WORKER_PORT_QUOTA: usize = 2_048;
