@@ -144,9 +144,10 @@ fn draining_backends_keep_old_flows_only() {
 }
 
 #[test]
+#[ignore = "needs root"]
 #[expect(clippy::disallowed_methods, reason = "this is about the real clock")]
 fn service_without_backends_rejects_at_once() {
-    let Some(lab) = start("none") else { return };
+    let lab = start("none");
     let mut web = web(100);
     let before = of([&web]);
     lab.load("c", &before);
