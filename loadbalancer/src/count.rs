@@ -1,7 +1,7 @@
-//! What comes and goes by services, counted where it is translated: connections, and bytes both ways.
+//! Counts the connections and bytes of services, in the namespace that does the NAT.
 //!
-//! Packets add the elements themselves, so that no element is written for it, however many services there are, and whoever compares tables
-//! leaves them alone. An element lasts a day after its last packet; all begin anew when a table is written whole.
+//! The counters are dynamic set elements that packets create, so the agent writes none and table comparison ignores them. An
+//! element expires a day after its last packet. Rewriting a whole table resets its counters.
 //!
 //! ```text
 //!   in a sandbox         vip_count_*    original destination . backend        a virtual address, or a node's
@@ -11,7 +11,7 @@
 
 use nft::Rules;
 
-/// Something that is counted.
+/// A kind of traffic counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Counted {
     /// First packets.
@@ -23,7 +23,7 @@ pub enum Counted {
 }
 
 impl Counted {
-    /// Everything that is.
+    /// All kinds.
     pub const ALL: [Self; 3] = [Self::Connections, Self::Sent, Self::Received];
 
     /// The sets of a sandbox's table, IPv4 and IPv6: `ORIGINAL DESTINATION . BACKEND`.

@@ -1,7 +1,8 @@
-//! The table in the host's namespace: connections to a published port on any address of this node go to the network's uplink.
+//! The table in the host namespace. It forwards connections to a published port, on any address of this node, to the network's
+//! uplink.
 //!
-//! Besides it takes, per network with a published port: `route_localnet` on the host's end of the uplink, and for `[::1]` a route
-//! `local ::1 dev <uplink>` in table `local` (one metric per network).
+//! For each network with a published port, the caller must also enable `route_localnet` on the host end of the uplink. For
+//! `[::1]` it must add the route `local ::1 dev <uplink>` to table `local`, with one metric per network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -11,7 +12,7 @@ use nft::{Rules, element};
 use crate::publish;
 use crate::service::{Ip, Published, Service, SourceIp};
 
-/// What the host's table is made of.
+/// The inputs of the host's table.
 #[derive(Clone, Debug, Default)]
 pub struct Host<'a> {
     /// The group of the host's ends of all uplinks.
@@ -20,7 +21,8 @@ pub struct Host<'a> {
     pub v4: Option<Ipv4Addr>,
     /// This node's IPv6 address: what connections to `[::1]` come from, and all to ports with `source_ip: snat`.
     pub v6: Option<Ipv6Addr>,
-    /// Where the host's ends of all uplinks are. Other hosts have the same: its own connections come from this node too.
+    /// The subnets of all uplinks. Every host uses the same ones, so connections from them are source-NATed to this node's
+    /// address.
     pub uplinks: Vec<IpNet>,
     /// Networks that have an uplink.
     pub networks: Vec<HostNetwork<'a>>,

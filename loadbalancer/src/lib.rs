@@ -1,11 +1,12 @@
-//! Services as nft rules: virtual addresses, shares, affinity, published ports, the routing mesh.
+//! Renders services as nftables rules: VIPs, weights, session affinity, published ports and the routing mesh.
 //!
-//! A [`Service`] has backends; [`slots`] deals them the slots of its flows' hash; [`sandbox()`] with [`virtual_addresses`] and
-//! [`published_ports`], [`network()`] with [`bridge()`], and [`host()`] give the parts of the tables that carry it in each namespace, as [`Rules`]: rules that stay while services come and go, and
-//! elements that follow them. A connection costs one lookup per map, however many services there are. Names begin with `vip_`, `mesh_` or `leg_`, so that
-//! others' rules fit beside.
+//! [`select`] chooses the backends of a [`Service`] that get new connections, and [`slots`] assigns hash slots to them.
+//! [`sandbox()`], [`network()`], [`bridge()`] and [`host()`] return the [`Rules`] for each namespace. [`virtual_addresses`] and
+//! [`published_ports`] return set elements that several tables share. When services change, only elements change. A connection
+//! costs one lookup per map, whatever the number of services. All names start with `vip_`, `mesh_` or `leg_`, so other rules
+//! can share the table.
 //!
-//! Who is healthy and reachable is the caller's to say, and loading what this gives as well.
+//! The caller supplies health and reachability, and loads the result into the kernel.
 //!
 //! ```
 //! use loadbalancer::{Affinity, Backend, EndpointMode, Service, sandbox, virtual_addresses};

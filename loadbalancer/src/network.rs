@@ -1,5 +1,5 @@
-//! The tables in a network's namespace: what came in for a published port goes to a backend with its source kept, and a backend's answers go
-//! back through the node that the client asked.
+//! The tables in a network namespace. They forward a published port to a backend without changing the source address, and route
+//! the replies back through the ingress node.
 //!
 //! ```text
 //! ingress node's network            backend node's network
@@ -7,9 +7,9 @@
 //! up0 <------------ br0 <- vx0 <~~~ vx0 <- br0, MAC = router of mark <- route by mark <- mark = ct mark <- answer
 //! ```
 //!
-//! Besides these tables it takes, in the network's namespace: a permanent neighbour [`PLACEHOLDER_NEIGHBOUR`] with [`PLACEHOLDER_MAC`] on
+//! The caller must also configure, in the network's namespace: a permanent neighbour [`PLACEHOLDER_NEIGHBOUR`] with [`PLACEHOLDER_MAC`] on
 //! `br0` and an FDB entry of that MAC on `vx0` (`master static`); a route table with both default routes by that neighbour, and one policy
-//! rule per family, `fwmark MESH_MARK/MESH_MARK`, that leads there.
+//! rule per family, `fwmark MESH_MARK/MESH_MARK`, that selects that table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
@@ -23,23 +23,23 @@ use crate::publish::{self, Destination, KeyKind, LocalPort, SlotCache};
 use crate::service::Service;
 use crate::vip;
 
-/// What a network's tables are made of.
+/// The inputs of a network's tables.
 #[derive(Clone, Debug)]
 pub struct Network<'a> {
     /// Services of the network.
     pub services: Vec<&'a Service>,
     /// This node's router MAC in the network.
     pub router: MacAddr,
-    /// Those of the other nodes.
+    /// The router MACs of the other nodes.
     pub routers: BTreeSet<MacAddr>,
-    /// Ranges beyond the network that endpoints lead to: what other routers send there is no published port's.
+    /// Ranges that are routed through endpoints. Traffic from other routers to these is not mesh traffic.
     pub beyond: Vec<IpNet>,
 }
 
 /// The bit of a mark that routes by the placeholder. The others say which router.
 pub const MESH_MARK: u32 = 0x8000_0000;
 
-/// The neighbour of all answers that go back through another node.
+/// The next hop of all replies that return through another node.
 pub const PLACEHOLDER_NEIGHBOUR: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xfe);
 
 /// Its MAC, which the bridge replaces by the router's. No endpoint and no router may have it.

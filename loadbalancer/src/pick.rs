@@ -1,4 +1,4 @@
-//! The chains that pick a slot for a flow.
+//! The chains that hash a flow to a slot.
 
 use nft::Rules;
 

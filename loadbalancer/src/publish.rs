@@ -1,4 +1,4 @@
-//! Published ports as elements: what the sandbox's table and the network's have in common.
+//! The set elements of published ports, shared by the sandbox and network tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use crate::service::{Ip, Protocol, PublishMode, Published, Service, SlotAssignme
 pub struct Node {
     /// The address.
     pub address: IpAddr,
-    /// Keys of the backends that run there (of any service): `mode: host` ports of this node lead to them.
+    /// The keys of the backends on that node, of any service. The node's `mode: host` ports forward to these.
     pub backends: BTreeSet<String>,
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn translate_here<'a>(
     }
 }
 
-/// Slots that were dealt already: a service has them in common for all its ports.
+/// Caches slot assignments, because all ports of a service share them.
 #[derive(Default)]
 pub(crate) struct SlotCache<'a>(BTreeMap<(&'a str, Ip, bool), SlotAssignment>);
 
@@ -108,7 +108,7 @@ impl<'a> SlotCache<'a> {
     }
 }
 
-/// What a virtual address or a published port leads to in one family.
+/// The service and target port behind a VIP or a published port, in one family.
 pub(crate) struct Destination<'a> {
     pub(crate) service: &'a Service,
     /// `None` where the port stays.

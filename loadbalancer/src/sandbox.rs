@@ -1,8 +1,8 @@
-//! The table in a sandbox: its own connections to virtual addresses and to published ports go to backends straight away, and answers of a
-//! sandbox on several networks leave by the one they came from.
+//! The table in a sandbox. It translates outgoing connections to VIPs and published ports straight to a backend. In a sandbox
+//! on several networks, it routes replies through the interface that the connection arrived on.
 //!
-//! What a network brings is the same in every sandbox on it: [`virtual_addresses`](crate::virtual_addresses) and [`published_ports`] make its
-//! elements once, for the maps and sets of [`sandbox`].
+//! A network's elements are the same in all its sandboxes, so [`virtual_addresses`](crate::virtual_addresses) and
+//! [`published_ports`] render them once for the maps and sets of [`sandbox`].
 
 use ipnet::IpNet;
 use nft::{Elements, Rules, add_element, element};
@@ -19,8 +19,8 @@ pub struct Interface {
     pub ifname: String,
     /// 1 to 255, fixed while the interface exists. Answers are routed by `fwmark` [`Interface::mark`] under [`Interface::MASK`].
     pub index: u8,
-    /// The sandbox's default routes go here, so answers need no help. Where no interface is the default, what nothing else leads outside goes by
-    /// the first.
+    /// Whether the sandbox's default routes use this interface, so that its replies need no policy routing. If no interface is
+    /// the default, otherwise unrouted traffic uses the first.
     pub default: bool,
     /// Its addresses with their subnets.
     pub addresses: Vec<IpNet>,
@@ -64,8 +64,8 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
     table
 }
 
-/// The elements of the `ports` that are published through a network, on any of `nodes`, for the table of each sandbox on it: its backends would
-/// answer it directly, past the node that was asked. Of two ports under one key the first stands.
+/// The sandbox elements for the `ports` that `nodes` publish through a network. The sandbox must do this NAT itself, because a
+/// backend on its network would reply directly and bypass the addressed node. If two ports have the same key, the first wins.
 pub fn published_ports(ports: &[(&Service, Published)], nodes: &[Node]) -> Elements {
     let mut elements = Elements::new();
     let mut deals = SlotCache::default();

@@ -1,4 +1,4 @@
-//! What a service is, and which of its backends get new flows.
+//! The load balancer's input types, and the selection of backends for new connections.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -13,9 +13,9 @@ use crate::slots;
 pub struct Service {
     /// Its name, the same on every node: the seed of its slots.
     pub name: String,
-    /// How clients inside find it.
+    /// How clients on the network reach the service.
     pub mode: EndpointMode,
-    /// What a client's flows have in common.
+    /// Session affinity.
     pub affinity: Affinity,
     /// Backends on the client's node (of the mesh: on the node that was asked) go first, while there are any.
     pub local_first: bool,
@@ -41,15 +41,15 @@ pub struct Backend {
     pub v4: Option<Ipv4Addr>,
     /// Its IPv6 address in the network.
     pub v6: Option<Ipv6Addr>,
-    /// Its share, relative to the others. 0: nothing.
+    /// Its weight, relative to the other backends. A weight of 0 gets no traffic.
     pub weight: u16,
     /// It runs on this node.
     pub local: bool,
-    /// Its health check says so, or it has none.
+    /// Whether its health check passes, or it has none.
     pub healthy: bool,
     /// This node reaches its node.
     pub reachable: bool,
-    /// It is leaving: old flows stay, new ones go elsewhere.
+    /// Whether it is draining: existing connections stay, and new ones go elsewhere.
     pub draining: bool,
 }
 
@@ -66,9 +66,10 @@ pub struct Published {
     pub mode: PublishMode,
     /// The only address of nodes that it is published on; unspecified: all of that family.
     pub host_ip: Option<IpAddr>,
-    /// Whose address backends see.
+    /// Whether backends see the client's address or the node's.
     pub source: SourceIp,
-    /// This node holds it. Only then does the host's table take it: what anybody else listens on is theirs.
+    /// Whether this node has bound the port. Only then does the host table forward it, so another program's port is never
+    /// taken.
     pub held: bool,
 }
 
@@ -82,13 +83,12 @@ pub(crate) enum Ip {
 /// Slots of a service in one family, as dealt.
 pub(crate) struct SlotAssignment {
     pub(crate) class: u32,
-    /// Owner of each slot; empty if there is nobody.
+    /// The backend of each slot. Empty if no backend is selected.
     pub(crate) owners: Vec<IpAddr>,
 }
 
 impl Service {
-    /// The keys of the backends that get new flows here. Backends out of reach count only if all are: then it is more likely this node's
-    /// fault, or a probe's.
+    /// The keys of the backends that get new connections from this node. See [`select`].
     pub fn eligible(&self) -> Vec<&str> {
         self.chosen(|_, _| true).into_iter().map(|(key, _)| key).collect()
     }

@@ -1,8 +1,8 @@
-//! Which backend answers which slot of a service.
+//! Assigns the hash slots of a service to its backends.
 //!
 //! A flow's hash picks one of `n` slots, a map gives the slot's backend. `n` is one of [`CLASSES`]: the smallest that gives the lightest
 //! backend at least [`FINE`] slots (the last one, if none does), and 1 for a lone backend. It is counted over all backends a service has,
-//! also those that get no traffic now: a number that follows health would deal all slots anew with every flap.
+//! also those that get no traffic now: a number that follows health would reassign all slots with every flap.
 //!
 //! Shares are exact: a backend of weight `w` of `W` has `n * w / W` slots, rounded down or up. Who gets which is decided by scores that
 //! depend on slot and backend alone (weighted rendezvous hashing), best scores first, each backend until its share is full. The result
@@ -17,8 +17,8 @@
 //! | 16 | 256 | 0.062 | 0.101 |
 //! | 32 | 256 | 0.031 | 0.075 |
 //!
-//! Where one more backend needs the next class, more moves: 0.61 from 2 to 3, 0.71 from 8 to 9, 0.77 from 32 to 33 (dealt anew it would be
-//! 0.67, 0.89 and 0.97). Flows that stand stay where they are in any case: this is about new ones, and about which backend `client-ip`
+//! Where one more backend needs the next class, more moves: 0.61 from 2 to 3, 0.71 from 8 to 9, 0.77 from 32 to 33 (a random assignment moves
+//! 0.67, 0.89 and 0.97). Established flows stay where they are in any case: this is about new ones, and about which backend `client-ip`
 //! affinity names.
 
 use std::cmp::Reverse;
@@ -42,8 +42,8 @@ pub fn count(weights: impl IntoIterator<Item = u32>) -> u32 {
     CLASSES.into_iter().find(enough).unwrap_or(CLASSES[CLASSES.len() - 1])
 }
 
-/// Deals `n` slots to backends by weight: the owner of each slot, nothing if nobody has a weight. `seed` is the service's, so that services
-/// with the same backends differ.
+/// Assigns `n` slots to backends by weight and returns the owner of each slot, or nothing if all weights are 0. `seed`
+/// identifies the service, so that services with the same backends get different assignments.
 pub fn assign<'a, K>(seed: &str, n: u32, backends: &'a BTreeMap<K, u32>) -> Vec<&'a K>
 where
     K: Ord + AsRef<[u8]>,
@@ -92,7 +92,7 @@ fn fill_quotas<K: Ord>(n: u32, candidates: &mut [Candidate<'_, K>]) {
     let mut order = Vec::with_capacity(candidates.len());
     for (i, candidate) in candidates.iter_mut().enumerate() {
         let exact = u64::from(n) * u64::from(candidate.weight);
-        candidate.left = u32::try_from(exact / total).expect("a share of n");
+        candidate.left = u32::try_from(exact / total).expect("a quota is at most n");
         rest -= candidate.left;
         order.push((Reverse(exact % total), candidate.hash, i));
     }

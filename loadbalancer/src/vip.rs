@@ -1,4 +1,4 @@
-//! Virtual addresses: the whole key is the address, whatever the port and the protocol.
+//! Virtual IPs. The lookup key is the address alone, for all ports and protocols.
 
 use nft::{Elements, Rules, add_element, element};
 
@@ -34,7 +34,8 @@ pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
     table.chain("vip_refuse", Some(&hook), refused.concat());
 }
 
-/// The addresses of a service and where each leads, as elements: the same in the table of its network and of every sandbox there.
+/// The set elements that map a service's VIPs to its backends. They are the same in the network's table and in every sandbox on
+/// it.
 pub fn virtual_addresses(service: &Service) -> Elements {
     let mut elements = Elements::new();
     let EndpointMode::Vip(vips) = &service.mode else { return elements };

@@ -1,4 +1,4 @@
-//! The tables as scripts: what the kernel is given to read.
+//! Snapshots of the rendered tables.
 
 mod common;
 

@@ -1,4 +1,4 @@
-//! The tables of hosts and networks against the real kernel: every position of a client, source addresses kept.
+//! Tests the host and network tables in the kernel: clients in every position, with source addresses preserved.
 
 mod common;
 

@@ -1,4 +1,5 @@
-//! What an endpoint that comes elsewhere costs a host, by how many its network has: `cargo bench -p desired --features testing --bench changes`.
+//! Measures the cost of adding one remote endpoint, by network size: `cargo bench -p desired --features testing --bench
+//! changes`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! Who may use which address, subnet and VNI, judged from one view: gossip's deeds as `ipam`'s rings.
+//! Decides which node may use which address, subnet and VNI, by building `ipam` rings from the range grants in the cluster
+//! state.
 
 mod claims;
 mod plan;

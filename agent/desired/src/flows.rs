@@ -1,4 +1,4 @@
-//! Which flows end that connection tracking still sends where nothing new goes.
+//! Decides which conntrack entries to evict because they still point to a backend that should get no more traffic.
 
 mod clocks;
 mod namespaces;

@@ -1,4 +1,4 @@
-//! What everything here follows from, and whom a change of it concerns.
+//! The inputs of the computation, and the set of endpoints that a change of inputs affects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,18 +10,18 @@ use words::Diff;
 use crate::local::{Kept, LocalNode};
 use crate::unreachable::Unreachable;
 
-/// Underlay addresses of the other members, as proved by an exchange with their keys: the one that is sent to, and then others that they may
-/// speak from.
+/// The underlay addresses of the other members, verified by an authenticated exchange. The first is the one to send to; the
+/// rest are further source addresses that the member may use.
 pub type Peers = BTreeMap<NodeId, Vec<IpAddr>>;
 
-/// All that was known at one moment.
+/// A snapshot of everything that the desired state depends on.
 #[derive(Clone, Debug)]
 pub struct Inputs {
-    /// The view.
+    /// The replicated cluster state.
     pub state: Arc<ClusterState>,
     /// Members' addresses.
     pub peers: Peers,
-    /// What is out of reach.
+    /// The nodes and backends that this host cannot reach.
     pub unreachable: Arc<Unreachable>,
     /// What only this host knows.
     pub local: LocalNode,
@@ -35,8 +35,9 @@ impl Inputs {
                 == (&now.peers, &now.unreachable, &now.local)
     }
 
-    /// The endpoints that may stand otherwise `now`: those that have changed, and all who had or have a name, an address, a MAC or a sandbox in
-    /// common with one of these. `None` if something has changed that concerns everybody, or so many that nothing would be spared.
+    /// The endpoints whose result may differ in `now`: those that changed, and all that share or shared a name, an address, a
+    /// MAC or a sandbox with one of them. `None` if the change affects all endpoints, or so many that an incremental update
+    /// would save nothing.
     pub(crate) fn concerned(&self, now: &Self) -> Option<BTreeSet<EndpointId>> {
         let mut next = self.changed(now)?;
         let (mut found, mut tags, mut sandboxes) =

@@ -34,9 +34,7 @@ use dns::{SandboxView, Upstreams, Zones};
 use gossip::{ClusterState, EndpointId, Network};
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use keeper_types::HostPort;
-use keeper_types::Life;
-use keeper_types::Tunnels;
+use keeper_types::{HostPort, Life, Tunnels};
 use overlay::{Intent, Uplink};
 use words::Diff;
 
@@ -56,40 +54,40 @@ pub use services::names_of;
 use tunnels::EncryptedMacs;
 pub use unreachable::Unreachable;
 
-/// Everything that this host should carry.
+/// The state that this host should converge to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Desired {
-    /// The data plane.
+    /// Links, routes and nftables rules.
     pub intent: Intent,
     /// The frontends and backends of services. The service rules in `intent` and records in `zones` are derived from it.
     pub services: ServiceTable,
-    /// What the resolvers answer.
+    /// The DNS zones that this host serves.
     pub zones: Arc<Zones>,
     /// Published ports that this host should hold.
     pub ports: BTreeMap<HostPort, Publisher>,
-    /// Those of them that container engines hold themselves.
+    /// The subset of `ports` that container engines bind themselves.
     pub reserved: BTreeSet<HostPort>,
-    /// How the keeper carries encrypted networks to other hosts, if there are any and the kernel does not.
+    /// The keeper's userspace WireGuard configuration. `None` without encrypted networks, or if the kernel's WireGuard is used.
     pub tunnels: Option<Tunnels>,
-    /// What each endpoint of this host lives as long as.
+    /// The process or namespace whose end also ends each local endpoint.
     pub lives: OrdMap<EndpointId, Life>,
-    /// Endpoints on networks of this host that are left out, and why.
+    /// Endpoints on this host's networks that are not programmed, with the reason.
     pub left_out: OrdMap<EndpointId, String>,
 }
 
-/// Computes what this host should carry, again and again. What it remembers has no say in the result: it only spares the work for endpoints that
-/// a change does not concern.
+/// Computes [`Desired`] incrementally. The cache never changes the result: it only saves work for unaffected endpoints and
+/// services.
 #[derive(Debug, Default)]
 pub struct Memory {
     roster: RosterCache,
     services: ServiceTable,
     nftables: nftables::Renderer,
-    /// The sandboxes that are served names, and what that was taken from.
+    /// The sandboxes that get a DNS resolver, and the views that this set was derived from.
     served: (OrdSet<String>, OrdMap<String, Arc<SandboxView>>),
 }
 
 impl Memory {
-    /// What follows from these inputs. It shares with the last result most of what is the same, so that the two are compared quickly.
+    /// Computes the desired state. Unchanged parts share memory with the previous result, so comparing the two is cheap.
     pub fn compute(&mut self, inputs: &Inputs) -> Desired {
         let Inputs { state, peers, local, .. } = inputs;
         let (rings, sites) = (Rings::new(state), Site::all(state, local));
@@ -170,12 +168,12 @@ impl Memory {
     }
 }
 
-/// As [`Memory`], for the names of every network, as this host answers its own programs.
+/// Incrementally computes the DNS zones of all networks, which this host serves to its own programs.
 #[derive(Debug, Default)]
 pub struct AllNames(RosterCache);
 
 impl AllNames {
-    /// Those that follow from these inputs.
+    /// Computes the zones.
     pub fn compute(&mut self, inputs: &Inputs) -> Zones {
         // who is where has no say in names
         let local = LocalNode { kept: Arc::default(), ..inputs.local.clone() };
@@ -209,8 +207,8 @@ pub fn mtu(network: &Network, local: &LocalNode) -> u32 {
     }
 }
 
-/// The way between a network and the host, in the families of the network: the `slot`th /31 of 169.254.240.0/20 and /127 of
-/// subnet `ffff` of the cluster's /48. On a host without IPv6 there is none of that.
+/// The addresses of the link between a network and the host, in the network's families: the `slot`th /31 of 169.254.240.0/20,
+/// and the `slot`th /127 of subnet `ffff` of the cluster's /48. A host without IPv6 gets no IPv6 addresses.
 pub fn uplink(state: &ClusterState, network: &Network, local: &LocalNode, slot: u16) -> Uplink {
     let (even, odd) = (u32::from(slot) * 2, u32::from(slot) * 2 + 1);
     let v4 = |offset: u32| {
@@ -232,7 +230,7 @@ pub fn uplink(state: &ClusterState, network: &Network, local: &LocalNode, slot: 
 
 /// Bytes that VXLAN takes after the IP header: UDP 8, VXLAN 8, inner Ethernet 14 (RFC 7348, section 5).
 const VXLAN: u32 = 30;
-/// Where the addresses of all uplinks are.
+/// The subnets that contain all uplink addresses.
 pub fn uplinks(state: &ClusterState) -> Vec<IpNet> {
     let v6 = Ipv6Addr::from(u128::from(state.genesis.ula.network()) | UPLINK_SUBNET);
     vec![Ipv4Net::new_assert(UPLINKS_V4, 20).into(), Ipv6Net::new_assert(v6, 64).into()]

@@ -1,4 +1,4 @@
-//! What only this host knows and what follows from it: its sandboxes, and the host-local numbers it has given out.
+//! State that only this host has: its sandboxes, its interfaces, and the host-local numbers that it has allocated.
 
 mod as_map;
 mod places;
@@ -10,24 +10,23 @@ use std::sync::Arc;
 use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
 use imbl::OrdMap;
 use ipnet::IpNet;
-use keeper_types::HostPort;
-use keeper_types::Process;
+use keeper_types::{HostPort, Process};
 use overlay::Secret;
 use overlay::kernel::HostLink;
 use serde::{Deserialize, Serialize};
 
 pub use places::{LocalEndpoint, Places};
 
-/// This host's own part of the desired state.
+/// The host-local inputs of the desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalNode {
     /// This node.
     pub id: NodeId,
     /// Its underlay address.
     pub underlay: IpAddr,
-    /// Whether others are spoken to from that of the link that leads there, which may be another.
+    /// Whether the routing table chooses the source address for each peer, instead of `underlay`.
     pub by_route: bool,
-    /// UDP port where it listens to the others.
+    /// The UDP port for gossip.
     pub gossip: u16,
     /// The key of its tunnels.
     pub tunnel: Secret,
@@ -35,17 +34,17 @@ pub struct LocalNode {
     pub wireguard_in_kernel: bool,
     /// Bytes of MTU of the underlay link that it goes by.
     pub underlay_mtu: u32,
-    /// Its sandboxes, and the numbers it has given out.
+    /// The host-local state that persists across restarts.
     pub kept: Arc<Kept>,
     /// Addresses of the host's interfaces, but for link-local ones.
     pub interfaces: Interfaces,
-    /// Those interfaces by which hosts are on physical networks, as far as this one has them.
+    /// The parent interfaces of physical networks that exist on this host.
     pub parents: BTreeMap<String, HostLink>,
     /// Whether the host's own interfaces have IPv6.
     pub ipv6: bool,
     /// Seconds that a DNS answer lives.
     pub dns_ttl: u32,
-    /// Name servers for what is not ours; empty means the host's `/etc/resolv.conf`.
+    /// Upstream DNS servers. Empty means those in the host's `/etc/resolv.conf`.
     pub dns_upstreams: Vec<SocketAddr>,
 }
 
@@ -65,7 +64,7 @@ impl LocalNode {
     }
 }
 
-/// An endpoint whose interface a container engine has.
+/// An endpoint whose interface a container engine manages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineEndpoint {
     /// Where the engine mounts the sandbox's namespace; empty until it says so.
@@ -74,11 +73,11 @@ pub struct EngineEndpoint {
     pub mounted: bool,
     /// The interface that the sandbox's default route goes by, if that is none of ours.
     pub elsewhere: Option<Elsewhere>,
-    /// The daemon that asked for it, if that is known: what it had begun, its successor does not go on with.
+    /// The engine process that created the endpoint, if known. A restarted engine does not resume unfinished operations.
     pub daemon: Option<Process>,
 }
 
-/// An interface of an engine's own in a sandbox.
+/// A sandbox interface that belongs to the container engine, not to overlayd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Elsewhere {
     /// Its name there.
@@ -87,7 +86,7 @@ pub struct Elsewhere {
     pub addresses: Vec<IpNet>,
 }
 
-/// What is kept across restarts.
+/// The host-local state that persists across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     /// Sandboxes of this node's endpoints.
@@ -102,9 +101,10 @@ pub struct Kept {
     pub given: OrdMap<EndpointId, String>,
     /// Slot of each network's uplink, by VNI: slot `n` is the `n`th /31 of 169.254.240.0/20.
     pub uplinks: BTreeMap<u32, u16>,
-    /// Published ports that this host holds, so that nobody else's traffic is taken; as last heard from who holds them.
+    /// The published ports that the keeper last reported as bound. Only these are forwarded, so another program's traffic is
+    /// never taken.
     pub held: BTreeSet<HostPort>,
-    /// Name servers that sandboxes were given instead of the host's. Travels in the file's tail.
+    /// DNS servers that sandboxes use instead of the host's. Stored in the file's tail.
     #[serde(skip)]
     pub name_servers: OrdMap<String, Vec<IpAddr>>,
 }

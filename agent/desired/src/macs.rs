@@ -1,5 +1,5 @@
-//! Whose a MAC is on a network, without believing anybody: clocks in records can be set back, so a MAC that goes to the first who claims it
-//! can be taken from whoever has it.
+//! Derives MAC addresses so that ownership needs no trust. Record timestamps can be backdated, so a first-come rule would let a
+//! member take another endpoint's MAC.
 //!
 //! ```text
 //! c2:hh:hh:hh:hh:hh   a node's router: a hash of the node and the network
@@ -7,7 +7,7 @@
 //! e2:pp:pp:qq:qq:qq   the endpoint that holds an IPv6 address, on a network without IPv4: the first 2 and the last 3 of the 8 bytes
 //!                     that tell it from others in its subnet, if those between are zero, as in addresses that overlayd chooses
 //! ```
-//! Only what is outside of these can be chosen, and there the first claim holds.
+//! Only MACs outside these prefixes can be requested. For those, the first claim wins.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -15,14 +15,14 @@ use gossip::{EndpointBody, Hash, MacAddr, NetworkBody, NetworkId, Node, NodeId};
 
 /// The MAC of a node's bridge in a network, the source of what the node itself routes into it.
 ///
-/// Somebody who makes 2^40 keys can have one with the MAC of another's router; [`by_seniority`] says who keeps it.
+/// A member that generates 2^40 keys can collide with another router's MAC. [`by_seniority`] decides which node keeps it.
 pub fn router(node: NodeId, network: NetworkId) -> MacAddr {
     let hash = Hash::of(&[ROUTER_DOMAIN, node.as_bytes(), network.as_bytes()]);
     let [a, b, c, d, e, ..] = *hash.as_bytes();
     MacAddr([ROUTERS, a, b, c, d, e])
 }
 
-/// The order in which routers get their MACs. When a node was let in is a manager's word, not its own.
+/// The order in which routers get their MACs. A manager signs the admission time, so a node cannot backdate it.
 pub fn by_seniority<'a>(nodes: impl Iterator<Item = &'a Node>) -> Vec<&'a Node> {
     let mut nodes: Vec<_> = nodes.collect();
     nodes.sort_by_key(|node| (node.admitted, node.id));
@@ -40,7 +40,7 @@ pub fn of_endpoint(
     of_addresses(network, ipv4, ipv6).unwrap_or(MacAddr([CHOSEN, a, b, c, d, e]))
 }
 
-/// The MAC of whoever gets the addresses that are asked for, if those say it.
+/// The MAC that the requested addresses imply, if any.
 pub fn of_wanted(network: &NetworkBody, ips: &[IpAddr]) -> Option<MacAddr> {
     let v4 = |ip: &IpAddr| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None };
     let v6 = |ip: &IpAddr| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None };

@@ -1,4 +1,4 @@
-//! Which networks a node takes part in: those of its endpoints, and those through which it publishes ports.
+//! Decides which networks a node participates in: those of its endpoints, and those through which it publishes ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::ports::{held, mesh_network, published_on};
 pub struct Need {
     /// An endpoint of its own is on it.
     pub endpoint: bool,
-    /// It publishes a port through it, reaches it as every host does, or is its way out.
+    /// The node publishes a port through the network or is one of its egress nodes, or the network is reachable from all hosts.
     pub port: bool,
 }
 
@@ -50,7 +50,7 @@ fn is_for_hosts(network: &Network) -> bool {
     network.settings.hosts && !network.body.internal
 }
 
-/// The networks into which connections come by way of any node: answers cross them from node to node.
+/// The networks that use the routing mesh: connections enter at any node, and replies must return through that node.
 pub fn meshed(state: &ClusterState) -> BTreeSet<NetworkId> {
     let publishes = |service: &&Service| held(service).next().is_some();
     let services = state.services.values().filter(publishes);

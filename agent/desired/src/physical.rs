@@ -1,4 +1,4 @@
-//! One physical network's part of the data plane: the endpoints here, on the interface by which this host is on it.
+//! The desired state of a physical network: its local endpoints and its parent interface on this host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -65,7 +65,7 @@ fn detached(network: &Network) -> Option<PhysicalIntent> {
     })
 }
 
-/// The physical network that was there before another one with addresses of the same subnet: each would give them out.
+/// An older physical network whose subnet overlaps this one's. Both would allocate the same addresses.
 pub fn first_there<'a>(state: &'a ClusterState, network: &Network) -> Option<&'a Network> {
     let is_before = |other: &&Network| {
         other.body.is_physical() && (other.claimed, other.id) < (network.claimed, network.id)
@@ -76,10 +76,10 @@ pub fn first_there<'a>(state: &'a ClusterState, network: &Network) -> Option<&'a
     state.networks.values().filter(is_before).find(shares)
 }
 
-/// How this host is on a physical network.
+/// The intent for a physical network on this host, without its endpoints.
 ///
 /// # Errors
-/// It is not: says why.
+/// The network cannot be attached on this host. The text gives the reason.
 pub fn without_endpoints(
     state: &ClusterState,
     network: &Network,
@@ -87,26 +87,29 @@ pub fn without_endpoints(
 ) -> Result<PhysicalIntent, String> {
     let body = &network.body;
     let sharing = Sharing::named(&body.driver, &body.mode).ok_or_else(|| {
-        format!("this overlayd knows no driver {} with mode {:?}", body.driver, body.mode)
+        format!(
+            "this version of overlayd does not support driver {} with mode {:?}",
+            body.driver, body.mode
+        )
     })?;
     let link = parent(state, network, local)?;
-    let link = link.ok_or("its interface, which is a VLAN, is being made")?;
+    let link = link.ok_or("its VLAN interface is still being created")?;
     let (name, mtu) = (&link.parent.name, network.settings.mtu.map(u32::from));
     if sharing == Sharing::Bridged && !link.is_bridge {
-        return Err(format!("{name} is no bridge; -d macvlan is for interfaces of other kinds"));
+        return Err(format!("{name} is not a bridge; use -d macvlan for other kinds of interface"));
     }
     // a bridge may have less for a while, when a port with less comes
     let too_large = mtu.filter(|mtu| *mtu > link.mtu && sharing != Sharing::Bridged);
     if let Some(mtu) = too_large {
         return Err(format!(
-            "an MTU of {mtu} bytes is more than {name} has, which is {}",
+            "an MTU of {mtu} bytes exceeds the MTU of {name}, which is {}",
             link.mtu
         ));
     }
     let is_own = |addresses: &BTreeSet<IpAddr>| addresses.contains(&local.underlay);
     if sharing == Sharing::MacvlanPassthru && local.interfaces.get(name).is_some_and(is_own) {
         return Err(format!(
-            "mode passthru would take {name} from the host, which is reached by it"
+            "mode passthru would take over {name}, which has this host's underlay address"
         ));
     }
     Ok(PhysicalIntent {
@@ -122,10 +125,10 @@ pub fn without_endpoints(
     })
 }
 
-/// The interface by which this host is on a network; `None` for a VLAN that is about to be made.
+/// The parent interface of a network on this host, or `None` for a VLAN interface that is about to be created.
 ///
 /// # Errors
-/// There is none: says why.
+/// The parent is not configured or does not exist.
 pub fn parent<'a>(
     state: &ClusterState,
     network: &Network,
@@ -133,11 +136,11 @@ pub fn parent<'a>(
 ) -> Result<Option<&'a HostLink>, String> {
     let (node, name) = (state.node_name(local.id), &network.settings.name);
     let parent = network.settings.parents.of(&node).ok_or_else(|| {
-        format!("{node} has no interface for network {name}: none is named for it")
+        format!("{node} has no interface for network {name}: no parent is configured for this node")
     })?;
     match (local.parents.get(parent), vlan(network, parent, local)) {
         (None, None) => {
-            Err(format!("{node} has no interface {parent}, which network {name} is on there"))
+            Err(format!("{node} has no interface {parent}, the parent of network {name}"))
         }
         (there, _) => Ok(there),
     }

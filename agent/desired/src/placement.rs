@@ -1,4 +1,4 @@
-//! One network's part of the data plane.
+//! The desired state of an overlay network: its local and remote endpoints, routers and routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ use crate::addresses::{families, gateway, with_prefix};
 use crate::local::LocalNode;
 use crate::macs;
 
-/// The node that a network leaves by, as `from` sees it: the first of its list that is there, or of all if none is. Whoever is on the list hands
-/// on to those before it alone, so nothing goes round in a circle while hosts see different ones.
+/// The egress node of a network as `from` sees it: the first reachable node of the list, or the first node if none is
+/// reachable. A listed node forwards only to nodes before it, so hosts that disagree cannot form a loop.
 pub(crate) fn leaves_by(
     state: &ClusterState,
     network: &Network,
@@ -69,7 +69,7 @@ pub(super) fn stations(
         let Some(intent) = self::here(endpoint, network, local, routing) else { continue };
         if network.body.encrypted && mtu(network, local) < LEAST_MTU {
             let reason = format!(
-                "the link to other hosts has an MTU of {} bytes, which leaves less than {LEAST_MTU} inside an encrypted network",
+                "the underlay link has an MTU of {} bytes, which leaves less than {LEAST_MTU} inside an encrypted network",
                 local.underlay_mtu
             );
             left_out.insert(endpoint.body.id, reason);
@@ -84,7 +84,7 @@ pub(super) fn stations(
     for endpoint in elsewhere {
         let Some(vtep) = vtep(inputs, network, endpoint.node) else {
             let node = state.node_name(endpoint.node);
-            let reason = format!("no exchange with {node} has proved its underlay address yet");
+            let reason = format!("the underlay address of {node} has not been verified yet");
             left_out.insert(endpoint.body.id, reason);
             continue;
         };
@@ -222,5 +222,5 @@ pub(super) fn gateways(network: &Network) -> Vec<IpNet> {
 }
 
 pub(super) fn mac_taken(endpoint: &Endpoint) -> String {
-    format!("its MAC {} belongs to another on this network", endpoint.body.mac)
+    format!("its MAC {} is already in use on this network", endpoint.body.mac)
 }

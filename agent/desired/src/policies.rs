@@ -1,4 +1,4 @@
-//! Who may reach whom on this host's part of a network, as its tables have it.
+//! Converts a network's access rules to the policy intent that this host enforces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

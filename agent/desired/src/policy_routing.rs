@@ -1,7 +1,7 @@
-//! Sandboxes on several networks, or on internal ones only: by which interface their answers leave.
+//! Chooses the reply interface in sandboxes that are on several networks, or only on internal ones.
 //!
-//! A connection that a published port brings in has a source beyond the network. Its answers leave by the interface it came in by, whatever the
-//! sandbox's default routes say, and also where it has none.
+//! A connection through a published port has a source address outside the network. Its replies must leave through the interface
+//! that it arrived on, even if the sandbox's default route points elsewhere or does not exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 

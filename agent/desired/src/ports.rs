@@ -1,16 +1,16 @@
-//! The published ports of a node: who publishes which, and into which network its connections go. All that has to do with one asks here.
+//! Lists the ports that a node publishes, with their owners and networks. All other code asks this module.
 
 use gossip::service::{Claimed, PortOnNode, Protocol, PublishedPort, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NodeId, ServiceId, Tag};
 
-/// The one of its networks through which a service publishes its ports: the first claimed of those that stay. Into a physical one the mesh has no way.
+/// The network through which a service publishes its ports: its oldest overlay network that is not being removed.
 pub fn mesh_network<'a>(state: &'a ClusterState, service: &Service) -> Option<&'a Network> {
     let networks = service.body.networks.keys().filter_map(|id| state.networks.get(id));
     let carrying = networks.filter(|n| !n.removing && !n.body.is_physical());
     carrying.min_by_key(|n| (n.claimed, n.id))
 }
 
-/// Whom a published port leads to.
+/// The owner of a published port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Publisher {
     /// The backends of a service.
@@ -22,7 +22,7 @@ pub enum Publisher {
 /// A port that a node publishes.
 #[derive(Clone, Copy, Debug)]
 pub struct NodePort<'a> {
-    /// Whom it leads to.
+    /// The service or endpoint that the port forwards to.
     pub publisher: Publisher,
     /// Its numbers, and where on the node it is.
     pub port: &'a PublishedPort,

@@ -1,4 +1,5 @@
-//! Published ports: where on this host each is, what this host holds for them, and where its sandboxes reach them.
+//! Resolves published ports to addresses: the ports that this host binds, and the node addresses at which local sandboxes reach
+//! ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -89,7 +90,7 @@ impl LocalPorts {
     }
 }
 
-/// Of the ports that this host publishes those that it holds, each with the network's own addresses that it leads to.
+/// The ports that this host holds, each with the uplink addresses that it forwards to.
 pub fn ways_in(
     state: &ClusterState,
     ports: &[NodePort<'_>],
@@ -156,8 +157,8 @@ fn addresses(
     }
 }
 
-/// What sandboxes of this host are to reach without leaving: the ports published through each network, on the nodes whose addresses are known
-/// here. The rest goes to the node that is asked, by way of this host.
+/// The ports that local sandboxes reach without leaving their network: those published on nodes whose addresses this host
+/// knows. Other connections go through this host to the addressed node.
 pub(super) struct ClusterPorts<'a> {
     state: &'a ClusterState,
     nodes: BTreeMap<NodeId, BTreeSet<IpAddr>>,
@@ -250,7 +251,7 @@ impl<'a> ClusterPorts<'a> {
     }
 }
 
-/// The numbers of a port, and what they lead to.
+/// Each published port number with its target port.
 pub fn pairs(port: &PublishedPort) -> impl Iterator<Item = (u16, u16)> {
     let targets = (port.target..=u16::MAX).take(port.count.into());
     port.ports().zip(targets)

@@ -1,8 +1,8 @@
-//! What follows from endpoints one by one: whose claims count, their places, their names, and what their sandboxes see.
+//! Computes the per-endpoint results: claim validity, placement, DNS records and each sandbox's DNS view.
 //!
-//! Endpoints have to do with each other only by a name, an address, a MAC or a sandbox. The roster of some who have none of that in common with
-//! the rest is therefore just their part of the whole one. So when endpoints change, the part of those concerned is made as it was and as it is, by
-//! the function that makes the whole, and the one is put in the place of the other.
+//! Endpoints affect each other only through a shared name, address, MAC or sandbox. The roster of a group that shares none of
+//! these with the rest is therefore a slice of the full roster. On a change, the function that computes the full roster
+//! computes the affected group's old and new slice, and the new slice replaces the old one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ use crate::policy_routing::PolicyRouting;
 use crate::site::{PlacedEndpoint, Site, by_sandbox};
 use crate::{physical, zones};
 
-/// The roster of the last inputs.
+/// The previous inputs and their roster.
 #[derive(Debug, Default)]
 pub(super) struct RosterCache {
     inputs: Option<Inputs>,

@@ -1,4 +1,4 @@
-//! From what people said about a network to its endpoints: which are closed, and what reaches them. Pure.
+//! Evaluates a network's policies: which endpoints are isolated, and which clients may reach them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use gossip::{ClusterState, Endpoint, EndpointId, Hash, Network, Party, PolicyId,
 
 use crate::names_of;
 
-/// Who may reach the closed endpoints of a network, unless none is closed.
+/// The access rules of a network that restricts traffic.
 #[derive(Debug)]
 pub struct Rules<'a> {
     /// The endpoints of the network.
@@ -18,39 +18,39 @@ pub struct Rules<'a> {
     closed: BTreeMap<EndpointId, Vec<usize>>,
 }
 
-/// Lets some reach others.
+/// Allows a set of clients to reach a set of endpoints.
 #[derive(Debug)]
 pub struct Rule {
-    /// What says so.
+    /// The origin of the rule.
     pub by: RuleSource,
-    /// Everybody if `None`, also from outside what is published.
+    /// The allowed clients. `None` allows all, including external clients of published ports.
     from: Option<BTreeSet<EndpointId>>,
     to: BTreeSet<EndpointId>,
-    /// All if empty.
+    /// The allowed ports. Empty allows all.
     pub ports: BTreeSet<Exposed>,
 }
 
-/// What says so.
+/// The origin of the rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub enum RuleSource {
     /// A policy.
     Policy(PolicyId),
-    /// Its `allow_from`.
+    /// A service's `allow_from`.
     Service(ServiceId),
-    /// It publishes ports of its backends.
+    /// A service's published ports.
     Published(ServiceId),
-    /// It publishes ports of its own on its host.
+    /// An endpoint's own published ports.
     Endpoint(EndpointId),
 }
 
 /// Whether an endpoint reaches another.
 #[derive(Clone, Copy, Debug)]
 pub enum Verdict<'r> {
-    /// That one is not closed.
+    /// The destination is not isolated.
     Open,
-    /// By this rule.
+    /// This rule allows the connection.
     Allowed(&'r Rule),
-    /// No rule lets it.
+    /// The destination is isolated, and no rule allows the connection.
     Refused,
 }
 
@@ -63,7 +63,7 @@ struct NameIndex<'n, 'a> {
 }
 
 impl<'a> Rules<'a> {
-    /// `None` where everybody may reach everybody.
+    /// The rules of a network, or `None` if it allows all traffic.
     pub fn of(state: &'a ClusterState, network: &Network) -> Option<Self> {
         let guarded = |s: &Service| s.body.spec.allow_from.is_some();
         let is_any = network.settings.isolated
@@ -124,7 +124,8 @@ impl<'a> Rules<'a> {
         Some(Self { endpoints, rules, closed })
     }
 
-    /// The closed endpoints with a number each: the same for those that the same rules are about, and for as long as these are.
+    /// A group number for each isolated endpoint. Endpoints with the same rules share a number, which is stable while those
+    /// rules exist.
     pub fn groups(&self) -> BTreeMap<EndpointId, u32> {
         let mut numbers: BTreeMap<&[usize], u32> = BTreeMap::new();
         let mut taken = BTreeSet::from([0]);
@@ -176,7 +177,7 @@ impl<'a> Rules<'a> {
 }
 
 impl Rule {
-    /// Whether it names who may connect.
+    /// Whether the rule allows all clients.
     pub fn is_for_everybody(&self) -> bool {
         self.from.is_none()
     }

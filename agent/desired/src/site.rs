@@ -1,4 +1,4 @@
-//! Where this host has a part: its networks, and its sandboxes.
+//! The networks that this host participates in (called sites here), and its endpoints grouped by sandbox.
 
 use gossip::{ClusterState, Endpoint, Network, NetworkId};
 

@@ -1,5 +1,5 @@
-//! SRV: which ports a service has, and where each is reached. With a virtual address that is the service's own name; without, each
-//! of its backends by a name that leads to it alone.
+//! SRV records for services. With a VIP, the target is the service's name. With DNS round robin, each backend is a target,
+//! under a name that resolves only to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

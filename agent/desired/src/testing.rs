@@ -1,4 +1,4 @@
-//! Clusters made by hand, for tests.
+//! Builds cluster states for tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! A small cluster, seen from its first host.
+//! Tests of the desired state of the first host in a small cluster.
 
 mod changes;
 mod external;
@@ -206,7 +206,7 @@ fn an_endpoint_whose_address_is_not_held_is_left_out_with_the_reason() {
 
     assert!(desired.intent.networks[&scene.vni(app)].remotes.is_empty());
     let reason = &desired.left_out[&pending];
-    assert_eq!(reason, "10.0.0.200 is host1's until its deed arrives");
+    assert_eq!(reason, "10.0.0.200 belongs to host1 until its range grant arrives");
     let zone = &desired.zones.networks[&app.to_string()];
     assert!(!zone.names.contains_key("db"));
 }

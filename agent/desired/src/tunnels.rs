@@ -1,4 +1,4 @@
-//! Tunnels to the nodes that this host shares encrypted networks with.
+//! The WireGuard configuration for the nodes that share an encrypted network with this host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -12,7 +12,7 @@ use overlay::{MacAddr, Wireguard, WireguardPeer};
 use super::{Peers, UPLINK_SUBNET};
 use crate::local::LocalNode;
 
-/// The node that each station is on that is elsewhere, by VNI and MAC.
+/// The node behind each remote MAC on encrypted networks, by VNI.
 pub(super) type EncryptedMacs = BTreeMap<u32, OrdMap<MacAddr, NodeId>>;
 
 /// What carries these networks; `None` if there are none.
@@ -29,7 +29,7 @@ pub(super) fn tunnels(
     let port = state.genesis.wireguard_port;
     let peer = |id: &NodeId| {
         let key = state.nodes.get(id)?.tunnel.filter(|key| *key != own)?;
-        // one behind an address translator speaks first
+        // A peer behind NAT has no known address here, and initiates the tunnel itself.
         let endpoints = peers.get(id).and_then(|underlay| underlay.first());
         let endpoints = endpoints.map(|underlay| SocketAddr::new(*underlay, port));
         let endpoints = endpoints.into_iter().collect();

@@ -1,4 +1,4 @@
-//! What this node cannot reach now.
+//! The nodes and backends that this host cannot reach at the moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,19 +6,19 @@ use std::net::IpAddr;
 use gossip::service::{External, HealthGate, Service};
 use gossip::{Endpoint, EndpointId, NodeId};
 
-/// Whose endpoints get no new flows from here, and no names lead to.
+/// This host's reachability observations. Affected backends get no new connections from here, and DNS omits them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unreachable {
-    /// Peers that do not answer through the tunnel.
+    /// Peers that do not respond to probes through the tunnel.
     pub nodes: BTreeSet<NodeId>,
-    /// Endpoints that have ended on hosts whose agents are dead and cannot say so.
+    /// Endpoints that have exited on hosts whose agent is down and cannot remove their records.
     pub ended: BTreeSet<EndpointId>,
-    /// What services lead to outside the cluster, by address, and why one does not serve.
+    /// The resolved addresses of each external backend, with the error of the last probe if it failed.
     pub outside: BTreeMap<External, BTreeMap<IpAddr, Option<String>>>,
 }
 
 impl Unreachable {
-    /// Where a service leads outside the cluster, and why an address does not serve.
+    /// The addresses of a service's external backends, each with its probe error, if any.
     pub fn outside<'a>(
         &'a self,
         service: &'a Service,
@@ -32,7 +32,7 @@ impl Unreachable {
         })
     }
 
-    /// Whether an endpoint is out of reach.
+    /// Whether an endpoint is unreachable or has exited.
     pub fn has(&self, endpoint: &Endpoint) -> bool {
         self.nodes.contains(&endpoint.node) || self.ended.contains(&endpoint.body.id)
     }

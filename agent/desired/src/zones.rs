@@ -1,4 +1,4 @@
-//! The names of this host's networks, and what each of its sandboxes sees.
+//! The DNS zones of this host's networks, and each sandbox's view of them.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -31,8 +31,9 @@ pub(super) fn with_services<'a>(
     Zones { networks: of_endpoints.map(zone).collect(), ttl: local.dns_ttl, ..Zones::default() }
 }
 
-/// Endpoint names belong to whoever holds them; aliases are shared, and give way to names. What another host may not name is not
-/// heard here. A name whose host is out of reach leads nowhere, and stays known: nobody else is asked for it.
+/// The zone of a network's endpoints. A name belongs to its holder. Aliases are shared, and names override them. Names that a
+/// remote node may not use are ignored. The name of an unreachable endpoint stays in the zone without records, so it is not
+/// forwarded upstream.
 pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) -> Zone {
     let Inputs { state, unreachable, local, .. } = inputs;
     let may_name = |endpoint: &Endpoint, name: &str| {

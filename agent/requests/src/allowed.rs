@@ -1,5 +1,7 @@
-//! What a worker may have a manager do, and call its endpoints, as the cluster's settings say: decided by who asks, which the
-//! connection proves, and by nothing in what is asked. What a node asked for itself it may always remove.
+//! Authorization: what a worker may ask a manager to do, and which names it may give its endpoints.
+//!
+//! The cluster's `workers-may` setting decides. The requester's identity comes from the authenticated connection, never from
+//! the request. A node may always remove what it created.
 
 use api::error::Failure;
 use api::types::ApplyRequest;
@@ -8,10 +10,10 @@ use ipnet::IpNet;
 
 use crate::names;
 
-/// Refuses one network more than a worker may have. The caller sees to it that no other is made meanwhile.
+/// Checks a worker's network quota. The caller must prevent concurrent network creation.
 ///
 /// # Errors
-/// It has as many as it may.
+/// The worker has reached its quota.
 pub fn check_network(state: &ClusterState, from: NodeId, name: &str) -> Result<(), Failure> {
     let limit = state.settings.workers_may.networks;
     let own = state.networks.values().filter(|network| network.settings.requested_by == from);
@@ -21,7 +23,7 @@ pub fn check_network(state: &ClusterState, from: NodeId, name: &str) -> Result<(
     let node = state.node_name(from);
     let what = match limit {
         0 => format!("{node} is a worker, and workers may not create networks"),
-        _ => format!("{node} has as many networks as a worker may have: {limit}"),
+        _ => format!("{node} has reached the network quota for workers: {limit}"),
     };
     let more = WorkersMay { networks: (2 * limit).max(1), ..state.settings.workers_may };
     Err(refusal(state, what, &format!("overlayd network create {name}"), more))
@@ -39,9 +41,9 @@ pub fn check_reach(
 ) -> Result<(), Failure> {
     let may = state.settings.workers_may;
     let (what, more) = if !state.may_name(from, name) {
-        (format!("give names with a dot, as {name}"), WorkersMay { names: true, ..may })
+        (format!("use names that contain a dot, such as {name}"), WorkersMay { names: true, ..may })
     } else if hosts && !may.ports && !state.is_manager(from) {
-        ("make networks that all hosts take part in".into(), WorkersMay { ports: true, ..may })
+        ("create networks that span all hosts".into(), WorkersMay { ports: true, ..may })
     } else {
         return Ok(());
     };
@@ -50,23 +52,23 @@ pub fn check_reach(
     Err(refusal(state, what, &format!("overlayd network create {name}{option}"), more))
 }
 
-/// Refuses a network that is not the cluster's alone.
+/// Rejects a physical network requested by a worker.
 ///
 /// # Errors
-/// A worker asks for one that other hosts are on.
+/// The requester is a worker and the driver is not `overlay`.
 pub fn check_driver(state: &ClusterState, from: NodeId, driver: &str) -> Result<(), Failure> {
     if driver == NetworkBody::OVERLAY || state.is_manager(from) {
         return Ok(());
     }
     let node = state.node_name(from);
-    let what = format!("{node} is a worker, and workers may not make {driver} networks");
+    let what = format!("{node} is a worker, and workers may not create {driver} networks");
     Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
 }
 
-/// The nodes that a network is to leave by, the first that is there.
+/// Resolves a network's egress nodes, in order of preference.
 ///
 /// # Errors
-/// There is none of a name, or a worker asks for another than itself.
+/// A node is unknown or listed twice, or a worker names a node other than itself.
 pub fn egress(
     state: &ClusterState,
     from: NodeId,
@@ -76,18 +78,21 @@ pub fn egress(
     for name in names {
         let node = names::find_node(state, name)?;
         if egress.contains(&node) {
-            return Err(Failure::bad_request("bad_request", format!("{name} is named twice")));
+            return Err(Failure::bad_request(
+                "bad_request",
+                format!("egress node {name} is listed twice"),
+            ));
         }
         egress.push(node);
     }
     if egress.iter().all(|node| *node == from) || state.is_manager(from) {
         return Ok(egress);
     }
-    let what = "a worker may have networks leave by its own address alone";
+    let what = "a worker may choose only itself as a network's egress node";
     Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
 }
 
-/// Refuses subnets of which a few would leave nothing of the pools for others.
+/// Rejects subnets so large that a few of them would exhaust the address pools.
 ///
 /// # Errors
 /// A worker asks for one of them.
@@ -97,13 +102,13 @@ pub fn check_subnets(state: &ClusterState, from: NodeId, subnets: &[IpNet]) -> R
     let Some(large) = large.filter(|_| !state.is_manager(from)) else { return Ok(()) };
     let (node, shortest) = (state.node_name(from), shortest(large));
     let what = format!(
-        "{node} is a worker, and {large} is larger than the /{shortest} that workers may take"
+        "{node} is a worker, and {large} is larger than the /{shortest} that workers may use"
     );
     Err(Failure::forbidden("workers_may_not", what)
-        .hint(format!("run it on a manager; or make {node} one: overlayd node promote {node}")))
+        .hint(format!("run it on a manager; or promote {node}: overlayd node promote {node}")))
 }
 
-/// Refuses a name for an endpoint of `node` that somebody outside may have.
+/// Rejects an endpoint name that could shadow an external DNS name.
 ///
 /// # Errors
 /// It has a dot, the node is a worker, and workers may not.
@@ -112,7 +117,7 @@ pub fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Result<(), 
         return Ok(());
     }
     let what = format!(
-        "{} is a worker, and workers may not give names with a dot, as {name}",
+        "{} is a worker, and workers may not use names that contain a dot, such as {name}",
         state.node_name(node)
     );
     let more = WorkersMay { names: true, ..state.settings.workers_may };
@@ -141,7 +146,7 @@ pub fn check_apply(
     let what = match outside {
         _ if !may.services => "apply services".to_owned(),
         _ if publishes && !may.ports => "publish ports on all nodes".to_owned(),
-        Some(name) if !may.names => format!("give names with a dot, as {name}"),
+        Some(name) if !may.names => format!("use names that contain a dot, such as {name}"),
         _ => return Ok(()),
     };
     let what = format!("{} is a worker, and workers may not {what}", state.node_name(from));
@@ -154,11 +159,11 @@ pub fn check_apply(
     Err(refusal(state, what, "overlayd apply with the same files", more))
 }
 
-/// Says what to type on a manager, and how one lets workers do the same.
+/// Builds a refusal whose hint gives the command to run on a manager, and the setting that would allow the request.
 fn refusal(state: &ClusterState, what: String, command: &str, more: WorkersMay) -> Failure {
     let managers = state.node_names(state.managers().map(|node| node.id)).join(" or ");
     Failure::forbidden("workers_may_not", what).hint(format!(
-        "on {managers}: {command}; or, to let every worker: overlayd cluster set workers-may={more}"
+        "on {managers}: {command}; or, to allow it for all workers: overlayd cluster set workers-may={more}"
     ))
 }
 

@@ -1,10 +1,10 @@
-//! What nodes, networks, services and endpoints are called, and which one people mean.
+//! Display names of endpoints, and lookup of nodes, networks, services and endpoints by name or id.
 
 use api::error::Failure;
 use gossip::service::Service;
 use gossip::{ClusterState, EndpointId, NodeId};
 
-/// Its name, or the start of its id.
+/// The endpoint's name, or its short id if it has none.
 pub fn own_name(endpoint: &gossip::Endpoint) -> String {
     endpoint.body.name.clone().unwrap_or_else(|| endpoint.body.id.short())
 }
@@ -59,7 +59,7 @@ pub fn find_own_endpoint(
 /// The one endpoint that a text means: its name, `network/name`, its id or the start of it.
 ///
 /// # Errors
-/// None, or several.
+/// Nothing matches, or the match is ambiguous.
 pub fn find_endpoint<'a>(
     state: &'a ClusterState,
     name: &str,
@@ -81,9 +81,9 @@ pub fn find_endpoint<'a>(
             names.sort();
             Err(Failure::bad_request(
                 "ambiguous",
-                format!("{name} may be any of {}", names.join(", ")),
+                format!("{name} is ambiguous: it matches {}", names.join(", ")),
             )
-            .hint("write network/name, or an id"))
+            .hint("use NETWORK/NAME or an id"))
         }
     }
 }
@@ -91,7 +91,7 @@ pub fn find_endpoint<'a>(
 /// The one member meant by a name, an id, or the start of one.
 ///
 /// # Errors
-/// None, or several.
+/// Nothing matches, or the match is ambiguous.
 pub fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Failure> {
     match state.find_nodes(name).as_slice() {
         [id] => Ok(*id),
@@ -106,8 +106,8 @@ pub fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Failure> {
                 format!("{} ({id}{})", state.node_name(*id), at.unwrap_or_default())
             };
             let names: Vec<_> = several.iter().map(shown).collect();
-            let message = format!("{name} may be any of {}", names.join(", "));
-            Err(Failure::bad_request("ambiguous", message).hint("write the start of its id"))
+            let message = format!("{name} is ambiguous: it matches {}", names.join(", "));
+            Err(Failure::bad_request("ambiguous", message).hint("use a prefix of the node's id"))
         }
     }
 }
@@ -126,7 +126,7 @@ pub fn find_network<'a>(
     })
 }
 
-/// As [`find_network`], for what cannot be taken back: a name that another network claims too may mean either.
+/// Like [`find_network`], but rejects a name that two networks claim. Use it for irreversible operations.
 pub fn find_one_network<'a>(
     state: &'a ClusterState,
     name: &str,
@@ -137,15 +137,15 @@ pub fn find_one_network<'a>(
     if named.len() < 2 || name.parse() == Ok(found.id) {
         return Ok(found);
     }
-    let message = format!("{name} may be any of the networks {}", named.join(", "));
+    let message = format!("{name} is ambiguous: it matches the networks {}", named.join(", "));
     Err(Failure::bad_request("ambiguous", message)
-        .hint("overlayd network inspect ID tells them apart; write the start of an id"))
+        .hint("overlayd network inspect ID shows the details of each; use an id prefix instead of the name"))
 }
 
 /// The service that a text means: a full name, a name, or the start of an id.
 ///
 /// # Errors
-/// None, or several.
+/// Nothing matches, or the match is ambiguous.
 pub fn find_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Service, Failure> {
     match state.find_services(text).as_slice() {
         [service] => Ok(service),
@@ -156,14 +156,14 @@ pub fn find_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Servi
             let names: Vec<_> = several.iter().map(shown).collect();
             Err(Failure::bad_request(
                 "ambiguous",
-                format!("{text} may be any of {}", names.join(", ")),
+                format!("{text} is ambiguous: it matches {}", names.join(", ")),
             )
-            .hint("write its full name, or an id"))
+            .hint("use the service's full name or an id"))
         }
     }
 }
 
-/// As [`find_service`], for what cannot be taken back: a name that another service claims too may mean either.
+/// Like [`find_service`], but rejects a name that two services claim. Use it for irreversible operations.
 pub fn find_one_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Service, Failure> {
     let found = find_service(state, text)?;
     let name = found.body.spec.full_name();
@@ -173,9 +173,9 @@ pub fn find_one_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a S
     if is_id || same.len() < 2 {
         return Ok(found);
     }
-    let message = format!("{text} may be any of the services {}", same.join(", "));
+    let message = format!("{text} is ambiguous: it matches the services {}", same.join(", "));
     Err(Failure::bad_request("ambiguous", message)
-        .hint("overlayd service inspect ID tells them apart; write the start of an id"))
+        .hint("overlayd service inspect ID shows the details of each; use an id prefix instead of the name"))
 }
 
 #[cfg(test)]
@@ -200,8 +200,9 @@ mod tests {
         let ambiguous = found("web").expect_err("two").to_string();
         let ids = [web, other].map(|id| id.short());
         let [web_id, other_id] = ids;
-        let expected =
-            format!("web may be any of app/web on host0 ({web_id}), db/web on host1 ({other_id})");
+        let expected = format!(
+            "web is ambiguous: it matches app/web on host0 ({web_id}), db/web on host1 ({other_id})"
+        );
         assert_eq!(ambiguous, expected);
         assert_eq!(found("App/WEB").expect("as DNS has it"), web);
         assert_eq!(found("app/db").expect_err("none").to_string(), "no endpoint app/db");

@@ -1,4 +1,4 @@
-//! Networks as they are asked for, and as people see them.
+//! Validates network requests, and converts networks to their API form.
 
 pub mod check;
 pub mod routes;
@@ -19,7 +19,7 @@ pub fn list(state: &ClusterState) -> Vec<Network> {
     networks
 }
 
-/// A network as people see it.
+/// Converts a network to its API form.
 pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
     let body = &network.body;
     let parents = &network.settings.parents;
@@ -55,10 +55,10 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
     }
 }
 
-/// Whether no network has addresses of `subnet`.
+/// Checks that `subnet` overlaps no existing network.
 ///
 /// # Errors
-/// One has.
+/// It overlaps one.
 pub fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure> {
     for network in state.networks.values() {
         let others = [network.body.subnet4.map(IpNet::from), network.body.subnet6.map(IpNet::from)];

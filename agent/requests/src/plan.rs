@@ -1,4 +1,5 @@
-//! What a request would change: a pure function of the view and the request. Nothing to change is an empty plan.
+//! Plans `apply` and removal requests as a pure function of the cluster state and the request. A request that changes nothing
+//! gives an empty plan.
 
 mod facts;
 mod network;
@@ -22,38 +23,38 @@ pub use facts::overruled;
 pub use planned_service::{NetworkRef, OnNetwork, Wanted};
 pub use quota::{OF_WORKER, at_their_share};
 
-/// Who asks.
+/// The node that made a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Asker {
     /// The node.
     pub node: NodeId,
-    /// Whether it may change what others asked for.
+    /// Whether it may change objects that other nodes created.
     pub may_all: bool,
 }
 
-/// What is to be done.
+/// The changes that a request needs.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Services that end.
+    /// Services to remove.
     pub end_services: BTreeSet<ServiceId>,
-    /// Networks that end.
+    /// Networks to remove.
     pub end_networks: BTreeSet<NetworkId>,
     /// Networks to create.
     pub create_networks: Vec<NetworkRequest>,
-    /// Settings that change.
+    /// Network settings to update.
     pub settings: Vec<NetworkSettings>,
     /// Services to create or to update.
     pub services: Vec<Wanted>,
-    /// The same for people.
+    /// The same changes in their API form.
     pub changes: Vec<Change>,
-    /// What a person should know beside it.
+    /// Warnings to show with the plan.
     pub notices: Vec<String>,
-    /// What a person should know once it is done.
+    /// Notices to show only after the plan is applied.
     pub outcomes: Vec<String>,
 }
 
 impl Plan {
-    /// The plan as people see it.
+    /// Converts the plan to an API response.
     pub fn answer(self, applied: bool) -> ApplyAnswer {
         let mut notices = self.notices;
         if applied {
@@ -63,10 +64,10 @@ impl Plan {
     }
 }
 
-/// What it takes to make a project what `request` says.
+/// Plans the changes that make a project match `request`.
 ///
 /// # Errors
-/// Everything that stands in the way.
+/// Every error that was found, combined into one.
 pub fn of_apply(
     state: &ClusterState,
     request: &ApplyRequest,
@@ -109,10 +110,10 @@ pub fn of_apply_avoiding(
     planner.done()
 }
 
-/// What it takes to remove what `request` names of a project.
+/// Plans the removal of the project's services and networks that `request` names.
 ///
 /// # Errors
-/// Everything that stands in the way.
+/// Every error that was found, combined into one.
 pub fn of_removal(
     state: &ClusterState,
     request: &RemoveRequest,
@@ -132,10 +133,10 @@ pub fn of_removal(
     planner.done()
 }
 
-/// What it takes to remove one service.
+/// Plans the removal of one service.
 ///
 /// # Errors
-/// The asker may not.
+/// The requester may not remove it, or a policy depends on it.
 pub fn of_end(service: &Service, state: &ClusterState, asker: Asker) -> Result<Plan, Failure> {
     let mut planner = Planner::new(state, "", asker);
     planner.end_service(service);
@@ -278,7 +279,7 @@ impl<'a> Planner<'a> {
     fn left_alone(&mut self, subject: &str, name: &str) {
         let project = self.project;
         self.plan.notices.push(format!(
-            "{subject} {name} is of project {project} and is not asked for any more; --prune removes it"
+            "{subject} {name} is no longer defined in project {project}; --prune removes it"
         ));
     }
 
@@ -286,9 +287,9 @@ impl<'a> Planner<'a> {
         let name = service.name();
         if let Some(policy) = policies::closing_by(service, self.state) {
             let message = format!(
-                "service {name}: by its name a policy closes what serves it ({policy}), which would be open to all"
+                "service {name}: a policy ({policy}) isolates its backends by the service's name, so removing the service would expose them"
             );
-            let hint = "end what serves it first; or overlayd policy ls, and rm";
+            let hint = "stop its backends first, or remove the policy: overlayd policy ls, then overlayd policy rm";
             return self.problem(Failure::conflict("policy_needs_it", message).hint(hint));
         }
         if self.may_change("service", &name, service.body.requested_by) {
@@ -298,18 +299,18 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// What a node may ask for.
+/// The permissions of a node as a requester.
 pub fn asker(state: &ClusterState, node: NodeId) -> Asker {
     Asker { node, may_all: state.is_manager(node) }
 }
 
-/// Refuses a worker what another has asked for.
+/// The error for a worker that tries to change another node's object.
 pub fn not_yours(subject: &str, name: &str, by: NodeId, state: &ClusterState) -> Failure {
     let by = state.node_name(by);
     Failure::forbidden(
         "not_yours",
         format!(
-            "{subject} {name} was asked for by {by}, and a worker may change only what it asked for"
+            "{subject} {name} was created by {by}, and a worker may change only what it created"
         ),
     )
     .hint("run it on a manager")

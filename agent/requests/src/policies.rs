@@ -1,4 +1,4 @@
-//! Policies as they are asked for, and as people see them.
+//! Validates, lists and tests network policies.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use gossip::{ClusterState, Network, NetworkId, Party, PolicyBody, PolicyId};
 use crate::names;
 use crate::names::own_name;
 
-/// What lets endpoints reach others, or closes them, by network.
+/// All policies, including those implied by `isolated` and `allow_from`, sorted by network.
 pub fn list(state: &ClusterState) -> Vec<Policy> {
     let mut policies = Vec::new();
     for network in state.networks.values() {
@@ -46,10 +46,10 @@ pub fn list(state: &ClusterState) -> Vec<Policy> {
     policies
 }
 
-/// The record that lets one party reach another, unless that is allowed already, and the policy.
+/// Returns the record to write, or `None` if the policy already exists, and the policy in its API form.
 ///
 /// # Errors
-/// Not understood, or a network that is not clear.
+/// The request is invalid, or its network is unknown or ambiguous.
 pub fn allow(
     state: &ClusterState,
     request: &PolicyRequest,
@@ -59,21 +59,21 @@ pub fn allow(
     check_hold(network)?;
     if let Some(service) = outside(state, network, &to) {
         let message = format!(
-            "service {} leads outside the cluster, where policies say nothing",
+            "service {} has external backends, and policies do not apply to those",
             service.name()
         );
         return Err(Failure::conflict("leads_outside", message)
-            .hint("they say who reaches endpoints on a network"));
+            .hint("policies control access to endpoints on a cluster network"));
     }
     let ports = request.ports.clone();
     let mut body = PolicyBody { network: network.id, from, to, ports, revision: 1, holds: true };
     if request.ports.iter().any(|ports| ports.first == 0 || ports.first > ports.last) {
-        return Err(Failure::bad_request("bad_request", "ports are 1 to 65535"));
+        return Err(Failure::bad_request("bad_request", "ports must be between 1 and 65535"));
     }
     if !body.is_bounded() {
-        let message = format!("a policy names at most {} ports", PolicyBody::MAX_PORTS);
+        let message = format!("a policy can list at most {} ports", PolicyBody::MAX_PORTS);
         return Err(Failure::bad_request("bad_request", message)
-            .hint("without ports it allows all of them"));
+            .hint("omit the ports to allow all of them"));
     }
     let known = state.policies.get(&body.id());
     body.revision += known.map_or(0, |known| known.revision);
@@ -81,21 +81,22 @@ pub fn allow(
     Ok((known.is_none_or(|known| !known.holds).then_some(body), shown))
 }
 
-/// Refuses a network on which no host sees what endpoints say to each other.
+/// Rejects a network on which policies cannot be enforced.
 pub fn check_hold(network: &Network) -> Result<(), Failure> {
     let name = &network.settings.name;
     if !network.settings.routes.is_empty() {
         let message =
-            format!("network {name} has routes by endpoints, and cannot have policies too");
+            format!("network {name} has routes through endpoints, so it cannot have policies");
         return Err(Failure::conflict("policies_and_routes", message)
-            .hint("a second network for what the policies are about"));
+            .hint("use a second network for the endpoints that need policies"));
     }
     if !network.body.is_physical() {
         return Ok(());
     }
-    let message = format!("policies have no hold on network {name}, a physical one");
-    Err(Failure::bad_request("physical_network", message)
-        .hint("a switch or a firewall of that network may; between overlayd's endpoints: an overlay network"))
+    let message = format!("policies cannot be enforced on physical network {name}");
+    Err(Failure::bad_request("physical_network", message).hint(
+        "filter on that network's switch or firewall, or put the endpoints on an overlay network",
+    ))
 }
 
 /// The service that a party names and that leads outside the cluster.
@@ -112,7 +113,7 @@ fn answers_to(service: &Service, network: NetworkId, name: &str) -> bool {
         || on.is_some_and(|on| on.aliases.iter().any(|alias| alias.to_lowercase() == name))
 }
 
-/// The policy that closes endpoints by nothing but the name of a service, which they serve and do not say so themselves.
+/// Finds a policy that isolates a service's backends only through the service's name. Removing the service would expose them.
 pub fn closing_by<'a>(service: &Service, state: &'a ClusterState) -> Option<&'a PolicyBody> {
     let names_it = |policy: &&PolicyBody| {
         let Party::Named(name) = &policy.to else { return false };
@@ -135,9 +136,13 @@ pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
     };
     let meant: Vec<_> = state.policies.iter().filter(is_meant).collect();
     let [(_, policy)] = meant.as_slice() else {
-        let message = format!("no policy {id}{}", if meant.is_empty() { "" } else { " alone" });
+        let message = if meant.is_empty() {
+            format!("no policy {id}")
+        } else {
+            format!("{id} is ambiguous: it matches several policies")
+        };
         return Err(Failure::not_found("unknown_policy", message)
-            .hint("overlayd policy ls; what a service or a network says is changed there"));
+            .hint("overlayd policy ls; to change allow_from or isolated, update the service or the network"));
     };
     Ok(PolicyBody { revision: policy.revision + 1, holds: false, ..(*policy).clone() })
 }
@@ -145,7 +150,7 @@ pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
 /// Whether all of one party reach all of another, and what decides.
 ///
 /// # Errors
-/// Not understood, a network that is not clear, or a party that is nobody.
+/// The request is invalid, its network is unknown or ambiguous, or a party matches no endpoint.
 pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict, Failure> {
     let (from, to) = (party(&request.from)?, party(&request.to)?);
     let network = network_of(state, request.network.as_deref(), &from, &to)?;
@@ -153,13 +158,15 @@ pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict,
         let members = members(state, network, party);
         if members.is_empty() { Err(nobody(party, Some(network))) } else { Ok(members) }
     });
-    let (Some(clients), Some(servers)) = (ends.next(), ends.next()) else { unreachable!("two") };
+    let (Some(clients), Some(servers)) = (ends.next(), ends.next()) else {
+        unreachable!("there are two parties")
+    };
     let (clients, servers) = (clients?, servers?);
     let verdict = |allowed, reason| {
         Ok(PolicyVerdict { network: network.settings.name.clone(), allowed, reason })
     };
     let rules = Rules::of(state, network);
-    let at = request.port.map_or_else(String::new, |port| format!(" at {port}"));
+    let at = request.port.map_or_else(String::new, |port| format!(" on {port}"));
     let pairs = clients.iter().flat_map(|c| servers.iter().map(move |s| (*c, *s)));
     let mut by = None;
     for (client, server) in pairs.filter(|(client, server)| client != server) {
@@ -172,22 +179,19 @@ pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict,
                 let about = rules.iter().flat_map(|rules| rules.about(server));
                 let about: Vec<_> = about.map(|rule| why(state, rule)).collect();
                 let about = match about.as_slice() {
-                    [] => "nothing is allowed to reach it".into(),
-                    some => format!("what is allowed: {}", some.join("; ")),
+                    [] => "no rule allows traffic to it".into(),
+                    some => format!("allowed only by: {}", some.join("; ")),
                 };
-                return verdict(
-                    false,
-                    format!("{client} does not reach {server_name}{at}: {about}"),
-                );
+                return verdict(false, format!("{client} cannot reach {server_name}{at}: {about}"));
             }
         }
     }
     let reason = match by {
         Some(rule) if request.port.is_none() && !rule.ports.is_empty() => {
-            format!("{from} reaches {to} at some ports: {}", why(state, rule))
+            format!("{from} can reach {to} on some ports: {}", why(state, rule))
         }
-        Some(rule) => format!("{from} reaches {to}{at}: {}", why(state, rule)),
-        None => format!("{from} reaches {to}{at}: no policy closes it"),
+        Some(rule) => format!("{from} can reach {to}{at}: {}", why(state, rule)),
+        None => format!("{from} can reach {to}{at}: no policy isolates it"),
     };
     verdict(true, reason)
 }
@@ -232,29 +236,30 @@ fn network_of<'a>(
         [network] => Ok(network),
         [] => Err(Failure::bad_request(
             "no_common_network",
-            format!("{from} and {to} are on no network together"),
+            format!("{from} and {to} have no network in common"),
         )
         .hint("overlayd endpoint ls")),
         _ => Err(Failure::bad_request(
             "ambiguous",
             format!("{from} and {to} are both on {}", names()),
         )
-        .hint("--network NETWORK says which")),
+        .hint("choose one with --network NETWORK")),
     }
 }
 
 fn nobody(party: &Party, network: Option<&Network>) -> Failure {
     let place = network.map_or("any network", |network| network.settings.name.as_str());
     let message = match party {
-        Party::Everyone => format!("nobody is on {place}"),
-        Party::Named(name) => format!("no endpoint and no service on {place} is called {name}"),
+        Party::Everyone => format!("there are no endpoints on {place}"),
+        Party::Named(name) => format!("no endpoint or service on {place} is named {name}"),
         Party::Labelled(..) => format!("no endpoint on {place} has the label {party}"),
     };
-    Failure::not_found("unknown_party", message)
-        .hint("overlayd endpoint ls; a policy for what comes later takes --network NETWORK")
+    Failure::not_found("unknown_party", message).hint(
+        "overlayd endpoint ls; to add a policy before its endpoints exist, pass --network NETWORK",
+    )
 }
 
-/// What lets somebody in, for people.
+/// Describes the rule that allows a connection.
 fn why(state: &ClusterState, rule: &Rule) -> String {
     let service = |id| {
         state
@@ -270,9 +275,9 @@ fn why(state: &ClusterState, rule: &Rule) -> String {
         }
         RuleSource::Service(id) => format!("allow_from of {}", service(id)),
         RuleSource::Published(id) => {
-            format!("{} publishes {}, for everybody", service(id), ports())
+            format!("{} publishes {} to all clients", service(id), ports())
         }
-        RuleSource::Endpoint(_) => format!("its host publishes {}, for everybody", ports()),
+        RuleSource::Endpoint(_) => format!("its host publishes {} to all clients", ports()),
     }
 }
 
@@ -301,7 +306,7 @@ mod tests {
             let verdict = ask(cluster, from, to, port).expect("both are there");
             (verdict.allowed, verdict.reason)
         };
-        let open = "web reaches db at 80/tcp: no policy closes it";
+        let open = "web can reach db on 80/tcp: no policy isolates it";
         assert_eq!(reason(&cluster, "web", "db", 80), (true, open.into()));
         let ports: BTreeSet<_> = [Exposed { first: 80, last: 81, protocol: Protocol::Tcp }].into();
         let (from, to) = (Party::Named("web".into()), Party::Named("db".into()));
@@ -309,13 +314,13 @@ mod tests {
         let id = policy.id();
         cluster.state.policies.insert(id, policy);
         let by = format!("policy {} (web to db:80-81/tcp)", id.short());
-        let allowed = format!("web reaches db at 81/tcp: {by}");
+        let allowed = format!("web can reach db on 81/tcp: {by}");
         assert_eq!(reason(&cluster, "web", "db", 81), (true, allowed));
-        let refused = format!("web does not reach db at 82/tcp: what is allowed: {by}");
+        let refused = format!("web cannot reach db on 82/tcp: allowed only by: {by}");
         assert_eq!(reason(&cluster, "*", "db", 82), (false, refused));
         assert!(reason(&cluster, "db", "web", 1).0);
         cluster.state.networks.get_mut(&app).expect("made").settings.isolated = true;
-        let nothing = "db does not reach web at 1/tcp: nothing is allowed to reach it";
+        let nothing = "db cannot reach web on 1/tcp: no rule allows traffic to it";
         assert_eq!(reason(&cluster, "db", "web", 1), (false, nothing.into()));
         let listed = list(&cluster.state);
         let listed: Vec<_> = listed.iter().map(|p| (p.from.as_str(), p.to.as_str())).collect();
@@ -335,8 +340,8 @@ mod tests {
         assert_eq!(ask(&cluster, "web", "db", 1).expect("one has").network, "db");
         for (from, to, why) in [
             ("web", "web", "web and web are both on"),
-            ("cache", "db", "cache and db are on no network together"),
-            ("web", "nobody", "no endpoint and no service on any network is called nobody"),
+            ("cache", "db", "cache and db have no network in common"),
+            ("web", "nobody", "no endpoint or service on any network is named nobody"),
             ("a=b", "web", "no endpoint on any network has the label a=b"),
         ] {
             let refusal = ask(&cluster, from, to, 1).expect_err(why).to_string();

@@ -1,4 +1,4 @@
-//! Services as people see them.
+//! Converts services and their backends to their API form.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,10 +25,10 @@ pub fn list(state: &ClusterState, unreachable: &Unreachable) -> Vec<Service> {
     services
 }
 
-/// One service with what serves it.
+/// One service with its backends.
 ///
 /// # Errors
-/// None, or several.
+/// No service matches, or the match is ambiguous.
 pub fn inspect(
     state: &ClusterState,
     unreachable: &Unreachable,
@@ -40,10 +40,10 @@ pub fn inspect(
     Ok(ServiceDetail { service: view.service(service, &serving), serving, not_held: Vec::new() })
 }
 
-/// What serves a service, by network, name and node.
+/// The backends of a service, sorted by network, name and node.
 ///
 /// # Errors
-/// None, or several.
+/// No service matches, or the match is ambiguous.
 pub fn backends(
     state: &ClusterState,
     unreachable: &Unreachable,
@@ -52,7 +52,7 @@ pub fn backends(
     Ok(View::new(state, unreachable).backends(find_service(state, name)?))
 }
 
-/// Something outside the cluster that serves a service, as this node finds it.
+/// An external backend, with this node's probe result.
 fn outside(external: &External, address: Option<IpAddr>, wrong: Option<&str>) -> Backend {
     Backend {
         id: address.map_or_else(|| external.host.clone(), |address| address.to_string()),
@@ -100,7 +100,7 @@ impl<'a> View<'a> {
         let is_found = |e: &&External| backends.iter().any(|found| found.name == e.to_string());
         let lost: Vec<_> = service.body.spec.external.iter().filter(|e| !is_found(e)).collect();
         backends.extend(
-            lost.into_iter().map(|e| outside(e, None, Some("this node knows nothing of it: it has no endpoint on its networks, or its name leads nowhere"))),
+            lost.into_iter().map(|e| outside(e, None, Some("this node has not probed it: the node has no endpoint on the service's networks, or the name does not resolve"))),
         );
         backends.sort_by(|a, b| {
             (&a.network, &a.name, &a.node, &a.id).cmp(&(&b.network, &b.name, &b.node, &b.id))

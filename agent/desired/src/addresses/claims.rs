@@ -1,4 +1,4 @@
-//! Whether who claims an address may use it, judged from one view.
+//! Decides whether the address claim of an endpoint or a VIP is valid.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use super::rings::{Rings, Space, address_of, families, to_node};
 use super::vip_claims::{claims, stated_vips};
 
-/// Who uses an address.
+/// The endpoint or service that uses an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum User {
     /// A service, as a virtual address.
@@ -19,35 +19,35 @@ pub enum User {
     Endpoint(EndpointId),
 }
 
-/// How an endpoint, or a virtual address of a service, stands.
+/// The state of an endpoint's or a VIP's claim to its addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimState {
     /// Its node holds its addresses.
     Held,
-    /// Its node holds its addresses, of which a forking donor deeded one twice.
+    /// Its node owns its addresses, but a forked node granted one of them twice.
     HeldContested {
         /// The address.
         address: IpAddr,
     },
-    /// The deed of one of its addresses has not arrived, or there is none.
+    /// The range grant for one of its addresses has not arrived, or does not exist.
     Pending {
         /// The address.
         address: IpAddr,
-        /// Who owns it as far as this view goes.
+        /// The owner according to the local cluster state.
         owner: NodeId,
     },
-    /// A forking donor deeded one of its addresses twice, and the other holds.
+    /// A forked node granted one of its addresses twice, and the other grant wins.
     Lost {
         /// The address.
         address: IpAddr,
-        /// Who owns it.
+        /// The node that owns the address.
         owner: NodeId,
     },
-    /// Its node gave the address to someone later: its own end has not arrived yet.
+    /// Its node has reassigned the address, and the removal of this claim has not arrived yet.
     Superseded {
         /// The address.
         address: IpAddr,
-        /// The later one.
+        /// The new user of the address.
         by: User,
     },
     /// No endpoint of this network may have the address.
@@ -60,7 +60,7 @@ pub enum ClaimState {
 }
 
 impl ClaimState {
-    /// Whether traffic and names go to it.
+    /// Whether the claim is valid, so that traffic and DNS records may use the address.
     pub fn counts(&self) -> bool {
         matches!(self, Self::Held | Self::HeldContested { .. })
     }
@@ -90,32 +90,35 @@ impl ClaimState {
         (word, self.reason(state))
     }
 
-    /// Why not everything is in order, for people.
+    /// Describes the problem with the claim, if there is one.
     pub fn reason(&self, state: &ClusterState) -> Option<String> {
         Some(match self {
             Self::Held => return None,
             Self::HeldContested { address } => {
-                format!("{address} was deeded twice by a forking node; it is held here")
+                format!("{address} was granted twice by a forked node; this claim wins")
             }
             Self::Pending { address, owner } => {
-                format!("{address} is {}'s until its deed arrives", state.node_name(*owner))
+                format!(
+                    "{address} belongs to {} until its range grant arrives",
+                    state.node_name(*owner)
+                )
             }
             Self::Lost { address, owner } => format!(
-                "{address} was deeded twice by a forking node; {} holds it",
+                "{address} was granted twice by a forked node; {} holds it",
                 state.node_name(*owner)
             ),
             Self::Superseded { address, by } => {
-                format!("{address} was given to the later {}", by.shown(state))
+                format!("{address} was reassigned to {}", by.shown(state))
             }
             Self::Impossible { address } => {
-                format!("{address} can be used by nobody in this network")
+                format!("{address} is not an assignable address in this network")
             }
             Self::Unaddressed => "it has no address".into(),
         })
     }
 }
 
-/// How each endpoint of the cluster stands.
+/// The claim state of every endpoint in the cluster.
 pub fn claim_states(state: &ClusterState) -> BTreeMap<EndpointId, ClaimState> {
     let rings = Rings::new(state);
     let on = |network: &Network| {
@@ -125,7 +128,7 @@ pub fn claim_states(state: &ClusterState) -> BTreeMap<EndpointId, ClaimState> {
     state.networks.values().flat_map(on).collect()
 }
 
-/// How one endpoint stands.
+/// The claim state of one endpoint.
 pub fn claim_state(state: &ClusterState, endpoint: &Endpoint) -> ClaimState {
     let network = state.networks.get(&endpoint.body.network);
     let spaces = network.map_or_else(Vec::new, |network| Rings::new(state).of_network(network));
@@ -136,7 +139,7 @@ pub fn claim_state(state: &ClusterState, endpoint: &Endpoint) -> ClaimState {
     )
 }
 
-/// How some endpoints of a network stand, among whom are all that claim an address of one.
+/// The claim states of some endpoints of a network. `endpoints` must include every endpoint that claims one of their addresses.
 pub fn claim_states_of(
     state: &ClusterState,
     rings: &Rings<'_>,
@@ -148,8 +151,7 @@ pub fn claim_states_of(
     endpoints.iter().map(|e| (e.body.id, judge_all(e, &spaces, &latest))).collect()
 }
 
-/// Of those to whom one node gave one address, the last: the others end, and that has not arrived yet.
-/// Only of addresses that were given more than once.
+/// The latest user of each address that one node assigned more than once. The removal of the earlier users has not arrived yet.
 #[derive(Debug, Default)]
 pub(super) struct LatestClaims(BTreeMap<(NodeId, IpAddr), User>);
 
@@ -288,7 +290,10 @@ mod tests {
         assert_eq!(claim_states(&cluster.state)[&web], pending);
         let shown = pending.shown(&cluster.state, &cluster.state.endpoints[&web]);
         assert_eq!(shown.0, "pending");
-        assert_eq!(shown.1.as_deref(), Some("10.0.0.200 is host0's until its deed arrives"));
+        assert_eq!(
+            shown.1.as_deref(),
+            Some("10.0.0.200 belongs to host0 until its range grant arrives")
+        );
 
         cluster.deed(0, 1, app, (128, 254));
         assert_eq!(claim_states(&cluster.state)[&web], ClaimState::Held);

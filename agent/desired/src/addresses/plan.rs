@@ -1,4 +1,4 @@
-//! What the addresses of a network are for: its gateways, those that endpoints get, and those that others have.
+//! A network's address plan: its gateways, the range for endpoints, and reserved addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -45,15 +45,15 @@ pub(super) fn others(state: &ClusterState, network: &NetworkBody, net: IpNet) ->
     known.filter_map(|address| subnet::index(net, address)).collect()
 }
 
-/// What an address is that no endpoint may have.
+/// Describes why an address is reserved.
 pub fn purpose(network: &NetworkBody, net: IpNet, address: IpAddr) -> String {
     let aux = network.plan.aux.iter().find(|(_, has)| **has == address);
     match aux {
         _ if address == gateway(network, net) => "its gateway".into(),
-        Some((name, _)) => format!("that of {name}"),
+        Some((name, _)) => format!("reserved for {name}"),
         None if address == net.network() => "its network address".into(),
         None if address == net.broadcast() => "its broadcast address".into(),
-        None => "that of a host or a name server".into(),
+        None => "the address of a host or a DNS server".into(),
     }
 }
 
@@ -87,7 +87,7 @@ mod tests {
         assert_eq!((range(&body, v4).first(), range(&body, v4).last()), (0, 63));
         let all = BTreeSet::from([0, 9, 254, 255]);
         assert_eq!(reserved(&body, v4), all, "the first address is free");
-        assert_eq!(purpose(&body, v4, address("10.0.0.9")), "that of nas");
+        assert_eq!(purpose(&body, v4, address("10.0.0.9")), "reserved for nas");
         body.plan.aux.insert("router".into(), address("10.0.0.1"));
         assert!(reserved(&body, v4).contains(&1), "unless somebody has it");
         assert_eq!(gateway(&body, v6).to_string(), "fd00::9");

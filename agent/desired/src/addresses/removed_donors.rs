@@ -1,11 +1,11 @@
-//! Which deeds count once their donor is removed.
+//! Decides which range grants stay valid after their donor is removed.
 //!
-//! What a removed node gave and nobody has taken goes back with the rest of what it had. So its deed counts only while something relies on it:
+//! A grant that a removed node made and no node accepted is reclaimed with the rest of that node's ranges. It stays valid only
+//! while something depends on it:
 //!
-//! - A member has copied it, for itself or as an ancestor.
-//! - What it gave was taken back from a removed node. Those addresses must not fall back to an earlier owner, to be taken back once more from
-//!   under who uses them.
-//! - A removed node has given a virtual address of it to a service, which has that only while its giver is the owner.
+//! - A member has copied it, for itself or as an ancestor of another grant.
+//! - Its range was reclaimed from a removed node. Those addresses must not revert to an earlier owner and be reclaimed again.
+//! - A removed node assigned a VIP from it. The service holds that VIP only while that node is the owner.
 
 use std::collections::BTreeSet;
 
@@ -13,16 +13,16 @@ use gossip::{ClusterState, Hash, NodeId, RingId};
 use ipam::subnet;
 use ipnet::IpNet;
 
-/// The deeds of a view that count.
+/// Tells which range grants of a cluster state are valid.
 #[derive(Debug)]
 pub struct ReliedOn<'a> {
     state: &'a ClusterState,
-    /// Those that count whoever has a copy.
+    /// Grants that are valid even if no member has a copy.
     for_removed: BTreeSet<Hash>,
 }
 
 impl<'a> ReliedOn<'a> {
-    /// Judges the deeds of a view.
+    /// Evaluates the grants of a cluster state.
     pub fn new(state: &'a ClusterState) -> Self {
         let vips = vips_of_removed(state);
         let of_vips = state.deeds.iter().filter(|(_, known)| {
@@ -41,7 +41,7 @@ impl<'a> ReliedOn<'a> {
         Self { state, for_removed }
     }
 
-    /// Whether this deed of the view counts. Every deed of a donor that is not removed does.
+    /// Whether a grant is valid. Every grant from a donor that has not been removed is.
     pub fn counts(&self, id: &Hash, deed: &gossip::Deed) -> bool {
         !self.state.removed.contains_key(&deed.signed.deed.from)
             || deed.logs.iter().any(|log| self.state.nodes.contains_key(log))

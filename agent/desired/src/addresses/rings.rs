@@ -1,4 +1,4 @@
-//! The cluster's rings, derived from the deeds of a view, and what is taken of each.
+//! Builds the allocation rings for VNIs, subnets and addresses from the range grants, and computes what is in use in each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,25 +11,25 @@ use super::plan;
 use super::removed_donors::ReliedOn;
 use super::vip_claims::stated_vips;
 
-/// The rings of one view.
+/// The allocation rings of one cluster state.
 #[derive(Debug)]
 pub struct Rings<'a> {
     state: &'a ClusterState,
     deeds: BTreeMap<RingId, Vec<Deed>>,
 }
 
-/// One ring with what is needed to count in it.
+/// One ring with its reserved indices and allocation range.
 #[derive(Debug)]
 pub struct Space {
-    /// Its name.
+    /// Which ring this is.
     pub id: RingId,
-    /// Who owns what.
+    /// The owner of each range.
     pub ring: Ring,
-    /// What nobody may use.
+    /// Indices that may never be used.
     pub reserved: BTreeSet<u128>,
-    /// That, and what nobody gets who has it not.
+    /// `reserved`, plus indices that are not allocated but that an existing user may keep.
     pub kept: BTreeSet<u128>,
-    /// Where an index is from that nobody wanted in particular.
+    /// The range for automatic allocation.
     pub range: Span,
     /// The subnet whose addresses it counts; `None` in rings of numbers.
     pub subnet: Option<IpNet>,
@@ -214,12 +214,12 @@ pub fn address_of(endpoint: &gossip::Endpoint, ring: RingId) -> Option<IpAddr> {
     }
 }
 
-/// A node, in the words of `ipam`.
+/// Converts a node id to an `ipam` holder.
 pub fn to_holder(node: NodeId) -> Holder {
     Holder(*node.as_bytes())
 }
 
-/// A holder, in the words of `gossip`.
+/// Converts an `ipam` holder to a node id.
 pub fn to_node(holder: Holder) -> NodeId {
     NodeId::from_bytes(holder.0)
 }

@@ -1,4 +1,4 @@
-//! What services say of their virtual addresses.
+//! Lists the VIPs that service records claim.
 
 use std::net::IpAddr;
 

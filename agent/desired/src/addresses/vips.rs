@@ -1,8 +1,9 @@
-//! Virtual addresses of services: taken from the ring like those of endpoints, by the manager that writes the service.
+//! Decides whether a service holds its VIPs. The manager that writes a service allocates them from the same ring as endpoint
+//! addresses.
 //!
-//! Managers may update each other's services, so the record that prevails does not say whose an address is. It is held while a
-//! record of the service by the *owner of the index* states it: only the owner hands an index out, and it counts what any
-//! service states of its indices as used.
+//! Managers may update each other's services, so the winning record does not identify the address's owner. A VIP is valid while
+//! a record of the service written by the owner of the address lists it. Only the owner allocates an address, and it treats
+//! every address that any service lists as used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use super::claims::{ClaimState, LatestClaims, User, judge};
 use super::rings::{Rings, Space};
 use super::vip_claims::{claims, stated_vips};
 
-/// How each virtual address of a network stands.
+/// The claim state of each VIP on a network.
 pub fn vips_on(
     state: &ClusterState,
     rings: &Rings<'_>,
@@ -111,7 +112,7 @@ mod tests {
         let superseded = ClaimState::Superseded { address: nine, by };
         assert_eq!(claim_states(&cluster.state)[&old], superseded);
         let reason = superseded.reason(&cluster.state).expect("a reason");
-        assert_eq!(reason, "10.0.0.9 was given to the later service web");
+        assert_eq!(reason, "10.0.0.9 was reassigned to service web");
 
         let new = cluster.endpoint(0, app, "new", "10.0.0.9");
         let by = User::Endpoint(new);

@@ -1,4 +1,5 @@
-//! From the view to rules: how each backend stands from here, and since when it leaves. Pure but for what it remembers.
+//! Derives the eviction rules from the cluster state, and tracks when each backend started draining. The caller passes the
+//! time.
 
 #[cfg(test)]
 mod tests;
@@ -18,10 +19,10 @@ use overlay::NetnsKey;
 use super::namespaces::Namespaces;
 use super::rules::{Eviction, Family, HostNat, NetworkRules, Rules, ServiceRules};
 
-/// When the last connections to backends that leave end, as far as they come from this node.
+/// The deadline for this node's connections to each draining backend.
 pub type Draining = BTreeMap<(ServiceId, EndpointId), Instant>;
 
-/// What was seen of services' backends so far.
+/// Remembers which endpoints each service has selected, and when they started draining.
 #[derive(Clone, Debug)]
 pub struct Clocks {
     started: Instant,
@@ -31,18 +32,18 @@ pub struct Clocks {
     selected: BTreeSet<EndpointId>,
 }
 
-/// What follows from a view.
+/// The eviction rules and drain deadlines at one point in time.
 #[derive(Debug)]
 pub struct Ruled {
-    /// In each namespace of this node that translates.
+    /// The rules for each local namespace that does NAT.
     pub rules: Namespaces,
-    /// Backends that leave.
+    /// The deadlines of draining backends.
     pub draining: Draining,
     /// When the next grace period is over.
     pub next: Option<Instant>,
 }
 
-/// One look at everything.
+/// The working state of one evaluation.
 struct Evaluation<'a> {
     state: &'a ClusterState,
     unreachable: &'a Unreachable,
@@ -53,12 +54,12 @@ struct Evaluation<'a> {
 }
 
 impl Clocks {
-    /// Nothing was seen yet.
+    /// Starts with no history.
     pub fn new(now: Instant) -> Self {
         Self { started: now, leaving: BTreeMap::new(), selected: BTreeSet::new() }
     }
 
-    /// What ends now.
+    /// Updates the drain timers and returns the rules that apply at `now`.
     pub fn rule(
         &mut self,
         Inputs { state, unreachable, local, peers }: &Inputs,

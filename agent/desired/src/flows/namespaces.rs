@@ -1,4 +1,4 @@
-//! The rules of all namespaces of this host. Those of a sandbox are those of its networks, and are put together when they are asked for.
+//! The eviction rules of all local namespaces. A sandbox's rules are assembled on demand from those of its networks.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use words::Diff;
 use super::rules::{Due, DueCache, Rules};
 use crate::local::Places;
 
-/// What ends in each namespace that translates.
+/// The eviction rules of each namespace that does NAT.
 #[derive(Debug)]
 pub struct Namespaces {
     /// In the host's, and in those of networks.
@@ -21,7 +21,7 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// What ends in one; `None` if nothing is translated there.
+    /// The rules of one namespace, or `None` if it does no NAT.
     pub fn get(&self, ns: &NetnsKey) -> Option<Rules> {
         let NetnsKey::Sandbox(sandbox) = ns else { return self.own.get(ns).cloned() };
         let on = self.places.inside(sandbox).filter_map(|(id, _)| {
@@ -32,7 +32,8 @@ impl Namespaces {
             .filter(|rules| !rules.networks.is_empty())
     }
 
-    /// Those where something is to end that was not `before`. At the start that is any; one that is new later has no old flows.
+    /// The namespaces that need a sweep because their rules evict more than `before`. At startup, all do. A namespace created
+    /// later has no stale flows.
     pub fn due(&self, before: Option<&Self>) -> BTreeMap<NetnsKey, Due> {
         let mut compared = DueCache::default();
         let places: Vec<_> = match before {

@@ -1,4 +1,4 @@
-//! Which flows of a namespace end. Pure.
+//! Decides whether a conntrack entry in a namespace is evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use keeper_types::HostPort;
 use overlay::kernel::Flow;
 
-/// What ends in one namespace.
+/// The eviction rules of one namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
     /// The networks whose services it translates.
@@ -32,7 +32,7 @@ pub(super) struct HostNat {
     pub(super) uplinks: Vec<IpNet>,
 }
 
-/// What ends of the flows to services of one network.
+/// The eviction rules for the services of one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NetworkRules {
     pub(super) subnets: Vec<IpNet>,
@@ -50,7 +50,7 @@ pub(super) struct NetworkRules {
     pub(super) aliases: bool,
 }
 
-/// What ends of the flows to one service.
+/// The eviction rules for one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ServiceRules {
     /// Of those to each endpoint that it selects, or has selected since this agent runs.
@@ -61,7 +61,7 @@ pub(super) struct ServiceRules {
     pub(super) serves: BTreeSet<Family>,
 }
 
-/// What ends of the flows to one backend.
+/// Which flows to one backend are evicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Eviction {
     #[default]
@@ -78,24 +78,24 @@ pub(super) enum Family {
 }
 
 impl Rules {
-    /// Whether a flow ends.
+    /// Whether a flow is evicted.
     pub fn end(&self, flow: &Flow) -> bool {
         self.published.end(flow)
             || self.networks.values().any(|network| network.end(flow, self.ingress))
     }
 }
 
-/// Which flows may end that did not before.
+/// The flows that a sweep must examine after a rule change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Due {
-    /// Any.
+    /// All flows.
     Any,
-    /// Those that were translated to these backends. Others only where something has gone wrong before: they can wait.
+    /// Flows that were translated to these backends. Other flows are stale only after an earlier failure, and can wait.
     To(Arc<BTreeSet<IpAddr>>),
 }
 
 impl Due {
-    /// Those of both.
+    /// The union of both.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         match (self, other) {
@@ -106,7 +106,7 @@ impl Due {
     }
 }
 
-/// Rules of networks that were held against those before: many namespaces have the same.
+/// Caches comparisons of network rules, because many namespaces share the same rules.
 #[derive(Debug, Default)]
 pub(super) struct DueCache {
     none: Arc<NetworkRules>,

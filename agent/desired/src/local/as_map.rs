@@ -1,4 +1,4 @@
-//! Persistent maps, encoded as plain ones. imbl's own decoder takes memory for as many entries as a damaged file says.
+//! Serializes persistent maps as plain maps. imbl's own decoder allocates for as many entries as a corrupt file claims.
 
 use std::collections::BTreeMap;
 

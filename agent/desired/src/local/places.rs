@@ -1,4 +1,4 @@
-//! Where the endpoints of this host are, found from either side.
+//! The sandbox and interface of each local endpoint, indexed by endpoint and by sandbox.
 
 use std::ops::Deref;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::as_map;
 
-/// Where an endpoint of this node is.
+/// The sandbox and interface of a local endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalEndpoint {
     /// The sandbox: its namespace is mounted at `<run-dir>/netns/sb-<sandbox>`.
@@ -22,7 +22,7 @@ pub struct LocalEndpoint {
     pub process: Option<Process>,
 }
 
-/// A map of them by id, which also knows those of each sandbox. It is encoded as the map alone.
+/// Local endpoints by id, with an index by sandbox. Only the map is serialized.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Places {
     by_id: ById,

@@ -1,4 +1,4 @@
-//! What is computed with the memory of the last time is what is computed from scratch, and what a change does not concern is not made again.
+//! The incremental result equals the result from scratch, and unaffected parts are reused.
 
 use gossip::service::{Claimed, EndpointMode, PublishMode, PublishedPort};
 use proptest::collection::vec;

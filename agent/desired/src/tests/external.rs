@@ -1,4 +1,4 @@
-//! Services that lead outside the cluster.
+//! Services with external backends.
 
 use gossip::service::{Claimed, External};
 

@@ -1,4 +1,4 @@
-//! Published ports: who carries a network for them, what is held, and where each way leads.
+//! Published ports: which hosts program a network for them, which ports are bound, and where each is forwarded.
 
 use api::types::RESERVED_BY;
 

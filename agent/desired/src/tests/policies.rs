@@ -1,4 +1,4 @@
-//! What a host checks of who may reach whom.
+//! The policies that a host enforces.
 
 use gossip::service::{Exposed, Protocol};
 use gossip::{Draft, Hlc, LiveSet, NodeKey, Party, PolicyBody, Stamp, Unsupported};

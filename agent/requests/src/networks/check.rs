@@ -1,4 +1,4 @@
-//! What can be known of a request for a network without the cluster.
+//! Validates a network request on its own, without the cluster state.
 
 use std::net::IpAddr;
 
@@ -13,11 +13,11 @@ use overlay::{BRIDGE, Sharing};
 /// Checks a request.
 ///
 /// # Errors
-/// What is wrong.
+/// The first invalid setting.
 pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
     check_name("a network", &request.name)?;
     if is_reserved(&request.name) {
-        return Err(bad(format!("no network can be called {}", request.name))
+        return Err(bad(format!("the network name {} is reserved", request.name))
             .hint("choose another name: Docker and overlayd run reserve bridge, host and none. \
                    An existing network of that name works by its id (overlayd network ls); in a Compose file: `external: true` and `name: ID`"));
     }
@@ -25,18 +25,18 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
     let labels = request.labels.iter();
     let labels: usize = labels.map(|(key, value)| key.len() + value.len()).sum();
     if labels > MAX_BYTES {
-        return Err(bad(format!("labels of {labels} bytes, {MAX_BYTES} allowed")));
+        return Err(bad(format!("the labels take {labels} bytes, but the limit is {MAX_BYTES}")));
     }
     if request.internal && request.hosts {
-        return Err(
-            bad("hosts do not reach an internal network".into()).hint("leave out one of both")
-        );
+        return Err(bad("an internal network cannot be reachable from hosts".into())
+            .hint("remove one of the two options"));
     }
     if request.egress.len() > MAX_EGRESS_NODES {
-        return Err(bad(format!("a network leaves by {MAX_EGRESS_NODES} hosts at most")));
+        return Err(bad(format!("a network can have at most {MAX_EGRESS_NODES} egress nodes")));
     }
     if request.internal && !request.egress.is_empty() {
-        return Err(bad("nothing leaves an internal network".into()).hint("leave out one of both"));
+        return Err(bad("an internal network cannot have egress nodes".into())
+            .hint("remove one of the two options"));
     }
     check_subnets(request)?;
     check_plan(request)?;
@@ -64,7 +64,7 @@ pub fn is_reserved(name: &str) -> bool {
     RESERVED.contains(&name)
 }
 
-/// What the addresses are for, as records have it: without what is so anyway.
+/// The address plan to store in the record, without the values that equal the defaults.
 pub fn plan(request: &NetworkRequest) -> AddressPlan {
     let usual = |ip: &&IpAddr| request.subnets.iter().any(|net| gateway(*net) == **ip);
     let whole = |range: &IpNet| request.subnets.contains(range);
@@ -75,7 +75,7 @@ pub fn plan(request: &NetworkRequest) -> AddressPlan {
     }
 }
 
-/// Where a physical network is, as records have it.
+/// The parent interfaces to store in the record.
 pub fn parents(request: &NetworkRequest) -> Parents {
     Parents {
         everywhere: request.parent.clone().unwrap_or_default(),
@@ -88,7 +88,7 @@ pub fn driver(request: &NetworkRequest) -> &str {
     request.driver.as_deref().unwrap_or(NetworkBody::OVERLAY)
 }
 
-/// Whether the hosts are on it themselves.
+/// Whether the request is for a physical network (bridge, macvlan or ipvlan).
 pub fn is_physical(request: &NetworkRequest) -> bool {
     driver(request) != NetworkBody::OVERLAY
 }
@@ -111,23 +111,27 @@ fn check_subnets(request: &NetworkRequest) -> Result<(), Failure> {
             IpNet::V6(_) => (&mut families[1], request.ipv6, 126),
         };
         if std::mem::replace(seen, true) {
-            return Err(bad(format!("{subnet} is a second subnet of its family")));
+            return Err(bad(format!(
+                "{subnet} is a second subnet in the same address family; only one is allowed"
+            )));
         }
         if enabled == Some(false) {
-            return Err(bad(format!("{subnet} is of a family that is switched off")));
+            return Err(bad(format!("{subnet} belongs to an address family that is disabled")));
         }
         if subnet.prefix_len() > longest {
             return Err(bad(format!("{subnet} has no room for endpoints"))
-                .hint(format!("a prefix of {longest} or shorter")));
+                .hint(format!("use a prefix length of {longest} or less")));
         }
         if subnet.network() != subnet.addr() {
-            return Err(bad(format!("{subnet} is an address in a subnet"))
-                .hint(format!("the subnet is {}", subnet.trunc())));
+            return Err(bad(format!(
+                "{subnet} is an address, not a subnet: its host bits are set"
+            ))
+            .hint(format!("the subnet is {}", subnet.trunc())));
         }
         ipam::subnet::check(*subnet).map_err(|error| bad(error.to_string()))?;
     }
     if request.ipv4 == Some(false) && request.ipv6 == Some(false) {
-        return Err(bad("a network has IPv4, IPv6 or both".into()));
+        return Err(bad("a network needs IPv4, IPv6 or both".into()));
     }
     Ok(())
 }
@@ -137,14 +141,17 @@ fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
     let subnet = |address: IpAddr| {
         let is_alike = |net: &&IpNet| net.addr().is_ipv4() == address.is_ipv4();
         request.subnets.iter().find(is_alike).ok_or_else(|| {
-            bad(format!("{address} is of no subnet that is given")).hint("--subnet says which")
+            bad(format!("{address} is not in any of the given subnets"))
+                .hint("specify its subnet with --subnet")
         })
     };
     let outside = |what: String, net: &IpNet| bad(format!("{what} is not in {net}"));
     let mut families = [false; 2];
     for gateway in &request.gateways {
         if std::mem::replace(&mut families[usize::from(gateway.is_ipv6())], true) {
-            return Err(bad(format!("{gateway} is a second gateway of its family")));
+            return Err(bad(format!(
+                "{gateway} is a second gateway in the same address family; only one is allowed"
+            )));
         }
         let net = subnet(*gateway)?;
         let reserved = [net.network(), net.broadcast()];
@@ -157,7 +164,9 @@ fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
     for range in &request.ip_ranges {
         let net = subnet(range.addr())?;
         if std::mem::replace(&mut families[usize::from(range.addr().is_ipv6())], true) {
-            return Err(bad(format!("{range} is a second range of its family")));
+            return Err(bad(format!(
+                "{range} is a second range in the same address family; only one is allowed"
+            )));
         }
         if !net.contains(&range.trunc()) {
             return Err(outside(format!("the range {range}"), net));
@@ -165,11 +174,12 @@ fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
     }
     let names: usize = request.aux_addresses.keys().map(|name| name.len() + 16).sum();
     if names > MAX_BYTES {
-        return Err(bad(format!("{} aux addresses are too many", request.aux_addresses.len())));
+        return Err(bad(format!("too many auxiliary addresses: {}", request.aux_addresses.len())));
     }
     for (name, address) in &request.aux_addresses {
         if name.is_empty() {
-            return Err(bad(format!("{address} is kept for nobody")).hint("NAME=IP"));
+            return Err(bad(format!("auxiliary address {address} has no name"))
+                .hint("use the form NAME=IP"));
         }
         let net = subnet(*address)?;
         if !net.contains(address) {
@@ -179,27 +189,28 @@ fn check_plan(request: &NetworkRequest) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What an endpoint leads to is beyond the network, and some of the world at most: answers to others leave by the host.
+/// A routed range must lie outside the network and may not be a default route, because other replies must leave through the
+/// host.
 fn check_routes(request: &NetworkRequest) -> Result<(), Failure> {
     let names: usize = request.routes.values().map(|name| name.len() + 17).sum();
     if names > MAX_BYTES {
-        return Err(bad(format!("{} routes are too many", request.routes.len())));
+        return Err(bad(format!("too many routes: {}", request.routes.len())));
     }
     if request.isolated && !request.routes.is_empty() {
-        return Err(bad("a network cannot have both policies and routes by endpoints".into())
-            .hint("leave out one of both"));
+        return Err(bad("a network cannot have both policies and routes through endpoints".into())
+            .hint("remove one of the two options"));
     }
     for (range, name) in &request.routes {
         check_name("an endpoint", name)?;
         if *range != range.trunc() {
-            return Err(bad(format!("{range} is an address in a range"))
+            return Err(bad(format!("{range} is an address, not a range: its host bits are set"))
                 .hint(format!("the range is {}", range.trunc())));
         }
         if let Err(error) = ipam::subnet::check_range(*range) {
-            return Err(bad(format!("no endpoint can lead to {range}: {error}")));
+            return Err(bad(format!("cannot route {range} through an endpoint: {error}")));
         }
         if let Some(own) = request.subnets.iter().find(|own| overlap(**own, *range)) {
-            return Err(bad(format!("{range} is not beyond the network, which is {own}")));
+            return Err(bad(format!("route {range} overlaps the network's own subnet {own}")));
         }
     }
     Ok(())
@@ -208,7 +219,7 @@ fn check_routes(request: &NetworkRequest) -> Result<(), Failure> {
 fn check_physical(request: &NetworkRequest, driver: &str) -> Result<(), Failure> {
     let modes: Vec<_> = Sharing::ALL.iter().filter(|(_, kind, _)| *kind == driver).collect();
     if modes.is_empty() {
-        return Err(bad(format!("there is no driver {driver:?}")).hint(DRIVERS));
+        return Err(bad(format!("unknown driver {driver:?}")).hint(DRIVERS));
     }
     if let Some(mode) = &request.mode
         && Sharing::named(driver, mode).is_none()
@@ -220,33 +231,49 @@ fn check_physical(request: &NetworkRequest, driver: &str) -> Result<(), Failure>
     let parents = request.parent.iter().chain(request.parents.values());
     let bytes: usize = request.parents.iter().map(|(node, of)| node.len() + of.len()).sum();
     if bytes > MAX_BYTES {
-        return Err(bad(format!("parents of {bytes} bytes, {MAX_BYTES} allowed")));
+        return Err(bad(format!(
+            "the parent interfaces take {bytes} bytes, but the limit is {MAX_BYTES}"
+        )));
     }
     for parent in parents.clone() {
         let is_name = |byte: u8| byte.is_ascii_graphic() && byte != b'/';
         if !(1..=15).contains(&parent.len()) || !parent.bytes().all(is_name) {
-            return Err(bad(format!("{parent:?} is no interface's name")));
+            return Err(bad(format!("{parent:?} is not a valid interface name")));
         }
     }
     if parents.clone().count() == 0 && driver == BRIDGE {
-        return Err(bad("a bridge network needs the bridge that hosts have on it".into())
-            .hint("-o parent=br0; a network of its own, on all hosts, is made without -d"));
+        return Err(bad(
+            "a bridge network needs the name of an existing bridge on the hosts".into()
+        )
+        .hint("add -o parent=br0, or create an overlay network without -d"));
     }
     if parents.count() == 0 {
-        return Err(bad(format!("a {driver} network needs the interface that hosts have on it"))
-            .hint("-o parent=eth0; where a host has another: --parent NODE=INTERFACE"));
+        return Err(bad(format!("a {driver} network needs a parent interface on the hosts"))
+            .hint("add -o parent=eth0; for a host with a different interface, add --parent NODE=INTERFACE"));
     }
     if request.subnets.is_empty() {
-        let refusal = bad(format!("a {driver} network has a subnet already: say which"));
+        let refusal = bad(format!("a {driver} network needs the subnet of the physical network"));
         return Err(refusal.hint(WHICH_SUBNET));
     }
     let unfit = [
-        (request.encrypted == Some(true), "encrypted", "its frames go as they are"),
-        (request.isolated, "isolated", "no host sees what its endpoints say to each other"),
-        (request.multicast, "for multicast across hosts", "it carries that as it is"),
-        (request.hosts, "for all hosts", "those on it are there already"),
-        (!request.routes.is_empty(), "given routes", "its own routers know them"),
-        (!request.egress.is_empty(), "given an egress", "its endpoints have addresses there"),
+        (request.encrypted == Some(true), "encrypted", "its frames are not tunnelled"),
+        (request.isolated, "isolated", "traffic between its endpoints bypasses the hosts' filters"),
+        (
+            request.multicast,
+            "configured for multicast",
+            "the physical network already forwards multicast",
+        ),
+        (request.hosts, "extended to all hosts", "hosts attach to the physical network directly"),
+        (
+            !request.routes.is_empty(),
+            "given routes",
+            "the physical network's routers do the routing",
+        ),
+        (
+            !request.egress.is_empty(),
+            "given egress nodes",
+            "its endpoints use their own addresses on the physical network",
+        ),
     ];
     match unfit.iter().find(|(is_asked, ..)| *is_asked) {
         Some((_, what, why)) => Err(bad(format!("a {driver} network cannot be {what}: {why}"))),
@@ -260,13 +287,13 @@ fn bad(message: String) -> Failure {
 
 /// The hint where a physical network lacks its subnet. The host may know which that is.
 pub const WHICH_SUBNET: &str = "--subnet CIDR";
-/// Hosts that a network may leave by.
+/// The maximum number of egress nodes of a network.
 const MAX_EGRESS_NODES: usize = 8;
 /// What Docker calls the networks that it always has.
 const RESERVED: [&str; 3] = ["bridge", "host", "none"];
-/// Bytes of a network's labels, of its parents, and of what it keeps free, at most.
+/// The size limit for each of a network's labels, parents, routes and auxiliary addresses.
 const MAX_BYTES: usize = 4 * 1024;
-const DRIVERS: &str = "-d overlay is for networks in tunnels; -d bridge, -d macvlan and -d ipvlan are for one that the hosts are on themselves";
+const DRIVERS: &str = "use -d overlay for a tunnelled network, or -d bridge, -d macvlan or -d ipvlan for a physical network that the hosts are attached to";
 
 #[cfg(test)]
 mod tests {
@@ -319,7 +346,7 @@ mod tests {
             assert!(reason(&wrong).contains(why), "{}", reason(&wrong));
         }
         let unknown = NetworkRequest { gateways: vec![[10, 1, 0, 1].into()], ..request(&[]) };
-        assert!(reason(&unknown).contains("no subnet that is given"));
+        assert!(reason(&unknown).contains("not in any of the given subnets"));
     }
 
     #[test]
@@ -336,17 +363,18 @@ mod tests {
             change(&mut changed);
             reason(&changed)
         };
-        assert!(with(|lan| lan.parent = None).contains("needs the interface"));
+        assert!(with(|lan| lan.parent = None).contains("needs a parent interface"));
         assert!(
-            with(|lan| lan.parent = Some("a name that is long".into())).contains("no interface")
+            with(|lan| lan.parent = Some("a name that is long".into()))
+                .contains("not a valid interface")
         );
-        assert!(with(|lan| lan.subnets.clear()).contains("say which"));
+        assert!(with(|lan| lan.subnets.clear()).contains("needs the subnet"));
         assert!(with(|lan| lan.mode = Some("l2".into())).contains("no mode"));
-        assert!(with(|lan| lan.driver = Some("weave".into())).contains("no driver"));
+        assert!(with(|lan| lan.driver = Some("weave".into())).contains("unknown driver"));
         let mut on_a_bridge = NetworkRequest { driver: Some("bridge".into()), ..lan.clone() };
         assert!(check(&on_a_bridge).is_ok() && mode(&on_a_bridge).is_empty());
         on_a_bridge.parent = None;
-        assert!(reason(&on_a_bridge).contains("needs the bridge"));
+        assert!(reason(&on_a_bridge).contains("an existing bridge"));
         assert!(with(|lan| lan.driver = None).contains("has no parent"));
         assert!(with(|lan| lan.encrypted = Some(true)).contains("cannot be encrypted"));
         assert!(with(|lan| lan.isolated = true).contains("cannot be isolated"));

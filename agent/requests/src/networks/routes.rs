@@ -1,4 +1,5 @@
-//! What endpoints may lead to: nothing that is somebody's here, or they could speak for him.
+//! Validates routes through endpoints. A routed range may not contain a cluster network or a node, because the routing endpoint
+//! could then spoof their addresses.
 
 use api::error::Failure;
 use desired::rules::Rules;
@@ -10,7 +11,7 @@ use super::check_free_in;
 /// Checks ranges that a network is to reach by endpoints of its own.
 ///
 /// # Errors
-/// One is of a network of the cluster's, or has a host in it.
+/// A range overlaps a cluster network or contains a node's address.
 pub fn check<'a>(
     state: &ClusterState,
     ranges: impl IntoIterator<Item = &'a IpNet>,
@@ -24,15 +25,17 @@ pub fn check<'a>(
         let host = state.nodes.values().find(is_in);
         if let Some(host) = host {
             let host = state.node_name(host.id);
-            let message = format!("no endpoint can lead to {range}: {host} is there");
+            let message = format!(
+                "cannot route {range} through an endpoint: node {host} has an address in that range"
+            );
             return Err(Failure::conflict("host_in_range", message)
-                .hint("name the ranges beside it, one by one"));
+                .hint("list smaller ranges that exclude the node's address"));
         }
     }
     Ok(())
 }
 
-/// Refuses policies and routes on one network: whoever decides by connection sees half of those that go by an endpoint.
+/// Rejects policies and routes on the same network: the stateful filter would see only one direction of a routed connection.
 ///
 /// # Errors
 /// It has both.
@@ -47,7 +50,7 @@ pub fn check_apart(
         return Ok(());
     }
     let name = &network.settings.name;
-    let message = format!("network {name} cannot have both policies and routes by endpoints");
+    let message = format!("network {name} cannot have both policies and routes through endpoints");
     Err(Failure::conflict("policies_and_routes", message)
-        .hint("a second network for what the policies are about; overlayd policy ls"))
+        .hint("use a second network for the endpoints that need policies; overlayd policy ls"))
 }

@@ -1,4 +1,4 @@
-//! What there is to say of a network or service, setting by setting, so that two of them can be compared by people.
+//! Describes networks and services as field-value pairs, so that a plan can show what differs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -39,14 +39,14 @@ pub(super) fn changed(before: &Facts, after: &Facts) -> Vec<FieldChange> {
         .collect()
 }
 
-/// That it was changed on two sides of a partition, and this update settles what holds.
+/// Notes that the service was changed on both sides of a partition, and that this update resolves the conflict.
 pub(super) fn decided(service: &Service, state: &ClusterState) -> Option<FieldChange> {
     let overruled = overruled(service, state)?;
-    let after = Some(format!("this holds, not what was asked for on {overruled}"));
+    let after = Some(format!("this version overrides the concurrent change made on {overruled}"));
     Some(FieldChange { field: "decided".into(), before: None, after })
 }
 
-/// Where a service was changed without knowledge of the change that holds.
+/// The nodes whose concurrent changes to a service were overridden.
 pub fn overruled(service: &Service, state: &ClusterState) -> Option<String> {
     let names: Vec<_> = service.overruled.iter().map(|node| state.node_name(*node)).collect();
     (!names.is_empty()).then(|| names.join(" and "))

@@ -1,4 +1,4 @@
-//! Networks of a project against those that are there.
+//! Plans a project's networks by comparing them with the existing ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,22 +81,24 @@ impl Planner<'_> {
         }
         if project_of(network) != Some(self.project) {
             let whose = match project_of(network) {
-                Some(other) => format!("is of project {other}"),
-                None => "is of no project".into(),
+                Some(other) => format!("belongs to project {other}"),
+                None => "belongs to no project".into(),
             };
             return self.problem(
                 Failure::conflict(
                     "not_of_project",
-                    format!("network {name} exists already, and {whose}, not of {}", self.project),
+                    format!("network {name} already exists and {whose}, not to project {}", self.project),
                 )
-                .hint("`external: true` uses it as it is; `name:` gives this one another name"),
+                .hint("set `external: true` to use the existing network, or `name:` to create one with another name"),
             );
         }
         let differences = immutable_differences(network, wanted);
         if !differences.is_empty() {
             let refusal = Failure::conflict(
                 "network_differs",
-                format!("network {name} exists already, and what it is made of cannot change"),
+                format!(
+                    "network {name} already exists with different settings that cannot be changed"
+                ),
             )
             .hint(format!("overlayd network rm {name}, then apply again"));
             return self.problem(
@@ -167,7 +169,7 @@ pub(super) fn removing(name: &str) -> Failure {
 
 fn in_use(name: &str, on_it: &[String]) -> Failure {
     let message = format!("network {name} is in use: {}", on_it.join(", "));
-    Failure::conflict("network_in_use", message).hint("end or detach them first")
+    Failure::conflict("network_in_use", message).hint("stop or detach them first")
 }
 
 /// What `wanted` has otherwise than a network that is there, of what is fixed for its life.
@@ -206,7 +208,7 @@ fn immutable_differences(network: &Network, wanted: &NetworkRequest) -> Vec<Stri
         }
     }
     if !wanted.subnets.is_empty() && check::plan(wanted) != body.plan {
-        differences.push("its gateways, ranges or reserved addresses are others".into());
+        differences.push("its gateways, ranges or reserved addresses differ".into());
     }
     match (body.encrypted, wanted.encrypted) {
         (true, Some(false)) => differences.push("it is encrypted".into()),

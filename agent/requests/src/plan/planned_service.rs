@@ -1,4 +1,4 @@
-//! A service as a plan has it: checked, with its networks found.
+//! A validated service in a plan, with its networks resolved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,31 +10,31 @@ use gossip::{NetworkId, NodeId, ServiceId};
 /// A service to create or to update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// The one to update.
+    /// The service to update, or `None` to create one.
     pub existing: Option<ServiceId>,
-    /// What is asked for.
+    /// The requested specification.
     pub spec: ServiceSpec,
     /// Its networks.
     pub networks: BTreeMap<NetworkRef, OnNetwork>,
     /// The nodes whose endpoints serve it; all if empty.
     pub nodes: BTreeSet<NodeId>,
-    /// Which of its ports were chosen now, and out of what.
+    /// The ports that this plan chose, by index, each with a description of its range.
     pub chosen: BTreeMap<usize, String>,
 }
 
-/// A network that is there, or is about to be.
+/// An existing network, or one that the plan creates.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NetworkRef {
-    /// It is there.
+    /// An existing network.
     Known(NetworkId),
-    /// It is created first, with this name.
+    /// A network that the plan creates first, by name.
     New(String),
 }
 
 /// A service on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OnNetwork {
-    /// Further names.
+    /// DNS aliases.
     pub aliases: BTreeSet<String>,
     /// The virtual IPv4 address that it has and keeps.
     pub vip4: Option<Ipv4Addr>,

@@ -1,7 +1,7 @@
-//! Published ports of a request against those of the cluster.
+//! Assigns the published ports of a request and checks them for conflicts.
 //!
-//! Ports that are given come first, then those that a service has already and may keep, then free ones. All services of a
-//! request are settled together, so that one may take what another gives up.
+//! Fixed ports are assigned first, then ports that a service already has and may keep, then free ports. All services of a
+//! request are handled together, so that one can take a port that another releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,7 +90,8 @@ impl<'a> Planner<'a> {
                 let count = request.count;
                 let enough = u32::from(first) + u32::from(count) <= u32::from(last) + 1;
                 if first == 0 || count == 0 || !enough {
-                    let message = format!("{what}: {count} ports are not in {first}-{last}");
+                    let message =
+                        format!("{what}: {count} ports do not fit in the range {first}-{last}");
                     self.problem(Failure::bad_request("bad_request", message));
                     continue;
                 }
@@ -158,7 +159,7 @@ impl<'a> Planner<'a> {
                 None => {
                     let (free, protocol) = (free_ports(request.count), request.protocol);
                     let message =
-                        format!("{}: there is no {free} of {first}-{last}/{protocol}", port.what);
+                        format!("{}: there is no {free} in {first}-{last}/{protocol}", port.what);
                     self.problem(Failure::conflict("port_taken", message));
                 }
             }
@@ -179,7 +180,7 @@ impl<'a> Planner<'a> {
             self.problem(
                 Failure::conflict(
                     "port_taken",
-                    format!("{what}: port {own}/udp of nodes is the cluster's own, for {does}"),
+                    format!("{what}: port {own}/udp is reserved by the cluster for {does}"),
                 )
                 .hint("publish another port"),
             );
@@ -190,7 +191,7 @@ impl<'a> Planner<'a> {
         });
         if let Some(other) = taken {
             let message =
-                format!("{what}: port {wanted} is asked for by service {} too", other.name);
+                format!("{what}: port {wanted} is also requested by service {}", other.name);
             self.problem(Failure::conflict("port_taken", message));
         }
         if port.holds(wanted) {
@@ -203,7 +204,7 @@ impl<'a> Planner<'a> {
                 Failure::conflict(
                     "port_taken",
                     format!(
-                        "{what}: port {wanted} is published by service {holder}, which {by} asked for"
+                        "{what}: port {wanted} is published by service {holder}, created by {by}"
                     ),
                 )
                 .hint(format!("publish another port, or overlayd service rm {holder}")),

@@ -1,6 +1,7 @@
-//! How many ports of the cluster's hosts workers may take. What a service publishes is held on every host, out of the range
-//! from which each of them takes the ports of its own connections, too; so more than a small share of it needs a manager's
-//! word.
+//! The quota of published ports for workers.
+//!
+//! A published port is held on every host, and may come out of the range that hosts use for ephemeral ports. Publishing more
+//! than a small part of that range therefore needs a manager.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,15 +37,15 @@ impl Planner<'_> {
             Failure::forbidden(
                 "too_many_ports",
                 format!(
-                    "services of {who} would publish {ports} ports on the cluster's hosts, and may publish {limit}"
+                    "services of {who} would publish {ports} ports on the cluster's hosts, but the quota is {limit}"
                 ),
             )
-            .hint(format!("publish fewer, or run it on a manager: {managers}; or make {asker} one: overlayd node promote {asker}")),
+            .hint(format!("publish fewer, or run it on a manager: {managers}; or promote {asker}: overlayd node promote {asker}")),
         );
     }
 }
 
-/// The workers whose services publish as many ports as they may.
+/// The workers that have reached their port quota.
 pub fn at_their_share(state: &ClusterState) -> Vec<NodeId> {
     let published = of_workers(state, &BTreeSet::new()).into_iter();
     published.filter(|(_, ports)| *ports >= OF_WORKER).map(|(node, _)| node).collect()

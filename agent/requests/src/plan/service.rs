@@ -1,4 +1,4 @@
-//! Services of a project against those that are there.
+//! Plans a project's services by comparing them with the existing ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,7 +35,7 @@ impl Planner<'_> {
             let project = other.body.spec.project.as_deref().unwrap_or("none");
             self.problem(Failure::conflict(
                 "name_taken",
-                format!("service {name} exists already, and is of project {project}"),
+                format!("service {name} already exists and belongs to project {project}"),
             ));
         }
         let networks = self.networks_of(request, &name, existing, created);
@@ -49,7 +49,7 @@ impl Planner<'_> {
             };
             if is_internal {
                 let message = format!(
-                    "service {name} leads outside the cluster, and network {network} is internal"
+                    "service {name} has external backends, but network {network} is internal"
                 );
                 self.problem(Failure::conflict("network_internal", message));
             }
@@ -60,7 +60,7 @@ impl Planner<'_> {
         };
         if !spec.ports.is_empty() && networks.keys().all(is_physical) {
             self.plan.notices.push(format!(
-                "service {name}: its ports are not published, since it is on physical networks only, where its endpoints have addresses of their own"
+                "service {name}: its ports are not published, because it is only on physical networks, where clients reach its endpoints directly"
             ));
         }
         let has_routes = |network: &NetworkRef| match network {
@@ -69,7 +69,7 @@ impl Planner<'_> {
         };
         if spec.allow_from.is_some() && networks.keys().any(has_routes) {
             let message = format!(
-                "service {name} says whom it lets in, on a network with routes by endpoints"
+                "service {name} sets allow_from on a network that has routes through endpoints"
             );
             return self.problem(
                 Failure::conflict("policies_and_routes", message)
@@ -78,7 +78,7 @@ impl Planner<'_> {
         }
         if spec.allow_from.is_some() && networks.keys().any(is_physical) {
             self.plan.notices.push(format!(
-                "service {name}: whom it lets in counts on overlay networks only; on a physical one whoever is there reaches it"
+                "service {name}: allow_from applies only on overlay networks; on a physical network, any client can reach it"
             ));
         }
         let nodes = self.nodes(&request.nodes, &format!("service {name}"));
@@ -123,15 +123,15 @@ impl Planner<'_> {
         let mut notices = Vec::new();
         if let Probe::Exec { .. } = check.probe {
             notices.push(format!(
-                "service {name}: its health check is a command, which runs in Docker's containers and in what `overlayd run` \
+                "service {name}: its health check is a command, which runs only in Docker containers and in processes that `overlayd run` \
                  started; any other endpoint needs `x-overlayd: {{healthcheck: {{tcp: PORT}}}}`, or `http`"
             ));
         }
         if !existing.map_or(self.asker.may_all, |service| service.by_manager) {
             let by = existing.map_or(self.asker.node, |service| service.body.requested_by);
             notices.push(format!(
-                "service {name}: a worker asked for it, so its health check runs on endpoints of {} only, and no others serve it; \
-                 a manager's runs on all",
+                "service {name}: a worker created it, so its health check runs on endpoints of {} only, and other endpoints get no traffic; \
+                 apply it on a manager to check endpoints on all nodes",
                 self.state.node_name(by)
             ));
         }
@@ -153,15 +153,15 @@ impl Planner<'_> {
         }
         if !request.external.is_empty() && !self.asker.may_all {
             let message =
-                format!("service {name} leads outside the cluster, which a manager may ask for");
+                format!("service {name} has external backends, which only a manager may configure");
             self.problem(
-                Failure::forbidden("not_manager", message).hint("overlayd apply, on a manager"),
+                Failure::forbidden("not_manager", message).hint("run overlayd apply on a manager"),
             );
         }
         if request.networks.is_empty() {
             self.problem(Failure::bad_request(
                 "bad_service",
-                format!("service {name} is on no network"),
+                format!("service {name} has no networks"),
             ));
         }
     }
@@ -178,14 +178,14 @@ impl Planner<'_> {
             for alias in on.aliases.iter().filter(|alias| !gossip::service::check_name(alias)) {
                 self.problem(Failure::bad_request(
                     "bad_name",
-                    format!("service {name}: {alias:?} cannot be an alias"),
+                    format!("service {name}: {alias:?} is not a valid alias"),
                 ));
             }
             let v4 = on.vips.iter().filter(|vip| vip.is_ipv4()).count();
             if v4 > 1 || on.vips.len() - v4 > 1 {
                 self.problem(Failure::bad_request(
                     "bad_request",
-                    format!("service {name} on {key}: at most one VIP of each family"),
+                    format!("service {name} on {key}: only one VIP per address family is allowed"),
                 ));
             }
             if request.mode == EndpointMode::Dnsrr && !on.vips.is_empty() {
@@ -207,7 +207,7 @@ impl Planner<'_> {
             if networks.insert(network, wanted).is_some() {
                 self.problem(Failure::bad_request(
                     "bad_request",
-                    format!("service {name} is given network {key} twice"),
+                    format!("service {name} lists network {key} twice"),
                 ));
             }
         }
@@ -264,9 +264,9 @@ impl Planner<'_> {
             self.problem(
                 Failure::conflict(
                     "name_taken",
-                    format!("service {name}: on network {network_name} the name {} is that of service {holder}", request.name),
+                    format!("service {name}: on network {network_name} the name {} is already used by service {holder}", request.name),
                 )
-                .hint("one of them has to go by another name, or be on another network"),
+                .hint("rename one of them, or move it to another network"),
             );
         }
         if existing.is_none_or(|service| !service.names.contains_key(&id)) {
@@ -306,7 +306,7 @@ impl Planner<'_> {
         OnNetwork { aliases, vip4, vip6, take, lacks_vip }
     }
 
-    /// Names lead to services before endpoints: a worker's may not be called what another node's endpoint is.
+    /// Service names override endpoint names in DNS, so a worker's service may not shadow another node's endpoint.
     fn check_shadows(
         &mut self,
         network: &Network,
@@ -324,11 +324,11 @@ impl Planner<'_> {
             others.find_map(|e| names().find(|name| is_called(e, name)).map(|name| (name, e)));
         let Some((name, endpoint)) = shadowed.filter(|_| !self.asker.may_all) else { return };
         let message = format!(
-            "service {service}: on network {} the name {name} is that of endpoint {}",
+            "service {service}: on network {} the name {name} is already used by endpoint {}",
             network.settings.name,
             place(endpoint, self.state)
         );
-        let hint = "choose another name; a manager may apply it as it is";
+        let hint = "choose another name, or apply it on a manager";
         self.problem(Failure::conflict("name_taken", message).hint(hint));
     }
 
@@ -343,16 +343,16 @@ impl Planner<'_> {
                 [] => self.problem(
                     Failure::not_found(
                         "unknown_node",
-                        format!("{what} names node {text}, which is no member"),
+                        format!("{what} names node {text}, which is not a cluster member"),
                     )
                     .hint("overlayd node ls"),
                 ),
                 _ => self.problem(
                     Failure::bad_request(
                         "ambiguous",
-                        format!("{what} names node {text}, which may be any of several"),
+                        format!("{what} names node {text}, which matches several nodes"),
                     )
-                    .hint("overlayd node ls; write more of the id"),
+                    .hint("overlayd node ls; use a longer id prefix"),
                 ),
             }
         }

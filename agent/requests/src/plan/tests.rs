@@ -233,7 +233,7 @@ fn all_errors_are_reported_together() {
         error.causes[..3],
         [
             "service shop_web is on network nowhere, which does not exist",
-            "service shop_web names node nobody, which is no member",
+            "service shop_web names node nobody, which is not a cluster member",
             "service shop_db: 192.168.0.1 is not in network app (10.0.0.0/24)",
         ]
     );
@@ -268,7 +268,10 @@ fn two_services_of_one_name_on_one_network_are_refused() {
     request.project = "blog".into();
     let error = refused(&cluster, &request);
     assert_eq!(error.code, "name_taken");
-    assert!(error.message.ends_with("the name web is that of service shop_web"), "{error:?}");
+    assert!(
+        error.message.ends_with("the name web is already used by service shop_web"),
+        "{error:?}"
+    );
     cluster.network(0, "other", "10.7.0.0/24");
     request.services = vec![service("web", &["other"])];
     assert_eq!(applied(&cluster, &request).len(), 1);
@@ -284,7 +287,10 @@ fn two_services_of_one_name_on_one_network_are_refused() {
     request.project = "shop".into();
     request.services = vec![service("web_new", &["other"])];
     let error = refused(&cluster, &request);
-    assert_eq!(error.message, "service shop_web_new exists already, and is of project shop_web");
+    assert_eq!(
+        error.message,
+        "service shop_web_new already exists and belongs to project shop_web"
+    );
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Published ports: who gets which, and who is told no.
+//! Port assignment and port conflicts.
 
 use std::net::IpAddr;
 
@@ -126,10 +126,10 @@ fn port_errors_include_the_file_position() {
             "shop.yaml:5:9: service shop_web: endpoint mode dnsrr cannot publish 80/tcp on every node: use mode host, or endpoint mode vip",
             "shop.yaml:6:9: service shop_web: 81/sctp: published ports carry tcp and udp",
             "shop.yaml:6:9: service shop_web: endpoint mode dnsrr cannot publish 81/sctp on every node: use mode host, or endpoint mode vip",
-            "shop.yaml:7:9: service shop_web names node nobody, which is no member",
+            "shop.yaml:7:9: service shop_web names node nobody, which is not a cluster member",
             "shop.yaml:7:9: service shop_web: endpoint mode dnsrr cannot publish 82/tcp on every node: use mode host, or endpoint mode vip",
             "shop.yaml:8:9: service shop_web: 65530 to 80, 9 of them: ports are 1 to 65535",
-            "shop.yaml:9:9: service shop_web: 2 ports are not in 90-90",
+            "shop.yaml:9:9: service shop_web: 2 ports do not fit in the range 90-90",
         ]
     );
 }
@@ -149,8 +149,8 @@ fn a_port_that_another_service_holds_is_refused_with_its_name_and_who_asked() {
     assert_eq!(
         refused_ports(&cluster, &request),
         [
-            "blog.yaml:4:7: service blog_blog: port 8080/tcp is published by service shop_web, which host0 asked for",
-            "service blog_blog: port 9009/tcp is published by service shop_web, which host0 asked for",
+            "blog.yaml:4:7: service blog_blog: port 8080/tcp is published by service shop_web, created by host0",
+            "service blog_blog: port 9009/tcp is published by service shop_web, created by host0",
         ]
     );
     // where they never meet, and where only nodes can tell, they do not clash
@@ -174,7 +174,7 @@ fn services_of_one_request_may_change_their_ports_and_not_share_one() {
     assert_eq!(ports(&planned(&cluster, &both(81, 80))), ["81/tcp", "80/tcp"]);
     assert_eq!(
         refused_ports(&cluster, &both(82, 82)),
-        ["service shop_b: port 82/tcp is asked for by service shop_a too"]
+        ["service shop_b: port 82/tcp is also requested by service shop_a"]
     );
     // what a request ends gives its port up
     let mut request = shop(&["shop_app"], vec![publishing("c", &[fixed(80)])]);
@@ -195,10 +195,8 @@ fn the_clusters_own_ports_are_not_published() {
     assert_eq!(
         refused_ports(&cluster, &web(&[udp(gossip), udp(vxlan)])),
         [
-            format!(
-                "service shop_web: port {gossip}/udp of nodes is the cluster's own, for gossip"
-            ),
-            format!("service shop_web: port {vxlan}/udp of nodes is the cluster's own, for VXLAN"),
+            format!("service shop_web: port {gossip}/udp is reserved by the cluster for gossip"),
+            format!("service shop_web: port {vxlan}/udp is reserved by the cluster for VXLAN"),
         ]
     );
 }
@@ -253,7 +251,7 @@ fn chosen_port_avoids_published_ports() {
     assert_eq!(ports(&planned(&cluster, &other(&[one_of(80, 82)]))), ["82/tcp"]);
     assert_eq!(
         refused_ports(&cluster, &other(&[one_of(80, 82), one_of(80, 82)])),
-        ["service shop_api: there is no free port of 80-82/tcp"]
+        ["service shop_api: there is no free port in 80-82/tcp"]
     );
     // the cluster's own are no free ones
     let udp = PortRequest { protocol: Protocol::Udp, ..one_of(7946, 7951) };
