@@ -112,7 +112,7 @@ proptest! {
             let inputs = Inputs { unreachable: Arc::new(unreachable.clone()), ..scene.inputs() };
             let desired = memory.compute(&inputs);
             prop_assert_eq!(&desired, &Memory::default().compute(&inputs));
-            super::services::assert_rules_match_table(&scene, &desired);
+            services::assert_rules_match_table(&scene, &desired);
             prop_assert_eq!(names.compute(&inputs), AllNames::default().compute(&inputs));
         }
     }
