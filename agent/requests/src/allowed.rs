@@ -246,7 +246,7 @@ mod tests {
         assert!(hint.is_some_and(|hint| hint.ends_with("overlayd node promote host2")));
         assert!(!refused(worker, "10.128.0.0/16") && !refused(manager, "10.128.0.0/10"));
         let refusal = check_network(&cluster.state, worker, "b").expect_err("one");
-        assert_eq!(refusal.message, "host2 has as many networks as a worker may have: 1");
+        assert_eq!(refusal.message, "host2 has reached the network quota for workers: 1");
         let hint = refusal.hint.expect("what to type");
         assert!(
             hint.contains("overlayd network create b") && hint.ends_with("networks=2,serve"),
