@@ -17,6 +17,7 @@ use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
+use codes::ErrorCode;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::net::UnixListener;
 use tokio::sync::{broadcast, mpsc};
@@ -303,7 +304,7 @@ fn events(agent: Arc<Agent>, (): ()) -> impl Stream<Item = Event> {
 
 async fn unknown(request: Request) -> Failure {
     Failure::not_found(
-        "unknown_route",
+        ErrorCode::UnknownRoute,
         format!("unknown API route: {} {}", request.method(), request.uri().path()),
     )
     .hint("check that the CLI and the agent are the same overlayd version")
@@ -313,7 +314,7 @@ async fn unknown(request: Request) -> Failure {
 async fn run_to_completion<T: Send + 'static>(
     command: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::spawn(command).await.map_err(|error| Failure::internal("internal", &error))?
+    tokio::spawn(command).await.map_err(|error| Failure::internal(ErrorCode::Internal, &error))?
 }
 
 /// Longest request, in bytes.

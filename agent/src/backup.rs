@@ -12,17 +12,18 @@ use std::path::{Path, PathBuf};
 
 use api::error::Failure;
 use api::types::BackupAnswer;
+use codes::ErrorCode;
 use data_encoding::BASE64;
 use gossip::net::{Snapshot, write_database};
 use gossip::{NodeKey, Passport, VerifiedPassport, wire};
 
 use crate::cluster::joined::{EMPTY_LOG_HINT, Joined};
-use crate::runtime::clock::unix_ms;
 pub use crate::storage::data_dir::remove_copies;
 use crate::storage::data_dir::{
     AdvertiseSetting, DISK_HINT, DataDir, DataDirError, RESTORED, write_whole,
 };
 use format::{FormatError, MAGIC, MAX_LEN, Payload};
+use gossip::net::unix_ms;
 
 /// A backup whose checksum and identity are verified.
 pub struct Backup {
@@ -55,12 +56,15 @@ pub(crate) async fn create(data_dir: &DataDir, joined: &Joined) -> Result<Backup
     let (passport, identity) = (data_dir.passport()?, data_dir.identity()?);
     let snapshot = joined.gossip.snapshot().await;
     let (Some(passport), Some(snapshot)) = (passport, snapshot) else {
-        return Err(Failure::unavailable("ending", "this node is leaving or changing its address")
-            .hint("overlayd status"));
+        return Err(Failure::unavailable(
+            ErrorCode::Ending,
+            "this node is leaving or changing its address",
+        )
+        .hint("overlayd status"));
     };
     if !snapshot.has_log_of(joined.id) {
         let message = "nothing to back up: the database holds none of this node's records";
-        return Err(Failure::conflict("empty_log", message).hint(EMPTY_LOG_HINT));
+        return Err(Failure::conflict(ErrorCode::EmptyLog, message).hint(EMPTY_LOG_HINT));
     }
     let payload = Payload {
         created_unix_ms: unix_ms(),
@@ -73,7 +77,7 @@ pub(crate) async fn create(data_dir: &DataDir, joined: &Joined) -> Result<Backup
         peer_addresses: snapshot.addresses,
     };
     let bytes = format::encode(&payload).map_err(|error| {
-        Failure::conflict("backup_too_large", "cannot make the backup")
+        Failure::conflict(ErrorCode::BackupTooLarge, "cannot make the backup")
             .because(&error)
             .hint("stop the agent and copy its data directory")
     })?;
@@ -218,7 +222,7 @@ impl Backup {
         let (records, addresses) = (payload.records.clone(), payload.peer_addresses.clone());
         let snapshot = Snapshot { records, addresses };
         write_database(&dir.join("cluster.redb"), self.owner.cluster, &snapshot)
-            .map_err(|error| Failure::internal("disk", &error).hint(DISK_HINT))
+            .map_err(|error| Failure::internal(ErrorCode::Disk, &error).hint(DISK_HINT))
     }
 }
 

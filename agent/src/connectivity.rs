@@ -10,6 +10,7 @@ mod runner;
 
 use std::collections::BTreeSet;
 
+use codes::ErrorCode;
 use futures_util::future::join_all;
 use gossip::{Body as _, ClusterState, Network, NetworkId, NetworkRemoval, NodeId};
 use requests::names;
@@ -51,17 +52,18 @@ fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Failure>
         }
     };
     match hosts.len() {
-        0 | 1 => {
-            Err(Failure::bad_request("no_pair", "a connectivity test needs at least two hosts")
-                .hint("overlayd node ls"))
-        }
+        0 | 1 => Err(Failure::bad_request(
+            ErrorCode::NoPair,
+            "a connectivity test needs at least two hosts",
+        )
+        .hint("overlayd node ls")),
         2..=MOST => {
             let mut hosts: Vec<_> = hosts.into_iter().collect();
             hosts.sort_by_key(|host| (state.node_name(*host), *host));
             Ok(hosts)
         }
         many => Err(Failure::bad_request(
-            "too_many_pairs",
+            ErrorCode::TooManyPairs,
             format!(
                 "{many} hosts make {} pairs; a test is limited to {MOST} hosts",
                 many * (many - 1)
@@ -76,14 +78,17 @@ async fn begin(joined: &Joined) -> Result<NetworkId, Failure> {
     let state = joined.state();
     if let Some(before) = state.networks.values().find(|network| is_test_network(network)) {
         if state.endpoints.on(before.id).next().is_some() {
-            return Err(Failure::conflict("test_running", "another connectivity test is running")
-                .hint("try again in 30 s"));
+            return Err(Failure::conflict(
+                ErrorCode::TestRunning,
+                "another connectivity test is running",
+            )
+            .hint("try again in 30 s"));
         }
         joined.write(vec![NetworkRemoval { network: before.id }.draft()]).await?;
     }
     let request = NetworkRequest { name: NAME.into(), ..NetworkRequest::default() };
     let network = networks::create(joined.caller(), request).await?;
-    network.id.parse().map_err(|error| Failure::internal("internal", &error))
+    network.id.parse().map_err(|error| Failure::internal(ErrorCode::Internal, &error))
 }
 
 /// One host's results for the other hosts, or the reason why it has none.

@@ -78,6 +78,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         backends,
         docker: DockerState::default(),
         metrics_error: watch::Sender::default(),
+        problem_onsets: Default::default(),
         events: Events::new(),
         lifetime: AgentLifetime::new(supervisor.clone()),
         phase: watch::Sender::new(phase),
@@ -105,6 +106,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (told, scope) = (agent.dataplane.firewall.clone(), supervisor.cancel().child_token());
     supervisor.spawn("firewall", scope.clone(), firewalls::run(kernel, config, kept, told, scope));
     supervisor.follow("address", address_change::run(agent.clone()));
+    supervisor.follow("problems", crate::status::track_problems(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {
         supervisor.follow("metrics", metrics::run(agent.clone(), at));
     }

@@ -10,11 +10,11 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use bollard::Docker;
-use keeper::process::Process;
+use keeper::process::{Process, ProcessExt};
 
 pub(crate) use containers::{HAS_CONTAINERS, has_containers, name_projects, nowhere_else};
 pub(crate) use exec::Container;
-pub(crate) use state::{ContainerInfo, Containers, DockerProblem, DockerState, DockerStatus};
+pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
 pub use withdraw::withdraw;
 
 /// Whether Docker seems to run. With socket activation, connecting would start it, even right after an operator stopped it.

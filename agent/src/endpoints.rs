@@ -23,6 +23,7 @@ use std::time::Duration;
 use allocator::Claim;
 use api::error::{Chain, Failure};
 use api::types::{AttachRequest, Endpoint, RESERVED_BY};
+use codes::ErrorCode;
 use desired::addresses::claim_state;
 use desired::local::{Kept, LocalEndpoint};
 use desired::macs;
@@ -30,12 +31,12 @@ use gossip::{
     Body as _, ClusterState, Draft, EndpointBody, EndpointId, MAX_PARTS, Network, Participation,
 };
 use keeper::FileId;
-use keeper::process::Process;
+use keeper::process::{Process, ProcessExt};
 use overlay::kernel::Kernel;
 use overlay::kernel::netns::Netns;
-use plugins::Attachment;
 use requests::allowed;
 use requests::names::{find_network, find_own_endpoint, place};
+use sandbox::attachment::Attachment;
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -79,7 +80,7 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
         if pinned {
             release_sandbox(&agent.dataplane.kernel, &agent.local, &sandbox);
         }
-        return Err(Failure::not_found("no_process", "the process has exited"));
+        return Err(Failure::not_found(ErrorCode::NoProcess, "the process has exited"));
     }
     if let Some(endpoint) = existing_endpoint(agent, &joined, &network, &request, &sandbox) {
         return Ok(endpoint);
@@ -191,12 +192,12 @@ async fn attach_pinned(
         if !request.dns.is_empty() {
             let (sandbox, dns) = (sandbox.to_owned(), request.dns.clone());
             let given = agent.local.update(|kept| _ = kept.name_servers.insert(sandbox, dns));
-            given.map_err(|error| Failure::internal("disk", &error))?;
+            given.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
         }
         write(agent, joined, network, body, local).await?;
         if let Some(path) = &request.netns {
             let given = agent.local.update(|kept| _ = kept.given.insert(id, path.clone()));
-            given.map_err(|error| Failure::internal("disk", &error))?;
+            given.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
         }
         wait_until_ready(agent, id, Some(sandbox), STAND).await?;
         if let Some(old) = replaced {
@@ -221,7 +222,8 @@ async fn attach_pinned(
     }
     let state = joined.state();
     let endpoint = state.endpoints.get(&id).ok_or_else(|| {
-        Failure::conflict("refused", "the endpoint's record was rejected").hint("overlayd status")
+        Failure::conflict(ErrorCode::Refused, "the endpoint's record was rejected")
+            .hint("overlayd status")
     })?;
     Ok(shown(endpoint, &state, &claim_state(&state, endpoint), agent, joined))
 }
@@ -244,8 +246,10 @@ fn existing_endpoint(
 
 /// The namespace at a path.
 async fn open(source: PathBuf) -> Result<Netns, Failure> {
-    let refusal =
-        Failure::not_found("no_netns", format!("{} is not a network namespace", source.display()));
+    let refusal = Failure::not_found(
+        ErrorCode::NoNetns,
+        format!("{} is not a network namespace", source.display()),
+    );
     // what is mounted there may not answer
     let opened = tokio::task::spawn_blocking(move || Netns::open(&source));
     match timeout(OPEN, opened).await {
@@ -259,14 +263,14 @@ async fn open(source: PathBuf) -> Result<Netns, Failure> {
 /// Mounts the namespace under the run directory, unless it is there already. Says whether it was mounted now.
 fn pin(agent: &Agent, netns: &Netns, id: EndpointId) -> Result<(String, bool), Failure> {
     let failed = |error: &(dyn std::error::Error + 'static)| {
-        Failure::not_found("no_netns", "cannot mount the network namespace").because(error)
+        Failure::not_found(ErrorCode::NoNetns, "cannot mount the network namespace").because(error)
     };
     let source = &netns.place();
     let wanted = FileId::of(source).map_err(|error| failed(&error))?;
     let own = FileId::of(Path::new("/proc/self/ns/net")).map_err(|error| failed(&error))?;
     if wanted == own {
         return Err(Failure::bad_request(
-            "host_netns",
+            ErrorCode::HostNetns,
             "cannot attach the host's own network namespace",
         )
         .hint("overlayd run creates a new namespace"));
@@ -310,19 +314,19 @@ async fn place_in_sandbox(
         has_default |= other.default_route;
         if state.endpoints.get(id).is_some_and(|e| e.body.network == network.id) {
             return Err(Failure::conflict(
-                "already_attached",
+                ErrorCode::AlreadyAttached,
                 format!("the sandbox is already attached to network {}", network.settings.name),
             )
             .hint("overlayd endpoint ls"));
         }
     }
     let foreign = agent.dataplane.kernel.interfaces(sandbox).await;
-    let foreign = foreign.map_err(|error| Failure::internal("netns", &error))?;
+    let foreign = foreign.map_err(|error| Failure::internal(ErrorCode::Netns, &error))?;
     taken.extend(foreign.into_iter().map(|interface| interface.name));
     let ifname = match &request.ifname {
         Some(ifname) if taken.contains(ifname) => {
             return Err(Failure::conflict(
-                "ifname_taken",
+                ErrorCode::IfnameTaken,
                 format!("the sandbox already has an interface {ifname}"),
             ));
         }
@@ -331,7 +335,7 @@ async fn place_in_sandbox(
     };
     // one that others made stays theirs
     let foreign = netns::has_default_route(&agent.dataplane.kernel, sandbox).await;
-    has_default |= foreign.map_err(|error| Failure::internal("netns", &error))?;
+    has_default |= foreign.map_err(|error| Failure::internal(ErrorCode::Netns, &error))?;
     let default_route = !has_default && !network.body.internal;
     Ok(LocalEndpoint { sandbox: sandbox.to_owned(), ifname, default_route, process })
 }
@@ -353,7 +357,9 @@ pub(crate) async fn write(
         let message = format!(
             "this host's endpoints would exceed the quota of {MAX_PARTS} names, labels and ports"
         );
-        return Err(Failure::conflict("share_used", message).hint("use fewer aliases or labels"));
+        return Err(
+            Failure::conflict(ErrorCode::ShareUsed, message).hint("use fewer aliases or labels")
+        );
     }
     let mut has_way = network.body.is_physical();
     agent
@@ -362,10 +368,10 @@ pub(crate) async fn write(
             has_way = has_way || kept.take_uplink(network.body.vni).is_some();
             kept.endpoints.insert(body.id, local);
         })
-        .map_err(|error| Failure::internal("disk", &error))?;
+        .map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     if !has_way {
         return Err(Failure::conflict(
-            "too_many_networks",
+            ErrorCode::TooManyNetworks,
             "this host has no free uplink slot for another network",
         ));
     }
@@ -402,7 +408,7 @@ async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
             pass_on_default_route(kept, &gone.sandbox, leads_out);
         }
     });
-    forgotten.map_err(|error| Failure::internal("disk", &error))?;
+    forgotten.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     participation::follow(joined, &agent.local, &agent.dataplane.reconcile).await
 }
 
@@ -440,7 +446,7 @@ async fn take_over(joined: &Joined, old: EndpointId, new: EndpointId) -> Result<
     let message = format!(
         "the name belongs to {of}, which is unreachable from here, and no manager has confirmed that and released the name"
     );
-    Err(Failure::conflict("name_taken", message)
+    Err(Failure::conflict(ErrorCode::NameTaken, message)
         .hint(format!("if {node} is permanently gone, run overlayd node rm {node} on a manager")))
 }
 

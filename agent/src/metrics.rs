@@ -47,7 +47,7 @@ pub(crate) async fn text(agent: &Agent) -> String {
     written(Families(families))
 }
 
-/// A metric family: one value, or one for each value of a label.
+/// A metric family: one value, or one for each set of labels.
 #[derive(Debug)]
 struct Family {
     name: &'static str,
@@ -59,7 +59,7 @@ struct Family {
 #[derive(Debug)]
 enum Values {
     One(u64),
-    By(&'static str, Vec<(String, u64)>),
+    Labelled(Vec<(Vec<(&'static str, String)>, u64)>),
 }
 
 impl Family {
@@ -76,8 +76,18 @@ impl Family {
     }
 
     fn by<L: ToString>(self, label: &'static str, of: impl IntoIterator<Item = (L, u64)>) -> Self {
-        let of = of.into_iter().map(|(value, figure)| (value.to_string(), figure));
-        Self { values: Values::By(label, of.collect()), ..self }
+        let of = of.into_iter().map(|(value, figure)| (vec![(label, value.to_string())], figure));
+        Self { values: Values::Labelled(of.collect()), ..self }
+    }
+
+    fn by_two<'a>(
+        self,
+        first: &'static str,
+        second: &'static str,
+        of: impl IntoIterator<Item = ([&'a str; 2], u64)>,
+    ) -> Self {
+        let of = of.into_iter().map(|([a, b], n)| (vec![(first, a.into()), (second, b.into())], n));
+        Self { values: Values::Labelled(of.collect()), ..self }
     }
 }
 
@@ -130,6 +140,13 @@ fn of_status(status: &Status) -> Vec<Family> {
     }
     let problem = Family::gauge("problems", "Problems reported by `overlayd status`, by code");
     families.push(problem.by("code", problems));
+    let severities = status
+        .problems
+        .iter()
+        .filter_map(|problem| Some(([problem.code.as_str(), problem.severity.as_deref()?], 1)));
+    let info =
+        Family::gauge("problem_info", "1 for each code in `overlayd_problems`, with its severity");
+    families.push(info.by_two("code", "severity", severities.collect::<BTreeMap<_, _>>()));
     families
 }
 
@@ -149,9 +166,14 @@ fn of_services(services: &BTreeMap<String, Counts>) -> [Family; 3] {
     let by = |family: Family, count: fn(&Counts) -> u64| {
         family.by("service", services.iter().map(|(name, counts)| (name, count(counts))))
     };
-    let connections = "Connections to the service that this host load-balanced";
     [
-        by(Family::counter("service_connections", connections), |c| c.connections),
+        by(
+            Family::counter(
+                "service_connections",
+                "Connections to the service that this host load-balanced",
+            ),
+            |c| c.connections,
+        ),
         by(
             Family::counter(
                 "service_sent_bytes",
@@ -180,11 +202,11 @@ impl Collector for Families {
                 Values::One(value) => {
                     write(encoder.encode_descriptor(name, help, None, *kind)?, *kind, *value)?;
                 }
-                Values::By(_, of) if of.is_empty() => {}
-                Values::By(label, of) => {
+                Values::Labelled(of) if of.is_empty() => {}
+                Values::Labelled(of) => {
                     let mut family = encoder.encode_descriptor(name, help, None, *kind)?;
-                    for (of, value) in of {
-                        write(family.encode_family(&[(*label, of.as_str())])?, *kind, *value)?;
+                    for (labels, value) in of {
+                        write(family.encode_family(labels)?, *kind, *value)?;
                     }
                 }
             }

@@ -6,9 +6,10 @@ pub(crate) mod overlap;
 use allocator::Wanted;
 use api::error::Failure;
 use api::types::{Network, NetworkRequest};
+use codes::ErrorCode;
 use gossip::{Body as _, ClusterState, NetworkBody, NetworkRemoval, NetworkSettings};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use overlay::kernel::here::foreign_routes;
+use overlay::kernel::current_netns::foreign_routes;
 use requests::allowed;
 use requests::names::{find_one_network, place};
 use requests::networks::{check, check_free_in, routes, shown};
@@ -63,7 +64,7 @@ pub(crate) async fn create_locked(
     allowed::check_subnets(&state, requested_by, &request.subnets)?;
     if let Some(other) = state.find_network(&request.name) {
         return Err(Failure::conflict(
-            "name_taken",
+            ErrorCode::NameTaken,
             format!("network {} already exists", other.settings.name),
         )
         .hint(format!("overlayd network inspect {}", other.settings.name)));
@@ -120,7 +121,10 @@ pub(crate) async fn create_locked(
     };
     let state = joined.write(vec![body.draft(), settings.draft()]).await?;
     let network = state.networks.get(&id).ok_or_else(|| {
-        Failure::conflict("refused", "the network was rejected: this node is no longer a manager")
+        Failure::conflict(
+            ErrorCode::Refused,
+            "the network was rejected: this node is no longer a manager",
+        )
     })?;
     joined.allocator.share_new_network(id).await?;
     Ok(shown(network, &state))
@@ -144,7 +148,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
     let name = &network.settings.name;
     if requested_by != joined.id && network.settings.requested_by != requested_by {
         return Err(Failure::forbidden(
-            "not_yours",
+            ErrorCode::NotYours,
             format!(
                 "network {name} was created by {}, and a worker may remove only its own networks",
                 state.node_name(network.settings.requested_by)
@@ -155,7 +159,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
     let on_it: Vec<_> = state.endpoints.on(network.id).map(|e| place(e, &state)).collect();
     if !on_it.is_empty() {
         return Err(Failure::conflict(
-            "network_in_use",
+            ErrorCode::NetworkInUse,
             format!("network {name} has endpoints: {}", on_it.join(", ")),
         )
         .hint("stop or detach them first"));
@@ -165,7 +169,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
     services.sort();
     if !services.is_empty() {
         return Err(Failure::conflict(
-            "network_in_use",
+            ErrorCode::NetworkInUse,
             format!("network {name} has services: {}", services.join(", ")),
         )
         .hint("remove them first with overlayd service rm"));

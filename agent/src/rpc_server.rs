@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use api::error::Failure;
 use api::routes;
+use codes::ErrorCode;
 use gossip::NodeId;
 use gossip::net::RpcCall;
 use gossip::net::rpc::{Request, Response};
@@ -43,7 +44,8 @@ pub(crate) async fn run(
 }
 
 async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Failure> {
-    let unknown = || Failure::bad_request("bad_request", "unknown or malformed RPC request");
+    let unknown =
+        || Failure::bad_request(ErrorCode::BadRequest, "unknown or malformed RPC request");
     let malformed = |error: serde_json::Error| unknown().because(&error);
     let RpcRequest { call, nonce, arguments } = serde_json::from_slice(asked).map_err(malformed)?;
     macro_rules! on {
@@ -57,7 +59,9 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
     }
     let of_manager = |what| match joined.state().is_manager(from) {
         true => Ok(joined),
-        false => Err(Failure::forbidden("not_a_manager", format!("only managers may {what}"))),
+        false => {
+            Err(Failure::forbidden(ErrorCode::NotAManager, format!("only managers may {what}")))
+        }
     };
     // What only this host can say or do.
     on! {

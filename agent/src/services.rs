@@ -19,6 +19,7 @@ use api::error::Failure;
 use api::names::check_name;
 use api::routes;
 use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
+use codes::ErrorCode;
 use gossip::ClusterState;
 use requests::allowed;
 use requests::names::find_one_service;
@@ -105,7 +106,7 @@ pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Fai
 fn check_project(project: &str) -> Result<(), Failure> {
     if project.contains('.') {
         return Err(Failure::bad_request(
-            "bad_name",
+            ErrorCode::BadName,
             format!("{project:?} is not a valid project name"),
         )
         .hint("use at most 63 lower-case letters, digits, - and _"));

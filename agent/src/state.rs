@@ -1,6 +1,7 @@
 //! `Agent`, the state that all parts of a running agent share, and its membership phase.
 
 mod local_node;
+mod problem_onsets;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use api::error::Failure;
+use codes::ErrorCode;
 use config::Config;
 use gossip::net::Socket;
 use tokio::sync::{Mutex, watch};
@@ -37,6 +39,7 @@ pub(crate) struct Agent {
     pub(crate) docker: DockerState,
     /// Why the metrics listener cannot bind its address, while it cannot.
     pub(crate) metrics_error: watch::Sender<Option<String>>,
+    pub(crate) problem_onsets: problem_onsets::ProblemOnsets,
     /// The source of `overlayd events`.
     pub(crate) events: Events,
     pub(crate) lifetime: AgentLifetime,
@@ -80,15 +83,15 @@ impl Agent {
         match &*self.phase.borrow() {
             Phase::Joined(joined) => Ok(joined.clone()),
             Phase::Unjoined => {
-                Err(Failure::conflict("not_joined", "this host does not belong to a cluster")
+                Err(Failure::conflict(ErrorCode::NotJoined, "this host does not belong to a cluster")
                     .hint("overlayd init, or overlayd join PEER --token TOKEN"))
             }
-            Phase::Starting => Err(Failure::unavailable("starting", "the agent is starting")
+            Phase::Starting => Err(Failure::unavailable(ErrorCode::Starting, "the agent is starting")
                 .hint("try again in a moment")),
-            Phase::Joining => Err(Failure::unavailable("joining", "this host is still joining a cluster")
+            Phase::Joining => Err(Failure::unavailable(ErrorCode::Joining, "this host is still joining a cluster")
                 .hint("overlayd status shows when it is done")),
             Phase::Removed { by } => Err(Failure::conflict(
-                "removed",
+                ErrorCode::Removed,
                 format!("this node was removed from its cluster by {by}"),
             )
             .hint("run overlayd node leave to discard the old cluster state, then join again as a new node")),

@@ -18,8 +18,11 @@ mod tunnels;
 mod wait;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use api::types::{Cluster, Convergence, DataPlane, HostNames, MemberCounts, Status};
+use codes::ProblemCode;
 use gossip::{ClusterState, MemberState, Members, NodeId};
 use overlay::kernel::Kernel;
 
@@ -34,6 +37,21 @@ pub(crate) use wait::wait;
 
 /// Builds the response of `overlayd status`.
 pub(crate) async fn of(agent: &Agent) -> Status {
+    let mut status = without_kernel_drops(agent).await;
+    status.data_plane.dropped.extend(dropped(&agent.dataplane.kernel).await);
+    status
+}
+
+/// Looks for problems periodically, so that their `since` does not depend on when `status` is first requested.
+pub(crate) async fn track_problems(agent: Arc<Agent>) -> anyhow::Result<()> {
+    loop {
+        tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
+        without_kernel_drops(&agent).await;
+    }
+}
+
+/// The report without the kernel's drop counters, which take a read in every network's namespace.
+async fn without_kernel_drops(agent: &Agent) -> Status {
     let phase = agent.phase.borrow().clone();
     let word = match &phase {
         Phase::Starting => "starting",
@@ -50,7 +68,7 @@ pub(crate) async fn of(agent: &Agent) -> Status {
         workers_may: None,
         members: MemberCounts::default(),
         converged: Convergence::default(),
-        data_plane: data_plane(agent).await,
+        data_plane: data_plane(agent),
         encryption: None,
         names: None,
         problems: Vec::new(),
@@ -90,13 +108,14 @@ pub(crate) async fn of(agent: &Agent) -> Status {
             }
         }
         Phase::Removed { by } => status.problems.push(problem(
-            "removed",
+            ProblemCode::Removed,
             format!("this node was removed from its cluster by {by}; its endpoints are stopped"),
             "run overlayd node leave, then join again as a new node",
         )),
         Phase::Starting | Phase::Unjoined | Phase::Joining => {}
     }
     host::problems(&mut status, agent);
+    agent.problem_onsets.stamp(&mut status.problems, gossip::net::unix_ms());
     status
 }
 
@@ -136,7 +155,7 @@ fn names(agent: &Agent) -> Option<HostNames> {
     Some(HostNames { domain: dns::DOMAIN.into(), listen, error })
 }
 
-async fn data_plane(agent: &Agent) -> DataPlane {
+fn data_plane(agent: &Agent) -> DataPlane {
     let reconcile = agent.dataplane.reconcile.status();
     let kept = agent.local.kept();
     DataPlane {
@@ -145,7 +164,7 @@ async fn data_plane(agent: &Agent) -> DataPlane {
         networks: kept.uplinks.len(),
         endpoints: kept.endpoints.len(),
         failed: reconcile.failed.clone(),
-        dropped: dropped(&agent.dataplane.kernel).await,
+        dropped: BTreeMap::new(),
     }
 }
 
@@ -181,6 +200,8 @@ pub(crate) fn cluster(state: &ClusterState) -> Cluster {
         level: Some(state.level().0),
     }
 }
+
+const PROBLEM_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 const NO_IPV6: &str =
     "IPv6 is disabled on this host: workloads reach the host and external addresses over IPv4 only";

@@ -38,6 +38,7 @@ mod intent;
 #[cfg(feature = "kernel")]
 pub mod kernel;
 mod names;
+mod observed;
 pub mod plan;
 pub mod policies;
 mod scope;
@@ -55,6 +56,7 @@ pub use nft::{
     Chain, Element, Elements, Family, Rules, Ruleset, Set, Shape, Table, Tables, Value, element,
     elements_diff, table_script, texts,
 };
+pub use observed::{Flow, HostLink};
 pub use scope::Scope;
 pub use sharing::{BRIDGE, Parent, Sharing, Tagged};
 pub use state::{

@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::net::IpAddr;
 
 use api::error::{FORKED_HINT, Failure, WAITING_HINT};
+use codes::ErrorCode;
 use gossip::net::WriteError;
 use ipnet::IpNet;
 
@@ -97,19 +98,19 @@ pub enum AddressError {
 
 impl AddressError {
     /// The stable error code.
-    pub fn code(&self) -> &'static str {
+    pub fn code(&self) -> ErrorCode {
         match self {
-            Self::UnknownNetwork => "unknown_network",
-            Self::NotInSubnet { .. } => "not_in_subnet",
-            Self::Reserved { .. } | Self::SubnetReserved { .. } => "address_reserved",
-            Self::InUse { .. } => "address_in_use",
-            Self::NoSubnet { .. } => "no_subnet",
-            Self::Full { .. } => "no_space",
-            Self::Unreachable { .. } => "owner_unreachable",
-            Self::NoManager => "no_manager",
-            Self::WaitingForPeer => "waiting_for_peer",
-            Self::Forked => "forked",
-            Self::Write(_) => "disk",
+            Self::UnknownNetwork => ErrorCode::UnknownNetwork,
+            Self::NotInSubnet { .. } => ErrorCode::NotInSubnet,
+            Self::Reserved { .. } | Self::SubnetReserved { .. } => ErrorCode::AddressReserved,
+            Self::InUse { .. } => ErrorCode::AddressInUse,
+            Self::NoSubnet { .. } => ErrorCode::NoSubnet,
+            Self::Full { .. } => ErrorCode::NoSpace,
+            Self::Unreachable { .. } => ErrorCode::OwnerUnreachable,
+            Self::NoManager => ErrorCode::NoManager,
+            Self::WaitingForPeer => ErrorCode::WaitingForPeer,
+            Self::Forked => ErrorCode::Forked,
+            Self::Write(_) => ErrorCode::Disk,
         }
     }
 

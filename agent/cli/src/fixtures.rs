@@ -120,11 +120,16 @@ pub(super) fn troubled() -> Status {
                 code: "out_of_sync".into(),
                 message: "1 step failed in the last pass".into(),
                 hint: Some("overlayd plan".into()),
+                // As an older agent sends it.
+                ..Problem::default()
             },
             Problem {
                 code: "few_managers".into(),
                 message: "h1 is the only live manager".into(),
                 hint: None,
+                severity: Some("warning".into()),
+                subject: Some("node/h1".into()),
+                since: Some(1_795_528_925_120),
             },
         ],
         ..status()

@@ -172,7 +172,7 @@ fn a_program_that_is_no_keeper_is_an_error_in_the_status() {
     inside(|run_dir| async move {
         let mut agent = run_dir.agent_with("/bin/false", Some(wanted(&[])));
         let ended = |status: &Arc<KeeperStatus>| {
-            status.error.as_ref().is_some_and(|error| error.contains("ended at once"))
+            status.error.as_ref().is_some_and(|error| error.contains("exited during startup"))
         };
         agent.until(ended).await;
         assert!(!agent.status.borrow().connected);

@@ -11,8 +11,8 @@ use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
 use imbl::OrdMap;
 use ipnet::IpNet;
 use keeper_types::{HostPort, Process};
+use overlay::HostLink;
 use overlay::Secret;
-use overlay::kernel::HostLink;
 use serde::{Deserialize, Serialize};
 
 pub use places::{LocalEndpoint, Places};

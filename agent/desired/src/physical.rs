@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use gossip::{ClusterState, Endpoint, EndpointId, Network};
 use imbl::OrdMap;
 use ipam::subnet::overlap;
-use overlay::kernel::HostLink;
+use overlay::HostLink;
 use overlay::{BRIDGE, Parent, PhysicalIntent, Sharing, Tagged};
 
 use super::placement::{self, Placements};

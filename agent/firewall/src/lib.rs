@@ -69,7 +69,7 @@ pub async fn blocked() -> Result<Vec<Blocked>, RunError> {
     Ok(blocked_in(
         &commands::tables().await?,
         &Interfaces::here().uplinks,
-        &overlay::kernel::here::default_link().unwrap_or_default(),
+        &overlay::kernel::current_netns::default_link().unwrap_or_default(),
     ))
 }
 
@@ -101,7 +101,7 @@ pub async fn settle(
         false => blocked_in(
             &tables,
             &ours.uplinks,
-            &overlay::kernel::here::default_link().unwrap_or_default(),
+            &overlay::kernel::current_netns::default_link().unwrap_or_default(),
         ),
     };
     FirewallStatus { blocked, bypassed: bypassed_in(&tables, held), failed }

@@ -5,8 +5,9 @@ use std::os::unix::process::parent_id;
 use api::client::{Client, ClientError};
 use api::names::resolvable;
 use api::types::{AttachRequest, Endpoint, NetworkDetail, RESERVED_BY};
+use codes::ErrorCode;
 
-use super::owed::Owed;
+use super::Owed;
 use super::{Attachment, InterfaceState, Plugin, PluginError, inspect, own, release};
 
 /// A completed attachment.
@@ -110,7 +111,7 @@ pub async fn attach_under_some_name(
     mut request: AttachRequest,
 ) -> Result<Endpoint, ClientError> {
     match client.attach(&request).await {
-        Err(error) if error.code() == Some("name_taken") => {
+        Err(error) if error.has_code(ErrorCode::NameTaken) => {
             request.aliases.extend(request.name.take());
             client.attach(&request).await
         }

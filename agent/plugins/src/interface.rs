@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use ipnet::IpNet;
-use overlay::kernel::here;
+use overlay::kernel::current_netns;
 use overlay::kernel::netns::Netns;
 
 use super::PluginError;
@@ -30,9 +30,9 @@ pub fn inspect(netns: &str, ifname: &str) -> Result<Option<InterfaceState>, Plug
 
 /// Reads the state in the calling thread's namespace.
 fn seen(ifname: &str) -> io::Result<Option<InterfaceState>> {
-    let Some(mac) = here::mac(ifname)? else { return Ok(None) };
-    let addresses = here::addresses()?.into_iter().filter(|(link, _)| link == ifname);
-    let routes = here::default_routes().filter(|route| route.link == ifname);
+    let Some(mac) = current_netns::mac(ifname)? else { return Ok(None) };
+    let addresses = current_netns::addresses()?.into_iter().filter(|(link, _)| link == ifname);
+    let routes = current_netns::default_routes().filter(|route| route.link == ifname);
     Ok(Some(InterfaceState {
         mac: Some(mac.to_string()),
         addresses: addresses.map(|(_, address)| address).collect(),

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use api::client::{Client, ClientError};
 use api::types::Endpoint;
+use codes::ErrorCode;
 use tokio::time::{Instant, sleep};
 
-use super::owed::Owed;
+use super::Owed;
 use super::{Attachment, PluginError};
 
 /// Detaches a container if it is attached. An engine asks only once, so a failure is recorded as a pending detach.
@@ -29,7 +30,7 @@ pub async fn release(
             continue;
         }
         match client.detach(&endpoint.id).await {
-            Err(error) if error.code() == Some("unknown_endpoint") => {}
+            Err(error) if error.has_code(ErrorCode::UnknownEndpoint) => {}
             // the next would be waited for as long
             Err(error @ ClientError::Timeout { .. }) => return Err(error),
             Err(error) => _ = refused.get_or_insert(error),
@@ -47,9 +48,11 @@ pub async fn own(client: &Client) -> Result<Vec<Endpoint>, ClientError> {
             Ok(endpoints) => return Ok(endpoints),
             Err(error) => error,
         };
-        match error.code() {
-            Some("not_joined" | "removed") => return Ok(Vec::new()),
-            Some("starting" | "joining") if Instant::now() < until => sleep(RETRY_INTERVAL).await,
+        match error.code().and_then(|code| code.parse().ok()) {
+            Some(ErrorCode::NotJoined | ErrorCode::Removed) => return Ok(Vec::new()),
+            Some(ErrorCode::Starting | ErrorCode::Joining) if Instant::now() < until => {
+                sleep(RETRY_INTERVAL).await
+            }
             _ => return Err(error),
         }
     }

@@ -5,6 +5,7 @@
 
 use api::error::Failure;
 use api::types::ApplyRequest;
+use codes::ErrorCode;
 use gossip::{ClusterState, NetworkBody, NodeId, WorkersMay};
 use ipnet::IpNet;
 
@@ -62,7 +63,7 @@ pub fn check_driver(state: &ClusterState, from: NodeId, driver: &str) -> Result<
     }
     let node = state.node_name(from);
     let what = format!("{node} is a worker, and workers may not create {driver} networks");
-    Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
+    Err(Failure::forbidden(ErrorCode::WorkersMayNot, what).hint("run it on a manager"))
 }
 
 /// Resolves a network's egress nodes, in order of preference.
@@ -79,7 +80,7 @@ pub fn egress(
         let node = names::find_node(state, name)?;
         if egress.contains(&node) {
             return Err(Failure::bad_request(
-                "bad_request",
+                ErrorCode::BadRequest,
                 format!("egress node {name} is listed twice"),
             ));
         }
@@ -89,7 +90,7 @@ pub fn egress(
         return Ok(egress);
     }
     let what = "a worker may choose only itself as a network's egress node";
-    Err(Failure::forbidden("workers_may_not", what).hint("run it on a manager"))
+    Err(Failure::forbidden(ErrorCode::WorkersMayNot, what).hint("run it on a manager"))
 }
 
 /// Rejects subnets so large that a few of them would exhaust the address pools.
@@ -104,7 +105,7 @@ pub fn check_subnets(state: &ClusterState, from: NodeId, subnets: &[IpNet]) -> R
     let what = format!(
         "{node} is a worker, and {large} is larger than the /{shortest} that workers may use"
     );
-    Err(Failure::forbidden("workers_may_not", what)
+    Err(Failure::forbidden(ErrorCode::WorkersMayNot, what)
         .hint(format!("run it on a manager; or promote {node}: overlayd node promote {node}")))
 }
 
@@ -162,7 +163,7 @@ pub fn check_apply(
 /// Builds a refusal whose hint gives the command to run on a manager, and the setting that would allow the request.
 fn refusal(state: &ClusterState, what: String, command: &str, more: WorkersMay) -> Failure {
     let managers = state.node_names(state.managers().map(|node| node.id)).join(" or ");
-    Failure::forbidden("workers_may_not", what).hint(format!(
+    Failure::forbidden(ErrorCode::WorkersMayNot, what).hint(format!(
         "on {managers}: {command}; or, to allow it for all workers: overlayd cluster set workers-may={more}"
     ))
 }

@@ -1,6 +1,7 @@
 //! Display names of endpoints, and lookup of nodes, networks, services and endpoints by name or id.
 
 use api::error::Failure;
+use codes::ErrorCode;
 use gossip::service::Service;
 use gossip::{ClusterState, EndpointId, NodeId};
 
@@ -53,7 +54,7 @@ pub fn find_own_endpoint(
     let endpoint = find_endpoint(state, name)?;
     let node = state.node_name(endpoint.node);
     let message = format!("endpoint {} is on {node}", full_name(endpoint, state));
-    Err(Failure::conflict("not_here", message).hint(format!("run it on {node}")))
+    Err(Failure::conflict(ErrorCode::NotHere, message).hint(format!("run it on {node}")))
 }
 
 /// The one endpoint that a text means: its name, `network/name`, its id or the start of it.
@@ -70,7 +71,7 @@ pub fn find_endpoint<'a>(
     let found: Vec<_> = state.endpoints.values().filter(|e| is_meant(e, state, name)).collect();
     match found.as_slice() {
         [endpoint] => Ok(endpoint),
-        [] => Err(Failure::not_found("unknown_endpoint", format!("no endpoint {name}"))
+        [] => Err(Failure::not_found(ErrorCode::UnknownEndpoint, format!("no endpoint {name}"))
             .hint("overlayd endpoint ls")),
         several => {
             let shown = |e: &&gossip::Endpoint| {
@@ -80,7 +81,7 @@ pub fn find_endpoint<'a>(
             let mut names: Vec<_> = several.iter().map(shown).collect();
             names.sort();
             Err(Failure::bad_request(
-                "ambiguous",
+                ErrorCode::Ambiguous,
                 format!("{name} is ambiguous: it matches {}", names.join(", ")),
             )
             .hint("use NETWORK/NAME or an id"))
@@ -95,10 +96,8 @@ pub fn find_endpoint<'a>(
 pub fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Failure> {
     match state.find_nodes(name).as_slice() {
         [id] => Ok(*id),
-        [] => {
-            Err(Failure::not_found("unknown_node", format!("no node {name}"))
-                .hint("overlayd node ls"))
-        }
+        [] => Err(Failure::not_found(ErrorCode::UnknownNode, format!("no node {name}"))
+            .hint("overlayd node ls")),
         several => {
             let shown = |id: &NodeId| {
                 let facts = state.nodes.get(id).and_then(|node| node.facts.as_ref());
@@ -107,7 +106,8 @@ pub fn find_node(state: &ClusterState, name: &str) -> Result<NodeId, Failure> {
             };
             let names: Vec<_> = several.iter().map(shown).collect();
             let message = format!("{name} is ambiguous: it matches {}", names.join(", "));
-            Err(Failure::bad_request("ambiguous", message).hint("use a prefix of the node's id"))
+            Err(Failure::bad_request(ErrorCode::Ambiguous, message)
+                .hint("use a prefix of the node's id"))
         }
     }
 }
@@ -121,7 +121,7 @@ pub fn find_network<'a>(
     name: &str,
 ) -> Result<&'a gossip::Network, Failure> {
     state.find_network(name).ok_or_else(|| {
-        Failure::not_found("unknown_network", format!("no network {name}"))
+        Failure::not_found(ErrorCode::UnknownNetwork, format!("no network {name}"))
             .hint(format!("overlayd network ls, or overlayd network create {name}"))
     })
 }
@@ -138,7 +138,7 @@ pub fn find_one_network<'a>(
         return Ok(found);
     }
     let message = format!("{name} is ambiguous: it matches the networks {}", named.join(", "));
-    Err(Failure::bad_request("ambiguous", message)
+    Err(Failure::bad_request(ErrorCode::Ambiguous, message)
         .hint("overlayd network inspect ID shows the details of each; use an id prefix instead of the name"))
 }
 
@@ -149,13 +149,13 @@ pub fn find_one_network<'a>(
 pub fn find_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Service, Failure> {
     match state.find_services(text).as_slice() {
         [service] => Ok(service),
-        [] => Err(Failure::not_found("unknown_service", format!("no service {text}"))
+        [] => Err(Failure::not_found(ErrorCode::UnknownService, format!("no service {text}"))
             .hint("overlayd service ls")),
         several => {
             let shown = |service: &&Service| format!("{} ({})", service.name(), service.id);
             let names: Vec<_> = several.iter().map(shown).collect();
             Err(Failure::bad_request(
-                "ambiguous",
+                ErrorCode::Ambiguous,
                 format!("{text} is ambiguous: it matches {}", names.join(", ")),
             )
             .hint("use the service's full name or an id"))
@@ -174,7 +174,7 @@ pub fn find_one_service<'a>(state: &'a ClusterState, text: &str) -> Result<&'a S
         return Ok(found);
     }
     let message = format!("{text} is ambiguous: it matches the services {}", same.join(", "));
-    Err(Failure::bad_request("ambiguous", message)
+    Err(Failure::bad_request(ErrorCode::Ambiguous, message)
         .hint("overlayd service inspect ID shows the details of each; use an id prefix instead of the name"))
 }
 

@@ -5,6 +5,7 @@ pub mod routes;
 
 use api::error::Failure;
 use api::types::Network;
+use codes::ErrorCode;
 use desired::addresses::gateway;
 use gossip::ClusterState;
 use ipam::subnet::overlap;
@@ -64,7 +65,7 @@ pub fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure>
         let others = [network.body.subnet4.map(IpNet::from), network.body.subnet6.map(IpNet::from)];
         if let Some(other) = others.into_iter().flatten().find(|other| overlap(*other, subnet)) {
             return Err(Failure::conflict(
-                "subnet_taken",
+                ErrorCode::SubnetTaken,
                 format!("{subnet} overlaps {other} of network {}", network.settings.name),
             ));
         }

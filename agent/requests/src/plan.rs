@@ -13,6 +13,7 @@ use std::net::IpAddr;
 
 use api::error::Failure;
 use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, NetworkRequest, RemoveRequest};
+use codes::ErrorCode;
 use desired::addresses::{ClaimState, Rings, vips_on};
 use gossip::service::{Protocol, Service};
 use gossip::{ClusterState, NetworkId, NetworkSettings, NodeId, ServiceId};
@@ -290,7 +291,7 @@ impl<'a> Planner<'a> {
                 "service {name}: a policy ({policy}) isolates its backends by the service's name, so removing the service would expose them"
             );
             let hint = "stop its backends first, or remove the policy: overlayd policy ls, then overlayd policy rm";
-            return self.problem(Failure::conflict("policy_needs_it", message).hint(hint));
+            return self.problem(Failure::conflict(ErrorCode::PolicyNeedsIt, message).hint(hint));
         }
         if self.may_change("service", &name, service.body.requested_by) {
             self.plan.end_services.insert(service.id);
@@ -308,7 +309,7 @@ pub fn asker(state: &ClusterState, node: NodeId) -> Asker {
 pub fn not_yours(subject: &str, name: &str, by: NodeId, state: &ClusterState) -> Failure {
     let by = state.node_name(by);
     Failure::forbidden(
-        "not_yours",
+        ErrorCode::NotYours,
         format!(
             "{subject} {name} was created by {by}, and a worker may change only what it created"
         ),
@@ -317,7 +318,7 @@ pub fn not_yours(subject: &str, name: &str, by: NodeId, state: &ClusterState) ->
 }
 
 fn twice(subject: &str, name: &str) -> Failure {
-    Failure::bad_request("bad_request", format!("{subject} {name} is given twice"))
+    Failure::bad_request(ErrorCode::BadRequest, format!("{subject} {name} is given twice"))
 }
 
 #[cfg(test)]

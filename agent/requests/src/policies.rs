@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use api::error::Failure;
 use api::types::{Policy, PolicyRequest, PolicyTest, PolicyVerdict};
+use codes::ErrorCode;
 use desired::names_of;
 use desired::rules::{self, Rule, RuleSource, Rules, Verdict, members};
 use gossip::service::{Backend, Service};
@@ -62,17 +63,20 @@ pub fn allow(
             "service {} has external backends, and policies do not apply to those",
             service.name()
         );
-        return Err(Failure::conflict("leads_outside", message)
+        return Err(Failure::conflict(ErrorCode::LeadsOutside, message)
             .hint("policies control access to endpoints on a cluster network"));
     }
     let ports = request.ports.clone();
     let mut body = PolicyBody { network: network.id, from, to, ports, revision: 1, holds: true };
     if request.ports.iter().any(|ports| ports.first == 0 || ports.first > ports.last) {
-        return Err(Failure::bad_request("bad_request", "ports must be between 1 and 65535"));
+        return Err(Failure::bad_request(
+            ErrorCode::BadRequest,
+            "ports must be between 1 and 65535",
+        ));
     }
     if !body.is_bounded() {
         let message = format!("a policy can list at most {} ports", PolicyBody::MAX_PORTS);
-        return Err(Failure::bad_request("bad_request", message)
+        return Err(Failure::bad_request(ErrorCode::BadRequest, message)
             .hint("omit the ports to allow all of them"));
     }
     let known = state.policies.get(&body.id());
@@ -87,14 +91,14 @@ pub fn check_hold(network: &Network) -> Result<(), Failure> {
     if !network.settings.routes.is_empty() {
         let message =
             format!("network {name} has routes through endpoints, so it cannot have policies");
-        return Err(Failure::conflict("policies_and_routes", message)
+        return Err(Failure::conflict(ErrorCode::PoliciesAndRoutes, message)
             .hint("use a second network for the endpoints that need policies"));
     }
     if !network.body.is_physical() {
         return Ok(());
     }
     let message = format!("policies cannot be enforced on physical network {name}");
-    Err(Failure::bad_request("physical_network", message).hint(
+    Err(Failure::bad_request(ErrorCode::PhysicalNetwork, message).hint(
         "filter on that network's switch or firewall, or put the endpoints on an overlay network",
     ))
 }
@@ -141,7 +145,7 @@ pub fn remove(state: &ClusterState, id: &str) -> Result<PolicyBody, Failure> {
         } else {
             format!("{id} is ambiguous: it matches several policies")
         };
-        return Err(Failure::not_found("unknown_policy", message)
+        return Err(Failure::not_found(ErrorCode::UnknownPolicy, message)
             .hint("overlayd policy ls; to change allow_from or isolated, update the service or the network"));
     };
     Ok(PolicyBody { revision: policy.revision + 1, holds: false, ..(*policy).clone() })
@@ -208,7 +212,7 @@ fn shown(id: PolicyId, body: &PolicyBody, network: &Network) -> Policy {
 }
 
 fn party(text: &str) -> Result<Party, Failure> {
-    text.parse().map_err(|error| Failure::bad_request("bad_request", error))
+    text.parse().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))
 }
 
 /// The network that is named, or else the only one that has both.
@@ -235,12 +239,12 @@ fn network_of<'a>(
     match networks.as_slice() {
         [network] => Ok(network),
         [] => Err(Failure::bad_request(
-            "no_common_network",
+            ErrorCode::NoCommonNetwork,
             format!("{from} and {to} have no network in common"),
         )
         .hint("overlayd endpoint ls")),
         _ => Err(Failure::bad_request(
-            "ambiguous",
+            ErrorCode::Ambiguous,
             format!("{from} and {to} are both on {}", names()),
         )
         .hint("choose one with --network NETWORK")),
@@ -254,7 +258,7 @@ fn nobody(party: &Party, network: Option<&Network>) -> Failure {
         Party::Named(name) => format!("no endpoint or service on {place} is named {name}"),
         Party::Labelled(..) => format!("no endpoint on {place} has the label {party}"),
     };
-    Failure::not_found("unknown_party", message).hint(
+    Failure::not_found(ErrorCode::UnknownParty, message).hint(
         "overlayd endpoint ls; to add a policy before its endpoints exist, pass --network NETWORK",
     )
 }

@@ -8,7 +8,7 @@ use gossip::{ClusterState, MemberState, Members, NodeId};
 use tokio::sync::broadcast;
 
 use crate::cluster::joined::Joined;
-use crate::runtime::clock::unix_ms;
+use gossip::net::unix_ms;
 
 /// The broadcast channel behind `overlayd events`.
 #[derive(Clone, Debug)]

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use allocator::Allocator;
 use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
+use codes::ErrorCode;
 use desired::local::Kept;
 use gossip::net::{Handle, WriteError};
 use gossip::{
@@ -125,7 +126,7 @@ impl Joined {
     /// Its log is empty.
     pub(crate) async fn trust_disk(&self) -> Result<(), Failure> {
         self.gossip.trust_disk().await.map_err(|error| {
-            Failure::conflict("empty_log", "cannot trust this disk")
+            Failure::conflict(ErrorCode::EmptyLog, "cannot trust this disk")
                 .because(&error)
                 .hint(EMPTY_LOG_HINT)
         })
@@ -158,7 +159,7 @@ impl Joined {
             OwnLog::Current => Ok(()),
             OwnLog::Asking => Err(self.refusal(&WriteError::Prepare(PrepareError::Asking))),
             OwnLog::Contested => Err(Failure::conflict(
-                "forked",
+                ErrorCode::Forked,
                 "two machines are using this node's identity, so it cannot allocate new addresses",
             )
             .hint(FORKED_HINT)),
@@ -176,7 +177,7 @@ impl Joined {
         let state = self.state();
         let managers = state.node_names(state.managers().map(|node| node.id));
         Err(Failure::forbidden(
-            "not_a_manager",
+            ErrorCode::NotAManager,
             format!("this node is a worker, and a worker may not {what}"),
         )
         .hint(format!("run it on a manager: {}", managers.join(", "))))
@@ -186,25 +187,25 @@ impl Joined {
 /// Converts a failed write into an API error.
 pub(crate) fn not_written(error: &WriteError) -> Failure {
     match error {
-        WriteError::Removed => Failure::conflict("removed", error)
+        WriteError::Removed => Failure::conflict(ErrorCode::Removed, error)
             .hint("run overlayd node leave to discard the old cluster state, then join again as a new node"),
         WriteError::Ended => over(),
         WriteError::Prepare(source @ PrepareError::Asking) => {
-            Failure::unavailable("waiting_for_peer", source).hint(WAITING_HINT)
+            Failure::unavailable(ErrorCode::WaitingForPeer, source).hint(WAITING_HINT)
         }
         WriteError::Prepare(PrepareError::Draft { source, .. }) => {
-            Failure::bad_request("bad_record", "the data does not fit into a record").because(source)
+            Failure::bad_request(ErrorCode::BadRecord, "the data does not fit into a record").because(source)
         }
         WriteError::Prepare(source @ PrepareError::Full { .. }) => {
-            Failure::conflict("share_used", source).hint(FULL_HINT)
+            Failure::conflict(ErrorCode::ShareUsed, source).hint(FULL_HINT)
         }
         WriteError::Prepare(PrepareError::Level(source)) => upgrade_required(source),
         WriteError::Prepare(source @ PrepareError::Unsupported) => {
-            Failure::conflict("upgrade_required", source)
+            Failure::conflict(ErrorCode::UpgradeRequired, source)
                 .hint("upgrade overlayd on this host, or run the command on an upgraded manager")
         }
         WriteError::Prepare(source) => {
-            Failure::unavailable("not_written", "this node cannot write records now")
+            Failure::unavailable(ErrorCode::NotWritten, "this node cannot write records now")
                 .because(source)
                 .hint("retry when this node can reach another member: overlayd node ls")
         }
@@ -213,7 +214,7 @@ pub(crate) fn not_written(error: &WriteError) -> Failure {
 
 /// A change that has to wait for an upgrade, or for a higher cluster level.
 pub(crate) fn upgrade_required(error: &LevelError) -> Failure {
-    Failure::conflict("upgrade_required", error).hint(match error.hosts.is_empty() {
+    Failure::conflict(ErrorCode::UpgradeRequired, error).hint(match error.hosts.is_empty() {
         true => "run overlayd cluster raise-level on a manager",
         false => "upgrade overlayd on those hosts, or remove them with overlayd node rm; overlayd node ls shows each host's level",
     })
@@ -223,6 +224,6 @@ pub(crate) fn upgrade_required(error: &LevelError) -> Failure {
 pub(crate) const EMPTY_LOG_HINT: &str = "start another member, or name one: overlayd join ADDRESS; if no other member is left, stop the agent and run overlayd restore FILE";
 
 fn over() -> Failure {
-    Failure::unavailable("ending", "this node's cluster membership is shutting down")
+    Failure::unavailable(ErrorCode::Ending, "this node's cluster membership is shutting down")
         .hint("overlayd status")
 }

@@ -2,6 +2,7 @@
 
 use api::error::Failure;
 use api::types::RaisedLevel;
+use codes::ErrorCode;
 use gossip::{Body as _, ClusterLevel, ClusterState, Level, LevelError, Network};
 
 use crate::cluster::joined::{Joined, upgrade_required};
@@ -38,7 +39,7 @@ pub(crate) fn require_not_suspended(
     let name = &network.settings.name;
     let message =
         format!("network {name} has a restriction that this overlayd does not understand");
-    Err(Failure::conflict("upgrade_required", message).hint(UPGRADE_THIS))
+    Err(Failure::conflict(ErrorCode::UpgradeRequired, message).hint(UPGRADE_THIS))
 }
 
 /// The highest level that this build and every member support.

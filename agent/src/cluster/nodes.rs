@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use api::error::Failure;
 use api::types::{ApproveRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
+use codes::ErrorCode;
 use gossip::net::{AdmitError, ApproveError};
 use gossip::{ClusterState, NodeId, RecoverError, Role, Via};
 use gossip::{MemberState, Members};
@@ -85,14 +86,14 @@ pub(crate) async fn remove(
     let (state, members) = (joined.state(), joined.members());
     let id = find_node(&state, name)?;
     if id == joined.id {
-        return Err(Failure::bad_request("bad_request", "this node cannot remove itself")
+        return Err(Failure::bad_request(ErrorCode::BadRequest, "this node cannot remove itself")
             .hint("overlayd node leave"));
     }
     let node = shown(joined, id, &state, &members);
     let recent = node.last_contact_seconds.filter(|seconds| *seconds < SEEN_RECENTLY_SECONDS);
     if let (Some(seconds), false) = (recent, force) {
         return Err(Failure::conflict(
-            "node_alive",
+            ErrorCode::NodeAlive,
             format!("{} was last seen {seconds} s ago; removing it lets other nodes reuse its addresses", node.name),
         )
         .hint("shut down or wipe that machine, then add --force; or run overlayd node leave on it"));
@@ -129,12 +130,12 @@ pub(crate) async fn promote(
     match &request.recovery_key {
         Some(seed) => {
             let key = recovery_key::decode_seed(seed).ok_or_else(|| {
-                Failure::bad_request("bad_key", "invalid recovery key")
+                Failure::bad_request(ErrorCode::BadKey, "invalid recovery key")
                     .hint("use the file that overlayd init wrote: overlayd-recovery-CLUSTER.key")
             })?;
             joined.gossip.recover(key, id).await.map_err(|error| match error {
-                RecoverError::Ended => Failure::unavailable("ending", error),
-                error => Failure::forbidden("not_promoted", error)
+                RecoverError::Ended => Failure::unavailable(ErrorCode::Ending, error),
+                error => Failure::forbidden(ErrorCode::NotPromoted, error)
                     .hint("check that the key belongs to this cluster: its file name contains the start of the cluster id that overlayd status shows"),
             })?;
         }
@@ -144,12 +145,13 @@ pub(crate) async fn promote(
             })?;
             let state = joined.state();
             let key = state.nodes.get(&id).map(|node| node.key);
-            let key =
-                key.ok_or_else(|| Failure::not_found("unknown_node", "the node has been removed"))?;
+            let key = key.ok_or_else(|| {
+                Failure::not_found(ErrorCode::UnknownNode, "the node has been removed")
+            })?;
             let admitted = joined.gossip.admit(key, Role::Manager, Via::Approval).await;
             admitted.map_err(|error| {
                 let refusal =
-                    Failure::conflict("not_promoted", "the node was not promoted").because(&error);
+                    Failure::conflict(ErrorCode::NotPromoted, "the node was not promoted").because(&error);
                 match error {
                     AdmitError::Demoted => refusal.hint(
                         "run overlayd node leave on that node, then join it again with a manager token: overlayd token create --role manager",
@@ -173,15 +175,20 @@ pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure>
     let id = find_node(&state, name)?;
     let name = state.node_name(id);
     if !state.is_manager(id) {
-        return Err(Failure::conflict("not_demoted", format!("{name} is already a worker")));
+        return Err(Failure::conflict(
+            ErrorCode::NotDemoted,
+            format!("{name} is already a worker"),
+        ));
     }
     if id == joined.id {
         let others = state.managers().map(|node| node.id).filter(|other| *other != id);
         let others = state.node_names(others);
         return Err(match others.is_empty() {
-            true => Failure::conflict("last_manager", format!("{name} is the only manager"))
-                .hint("promote another node first: overlayd node promote NODE"),
-            false => Failure::conflict("not_demoted", "this node cannot demote itself")
+            true => {
+                Failure::conflict(ErrorCode::LastManager, format!("{name} is the only manager"))
+                    .hint("promote another node first: overlayd node promote NODE")
+            }
+            false => Failure::conflict(ErrorCode::NotDemoted, "this node cannot demote itself")
                 .hint(format!("run it on another manager: {}", others.join(", "))),
         });
     }
@@ -190,7 +197,7 @@ pub(crate) async fn demote(joined: &Joined, name: &str) -> Result<Node, Failure>
         let message = format!(
             "{name} was promoted with the recovery key, so other managers cannot demote it"
         );
-        return Err(Failure::conflict("not_demoted", message)
+        return Err(Failure::conflict(ErrorCode::NotDemoted, message)
             .hint("run overlayd node leave on that node, then join it again as a worker"));
     }
     Ok(shown(joined, id, &state, &joined.members()))
@@ -242,21 +249,21 @@ fn pending_shown(pending: &gossip::net::PendingJoin) -> PendingJoin {
 fn not_decided(code: &str, error: &ApproveError) -> Failure {
     match error {
         ApproveError::Parse(source) => {
-            Failure::bad_request("bad_code", format!("{code:?} is not a valid join code"))
+            Failure::bad_request(ErrorCode::BadCode, format!("{code:?} is not a valid join code"))
                 .because(source)
                 .hint("type the six characters that the joining host shows")
         }
         ApproveError::Decide(source) => Failure::not_found(
-            "unknown_code",
+            ErrorCode::UnknownCode,
             format!("no pending join request on this node has the code {code}"),
         )
         .because(source)
         .hint("enter the code that the joining host shows, on the manager that it names"),
-        ApproveError::Gone => Failure::conflict("gone", error)
+        ApproveError::Gone => Failure::conflict(ErrorCode::Gone, error)
             .hint("run overlayd join on that host again to get a new code"),
         ApproveError::Admit(AdmitError::Write(source)) => not_written(source),
         ApproveError::Admit(source) => {
-            Failure::conflict("not_let_in", "cannot admit the node").because(source)
+            Failure::conflict(ErrorCode::NotLetIn, "cannot admit the node").because(source)
         }
     }
 }

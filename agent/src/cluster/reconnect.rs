@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::{JoinProgress, JoinRequest};
+use codes::ErrorCode;
 use gossip::net::DialError;
 use gossip::{ClusterState, MemberState, Members, NodeId};
 use tokio::sync::mpsc;
@@ -78,13 +79,13 @@ pub(crate) async fn at_peers(
             Ok(address) => match joined.gossip.meet(address).await {
                 Ok(_) => return Ok(joined),
                 Err(error @ DialError::OtherCluster { .. }) => {
-                    return Err(Failure::conflict("already_joined", own)
+                    return Err(Failure::conflict(ErrorCode::AlreadyJoined, own)
                         .because(&error)
                         .hint("run overlayd node leave first to join another cluster"));
                 }
-                Err(error) => Failure::unavailable("no_member", error),
+                Err(error) => Failure::unavailable(ErrorCode::NoMember, error),
             },
-            Err(error) => Failure::unavailable("unknown_peer", error),
+            Err(error) => Failure::unavailable(ErrorCode::UnknownPeer, error),
         };
         let error = refusal.to_string();
         let _ = progress.try_send(JoinProgress::PeerFailed { peer: peer.clone(), error });
@@ -92,7 +93,7 @@ pub(crate) async fn at_peers(
     }
     let message =
         format!("{own}, and no member of that cluster responded at {}", request.peers.join(", "));
-    let refusal = Failure::conflict("already_joined", message).hint(
+    let refusal = Failure::conflict(ErrorCode::AlreadyJoined, message).hint(
         "give the current address of another member, or leave the cluster with overlayd node leave",
     );
     Err(match &last {

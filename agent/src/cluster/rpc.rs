@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::route::Route;
+use codes::ErrorCode;
 use futures_util::{StreamExt as _, stream};
 use gossip::net::rpc::{self, Request, Response, RpcError};
 use gossip::{ClusterState, MemberState, Members, NodeId};
@@ -62,7 +63,7 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
     ) -> Result<Out, Failure> {
         let answer = send(joined, node, &self.request(with, [0; 16]), self.deadline).await;
         decode(&answer.map_err(|why| {
-            Failure::unavailable("unreachable", format!("no response from {why}"))
+            Failure::unavailable(ErrorCode::Unreachable, format!("no response from {why}"))
                 .hint("overlayd node ls")
         })?)
     }
@@ -80,7 +81,8 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
 
     /// Encodes the result.
     pub(crate) fn answer(&self, answer: impl Into<Out>) -> Result<Value, Failure> {
-        serde_json::to_value(answer.into()).map_err(|error| Failure::internal("internal", &error))
+        serde_json::to_value(answer.into())
+            .map_err(|error| Failure::internal(ErrorCode::Internal, &error))
     }
 
     fn request(&self, arguments: &In, nonce: [u8; 16]) -> Request {
@@ -158,7 +160,7 @@ async fn ask_a_manager(
         });
     }
     let message = format!("no manager can be reached: {}", reasons.join("; "));
-    Err(Failure::unavailable("no_manager", message)
+    Err(Failure::unavailable(ErrorCode::NoManager, message)
         .hint("this command needs a manager; running workloads are not affected"))
 }
 
@@ -168,8 +170,8 @@ pub(crate) fn encode(answer: Result<Value, Failure>) -> Vec<u8> {
 }
 
 fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Failure> {
-    let answer: Result<T, (u16, Failure)> =
-        serde_json::from_slice(answer).map_err(|error| Failure::internal("bad_answer", &error))?;
+    let answer: Result<T, (u16, Failure)> = serde_json::from_slice(answer)
+        .map_err(|error| Failure::internal(ErrorCode::BadAnswer, &error))?;
     answer.map_err(|(status, failure)| Failure { status, ..failure })
 }
 

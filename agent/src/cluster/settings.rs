@@ -2,6 +2,7 @@
 
 use api::error::Failure;
 use api::types::SettingsRequest;
+use codes::ErrorCode;
 use gossip::{Body as _, Settings, WorkersMay};
 
 use crate::cluster::joined::Joined;
@@ -32,5 +33,5 @@ pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<()
 /// # Errors
 /// The text is invalid.
 pub(crate) fn workers_may(text: &str) -> Result<WorkersMay, Failure> {
-    text.parse().map_err(|error| Failure::bad_request("bad_request", error))
+    text.parse().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))
 }

@@ -2,10 +2,11 @@
 
 use api::error::Failure;
 use api::types::{MintedToken, Token, TokenRequest};
+use codes::ErrorCode;
 use gossip::{Body as _, JoinToken, Members, Role, TokenRevocation};
 
 use crate::cluster::joined::Joined;
-use crate::runtime::clock::unix_ms;
+use gossip::net::unix_ms;
 
 /// Every token that was not revoked.
 pub(crate) fn list(joined: &Joined) -> Vec<Token> {
@@ -26,12 +27,15 @@ pub(crate) async fn create(
     let role = parse_role(request.role.as_deref())?;
     let uses = request.uses.or((role == Role::Manager).then_some(MANAGER_USES));
     if uses == Some(0) {
-        return Err(Failure::bad_request("bad_request", "a token must allow at least 1 use"));
+        return Err(Failure::bad_request(
+            ErrorCode::BadRequest,
+            "a token must allow at least 1 use",
+        ));
     }
     let ttl_seconds = request.ttl_seconds.unwrap_or(TTL_SECONDS);
     if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
         return Err(Failure::bad_request(
-            "bad_request",
+            ErrorCode::BadRequest,
             "a token's lifetime must be between 1 second and 10 years",
         ));
     }
@@ -41,7 +45,7 @@ pub(crate) async fn create(
             "other nodes would treat the token as expired: this host's clock is {} min behind theirs",
             behind_ms / 60_000
         );
-        return Err(Failure::conflict("clock_behind", message).hint(
+        return Err(Failure::conflict(ErrorCode::ClockBehind, message).hint(
             "correct this host's clock with timedatectl, or create the token on another manager",
         ));
     }
@@ -51,7 +55,10 @@ pub(crate) async fn create(
     let state = joined.write(vec![body.draft()]).await?;
     let token = state.tokens.get(&key).map(|token| shown(token, unix_ms(), &state));
     let token = token.ok_or_else(|| {
-        Failure::conflict("refused", "the token was rejected: this node is no longer a manager")
+        Failure::conflict(
+            ErrorCode::Refused,
+            "the token was rejected: this node is no longer a manager",
+        )
     })?;
     Ok(MintedToken { token, secret: secret.to_string() })
 }
@@ -76,12 +83,12 @@ pub(crate) async fn revoke(joined: &Joined, id: &str) -> Result<(), Failure> {
         by_secret == Some(**key) || (id.len() >= MIN_ABBREVIATION && token_id(key).starts_with(id))
     });
     let key = *found.next().ok_or_else(|| {
-        Failure::not_found("unknown_token", format!("token {id} not found"))
+        Failure::not_found(ErrorCode::UnknownToken, format!("token {id} not found"))
             .hint("overlayd token ls")
     })?;
     if found.next().is_some() {
         return Err(Failure::bad_request(
-            "ambiguous",
+            ErrorCode::Ambiguous,
             format!("several token ids start with {id}"),
         )
         .hint("overlayd token ls"));
@@ -98,8 +105,10 @@ pub(crate) fn parse_role(role: Option<&str>) -> Result<Role, Failure> {
     match role {
         None | Some("worker") => Ok(Role::Worker),
         Some("manager") => Ok(Role::Manager),
-        Some(other) => Err(Failure::bad_request("bad_request", format!("unknown role {other:?}"))
-            .hint("use worker or manager")),
+        Some(other) => {
+            Err(Failure::bad_request(ErrorCode::BadRequest, format!("unknown role {other:?}"))
+                .hint("use worker or manager"))
+        }
     }
 }
 

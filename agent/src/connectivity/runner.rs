@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use api::error::Failure;
 use api::types::{Pair, Through};
+use codes::ErrorCode;
 use futures_util::future::join_all;
 use gossip::{ClusterState, NetworkId, NodeId};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
@@ -65,7 +66,10 @@ async fn from_sandbox(
     others: &[NodeId],
 ) -> Result<Vec<ProbeResult>, Failure> {
     let failed = |why: &str| {
-        Failure::unavailable("no_sandbox", format!("cannot start the test sandbox: {}", why.trim()))
+        Failure::unavailable(
+            ErrorCode::NoSandbox,
+            format!("cannot start the test sandbox: {}", why.trim()),
+        )
     };
     let program = std::env::current_exe().map_err(|error| failed(&error.to_string()))?;
     let mut run = Command::new(&program);

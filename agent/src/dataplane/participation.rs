@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::Failure;
+use codes::ErrorCode;
 use desired::local::Kept;
 use desired::participation::wanted_networks;
 use gossip::{Body as _, ClusterState, Draft, NetworkId, NodeId, Participation};
@@ -63,7 +64,7 @@ pub(crate) async fn follow(
         // not `any`: each takes its own
         lacking = change.vnis.iter().filter(|vni| kept.take_uplink(**vni).is_none()).count() > 0;
     });
-    update.map_err(|error| Failure::internal("disk", &error))?;
+    update.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     // with more networks than uplinks this comes again and again
     let differs = !change.drafts.is_empty() || local.kept().uplinks != kept.uplinks;
     if !change.drafts.is_empty() {
@@ -74,7 +75,7 @@ pub(crate) async fn follow(
     }
     if lacking {
         return Err(Failure::conflict(
-            "too_many_networks",
+            ErrorCode::TooManyNetworks,
             "this host has no free uplink slot for another network",
         ));
     }

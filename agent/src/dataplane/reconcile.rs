@@ -333,7 +333,7 @@ impl RepeatedPlan {
 fn wait(failures: u32) -> Duration {
     match failures {
         0 => RESYNC,
-        n => RETRY.saturating_mul(2u32.saturating_pow(n - 1)).min(RETRY_AT_MOST),
+        n => words::Backoff { first: RETRY, max: RETRY_AT_MOST }.delay(n - 1),
     }
 }
 

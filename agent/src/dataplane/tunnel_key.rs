@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::{Chain, Failure};
+use codes::ErrorCode;
 use gossip::{Body as _, TunnelKey};
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
@@ -56,7 +57,7 @@ pub(crate) async fn rotate(
         written = data_dir.new_tunnel_key().map(|new| *key = new);
         written.is_ok()
     });
-    written.map_err(|error| Failure::internal("disk", &error))?;
+    written.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     // who hears of it begins at once
     reconcile.settled(SETTLE).await;
     tell(joined).await?;

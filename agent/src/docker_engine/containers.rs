@@ -9,6 +9,7 @@ use api::compose::PROJECT;
 use api::error::Failure;
 use bollard::models::ContainerSummary;
 use bollard::query_parameters::ListContainersOptions;
+use codes::ErrorCode;
 use futures_util::future::join_all;
 use gossip::{ClusterState, MemberState, Network, NetworkId};
 use keeper::in_use::PortInUse;
@@ -88,7 +89,7 @@ pub(crate) async fn nowhere_else(
     let message = format!(
         "network {name} was not removed from the cluster: these hosts have containers on it or did not respond: {using}"
     );
-    Err(Failure::conflict("network_in_use", message)
+    Err(Failure::conflict(ErrorCode::NetworkInUse, message)
         .hint(format!("remove those containers with docker rm, or run overlayd network rm {name}")))
 }
 

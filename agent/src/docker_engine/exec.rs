@@ -15,7 +15,7 @@ use bollard::exec::{StartExecOptions, StartExecResults};
 use bollard::models::ExecConfig;
 use bollard::query_parameters::InspectContainerOptions;
 use futures_util::{Stream, StreamExt as _};
-use keeper::process::Process;
+use keeper::process::{Process, ProcessExt};
 use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
 use sandbox::{Done, keep};
 use tokio::sync::{Mutex, oneshot};

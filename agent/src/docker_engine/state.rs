@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use allocator::Reserved;
+use api::types::Problem;
 use gossip::{EndpointId, service};
 use ipnet::IpNet;
 use tokio::sync::{Mutex, watch};
@@ -32,18 +33,7 @@ pub(crate) struct DockerStatus {
     /// Whether Docker runs and responds.
     pub(crate) answers: bool,
     /// Networks that exist in only one of Docker and the cluster.
-    pub(crate) problems: Vec<DockerProblem>,
-}
-
-/// A sync failure, which `overlayd status` reports as a problem.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DockerProblem {
-    /// The stable problem code.
-    pub(crate) code: &'static str,
-    /// What is wrong.
-    pub(crate) message: String,
-    /// What to do.
-    pub(crate) hint: String,
+    pub(crate) problems: Vec<Problem>,
 }
 
 /// The running containers, by endpoint.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use allocator::proposed;
 use api::error::Failure;
 use api::types::NetworkRequest;
+use codes::ErrorCode;
 use desired::addresses::families;
 use gossip::{ClusterState, Network};
 use ipnet::IpNet;
@@ -34,14 +35,20 @@ pub(super) fn pool(
 ) -> Result<IpNet, Failure> {
     let state = joined.state();
     if let Some(option) = request.options.keys().next() {
-        return Err(Failure::bad_request("bad_request", format!("unknown IPAM option {option}")));
+        return Err(Failure::bad_request(
+            ErrorCode::BadRequest,
+            format!("unknown IPAM option {option}"),
+        ));
     }
     if request.pool.is_empty() {
         return free(joined, &state, request.v6);
     }
     let subnet: IpNet = request.pool.parse().map_err(|error: ipnet::AddrParseError| {
-        Failure::bad_request("bad_request", format!("{} is not a valid subnet", request.pool))
-            .because(&error)
+        Failure::bad_request(
+            ErrorCode::BadRequest,
+            format!("{} is not a valid subnet", request.pool),
+        )
+        .because(&error)
     })?;
     if appearing(agent, &state, subnet).is_some() {
         return Ok(subnet);
@@ -50,7 +57,7 @@ pub(super) fn pool(
     let range = range.map(|range| range.parse()).transpose();
     let range = range.map_err(|error: ipnet::AddrParseError| {
         Failure::bad_request(
-            "bad_request",
+            ErrorCode::BadRequest,
             format!("{} is not a valid address range", request.sub_pool),
         )
         .because(&error)
@@ -80,7 +87,7 @@ pub(super) fn appearing<'a>(
 fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Failure> {
     let avoid = UnderlayMap::of(joined, state).avoid();
     proposed(state, joined.id, is_v6, &avoid, rand::random()).ok_or_else(|| {
-        Failure::conflict("no_subnet", "the cluster's pool has no free subnet")
+        Failure::conflict(ErrorCode::NoSubnet, "the cluster's pool has no free subnet")
             .hint("choose a subnet with --subnet")
     })
 }
@@ -92,7 +99,7 @@ fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Fai
 pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
     if request.ipv4.iter().any(|data| data.space != SPACE) {
         let message = "the network needs overlayd's IPAM driver: otherwise Docker on each host would assign the same addresses";
-        return Err(Failure::bad_request("ipam_driver", message).hint(
+        return Err(Failure::bad_request(ErrorCode::IpamDriver, message).hint(
             "docker network create -d overlayd --ipam-driver overlayd NAME; in Compose: ipam: {driver: overlayd}",
         ));
     }
@@ -103,18 +110,21 @@ pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
             let value = value.as_str().unwrap_or_default();
             encrypted(value).ok_or_else(|| {
                 let message = format!("{ENCRYPTED}={value} must be true or false");
-                Failure::bad_request("bad_request", message)
+                Failure::bad_request(ErrorCode::BadRequest, message)
             })?;
             continue;
         }
         let mtu = value.as_str().and_then(|value| value.parse::<u16>().ok());
         if name != MTU {
-            return Err(Failure::bad_request("bad_request", format!("unknown option {name}"))
-                .hint(format!("the supported options are {ENCRYPTED} and {MTU}")));
+            return Err(Failure::bad_request(
+                ErrorCode::BadRequest,
+                format!("unknown option {name}"),
+            )
+            .hint(format!("the supported options are {ENCRYPTED} and {MTU}")));
         }
         let mtu = Some(mtu.ok_or_else(|| {
             Failure::bad_request(
-                "bad_request",
+                ErrorCode::BadRequest,
                 format!("{MTU}={value} is not a valid number of bytes"),
             )
         })?);
@@ -138,7 +148,7 @@ pub(super) async fn is_seen(agent: &Agent) -> Result<(), Failure> {
     if !matches!(seen, Ok(Ok(_))) {
         let socket = agent.config.docker.socket.display();
         let message = format!("the overlayd agent cannot reach Docker at {socket}");
-        return Err(Failure::unavailable("docker_unseen", message)
+        return Err(Failure::unavailable(ErrorCode::DockerUnseen, message)
             .hint("set the socket's path in /etc/overlayd/config.yaml: docker: {socket: PATH}"));
     }
     Ok(())

@@ -75,7 +75,7 @@ struct Links {
 async fn links(kernel: &Kernel, sandbox: &str) -> io::Result<Links> {
     let all = kernel.interfaces(sandbox).await?;
     let netns = netns::open(kernel, sandbox).map_err(io::Error::other)?;
-    let default = netns.spawn(overlay::kernel::here::default_link).await?;
+    let default = netns.spawn(overlay::kernel::current_netns::default_link).await?;
     let default = all.iter().find(|link| Some(&link.name) == default.as_ref());
     let default = default.map(|link| {
         // An engine assigns one address per family, but the container can add any number.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use allocator::{Addresses, Claim};
 use api::error::{Chain, Failure};
+use codes::ErrorCode;
 use desired::addresses::{families, gateway};
 use desired::local::{EngineEndpoint, LocalEndpoint};
 use desired::macs;
@@ -102,7 +103,7 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
     let kept = agent.local.update(|kept| {
         kept.docker_networks.insert(request.network.clone(), id);
     });
-    kept.map_err(|error| Failure::internal("disk", &error))?;
+    kept.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     info!(
         network = network.settings.name,
         docker = request.network,
@@ -118,7 +119,7 @@ async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure
     let adopted = timeout(ADOPTED, agent.docker.adopting.lock()).await;
     let known = agent.local.kept().docker_networks.get(docker_id).copied();
     let forgotten = agent.local.update(|kept| _ = kept.docker_networks.remove(docker_id));
-    forgotten.map_err(|error| Failure::internal("disk", &error))?;
+    forgotten.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     let Ok(joined) = agent.joined() else { return Ok(json!({})) };
     let state = joined.state();
     let known = known.and_then(|id| state.networks.get(&id));
@@ -148,7 +149,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
         return again(there, network, &request);
     }
     let bad = |error: &(dyn std::error::Error + 'static)| {
-        Failure::bad_request("bad_request", "invalid interface address").because(error)
+        Failure::bad_request(ErrorCode::BadRequest, "invalid interface address").because(error)
     };
     let ipv4 = address(&request.interface.ipv4).map_err(|error| bad(&error))?;
     let ipv6 = address(&request.interface.ipv6).map_err(|error| bad(&error))?;
@@ -199,7 +200,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     let _changing = agent.changing.lock().await;
     let engine = EngineEndpoint { daemon, ..EngineEndpoint::default() };
     let kept = agent.local.update(|kept| _ = kept.engines.insert(id, engine));
-    kept.map_err(|error| Failure::internal("disk", &error))?;
+    kept.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     if let Err(refusal) = endpoints::write(agent, &joined, network, body, place).await {
         if let Err(error) = endpoints::forget(agent, &joined, &[id]).await {
             warn!(endpoint = %id.short(), %error, "cannot clean up a rejected endpoint yet");
@@ -229,7 +230,7 @@ fn again(
     if !is_same {
         let message =
             format!("endpoint {} already exists with different settings", body.id.short());
-        return Err(Failure::conflict("endpoint_exists", message));
+        return Err(Failure::conflict(ErrorCode::EndpointExists, message));
     }
     let mac = body.mac.to_string();
     let chosen = if given.is_empty() { json!({ "MacAddress": mac }) } else { json!({}) };
@@ -241,13 +242,14 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let id = request.at.endpoint;
-    let unknown =
-        || Failure::not_found("unknown_endpoint", "the endpoint does not exist on this node");
+    let unknown = || {
+        Failure::not_found(ErrorCode::UnknownEndpoint, "the endpoint does not exist on this node")
+    };
     let endpoint = state.endpoints.get(&id).filter(|e| e.node == joined.id).ok_or_else(unknown)?;
     let network = state.networks.get(&endpoint.body.network).ok_or_else(unknown)?;
     let name = sandbox::name(&request.sandbox_key).ok_or_else(|| {
         let message = format!("{:?} is not a valid sandbox key", request.sandbox_key);
-        Failure::bad_request("bad_request", message)
+        Failure::bad_request(ErrorCode::BadRequest, message)
     })?;
     let placed = agent.local.update(|kept| {
         kept.endpoints.change(id, |place| place.sandbox = name.clone());
@@ -255,7 +257,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         let key = request.sandbox_key.clone();
         kept.engines.insert(id, EngineEndpoint { key, daemon, ..EngineEndpoint::default() });
     });
-    placed.map_err(|error| Failure::internal("disk", &error))?;
+    placed.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
 
     let mac = endpoint.body.mac;
     // A pass that began before the endpoint was known may be about to remove the network, with all that is in it.
@@ -264,7 +266,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     let made = match network.body.is_physical() {
         true => {
             let there = desired::physical(&state, network, &here)
-                .map_err(|reason| Failure::conflict("no_parent", reason))?;
+                .map_err(|reason| Failure::conflict(ErrorCode::NoParent, reason))?;
             agent.dataplane.kernel.make_engine_link(&there, mac).await
         }
         false => {
@@ -272,7 +274,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
             agent.dataplane.kernel.make_engine_pair(network.body.vni, mac, mtu).await
         }
     };
-    let source = made.map_err(|error| Failure::internal("data_plane", &error))?;
+    let source = made.map_err(|error| Failure::internal(ErrorCode::DataPlane, &error))?;
     agent.dataplane.reconcile.looked(SETTLE).await;
     endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
     tokio::spawn(sandbox::mount_when_there(agent.clone(), id));
@@ -285,14 +287,14 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         gateway: out(false),
         gateway6: out(true).filter(|_| endpoint.body.ipv6.is_some()),
     };
-    serde_json::to_value(joined).map_err(|error| Failure::internal("internal", &error))
+    serde_json::to_value(joined).map_err(|error| Failure::internal(ErrorCode::Internal, &error))
 }
 
 /// Publishes a container's ports on an endpoint. Docker picks one endpoint per container, and moves the ports when its choice
 /// changes.
 async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     let wanted = request.ports().map_err(|error| {
-        Failure::bad_request("bad_request", "invalid port bindings").because(&error)
+        Failure::bad_request(ErrorCode::BadRequest, "invalid port bindings").because(&error)
     })?;
     if wanted.is_empty() {
         return Ok(json!({}));
@@ -300,8 +302,9 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let _changing = agent.changing.lock().await;
     let state = joined.state();
-    let unknown =
-        || Failure::not_found("unknown_endpoint", "the endpoint does not exist on this node");
+    let unknown = || {
+        Failure::not_found(ErrorCode::UnknownEndpoint, "the endpoint does not exist on this node")
+    };
     let own = state.endpoints.get(&request.at.endpoint).filter(|e| e.node == joined.id);
     let before = &own.ok_or_else(unknown)?.body;
     if !before.ports.is_empty() {
@@ -368,7 +371,8 @@ async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, F
     let joined = agent.joined()?;
     let subnet = pool(&request.pool)?;
     let with_prefix = |address: IpAddr| format!("{address}/{}", subnet.prefix_len());
-    let wanted = request.wanted().map_err(|error| Failure::bad_request("bad_request", error))?;
+    let wanted =
+        request.wanted().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))?;
     let state = joined.state();
     let known = of_subnet(&state, subnet).and_then(|id| state.networks.get(&id));
     let own = match known {
@@ -380,7 +384,7 @@ async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, F
     if request.is_gateway() || wanted == Some(own) {
         if wanted.is_some_and(|wanted| wanted != own) || !subnet.contains(&own) {
             let message = format!("the gateway of {subnet} is {own}");
-            return Err(Failure::bad_request("bad_request", message));
+            return Err(Failure::bad_request(ErrorCode::BadRequest, message));
         }
         return Ok(json!({ "Address": with_prefix(own), "Data": {} }));
     }
@@ -391,12 +395,13 @@ async fn request_address(agent: &Agent, request: &AddressRef) -> Result<Value, F
     let network = once_there(&joined, subnet).await?;
     let state = joined.state();
     let known = state.networks.get(&network);
-    let known = known
-        .ok_or_else(|| Failure::not_found("unknown_network", "the network no longer exists"))?;
+    let known = known.ok_or_else(|| {
+        Failure::not_found(ErrorCode::UnknownNetwork, "the network no longer exists")
+    })?;
     let addresses = reserve(agent, &joined, known, subnet.addr().is_ipv6(), wanted).await?;
     let address = addresses.ipv4.map(IpAddr::from).or(addresses.ipv6.map(IpAddr::from));
-    let address =
-        address.ok_or_else(|| Failure::not_found("no_address", "no address was allocated"))?;
+    let address = address
+        .ok_or_else(|| Failure::not_found(ErrorCode::NoAddress, "no address was allocated"))?;
     agent.docker.addresses.keep(network, address, addresses);
     Ok(json!({ "Address": with_prefix(address), "Data": {} }))
 }
@@ -427,7 +432,8 @@ async fn reserve(
 }
 
 fn pool(id: &str) -> Result<IpNet, Failure> {
-    id.parse().map_err(|_| Failure::bad_request("bad_request", format!("invalid pool id {id:?}")))
+    id.parse()
+        .map_err(|_| Failure::bad_request(ErrorCode::BadRequest, format!("invalid pool id {id:?}")))
 }
 
 /// The network with a subnet. If a partition produced two, the one that holds its name is preferred.
@@ -445,7 +451,7 @@ async fn once_there(joined: &joined::Joined, subnet: IpNet) -> Result<NetworkId,
     let there = timeout(APPEARS, there).await.ok().and_then(Result::ok);
     there.and_then(|state| of_subnet(&state, subnet)).ok_or_else(|| {
         let message = format!("the cluster has no network with the subnet {subnet}");
-        Failure::not_found("unknown_network", message)
+        Failure::not_found(ErrorCode::UnknownNetwork, message)
             .hint("overlayd status shows why the Docker network was not added to the cluster")
     })
 }
@@ -462,13 +468,13 @@ fn of_docker<'a>(
     let network = network.ok_or_else(|| gone(docker_id))?;
     if network.removing {
         let message = format!("network {} is being removed", network.settings.name);
-        return Err(Failure::conflict("network_removing", message));
+        return Err(Failure::conflict(ErrorCode::NetworkRemoving, message));
     }
     Ok(network)
 }
 
 fn gone(network: &str) -> Failure {
-    Failure::not_found("unknown_network", format!("the cluster has no network {network}"))
+    Failure::not_found(ErrorCode::UnknownNetwork, format!("the cluster has no network {network}"))
         .hint("overlayd network ls")
 }
 

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::compose;
 use api::types::NetworkRequest;
+use api::types::Problem;
 use bollard::models;
+use codes::ProblemCode;
 use desired::addresses::families;
 use gossip::{ClusterState, Network, NetworkId};
 use ipnet::IpNet;
@@ -17,7 +19,6 @@ use requests::networks::check::is_reserved;
 
 use super::create::encrypted;
 use crate::connectivity::is_test_network;
-use crate::docker_engine::DockerProblem;
 
 /// The actions that bring Docker and the cluster into agreement.
 #[derive(Debug, Default, PartialEq)]
@@ -31,7 +32,7 @@ pub(super) struct Changes {
     /// Docker networks to create in the cluster, by Docker id.
     pub(super) adopt: Vec<(String, NetworkRequest)>,
     /// Conflicts that need an operator.
-    pub(super) problems: Vec<DockerProblem>,
+    pub(super) problems: Vec<Problem>,
 }
 
 /// Compares Docker's networks with the cluster's. `known` is the previous mapping, and `quiet` says that Docker has no
@@ -98,7 +99,7 @@ pub(super) fn of_user<'a>(state: &'a ClusterState, docker_id: &str) -> Option<&'
 }
 
 /// The conflict that prevents creating a network in Docker, if there is one.
-fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<DockerProblem> {
+fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<Problem> {
     let name = &network.settings.name;
     let title = |other: &models::Network| other.name.clone().unwrap_or_default();
     if let Some(other) = others.iter().find(|other| other.name.as_ref() == Some(name)) {
@@ -115,13 +116,9 @@ fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<DockerPr
             }
             None => replace(format!("docker network rm {name}")),
         };
-        return Some(DockerProblem {
-            code: "docker_name_taken",
-            message: format!(
+        return Some(Problem::new(ProblemCode::DockerNameTaken, format!(
                 "network {name} is missing from this host's Docker, which already has a network of that name with driver {driver}"
-            ),
-            hint,
-        });
+            )).hint(hint).subject(format!("network/{name}")));
     }
     let bridges = others.iter().filter(|other| other.driver.as_deref() == Some("bridge"));
     let overlapping = |other: &&&models::Network| {
@@ -131,13 +128,9 @@ fn in_the_way(network: &Network, others: &[&models::Network]) -> Option<DockerPr
         })
     };
     let other = title(bridges.clone().find(overlapping)?);
-    Some(DockerProblem {
-        code: "docker_subnet_taken",
-        message: format!(
+    Some(Problem::new(ProblemCode::DockerSubnetTaken, format!(
             "network {name} is missing from this host's Docker: its subnet overlaps Docker network {other}"
-        ),
-        hint: format!("docker network rm {other}, then recreate it with another --subnet"),
-    })
+        )).hint(format!("docker network rm {other}, then recreate it with another --subnet")).subject(format!("network/{name}")))
 }
 
 /// The request that creates a user's Docker network in the cluster.
@@ -265,7 +258,12 @@ mod tests {
         let id = cluster.network(0, "host", "10.0.0.0/24");
         let built_in = [listed("1", "host", "host", "172.17.0.0/16")];
         let found = changes(&cluster.state, &BTreeMap::new(), &built_in, false);
-        assert!(found.problems[0].hint.contains(&format!("overlayd attach --network {id}")));
+        assert!(
+            found.problems[0]
+                .hint
+                .as_ref()
+                .is_some_and(|hint| hint.contains(&format!("overlayd attach --network {id}")))
+        );
     }
 
     #[test]
@@ -278,7 +276,7 @@ mod tests {
         ] {
             let found = changes(&cluster.state, &BTreeMap::new(), &[other], false);
             assert_eq!(
-                (found.problems[0].code, found.make.len(), found.remove.len()),
+                (found.problems[0].code.as_str(), found.make.len(), found.remove.len()),
                 (code, 0, 0)
             );
         }

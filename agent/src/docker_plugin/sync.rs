@@ -10,12 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::error::Chain;
+use api::types::Problem;
 use bollard::Docker;
 use bollard::models::ContainerSummary;
 use bollard::query_parameters::{EventsOptions, InspectContainerOptions, ListNetworksOptions};
+use codes::ProblemCode;
 use futures_util::StreamExt as _;
 use gossip::{EndpointId, NetworkId};
 use keeper::docker::{self as protocol};
+use keeper::process::ProcessExt;
 use overlay::kernel::netns::Netns;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -28,7 +31,7 @@ use super::stopping::StoppingContainers;
 use super::{default_routes, health, networks, restart, sandbox};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
-use crate::docker_engine::{DockerProblem, DockerStatus, connect, is_up};
+use crate::docker_engine::{DockerStatus, connect, is_up};
 use crate::networks::create;
 use crate::state::Agent;
 
@@ -202,11 +205,11 @@ impl Synchronizer {
                         format!("cannot add Docker network {name} to the cluster: {refusal}");
                     let rule = refusal.hint.map(|hint| format!(" ({hint})"));
                     let rule = rule.unwrap_or_default();
-                    changes.problems.push(DockerProblem {
-                        code: "docker_network_apart",
-                        message,
-                        hint: format!("docker network rm {name}, then recreate it{rule}"),
-                    });
+                    changes.problems.push(
+                        Problem::new(ProblemCode::DockerNetworkApart, message)
+                            .hint(format!("docker network rm {name}, then recreate it{rule}"))
+                            .subject(format!("network/{name}")),
+                    );
                 }
             }
         }
@@ -229,21 +232,17 @@ impl Synchronizer {
                     info!(network = name, "created the network in Docker");
                     changes.known.insert(made.id, network.id);
                 }
-                Err(error) => changes.problems.push(DockerProblem {
-                    code: "docker_refuses",
-                    message: format!(
+                Err(error) => changes.problems.push(Problem::new(ProblemCode::DockerRefuses, format!(
                         "network {name} is missing from this host's Docker, which refused to create it: {}",
                         Chain(&error)
-                    ),
-                    hint: "see Docker's log: journalctl -u docker".into(),
-                }),
+                    )).hint("see Docker's log: journalctl -u docker").subject(format!("network/{name}"))),
             }
         }
         let status = DockerStatus { answers: true, problems: changes.problems };
         self.agent.docker.status.send_if_modified(|now| {
             let changed = **now != status;
             if changed {
-                for DockerProblem { message, .. } in &status.problems {
+                for Problem { message, .. } in &status.problems {
                     warn!("{message}");
                 }
                 *now = Arc::new(status);

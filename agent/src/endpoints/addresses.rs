@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use allocator::{Addresses, Claim};
 use api::error::Failure;
+use codes::ErrorCode;
 use desired::macs;
 use gossip::Network;
 use overlay::MacAddr;
@@ -45,7 +46,7 @@ pub(crate) async fn take(
         if is_wanted || others.len() > TRIES {
             let message =
                 format!("{ip} is in use on network {name} by the machine with MAC address {mac}");
-            return Err(Failure::conflict("address_in_use", message).hint(
+            return Err(Failure::conflict(ErrorCode::AddressInUse, message).hint(
                 "exclude addresses with --ip-range or --aux-address of `overlayd network create`",
             ));
         }

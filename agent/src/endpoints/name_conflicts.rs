@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{HostStatus, host};
-use crate::runtime::clock::unix_ms;
+use gossip::net::unix_ms;
 
 /// Resolves name conflicts for the life of a membership.
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {

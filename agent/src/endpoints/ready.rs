@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::error::Failure;
+use codes::ErrorCode;
 use gossip::EndpointId;
 use keeper::client::KeeperStatus;
 use requests::names::own_name;
@@ -42,7 +43,7 @@ pub(crate) async fn wait_until_ready(
         agent.joined().ok().and_then(|joined| joined.state().endpoints.get(&id).map(own_name));
     let name = name.unwrap_or_else(|| id.short());
     let message = format!("endpoint {name} was not ready after {} s", max_wait.as_secs());
-    let mut failure = Failure::unavailable("data_plane", message)
+    let mut failure = Failure::unavailable(ErrorCode::DataPlane, message)
         .because_of(pending)
         .hint("overlayd status; overlayd plan");
     let (pass, keeper) = (agent.dataplane.reconcile.status(), agent.keeper.status.borrow().clone());

@@ -7,9 +7,10 @@ use std::path::PathBuf;
 use api::error::Failure;
 use api::names::check_name;
 use api::types::AttachRequest;
+use codes::ErrorCode;
 use desired::macs;
 use gossip::{ClusterState, EndpointId, MacAddr, Network, NodeId, Tag};
-use keeper::process::Process;
+use keeper::process::{Process, ProcessExt};
 use loadbalancer::PLACEHOLDER_MAC;
 use requests::names::place;
 
@@ -23,13 +24,14 @@ pub(super) fn sandbox_source(
     match (request.pid, &request.netns) {
         (Some(pid), None) => {
             let process = Process::watchable(pid).map_err(|error| {
-                Failure::not_found("no_process", format!("process {pid} not found")).because(&error)
+                Failure::not_found(ErrorCode::NoProcess, format!("process {pid} not found"))
+                    .because(&error)
             })?;
             Ok((PathBuf::from(format!("/proc/{pid}/ns/net")), Some(process)))
         }
         (None, Some(path)) => Ok((PathBuf::from(path), None)),
         _ => Err(Failure::bad_request(
-            "bad_request",
+            ErrorCode::BadRequest,
             "specify the sandbox by exactly one of pid and netns",
         )),
     }
@@ -50,24 +52,24 @@ pub(super) fn check(request: &AttachRequest) -> Result<(), Failure> {
             && ifname.bytes().all(|b| b.is_ascii_graphic());
         if !good {
             let message = format!("{ifname:?} is not a valid interface name");
-            return Err(Failure::bad_request("bad_name", message)
+            return Err(Failure::bad_request(ErrorCode::BadName, message)
                 .hint("use 1 to 15 printable characters, without / and :"));
         }
     }
     if request.dns.len() > MOST_NAME_SERVERS {
         let message = format!("at most {MOST_NAME_SERVERS} DNS servers are allowed");
-        return Err(Failure::bad_request("bad_request", message));
+        return Err(Failure::bad_request(ErrorCode::BadRequest, message));
     }
     if request.dns.contains(&IpAddr::from([127, 0, 0, 11])) {
         let message = "127.0.0.11 is the sandbox's own DNS server and cannot be its upstream";
-        return Err(Failure::bad_request("bad_request", message));
+        return Err(Failure::bad_request(ErrorCode::BadRequest, message));
     }
     // `podman network reload` names one twice
     let ips: BTreeSet<_> = request.ips.iter().collect();
     let v4 = ips.iter().filter(|ip| ip.is_ipv4()).count();
     if v4 > 1 || ips.len() - v4 > 1 {
         return Err(Failure::bad_request(
-            "bad_request",
+            ErrorCode::BadRequest,
             "at most one address of each IP family is allowed",
         ));
     }
@@ -87,14 +89,14 @@ pub(crate) fn check_parent(
     let name = &network.settings.name;
     if publishes {
         let message = format!("cannot publish ports on physical network {name}");
-        return Err(Failure::bad_request("physical_network", message)
+        return Err(Failure::bad_request(ErrorCode::PhysicalNetwork, message)
             .hint("connect to the endpoint's own address instead, or make an overlay network the first --network: ports are published on that one"));
     }
     let state = joined.state();
     if let Some(first) = desired::first_there(&state, network) {
         let first = &first.settings.name;
         let message = format!("network {name} has the same subnet as the older network {first}");
-        return Err(Failure::conflict("subnet_taken", message).hint(format!(
+        return Err(Failure::conflict(ErrorCode::SubnetTaken, message).hint(format!(
             "use {first}, and remove the other one: overlayd network rm {}",
             network.id.short()
         )));
@@ -105,7 +107,7 @@ pub(crate) fn check_parent(
         None => Ok(()),
     });
     there.map_err(|reason| {
-        Failure::conflict("no_parent", reason).hint(format!(
+        Failure::conflict(ErrorCode::NoParent, reason).hint(format!(
             "overlayd network inspect {name} shows the parent interface of each host"
         ))
     })
@@ -128,21 +130,24 @@ pub(crate) fn wanted_mac(
     let mac = bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok());
     // the lowest bit of the first byte is a group's (IEEE 802, section 8.2)
     let mac = mac.filter(|mac| mac[0] & 1 == 0 && *mac != [0; 6]).ok_or_else(|| {
-        Failure::bad_request("bad_request", format!("{text:?} is not a unicast MAC address"))
-            .hint("for example 02:00:5e:10:00:01")
+        Failure::bad_request(
+            ErrorCode::BadRequest,
+            format!("{text:?} is not a unicast MAC address"),
+        )
+        .hint("for example 02:00:5e:10:00:01")
     })?;
     // `podman network reload` asks for both as they were
     let is_theirs = macs::of_wanted(&network.body, ips) == Some(MacAddr(mac));
     if macs::is_derived(MacAddr(mac)) && !is_theirs || mac == PLACEHOLDER_MAC.0 {
         let message = format!("{text} is in the MAC address range that overlayd reserves");
-        return Err(Failure::conflict("mac_reserved", message)
+        return Err(Failure::conflict(ErrorCode::MacReserved, message)
             .hint("use another first byte, for example 02:00:5e:10:00:01"));
     }
     match state.endpoints.with(Tag::Mac(network.id, MacAddr(mac))).next() {
         None => Ok(MacAddr(mac)),
         Some(owner) => {
             let message = format!("{text} is already the MAC address of {}", place(owner, state));
-            Err(Failure::conflict("mac_taken", message))
+            Err(Failure::conflict(ErrorCode::MacTaken, message))
         }
     }
 }
@@ -157,7 +162,7 @@ pub(super) fn check_network(
 ) -> Result<Option<EndpointId>, Failure> {
     if network.removing {
         let message = format!("network {} is being removed", network.settings.name);
-        return Err(Failure::conflict("network_removing", message));
+        return Err(Failure::conflict(ErrorCode::NetworkRemoving, message));
     }
     let Some(name) = name else { return Ok(None) };
     let has_name = |e: &&gossip::Endpoint| e.body.name.as_deref() == Some(name);
@@ -165,7 +170,7 @@ pub(super) fn check_network(
     match named().find(|endpoint| !is_lost(endpoint.node)) {
         None => Ok(named().find(|endpoint| endpoint.conflict.is_none()).map(|e| e.body.id)),
         Some(other) => Err(Failure::conflict(
-            "name_taken",
+            ErrorCode::NameTaken,
             format!(
                 "network {} already has an endpoint {}",
                 network.settings.name,

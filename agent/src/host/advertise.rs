@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use config::{Advertise, AdvertiseHost, AdvertisedPlace};
 use gossip::net::source_toward;
-use overlay::kernel::here;
+use overlay::kernel::current_netns;
 
 /// Resolves the configured addresses and interfaces to at least one distinct socket address. A missing interface is skipped if
 /// another entry resolves.
@@ -157,7 +157,7 @@ fn interface_address(name: &str) -> Result<IpAddr, AdvertiseError> {
 
 /// This host's global addresses and their interfaces, except overlayd's own.
 fn addresses() -> Result<Vec<(String, IpAddr)>, AdvertiseError> {
-    let all = here::addresses()?.into_iter().map(|(link, net)| (link, net.addr()));
+    let all = current_netns::addresses()?.into_iter().map(|(link, net)| (link, net.addr()));
     Ok(all.filter(|(link, address)| is_global(*address) && !link.starts_with("ov-")).collect())
 }
 

@@ -8,13 +8,13 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::{Mutex, PoisonError};
 
 use desired::local::Interfaces;
-use overlay::kernel::here;
+use overlay::kernel::current_netns;
 use rustix::net::netdevice::name_to_index;
 
 /// The addresses of this host's interfaces, except link-local ones. A failed read yields none, and the next call retries.
 pub(crate) fn interfaces() -> Interfaces {
     let mut interfaces = Interfaces::new();
-    for (link, net) in here::addresses().unwrap_or_default() {
+    for (link, net) in current_netns::addresses().unwrap_or_default() {
         if !matches!(net.addr(), IpAddr::V6(address) if address.is_unicast_link_local()) {
             interfaces.entry(link).or_default().insert(net.addr());
         }

@@ -5,7 +5,7 @@ use std::io;
 use anyhow::Context as _;
 use overlay::NetnsKey;
 use overlay::kernel::netns::{Netns, NetnsError};
-use overlay::kernel::{Kernel, here};
+use overlay::kernel::{Kernel, current_netns};
 
 /// Whether a sandbox has a default route, whoever made it.
 ///
@@ -14,7 +14,7 @@ use overlay::kernel::{Kernel, here};
 pub(crate) async fn has_default_route(kernel: &Kernel, sandbox: &str) -> io::Result<bool> {
     open(kernel, sandbox)
         .map_err(io::Error::other)?
-        .spawn(|| here::default_routes().next().is_some())
+        .spawn(|| current_netns::default_routes().next().is_some())
         .await
 }
 

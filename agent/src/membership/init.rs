@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api::error::Failure;
 use api::types::{InitAnswer, InitRequest, SettingsRequest, TokenRequest};
+use codes::ErrorCode;
 use gossip::genesis::{self, GenesisParams};
 use gossip::{Body as _, ClusterLevel, Family, Hlc, Level, Passport, PublicKey, Role};
 use ipam::subnet::Pool;
@@ -14,9 +15,9 @@ use super::underlay::{self, identity, reached_at, wanted_advertise};
 use crate::cluster::joined::Joined;
 use crate::cluster::{nodes, settings, tokens};
 use crate::host::advertise;
-use crate::runtime::clock::unix_ms;
 use crate::state::Agent;
 use crate::status;
+use gossip::net::unix_ms;
 
 /// Creates a cluster of this one host.
 ///
@@ -29,7 +30,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     require_unjoined(agent)?;
     let recovery = parse_recovery(&request.recovery)?;
     let pool = request.pool.as_deref().map(str::parse::<Pool>).transpose();
-    let pool = pool.map_err(|error| Failure::bad_request("bad_pool", error))?;
+    let pool = pool.map_err(|error| Failure::bad_request(ErrorCode::BadPool, error))?;
     if let Some(may) = &request.workers_may {
         settings::workers_may(may)?;
     }
@@ -53,7 +54,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     };
     let now = Hlc::from_unix_ms(unix_ms());
     let (genesis, _) = genesis::create(params, &identity.key, now).map_err(|error| {
-        Failure::bad_request("bad_name", "invalid cluster name").because(&error)
+        Failure::bad_request(ErrorCode::BadName, "invalid cluster name").because(&error)
     })?;
     let passport = Passport(vec![genesis.clone()]);
     let records = vec![genesis];
@@ -83,7 +84,7 @@ async fn mint(joined: &Joined, role: Role) -> Result<String, Failure> {
 
 fn parse_recovery(text: &str) -> Result<PublicKey, Failure> {
     let bytes = text.parse::<gossip::Hash>().map_err(|error| {
-        Failure::bad_request("bad_request", "invalid public recovery key").because(&error)
+        Failure::bad_request(ErrorCode::BadRequest, "invalid public recovery key").because(&error)
     })?;
     Ok(PublicKey(*bytes.as_bytes()))
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::{JoinProgress, JoinRequest};
+use codes::ErrorCode;
 use gossip::JoinToken;
 use gossip::net::{self, JoinHello, JoinHow, JoinStep};
 use gossip::trust::ParseTokenError;
@@ -82,14 +83,17 @@ pub(crate) async fn join(
         None => JoinHow::Approval,
     };
     if request.peers.is_empty() {
-        return Err(Failure::bad_request("bad_request", "specify at least one member to join"));
+        return Err(Failure::bad_request(
+            ErrorCode::BadRequest,
+            "specify at least one member to join",
+        ));
     }
     let _joining = Joining::begin(agent);
     let entry = tokio::select! {
         entry = request_admission(agent, request, &how, progress) => entry?,
         // nothing is kept yet, so dropping the attempt undoes it
         () = progress.closed() => {
-            return Err(Failure::unavailable("given_up", "the client cancelled the join"));
+            return Err(Failure::unavailable(ErrorCode::GivenUp, "the client cancelled the join"));
         }
     };
     // no way back from here: half a member would be left. A listener that is slow misses this line
@@ -149,7 +153,7 @@ async fn ask_through(
     report(progress, JoinProgress::Contacting { peer: peer.to_owned() }).await;
     let address = resolve(peer).await.map_err(|error| {
         let message = format!("cannot resolve {peer} to an address");
-        JoinFailure::Again(Failure::unavailable("unknown_peer", message).because(&error))
+        JoinFailure::Again(Failure::unavailable(ErrorCode::UnknownPeer, message).because(&error))
     })?;
     let identity = identity(agent).map_err(JoinFailure::Final)?;
     let wanted =
@@ -206,21 +210,21 @@ fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Failure>) -> Fai
     let peers = request.peers.join(", ");
     match (how, last) {
         (_, Some(last)) => {
-            Failure::unavailable("timeout", format!("timed out joining through {peers}"))
+            Failure::unavailable(ErrorCode::Timeout, format!("timed out joining through {peers}"))
                 .because(&last)
                 .hint(
                     "check that overlayd is running there and that its UDP port (7947) is open between the hosts",
                 )
         }
         (JoinHow::Approval, None) => Failure::unavailable(
-            "timeout",
+            ErrorCode::Timeout,
             "the join request was not approved in time",
         )
         .hint(
             "run overlayd join again, then overlayd node approve CODE on the manager that it names",
         ),
         (JoinHow::Token(_), None) => {
-            Failure::unavailable("timeout", format!("timed out waiting for a response from {peers}")).hint(
+            Failure::unavailable(ErrorCode::Timeout, format!("timed out waiting for a response from {peers}")).hint(
                 "check that overlayd is running there and that its UDP port (7947) is open between the hosts",
             )
         }
@@ -229,7 +233,7 @@ fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Failure>) -> Fai
 
 fn parse_token(text: &str) -> Result<JoinToken, Failure> {
     text.trim().parse().map_err(|error: ParseTokenError| {
-        Failure::bad_request("bad_token", "invalid join token")
+        Failure::bad_request(ErrorCode::BadToken, "invalid join token")
             .because(&error)
             .hint("run overlayd token create on a manager")
     })

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::error::Failure;
+use codes::ErrorCode;
 use gossip::{Body as _, ClusterState, Lease, MemberState, Members, NodeId, Role};
 use tracing::{info, warn};
 
@@ -28,7 +29,7 @@ pub(crate) async fn take(joined: &Joined, seconds: u64) -> Result<(), Failure> {
     let seconds = seconds.ok_or_else(|| {
         let (from, to) = (Lease::SECONDS.start(), Lease::SECONDS.end() / 86_400);
         Failure::bad_request(
-            "bad_request",
+            ErrorCode::BadRequest,
             format!("a lease must last between {from} s and {to} d"),
         )
     })?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use api::error::Failure;
+use codes::ErrorCode;
 use gossip::net::LeaveError;
 use requests::names;
 use tracing::{info, warn};
@@ -33,14 +34,14 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
                 .collect();
             if !own.is_empty() {
                 let message = format!("this node has endpoints: {}", own.join(", "));
-                return Err(Failure::conflict("endpoints_left", message)
+                return Err(Failure::conflict(ErrorCode::EndpointsLeft, message)
                     .hint("stop their commands or detach them first"));
             }
             if state.nodes.len() > 1 {
                 let other_manager = state.managers().any(|node| node.id != joined.id);
                 if joined.is_manager() && !other_manager {
                     return Err(Failure::conflict(
-                        "last_manager",
+                        ErrorCode::LastManager,
                         "this is the cluster's only manager; the cluster cannot be changed without one",
                     )
                     .hint("add another manager first: overlayd token create --role manager"));
@@ -52,8 +53,11 @@ pub(crate) async fn leave(agent: &Arc<Agent>) -> Result<(), Failure> {
         }
         Phase::Removed { .. } => {}
         Phase::Starting | Phase::Unjoined | Phase::Joining => {
-            return Err(Failure::conflict("not_joined", "this host does not belong to a cluster")
-                .hint("create one with overlayd init, or join one with overlayd join PEER"));
+            return Err(Failure::conflict(
+                ErrorCode::NotJoined,
+                "this host does not belong to a cluster",
+            )
+            .hint("create one with overlayd init, or join one with overlayd join PEER"));
         }
     }
     forget(agent).await?;
@@ -71,7 +75,7 @@ pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
     let joined = agent.joined()?;
     if !joined.state().forked.contains_key(&joined.id) {
         return Err(Failure::conflict(
-            "not_forked",
+            ErrorCode::NotForked,
             "no other machine is known to use this node's identity",
         )
         .hint("to leave the cluster, run overlayd node leave"));
@@ -84,7 +88,7 @@ pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
 
 /// Deletes the identity and the records. Any membership has already stopped.
 async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
-    agent.data_dir.forget_identity().map_err(|error| Failure::internal("disk", &error))?;
+    agent.data_dir.forget_identity().map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     // lets go of the membership, which holds the socket too
     agent.phase.send_replace(Phase::Unjoined);
     // the next cluster meets another key, which the socket proves
@@ -97,7 +101,7 @@ async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
 fn not_left(error: &LeaveError) -> Failure {
     match error {
         LeaveError::Write(error) => not_written(error),
-        LeaveError::NobodyTold => Failure::unavailable("nobody_told", error)
+        LeaveError::NobodyTold => Failure::unavailable(ErrorCode::NobodyTold, error)
             .hint("run overlayd node rm NAME on a manager, then overlayd node leave here again to discard the cluster state"),
     }
 }

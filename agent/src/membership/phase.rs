@@ -1,30 +1,29 @@
 //! Guards for the transition out of the `unjoined` phase.
 
 use api::error::Failure;
+use codes::ErrorCode;
 
 use crate::state::{Agent, Phase};
 
 pub(super) fn require_unjoined(agent: &Agent) -> Result<(), Failure> {
     match &*agent.phase.borrow() {
         Phase::Unjoined => Ok(()),
-        Phase::Starting => {
-            Err(Failure::unavailable("starting", "the agent is starting")
-                .hint("try again in a moment"))
-        }
+        Phase::Starting => Err(Failure::unavailable(ErrorCode::Starting, "the agent is starting")
+            .hint("try again in a moment")),
         Phase::Joining => {
-            Err(Failure::conflict("joining", "this host is already joining a cluster")
+            Err(Failure::conflict(ErrorCode::Joining, "this host is already joining a cluster")
                 .hint("overlayd status"))
         }
         Phase::Joined(joined) => {
             let name = joined.state().genesis.name.clone();
             Err(Failure::conflict(
-                "already_joined",
+                ErrorCode::AlreadyJoined,
                 format!("this host already belongs to cluster {name}"),
             )
             .hint("see overlayd status; to leave the cluster, run overlayd node leave"))
         }
         Phase::Removed { by } => Err(Failure::conflict(
-            "removed",
+            ErrorCode::Removed,
             format!("this node was removed from its cluster by {by}"),
         )
         .hint("run overlayd node leave to discard the old cluster state, then try again")),

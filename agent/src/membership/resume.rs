@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api::error::Failure;
+use codes::ErrorCode;
 use gossip::Passport;
 use tracing::warn;
 
@@ -41,10 +42,11 @@ pub(crate) async fn resume(
 pub(crate) async fn pause(agent: &Agent) -> Result<Passport, Failure> {
     let _changing = agent.changing.lock().await;
     let joined = agent.joined()?;
-    let disk = |error| Failure::internal("disk", &error);
+    let disk = |error| Failure::internal(ErrorCode::Disk, &error);
     let passport = agent.data_dir.passport().map_err(disk)?;
-    let passport = passport
-        .ok_or_else(|| Failure::conflict("not_joined", "this node's admission chain is missing"))?;
+    let passport = passport.ok_or_else(|| {
+        Failure::conflict(ErrorCode::NotJoined, "this node's admission chain is missing")
+    })?;
     agent.phase.send_replace(Phase::Starting);
     shutdown::pause(&joined).await;
     drop(joined);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use allocator::Allocator;
 use api::error::{Chain, Failure};
+use codes::ErrorCode;
 use gossip::net::{self, DiskError, RpcCall, Socket, StartError};
 use gossip::{Passport, Record};
 use keeper::process::boot_id;
@@ -50,7 +51,8 @@ async fn keep_and_start(
     underlay: Underlay,
 ) -> Result<Arc<Joined>, Failure> {
     let MemberSetup { socket, passport, records, reached, contacts, fresh } = entry;
-    let disk = |error: &crate::storage::data_dir::DataDirError| Failure::internal("disk", error);
+    let disk =
+        |error: &crate::storage::data_dir::DataDirError| Failure::internal(ErrorCode::Disk, error);
     let advertised = agent.data_dir.keep_advertised(&reached.advertised());
     if fresh {
         advertised.and_then(|()| agent.data_dir.keep_passport(&passport)).map_err(|e| disk(&e))?;
@@ -98,7 +100,7 @@ async fn start(
     let key = config.identity.key.clone();
     let is_resumed = config.records.is_empty();
     let tunnel = agent.data_dir.tunnel_key();
-    let tunnel = tunnel.map_err(|error| Failure::internal("disk", &error))?;
+    let tunnel = tunnel.map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
     let started = net::start(config, gossip_cancel.clone()).await;
     let (gossip, task) = started.map_err(|error| not_started(&error))?;
     let state = gossip.state().borrow().clone();
@@ -136,7 +138,7 @@ async fn start(
 }
 
 fn not_started(error: &StartError) -> Failure {
-    Failure::internal("gossip", error).hint(match error {
+    Failure::internal(ErrorCode::Gossip, error).hint(match error {
         StartError::Disk(DiskError::Newer { .. }) => "install the release that wrote it",
         StartError::Disk(DiskError::OtherCluster { .. }) => {
             "move that file away; the agent then fetches this cluster's records from other members"

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use api::error::Failure;
+use codes::ErrorCode;
 use config::Advertise;
 use gossip::net::{self, Socket};
 use overlay::kernel::{Kernel, ProbeError};
@@ -23,7 +24,7 @@ pub(crate) fn wanted_advertise(
 ) -> Result<Option<Advertise>, Failure> {
     let Some(text) = given else { return Ok(agent.config.advertise.clone()) };
     text.parse().map(Some).map_err(|error: config::ParseValueError| {
-        Failure::bad_request("bad_advertise", "invalid address or interface to advertise")
+        Failure::bad_request(ErrorCode::BadAdvertise, "invalid address or interface to advertise")
             .because(&error)
     })
 }
@@ -72,9 +73,12 @@ pub(crate) fn reached_at(
         others: all,
     });
     found.map_err(|error| {
-        Failure::bad_request("no_address", "cannot determine the address to advertise to peers")
-            .because(&error)
-            .hint("specify it with --advertise IP or --advertise INTERFACE")
+        Failure::bad_request(
+            ErrorCode::NoAddress,
+            "cannot determine the address to advertise to peers",
+        )
+        .because(&error)
+        .hint("specify it with --advertise IP or --advertise INTERFACE")
     })
 }
 
@@ -101,7 +105,8 @@ pub(crate) async fn renew(agent: &Agent) -> Result<(), Failure> {
     let mut held = agent.socket.lock().await;
     if let Some((listen, socket)) = held.take() {
         let renewed = socket.renewed(&identity);
-        *held = Some((listen, renewed.map_err(|error| Failure::internal("port", &error))?));
+        *held =
+            Some((listen, renewed.map_err(|error| Failure::internal(ErrorCode::Port, &error))?));
     }
     Ok(())
 }
@@ -131,10 +136,10 @@ pub(crate) async fn bind(
             net::BindError::InUse { .. } => {
                 let owner = overlay::kernel::port_owner(port);
                 let message = format!("UDP port {port} is taken by {owner}");
-                Failure::conflict("port_taken", message)
+                Failure::conflict(ErrorCode::PortTaken, message)
             }
             net::BindError::Refused { .. } => {
-                Failure::bad_request("cannot_listen", format!("cannot listen on UDP {listen}"))
+                Failure::bad_request(ErrorCode::CannotListen, format!("cannot listen on UDP {listen}"))
                     .because(&error)
             }
         };
@@ -152,7 +157,7 @@ pub(crate) async fn check_vxlan(agent: &Agent) -> Result<(), Failure> {
     for lack in agent.dataplane.kernel.probe(agent.config.ports.vxlan).await {
         if let ProbeError::PortTaken { port, owner } = &lack {
             let message = format!("UDP port {port}, which VXLAN needs, is taken by {owner}");
-            return Err(Failure::conflict("port_taken", message).hint(
+            return Err(Failure::conflict(ErrorCode::PortTaken, message).hint(
                 "stop that process, or set ports.vxlan to another port before overlayd init",
             ));
         }
@@ -186,13 +191,13 @@ pub(crate) async fn detect(kernel: &Kernel, advertised: &[IpAddr]) -> Result<Und
         "no interface of this host has the address {}, and there is no default route to a NAT gateway that could have it",
         addresses.join(" or ")
     );
-    Err(Failure::bad_request("no_address", message)
+    Err(Failure::bad_request(ErrorCode::NoAddress, message)
         .hint("set --advertise to an address or an interface of this host"))
 }
 
 async fn link(kernel: &Kernel, address: IpAddr) -> Result<Option<Underlay>, Failure> {
     let mtu = kernel.underlay_mtu(address).await;
-    let mtu = mtu.map_err(|error| Failure::internal("observe", &error))?;
+    let mtu = mtu.map_err(|error| Failure::internal(ErrorCode::Observe, &error))?;
     Ok(mtu.map(|mtu| Underlay { address, mtu, by_route: false }))
 }
 
@@ -201,7 +206,7 @@ async fn link(kernel: &Kernel, address: IpAddr) -> Result<Option<Underlay>, Fail
 /// # Errors
 /// They cannot be read or created.
 pub(crate) fn identity(agent: &Agent) -> Result<net::Identity, Failure> {
-    agent.data_dir.identity().map_err(|error| Failure::internal("disk", &error))
+    agent.data_dir.identity().map_err(|error| Failure::internal(ErrorCode::Disk, &error))
 }
 
 /// How long connections may take to drain before the port is rebound.

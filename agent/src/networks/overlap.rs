@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use allocator::Avoid;
 use api::error::Failure;
+use codes::ErrorCode;
 
 use desired::addresses::families;
 use gossip::{Body as _, ClusterState, NodeId, Role, Surroundings};
 use ipam::subnet::overlap;
 use ipnet::IpNet;
-use overlay::kernel::here::foreign_routes;
+use overlay::kernel::current_netns::foreign_routes;
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -152,7 +153,7 @@ impl<'a> UnderlayMap<'a> {
             let mut reached = self.reached.iter().filter(|reached| reached.refuses());
             let reached = reached.find(|reached| overlap(reached.net, *subnet))?;
             let message = format!("{subnet} overlaps {}", self.shown(reached));
-            Some(Failure::conflict("subnet_taken", message).hint("choose another subnet"))
+            Some(Failure::conflict(ErrorCode::SubnetTaken, message).hint("choose another subnet"))
         };
         subnets.iter().filter_map(taken).collect()
     }

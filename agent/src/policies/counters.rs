@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use api::compose;
 use api::error::{Chain, Failure};
 use api::types::{Flow, Flows};
+use codes::ErrorCode;
 use desired::names_of;
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId};
 use overlay::kernel::Kernel;
@@ -65,7 +66,8 @@ pub(crate) async fn of_all(joined: &Joined, which: FlowKind) -> Result<Flows, Fa
 /// Its namespaces cannot be listed.
 pub(crate) async fn here(kernel: &Kernel, which: FlowKind) -> Result<Vec<Row>, Failure> {
     let listed = kernel.mounts().list();
-    let listed = listed.map_err(|error| Failure::internal("observe", &io::Error::other(error)))?;
+    let listed =
+        listed.map_err(|error| Failure::internal(ErrorCode::Observe, &io::Error::other(error)))?;
     let (family, sets) = match which {
         FlowKind::Refused => (Family::Inet, REFUSED),
         FlowKind::Seen => (Family::Bridge, SEEN),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::{PortRequest, Published};
+use codes::ErrorCode;
 use desired::host_ports;
 use desired::ports::{NodePort, Publisher, published_on};
 use gossip::service::{Protocol, PublishMode, PublishedPort, check_ports};
@@ -92,9 +93,14 @@ pub(crate) async fn wait_until_published(
     let keeper = agent.keeper.status.borrow().clone();
     Err(match keeper.refused.iter().find(|(port, _)| wanted.contains(port)) {
         Some((port, NotHeld::Taken { by })) => taken(port, by),
-        Some((port, why)) => Failure::unavailable("port_not_held", format!("port {port} {why}")),
-        None => Failure::unavailable("port_not_held", "cannot bind the endpoint's published ports")
-            .hint("overlayd status"),
+        Some((port, why)) => {
+            Failure::unavailable(ErrorCode::PortNotHeld, format!("port {port} {why}"))
+        }
+        None => Failure::unavailable(
+            ErrorCode::PortNotHeld,
+            "cannot bind the endpoint's published ports",
+        )
+        .hint("overlayd status"),
     })
 }
 
@@ -204,7 +210,7 @@ fn choose(
 ) -> Result<Vec<PublishedPort>, Failure> {
     if requests.iter().any(|request| !request.nodes.is_empty()) {
         let message = "an endpoint can publish ports only on its own node";
-        return Err(Failure::bad_request("bad_request", message)
+        return Err(Failure::bad_request(ErrorCode::BadRequest, message)
             .hint("to publish on other nodes, define a service with overlayd apply"));
     }
     let at = |request: &PortRequest, first| PublishedPort {
@@ -231,13 +237,13 @@ fn choose(
         let begin = if request.published == Published::Dynamic { begin } else { 0 };
         let free = request.choose(begin, is_free).ok_or_else(|| {
             let message = format!("no free port in {first}-{last}/{}", request.protocol);
-            Failure::conflict("port_taken", message)
+            Failure::conflict(ErrorCode::PortTaken, message)
         })?;
         ports.push(at(request, free));
     }
     let ports = in_runs(ports);
     check_ports(&ports).map_err(|errors| {
-        let refusals = errors.iter().map(|error| Failure::bad_request("bad_port", error));
+        let refusals = errors.iter().map(|error| Failure::bad_request(ErrorCode::BadPort, error));
         Failure::several(refusals.collect()).expect("a failed check has at least one error")
     })?;
     Ok(ports)
@@ -276,14 +282,14 @@ fn is_given(requests: &[PortRequest], taken: &PortInUse) -> bool {
 }
 
 fn taken(port: &dyn std::fmt::Display, by: &str) -> Failure {
-    Failure::conflict("port_taken", format!("port {port} is taken by {by}"))
+    Failure::conflict(ErrorCode::PortTaken, format!("port {port} is taken by {by}"))
         .hint("stop whatever uses the port, or publish another port")
 }
 
 fn nowhere(port: &PublishedPort, network: &Network) -> Failure {
     let name = &network.settings.name;
     let message = format!("port {port} cannot be published: this host has no such address");
-    Failure::bad_request("no_address", message).hint(format!(
+    Failure::bad_request(ErrorCode::NoAddress, message).hint(format!(
         "use an address that `ip address` lists, of an IP family that network {name} has"
     ))
 }
@@ -374,7 +380,7 @@ mod tests {
         let twice = chosen(&[fixed(80, 80), fixed(80, 81)]);
         assert_eq!(twice, "80/tcp is published twice: 80/tcp takes it too");
         let sctp = PortRequest { protocol: Protocol::Sctp, ..fixed(80, 80) };
-        assert_eq!(chosen(&[sctp]), "80/sctp: published ports carry tcp and udp");
+        assert_eq!(chosen(&[sctp]), "80/sctp: published ports support only tcp and udp");
         assert!(chosen(&[fixed(80, 0)]).contains("ports are 1 to 65535"));
         let elsewhere = PortRequest { nodes: ["h2".into()].into(), ..fixed(80, 80) };
         assert!(chosen(&[elsewhere]).contains("on its own node"));

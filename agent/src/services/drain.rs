@@ -5,6 +5,7 @@ use std::time::Instant;
 use api::error::Failure;
 use api::routes;
 use api::types::{Backend, DrainRequest, Drained};
+use codes::ErrorCode;
 use desired::Unreachable;
 use desired::flows::Draining;
 use gossip::service::{Drain, EndpointHealth, Health, HealthGate, ServiceSpec};
@@ -14,7 +15,7 @@ use requests::names::find_service;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call, Caller};
-use crate::runtime::clock::unix_ms;
+use gossip::net::unix_ms;
 
 /// Drains or undrains an endpoint on its own node.
 pub(crate) const DRAIN: Call<(EndpointId, bool), ()> = Call::new("drain_own");
@@ -41,7 +42,10 @@ pub(crate) async fn drain_backend(
     let backends = requests::services::backends(&joined.state(), &Unreachable::default(), service)?;
     let id = endpoint.to_string();
     backends.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
-        Failure::not_found("unknown_endpoint", format!("backend {backend} no longer exists"))
+        Failure::not_found(
+            ErrorCode::UnknownEndpoint,
+            format!("backend {backend} no longer exists"),
+        )
     })
 }
 
@@ -61,7 +65,7 @@ pub(crate) async fn drain_backend_for(
     if from != joined.id && !state.is_manager(from) {
         let node = state.node_name(joined.id);
         return Err(Failure::forbidden(
-            "not_yours",
+            ErrorCode::NotYours,
             format!("a worker may drain only its own endpoints, and this one is on {node}"),
         )
         .hint(format!("run it on a manager, or on {node}")));
@@ -69,7 +73,7 @@ pub(crate) async fn drain_backend_for(
     let known = state.endpoints.get(&endpoint).filter(|e| e.node == joined.id);
     let known = known.ok_or_else(|| {
         Failure::not_found(
-            "unknown_endpoint",
+            ErrorCode::UnknownEndpoint,
             format!("endpoint {} no longer exists", endpoint.short()),
         )
     })?;
@@ -119,7 +123,7 @@ pub(crate) async fn drain_node(
     let state = joined.state();
     if from != node && !state.is_manager(from) {
         return Err(Failure::forbidden(
-            "not_yours",
+            ErrorCode::NotYours,
             format!("a worker may drain only itself, not {}", state.node_name(node)),
         )
         .hint("run it on a manager"));
@@ -191,14 +195,14 @@ fn find_backend(
     match meant.as_slice() {
         [endpoint] => Ok((endpoint.body.id, endpoint.node)),
         [] => Err(Failure::not_found(
-            "unknown_endpoint",
+            ErrorCode::UnknownEndpoint,
             format!("service {service} has no backend {text}"),
         )
         .hint(format!("overlayd service ps {service}"))),
         several => {
             let names: Vec<_> = several.iter().map(|e| names::place(e, state)).collect();
             Err(Failure::bad_request(
-                "ambiguous",
+                ErrorCode::Ambiguous,
                 format!("{text} is ambiguous: it matches {}", names.join(", ")),
             )
             .hint("use network/name or an id"))

@@ -26,8 +26,8 @@ use overlay::NetnsKey;
 use tracing::{info, warn};
 
 use crate::cluster::joined::Joined;
-use crate::runtime::clock::unix_ms;
 use checks::Checks;
+use gossip::net::unix_ms;
 use records::{Change, Verdicts};
 
 pub(crate) use exec::{Executors, NO_EXECUTOR};

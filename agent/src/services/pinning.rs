@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use api::error::Failure;
 use api::routes;
 use api::types::MoveRequest;
+use codes::ErrorCode;
 use desired::Unreachable;
 use gossip::service::{Home, Service};
 use gossip::{Body as _, ClusterState, Endpoint, MemberState, NodeId, ServiceId};
@@ -192,7 +193,7 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     }
     if !service.body.spec.one_replica {
         let message = format!("service {name} is not pinned to a node, so it cannot be moved");
-        return Err(Failure::conflict("many_replicas", message).hint(format!(
+        return Err(Failure::conflict(ErrorCode::ManyReplicas, message).hint(format!(
             "to stop new connections to one backend, run overlayd service drain {name} BACKEND"
         )));
     }
@@ -200,7 +201,7 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     let serves = backends.iter().any(|b| b.is_fit() && b.endpoint.node == node);
     if !serves || host(joined, node) == HostStatus::Lost {
         let message = format!("service {name} has no usable backend on {on}");
-        return Err(Failure::conflict("no_backend", message)
+        return Err(Failure::conflict(ErrorCode::NoBackend, message)
             .hint(format!("start its container there first; overlayd service ps {name}")));
     }
     let elsewhere = backends.iter().filter(|b| b.is_fit()).map(|b| b.endpoint.node);

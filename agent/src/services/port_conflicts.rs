@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api::error::Failure;
 use api::types::ApplyRequest;
+use codes::ErrorCode;
 use gossip::service::{Protocol, PublishMode, PublishedPort};
 use gossip::{ClusterState, MemberState, NetworkId, NodeId};
 use keeper::in_use::PortInUse;
@@ -192,7 +193,7 @@ fn believed(asked: &[PublishedPort], mut said: Vec<PortInUse>) -> Vec<PortInUse>
 
 fn refused(state: &ClusterState, taken: &[(NodeId, PortInUse)]) -> Failure {
     let hint = "stop whatever uses the port, publish another port, exclude that node from the port's nodes, or apply with --ports-later";
-    let refusal = |message| Failure::conflict("port_taken", message).hint(hint);
+    let refusal = |message| Failure::conflict(ErrorCode::PortTaken, message).hint(hint);
     let refusals = named(state, taken).into_iter().map(refusal).collect();
     Failure::several(refusals).expect("at least one port is taken")
 }

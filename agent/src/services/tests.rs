@@ -32,8 +32,8 @@ use crate::cluster::settings;
 use crate::endpoints::name_conflicts;
 use crate::networks;
 use crate::rpc_server;
-use crate::runtime::clock::unix_ms;
 use crate::runtime::lifetime::MemberLifetime;
+use gossip::net::unix_ms;
 
 struct Member {
     joined: Arc<Joined>,

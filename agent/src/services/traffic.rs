@@ -13,7 +13,7 @@ use requests::names;
 
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
-use crate::runtime::clock::unix_ms;
+use gossip::net::unix_ms;
 
 pub(crate) use counts::{Counts, Row, here};
 

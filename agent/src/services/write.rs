@@ -6,6 +6,7 @@ use std::sync::Arc;
 use allocator::Addresses;
 use api::error::Failure;
 use api::types::ApplyAnswer;
+use codes::ErrorCode;
 use gossip::service::{ServiceBody, ServiceNetwork, ServiceRemoval, Since};
 use gossip::{Body as _, ClusterState, Draft, Hash, NetworkId, NetworkRemoval, NodeId, ServiceId};
 use requests::names;
@@ -63,7 +64,10 @@ async fn write(
         let body = body(&state, wanted, nonce, from, |network| promised.get(&(n, network)))?;
         if let Some(wrong) = body.check().err().and_then(|errors| errors.into_iter().next()) {
             let name = body.spec.full_name();
-            return Err(Failure::bad_request("bad_service", format!("service {name}: {wrong}")));
+            return Err(Failure::bad_request(
+                ErrorCode::BadService,
+                format!("service {name}: {wrong}"),
+            ));
         }
         drafts.push(body.draft());
     }

@@ -1,6 +1,7 @@
 //! Networks whose conntrack table on this host is nearly full.
 
 use api::types::Problem;
+use codes::ProblemCode;
 
 use super::problem::problem;
 use crate::cluster::joined::Joined;
@@ -17,10 +18,10 @@ pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
         if let Some(network) = network.filter(|_| count >= most / 10 * 9) {
             let name = &network.settings.name;
             problems.push(problem(
-                "connections_full",
+                ProblemCode::ConnectionsFull,
                 format!("the conntrack table of network {name} on this host has {count} of at most {most} entries: when it is full, new connections to isolated endpoints and published ports fail"),
                 &format!("nsenter --net={}/netns/net-{vni} conntrack -L lists the connections; sysctl net.netfilter.nf_conntrack_max sets the limit", agent.run_dir().display()),
-            ));
+            ).subject(format!("network/{name}")));
         }
     }
     problems

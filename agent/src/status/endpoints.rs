@@ -1,6 +1,7 @@
 //! Endpoints that are not up.
 
 use api::types::Problem;
+use codes::ProblemCode;
 use desired::addresses::claim_states;
 use gossip::{ClusterState, NodeId};
 use requests::names::full_name;
@@ -24,15 +25,20 @@ pub(super) fn problems(
             (("up", None), Some(reason)) => ("failed", Some(reason.clone())),
             (shown, _) => shown,
         };
-        if word != "up" && !(word == "conflicted" && serves_with_its_namesake(state, endpoint)) {
-            let name = full_name(endpoint, state);
-            let detail = detail.map_or_else(String::new, |detail| format!(": {detail}"));
-            problems.push(problem(
-                &format!("endpoint_{word}"),
-                format!("endpoint {name} is {word}{detail}"),
-                &format!("overlayd endpoint inspect {}", endpoint.body.id.short()),
-            ));
-        }
+        let code = match word {
+            "up" => continue,
+            "conflicted" if serves_with_its_namesake(state, endpoint) => continue,
+            "conflicted" => ProblemCode::EndpointConflicted,
+            "replaced" => ProblemCode::EndpointReplaced,
+            "pending" => ProblemCode::EndpointPending,
+            "contested" => ProblemCode::EndpointContested,
+            _ => ProblemCode::EndpointFailed,
+        };
+        let name = full_name(endpoint, state);
+        let detail = detail.map_or_else(String::new, |detail| format!(": {detail}"));
+        let message = format!("endpoint {name} is {word}{detail}");
+        let hint = format!("overlayd endpoint inspect {}", endpoint.body.id.short());
+        problems.push(problem(code, message, &hint).subject(format!("endpoint/{name}")));
     }
 }
 

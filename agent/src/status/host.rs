@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use api::error::Chain;
 use api::types::{Problem, Status};
+use codes::ProblemCode;
 use firewall::{Blocked, Bypassed, FirewallStatus};
 use keeper::client::KeeperStatus;
 use requests::names::full_name;
 
 use super::problem::problem;
 use crate::dataplane::reconcile;
-use crate::docker_engine::DockerProblem;
 use crate::state::Agent;
 use crate::storage::data_dir::DataDir;
 
@@ -20,10 +20,10 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         let message =
             format!("endpoints cannot be attached or detached on this host: {}", Chain(&error));
         let hint = format!("free some disk space: df {}", agent.config.data_dir.display());
-        status.problems.push(problem("disk", message, &hint));
+        status.problems.push(problem(ProblemCode::Disk, message, &hint));
     }
     for failed in &status.data_plane.failed {
-        status.problems.push(problem("step_failed", failed.clone(), "overlayd plan"));
+        status.problems.push(problem(ProblemCode::StepFailed, failed.clone(), "overlayd plan"));
     }
     let reconcile = agent.dataplane.reconcile.status();
     if let Some(lasts) = hanging(&reconcile) {
@@ -32,7 +32,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
             lasts.as_secs()
         );
         let hint = "check dmesg for the cause, then systemctl restart overlayd";
-        status.problems.push(problem("pass_hangs", message, hint));
+        status.problems.push(problem(ProblemCode::PassHangs, message, hint));
     }
     let troubled = &reconcile.troubled;
     for (sandbox, what) in troubled.iter().take(SANDBOXES_SHOWN) {
@@ -42,35 +42,42 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
             what.first().map_or("", String::as_str)
         );
         let hint = "find the process that changes interfaces or nftables rules in the sandbox; it needs CAP_NET_ADMIN";
-        status.problems.push(problem("sandbox_left_alone", message, hint));
+        status.problems.push(
+            problem(ProblemCode::SandboxLeftAlone, message, hint)
+                .subject(format!("sandbox/{sandbox}")),
+        );
     }
     if let Some(more) = troubled.len().checked_sub(SANDBOXES_SHOWN).filter(|more| *more > 0) {
         let message = format!("{more} more sandboxes are in backoff");
-        status.problems.push(problem("sandbox_left_alone", message, "overlayd plan"));
+        status.problems.push(problem(ProblemCode::SandboxLeftAlone, message, "overlayd plan"));
     }
     if let Some(error) = &*agent.metrics_error.borrow() {
         let message = format!("cannot serve metrics on the configured address: {error}");
         status.problems.push(problem(
-            "metrics_not_served",
+            ProblemCode::MetricsNotServed,
             message,
             "ss -ltnp shows which process has the port",
         ));
     }
     firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
-    for DockerProblem { code, message, hint } in &agent.docker.status.borrow().problems {
-        status.problems.push(problem(code, message.clone(), hint));
-    }
+    status.problems.extend(agent.docker.status.borrow().problems.iter().cloned());
     let keeper = agent.keeper.status.borrow().clone();
     let answers = keeper_problem(&keeper, &agent.run_dir().join("keeper.log"));
     for (port, why) in keeper.refused.iter().take(PORTS_SHOWN) {
         let hint =
             "stop that process, and the port is published within seconds; or publish another port";
         let message = format!("port {port}: {why}; not published here");
-        status.problems.push(problem("port_not_held", message, hint));
+        status
+            .problems
+            .push(problem(ProblemCode::PortNotHeld, message, hint).subject(format!("port/{port}")));
     }
     if let Some(more) = keeper.refused.len().checked_sub(PORTS_SHOWN).filter(|more| *more > 0) {
         let message = format!("{more} more ports are not published here");
-        status.problems.push(problem("port_not_held", message, "overlayd service inspect NAME"));
+        status.problems.push(problem(
+            ProblemCode::PortNotHeld,
+            message,
+            "overlayd service inspect NAME",
+        ));
     }
     status.problems.extend(answers);
 }
@@ -84,7 +91,7 @@ pub(super) fn hanging(status: &reconcile::ReconcileStatus) -> Option<Duration> {
 pub(super) fn recovery_key_problem(problems: &mut Vec<Problem>, data_dir: &DataDir) {
     if data_dir.recovery_key().exists() {
         problems.push(problem(
-            "recovery_key_here",
+            ProblemCode::RecoveryKeyHere,
             format!(
                 "the recovery key overrides every manager and is still stored in {}",
                 data_dir.recovery_key().display()
@@ -116,34 +123,39 @@ fn keeper_problem(keeper: &KeeperStatus, log: &Path) -> Option<Problem> {
                 .as_deref()
                 .unwrap_or("the agent replaces it once it has loaded the cluster state")
         );
-        return Some(problem("keeper_version", message, hint));
+        return Some(problem(ProblemCode::KeeperVersion, message, hint));
     }
     if let (Some(cause), None) = (cause, &keeper.error) {
         let message =
             format!("the keeper works, but runs a different build than this agent; {cause}");
-        return Some(problem("keeper_version", message, hint));
+        return Some(problem(ProblemCode::KeeperVersion, message, hint));
     }
     let message = format!(
         "DNS records and published ports are not being updated: {}",
         keeper.error.as_ref()?
     );
-    Some(problem("keeper", message, &format!("see {}", log.display())))
+    Some(problem(ProblemCode::Keeper, message, &format!("see {}", log.display())))
 }
 
 fn firewall_problems(problems: &mut Vec<Problem>, firewall: &FirewallStatus) {
     for Blocked { table, chain, what, command } in &firewall.blocked {
         let message = format!("chain {chain} of table {table} drops {what}");
-        problems.push(problem("firewall_drops", message, command));
+        problems.push(
+            problem(ProblemCode::FirewallDrops, message, command)
+                .subject(format!("chain/{table}/{chain}")),
+        );
     }
     for Bypassed { table, rule, port } in &firewall.bypassed {
         let message =
             format!("traffic to published port {port} bypasses this rule of table {table}: {rule}");
         let hint = "filter it in a table of your own: nft add table inet overlayd-user, and a \
             chain there of type filter, hook prerouting, priority dstnat - 10";
-        problems.push(problem("firewall_bypassed", message, hint));
+        problems.push(
+            problem(ProblemCode::FirewallBypassed, message, hint).subject(format!("port/{port}")),
+        );
     }
     for failed in &firewall.failed {
-        problems.push(problem("firewall_failed", failed.clone(), "overlayd doctor"));
+        problems.push(problem(ProblemCode::FirewallFailed, failed.clone(), "overlayd doctor"));
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use api::types::Problem;
+use codes::ProblemCode;
 use gossip::{ClusterState, Level, MemberState, Members};
 
 use super::problem::problem;
@@ -44,7 +45,7 @@ pub(super) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
             "overlayd on {} is below the cluster's protocol level {level}, so this host exchanges neither records nor traffic with it",
             abridged(&refused)
         );
-        problems.push(problem("member_outdated", message, UPGRADE_THEM));
+        problems.push(problem(ProblemCode::MemberOutdated, message, UPGRADE_THEM));
     }
     // One that joined later may never publish its facts. It connects, but answers no SWIM probe.
     let never_probed = |id| {
@@ -59,14 +60,14 @@ pub(super) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
             "overlayd on {} is the first release (protocol level 1). It shows as down, and it ignores encryption and policies, so those are refused for now",
             abridged(&first)
         );
-        problems.push(problem("member_outdated", message, UPGRADE_THEM));
+        problems.push(problem(ProblemCode::MemberOutdated, message, UPGRADE_THEM));
     }
     if level > Level::CURRENT {
         let message = format!(
             "the cluster is at protocol level {level}, and this overlayd supports only level {}: other hosts refuse it",
             Level::CURRENT
         );
-        problems.push(problem("upgrade_required", message, UPGRADE_THIS));
+        problems.push(problem(ProblemCode::UpgradeRequired, message, UPGRADE_THIS));
     }
     let suspended = state.networks.values().filter(|network| state.is_suspended(network.id));
     let suspended: Vec<_> = suspended.map(|network| network.settings.name.clone()).collect();
@@ -77,7 +78,7 @@ pub(super) fn problems(state: &ClusterState, members: &Members) -> Vec<Problem> 
             first.record.kind,
             if suspended.is_empty() { "none".into() } else { abridged(&suspended) }
         );
-        problems.push(problem("upgrade_required", message, UPGRADE_THIS));
+        problems.push(problem(ProblemCode::UpgradeRequired, message, UPGRADE_THIS));
     }
     problems
 }

@@ -1,6 +1,7 @@
 //! Consequences of a lost or damaged `local` file.
 
 use api::types::Status;
+use codes::ProblemCode;
 use gossip::{ClusterState, NodeId};
 use requests::names::full_name;
 
@@ -26,6 +27,6 @@ pub(super) fn report(status: &mut Status, agent: &Agent, own: NodeId, state: &Cl
             lost.join(", ")
         );
         let hint = "restart their containers or commands; restarting the agent clears this problem";
-        status.problems.push(problem("endpoints_lost", message, hint));
+        status.problems.push(problem(ProblemCode::EndpointsLost, message, hint));
     }
 }

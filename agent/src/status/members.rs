@@ -1,6 +1,7 @@
 //! Member counts, and problems with other members: unreachable nodes, too few managers and clock skew.
 
 use api::types::{MemberCounts, Problem};
+use codes::ProblemCode;
 use gossip::{ClusterState, MemberState, Members, NodeId};
 
 use super::problem::problem;
@@ -40,7 +41,7 @@ pub(super) fn unreachable_problems(problems: &mut Vec<Problem>, joined: &Joined,
             }
             _ => "overlayd node ls",
         };
-        problems.push(problem("members_down", message, hint));
+        problems.push(problem(ProblemCode::MembersDown, message, hint));
     }
 }
 
@@ -71,7 +72,7 @@ pub(super) fn manager_problems(
         _ => None,
     };
     if let Some((message, hint)) = few {
-        problems.push(problem("few_managers", message, &hint));
+        problems.push(problem(ProblemCode::FewManagers, message, &hint));
     }
 }
 
@@ -93,7 +94,7 @@ pub(super) fn clock_problem(state: &ClusterState, members: &Members) -> Option<P
     let message = format!("{who}: {}", others.join(", "));
     let hint =
         "check timedatectl on these hosts; a token created on one may be rejected by another";
-    (!off.is_empty()).then(|| problem("clocks_differ", message, hint))
+    (!off.is_empty()).then(|| problem(ProblemCode::ClocksDiffer, message, hint))
 }
 
 /// Far more than clocks that are kept by NTP differ, or an answer takes.

@@ -1,6 +1,7 @@
 //! Problems with networks: conflicts, overlaps, egress hosts and parent interfaces.
 
 use api::types::Problem;
+use codes::ProblemCode;
 use desired::local::LocalNode;
 use gossip::{ClusterState, NodeId};
 
@@ -31,7 +32,9 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
         };
         let message = format!("network {name} {left}: egress through {nodes} is unavailable");
         let hint = "if the host is permanently gone, set other egress hosts in the Compose file (x-overlayd: {egress: [HOST, …]}) and run overlayd apply, or recreate the network";
-        problems.push(problem("egress_lost", message, hint));
+        problems.push(
+            problem(ProblemCode::EgressLost, message, hint).subject(format!("network/{name}")),
+        );
     }
     for network in state.networks.values().filter(|network| network.body.is_physical()) {
         let (name, id) = (&network.settings.name, network.id.short());
@@ -41,17 +44,20 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
                 "networks {name} ({id}) and {first} have the same subnet: an address may be in use on both"
             );
             let hint = format!("detach the endpoints on {name}, then run overlayd network rm {id}");
-            problems.push(problem("subnet_shared", message, &hint));
+            problems.push(
+                problem(ProblemCode::SubnetShared, message, &hint)
+                    .subject(format!("network/{name}")),
+            );
         }
         let has_endpoints = state.endpoints.on(network.id).any(|e| e.node == local.id);
         let link = desired::parent(state, network, local).ok().flatten();
         if let Some(link) = link.filter(|link| has_endpoints && !link.up) {
             let parent = &link.parent.name;
             problems.push(problem(
-                "parent_down",
+                ProblemCode::ParentDown,
                 format!("{parent} is down; it is the parent interface of this host's endpoints on network {name}"),
                 &format!("ip link set {parent} up"),
-            ));
+            ).subject(format!("network/{name}")));
         }
     }
     problems
@@ -63,20 +69,23 @@ pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterStat
         let name = &network.settings.name;
         if network.conflict.is_some() {
             problems.push(problem(
-                "network_conflicted",
+                ProblemCode::NetworkConflicted,
                 format!(
                     "another network holds the name {name}; network {} can be used only by its id",
                     network.id.short()
                 ),
                 "overlayd network ls, then overlayd network rm ID",
-            ));
+            ).subject(format!("network/{name}")));
         }
         if network.removing {
-            problems.push(problem(
-                "network_removing",
-                format!("network {name} was removed while endpoints or services were on it"),
-                &format!("overlayd network inspect {}", network.id.short()),
-            ));
+            problems.push(
+                problem(
+                    ProblemCode::NetworkRemoving,
+                    format!("network {name} was removed while endpoints or services were on it"),
+                    &format!("overlayd network inspect {}", network.id.short()),
+                )
+                .subject(format!("network/{name}")),
+            );
         }
     }
 }
@@ -90,5 +99,5 @@ pub(super) fn overlap_problem(overlap: &Overlap) -> Problem {
     let hint = format!(
         "recreate it with another subnet: overlayd network rm {name}, then overlayd network create {name} --subnet …"
     );
-    problem("subnet_overlaps", message, &hint)
+    problem(ProblemCode::SubnetOverlaps, message, &hint).subject(format!("network/{name}"))
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use api::error::{Failure, told};
 use api::types::PlanAnswer;
+use codes::ErrorCode;
 
 use crate::dataplane::reconcile;
 use crate::state::Agent;
@@ -15,11 +16,11 @@ use crate::state::Agent;
 pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
     agent.joined()?;
     let wanted = agent.dataplane.reconcile.known(KNOWN).await.ok_or_else(|| {
-        Failure::unavailable("starting", "the desired state has not been computed yet")
+        Failure::unavailable(ErrorCode::Starting, "the desired state has not been computed yet")
             .hint("try again in a moment")
     })?;
     let plan = reconcile::plan(&agent.dataplane.kernel, &wanted).await;
-    let plan = plan.map_err(|error| Failure::internal("observe", &error))?;
+    let plan = plan.map_err(|error| Failure::internal(ErrorCode::Observe, &error))?;
     let steps = plan.steps.iter().map(|step| told(&step.to_string())).collect();
     Ok(PlanAnswer { steps, failed: Vec::new() })
 }

@@ -1,8 +1,9 @@
 //! The constructor of every [`Problem`] that `overlayd status` reports.
 
 use api::types::Problem;
+use codes::ProblemCode;
 
-/// `code` is stable and meant for programs. `message` says what is wrong, and `hint` what to do about it.
-pub(super) fn problem(code: &str, message: String, hint: &str) -> Problem {
-    Problem { code: code.into(), message, hint: Some(hint.into()) }
+/// `message` says what is wrong, and `hint` what to do about it.
+pub(super) fn problem(code: ProblemCode, message: String, hint: &str) -> Problem {
+    Problem::new(code, message).hint(hint)
 }

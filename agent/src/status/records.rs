@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use api::error::{FORKED_HINT, FULL_HINT, WAITING_HINT};
 use api::types::Problem;
+use codes::ProblemCode;
 use gossip::{ClusterState, OwnLog};
 
 use super::problem::problem;
@@ -18,10 +19,10 @@ pub(super) fn identity_problems(
     let is_asking = *joined.gossip.own_log().borrow() == OwnLog::Asking;
     if is_asking && joined.has_empty_log() {
         let message = "waiting for a peer: the database holds none of this node's records, so nothing is written until another member has sent them";
-        problems.push(problem("waiting_for_peer", message.into(), EMPTY_LOG_HINT));
+        problems.push(problem(ProblemCode::WaitingForPeer, message.into(), EMPTY_LOG_HINT));
     } else if is_asking {
         let message = "waiting for a peer since this host booted: its disk may hold an old copy of the database, so nothing is written until another member has confirmed this node's records";
-        problems.push(problem("waiting_for_peer", message.into(), WAITING_HINT));
+        problems.push(problem(ProblemCode::WaitingForPeer, message.into(), WAITING_HINT));
     }
     for (id, forked) in &state.forked {
         let facts = state.nodes.get(id).and_then(|node| node.facts.as_ref());
@@ -29,14 +30,14 @@ pub(super) fn identity_problems(
         let addresses: BTreeSet<_> = forked.addresses.iter().copied().chain(said).collect();
         let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
         problems.push(problem(
-            "forked",
+            ProblemCode::Forked,
             format!(
                 "two machines are using the identity of {}, or its disk was rolled back: it cannot allocate or hand over addresses; it was seen at {}",
                 state.node_name(*id),
                 addresses.join(" and ")
             ),
             FORKED_HINT,
-        ));
+        ).subject(format!("node/{}", state.node_name(*id))));
     }
 }
 
@@ -47,15 +48,15 @@ pub(super) fn quota_problems(problems: &mut Vec<Problem>, state: &ClusterState) 
         let written = format!("{} records of {} bytes", node.written.records, node.written.bytes);
         problems.push(match node.is_overfull() {
             true => problem(
-                "share_exceeded",
+                ProblemCode::ShareExceeded,
                 format!("{name} has written {written}, which exceeds its quota: further records from it are rejected, and its endpoints are ignored"),
                 &format!("check who controls that machine; overlayd node rm {name} deletes its records"),
-            ),
+            ).subject(format!("node/{name}")),
             false => problem(
-                "share_used",
+                ProblemCode::ShareUsed,
                 format!("{name} has written {written}, which is its full quota: it cannot add more"),
                 FULL_HINT,
-            ),
+            ).subject(format!("node/{name}")),
         });
     }
     for node in requests::plan::at_their_share(state) {
@@ -64,23 +65,29 @@ pub(super) fn quota_problems(problems: &mut Vec<Problem>, state: &ClusterState) 
             state.node_name(node),
             requests::plan::OF_WORKER
         );
-        problems.push(problem("ports_used", message, "overlayd service ls"));
+        problems.push(
+            problem(ProblemCode::PortsUsed, message, "overlayd service ls")
+                .subject(format!("node/{}", state.node_name(node))),
+        );
     }
 }
 
 /// Reports each record that failed validation.
 pub(super) fn rejected_problems(problems: &mut Vec<Problem>, state: &ClusterState) {
     for refused in &state.refused {
-        problems.push(problem(
-            "record_refused",
-            format!(
-                "record {} of kind {} by {} was rejected: {}",
-                refused.version,
-                refused.kind,
-                state.node_name(refused.origin),
-                refused.reason
-            ),
-            "overlayd node ls shows the role and version of each node",
-        ));
+        problems.push(
+            problem(
+                ProblemCode::RecordRefused,
+                format!(
+                    "record {} of kind {} by {} was rejected: {}",
+                    refused.version,
+                    refused.kind,
+                    state.node_name(refused.origin),
+                    refused.reason
+                ),
+                "overlayd node ls shows the role and version of each node",
+            )
+            .subject(format!("node/{}", state.node_name(refused.origin))),
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Single-replica services that have more than one backend, each with its own data.
 
 use api::types::Problem;
+use codes::ProblemCode;
 use desired::Unreachable;
 use gossip::ClusterState;
 use gossip::service::Ineligible;
@@ -43,7 +44,10 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
             ),
         };
         let what = format!("service {name} should have one replica: {what}");
-        problems.push(problem("service_second_replica", what, &hint));
+        problems.push(
+            problem(ProblemCode::ServiceSecondReplica, what, &hint)
+                .subject(format!("service/{name}")),
+        );
     }
     problems
 }

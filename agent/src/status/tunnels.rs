@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use api::types::{Encryption, Problem, Tunnel};
+use codes::ProblemCode;
 use gossip::{ClusterState, MemberState, NodeId};
 use keeper::client;
 
@@ -36,12 +37,18 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
             let message = format!(
                 "{own} and {other} cannot reach each other, although other hosts reach both: if both are behind NAT, neither can initiate the tunnel"
             );
-            problems.push(problem("apart", message, &lead));
+            problems.push(
+                problem(ProblemCode::Apart, message, &lead)
+                    .subject(format!("node/{}", state.node_name(*id))),
+            );
         } else if member.last_heard.is_some() && member.address.is_none() && !all_encrypted {
             let message = format!(
                 "{other} connects from a different address than it advertises: a host behind NAT can use only encrypted networks"
             );
-            problems.push(problem("translated", message, &lead));
+            problems.push(
+                problem(ProblemCode::Translated, message, &lead)
+                    .subject(format!("node/{}", state.node_name(*id))),
+            );
         } else if is_blocked {
             let port = if all_encrypted { genesis.wireguard_port } else { genesis.vxlan_port };
             by_port.entry(port).or_default().push(other);
@@ -52,7 +59,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
             "no traffic passes through the tunnel between {own} and {}, although the agents are up: check that UDP port {port} is open in both directions",
             peers.join(", "),
         );
-        problem("tunnel_blocked", message, &look_at(port))
+        problem(ProblemCode::TunnelBlocked, message, &look_at(port))
     };
     problems.extend(by_port.into_iter().map(closed));
     problems
@@ -68,7 +75,7 @@ pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
             "{name} is flapping: DNS and services on this host use its endpoints again once it has stayed reachable for {} s more",
             left.as_secs() + 1
         );
-        Some(problem("flapping", message, "check the link between the two hosts; the agent's log shows when it was unreachable"))
+        Some(problem(ProblemCode::Flapping, message, "check the link between the two hosts; the agent's log shows when it was unreachable").subject(format!("node/{name}")))
     });
     waiting.collect()
 }
@@ -112,7 +119,10 @@ pub(super) async fn encryption(
             let message = format!(
                 "encrypted networks do not reach {name}, although the host is up: check that UDP port {port} is open in both directions"
             );
-            problems.push(problem("encryption_blocked", message, &look_at(port)));
+            problems.push(
+                problem(ProblemCode::EncryptionBlocked, message, &look_at(port))
+                    .subject(format!("node/{name}")),
+            );
         }
         tunnels.push(Tunnel {
             node: name,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use api::types::WaitRequest;
+use codes::ErrorCode;
 
 use super::convergence;
 use crate::cluster::joined::Joined;
@@ -40,13 +41,13 @@ pub(crate) async fn wait(agent: &Agent, request: &WaitRequest) -> Result<(), Fai
         None => Ok(()),
         // gossip or the agent ended
         Some(_) if in_time => joined.require_running().and(Err(Failure::unavailable(
-            "ending",
+            ErrorCode::Ending,
             "the agent is shutting down",
         )
         .hint("overlayd status"))),
         Some(missing) => {
             let message = format!("timed out after {} s: {missing}", deadline.as_secs());
-            Err(Failure::unavailable("timeout", message).hint("overlayd status"))
+            Err(Failure::unavailable(ErrorCode::Timeout, message).hint("overlayd status"))
         }
     }
 }

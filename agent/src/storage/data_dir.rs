@@ -27,6 +27,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use api::error::Failure;
+use codes::ErrorCode;
 use config::{Advertise, ParseValueError};
 use gossip::net::Identity;
 use gossip::{NodeKey, Passport, SealKey, trust, wire};
@@ -393,7 +394,7 @@ pub(crate) enum DataDirError {
 
 impl From<DataDirError> for Failure {
     fn from(error: DataDirError) -> Self {
-        Self::internal("disk", &error).hint(match error {
+        Self::internal(ErrorCode::Disk, &error).hint(match error {
             DataDirError::Key { .. } | DataDirError::Passport { .. } => {
                 "restart the agent: it repairs damaged files when it starts"
             }

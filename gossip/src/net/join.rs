@@ -19,6 +19,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use codes::ErrorCode;
 use quinn::{RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -123,40 +124,40 @@ pub enum JoinError {
 }
 
 impl JoinError {
-    /// A stable word for the cause.
-    pub fn code(&self) -> &'static str {
+    /// The stable error code.
+    pub fn code(&self) -> ErrorCode {
         match self {
-            Self::Name(_) => "bad_name",
-            Self::Peer(DialError::NotOverlayd { .. }) => "not_overlayd",
-            Self::Peer(DialError::NotInCluster { .. }) => "peer_not_in_cluster",
-            Self::Peer(DialError::Rejected { .. }) => "peer_busy",
-            Self::Peer(DialError::Outdated { .. }) => "upgrade_required",
-            Self::Peer(_) => "peer_unreachable",
+            Self::Name(_) => ErrorCode::BadName,
+            Self::Peer(DialError::NotOverlayd { .. }) => ErrorCode::NotOverlayd,
+            Self::Peer(DialError::NotInCluster { .. }) => ErrorCode::PeerNotInCluster,
+            Self::Peer(DialError::Rejected { .. }) => ErrorCode::PeerBusy,
+            Self::Peer(DialError::Outdated { .. }) => ErrorCode::UpgradeRequired,
+            Self::Peer(_) => ErrorCode::PeerUnreachable,
             Self::OtherCluster { .. } | Self::Offer(OfferError::OtherCluster { .. }) => {
-                "wrong_cluster"
+                ErrorCode::WrongCluster
             }
-            Self::Token(TokenRefusal::OtherCluster) => "wrong_cluster",
+            Self::Token(TokenRefusal::OtherCluster) => ErrorCode::WrongCluster,
             Self::Offer(OfferError::Expired { .. }) | Self::Token(TokenRefusal::Expired) => {
-                "token_expired"
+                ErrorCode::TokenExpired
             }
-            Self::Token(TokenRefusal::UsedUp { .. }) => "token_used_up",
-            Self::Token(TokenRefusal::Unknown) => "unknown_token",
-            Self::Token(TokenRefusal::Revoked) => "token_revoked",
+            Self::Token(TokenRefusal::UsedUp { .. }) => ErrorCode::TokenUsedUp,
+            Self::Token(TokenRefusal::Unknown) => ErrorCode::UnknownToken,
+            Self::Token(TokenRefusal::Revoked) => ErrorCode::TokenRevoked,
             Self::Token(TokenRefusal::Removed) | Self::Approval(ApprovalRefusal::Removed) => {
-                "removed"
+                ErrorCode::Removed
             }
-            Self::Token(_) => "token_refused",
-            Self::Approval(ApprovalRefusal::Rejected) => "rejected",
-            Self::Approval(ApprovalRefusal::TimedOut) => "approval_timed_out",
-            Self::Approval(ApprovalRefusal::TooMany) => "too_many_pending",
-            Self::Approval(_) => "approval_refused",
-            Self::NoManager => "no_manager",
-            Self::Lost(_) => "connection_lost",
+            Self::Token(_) => ErrorCode::TokenRefused,
+            Self::Approval(ApprovalRefusal::Rejected) => ErrorCode::Rejected,
+            Self::Approval(ApprovalRefusal::TimedOut) => ErrorCode::ApprovalTimedOut,
+            Self::Approval(ApprovalRefusal::TooMany) => ErrorCode::TooManyPending,
+            Self::Approval(_) => ErrorCode::ApprovalRefused,
+            Self::NoManager => ErrorCode::NoManager,
+            Self::Lost(_) => ErrorCode::ConnectionLost,
             Self::Offer(_)
             | Self::Exchange(_)
             | Self::OutOfTurn
             | Self::Passport(_)
-            | Self::NotOurs => "peer_misbehaves",
+            | Self::NotOurs => ErrorCode::PeerMisbehaves,
         }
     }
 
@@ -186,26 +187,26 @@ impl JoinError {
     /// What the user may do.
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self.code() {
-            "peer_unreachable" => {
+            ErrorCode::PeerUnreachable => {
                 "check that overlayd is running on the peer, and that its UDP port (7947) is open between the hosts"
             }
-            "not_overlayd" => "check that the address has overlayd's gossip port (7947)",
-            "peer_not_in_cluster" => "run overlayd init or overlayd join on the peer first",
-            "wrong_cluster" => {
+            ErrorCode::NotOverlayd => "check that the address has overlayd's gossip port (7947)",
+            ErrorCode::PeerNotInCluster => "run overlayd init or overlayd join on the peer first",
+            ErrorCode::WrongCluster => {
                 "run overlayd token create on a manager of the peer's cluster, and use that token"
             }
-            "token_expired" => {
+            ErrorCode::TokenExpired => {
                 "run overlayd token create on a manager for a new token; if this token is new, compare the hosts' clocks with date"
             }
-            "unknown_token" | "token_revoked" | "token_used_up" => {
+            ErrorCode::UnknownToken | ErrorCode::TokenRevoked | ErrorCode::TokenUsedUp => {
                 "run overlayd token create on a manager for a new token"
             }
-            "removed" => "run overlayd node leave first, to discard the old identity",
-            "rejected" | "approval_timed_out" | "approval_refused" => {
+            ErrorCode::Removed => "run overlayd node leave first, to discard the old identity",
+            ErrorCode::Rejected | ErrorCode::ApprovalTimedOut | ErrorCode::ApprovalRefused => {
                 "run overlayd join again, then overlayd node approve CODE on a manager"
             }
-            "upgrade_required" => "upgrade overlayd on this host, then join again",
-            "no_manager" => "join through a manager, or wait until one is reachable",
+            ErrorCode::UpgradeRequired => "upgrade overlayd on this host, then join again",
+            ErrorCode::NoManager => "join through a manager, or wait until one is reachable",
             _ => return None,
         })
     }

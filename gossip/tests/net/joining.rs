@@ -189,7 +189,7 @@ async fn peers_that_cannot_admit_report_the_reason() {
     let error =
         a.try_join(&a.bind(), deaf, JoinHow::Approval).await.expect_err("no agent listens there");
     assert!(matches!(error, JoinError::Peer(DialError::Unreachable { .. })), "{error:?}");
-    assert_eq!((error.code(), error.is_final()), ("peer_unreachable", false));
+    assert_eq!((error.code().as_str(), error.is_final()), ("peer_unreachable", false));
 }
 
 #[tokio::test]

@@ -70,5 +70,5 @@ fn watch(effort: &Effort, what: &str, agents: &[Job], took: Duration) -> Result<
 }
 
 /// What an agent logs of a member that is down, if it shares no network with it.
-const DOWN: &str = "out of reach";
+const DOWN: &str = "peer is unreachable";
 const LONG: Duration = Duration::from_secs(180);

@@ -89,7 +89,7 @@ fn site(lab: &Lab) -> Result<()> {
     for words in
         [&["node", "rm", "--force", "h2"][..], &["node", "drain", "h2"], &["node", "inspect", "h2"]]
     {
-        h1.overlayd(words)?.explains(1, &["h2 may be any of", "id"])?;
+        h1.overlayd(words)?.explains(1, &["h2 is ambiguous", "id"])?;
     }
     ensure!(h1.list(&["node", "ls"])?.len() == 3, "one was removed");
     Ok(())

@@ -66,13 +66,16 @@ fn ports(lab: &Lab) -> Result<()> {
     let refused = |line: &str, words: &[&str]| {
         h1.overlayd(&line.split(' ').collect::<Vec<_>>())?.explains(1, words)
     };
-    refused("network create lan -d bridge", &["needs the bridge", "-o parent=br0", "without -d"])?;
+    refused(
+        "network create lan -d bridge",
+        &["an existing bridge", "-o parent=br0", "without -d"],
+    )?;
     create(lab)?;
     h3.overlayd(&["run", "--network", "lan", "--", "true"])?
         .explains(125, &["h3 has no interface br0"])?;
     h3.namespace().ip(&["link", "add", "br0", "type", "veth", "peer", "name", "other"])?;
     h3.overlayd(&["run", "--network", "lan", "--", "true"])?
-        .explains(125, &["br0 is no bridge", "-d macvlan"])?;
+        .explains(125, &["br0 is not a bridge", "-d macvlan"])?;
 
     let before = (identity(h1)?, identity(h2)?);
     let web = h1.run("lan", "web", SERVER)?;

@@ -37,7 +37,7 @@ fn names(lab: &Lab) -> Result<()> {
     })?;
     ensure!(boxes[0].resolve("db", 4)? == [old.v4()], "the name stays");
     h3.overlayd(&["run", "--network", "app", "--name", "db", "--", "true"])?
-        .explains(125, &["app has an endpoint db on h2 already"])?;
+        .explains(125, &["app already has an endpoint db on h2"])?;
     h2.start_agent(&[])?;
     lab.all_alive()?;
 
@@ -100,7 +100,8 @@ fn addresses(lab: &Lab) -> Result<()> {
     h1.overlayd(&["node", "rm", "h3", "--force"])?.ok()?;
     eventually("host 1 waits for host 2", SOON, || {
         let status = h1.overlayd(&["ipam", "status"])?.ok()?;
-        let wanted = "h3 was removed from the cluster: it is taken back once h2 is there again";
+        let wanted =
+            "h3 was removed from the cluster: its ranges are reclaimed once h2 is reachable again";
         ensure!(status.contains(wanted), "{status}");
         Ok(())
     })?;
@@ -139,7 +140,7 @@ networks: {app: {external: true}}";
         ensure!(notes.eq(wanted.iter().copied()), "{status}");
         Ok(())
     };
-    let kept = "h2 was removed from the cluster: the virtual addresses that it gave are taken back when their services are removed";
+    let kept = "h2 was removed from the cluster: the virtual addresses that it allocated are reclaimed when their services are removed";
     eventually("only that address is left of them", SOON, || says(&[kept]))?;
     let _backend = h3.run_with("app", "one", &["--service", "web"], crate::names::SERVER)?;
     let client = h3.run("app", "client", &["sleep", "300"])?;
@@ -166,7 +167,7 @@ fn ephemeral(lab: &Lab) -> Result<()> {
     lab.cut(&[3], &[1, 2])?;
     eventually("host 3 has gone by itself", SOON, || {
         let status = h3.overlayd(&["status"])?.ok()?;
-        ensure!(status.contains("no manager had answered for 10 s"), "{status}");
+        ensure!(status.contains("no manager responded for 10 s"), "{status}");
         ensure!(web.exec(&["ip", "link", "show", "eth0"]).is_err(), "its endpoint is still there");
         Ok(())
     })?;

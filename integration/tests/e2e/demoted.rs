@@ -21,7 +21,7 @@ fn goes_on(lab: &Lab) -> Result<()> {
     lab.converged()?;
 
     h3.overlayd(&["node", "demote", "h2"])?.explains(1, &["a worker may not", "h1, h2"])?;
-    h1.overlayd(&["node", "demote", "h3"])?.explains(1, &["h3 is a worker already"])?;
+    h1.overlayd(&["node", "demote", "h3"])?.explains(1, &["h3 is already a worker"])?;
     h1.overlayd(&["node", "demote", "h1"])?.explains(1, &["itself", "another manager: h2"])?;
     let demoted = h1.overlayd(&["node", "demote", "h2"])?.ok()?;
     ensure!(demoted == "h2 is a worker now.\n", "{demoted}");
@@ -71,14 +71,14 @@ fn learns_it(lab: &Lab) -> Result<()> {
             let networks = host.list(&["network", "ls"])?;
             ensure!(networks.len() == 1 && networks[0]["name"] == "before", "{networks:?}");
             let status = host.overlayd(&["status"])?.ok()?;
-            ensure!(status.contains("by h2 does not count: written by a demoted"), "{status}");
+            ensure!(status.contains("by h2 was rejected: written by a demoted"), "{status}");
             Ok(())
         })?;
     }
     eventually("whom it let in is told why it is out", SOON, || {
         let status = h3.json(&["status"])?;
         ensure!(status["phase"] == "removed", "{status}");
-        let why = "by h1, who had made a worker of h2 before that let it in";
+        let why = "by h1, which demoted h2 before h2 admitted this node";
         ensure!(status["problems"].to_string().contains(why), "{status}");
         Ok(())
     })

@@ -228,7 +228,7 @@ fn agent_dead_and_back(lab: &Lab) -> Result<()> {
     ensure!(one.docker(&curl)? == "hello from h2");
     let begun = Instant::now();
     let refusal = one.refusal(&["run", "--rm", "--network", "app", "image", "true"])?;
-    ensure!(refusal.contains("agent does not run"), "{refusal}");
+    ensure!(refusal.contains("agent is not running"), "{refusal}");
     one.docker(&["rm", "--force", "goes"])?;
     ensure!(begun.elapsed() < Duration::from_secs(10), "took {:?}", begun.elapsed());
 
@@ -273,7 +273,7 @@ fn daemon_restart(lab: &Lab) -> Result<()> {
     fs::write(one.at("daemon.json"), r#"{"live-restore": true}"#)?;
     one.daemon()?;
     let dead = one.docker(&["inspect", "-f", "{{.State.Status}} {{.State.Error}}", "web"])?;
-    ensure!(dead.starts_with("exited") && dead.contains("agent does not run"), "{dead}");
+    ensure!(dead.starts_with("exited") && dead.contains("agent is not running"), "{dead}");
     host.start_agent(&[])?;
     serves()?;
 

@@ -169,7 +169,7 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
         host.overlayd(&["verify"])?.ok().context("after the network was taken away")
     })?;
     ensure!(
-        !host.agent_log()?.contains("is left alone"),
+        !host.agent_log()?.contains("is in backoff"),
         "ways by an interface that went are missed"
     );
     Ok(())

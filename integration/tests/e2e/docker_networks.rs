@@ -18,8 +18,8 @@ fn made_in_docker(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     for (words, why) in [
         (&["network", "create", "-d", "overlayd", "shop"][..], "--ipam-driver overlayd NAME"),
-        (&[&create[..], &["-o", "encrypted=no", "shop"]].concat(), "neither true nor false"),
-        (&[&create[..], &["-o", "secret", "shop"]].concat(), "no option secret"),
+        (&[&create[..], &["-o", "encrypted=no", "shop"]].concat(), "must be true or false"),
+        (&[&create[..], &["-o", "secret", "shop"]].concat(), "unknown option secret"),
     ] {
         let refusal = one.refusal(words)?;
         ensure!(refusal.contains(why), "{words:?}: {refusal}");

@@ -61,9 +61,10 @@ fn nothing_shows(lab: &Lab) -> Result<()> {
     })?;
 
     let doctor = h1.overlayd(&["doctor"])?.to_string();
-    for found in
-        ["ok   encryption: WireGuard", "ok   cleartext: a frame of theirs in clear was refused"]
-    {
+    for found in [
+        "ok   encryption: WireGuard",
+        "ok   cleartext: unencrypted frames of encrypted networks are blocked",
+    ] {
         ensure!(doctor.contains(found), "{doctor}");
     }
 
@@ -183,14 +184,14 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
     ensure!(c.ping(d.v4()).is_err(), "the translators let strangers in");
     eventually("status says so", Duration::from_secs(60), || {
         let status = h3.overlayd(&["status"])?.ok()?;
-        ensure!(
-            status.contains("no packet comes through between h3 (10.77.3.2) and h4"),
-            "{status}"
-        );
+        ensure!(status.contains("h3 (10.77.3.2) and h4"), "{status}");
         Ok(())
     })?;
     let status = h1.overlayd(&["status"])?.ok()?;
-    ensure!(!status.contains("comes through") && !status.contains("translator"), "{status}");
+    ensure!(
+        !status.contains("passes through the tunnel") && !status.contains("behind NAT"),
+        "{status}"
+    );
     // A plain network takes an address at which anybody can speak to a host.
     h1.overlayd(&["network", "create", "open"])?.ok()?;
     knows(h3, "open")?;
@@ -198,7 +199,7 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
     let _y = h3.run("open", "y", &["sleep", "600"])?;
     eventually("status says what it takes", Duration::from_secs(20), || {
         let status = h1.overlayd(&["status"])?.ok()?;
-        let translated = "h3 (10.77.3.2) speaks from another address than that";
+        let translated = "h3 (10.77.3.2) connects from a different address than it advertises";
         ensure!(status.contains(translated), "{status}");
         Ok(())
     })?;
@@ -232,7 +233,7 @@ fn public_address(lab: &Lab) -> Result<()> {
         all_talk(network, &all.each_ref())?;
     }
     let status = h3.overlayd(&["status"])?.ok()?;
-    ensure!(status.contains("others are to reach this host at 192.0.2.3"), "{status}");
+    ensure!(status.contains("this host advertises 192.0.2.3"), "{status}");
     Ok(())
 }
 
@@ -285,7 +286,7 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
         let up = format!("WireGuard in {backend}, 1 of 1 tunnel up");
         ensure!(status.contains(&up), "{status}");
         let doctor = host.overlayd(&["doctor"])?.to_string();
-        let refused = "ok   cleartext: a frame of theirs in clear was refused";
+        let refused = "ok   cleartext: unencrypted frames of encrypted networks are blocked";
         ensure!(doctor.contains(refused), "{doctor}");
         rotate(&[host], &a, &b, ["0.1", "100"])?;
     }
@@ -348,7 +349,7 @@ fn no_tunnel(lab: &Lab) -> Result<()> {
     // What was said is not changed by a file that says otherwise.
     let stack = "name: shop\nnetworks: {app: {name: app, driver_opts: {encrypted: \"false\"}}}\n";
     fs::write(h1.home().join("shop.yaml"), stack)?;
-    h1.overlayd(&["apply", "-f", "shop.yaml"])?.explains(1, &["network app exists already"])?;
+    h1.overlayd(&["apply", "-f", "shop.yaml"])?.explains(1, &["network app already exists"])?;
 
     // Between the hosts a firewall lets nothing through that belongs to tunnels.
     let there = h2.run("app", "there", &["sleep", "600"])?;
@@ -357,7 +358,7 @@ fn no_tunnel(lab: &Lab) -> Result<()> {
     h2.exec(&["nft", rule])?;
     eventually("status says what is closed", Duration::from_secs(60), || {
         h1.overlayd(&["status"])?.ok().and_then(|status| {
-            ensure!(status.contains("is UDP port 7949 open between them"), "{status}");
+            ensure!(status.contains("check that UDP port 7949 is open"), "{status}");
             Ok(())
         })
     })

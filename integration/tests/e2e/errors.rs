@@ -176,7 +176,7 @@ fn a_second_agent(lab: &Lab) -> Result<()> {
     let mut doctor = host.command(binary()?);
     doctor.arg("doctor").env_remove("OVERLAYD_SOCKET").env_remove("OVERLAYD_RUN_DIR");
     let found = finish(host.spawn_command(doctor)?)?.ok()?;
-    ensure!(found.contains("agent: it answers"), "{found}");
+    ensure!(found.contains("agent: running"), "{found}");
     host.traces()?.same_as(&before)
 }
 

@@ -134,7 +134,7 @@ fn stays(lab: &Lab) -> Result<()> {
 
     drop(first);
     let to_h1 = h1.overlayd(&["service", "move", SERVICE, h1.name()])?;
-    to_h1.explains(1, &["nothing on", "can serve"])?;
+    to_h1.explains(1, &["has no usable backend on"])?;
     h1.overlayd(&["service", "move", SERVICE, h3.name()])?.ok()?;
     answers("second", &[])?;
     eventually("all know where it is", PATIENCE, || {

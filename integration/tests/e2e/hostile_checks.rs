@@ -122,7 +122,7 @@ fn confined(lab: &Lab) -> Result<()> {
     let pid = docker.docker(&["inspect", "--format", "{{.State.Pid}}", "late"])?;
     host.overlayd(&["attach", "--network", "app", "--name", "late", "--pid", &pid])?.ok()?;
     apply(host, &service("late", "late", "echo x >> /w/tries; sleep 500 & sleep 500"))?;
-    backend(host, "late_late", "unhealthy", "not done within 1 s")?;
+    backend(host, "late_late", "unhealthy", "timed out after 1 s")?;
     eventually("it was tried again, and at most one try is left", PATIENCE, || {
         let tries = docker.docker(&["exec", "late", "busybox", "cat", "/w/tries"])?;
         let left = docker.docker(&["top", "late"])?.matches("sleep 500").count();

@@ -36,7 +36,7 @@ fn lets_in_after_its_removal(lab: &Lab) -> Result<()> {
         })?;
     }
     let said = h3.json(&["status"])?["problems"].to_string();
-    ensure!(said.contains("by h1, with h2, which had let it in"), "{said}");
+    ensure!(said.contains("by h1, together with h2, which had admitted it"), "{said}");
     ensure!(said.contains("overlayd node leave"), "{said}");
     let members = h1.list(&["node", "ls"])?;
     ensure!(members.len() == 1, "{members:?}");

@@ -67,7 +67,7 @@ fn no_name(lab: &Lab) -> Result<()> {
         run(&["--name", "db"])?.explains(125, &["db on h1 already"])
     })?;
     for flag in ["--alias", "--name"] {
-        run(&[flag, "github.com"])?.explains(125, &["with a dot, as github.com", "h1"])?;
+        run(&[flag, "github.com"])?.explains(125, &["contain a dot, such as github.com", "h1"])?;
     }
     let flags = ["--service", "web", "--alias", "db", "--alias", "shop", "--alias", "web"];
     let thief = h3.run_with("app", "thief", &flags, SERVER)?;
@@ -103,7 +103,7 @@ fn no_name(lab: &Lab) -> Result<()> {
     h1.overlayd(&["cluster", "set", "workers-may=services"])?.ok()?;
     eventually("host 3 may", PATIENCE, || {
         h3.overlayd(&["apply", "-f", &theft])?
-            .explains(1, &["the name db is that of endpoint db on h1"])
+            .explains(1, &["the name db is already used by endpoint db on h1"])
     })?;
     apply(h3, &THEFT.replace("  db:", "  mine:"))?;
     eventually("his own service is his", PATIENCE, || {
@@ -125,10 +125,10 @@ fn a_setting(lab: &Lab) -> Result<()> {
         })?;
     }
     h3.overlayd(&["network", "create", "a"])?.ok()?;
-    let more = ["may have: 1", "on h1 or h2: overlayd network create b"];
+    let more = ["quota for workers: 1", "on h1 or h2: overlayd network create b"];
     h3.overlayd(&["network", "create", "b"])?.explains(1, &more)?;
     let two = write(h3, "name: x\nnetworks: {b: {}}\nservices: {}\n")?;
-    h3.overlayd(&["apply", "-f", &two])?.explains(1, &["may have: 1"])?;
+    h3.overlayd(&["apply", "-f", &two])?.explains(1, &["quota for workers: 1"])?;
     h3.overlayd(&["network", "rm", "a"])?.ok()?;
     h3.overlayd(&["network", "create", "b"])?.ok()?;
     // A manager may have any number.

@@ -68,7 +68,8 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
         starts_as_ever(host, "good")?;
         eventually("status says what is wrong", Duration::from_secs(10), || {
             let status = host.overlayd(&["status"])?.ok()?;
-            let told = |line: &str| line.contains("evil") && line.contains("more than are looked");
+            let told =
+                |line: &str| line.contains("evil") && line.contains("too many entries to read");
             ensure!(status.lines().any(told), "{}", status.chars().take(2_000).collect::<String>());
             Ok(())
         })?;
@@ -95,7 +96,7 @@ fn an_odd_file(lab: &Lab) -> Result<()> {
     let odd = [at("fifo"), at("loop"), "/".into(), "/dev/null".into(), "/proc/self/ns/mnt".into()];
     for path in odd {
         host.overlayd(&["attach", "--network", "app", "--netns", &path])?
-            .explains(1, &[&path, "is no network namespace"])?;
+            .explains(1, &[&path, "is not a network namespace"])?;
     }
     starts_as_ever(host, "good")
 }

@@ -195,7 +195,7 @@ fn wrong_clock(lab: &Lab) -> Result<()> {
         command.arg(agent.get_program()).args(agent.get_args());
         command
     })?;
-    for (host, named) in [(h1, "that of h2 is 1"), (h2, "this host's clock seems wrong")] {
+    for (host, named) in [(h1, "h2 is 1"), (h2, "this host's clock seems wrong")] {
         eventually(&format!("{} names it", host.name()), SOON, || {
             let status = host.overlayd(&["status"])?.ok()?;
             ensure!(status.contains(named) && status.contains("timedatectl"), "{status}");
@@ -242,7 +242,7 @@ fn blocked_tunnel(lab: &Lab) -> Result<()> {
         h2.exec(&["nft", "delete table inet site"])?;
         lab.all_alive()?;
     }
-    says("h2 was out of reach again and again")
+    says("h2 is flapping")
 }
 
 const SOON: Duration = Duration::from_secs(30);

@@ -55,7 +55,7 @@ fn up_and_back(lab: &Lab) -> Result<()> {
     probes.advance()?;
     accepts_changes(h1, &a, "after-upgrade")?;
     let log = fs::read_to_string(h1.run_dir().join("keeper.log"))?;
-    let drain = log.split_once("draining").and_then(|(_, rest)| rest.split_once("keeper serves"));
+    let drain = log.split_once("draining").and_then(|(_, rest)| rest.split_once("keeper is ready"));
     let has_agent = drain.is_some_and(|(during, _)| during.contains("role=Agent"));
     ensure!(has_agent, "the successor accepted no changes while the old keeper drained: {log}");
 

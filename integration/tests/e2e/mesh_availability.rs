@@ -164,7 +164,7 @@ fn a_backend_without_agent(lab: &Lab) -> Result<()> {
     eventually("host 1 knows that it has ended", PATIENCE, || {
         let backends = h1.list(&["service", "ps", "shop_echo"])?;
         let third = backends.iter().find(|b| b["name"] == "h3").context("h3 is not listed")?;
-        let wanted = "it has ended, and its node's agent is dead";
+        let wanted = "it has exited, and its node's agent is down";
         ensure!(third["reason"] == wanted, "{third}");
         Ok(())
     })?;

@@ -30,7 +30,7 @@ fn read(lab: &Lab) -> Result<()> {
     let shop = Shop::open(lab)?;
     eventually("status says that the port is taken", SOON, || {
         let status = h1.overlayd(&["status"])?.to_string();
-        ensure!(status.contains("metrics are not served") && status.contains("in use"), "{status}");
+        ensure!(status.contains("cannot serve metrics") && status.contains("in use"), "{status}");
         Ok(())
     })?;
     drop(taken);
@@ -102,11 +102,11 @@ fn hanging(lab: &Lab) -> Result<()> {
     let late = host.spawn(&["run", "--network", "app", "--", "true"])?;
     eventually("status says that it hangs", SOON, || {
         let status = host.overlayd(&["status"])?.to_string();
-        ensure!(status.contains("pass_hangs: the kernel"), "{status}");
+        ensure!(status.contains("pass_hangs: a reconcile pass"), "{status}");
         ensure!(status.contains("data plane     out of sync"), "{status}");
         Ok(())
     })?;
-    late.wait(SOON)?.explains(125, &["does not come to stand", "overlayd status"])?;
+    late.wait(SOON)?.explains(125, &["was not ready after 10 s", "overlayd status"])?;
     drop(slow);
     eventually("it goes on", SOON, || {
         host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;

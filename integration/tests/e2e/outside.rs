@@ -35,7 +35,7 @@ fn leads_outside(lab: &Lab) -> Result<()> {
     apply(&format!("['{}:8000', '{name}:8000']", lab.router()), alias)?.ok()?;
     for called in ["db", "store"] {
         let allow = ["policy", "allow", "--network", "shop_default", "client", called];
-        h1.overlayd(&allow)?.explains(1, &["shop_db leads outside the cluster"])?;
+        h1.overlayd(&allow)?.explains(1, &["shop_db has external backends"])?;
     }
 
     let client = h3.run("shop_default", "client", &["sleep", "600"])?;

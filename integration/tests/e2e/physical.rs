@@ -43,7 +43,7 @@ fn macvlan(lab: &Lab) -> Result<()> {
     // A machine that nobody knows of has an address of the range.
     lab.fabric().ip(&["addr", "add", "192.0.2.65/24", "dev", "br0"])?;
     let own = ["run", "--network", "lan", "--ip", "192.0.2.65", "--", "true"];
-    h1.overlayd(&own)?.explains(125, &["in use", "a machine there has it"])?;
+    h1.overlayd(&own)?.explains(125, &["in use", "by the machine with MAC address"])?;
     let first = ["run", "--network", "lan", "--", "ip", "-4", "-br", "addr", "show", "eth0"];
     let first = h1.overlayd(&first)?.ok()?;
     ensure!(first.contains("192.0.2.66/24"), "the next one: {first}");
@@ -169,15 +169,15 @@ fn errors(lab: &Lab) -> Result<()> {
         host.overlayd(&line)?.explains(if line[0] == "run" { 125 } else { 1 }, words)
     };
     let lan = "network create lan -d macvlan";
-    refused(h1, lan, &["needs the interface", "-o parent=eth0"])?;
-    refused(h1, &format!("{lan} -o parent=eth0"), &["say which", "--subnet 192.0.2.0/24"])?;
+    refused(h1, lan, &["needs a parent interface", "-o parent=eth0"])?;
+    refused(h1, &format!("{lan} -o parent=eth0"), &["needs the subnet", "--subnet 192.0.2.0/24"])?;
     let net = "-o parent=eth0 --subnet 192.0.2.0/24";
     refused(h1, &format!("{lan} {net} --encrypted=true"), &["cannot be encrypted"])?;
     refused(h1, &format!("{lan} {net} -o macvlan_mode=l2"), &["no mode", "bridge"])?;
     refused(h1, &format!("{lan} {net} --ip-range 192.0.3.0/24"), &["not in 192.0.2.0/24"])?;
-    refused(h1, "network create lan -d weave", &["no driver", "overlay"])?;
+    refused(h1, "network create lan -d weave", &["unknown driver", "overlay"])?;
     refused(h3, &format!("{lan} {net}"), &["workers may not", "manager"])?;
-    refused(h1, "network create host", &["no network can be called host", "Docker"])?;
+    refused(h1, "network create host", &["the network name host is reserved", "Docker"])?;
 
     h1.overlayd(&[
         "network",
@@ -194,10 +194,10 @@ fn errors(lab: &Lab) -> Result<()> {
     refused(h1, "run --network lan -- true", &["h1 has no interface for network lan", "inspect"])?;
     refused(h2, "run --network lan -- true", &["h2 has no interface eth7"])?;
     create_again(h1)?;
-    refused(h1, "run --network other -p 80 -- true", &["no ports are published", "own address"])?;
-    refused(h1, "run --network other --ip 192.0.2.7 -- true", &["that of printer"])?;
-    refused(h1, "run --network other --ip 192.0.2.3 -- true", &["that of a host"])?;
-    refused(h1, "policy isolate other", &["no hold", "overlay network"])?;
+    refused(h1, "run --network other -p 80 -- true", &["cannot publish ports", "own address"])?;
+    refused(h1, "run --network other --ip 192.0.2.7 -- true", &["reserved for printer"])?;
+    refused(h1, "run --network other --ip 192.0.2.3 -- true", &["the address of a host"])?;
+    refused(h1, "policy isolate other", &["cannot be enforced", "overlay network"])?;
     let free = h1.overlayd(&[
         "run",
         "--network",
@@ -215,7 +215,7 @@ fn errors(lab: &Lab) -> Result<()> {
     // Passthru would take the interface from a host that is reached by it.
     let passthru = "network create own -d macvlan -o parent=eth0 -o macvlan_mode=passthru --subnet 10.8.0.0/24";
     h1.overlayd(&passthru.split(' ').collect::<Vec<_>>())?.ok()?;
-    refused(h1, "run --network own -- true", &["would take eth0 from the host"])?;
+    refused(h1, "run --network own -- true", &["would take over eth0"])?;
     in_sync(h1)
 }
 
@@ -238,7 +238,7 @@ fn ranges(lab: &Lab) -> Result<()> {
     h1.overlayd(&["apply", "-f", "own.yaml", "-p", "own", "--dry-run"])?.ok()?;
     file("")?;
     let again = file("")?;
-    ensure!(again.contains("as it should be") || !again.contains("lan"), "{again}");
+    ensure!(again.contains("matches the desired state") || !again.contains("lan"), "{again}");
     let changed = file("h7: eth7")?;
     ensure!(changed.contains("parent on h7"), "{changed}");
     let mut taken = Vec::new();

@@ -41,7 +41,7 @@ fn only_who_may(lab: &Lab) -> Result<()> {
 
         let to = ["--network", network];
         let said = h2.overlayd(&[&["policy", "allow", "web", "db:80"][..], &to].concat())?.ok()?;
-        ensure!(said.contains("web reaches db at 80/tcp"), "{said}");
+        ensure!(said.contains("Allowed web to reach db on 80/tcp"), "{said}");
         for client in [&cron, &beside] {
             refused(client, "db")?;
         }
@@ -53,7 +53,7 @@ fn only_who_may(lab: &Lab) -> Result<()> {
         let test =
             |from, port| h3.overlayd(&[&["policy", "test", from, "db", port][..], &to].concat());
         let verdict = test("web", "80")?.ok()?;
-        ensure!(verdict.starts_with("allowed: web reaches db at 80/tcp: policy "), "{verdict}");
+        ensure!(verdict.starts_with("allowed: web can reach db on 80/tcp: policy "), "{verdict}");
         ensure!(test("web", "81")?.code == 1 && test("cron", "80")?.code == 1);
         let flows = h1.json(&["policy", "refused"])?;
         let known = |from: &str| {
@@ -98,7 +98,7 @@ fn errors(lab: &Lab) -> Result<()> {
     for (words, why) in [
         (&["allow", "twin", "nowhere:80"][..], &["called nowhere", "--network"][..]),
         (&["allow", "twin", "twin"], &["open", "sealed", "--network"]),
-        (&["allow", "twin", "twin:0", "--network", "open"], &["is no port"]),
+        (&["allow", "twin", "twin:0", "--network", "open"], &["invalid port"]),
         (&["allow", "twin", "twin:1-999", "--network", "open"], &["at most 256 ports"]),
         (&["allow", "a b", "twin", "--network", "open"], &["neither a name"]),
         (&["allow", "a", "b", "--network", "none"], &["no network none"]),

@@ -43,7 +43,7 @@ fn refused(lab: &Lab) -> Result<()> {
     lab.host(3).kill_agent()?;
     let more = stack(h1, "8090:80")?;
     let done = h1.overlayd(&["apply", "-f", &more])?;
-    ensure!(done.code == 0 && done.to_string().contains("no answer from h3"), "{done}");
+    ensure!(done.code == 0 && done.to_string().contains("no response from h3"), "{done}");
     Ok(())
 }
 

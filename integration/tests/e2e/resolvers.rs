@@ -115,7 +115,7 @@ fn without_ipv6(lab: &Lab) -> Result<()> {
     })?;
     lab.converged()?;
     let status = host.overlayd(&["status"])?.ok()?;
-    ensure!(status.contains("IPv6 is switched off on this host"), "{status}");
+    ensure!(status.contains("IPv6 is disabled on this host"), "{status}");
     ensure!(!status.contains("problems:"), "{status}");
     Ok(())
 }

@@ -70,11 +70,14 @@ fn by_an_endpoint(lab: &Lab) -> Result<()> {
     vpn.exec(&["ip", "addr", "add", "198.18.0.1/32", "dev", "lo"])?;
     reaches(&far, "198.18.0.1")?;
     for (words, why) in [
-        ("network create x --route 0.0.0.0/0=vpn", "no endpoint can lead"),
-        ("network create x --subnet 10.9.0.0/24 --route 10.9.0.0/16=vpn", "not beyond the network"),
-        ("network create x --route 192.0.2.0/24=vpn", "is there"),
+        ("network create x --route 0.0.0.0/0=vpn", "cannot route"),
+        (
+            "network create x --subnet 10.9.0.0/24 --route 10.9.0.0/16=vpn",
+            "overlaps the network's own subnet",
+        ),
+        ("network create x --route 192.0.2.0/24=vpn", "has an address in that range"),
         ("network create x --route 10.128.0.0/9=vpn", "overlaps"),
-        ("policy isolate app", "routes by endpoints"),
+        ("policy isolate app", "routes through endpoints"),
     ] {
         h1.overlayd(&words.split(' ').collect::<Vec<_>>())?.explains(1, &[why])?;
     }
@@ -179,7 +182,7 @@ fn egress(lab: &Lab) -> Result<()> {
     in_sync(h1)?;
     eventually("it is said why", 2 * SOON, || {
         let problems = h1.json(&["status"])?["problems"].to_string();
-        ensure!(problems.contains("network two leaves by another host"), "{problems}");
+        ensure!(problems.contains("network two uses a fallback egress host"), "{problems}");
         Ok(())
     })?;
     lab.heal()?;
@@ -188,8 +191,7 @@ fn egress(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    h3.overlayd(&["network", "create", "mine", "--egress", "h1"])?
-        .explains(1, &["its own address"])?;
+    h3.overlayd(&["network", "create", "mine", "--egress", "h1"])?.explains(1, &["only itself"])?;
     h1.overlayd(&["network", "create", "x", "--egress", "h9"])?.explains(1, &["h9"])
 }
 

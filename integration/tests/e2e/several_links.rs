@@ -44,7 +44,7 @@ fn best(lab: &Lab) -> Result<()> {
         host.start_agent(&[])?;
     }
     let both = format!("10.99.0.1,{},2001:db8::9", h1.address());
-    h1.overlayd(&["init", "--advertise", &both])?.explains(1, &["both IP versions"])?;
+    h1.overlayd(&["init", "--advertise", &both])?.explains(1, &["mix IPv4 and IPv6"])?;
     let init = h1.json(&["init", "--advertise", &format!("10.99.0.1,{}", h1.address())])?;
     let token = init["manager_token"].as_str().context("a token")?;
     h2.overlayd(&["join", "10.99.0.1", "--token", token, "--advertise", "eth1,eth0"])?.ok()?;

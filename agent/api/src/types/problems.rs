@@ -17,7 +17,7 @@ pub struct Problem {
     /// (advice). Older agents omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<String>,
-    /// The affected node, network, service or other object. It is absent if there is no single one, and older agents omit it.
+    /// The affected object, such as `node/h2` or `network/app`. It is absent if there is no single one, and older agents omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
     /// When the agent first saw the problem, in Unix milliseconds. Older agents omit it.

@@ -421,13 +421,13 @@ mod tests {
         let blocked = Blocked {
             table: "ip filter (iptables-legacy)".into(),
             chain: "FORWARD".into(),
-            what: "what networks send out".into(),
+            what: "outbound traffic from networks".into(),
             command: "iptables-legacy -I FORWARD -i ov-+ -j ACCEPT".into(),
         };
         let check = drops(&[blocked]);
         assert_eq!(
             check.text,
-            "FORWARD of ip filter (iptables-legacy) drops what networks send out"
+            "FORWARD of ip filter (iptables-legacy) drops outbound traffic from networks"
         );
         assert!(check.hint.is_some_and(|hint| hint.contains("-I FORWARD -i ov-+")));
         assert_eq!(drops(&[]).outcome, Outcome::Good);

@@ -1,5 +1,7 @@
 //! `overlayd status`, `wait` and `events`: this node's view of the cluster.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use api::client::Client;
 use api::types::{Convergence, DataPlane, Encryption, Event, HostNames, Status, WaitRequest};
 
@@ -145,6 +147,12 @@ fn render(status: &Status) -> String {
         text.push_str("\nproblems:\n");
         for problem in &status.problems {
             text.push_str(&format!("  {}: {}\n", problem.code, problem.message));
+            if let Some((severity, since)) = problem.severity.as_ref().zip(problem.since) {
+                let since = humantime::format_rfc3339_seconds(
+                    UNIX_EPOCH + Duration::from_millis(since.min(YEAR_9999_MS)),
+                );
+                text.push_str(&format!("    {severity} since {since}\n"));
+            }
             if let Some(hint) = &problem.hint {
                 text.push_str(&format!("    try: {hint}\n"));
             }
@@ -152,6 +160,9 @@ fn render(status: &Status) -> String {
     }
     text
 }
+
+/// The latest time that RFC 3339 can express.
+const YEAR_9999_MS: u64 = 253_402_300_799_000;
 
 fn records(convergence: &Convergence) -> String {
     let Convergence { equal, differing, unreachable } = convergence;

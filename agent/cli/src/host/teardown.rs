@@ -16,7 +16,7 @@ use config::{Config, Flags};
 use keeper::FileId;
 use overlay::NetnsKey;
 use overlay::kernel::Kernel;
-use plugins::owed::Owed;
+use plugins::Owed;
 use sandbox::ENDPOINT_VARIABLE;
 
 use super::processes;

@@ -10,7 +10,7 @@ use api::error::Failure;
 use api::text::millis;
 use api::types::{AttachRequest, DrainEndpointRequest, Endpoint, PortRequest, Service};
 use clap::Subcommand;
-use keeper::process::Process;
+use keeper::process::{Process, ProcessExt};
 use plugins::attach_under_some_name;
 use stack::parse_port;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::client::Client;
 use api::error::{Failure, report};
 use api::types::AttachRequest;
+use codes::ErrorCode;
 use tokio::time::{sleep, timeout};
 
 use super::endpoint::EndpointArgs;
@@ -67,7 +68,7 @@ async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {
     let lookup = async {
         loop {
             match client.network(name).await {
-                Err(error) if error.code() == Some("starting") => sleep(LOOKUP_RETRY).await,
+                Err(error) if error.has_code(ErrorCode::Starting) => sleep(LOOKUP_RETRY).await,
                 answer => return answer,
             }
         }
@@ -78,7 +79,7 @@ async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {
         HOST => ("the host's own network", "run the command without overlayd"),
         _ => ("no network", "unshare --net CMD"),
     };
-    Err(Failure::bad_request("ambiguous", format!("--network {name} is ambiguous"))
+    Err(Failure::bad_request(ErrorCode::Ambiguous, format!("--network {name} is ambiguous"))
         .because_of(format!("it means {mode}, and the cluster also has a network named {name}"))
         .hint(format!(
             "for the cluster's network: overlayd run --network {id}; for {mode}: {instead}"

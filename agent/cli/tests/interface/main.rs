@@ -3,12 +3,13 @@
 //! A line that is missing from the code is a breaking change, and so is a new required field or flag. Any other new line fails the test
 //! until it is added to the snapshot with [`APPEND`]. That command never removes or changes a line.
 //!
-//! The same model of the source generates the API reference ([`openapi`]) and checks how codes are used ([`catalogue`]).
+//! The same model of the source generates the references of the API ([`openapi`]) and the [`metrics`], and checks how codes are used ([`catalogue`]).
 
 mod catalogue;
 mod commands;
 mod compose;
 mod literals;
+mod metrics;
 mod openapi;
 mod routes;
 mod snapshot;
@@ -55,7 +56,7 @@ fn current() -> Interface {
     compose::add(&mut interface, include_str!("../../../../deploy/overlayd.schema.json"));
     literals::add_variables(&mut interface, named("agent/config"));
     literals::add_plain_routes(&mut interface, named("agent"));
-    literals::add_metrics(&mut interface, named("agent"));
+    metrics::add(&mut interface, named("agent"));
     catalogue::add(&mut interface, &crates);
     interface
 }

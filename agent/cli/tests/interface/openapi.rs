@@ -1,7 +1,6 @@
 //! Generates `docs/openapi.json` and the route table in `docs/api.md` from the routes, types and doc comments of the `api` crate.
 
 use std::collections::BTreeMap;
-use std::{env, fs};
 
 use serde_json::{Map, Value, json};
 use syn::{Attribute, Expr, ExprLit, Fields, Item, ItemEnum, Lit, Type, parse_quote};
@@ -11,8 +10,6 @@ use crate::routes::{self, Route};
 use crate::snapshot::Interface;
 use crate::source::{self, Crate};
 use crate::types::{name_and_arguments, resolve, serde, variants};
-
-const WRITE: &str = "OVERLAYD_DOCS=write cargo test --workspace --test interface openapi";
 
 #[test]
 fn reference_is_current() {
@@ -29,24 +26,10 @@ fn reference_is_current() {
         assert!(operation.is_object(), "add {method} {path} to plain_routes()");
     }
 
-    let guide = fs::read_to_string(source::root().join("docs/api.md")).expect("a readable guide");
-    let (before, rest) = guide.split_once(TABLE_HEADER).expect("the guide has a route table");
-    let after = rest.find("\n\n").map_or("", |end| &rest[end + 1..]);
     let rows: String = routes.iter().map(table_row).collect();
-    check("docs/api.md", &format!("{before}{TABLE_HEADER}{rows}{after}"));
-    check("docs/openapi.json", &format!("{document:#}\n"));
+    source::check_table("docs/api.md", "| Route | Request | Response | Purpose |", &rows);
+    source::check_page("docs/openapi.json", &format!("{document:#}\n"));
 }
-
-fn check(file: &str, expected: &str) {
-    let path = source::root().join(file);
-    if env::var("OVERLAYD_DOCS").is_ok_and(|mode| mode == "write") {
-        fs::write(&path, expected).expect("a writable page");
-    }
-    let is_current = fs::read_to_string(&path).is_ok_and(|text| text == expected);
-    assert!(is_current, "{file} is stale; run: {WRITE}");
-}
-
-const TABLE_HEADER: &str = "| Route | Request | Response | Purpose |\n|---|---|---|---|\n";
 
 fn table_row(route: &Route) -> String {
     let notation = |ty: &Type| match name_and_arguments(ty) {
@@ -89,7 +72,7 @@ fn document(routes: &[Route], crates: &[&Crate]) -> Value {
             "version": "1",
             "description": format!(
                 "The HTTP API of the overlayd agent, on the Unix socket `/run/overlayd/api.sock`. Access to the socket is \
-                 equivalent to root. See `docs/api.md` for a guide.\n\nThis file is generated: `{WRITE}`."
+                 equivalent to root. See `docs/api.md` for a guide.\n\nThis file is generated: `OVERLAYD_DOCS=write cargo test --workspace --test interface`."
             ),
         },
         "servers": [{"url": "http://localhost", "description": "Connect to the Unix socket. The host name is ignored."}],

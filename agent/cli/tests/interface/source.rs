@@ -33,6 +33,28 @@ pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
+/// Fails unless a generated file has the expected text. With `OVERLAYD_DOCS=write`, writes it first.
+pub(crate) fn check_page(file: &str, expected: &str) {
+    let path = root().join(file);
+    if std::env::var("OVERLAYD_DOCS").is_ok_and(|mode| mode == "write") {
+        fs::write(&path, expected).expect("a writable page");
+    }
+    let is_current = fs::read_to_string(&path).is_ok_and(|text| text == expected);
+    assert!(
+        is_current,
+        "{file} is stale; run: OVERLAYD_DOCS=write cargo test --workspace --test interface"
+    );
+}
+
+/// Like [`check_page`], for the rows of the one table with this header.
+pub(crate) fn check_table(file: &str, header: &str, rows: &str) {
+    let page = fs::read_to_string(root().join(file)).expect("a readable page");
+    let header = format!("{header}\n{}|", "|---".repeat(header.matches('|').count() - 1));
+    let (before, rest) = page.split_once(&header).expect("the page has the table");
+    let after = rest.find("\n\n").map_or("", |end| &rest[end + 1..]);
+    check_page(file, &format!("{before}{header}\n{rows}{after}"));
+}
+
 /// The workspace members under `agent` and `gossip`. The other crates define no API types, codes or metrics.
 ///
 /// Files are found through `mod` declarations, so moving a file inside its crate changes nothing here.

@@ -8,7 +8,7 @@ use crate::ports::Publisher;
 use gossip::{Endpoints, NetworkId, Tag};
 use ipnet::IpNet;
 use keeper_types::HostPort;
-use overlay::kernel::Flow;
+use overlay::Flow;
 
 /// The eviction rules of one namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,6 +4,7 @@ use std::error::Error as _;
 
 use api::client::ClientError;
 use api::error::{Chain, Failure};
+use codes::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::{PluginError, PortMappingError};
@@ -45,11 +46,16 @@ impl From<ClientError> for CniError {
             | ClientError::Connect { .. }
             | ClientError::Timeout { .. }
             | ClientError::Broken { .. } => TRY_AGAIN,
-            ClientError::Refused(refused) => match refused.code.as_str() {
-                "starting" | "joining" => TRY_AGAIN,
-                "no_netns" => UNKNOWN_CONTAINER,
-                "ifname_taken" | "host_netns" => BAD_ENVIRONMENT,
-                "unknown_network" | "bad_request" | "bad_name" | "bad_port" => BAD_CONFIG,
+            ClientError::Refused(refused) => match refused.code.parse() {
+                Ok(ErrorCode::Starting | ErrorCode::Joining) => TRY_AGAIN,
+                Ok(ErrorCode::NoNetns) => UNKNOWN_CONTAINER,
+                Ok(ErrorCode::IfnameTaken | ErrorCode::HostNetns) => BAD_ENVIRONMENT,
+                Ok(
+                    ErrorCode::UnknownNetwork
+                    | ErrorCode::BadRequest
+                    | ErrorCode::BadName
+                    | ErrorCode::BadPort,
+                ) => BAD_CONFIG,
                 _ => REFUSED,
             },
             ClientError::Denied { .. } | ClientError::Answer { .. } => REFUSED,

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::exec::status;
 use super::*;
-use crate::{AttachedEndpoint, InterfaceState, owed::Owed};
+use crate::{AttachedEndpoint, InterfaceState, Owed};
 
 /// An agent with one network, `app`.
 fn agent() -> Served {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use api::error::Failure;
 use api::names::check_name;
 use api::types::NetworkRequest;
+use codes::ErrorCode;
 use gossip::{AddressPlan, NetworkBody, Parents};
 use ipam::subnet::{gateway, overlap};
 use ipnet::IpNet;
@@ -282,7 +283,7 @@ fn check_physical(request: &NetworkRequest, driver: &str) -> Result<(), Failure>
 }
 
 fn bad(message: String) -> Failure {
-    Failure::bad_request("bad_request", message)
+    Failure::bad_request(ErrorCode::BadRequest, message)
 }
 
 /// The hint where a physical network lacks its subnet. The host may know which that is.

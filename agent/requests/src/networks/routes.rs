@@ -2,6 +2,7 @@
 //! could then spoof their addresses.
 
 use api::error::Failure;
+use codes::ErrorCode;
 use desired::rules::Rules;
 use gossip::{ClusterState, Network, NodeFacts};
 use ipnet::IpNet;
@@ -28,7 +29,7 @@ pub fn check<'a>(
             let message = format!(
                 "cannot route {range} through an endpoint: node {host} has an address in that range"
             );
-            return Err(Failure::conflict("host_in_range", message)
+            return Err(Failure::conflict(ErrorCode::HostInRange, message)
                 .hint("list smaller ranges that exclude the node's address"));
         }
     }
@@ -51,6 +52,6 @@ pub fn check_apart(
     }
     let name = &network.settings.name;
     let message = format!("network {name} cannot have both policies and routes through endpoints");
-    Err(Failure::conflict("policies_and_routes", message)
+    Err(Failure::conflict(ErrorCode::PoliciesAndRoutes, message)
         .hint("use a second network for the endpoints that need policies; overlayd policy ls"))
 }

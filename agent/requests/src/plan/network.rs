@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::compose;
 use api::error::Failure;
 use api::types::NetworkRequest;
+use codes::ErrorCode;
 use gossip::{Network, NetworkSettings};
 use ipnet::IpNet;
 use keeper_types::BORN;
@@ -64,7 +65,7 @@ impl Planner<'_> {
             let other = others.find(|n| n.subnets.iter().any(|other| overlaps(subnet, other)));
             if let Some(other) = other.map(|other| other.name.clone()) {
                 self.problem(Failure::conflict(
-                    "subnet_taken",
+                    ErrorCode::SubnetTaken,
                     format!("{subnet} of network {} overlaps that of network {other}", wanted.name),
                 ));
             }
@@ -86,7 +87,7 @@ impl Planner<'_> {
             };
             return self.problem(
                 Failure::conflict(
-                    "not_of_project",
+                    ErrorCode::NotOfProject,
                     format!("network {name} already exists and {whose}, not to project {}", self.project),
                 )
                 .hint("set `external: true` to use the existing network, or `name:` to create one with another name"),
@@ -95,7 +96,7 @@ impl Planner<'_> {
         let differences = immutable_differences(network, wanted);
         if !differences.is_empty() {
             let refusal = Failure::conflict(
-                "network_differs",
+                ErrorCode::NetworkDiffers,
                 format!(
                     "network {name} already exists with different settings that cannot be changed"
                 ),
@@ -164,12 +165,12 @@ pub(super) fn project_of(network: &Network) -> Option<&str> {
 }
 
 pub(super) fn removing(name: &str) -> Failure {
-    Failure::conflict("network_removing", format!("network {name} is being removed"))
+    Failure::conflict(ErrorCode::NetworkRemoving, format!("network {name} is being removed"))
 }
 
 fn in_use(name: &str, on_it: &[String]) -> Failure {
     let message = format!("network {name} is in use: {}", on_it.join(", "));
-    Failure::conflict("network_in_use", message).hint("stop or detach them first")
+    Failure::conflict(ErrorCode::NetworkInUse, message).hint("stop or detach them first")
 }
 
 /// What `wanted` has otherwise than a network that is there, of what is fixed for its life.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
 use api::types::{ApplyRequest, PortRequest, Published, run};
+use codes::ErrorCode;
 use gossip::service::PortsByNumber;
 use gossip::service::{Protocol, PublishedPort, Service, SpecError};
 use gossip::{Hash, NodeId};
@@ -69,7 +70,7 @@ impl<'a> Planner<'a> {
             None if field.is_empty() => format!("service {name}: {error}"),
             None => format!("service {name}: {field}: {error}"),
         };
-        self.problem(Failure::bad_request("bad_service", message));
+        self.problem(Failure::bad_request(ErrorCode::BadService, message));
     }
 
     /// Every port of the request that can be meant.
@@ -92,7 +93,7 @@ impl<'a> Planner<'a> {
                 if first == 0 || count == 0 || !enough {
                     let message =
                         format!("{what}: {count} ports do not fit in the range {first}-{last}");
-                    self.problem(Failure::bad_request("bad_request", message));
+                    self.problem(Failure::bad_request(ErrorCode::BadRequest, message));
                     continue;
                 }
                 let (name, service) = (name.clone(), service.name.as_str());
@@ -160,7 +161,7 @@ impl<'a> Planner<'a> {
                     let (free, protocol) = (free_ports(request.count), request.protocol);
                     let message =
                         format!("{}: there is no {free} in {first}-{last}/{protocol}", port.what);
-                    self.problem(Failure::conflict("port_taken", message));
+                    self.problem(Failure::conflict(ErrorCode::PortTaken, message));
                 }
             }
         }
@@ -179,7 +180,7 @@ impl<'a> Planner<'a> {
         if let Some((own, does)) = wanted.ports().find_map(|number| own.get_key_value(&number)) {
             self.problem(
                 Failure::conflict(
-                    "port_taken",
+                    ErrorCode::PortTaken,
                     format!("{what}: port {own}/udp is reserved by the cluster for {does}"),
                 )
                 .hint("publish another port"),
@@ -192,7 +193,7 @@ impl<'a> Planner<'a> {
         if let Some(other) = taken {
             let message =
                 format!("{what}: port {wanted} is also requested by service {}", other.name);
-            self.problem(Failure::conflict("port_taken", message));
+            self.problem(Failure::conflict(ErrorCode::PortTaken, message));
         }
         if port.holds(wanted) {
             return;
@@ -202,7 +203,7 @@ impl<'a> Planner<'a> {
             let holder = holder.name();
             self.problem(
                 Failure::conflict(
-                    "port_taken",
+                    ErrorCode::PortTaken,
                     format!(
                         "{what}: port {wanted} is published by service {holder}, created by {by}"
                     ),

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::error::Failure;
+use codes::ErrorCode;
 use gossip::service::ServiceSpec;
 use gossip::{ClusterState, NodeId, Role, ServiceId};
 
@@ -35,7 +36,7 @@ impl Planner<'_> {
         let asker = self.state.node_name(self.asker.node);
         self.problem(
             Failure::forbidden(
-                "too_many_ports",
+                ErrorCode::TooManyPorts,
                 format!(
                     "services of {who} would publish {ports} ports on the cluster's hosts, but the quota is {limit}"
                 ),

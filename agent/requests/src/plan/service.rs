@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use api::compose;
 use api::error::Failure;
 use api::types::{NetworkRequest, ServiceOnNetwork, ServiceRequest, run};
+use codes::ErrorCode;
 use desired::addresses::families;
 use gossip::service::{
     EndpointMode, External, HealthGate, Probe, PublishedPort, Service, ServiceNetwork, ServiceSpec,
@@ -34,7 +35,7 @@ impl Planner<'_> {
         if let Some(other) = self.named(&name).filter(|_| existing.is_none()) {
             let project = other.body.spec.project.as_deref().unwrap_or("none");
             self.problem(Failure::conflict(
-                "name_taken",
+                ErrorCode::NameTaken,
                 format!("service {name} already exists and belongs to project {project}"),
             ));
         }
@@ -51,7 +52,7 @@ impl Planner<'_> {
                 let message = format!(
                     "service {name} has external backends, but network {network} is internal"
                 );
-                self.problem(Failure::conflict("network_internal", message));
+                self.problem(Failure::conflict(ErrorCode::NetworkInternal, message));
             }
         }
         let is_physical = |network: &NetworkRef| match network {
@@ -72,7 +73,7 @@ impl Planner<'_> {
                 "service {name} sets allow_from on a network that has routes through endpoints"
             );
             return self.problem(
-                Failure::conflict("policies_and_routes", message)
+                Failure::conflict(ErrorCode::PoliciesAndRoutes, message)
                     .hint("a network cannot have both: put the service on another one"),
             );
         }
@@ -144,23 +145,24 @@ impl Planner<'_> {
             self.wrong(&name, ports, &error);
         }
         for error in request.allow_from.iter().flatten().filter_map(|p| p.parse::<Party>().err()) {
-            let refusal = Failure::bad_request("bad_service", error);
+            let refusal = Failure::bad_request(ErrorCode::BadService, error);
             self.problem(refusal.within(format!("service {name}: allow_from")));
         }
         for error in request.external.iter().filter_map(|e| e.parse::<External>().err()) {
-            let refusal = Failure::bad_request("bad_service", error);
+            let refusal = Failure::bad_request(ErrorCode::BadService, error);
             self.problem(refusal.within(format!("service {name}: external")));
         }
         if !request.external.is_empty() && !self.asker.may_all {
             let message =
                 format!("service {name} has external backends, which only a manager may configure");
             self.problem(
-                Failure::forbidden("not_manager", message).hint("run overlayd apply on a manager"),
+                Failure::forbidden(ErrorCode::NotManager, message)
+                    .hint("run overlayd apply on a manager"),
             );
         }
         if request.networks.is_empty() {
             self.problem(Failure::bad_request(
-                "bad_service",
+                ErrorCode::BadService,
                 format!("service {name} has no networks"),
             ));
         }
@@ -177,20 +179,20 @@ impl Planner<'_> {
         for (key, on) in &request.networks {
             for alias in on.aliases.iter().filter(|alias| !gossip::service::check_name(alias)) {
                 self.problem(Failure::bad_request(
-                    "bad_name",
+                    ErrorCode::BadName,
                     format!("service {name}: {alias:?} is not a valid alias"),
                 ));
             }
             let v4 = on.vips.iter().filter(|vip| vip.is_ipv4()).count();
             if v4 > 1 || on.vips.len() - v4 > 1 {
                 self.problem(Failure::bad_request(
-                    "bad_request",
+                    ErrorCode::BadRequest,
                     format!("service {name} on {key}: only one VIP per address family is allowed"),
                 ));
             }
             if request.mode == EndpointMode::Dnsrr && !on.vips.is_empty() {
                 self.problem(Failure::bad_request(
-                    "bad_service",
+                    ErrorCode::BadService,
                     format!("service {name} on {key}: endpoint mode dnsrr has no virtual address"),
                 ));
             }
@@ -206,7 +208,7 @@ impl Planner<'_> {
             };
             if networks.insert(network, wanted).is_some() {
                 self.problem(Failure::bad_request(
-                    "bad_request",
+                    ErrorCode::BadRequest,
                     format!("service {name} lists network {key} twice"),
                 ));
             }
@@ -235,7 +237,7 @@ impl Planner<'_> {
             _ => {
                 self.problem(
                     Failure::not_found(
-                        "unknown_network",
+                        ErrorCode::UnknownNetwork,
                         format!("service {service} is on network {key}, which does not exist"),
                     )
                     .hint(format!("overlayd network ls, or overlayd network create {key}")),
@@ -263,7 +265,7 @@ impl Planner<'_> {
             let holder = holder.name();
             self.problem(
                 Failure::conflict(
-                    "name_taken",
+                    ErrorCode::NameTaken,
                     format!("service {name}: on network {network_name} the name {} is already used by service {holder}", request.name),
                 )
                 .hint("rename one of them, or move it to another network"),
@@ -279,7 +281,7 @@ impl Planner<'_> {
             if !families(network).any(|(_, net)| net.contains(vip)) {
                 let nets: Vec<_> = families(network).map(|(_, net)| net.to_string()).collect();
                 self.problem(Failure::bad_request(
-                    "not_in_subnet",
+                    ErrorCode::NotInSubnet,
                     format!(
                         "service {name}: {vip} is not in network {network_name} ({})",
                         nets.join(", ")
@@ -329,7 +331,7 @@ impl Planner<'_> {
             place(endpoint, self.state)
         );
         let hint = "choose another name, or apply it on a manager";
-        self.problem(Failure::conflict("name_taken", message).hint(hint));
+        self.problem(Failure::conflict(ErrorCode::NameTaken, message).hint(hint));
     }
 
     /// The nodes that are named; `what` begins the message about one that is not known.
@@ -342,14 +344,14 @@ impl Planner<'_> {
                 }
                 [] => self.problem(
                     Failure::not_found(
-                        "unknown_node",
+                        ErrorCode::UnknownNode,
                         format!("{what} names node {text}, which is not a cluster member"),
                     )
                     .hint("overlayd node ls"),
                 ),
                 _ => self.problem(
                     Failure::bad_request(
-                        "ambiguous",
+                        ErrorCode::Ambiguous,
                         format!("{what} names node {text}, which matches several nodes"),
                     )
                     .hint("overlayd node ls; use a longer id prefix"),

@@ -228,7 +228,7 @@ fn all_errors_are_reported_together() {
     let mut db = service("db", &["app"]);
     db.networks.values_mut().for_each(|on| on.vips = vec![[192, 168, 0, 1].into()]);
     let error = refused(&cluster, &shop(&[], vec![web, db, service("Bad", &["app"])]));
-    assert_eq!(error.message, "4 things are wrong");
+    assert_eq!(error.message, "the request has 4 errors");
     assert_eq!(
         error.causes[..3],
         [

@@ -155,7 +155,7 @@ impl Peer {
     fn penalty(&self) -> Duration {
         match self.falls {
             0 | 1 => Duration::ZERO,
-            falls => (FIRST_PENALTY * 2_u32.saturating_pow(falls - 2)).min(LAST_PENALTY),
+            falls => words::Backoff { first: FIRST_PENALTY, max: LAST_PENALTY }.delay(falls - 2),
         }
     }
 

@@ -6,7 +6,7 @@ use std::mem;
 use std::os::fd::OwnedFd;
 
 use gossip::EndpointId;
-use keeper::process::Process;
+use keeper::process::{Process, ProcessExt};
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use tokio::io::Interest;

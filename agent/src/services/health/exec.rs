@@ -1,7 +1,7 @@
 //! Runs a health check command inside a sandbox.
 //!
 //! The agent is root on the host, so it never starts the command itself. Docker's exec API starts it in a container, and
-//! `overlayd run` starts it beside its own command (`sandbox::beside`). Other sandboxes cannot run commands.
+//! `overlayd run` starts it beside its own command (`sandbox::checks`). Other sandboxes cannot run commands.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 
 use api::error::{Chain, Failure};
+use codes::ErrorCode;
 use gossip::service::{PublishedPort, Service};
 use gossip::{ClusterState, ServiceId};
 use loadbalancer::Counted;
@@ -38,7 +39,8 @@ pub(crate) struct Row {
 /// Its namespaces cannot be listed.
 pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Row>, Failure> {
     let listed = kernel.mounts().list();
-    let listed = listed.map_err(|error| Failure::internal("observe", &io::Error::other(error)))?;
+    let listed =
+        listed.map_err(|error| Failure::internal(ErrorCode::Observe, &io::Error::other(error)))?;
     let mut sums: BTreeMap<(ServiceId, IpAddr), Counts> = BTreeMap::new();
     let services = Services::new(state);
     for ns in listed {

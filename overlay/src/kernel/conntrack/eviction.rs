@@ -18,6 +18,7 @@ use crate::kernel::netlink::client::errno;
 use crate::kernel::netlink::netfilter::{Attributes, Message, Netfilter, attribute, be32};
 use crate::kernel::netns::NetnsError;
 use crate::kernel::nftables::writer::close;
+pub use crate::observed::Flow;
 use crate::state::NetnsKey;
 
 /// `linux/netfilter/nfnetlink_conntrack.h`: NFNL_SUBSYS_CTNETLINK, then IPCTNL_MSG_CT_GET, DELETE and GET_STATS.
@@ -56,25 +57,6 @@ const DST_NAT: u32 = 1 << 5;
 const ANY: u8 = 0;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
-
-/// A conntrack entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Flow {
-    /// The original destination address: a VIP or a node.
-    pub destination: IpAddr,
-    /// The source address of replies: the backend.
-    pub answers: IpAddr,
-    /// IP protocol number.
-    pub protocol: u8,
-    /// The original destination port; `None` for ICMP.
-    pub port: Option<u16>,
-    /// The source port of replies.
-    pub answering: Option<u16>,
-    /// Whether destination NAT was applied.
-    pub translated: bool,
-    /// Whether a reply was seen.
-    pub answered: bool,
-}
 
 /// Why conntrack entries could not be deleted. Earlier deletions remain in effect.
 #[derive(Debug, thiserror::Error)]

@@ -4,27 +4,12 @@ use std::collections::BTreeMap;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
-use words::MacAddr;
 
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::decode;
+pub use crate::observed::HostLink;
 use crate::sharing::Parent;
 use crate::state::{Link, LinkKind};
-
-/// The current state of a host interface.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HostLink {
-    /// Its identity as the parent of other links.
-    pub parent: Parent,
-    /// Its MAC, if it has one.
-    pub mac: Option<MacAddr>,
-    /// Whether it is up.
-    pub up: bool,
-    /// Its MTU in bytes, which is the maximum for links stacked on it.
-    pub mtu: u32,
-    /// Whether it is a bridge, which can have ports.
-    pub is_bridge: bool,
-}
 
 /// Looks up interfaces by name in the calling thread's namespace. Missing ones are omitted.
 pub fn host_links<'a>(names: impl IntoIterator<Item = &'a str>) -> BTreeMap<String, HostLink> {

@@ -4,7 +4,7 @@ use crate::local::{Kept, LocalEndpoint, LocalNode};
 use crate::testing::Cluster;
 use gossip::Hlc;
 use gossip::service::{Claimed, EndpointHealth, Health, Protocol, Selector};
-use overlay::kernel::Flow;
+use overlay::Flow;
 
 use super::super::rules::{Due, DueCache};
 use super::*;

@@ -124,11 +124,11 @@ fn port_errors_include_the_file_position() {
         told,
         [
             "shop.yaml:5:9: service shop_web: endpoint mode dnsrr cannot publish 80/tcp on every node: use mode host, or endpoint mode vip",
-            "shop.yaml:6:9: service shop_web: 81/sctp: published ports carry tcp and udp",
+            "shop.yaml:6:9: service shop_web: 81/sctp: published ports support only tcp and udp",
             "shop.yaml:6:9: service shop_web: endpoint mode dnsrr cannot publish 81/sctp on every node: use mode host, or endpoint mode vip",
             "shop.yaml:7:9: service shop_web names node nobody, which is not a cluster member",
             "shop.yaml:7:9: service shop_web: endpoint mode dnsrr cannot publish 82/tcp on every node: use mode host, or endpoint mode vip",
-            "shop.yaml:8:9: service shop_web: 65530 to 80, 9 of them: ports are 1 to 65535",
+            "shop.yaml:8:9: service shop_web: invalid port range (published 65530, target 80, count 9): ports are 1 to 65535",
             "shop.yaml:9:9: service shop_web: 2 ports do not fit in the range 90-90",
         ]
     );
