@@ -15,7 +15,7 @@ use api::types::BackupAnswer;
 use codes::ErrorCode;
 use data_encoding::BASE64;
 use gossip::net::{Snapshot, write_database};
-use gossip::{NodeKey, Passport, VerifiedPassport, wire};
+use gossip::{AdmissionChain, NodeKey, VerifiedChain, wire};
 
 use crate::cluster::joined::{EMPTY_LOG_HINT, Joined};
 pub use crate::storage::data_dir::remove_copies;
@@ -29,7 +29,7 @@ use gossip::net::unix_ms;
 pub struct Backup {
     bytes: Vec<u8>,
     payload: Payload,
-    owner: VerifiedPassport,
+    owner: VerifiedChain,
 }
 
 /// What a backup holds.
@@ -118,7 +118,7 @@ impl Backup {
     fn verify(bytes: Vec<u8>) -> Result<Self, FormatError> {
         let payload = format::decode(&bytes)?;
         let key = NodeKey::from_seed(payload.node_key).public();
-        let owner = Passport(payload.admission_chain.clone()).verify().ok();
+        let owner = AdmissionChain(payload.admission_chain.clone()).verify().ok();
         let owner = owner.filter(|owner| owner.key == key).ok_or(FormatError::Malformed)?;
         Ok(Self { bytes, payload, owner })
     }
@@ -211,7 +211,7 @@ impl Backup {
         let mut files = vec![
             ("node.key", payload.node_key.to_vec()),
             ("seal.key", payload.seal_key.to_vec()),
-            ("passport", wire::encode(&Passport(payload.admission_chain.clone()))),
+            ("passport", wire::encode(&AdmissionChain(payload.admission_chain.clone()))),
             (RESTORED, Vec::new()),
         ];
         files.extend(payload.advertise.iter().map(|it| ("advertise", format!("{it}\n").into())));

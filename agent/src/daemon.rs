@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use api::error::{Chain, Hint as _};
 use api::types::{InitRequest, JoinProgress, JoinRequest};
 use config::{Config, Wireguard};
-use gossip::Passport;
+use gossip::AdmissionChain;
 
 use overlay::NetnsKey;
 use overlay::kernel::{Kernel, ProbeError, has_wireguard};
@@ -143,7 +143,7 @@ async fn feed_watchdog<Never>() -> Never {
 }
 
 /// Resumes this host's membership, or joins or creates a cluster if the configuration says so.
-async fn begin(agent: &Arc<Agent>, passport: Option<Passport>) -> anyhow::Result<()> {
+async fn begin(agent: &Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::Result<()> {
     if let Some(passport) = passport {
         check_token_matches(agent, &passport)?;
         let resumed = membership::resume(agent, passport, None).await;
@@ -241,7 +241,7 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
 }
 
 /// Rejects a configured join token that belongs to a different cluster than this node.
-fn check_token_matches(agent: &Agent, passport: &Passport) -> anyhow::Result<()> {
+fn check_token_matches(agent: &Agent, passport: &AdmissionChain) -> anyhow::Result<()> {
     let token = match agent.config.read_token() {
         Ok(Some(token)) => token,
         Ok(None) => return Ok(()),

@@ -25,7 +25,7 @@ use api::error::{Chain, Failure};
 use api::types::{AttachRequest, Endpoint, RESERVED_BY};
 use codes::ErrorCode;
 use desired::addresses::claim_state;
-use desired::local::{Kept, LocalEndpoint};
+use desired::local::{LocalEndpoint, PersistentState};
 use desired::macs;
 use gossip::{
     Body as _, ClusterState, Draft, EndpointBody, EndpointId, MAX_PARTS, Network, Participation,
@@ -413,8 +413,12 @@ async fn forget_locally(agent: &Agent, joined: &Joined, ids: &[EndpointId]) -> R
 }
 
 /// Moves a sandbox's default route to its next non-internal network. Container engines choose for their own sandboxes.
-fn pass_on_default_route(kept: &mut Kept, sandbox: &str, leads_out: impl Fn(&EndpointId) -> bool) {
-    let Kept { endpoints, engines, .. } = kept;
+fn pass_on_default_route(
+    kept: &mut PersistentState,
+    sandbox: &str,
+    leads_out: impl Fn(&EndpointId) -> bool,
+) {
+    let PersistentState { endpoints, engines, .. } = kept;
     let others =
         endpoints.inside(sandbox).filter(|(id, _)| !engines.contains_key(*id) && leads_out(id));
     if let Some((&next, _)) = others.min_by_key(|(_, place)| &place.ifname) {
@@ -475,8 +479,10 @@ mod tests {
         let places = [("a", "eth3"), ("a", "eth2"), ("a", "eth1"), ("b", "eth0")];
         let places =
             (1..).zip(places).map(|(n, (sandbox, ifname))| (id(n), place(sandbox, ifname)));
-        let mut kept =
-            Kept { endpoints: imbl::OrdMap::from_iter(places).into(), ..Kept::default() };
+        let mut kept = PersistentState {
+            endpoints: imbl::OrdMap::from_iter(places).into(),
+            ..PersistentState::default()
+        };
         pass_on_default_route(&mut kept, "a", |of| *of != id(3));
         let has = kept.endpoints.iter().filter(|(_, place)| place.default_route);
         assert_eq!(has.map(|(id, _)| *id).collect::<Vec<_>>(), [id(2)]);

@@ -3,7 +3,7 @@
 pub(crate) mod inspect;
 pub(crate) mod overlap;
 
-use allocator::Wanted;
+use allocator::SubnetRequest;
 use api::error::Failure;
 use api::types::{Network, NetworkRequest};
 use codes::ErrorCode;
@@ -84,7 +84,7 @@ pub(crate) async fn create_locked(
     let given6 = request.subnets.iter().find_map(as_v6);
     let mut avoid = site.avoid();
     avoid.never.extend(request.routes.keys());
-    let wanted = Wanted {
+    let wanted = SubnetRequest {
         subnet4: !is_physical && given4.is_none() && request.ipv4 != Some(false),
         subnet6: !is_physical && given6.is_none() && request.ipv6 != Some(false),
         given: &request.subnets,

@@ -9,7 +9,7 @@ use api::types::{Port, PortNotHeld, Service};
 use desired::host_ports;
 use gossip::service::PublishedPort;
 use keeper::in_use::{self, PortInUse};
-use keeper::ports::{HostPort, NotHeld};
+use keeper::ports::{HoldFailure, HostPort};
 
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
@@ -32,7 +32,7 @@ pub(crate) async fn in_use_here(joined: &Joined, ports: &[PublishedPort]) -> Vec
 /// Ports of a service that are not held here.
 pub(crate) fn not_held(
     service: &Service,
-    refused: &BTreeMap<HostPort, NotHeld>,
+    refused: &BTreeMap<HostPort, HoldFailure>,
 ) -> Vec<PortNotHeld> {
     let is_of = |at: &HostPort, port: &Port| {
         let last = u32::from(port.published) + u32::from(port.count);

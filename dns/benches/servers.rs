@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dns::server::{Forwarder, Server, SharedZones, Sockets, Way};
+use dns::server::{EngineResolver, Forwarder, Server, SharedZones, Sockets};
 use dns::{SandboxView, Zone, Zones, ZonesChange};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::rdata::{A, SOA};
@@ -76,7 +76,7 @@ fn sandbox() -> SocketAddr {
     let zones = SharedZones::default();
     zones.apply(ZonesChange::whole(&names()));
     let (at, sockets) = sockets();
-    let way = Way {
+    let way = EngineResolver {
         address: at,
         open: Box::new(|_| Box::pin(async { Err(std::io::ErrorKind::NotFound.into()) })),
     };

@@ -7,7 +7,7 @@ use hickory_proto::rr::rdata::{A, AAAA, HINFO, PTR, SRV};
 use hickory_proto::rr::{Name, RData, RecordType};
 
 use crate::domain::DOMAIN;
-use crate::zone::{SandboxView, Served, Zone, Zones};
+use crate::zone::{SandboxView, ServiceRecords, Zone, Zones};
 
 /// The result of resolving one question.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -151,12 +151,12 @@ fn below<'a, 'k>(
 }
 
 /// The SRV records of a name below a service; `None` if the service has nothing there. A number is as people write it.
-fn records(zone: &Zone, served: &Served, below: &SrvName<'_>) -> Option<Vec<RData>> {
+fn records(zone: &Zone, served: &ServiceRecords, below: &SrvName<'_>) -> Option<Vec<RData>> {
     let mut ports = served.ports.iter().filter(|ports| ports.protocol == below.protocol).peekable();
     ports.peek()?;
     let Some(port) = below.port else { return Some(Vec::new()) };
     let number = port.parse().ok().filter(|number: &u16| number.to_string() == port);
-    let called = |ports: &crate::ServedPorts| match number {
+    let called = |ports: &crate::SrvPortRange| match number {
         Some(number) if (ports.first..=ports.last).contains(&number) => Some(number),
         _ => (ports.name.as_deref() == Some(port)).then_some(ports.first),
     };
@@ -244,7 +244,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::zone::{ServedPorts, Target};
+    use crate::zone::{SrvPortRange, Target};
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -282,14 +282,14 @@ mod tests {
         );
         app.pointers.insert(ip("10.128.0.2"), "web".into());
         app.pointers.insert(ip("fd00::2"), "web".into());
-        let port = |protocol: &str, first, last, name: Option<&str>| ServedPorts {
+        let port = |protocol: &str, first, last, name: Option<&str>| SrvPortRange {
             protocol: protocol.into(),
             first,
             last,
             name: name.map(Into::into),
         };
         let target = |name: &str, weight| Target { name: name.into(), weight };
-        let served = Served {
+        let served = ServiceRecords {
             ports: vec![
                 port("tcp", 80, 80, Some("http")),
                 port("tcp", 8000, 8010, Some("data")),
@@ -299,7 +299,7 @@ mod tests {
         };
         app.services.insert("web".into(), served.clone());
         let many = vec![target("v4only", 3), target("a.b", 1)];
-        app.services.insert("many".into(), Served { targets: many, ..served });
+        app.services.insert("many".into(), ServiceRecords { targets: many, ..served });
         let db = zone("db.prod", &[("web", &["10.129.0.2"]), ("pg", &["10.129.0.3"])]);
         let view = |networks: &[&str], forward| SandboxView {
             networks: networks.iter().map(ToString::to_string).collect(),

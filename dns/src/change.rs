@@ -7,7 +7,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use words::Diff;
 
-use crate::zone::{SandboxView, Served, Upstreams, Zone, Zones};
+use crate::zone::{SandboxView, ServiceRecords, Upstreams, Zone, Zones};
 
 /// The difference between two states of the zones. In each map, `None` removes the entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ pub struct ZoneChange {
     /// PTR records that changed.
     pub pointers: BTreeMap<IpAddr, Option<String>>,
     /// Services that changed.
-    pub services: BTreeMap<String, Option<Served>>,
+    pub services: BTreeMap<String, Option<ServiceRecords>>,
 }
 
 impl ZonesChange {
@@ -133,7 +133,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::zone::{ServedPorts, Target};
+    use crate::zone::{SrvPortRange, Target};
 
     fn address() -> impl Strategy<Value = IpAddr> {
         prop_oneof![
@@ -146,12 +146,12 @@ mod tests {
         fn served()(
             ports in prop::collection::vec((80u16..82, prop::option::of("[ab]")), 0..3),
             targets in prop::collection::vec(("[a-d]", 0u16..3), 0..3),
-        ) -> Served {
+        ) -> ServiceRecords {
             let ports = ports.into_iter().map(|(first, name)| {
-                ServedPorts { protocol: "tcp".into(), first, last: first + 1, name }
+                SrvPortRange { protocol: "tcp".into(), first, last: first + 1, name }
             });
             let targets = targets.into_iter().map(|(name, weight)| Target { name, weight });
-            Served { ports: ports.collect(), targets: targets.collect() }
+            ServiceRecords { ports: ports.collect(), targets: targets.collect() }
         }
     }
 

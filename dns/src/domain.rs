@@ -9,7 +9,7 @@ use hickory_proto::rr::rdata::{A, AAAA, NS, PTR, SOA, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use ipnet::IpNet;
 
-use crate::zone::{Served, Zone, Zones};
+use crate::zone::{ServiceRecords, Zone, Zones};
 
 /// The domain that has a subdomain for each network (`internal` is for private use: ICANN resolution 2024.07.29.06).
 pub const DOMAIN: &str = "overlay.internal";
@@ -148,7 +148,7 @@ pub fn reverse_zones(subnet: IpNet) -> Vec<Name> {
 }
 
 /// Names of a service's ports, by number and by name, and their numbers. Of a long run only the first are listed.
-fn ports(served: &Served) -> impl Iterator<Item = (String, u16)> {
+fn ports(served: &ServiceRecords) -> impl Iterator<Item = (String, u16)> {
     served.ports.iter().flat_map(|ports| {
         let numbered = (ports.first..=ports.last).take(RUN).map(|port| (port.to_string(), port));
         let named = ports.name.iter().map(|name| (name.clone(), ports.first));
@@ -178,7 +178,7 @@ const RUN: usize = 64;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::zone::{ServedPorts, Target};
+    use crate::zone::{SrvPortRange, Target};
 
     fn domain() -> Domain {
         let mut app = Zone { name: "app".into(), ..Zone::default() };
@@ -188,9 +188,9 @@ mod tests {
         app.names.insert("gone".into(), Vec::new());
         app.pointers.extend(web.into_iter().map(|address| (address, "web".to_owned())));
         let port =
-            ServedPorts { protocol: "tcp".into(), first: 80, last: 81, name: Some("http".into()) };
+            SrvPortRange { protocol: "tcp".into(), first: 80, last: 81, name: Some("http".into()) };
         let targets = vec![Target { name: "web".into(), weight: 2 }];
-        app.services.insert("web".into(), Served { ports: vec![port], targets });
+        app.services.insert("web".into(), ServiceRecords { ports: vec![port], targets });
         let empty = Zone { name: "db.prod".into(), ..Zone::default() };
         let zones = Zones {
             networks: [("1".into(), app), ("2".into(), empty)].into(),

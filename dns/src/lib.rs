@@ -37,4 +37,4 @@ pub use change::{ZoneChange, ZonesChange};
 pub use domain::{DOMAIN, Domain, reverse_zones};
 pub use key::{Hmac, ParseKeyError, TransferKey};
 pub use packet::{Outcome, Reaction, Request, Transport, react};
-pub use zone::{SandboxView, Served, ServedPorts, Target, Upstreams, Zone, Zones};
+pub use zone::{SandboxView, ServiceRecords, SrvPortRange, Target, Upstreams, Zone, Zones};

@@ -275,7 +275,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::zone::{SandboxView, Served, ServedPorts, Target, Zone};
+    use crate::zone::{SandboxView, ServiceRecords, SrvPortRange, Target, Zone};
 
     /// `web` has one address in each family and a port, `many` has 100 addresses, and `rr` a port at each of 28 targets.
     fn zones() -> Zones {
@@ -283,7 +283,7 @@ mod tests {
         let both = vec![IpAddr::from([10, 128, 0, 2]), "fd00::2".parse().unwrap()];
         zone.names.insert("web".into(), both);
         zone.names.insert("many".into(), (0..100).map(|n| IpAddr::from([10, 128, 1, n])).collect());
-        let tcp = |port| ServedPorts {
+        let tcp = |port| SrvPortRange {
             protocol: "tcp".into(),
             first: port,
             last: port,
@@ -296,8 +296,9 @@ mod tests {
             zone.names.insert(target.name.clone(), vec![IpAddr::from([10, 128, 2, 1])]);
         }
         zone.names.insert("rr".into(), Vec::new());
-        zone.services.insert("web".into(), Served { ports: vec![tcp(80)], targets: vec![web] });
-        zone.services.insert("rr".into(), Served { ports: vec![tcp(80)], targets });
+        zone.services
+            .insert("web".into(), ServiceRecords { ports: vec![tcp(80)], targets: vec![web] });
+        zone.services.insert("rr".into(), ServiceRecords { ports: vec![tcp(80)], targets });
         let view = SandboxView { networks: vec!["n".into()], forward: true, ..Default::default() };
         Zones {
             networks: [("n".into(), zone)].into(),

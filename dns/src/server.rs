@@ -37,7 +37,7 @@ mod upstream;
 
 pub use domain::{DomainServer, HOST_ADDRESS};
 use engine::Engine;
-pub use engine::{Opening, SocketOpener, Way};
+pub use engine::{EngineResolver, SocketFuture, SocketOpener};
 use forward::DEADLINE;
 pub use forward::Forwarder;
 pub use shared::{DomainSettings, SharedDomain};
@@ -101,7 +101,7 @@ impl Server {
         sockets: Sockets,
         zones: SharedZones,
         forwarder: Arc<Forwarder>,
-        engine: Way,
+        engine: EngineResolver,
     ) -> io::Result<Self> {
         sockets.udp.set_nonblocking(true)?;
         sockets.tcp.set_nonblocking(true)?;

@@ -30,21 +30,21 @@ pub struct Zone {
     /// PTR records. Each names an endpoint, never an alias.
     pub pointers: OrdMap<IpAddr, String>,
     /// SRV data for the entries of [`names`](Self::names) that are services.
-    pub services: OrdMap<String, Served>,
+    pub services: OrdMap<String, ServiceRecords>,
 }
 
 /// The SRV data of a service. There is one record for each port and target (RFC 2782).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Served {
+pub struct ServiceRecords {
     /// The service's ports.
-    pub ports: Vec<ServedPorts>,
+    pub ports: Vec<SrvPortRange>,
     /// The SRV targets.
     pub targets: Vec<Target>,
 }
 
 /// A range of consecutive ports.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ServedPorts {
+pub struct SrvPortRange {
     /// Their protocol, lower case, without its underscore.
     pub protocol: String,
     /// The first port.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use dns::server::{Forwarder, Server, SharedZones, Sockets, Way};
+use dns::server::{EngineResolver, Forwarder, Server, SharedZones, Sockets};
 use dns::{SandboxView, Transport, Upstreams, Zone, Zones, ZonesChange};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, SOA};
@@ -42,7 +42,10 @@ fn serve_before(
     let shared = SharedZones::default();
     shared.apply(ZonesChange::whole(zones));
     let sockets = Sockets { udp, tcp };
-    let way = Way { address: engine(at), open: Box::new(|transport| Box::pin(open(transport))) };
+    let way = EngineResolver {
+        address: engine(at),
+        open: Box::new(|transport| Box::pin(open(transport))),
+    };
     let server = Server::new("s".into(), sockets, shared.clone(), forwarder.into(), way);
     let server = server.unwrap();
     let cancel = CancellationToken::new();

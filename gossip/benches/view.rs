@@ -9,8 +9,8 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use gossip::view::derive;
+use gossip::{AdmissionChain, Payload};
 use gossip::{Body, EndpointId, Participation, Record, Replica, ReplicaConfig, Role, Store};
-use gossip::{Passport, Payload};
 use support::{Writer, endpoint, network};
 
 fn main() {
@@ -52,7 +52,7 @@ fn row(nodes: u32, each: u32) {
     assert_eq!(state.endpoints.len(), (nodes * each) as usize);
 
     let key = founder.key.clone();
-    let config = ReplicaConfig { key, passport: Passport(vec![genesis]), booted: false };
+    let config = ReplicaConfig { key, passport: AdmissionChain(vec![genesis]), booted: false };
     let now = Instant::now();
     let mut replica = Replica::new(config, records, now, 10, 1).expect("a genesis");
     let (seen, members) = timed(10, || replica.members());

@@ -15,17 +15,20 @@ mod nodes;
 mod policies;
 mod services;
 
-pub use authority::{Admission, Family, Genesis, Removal, Role, TokenBody, TokenRevocation, Via};
+pub use authority::{
+    Admission, AdmissionMethod, Family, Genesis, Removal, Role, TokenBody, TokenRevocation,
+};
 pub use codec::{Body, OnUnsupported};
 pub use endpoints::{EndpointBody, NameHolders, Participation};
-pub use ipam::{DeedBody, ReclaimPromise, Reclaimed, RingId, SignedDeed};
+pub use ipam::{RangeGrantBody, ReclaimPromise, Reclamation, RingId, SignedRangeGrant};
 pub use kind::Kind;
 pub(crate) use kind::with_body_type;
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
-pub use nodes::{Lease, NodeFacts, Surroundings, TunnelKey};
+pub use nodes::{HostNetworks, Lease, NodeFacts, TunnelKey};
 pub use policies::PolicyBody;
 pub use services::{
-    Claim, Drain, EndpointHealth, Health, Home, ServiceBody, ServiceNetwork, ServiceRemoval, Since,
+    Claim, Drain, EndpointHealth, Health, PinnedNode, PriorClaims, ServiceBody, ServiceNetwork,
+    ServiceRemoval,
 };
 
 /// Most [parts](Body::parts) of each kind that count of what a node says of its own: thousands of endpoints with tens of names and labels. What fits into a

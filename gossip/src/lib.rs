@@ -42,10 +42,10 @@ pub mod wire;
 pub mod net;
 
 pub use body::{
-    AddressPlan, Admission, Body, DeedBody, EndpointBody, Family, Genesis, Kind, Lease, MAX_PARTS,
-    NameHolders, NetworkBody, NetworkRemoval, NetworkSettings, NodeFacts, OnUnsupported, Parents,
-    Participation, PolicyBody, ReclaimPromise, Reclaimed, Removal, RingId, Role, SignedDeed,
-    Surroundings, TokenBody, TokenRevocation, TunnelKey, Via,
+    AddressPlan, Admission, AdmissionMethod, Body, EndpointBody, Family, Genesis, HostNetworks,
+    Kind, Lease, MAX_PARTS, NameHolders, NetworkBody, NetworkRemoval, NetworkSettings, NodeFacts,
+    OnUnsupported, Parents, Participation, PolicyBody, RangeGrantBody, ReclaimPromise, Reclamation,
+    Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
 };
 pub use extension::{Extension, Fields, Reader, Writer};
 pub use fork::Fork;
@@ -61,14 +61,14 @@ pub use replica::{
     ReplicaEvent, Transmit,
 };
 pub use sealed::{OpenOutcome, SealSession, SealToken, Sealer};
-pub use settings::{ParseWorkersMayError, Settings, WorkersMay};
+pub use settings::{ParseWorkerPermissionsError, Settings, WorkerPermissions};
 pub use state::{
-    ClusterState, Compatibility, Deed, Endpoint, Endpoints, Forked, LevelError, Network, Node,
-    Refused, RemovedNode, Tag, Token, Unsupported,
+    ClusterState, Compatibility, Endpoint, Endpoints, ForkPoint, LevelError, Network, Node,
+    RangeGrant, RejectedRecord, RemovedNode, Tag, Token, Unsupported,
 };
 pub use store::{InsertOutcome, Rejection, Store};
 pub use sync::{SyncReply, SyncRequest};
-pub use trust::{Applicant, JoinToken, Passport, VerifiedPassport};
+pub use trust::{AdmissionChain, Applicant, JoinToken, VerifiedChain};
 pub use words::spec::{ParsePartyError, Party};
 pub use words::{
     ClusterId, EndpointId, Hash, MacAddr, NetworkId, NodeId, ParseIdError, PolicyId, SealPublicKey,

@@ -44,7 +44,7 @@ pub use disk::{DiskError, keep_damaged, read_database, write_database};
 pub use frame::FrameError;
 pub use handle::Handle;
 pub use hello::{DialError, HelloRefusal};
-pub use join::{JoinError, JoinHello, JoinHow, JoinStep, join};
+pub use join::{JoinError, JoinHello, JoinMethod, JoinStep, join};
 pub use snapshot::Snapshot;
 pub use socket::{BindError, Socket};
 pub use start::{Config, StartError, start};

@@ -43,7 +43,7 @@ use crate::sync::push::Neighbours;
 use crate::sync::rounds::{Candidates, Rounds, SyncTimes};
 use crate::sync::session::Step;
 use crate::sync::{SyncReply, SyncRequest, answer, message};
-use crate::trust::Passport;
+use crate::trust::AdmissionChain;
 use crate::view;
 
 /// One node's copy of the cluster's records, and the protocols that keep it current.
@@ -77,7 +77,7 @@ pub struct ReplicaConfig {
     /// The node's key.
     pub key: NodeKey,
     /// Its admission chain: the genesis record, and the admissions down to this node.
-    pub passport: Passport,
+    pub passport: AdmissionChain,
     /// Whether its disk may be another than the one it wrote last: after a host boot, or before its first record.
     pub booted: bool,
 }
@@ -269,14 +269,14 @@ impl Replica {
         let state = view::derive_again(&store, &mut self.derived);
         let proved = state.nodes.contains_key(&by) && !state.nodes.contains_key(&self.node);
         if proved {
-            self.learn(now, unix_ms, Passport(records));
+            self.learn(now, unix_ms, AdmissionChain(records));
         }
         proved
     }
 
     /// Takes the records of a verified admission chain, so that its bearer is known before its admission arrives otherwise. Only
     /// what is signed by admitted nodes, or by those that these records admit, is looked at.
-    pub fn learn(&mut self, now: Instant, unix_ms: u64, passport: Passport) {
+    pub fn learn(&mut self, now: Instant, unix_ms: u64, passport: AdmissionChain) {
         let inserted = self.store.insert_unasked(passport.0);
         self.take_new(now, unix_ms, None, inserted);
     }

@@ -11,9 +11,12 @@
 //! Encodings are positional: no field is reordered, removed or inserted. A golden test pins them.
 
 pub use crate::body::{
-    Claim, Drain, EndpointHealth, Health, Home, ServiceBody, ServiceNetwork, ServiceRemoval, Since,
+    Claim, Drain, EndpointHealth, Health, PinnedNode, PriorClaims, ServiceBody, ServiceNetwork,
+    ServiceRemoval,
 };
-pub use crate::state::{Backend, ClaimSubject, Claimed, Ineligible, PortOnNode, Service, VipClaim};
+pub use crate::state::{
+    Backend, ClaimStatus, ClaimSubject, Ineligibility, PortOnNode, Service, VipClaim,
+};
 pub use words::spec::{
     Affinity, EndpointMode, Exposed, External, HealthCheck, HealthGate, PortsByNumber, Probe,
     Protocol, PublishMode, PublishedPort, Selector, ServiceSpec, SourceIp, SpecError, Weight,

@@ -11,7 +11,7 @@ pub struct Settings {
     /// The revision its writer saw, plus one.
     pub revision: u64,
     /// What workers may have managers do.
-    pub workers_may: WorkersMay,
+    pub workers_may: WorkerPermissions,
     /// Whether new networks are encrypted by default.
     #[serde(skip)]
     pub encrypted: bool,
@@ -22,7 +22,7 @@ pub struct Settings {
 ///
 /// The text form is a list: `networks=32,serve`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkersMay {
+pub struct WorkerPermissions {
     /// How many networks each may have at a time.
     pub networks: u32,
     /// Whether their endpoints may serve services that others asked for and that name no nodes.
@@ -35,7 +35,7 @@ pub struct WorkersMay {
     pub names: bool,
 }
 
-impl WorkersMay {
+impl WorkerPermissions {
     /// Nothing that concerns others.
     pub const NOTHING: Self =
         Self { networks: 0, serve: false, services: false, ports: false, names: false };
@@ -43,13 +43,13 @@ impl WorkersMay {
     pub const NETWORKS: u32 = 32;
 }
 
-impl Default for WorkersMay {
+impl Default for WorkerPermissions {
     fn default() -> Self {
         Self { networks: Self::NETWORKS, serve: true, ..Self::NOTHING }
     }
 }
 
-impl fmt::Display for WorkersMay {
+impl fmt::Display for WorkerPermissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { networks, serve, services, ports, names } = self;
         let networks = (*networks > 0).then(|| format!("networks={networks}"));
@@ -66,13 +66,13 @@ impl fmt::Display for WorkersMay {
 #[error(
     "{word:?} is not a worker permission; use networks, networks=NUMBER, serve, services, ports, names, or nothing"
 )]
-pub struct ParseWorkersMayError {
+pub struct ParseWorkerPermissionsError {
     /// The word that is not understood.
     word: String,
 }
 
-impl FromStr for WorkersMay {
-    type Err = ParseWorkersMayError;
+impl FromStr for WorkerPermissions {
+    type Err = ParseWorkerPermissionsError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut may = Self::NOTHING;
@@ -88,7 +88,7 @@ impl FromStr for WorkersMay {
                 ("services", _) => may.services = true,
                 ("ports", _) => may.ports = true,
                 ("names", _) => may.names = true,
-                _ => return Err(ParseWorkersMayError { word: word.to_owned() }),
+                _ => return Err(ParseWorkerPermissionsError { word: word.to_owned() }),
             }
         }
         Ok(may)
@@ -103,19 +103,25 @@ mod tests {
 
     #[test]
     fn worker_permissions_round_trip_as_text() {
-        let all = WorkersMay { networks: 7, serve: true, services: true, ports: true, names: true };
+        let all = WorkerPermissions {
+            networks: 7,
+            serve: true,
+            services: true,
+            ports: true,
+            names: true,
+        };
         for (may, text) in [
-            (WorkersMay::default(), "networks=32,serve"),
-            (WorkersMay::NOTHING, "nothing"),
+            (WorkerPermissions::default(), "networks=32,serve"),
+            (WorkerPermissions::NOTHING, "nothing"),
             (all, "networks=7,serve,services,ports,names"),
-            (WorkersMay { services: true, ..WorkersMay::NOTHING }, "services"),
+            (WorkerPermissions { services: true, ..WorkerPermissions::NOTHING }, "services"),
         ] {
             assert_eq!(may.to_string(), text);
             assert_eq!(text.parse(), Ok(may));
         }
-        assert_eq!("networks,serve".parse(), Ok(WorkersMay::default()));
+        assert_eq!("networks,serve".parse(), Ok(WorkerPermissions::default()));
         for bad in ["", "network", "networks=", "networks=-1", "services,", "nothing,names"] {
-            assert!(bad.parse::<WorkersMay>().is_err(), "{bad:?}");
+            assert!(bad.parse::<WorkerPermissions>().is_err(), "{bad:?}");
         }
     }
 }

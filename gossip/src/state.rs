@@ -14,8 +14,9 @@ use std::sync::Arc;
 use words::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId, Size};
 
 use crate::body::{
-    DeedBody, EndpointBody, EndpointHealth, Genesis, NetworkBody, NetworkSettings, NodeFacts,
-    PolicyBody, ReclaimPromise, Role, SignedDeed, Surroundings, TokenBody, Via,
+    AdmissionMethod, EndpointBody, EndpointHealth, Genesis, HostNetworks, NetworkBody,
+    NetworkSettings, NodeFacts, PolicyBody, RangeGrantBody, ReclaimPromise, Role, SignedRangeGrant,
+    TokenBody,
 };
 use crate::hlc::Hlc;
 use crate::keys::{PublicKey, SealPublicKey};
@@ -23,10 +24,10 @@ use crate::log::LogPosition;
 use crate::record::Record;
 use crate::settings::Settings;
 
-pub use backends::{Backend, Ineligible};
+pub use backends::{Backend, Ineligibility};
 pub use endpoints::Endpoints;
 pub use levels::{Compatibility, LevelError, Unsupported};
-pub use services::{ClaimSubject, Claimed, PortOnNode, Service, VipClaim};
+pub use services::{ClaimStatus, ClaimSubject, PortOnNode, Service, VipClaim};
 pub use tags::Tag;
 
 /// The state derived from all of this node's records. Equal stores give equal states, in any arrival order.
@@ -42,7 +43,7 @@ pub struct ClusterState {
     pub removed: BTreeMap<NodeId, RemovedNode>,
     /// Members that two machines run as, or did, until they open an epoch above that: they neither give addresses away nor
     /// take new ones.
-    pub forked: BTreeMap<NodeId, Forked>,
+    pub forked: BTreeMap<NodeId, ForkPoint>,
     /// Networks that are not removed, also conflicted and `removing` ones.
     pub networks: BTreeMap<NetworkId, Network>,
     /// Endpoints of members, on known networks.
@@ -62,9 +63,9 @@ pub struct ClusterState {
     /// The revision of the last word on whether a member is drained, of those on which there is one.
     pub drain_revisions: BTreeMap<NodeId, u64>,
     /// Every range grant with a valid signature, by id, from any log (also those of removed nodes).
-    pub deeds: BTreeMap<Hash, Deed>,
+    pub range_grants: BTreeMap<Hash, RangeGrant>,
     /// What managers have reclaimed of removed nodes, by id.
-    pub reclaimed: BTreeMap<Hash, DeedBody>,
+    pub reclaimed: BTreeMap<Hash, RangeGrantBody>,
     /// VNIs of every network there ever was, removed ones too: none is used again.
     pub vnis: BTreeSet<u32>,
     /// Tokens that were not revoked, with the number of nodes that each has admitted.
@@ -72,7 +73,7 @@ pub struct ClusterState {
     /// Tokens that a manager ended.
     pub revoked: BTreeSet<PublicKey>,
     /// Records that were well signed and yet do not count, and why.
-    pub refused: Vec<Refused>,
+    pub refused: Vec<RejectedRecord>,
 }
 
 /// A member.
@@ -87,7 +88,7 @@ pub struct Node {
     /// The epoch of its log, from 1.
     pub epoch: u64,
     /// Who admitted it, and how; `None` for the first manager.
-    pub admitted_by: Option<(NodeId, Via)>,
+    pub admitted_by: Option<(NodeId, AdmissionMethod)>,
     /// When it was admitted, by its issuer's clock; zero for the first manager.
     pub admitted: Hlc,
     /// The managers that demoted it; empty if it never was a manager.
@@ -95,7 +96,7 @@ pub struct Node {
     /// What it says of itself, once it has.
     pub facts: Option<NodeFacts>,
     /// What its host reaches beyond the cluster, as far as it says so.
-    pub surroundings: Surroundings,
+    pub surroundings: HostNetworks,
     /// The key of its tunnels, once it has said so.
     pub tunnel: Option<SealPublicKey>,
     /// The networks it takes part in; one that is removed until its record ends.
@@ -133,7 +134,7 @@ pub struct RemovedNode {
 
 /// The position at which a member's log forked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Forked {
+pub struct ForkPoint {
     /// The highest place for which it signed two records.
     pub at: LogPosition,
     /// Where those who found it had met the node.
@@ -176,9 +177,9 @@ pub struct Endpoint {
 
 /// A range grant with a valid signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Deed {
+pub struct RangeGrant {
     /// The range grant.
-    pub signed: SignedDeed,
+    pub signed: SignedRangeGrant,
     /// The nodes whose logs hold it: the donor, and those that copied it.
     pub logs: BTreeSet<NodeId>,
 }
@@ -196,7 +197,7 @@ pub struct Token {
 
 /// A rejected record, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Refused {
+pub struct RejectedRecord {
     /// Who wrote it.
     pub origin: NodeId,
     /// Its version.
@@ -207,7 +208,7 @@ pub struct Refused {
     pub reason: String,
 }
 
-impl Refused {
+impl RejectedRecord {
     /// Refuses `record` because of `reason`.
     pub(crate) fn new(record: &Record, reason: String) -> Self {
         Self { origin: record.origin, version: record.version, kind: record.kind, reason }
@@ -241,7 +242,7 @@ impl ClusterState {
             compatibility,
             drained,
             drain_revisions,
-            deeds,
+            range_grants: deeds,
             reclaimed,
             vnis,
             tokens,
@@ -254,7 +255,7 @@ impl ClusterState {
             && self.nodes.values().zip(nodes.values()).all(is_same)
             && (id, genesis, settings) == (&self.id, &self.genesis, &self.settings)
             && (networks, services, policies) == (&self.networks, &self.services, &self.policies)
-            && (deeds, reclaimed, vnis) == (&self.deeds, &self.reclaimed, &self.vnis)
+            && (deeds, reclaimed, vnis) == (&self.range_grants, &self.reclaimed, &self.vnis)
             && (removed, forked, compatibility)
                 == (&self.removed, &self.forked, &self.compatibility)
             && (drained, drain_revisions) == (&self.drained, &self.drain_revisions)

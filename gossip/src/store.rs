@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use words::{ClusterId, Hash, NodeId, Size};
 
-use crate::body::{Admission, Body, Genesis, Kind, Role, SignedDeed};
+use crate::body::{Admission, Body, Genesis, Kind, Role, SignedRangeGrant};
 use crate::chain::Chain;
 use crate::fork::Fork;
 use crate::genesis::{self, GenesisError};
@@ -22,7 +22,7 @@ use crate::keys::PublicKey;
 use crate::log::{Log, MAX_STRAY, Placement};
 use crate::record::Record;
 use crate::size::tolerated;
-use crate::state::Refused;
+use crate::state::RejectedRecord;
 
 /// The records held, by origin. Pure; equal for equal records, whatever their order of arrival.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub struct Store {
     admitted: BTreeMap<NodeId, AdmittedNode>,
     logs: BTreeMap<NodeId, Log>,
     waiting: UnadmittedRecords,
-    rejected: BTreeSet<Refused>,
+    rejected: BTreeSet<RejectedRecord>,
     /// The node whose log nobody else may add to.
     guarded: Option<NodeId>,
     /// The highest record of the guarded log that came from elsewhere and was not taken.
@@ -407,7 +407,7 @@ impl Store {
     }
 
     /// The first records refused since the store was made, as many as are remembered.
-    pub fn rejected(&self) -> impl Iterator<Item = &Refused> {
+    pub fn rejected(&self) -> impl Iterator<Item = &RejectedRecord> {
         self.rejected.iter()
     }
 
@@ -465,7 +465,7 @@ impl Store {
 
     fn refuse(&mut self, record: &Record, rejection: Rejection) -> InsertOutcome {
         if self.rejected.len() < MAX_REJECTED {
-            self.rejected.insert(Refused::new(record, rejection.to_string()));
+            self.rejected.insert(RejectedRecord::new(record, rejection.to_string()));
         }
         InsertOutcome::Refused(rejection)
     }
@@ -523,8 +523,9 @@ fn outlives(admitted: &BTreeMap<NodeId, AdmittedNode>, record: &Record) -> bool 
             record.bytes().len() <= MAX_STRAY
         }
         Some(Kind::RangeGrant) => {
-            let is_its_key = |deed: &Arc<SignedDeed>| deed.key() == record.key();
-            record.bytes().len() <= MAX_STRAY && SignedDeed::read(record).is_some_and(is_its_key)
+            let is_its_key = |deed: &Arc<SignedRangeGrant>| deed.key() == record.key();
+            record.bytes().len() <= MAX_STRAY
+                && SignedRangeGrant::read(record).is_some_and(is_its_key)
         }
         Some(Kind::NodeFacts) => record.key().is_empty(),
         Some(_) => manager && record.is_cluster_scope(),

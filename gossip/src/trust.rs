@@ -10,7 +10,7 @@ mod joiner;
 mod pending;
 mod token;
 
-pub use admission_chain::{AdmissionChainError, MembershipStatus, Passport, VerifiedPassport};
+pub use admission_chain::{AdmissionChain, AdmissionChainError, MembershipStatus, VerifiedChain};
 pub use applicant::{Applicant, NameError};
 pub use approval::{
     ApprovalRefusal, Challenge, Commitment, JoinCode, ParseCodeError, Reveal, RevealAccepted,

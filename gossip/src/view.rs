@@ -35,15 +35,17 @@ use std::sync::Arc;
 use words::{Hash, NetworkId, NodeId, PolicyId};
 
 use crate::body::{
-    Body, Claim, DeedBody, Kind, Lease, MAX_PARTS, NodeFacts, Participation, PolicyBody,
-    ReclaimPromise, Reclaimed, SignedDeed, Surroundings, TokenBody, TokenRevocation, TunnelKey,
-    Via,
+    AdmissionMethod, Body, Claim, HostNetworks, Kind, Lease, MAX_PARTS, NodeFacts, Participation,
+    PolicyBody, RangeGrantBody, ReclaimPromise, Reclamation, SignedRangeGrant, TokenBody,
+    TokenRevocation, TunnelKey,
 };
 use crate::keys::PublicKey;
 use crate::log::Log;
 use crate::record::Record;
 use crate::settings::Settings;
-use crate::state::{ClusterState, Compatibility, Deed, Network, Node, Refused, RemovedNode, Token};
+use crate::state::{
+    ClusterState, Compatibility, Network, Node, RangeGrant, RejectedRecord, RemovedNode, Token,
+};
 use crate::store::Store;
 
 use authority::Authority;
@@ -106,7 +108,7 @@ pub fn derive_again(store: &Store, memory: &mut ViewCache) -> ClusterState {
         compatibility: Compatibility::default(),
         drained,
         drain_revisions,
-        deeds: view.deeds(&before, checked),
+        range_grants: view.deeds(&before, checked),
         reclaimed: view.reclaimed(),
         vnis,
         tokens: view.tokens(&revoked),
@@ -140,7 +142,7 @@ struct View<'a> {
     authority: Authority,
     /// Records of removed and demoted managers, as others keep them.
     kept: &'a BTreeMap<Hash, Record>,
-    refused: BTreeSet<Refused>,
+    refused: BTreeSet<RejectedRecord>,
     /// The unknown fields in the kinds that have been read so far.
     compatibility: Compatibility,
 }
@@ -252,7 +254,7 @@ impl<'a> View<'a> {
     }
 
     fn refuse(&mut self, record: &Record, reason: impl Into<String>) {
-        self.refused.insert(Refused::new(record, reason.into()));
+        self.refused.insert(RejectedRecord::new(record, reason.into()));
     }
 
     fn nodes(&mut self) -> BTreeMap<NodeId, Node> {
@@ -268,7 +270,7 @@ impl<'a> View<'a> {
                     admitted: member.admitted,
                     demoted_by: self.authority.demoted_by(*id),
                     facts: None,
-                    surroundings: Surroundings::default(),
+                    surroundings: HostNetworks::default(),
                     tunnel: None,
                     participations: BTreeSet::new(),
                     promise: None,
@@ -286,7 +288,7 @@ impl<'a> View<'a> {
                 node.facts = Some(facts);
             }
         }
-        for (record, surroundings) in self.own::<Surroundings>() {
+        for (record, surroundings) in self.own::<HostNetworks>() {
             if let Some(node) = nodes.get_mut(&record.origin) {
                 node.surroundings = (**surroundings).clone().cut();
             }
@@ -332,11 +334,11 @@ impl<'a> View<'a> {
         &mut self,
         before: &SignatureCache,
         checked: &mut SignatureCache,
-    ) -> BTreeMap<Hash, Deed> {
-        let mut deeds: BTreeMap<Hash, Deed> = BTreeMap::new();
+    ) -> BTreeMap<Hash, RangeGrant> {
+        let mut deeds: BTreeMap<Hash, RangeGrant> = BTreeMap::new();
         for (origin, log) in self.store.logs() {
             for record in log.of_kind(Kind::RangeGrant) {
-                let Some((_, signed)) = self.decoded::<SignedDeed>(record) else { continue };
+                let Some((_, signed)) = self.decoded::<SignedRangeGrant>(record) else { continue };
                 let id = signed.id();
                 if let Some(known) = deeds.get_mut(&id)
                     && known.signed == **signed
@@ -352,7 +354,8 @@ impl<'a> View<'a> {
                 match checked.remember(before, whole, || signed.verify(&donor)) {
                     false => self.refuse(record, "the range grant is not signed by its donor"),
                     true => {
-                        let fresh = || Deed { signed: (**signed).clone(), logs: BTreeSet::new() };
+                        let fresh =
+                            || RangeGrant { signed: (**signed).clone(), logs: BTreeSet::new() };
                         deeds.entry(id).or_insert_with(fresh).logs.insert(origin);
                     }
                 }
@@ -361,8 +364,8 @@ impl<'a> View<'a> {
         deeds
     }
 
-    fn reclaimed(&mut self) -> BTreeMap<Hash, DeedBody> {
-        let deeds = self.cluster_scope::<Reclaimed>().into_iter().flat_map(|(_, by)| &by.deeds);
+    fn reclaimed(&mut self) -> BTreeMap<Hash, RangeGrantBody> {
+        let deeds = self.cluster_scope::<Reclamation>().into_iter().flat_map(|(_, by)| &by.deeds);
         let of_removed = deeds.filter(|deed| self.authority.removed.contains_key(&deed.from));
         of_removed.map(|deed| (deed.id(), deed.clone())).collect()
     }
@@ -384,7 +387,7 @@ impl<'a> View<'a> {
             tokens.entry(fresh.body.key).or_insert(fresh);
         }
         for via in self.authority.admitted_via() {
-            if let Via::Token(key) = via
+            if let AdmissionMethod::Token(key) = via
                 && let Some(token) = tokens.get_mut(&key)
             {
                 token.used += 1;
@@ -409,7 +412,7 @@ const MAX_REFUSED: usize = 1_000;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::body::{DeedBody, RingId};
+    use crate::body::{RangeGrantBody, RingId};
     use crate::genesis::{self, GenesisParams};
     use crate::hlc::Hlc;
     use crate::keys::NodeKey;
@@ -425,8 +428,9 @@ mod tests {
         let mut store = Store::new(genesis).expect("a genesis");
         let (from, to) = (key.id(), NodeId::from_bytes([2; 16]));
         let (ring, parent) = (RingId::Vnis, None);
-        let deed = DeedBody { ring, first: 1, last: 2, from, to, parent, epoch: 1, serial: 1 };
-        let good = SignedDeed::sign(deed, &key);
+        let deed =
+            RangeGrantBody { ring, first: 1, last: 2, from, to, parent, epoch: 1, serial: 1 };
+        let good = SignedRangeGrant::sign(deed, &key);
         let mut forged = good.clone();
         forged.deed.last = 3;
         for (version, signed) in [(2, &good), (3, &forged)] {
@@ -440,12 +444,12 @@ mod tests {
             memory.checked.0.values().copied().collect::<BTreeSet<_>>(),
             [false, true].into()
         );
-        assert_eq!(first.deeds.keys().collect::<Vec<_>>(), [&good.id()]);
+        assert_eq!(first.range_grants.keys().collect::<Vec<_>>(), [&good.id()]);
         assert_eq!(first.refused.len(), 1);
         assert_eq!(derive_again(&store, &mut memory), first);
         assert_eq!(derive(&store), first);
         // What was found is not looked at again.
         memory.checked.0.values_mut().for_each(|holds| *holds = false);
-        assert!(derive_again(&store, &mut memory).deeds.is_empty());
+        assert!(derive_again(&store, &mut memory).range_grants.is_empty());
     }
 }

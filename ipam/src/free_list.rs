@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use crate::history::History;
-use crate::ring::{DeedId, Holder, Owner, Ring};
+use crate::ring::{GrantId, Holder, Owner, Ring};
 use crate::span::{Span, SpanMap};
 
 /// The free list of one holder in a ring.
 #[derive(Clone, Copy, Debug)]
-pub struct Stock<'a> {
+pub struct FreeList<'a> {
     /// The ring.
     pub ring: &'a Ring,
     /// The holder.
@@ -31,7 +31,7 @@ pub struct Piece {
     /// The range.
     pub span: Span,
     /// The end of its chain; `None` if the giver is the root.
-    pub parent: Option<DeedId>,
+    pub parent: Option<GrantId>,
 }
 
 /// The reason why no index can be allocated.
@@ -77,7 +77,7 @@ pub enum AllocateError {
     },
 }
 
-impl Stock<'_> {
+impl FreeList<'_> {
     /// Picks the next index to allocate. In order of preference:
     ///
     /// 1. `want`, if given, even if it is quarantined.
@@ -111,7 +111,7 @@ impl Stock<'_> {
             (self.used.clone(), self.runs(self.range, self.history.indices()));
         let mut picked = Vec::new();
         for (want, name) in wishes {
-            let left = Stock { used: &used, ..*self };
+            let left = FreeList { used: &used, ..*self };
             let index = match left.preferred(want, name) {
                 Ok(Some(index)) => Ok(index),
                 Ok(None) => left.first_of(&unused, 0),
@@ -223,7 +223,7 @@ impl Stock<'_> {
         &self,
         within: Span,
         except: impl Iterator<Item = u128>,
-    ) -> Vec<(Span, Option<DeedId>)> {
+    ) -> Vec<(Span, Option<GrantId>)> {
         self.runs(within, except).iter().map(|(span, tip)| (span, *tip)).collect()
     }
 
@@ -244,7 +244,7 @@ impl Stock<'_> {
 }
 
 /// Ranges of indices, each with its parent grant.
-type Runs = SpanMap<Option<DeedId>>;
+type Runs = SpanMap<Option<GrantId>>;
 
 /// The upper half of a run, rounded up: what is left of one index is nothing. The cut is at a multiple of the largest power of
 /// two that keeps it within a quarter of a half from the middle.
@@ -289,9 +289,9 @@ mod tests {
             }
         }
 
-        fn at(&self, now_ms: u64) -> Stock<'_> {
+        fn at(&self, now_ms: u64) -> FreeList<'_> {
             let Self { ring, used, reserved, history } = self;
-            Stock { ring, holder: A, used, reserved, range: ring.space(), history, now_ms }
+            FreeList { ring, holder: A, used, reserved, range: ring.space(), history, now_ms }
         }
     }
 
@@ -383,9 +383,9 @@ mod tests {
         let mut shelf = Shelf::new(15);
         shelf.history.freed(3, None, 0);
         let ranged =
-            |shelf: &Shelf| Stock { range: span(8, 9), ..shelf.at(9_000) }.pick(None, None, 0);
+            |shelf: &Shelf| FreeList { range: span(8, 9), ..shelf.at(9_000) }.pick(None, None, 0);
         assert_eq!(ranged(&shelf), Ok(8));
-        let stock = Stock { range: span(8, 9), ..shelf.at(9_000) };
+        let stock = FreeList { range: span(8, 9), ..shelf.at(9_000) };
         assert_eq!((stock.free(), stock.pick(Some(3), None, 0)), (2, Ok(3)));
         assert_eq!(stock.give(None), [Piece { span: span(9, 9), parent: None }]);
         assert_eq!(stock.give(Some(span(2, 3))), [Piece { span: span(2, 3), parent: None }]);

@@ -7,17 +7,17 @@
 //! The wire format and signatures of grants are handled by the caller.
 //!
 //! ```
-//! use ipam::{Deed, DeedId, Holder, History, Ring, Span, Stock};
+//! use ipam::{Grant, GrantId, Holder, History, Ring, Span, FreeList};
 //! use std::collections::BTreeSet;
 //!
 //! let (a, b) = (Holder([1; 16]), Holder([2; 16]));
-//! let given = Deed { id: DeedId([1; 32]), parent: None, span: Span::new(8, 15).unwrap(), from: a, to: b, order: (1, 1) };
+//! let given = Grant { id: GrantId([1; 32]), parent: None, span: Span::new(8, 15).unwrap(), from: a, to: b, order: (1, 1) };
 //! let ring = Ring::new(Span::new(0, 15).unwrap(), a, [given]);
 //! assert_eq!(ring.owner(9).unwrap().holder, b);
 //!
 //! let (used, reserved, history) = (BTreeSet::from([8]), BTreeSet::new(), History::new(0));
-//! let stock = Stock { ring: &ring, holder: b, used: &used, reserved: &reserved, range: ring.space(), history: &history, now_ms: 0 };
-//! assert_eq!(stock.pick(None, None, 0), Ok(9));
+//! let free = FreeList { ring: &ring, holder: b, used: &used, reserved: &reserved, range: ring.space(), history: &history, now_ms: 0 };
+//! assert_eq!(free.pick(None, None, 0), Ok(9));
 //! ```
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
@@ -28,7 +28,7 @@ mod ring;
 mod span;
 pub mod subnet;
 
-pub use free_list::{AllocateError, Piece, Stock};
+pub use free_list::{AllocateError, FreeList, Piece};
 pub use history::History;
-pub use ring::{Contest, Deed, DeedId, Holder, Owner, Ring, Segment};
+pub use ring::{Contest, Grant, GrantId, Holder, Owner, Ring, Segment};
 pub use span::Span;

@@ -16,15 +16,15 @@ pub struct Holder(pub [u8; 16]);
 
 /// The ID of a range grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DeedId(pub [u8; 32]);
+pub struct GrantId(pub [u8; 32]);
 
 /// A range grant, which transfers a range from one holder to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Deed {
+pub struct Grant {
     /// The grant's ID.
-    pub id: DeedId,
+    pub id: GrantId,
     /// The grant under which the donor holds the range; `None` if the donor is the root.
-    pub parent: Option<DeedId>,
+    pub parent: Option<GrantId>,
     /// The range. Only the part that the parent covers is transferred.
     pub span: Span,
     /// The donor. The grant is ignored unless this is the parent's recipient.
@@ -41,7 +41,7 @@ pub struct Owner {
     /// The last recipient in its chain of grants.
     pub holder: Holder,
     /// The last grant of the chain, which is the parent of the next; `None` for the root.
-    pub tip: Option<DeedId>,
+    pub tip: Option<GrantId>,
     /// Whether a forked donor granted it twice. It still has one holder.
     pub contested: bool,
 }
@@ -54,7 +54,7 @@ pub struct Segment {
     /// The holder.
     pub holder: Holder,
     /// The last grant of its chain; `None` for the root.
-    pub tip: Option<DeedId>,
+    pub tip: Option<GrantId>,
 }
 
 /// Proof that a donor forked.
@@ -63,16 +63,16 @@ pub struct Contest {
     /// The range that was granted twice.
     pub span: Span,
     /// The winning grant.
-    pub holds: DeedId,
+    pub holds: GrantId,
     /// The losing grant.
-    pub loses: DeedId,
+    pub loses: GrantId,
 }
 
 /// One index space and who owns which part of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
     space: Span,
-    segments: SpanMap<(Holder, Option<DeedId>)>,
+    segments: SpanMap<(Holder, Option<GrantId>)>,
     contests: Vec<Contest>,
     /// The indices that `contests` cover.
     contested: SpanMap<()>,
@@ -80,9 +80,9 @@ pub struct Ring {
 
 impl Ring {
     /// Computes the ring from its grants, in any order.
-    pub fn new(space: Span, root: Holder, deeds: impl IntoIterator<Item = Deed>) -> Self {
-        let by_id: BTreeMap<DeedId, Deed> = deeds.into_iter().map(|d| (d.id, d)).collect();
-        let mut by_parent: BTreeMap<Option<DeedId>, Vec<Deed>> = BTreeMap::new();
+    pub fn new(space: Span, root: Holder, deeds: impl IntoIterator<Item = Grant>) -> Self {
+        let by_id: BTreeMap<GrantId, Grant> = deeds.into_iter().map(|d| (d.id, d)).collect();
+        let mut by_parent: BTreeMap<Option<GrantId>, Vec<Grant>> = BTreeMap::new();
         for deed in by_id.into_values() {
             by_parent.entry(deed.parent).or_default().push(deed);
         }
@@ -112,17 +112,17 @@ impl Ring {
     /// Carves what was given away out of `spans`, and keeps the rest for `holder`.
     fn settle<'a>(
         &mut self,
-        tip: Option<DeedId>,
+        tip: Option<GrantId>,
         holder: Holder,
         spans: Vec<Span>,
-        children: impl Iterator<Item = &'a Deed>,
-        open: &mut Vec<(Option<DeedId>, Holder, Vec<Span>)>,
+        children: impl Iterator<Item = &'a Grant>,
+        open: &mut Vec<(Option<GrantId>, Holder, Vec<Span>)>,
     ) {
         let mut kept = SpanMap::new();
         for span in spans {
             kept.insert(span, ());
         }
-        let mut given: SpanMap<DeedId> = SpanMap::new();
+        let mut given: SpanMap<GrantId> = SpanMap::new();
         for deed in children {
             let twice = given.overlaps(deed.span);
             let twice = twice.map(|(span, holds)| Contest { span, holds: *holds, loses: deed.id });
@@ -196,10 +196,10 @@ mod tests {
         Span::new(first, last).expect("first <= last")
     }
 
-    fn deed(id: u8, parent: Option<u8>, range: (u128, u128), from: Holder, to: Holder) -> Deed {
-        Deed {
-            id: DeedId([id; 32]),
-            parent: parent.map(|p| DeedId([p; 32])),
+    fn deed(id: u8, parent: Option<u8>, range: (u128, u128), from: Holder, to: Holder) -> Grant {
+        Grant {
+            id: GrantId([id; 32]),
+            parent: parent.map(|p| GrantId([p; 32])),
             span: span(range.0, range.1),
             from,
             to,
@@ -234,7 +234,7 @@ mod tests {
             (span(201, 255), C),
         ];
         assert_eq!(holders(&ring), expected);
-        assert_eq!(ring.owner(200).and_then(|o| o.tip), Some(DeedId([3; 32])));
+        assert_eq!(ring.owner(200).and_then(|o| o.tip), Some(GrantId([3; 32])));
     }
 
     #[test]
@@ -280,10 +280,10 @@ mod tests {
         let id = |n: u32| {
             let mut bytes = [0; 32];
             bytes[..4].copy_from_slice(&n.to_be_bytes());
-            DeedId(bytes)
+            GrantId(bytes)
         };
         let pair = |n: u32| if n.is_multiple_of(2) { (A, B) } else { (B, A) };
-        let deeds = (0..100_000).map(|n: u32| Deed {
+        let deeds = (0..100_000).map(|n: u32| Grant {
             id: id(n),
             parent: n.checked_sub(1).map(id),
             span: Span::one(7),
@@ -300,9 +300,9 @@ mod tests {
         let id = |n: u32| {
             let mut bytes = [0; 32];
             bytes[..4].copy_from_slice(&n.to_be_bytes());
-            DeedId(bytes)
+            GrantId(bytes)
         };
-        let deeds = (0..20_000).map(|n: u32| Deed {
+        let deeds = (0..20_000).map(|n: u32| Grant {
             id: id(n),
             parent: None,
             span: if n < 10_000 { Span::one(u128::from(n) * 2) } else { span(0, 1 << 64) },
@@ -317,11 +317,11 @@ mod tests {
     }
 
     /// Any deeds at all: parents may be missing, cyclic or someone else's, ranges may overlap.
-    fn any_deeds() -> impl Strategy<Value = Vec<Deed>> {
+    fn any_deeds() -> impl Strategy<Value = Vec<Grant>> {
         let one =
             (0..12u8, prop::option::of(0..12u8), 0..64u128, 0..64u128, 0..3u8, 0..3u8, 0..3u64);
         prop::collection::vec(one, 0..24).prop_map(|all| {
-            let mut deeds: BTreeMap<u8, Deed> = BTreeMap::new();
+            let mut deeds: BTreeMap<u8, Grant> = BTreeMap::new();
             for (id, parent, a, b, from, to, order) in all {
                 let (from, to) = (Holder([from; 16]), Holder([to; 16]));
                 let mut deed = deed(id, parent, (a.min(b), a.max(b)), from, to);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ipam::{Deed, DeedId, History, Holder, Ring, Span, Stock};
+use ipam::{FreeList, Grant, GrantId, History, Holder, Ring, Span};
 use proptest::prelude::*;
 
 /// A few holders of one ring, each with what it knows.
@@ -15,7 +15,7 @@ struct Cluster {
 
 #[derive(Clone)]
 struct Node {
-    deeds: BTreeMap<DeedId, Deed>,
+    deeds: BTreeMap<GrantId, Grant>,
     used: BTreeSet<u128>,
     history: History,
 }
@@ -31,16 +31,24 @@ impl Cluster {
         }
     }
 
-    fn ring(&self, deeds: &BTreeMap<DeedId, Deed>) -> Ring {
+    fn ring(&self, deeds: &BTreeMap<GrantId, Grant>) -> Ring {
         Ring::new(self.space, holder(0), deeds.values().copied())
     }
 
     /// What `act` returns for the node's stock, as the node itself sees it.
-    fn stock<T>(&self, node: usize, act: impl FnOnce(Stock<'_>) -> T) -> T {
+    fn stock<T>(&self, node: usize, act: impl FnOnce(FreeList<'_>) -> T) -> T {
         let Node { deeds, used, history } = &self.nodes[node];
         let ring = self.ring(deeds);
         let (holder, reserved) = (holder(node), &self.reserved);
-        act(Stock { ring: &ring, holder, used, reserved, range: ring.space(), history, now_ms: 0 })
+        act(FreeList {
+            ring: &ring,
+            holder,
+            used,
+            reserved,
+            range: ring.space(),
+            history,
+            now_ms: 0,
+        })
     }
 
     fn allocate(&mut self, node: usize) -> bool {
@@ -62,8 +70,8 @@ impl Cluster {
             self.deeds_made += 1;
             let mut id = [0; 32];
             id[..8].copy_from_slice(&self.deeds_made.to_be_bytes());
-            let deed = Deed {
-                id: DeedId(id),
+            let deed = Grant {
+                id: GrantId(id),
                 parent: piece.parent,
                 span: piece.span,
                 from: holder(donor),

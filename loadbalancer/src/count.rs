@@ -13,7 +13,7 @@ use nft::Rules;
 
 /// A kind of traffic counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Counted {
+pub enum TrafficCounter {
     /// First packets.
     Connections,
     /// Packets from clients.
@@ -22,7 +22,7 @@ pub enum Counted {
     Received,
 }
 
-impl Counted {
+impl TrafficCounter {
     /// All kinds.
     pub const ALL: [Self; 3] = [Self::Connections, Self::Sent, Self::Received];
 
@@ -90,7 +90,7 @@ fn declare(
     key: impl Fn(&str, &str) -> String,
 ) {
     let families = [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")];
-    let update = |counted: Counted, side: &str| {
+    let update = |counted: TrafficCounter, side: &str| {
         let both = families.iter().zip(counted.sets(prefix));
         let rule = |((ip, _), set): (&(&str, &str), String)| {
             format!("update @{set} {{ {} }}", key(ip, side))
@@ -98,12 +98,16 @@ fn declare(
         both.map(rule).collect::<Vec<_>>()
     };
     let new = format!("{prefix}_count_new");
-    let mut sent = update(Counted::Sent, "daddr");
+    let mut sent = update(TrafficCounter::Sent, "daddr");
     sent.push(format!("ct state new jump {new}"));
-    table.chain(&new, None, update(Counted::Connections, "daddr"));
+    table.chain(&new, None, update(TrafficCounter::Connections, "daddr"));
     table.chain(&format!("{prefix}_count_sent"), None, sent);
-    table.chain(&format!("{prefix}_count_received"), None, update(Counted::Received, "saddr"));
-    for counted in Counted::ALL {
+    table.chain(
+        &format!("{prefix}_count_received"),
+        None,
+        update(TrafficCounter::Received, "saddr"),
+    );
+    for counted in TrafficCounter::ALL {
         for ((_, address), set) in families.iter().zip(counted.sets(prefix)) {
             let kind = kind(address);
             table.set(

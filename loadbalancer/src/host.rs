@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use nft::{Rules, element};
 
 use crate::publish;
-use crate::service::{Ip, Published, Service, SourceIp};
+use crate::service::{Ip, PortMapping, Service, SourceIp};
 
 /// The inputs of the host's table.
 #[derive(Clone, Debug, Default)]
@@ -107,7 +107,7 @@ fn elements(table: &mut Rules, network: &HostNetwork<'_>) {
         for ip in port.published.families() {
             let Some(inner) = network.inner.iter().find(|a| Ip::of(**a) == ip) else { continue };
             let (d, inner, alias) = (ip.digit(), *inner, port.alias);
-            let Published { protocol, port, host_ip, source, .. } = *port.published;
+            let PortMapping { protocol, port, host_ip, source, .. } = *port.published;
             let (map, element) = match host_ip.filter(|address| !address.is_unspecified()) {
                 Some(at) => ("mesh_at", element![at, protocol, port => inner, alias]),
                 None => ("mesh_pub", element![protocol, port => inner, alias]),

@@ -41,7 +41,7 @@ mod service;
 pub mod slots;
 mod vip;
 
-pub use count::Counted;
+pub use count::TrafficCounter;
 pub use host::{Host, HostNetwork, host};
 pub use network::{
     MESH_MARK, Network, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR, bridge, marks, network,
@@ -50,7 +50,7 @@ pub use nft::{Elements, Rules};
 pub use publish::Node;
 pub use sandbox::{Interface, published_ports, sandbox};
 pub use service::{
-    Affinity, Backend, EndpointMode, Protocol, PublishMode, Published, Service, SourceIp, select,
+    Affinity, Backend, EndpointMode, PortMapping, Protocol, PublishMode, Service, SourceIp, select,
 };
 pub use vip::virtual_addresses;
 pub use words::MacAddr;

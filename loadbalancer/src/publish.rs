@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use nft::{Element, Elements, Rules, Value, add_element};
 
 use crate::pick::{SLOT, pick_chain, pick_chains};
-use crate::service::{Ip, Protocol, PublishMode, Published, Service, SlotAssignment};
+use crate::service::{Ip, PortMapping, Protocol, PublishMode, Service, SlotAssignment};
 
 /// An address of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub(crate) fn translate_here<'a>(
     elements: &mut Elements,
     deals: &mut SlotCache<'a>,
     service: &'a Service,
-    port: &Published,
+    port: &PortMapping,
     nodes: &[Node],
 ) {
     let picked = |ip| Destination { service, target: Some(port.target), ip };
@@ -141,7 +141,7 @@ impl Destination<'_> {
     }
 }
 
-impl Published {
+impl PortMapping {
     pub(crate) fn families(&self) -> impl Iterator<Item = Ip> {
         let only = self.host_ip.map(Ip::of);
         Ip::BOTH.into_iter().filter(move |ip| only.is_none_or(|only| only == *ip))
@@ -160,7 +160,7 @@ impl Published {
 /// A port as this node publishes it.
 pub(crate) struct LocalPort<'a> {
     pub(crate) service: &'a Service,
-    pub(crate) published: &'a Published,
+    pub(crate) published: &'a PortMapping,
     /// The port on the network's end of the uplink that stands for it.
     pub(crate) alias: u16,
 }
@@ -168,7 +168,7 @@ pub(crate) struct LocalPort<'a> {
 /// The ports that this node publishes for one network: the host's table and the network's agree on them by calling this. A port that is
 /// published once keeps its number; where several host addresses share one, all but the first get numbers from the top.
 pub(crate) fn local<'a>(services: &[&'a Service]) -> Vec<LocalPort<'a>> {
-    let mut ports: Vec<(&Service, &Published)> = services
+    let mut ports: Vec<(&Service, &PortMapping)> = services
         .iter()
         .flat_map(|s| s.ports.iter().map(|p| (*s, p)))
         .filter(|(s, p)| p.mode == PublishMode::Ingress || s.backends.values().any(|b| b.local))
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn ports_that_share_a_number_get_different_aliases() {
-        let published = |port, host_ip: Option<&str>| Published {
+        let published = |port, host_ip: Option<&str>| PortMapping {
             protocol: Protocol::Tcp,
             port,
             target: 80,
@@ -220,7 +220,7 @@ mod tests {
                 published(80, Some("192.0.2.1")),
                 published(80, Some("127.0.0.1")),
                 published(65535, None),
-                Published { mode: PublishMode::Host, ..published(81, None) },
+                PortMapping { mode: PublishMode::Host, ..published(81, None) },
             ],
         };
         let local = local(&[&service]);

@@ -9,7 +9,7 @@ use nft::{Elements, Rules, add_element, element};
 
 use crate::count;
 use crate::publish::{self, KeyKind, Node, SlotCache};
-use crate::service::{Ip, Published, Service};
+use crate::service::{Ip, PortMapping, Service};
 use crate::vip;
 
 /// An interface of a sandbox on several networks.
@@ -66,7 +66,7 @@ pub fn sandbox(interfaces: &[Interface]) -> Rules {
 
 /// The sandbox elements for the `ports` that `nodes` publish through a network. The sandbox must do this NAT itself, because a
 /// backend on its network would reply directly and bypass the addressed node. If two ports have the same key, the first wins.
-pub fn published_ports(ports: &[(&Service, Published)], nodes: &[Node]) -> Elements {
+pub fn published_ports(ports: &[(&Service, PortMapping)], nodes: &[Node]) -> Elements {
     let mut elements = Elements::new();
     let mut deals = SlotCache::default();
     for (service, port) in ports {

@@ -22,7 +22,7 @@ pub struct Service {
     /// Backends by the key of their endpoint.
     pub backends: BTreeMap<String, Backend>,
     /// Published ports.
-    pub ports: Vec<Published>,
+    pub ports: Vec<PortMapping>,
 }
 
 /// Swarm's `endpoint_mode`.
@@ -55,7 +55,7 @@ pub struct Backend {
 
 /// A published port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Published {
+pub struct PortMapping {
     /// TCP or UDP.
     pub protocol: Protocol,
     /// The port that clients use.

@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 
 use common::{backend, brought, service};
 use loadbalancer::{
-    Affinity, Backend, Host, HostNetwork, Interface, MacAddr, Network, Node, Protocol, PublishMode,
-    Published, Service, SourceIp, bridge, host, network, sandbox,
+    Affinity, Backend, Host, HostNetwork, Interface, MacAddr, Network, Node, PortMapping, Protocol,
+    PublishMode, Service, SourceIp, bridge, host, network, sandbox,
 };
 
-fn published(port: u16, mode: PublishMode, host_ip: Option<&str>, source: SourceIp) -> Published {
+fn published(port: u16, mode: PublishMode, host_ip: Option<&str>, source: SourceIp) -> PortMapping {
     let host_ip = host_ip.map(|ip| ip.parse().expect("an address"));
-    Published { protocol: Protocol::Tcp, port, target: 80, mode, host_ip, source, held: true }
+    PortMapping { protocol: Protocol::Tcp, port, target: 80, mode, host_ip, source, held: true }
 }
 
 /// Two backends by flow on published ports; one for each client.

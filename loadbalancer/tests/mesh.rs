@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use common::mesh::{Mesh, inner, mesh};
 use common::{backend, service, table_of};
 use loadbalancer::{
-    Backend, Counted, EndpointMode, Interface, Protocol, PublishMode, Published, Service, SourceIp,
-    sandbox,
+    Backend, EndpointMode, Interface, PortMapping, Protocol, PublishMode, Service, SourceIp,
+    TrafficCounter, sandbox,
 };
 
 /// Published under both protocols.
-fn published(port: u16, target: u16) -> [Published; 2] {
-    [Protocol::Tcp, Protocol::Udp].map(|protocol| Published {
+fn published(port: u16, target: u16) -> [PortMapping; 2] {
+    [Protocol::Tcp, Protocol::Udp].map(|protocol| PortMapping {
         protocol,
         port,
         target,
@@ -107,7 +107,7 @@ fn one_client_port_through_two_nodes_makes_two_flows() {
 
 /// Connections, sent and received, in the network on A.
 fn counted(mesh: &Mesh) -> [BTreeMap<String, (u64, u64)>; 3] {
-    Counted::ALL.map(|what| mesh.lab.counted(&inner(1, "A"), &what.in_network()[0]))
+    TrafficCounter::ALL.map(|what| mesh.lab.counted(&inner(1, "A"), &what.in_network()[0]))
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn publish_mode_host_ip_and_source_nat() {
     let mut mesh = start("modes");
     let mut web = one("web", ("E", backend(9)), 8080);
     web.backends.insert("F".into(), backend(7));
-    let with = |port, change: fn(&mut Published)| {
+    let with = |port, change: fn(&mut PortMapping)| {
         let mut ports = published(port, 80);
         ports.iter_mut().for_each(change);
         ports

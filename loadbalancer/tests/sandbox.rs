@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use common::{Lab, backend, lab, service, table_of};
 use loadbalancer::{
-    Affinity, Backend, Counted, EndpointMode, Node, Protocol, PublishMode, Published, Rules,
-    Service, SourceIp,
+    Affinity, Backend, EndpointMode, Node, PortMapping, Protocol, PublishMode, Rules, Service,
+    SourceIp, TrafficCounter,
 };
 
 const LASTS: [(&str, u8); 4] = [("c", 5), ("b1", 11), ("b2", 12), ("b3", 13)];
@@ -71,7 +71,7 @@ fn flows_are_spread_by_weight_and_keep_their_source() {
 
     // And counted: 2,500 flows by IPv4, 1,000 by IPv6.
     for (ip, net, asked) in [(0, "10.0.1.", 2500), (1, "fd01::", 1000)] {
-        let counted = Counted::ALL.map(|what| lab.counted("c", &what.in_sandbox()[ip]));
+        let counted = TrafficCounter::ALL.map(|what| lab.counted("c", &what.in_sandbox()[ip]));
         let key = |last: u8| format!("{net}100 . {net}{last}");
         for counts in &counted {
             assert_eq!(counts.keys().cloned().collect::<Vec<_>>(), [11, 12, 13].map(key));
@@ -176,7 +176,7 @@ fn service_without_backends_rejects_at_once() {
 fn published_ports_of_the_own_network_are_translated_here() {
     let lab = start("ports");
     let mut web = Service { mode: EndpointMode::DnsRoundRobin, ..web(100) };
-    let published = |port, mode, host_ip: Option<&str>| Published {
+    let published = |port, mode, host_ip: Option<&str>| PortMapping {
         protocol: Protocol::Tcp,
         port,
         target: 80,
@@ -190,7 +190,7 @@ fn published_ports_of_the_own_network_are_translated_here() {
         published(8081, PublishMode::Ingress, Some("192.0.2.2")),
         published(8082, PublishMode::Host, None),
         published(8083, PublishMode::Ingress, Some("127.0.0.1")),
-        Published { protocol: Protocol::Udp, ..published(8080, PublishMode::Ingress, None) },
+        PortMapping { protocol: Protocol::Udp, ..published(8080, PublishMode::Ingress, None) },
     ];
     let node = |address: &str, keys: &[&str]| Node {
         address: address.parse().expect("an address"),

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use common::{APP, Host, lab, net};
-use overlay::kernel::Known;
+use overlay::kernel::PreviousPass;
 use overlay::plan::diff;
 use overlay::{MacAddr, NetworkIntent, NodeState, Uplink};
 
@@ -73,7 +73,7 @@ async fn peer(host: &mut Host, n: u8, is_known: bool) -> Duration {
     // What the pass before has told.
     tokio::time::sleep(Duration::from_millis(20)).await;
     let before = host.intent.clone();
-    let known = || Known { intent: &before, doubted: BTreeSet::new() };
+    let known = || PreviousPass { intent: &before, dirty: BTreeSet::new() };
     host.kernel.observe_changed(&before, Some(known())).await.expect("observed");
     let start = Instant::now();
     host.know(APP, n);

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::{APP, Lab, eventually, lab, mac, pings};
-use overlay::policies::{Allowed, Policies};
+use overlay::policies::{AllowRule, Policies};
 use words::spec::Protocol;
 
 /// One round's results: connections per second, requests per second, and TCP throughput in Gbit/s.
@@ -75,8 +75,8 @@ fn policies(count: u32) -> Policies {
     let client = "10.128.1.5".parse().expect("an address");
     let others = (1..count).map(from).chain([client]);
     let allowed =
-        others.map(|from| Allowed::Port(7, from, (Protocol::Tcp, SERVER.port()))).collect();
-    Policies { closed: vec![(mac(APP, 9), 7_u32)].into(), allowed, watched: false }
+        others.map(|from| AllowRule::Port(7, from, (Protocol::Tcp, SERVER.port()))).collect();
+    Policies { isolated: vec![(mac(APP, 9), 7_u32)].into(), allowed, record_connections: false }
 }
 
 /// Answers a byte with a byte, and takes what is more. Hangs up after `LAST`, so that the client's ports are free again at once.

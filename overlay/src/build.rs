@@ -125,7 +125,7 @@ fn host(intent: &Intent) -> Namespace {
         }
         mesh::host(&mut ns, *vni, uplink, network.mesh.is_some());
     }
-    let tagged = intent.tagged.iter().map(|(name, tagged)| (name.clone(), Link::tagged(tagged)));
+    let tagged = intent.vlans.iter().map(|(name, tagged)| (name.clone(), Link::tagged(tagged)));
     ns.links.extend(tagged);
     ns.tables.insert(Family::Inet, host_table(intent));
     ns
@@ -194,7 +194,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     let bridge = Link { mac: Some(network.router_mac), ..link(LinkKind::Bridge) };
     ns.links.insert(BRIDGE.into(), bridge);
     let vxlan = |local, port, sealed| {
-        LinkKind::Vxlan(Vxlan { vni, local: Some(local), port, learning: false, sealed })
+        LinkKind::Vxlan(Vxlan { vni, local: Some(local), port, learning: false, encrypted: sealed })
     };
     let ports = &intent.underlay.ports;
     let tunnel = match &intent.tunnels {

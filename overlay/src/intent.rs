@@ -9,7 +9,7 @@ use nft::Tables;
 use words::MacAddr;
 use words::spec::Protocol;
 
-use crate::sharing::{Parent, Sharing, Tagged};
+use crate::sharing::{Parent, Sharing, Vlan};
 use crate::state::{NetnsKey, Wireguard};
 
 /// Everything that this host's data plane should provide.
@@ -28,7 +28,7 @@ pub struct Intent {
     /// The physical networks that have a local endpoint, by VNI.
     pub physical: BTreeMap<u32, PhysicalIntent>,
     /// The VLAN interfaces that physical networks need, by name. One that overlayd did not create is never changed or removed.
-    pub tagged: BTreeMap<String, Tagged>,
+    pub vlans: BTreeMap<String, Vlan>,
     /// The sandboxes that get DNS. Their loopback device is brought up even if they have no endpoint.
     pub sandboxes: OrdSet<String>,
     /// Additional nftables rules for the host, its networks and its sandboxes. Rules for any other namespace are ignored.
@@ -41,7 +41,7 @@ pub struct Underlay {
     /// The source address of VXLAN packets. If it is unspecified, the routing table chooses one per peer.
     pub address: IpAddr,
     /// The UDP port of this host's agent.
-    pub gossip: u16,
+    pub gossip_port: u16,
     /// UDP ports, the same on every host of the cluster.
     pub ports: Ports,
 }
@@ -194,7 +194,7 @@ pub struct PhysicalIntent {
     ///
     /// `None` while the bridge is missing or unusable. The ports then stay detached instead of being deleted, because a
     /// container engine never takes a replacement interface.
-    pub ports: Option<u32>,
+    pub port_mtu: Option<u32>,
     /// How sandboxes attach to the parent.
     pub sharing: Sharing,
     /// The network's routers, at most one per family, with the subnet's prefix length.
@@ -208,22 +208,22 @@ pub struct PhysicalIntent {
 pub struct Policies {
     /// The isolated (default deny) endpoints on all hosts, by MAC. Endpoints with the same allow rules share a group number,
     /// from 1 to 2³¹ - 1.
-    pub closed: OrdMap<MacAddr, u32>,
+    pub isolated: OrdMap<MacAddr, u32>,
     /// The allow rules. Replies always pass.
-    pub allowed: BTreeSet<Allowed>,
+    pub allowed: BTreeSet<AllowRule>,
     /// Whether connections are recorded: see [`SEEN`](crate::policies::SEEN).
-    pub watched: bool,
+    pub record_connections: bool,
 }
 
 /// Allows traffic to a group of isolated endpoints. The first field is the group number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Allowed {
+pub enum AllowRule {
     /// All traffic from the endpoint with this address.
     Host(u32, IpAddr),
     /// Traffic from the endpoint with this address to one port.
     Port(u32, IpAddr, ProtocolPort),
     /// Traffic from any source to one port, also from outside the network if the port is published.
-    Anybody(u32, ProtocolPort),
+    AnySource(u32, ProtocolPort),
 }
 
 /// A protocol and a port.

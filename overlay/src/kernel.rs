@@ -30,13 +30,13 @@ pub use host::current_netns;
 pub use host::parent_links::{HostLink, host_links};
 pub use host::port_owners::{PortOwner, Transport, port_owner, port_owners};
 pub use host::preflight::ProbeError;
-pub use monitor::listeners::Notices;
+pub use monitor::listeners::ChangeNotifications;
 pub use monitor::rulesets::RulesetNotices;
-pub use neighbours::arp_probe::holder;
+pub use neighbours::arp_probe::probe_address;
 pub use nftables::drop_counters::Drops;
 pub use nftables::reader::Count;
-pub use observe::incremental::{Known, Look};
-pub use observe::sandbox_interfaces::{Interface, raise_loopback};
+pub use observe::incremental::{Observation, PreviousPass};
+pub use observe::sandbox_interfaces::{Interface, set_loopback_up};
 pub use wireguard::{Tunnel, has_wireguard};
 
 use crate::state::NetnsKey;
@@ -160,7 +160,7 @@ impl Kernel {
     }
 
     /// Sets the quarantined sandboxes. They are neither read nor changed, and their notifications are ignored.
-    pub async fn leave_alone(&self, sandboxes: BTreeSet<NetnsKey>) {
+    pub async fn set_quarantined(&self, sandboxes: BTreeSet<NetnsKey>) {
         let quarantined = || self.inner.quarantined.lock().unwrap_or_else(PoisonError::into_inner);
         if *quarantined() == sandboxes {
             return;

@@ -58,7 +58,7 @@ pub use nft::{
 };
 pub use observed::{Flow, HostLink};
 pub use scope::Scope;
-pub use sharing::{BRIDGE, Parent, Sharing, Tagged};
+pub use sharing::{BRIDGE, Parent, Sharing, Vlan};
 pub use state::{
     FdbEntry, Hop, Link, LinkKind, Namespace, NetnsKey, NodeState, PolicyRule, Port, PublicKey,
     RouteKey, Secret, Vxlan, Wireguard, WireguardPeer,

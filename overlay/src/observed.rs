@@ -12,17 +12,17 @@ pub struct Flow {
     /// The original destination address: a VIP or a node.
     pub destination: IpAddr,
     /// The source address of replies: the backend.
-    pub answers: IpAddr,
+    pub reply_address: IpAddr,
     /// IP protocol number.
     pub protocol: u8,
     /// The original destination port; `None` for ICMP.
     pub port: Option<u16>,
     /// The source port of replies.
-    pub answering: Option<u16>,
+    pub reply_port: Option<u16>,
     /// Whether destination NAT was applied.
-    pub translated: bool,
+    pub is_dnat: bool,
     /// Whether a reply was seen.
-    pub answered: bool,
+    pub seen_reply: bool,
 }
 
 /// The current state of a host interface.

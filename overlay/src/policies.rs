@@ -23,7 +23,7 @@ use nft::{Chain, Rules, Ruleset, Set, Value, add_element, element};
 use words::{MacAddr, link_local};
 
 use crate::intent::NetworkIntent;
-pub use crate::intent::{Allowed, Policies, ProtocolPort};
+pub use crate::intent::{AllowRule, Policies, ProtocolPort};
 use crate::names::port_name;
 
 /// A connection that began before it was looked at, and of which the server's packet came first.
@@ -49,7 +49,7 @@ const FAMILIES: [(&str, &str, &str); 2] = [("ip", "ipv4_addr", "4"), ("ip6", "ip
 /// What the router checks. `mesh` is the bit of marks of connections that came in by published ports.
 pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
     let mut rules = Rules { ruleset: checks(network), ..Rules::default() };
-    for (mac, group) in &policies.closed {
+    for (mac, group) in &policies.isolated {
         // No policy allows the link-local address, so it is always isolated.
         for address in addresses(network, *mac).into_iter().chain([link_local(*mac).into()]) {
             rules.element(format!("policy_group{}", digit(address)), element![address => *group]);
@@ -62,16 +62,16 @@ pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
     }
     for allowed in &policies.allowed {
         match *allowed {
-            Allowed::Host(group, from) => {
+            AllowRule::Host(group, from) => {
                 rules.element(format!("policy_hosts{}", digit(from)), element![group, from]);
             }
-            Allowed::Port(group, from, (protocol, port)) => {
+            AllowRule::Port(group, from, (protocol, port)) => {
                 let set = format!("policy_ports{}", digit(from));
                 let (icmp, echo) = PINGS[usize::from(from.is_ipv6())].clone();
                 rules.element(&set, element![group, from, protocol, port]);
                 rules.element(set, element![group, from, icmp, echo]);
             }
-            Allowed::Anybody(group, (protocol, port)) => {
+            AllowRule::AnySource(group, (protocol, port)) => {
                 for (protocol, port) in [(protocol.into(), port)].into_iter().chain(PINGS) {
                     rules.element("policy_anybody", element![group, protocol, port]);
                 }
@@ -84,11 +84,11 @@ pub(crate) fn routed(network: &NetworkIntent, policies: &Policies) -> Rules {
 /// What the bridge takes up to the router.
 pub(crate) fn bridged(network: &NetworkIntent, policies: &Policies) -> Rules {
     let mut rules = Rules { ruleset: lifts(network), ..Rules::default() };
-    if policies.watched {
+    if policies.record_connections {
         rules.ruleset.merge(&watch(network));
     }
     let elements = &mut rules.elements;
-    for mac in policies.closed.keys() {
+    for mac in policies.isolated.keys() {
         add_element(elements, "policy_closed", element![*mac]);
         if network.endpoints.values().any(|endpoint| endpoint.mac == *mac) {
             add_element(elements, "policy_ports", element![&*port_name(*mac)]);

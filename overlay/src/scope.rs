@@ -16,7 +16,7 @@ use imbl::ordset::DiffItem;
 use nft::{Rules, Tables};
 use words::{Diff, MacAddr, side_by_side};
 
-use crate::intent::{Allowed, Intent, LocalEndpoint, NetworkIntent, PhysicalIntent, Policies};
+use crate::intent::{AllowRule, Intent, LocalEndpoint, NetworkIntent, PhysicalIntent, Policies};
 use crate::state::NetnsKey;
 
 /// The namespaces, endpoints and addresses that a reconcile pass handles.
@@ -44,14 +44,22 @@ impl Scope {
             return scope;
         }
         // by name, so that no new field is forgotten
-        let Intent { underlay, members, tunnels, networks, physical, tagged, sandboxes, rules } =
-            now;
+        let Intent {
+            underlay,
+            members,
+            tunnels,
+            networks,
+            physical,
+            vlans: tagged,
+            sandboxes,
+            rules,
+        } = now;
         let inside = |intent: &Intent| intent.tunnels.as_ref().map(|tunnels| tunnels.address);
         if *underlay != before.underlay || inside(now) != inside(before) {
             scope.whole.extend([NetnsKey::Host, NetnsKey::Tunnels]);
             scope.whole.extend(networks.keys().copied().map(NetnsKey::Network));
         }
-        if (members, tagged) != (&before.members, &before.tagged) {
+        if (members, tagged) != (&before.members, &before.vlans) {
             scope.add(NetnsKey::Host);
         }
         if *tunnels != before.tunnels {
@@ -142,7 +150,7 @@ impl Scope {
     fn add_changes(&mut self, vni: u32, before: &NetworkIntent, now: &NetworkIntent) {
         self.add_stations(vni, before.remotes.changed(&now.remotes).map(|(mac, _)| *mac));
         if let Some((before, now)) = before.policies.as_ref().zip(now.policies.as_ref()) {
-            self.stations.extend(before.closed.changed(&now.closed).map(|(mac, _)| *mac));
+            self.stations.extend(before.isolated.changed(&now.isolated).map(|(mac, _)| *mac));
             let allowed = before.allowed.symmetric_difference(&now.allowed);
             self.sources.extend(allowed.filter_map(source));
         }
@@ -201,7 +209,7 @@ impl Scope {
             tunnels: intent.tunnels.clone(),
             networks: self.networks.iter().filter_map(network).collect(),
             physical: intent.physical.iter().map(physical).collect(),
-            tagged: intent.tagged.clone(),
+            vlans: intent.vlans.clone(),
             sandboxes: self.sandboxes.iter().filter(|s| intent.sandboxes.contains(*s)).collect(),
             rules: only(&intent.rules, namespaces),
         }
@@ -212,7 +220,8 @@ impl Scope {
             return network.clone();
         }
         let stations = || self.stations.iter().copied();
-        let is_kept = |one: &&Allowed| source(one).is_none_or(|from| self.sources.contains(&from));
+        let is_kept =
+            |one: &&AllowRule| source(one).is_none_or(|from| self.sources.contains(&from));
         NetworkIntent {
             endpoints: self.endpoints(&network.endpoints),
             remotes: match self.keeps_all_remotes(vni) {
@@ -221,9 +230,9 @@ impl Scope {
             },
             routers: network.routers.clone(),
             policies: network.policies.as_ref().map(|policies| Policies {
-                closed: only(&policies.closed, stations()),
+                isolated: only(&policies.isolated, stations()),
                 allowed: policies.allowed.iter().filter(is_kept).copied().collect(),
-                watched: policies.watched,
+                record_connections: policies.record_connections,
             }),
             ..frame(network)
         }
@@ -242,7 +251,10 @@ type Endpoints = OrdMap<String, LocalEndpoint>;
 
 /// A network's settings without its endpoints. A change here may affect all of them.
 fn frame(network: &NetworkIntent) -> NetworkIntent {
-    let watched = |of: &Policies| Policies { watched: of.watched, ..Policies::default() };
+    let watched = |of: &Policies| Policies {
+        record_connections: of.record_connections,
+        ..Policies::default()
+    };
     NetworkIntent {
         name: network.name.clone(),
         gateways: network.gateways.clone(),
@@ -286,10 +298,10 @@ fn is_same_shape(both: [Option<&Tables>; 2]) -> bool {
     a.keys().eq(b.keys()) && a.values().zip(b.values()).all(|(a, b)| a.ruleset == b.ruleset)
 }
 
-fn source(allowed: &Allowed) -> Option<IpAddr> {
+fn source(allowed: &AllowRule) -> Option<IpAddr> {
     match allowed {
-        Allowed::Host(_, from) | Allowed::Port(_, from, _) => Some(*from),
-        Allowed::Anybody(..) => None,
+        AllowRule::Host(_, from) | AllowRule::Port(_, from, _) => Some(*from),
+        AllowRule::AnySource(..) => None,
     }
 }
 

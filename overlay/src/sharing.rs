@@ -12,21 +12,21 @@ pub struct Parent {
     pub index: u32,
     /// The ifindex that the kernel reports as the parent of stacked links. If this is a macvlan or ipvlan, that is its own
     /// parent.
-    pub below: u32,
+    pub lowest_index: u32,
     /// Its name, for messages.
     pub name: String,
 }
 
 /// An 802.1Q VLAN on a host interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tagged {
+pub struct Vlan {
     /// The interface that the tagged frames use.
     pub parent: Parent,
     /// The VLAN ID, 1 to 4094.
     pub id: u16,
 }
 
-impl Tagged {
+impl Vlan {
     /// Splits a conventional name such as `eth0.10` into the parent's name and the VLAN ID.
     pub fn named(name: &str) -> Option<(&str, u16)> {
         let (parent, id) = name.rsplit_once('.')?;

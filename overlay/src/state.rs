@@ -10,7 +10,7 @@ use nft::{Family, Table};
 use serde::{Deserialize, Serialize};
 use words::MacAddr;
 
-use crate::sharing::{Parent, Sharing, Tagged};
+use crate::sharing::{Parent, Sharing, Vlan};
 
 /// A network namespace that this crate works in.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -112,9 +112,9 @@ pub struct Link {
 
 impl Link {
     /// The interface of a VLAN.
-    pub(crate) fn tagged(tagged: &Tagged) -> Self {
+    pub(crate) fn tagged(tagged: &Vlan) -> Self {
         let alias = "overlayd".into();
-        Self { kind: LinkKind::Tagged(tagged.clone()), alias, ..Self::loopback() }
+        Self { kind: LinkKind::Vlan(tagged.clone()), alias, ..Self::loopback() }
     }
 
     /// Namespace and name of the other end of a veth, if that is known.
@@ -163,7 +163,7 @@ pub enum LinkKind {
         sharing: Sharing,
     },
     /// An IEEE 802.1Q VLAN interface.
-    Tagged(Tagged),
+    Vlan(Vlan),
     /// The loopback device, which every namespace has.
     Loopback,
     /// Anything else.
@@ -182,7 +182,7 @@ pub struct Vxlan {
     /// Whether MAC learning is on. overlayd always turns it off.
     pub learning: bool,
     /// Whether its socket is in the namespace of the WireGuard device, and not in the host's.
-    pub sealed: bool,
+    pub encrypted: bool,
 }
 
 /// The configuration of a WireGuard device.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
 use overlay::plan::diff;
-use overlay::policies::{Allowed, Policies};
+use overlay::policies::{AllowRule, Policies};
 use overlay::{
     Chain, Family, Fwmark, Intent, LocalEndpoint, MacAddr, Mesh, NetnsKey, NetworkIntent,
     NodeState, Ports, RemoteEndpoint, RemoteRouter, Rules, Secret, Set, Tunnels, Underlay, Uplink,
@@ -62,14 +62,14 @@ fn intent() -> Intent {
     Intent {
         underlay: Underlay {
             address: "192.0.2.1".parse().expect("an address"),
-            gossip: 7947,
+            gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         },
         members: BTreeSet::from([vec!["192.0.2.2".parse().expect("an address")]]),
         tunnels: None,
         networks: BTreeMap::from([(VNI, network)]),
         physical: BTreeMap::new(),
-        tagged: BTreeMap::new(),
+        vlans: BTreeMap::new(),
         sandboxes: Default::default(),
         rules: Default::default(),
     }
@@ -95,14 +95,14 @@ fn scripts_of_a_network_with_policies() {
         mac: MacAddr([2, 0, 0, 0, 0, 0xfe]),
     });
     network.policies = Some(Policies {
-        closed: vec![(MacAddr([2, 0x42, 0, 0, 1, 5]), 7_u32)].into(),
+        isolated: vec![(MacAddr([2, 0x42, 0, 0, 1, 5]), 7_u32)].into(),
         allowed: [
-            Allowed::Port(7, from, (Protocol::Tcp, 5432)),
-            Allowed::Host(7, from),
-            Allowed::Anybody(7, (Protocol::Udp, 53)),
+            AllowRule::Port(7, from, (Protocol::Tcp, 5432)),
+            AllowRule::Host(7, from),
+            AllowRule::AnySource(7, (Protocol::Udp, 53)),
         ]
         .into(),
-        watched: true,
+        record_connections: true,
     });
     let state = NodeState::from_intent(&intent);
     for family in [Family::Inet, Family::Bridge] {

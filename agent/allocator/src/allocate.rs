@@ -44,7 +44,7 @@ impl Addresses {
 
 /// A network's request for subnets.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Wanted<'a> {
+pub struct SubnetRequest<'a> {
     /// An IPv4 subnet from the pool.
     pub subnet4: bool,
     /// An IPv6 subnet from the cluster's prefix.
@@ -52,19 +52,19 @@ pub struct Wanted<'a> {
     /// Subnets that the user chose. The parts that lie in a pool are allocated from it.
     pub given: &'a [IpNet],
     /// Ranges that subnets from a pool should not overlap.
-    pub avoid: Option<&'a Avoid>,
+    pub avoid: Option<&'a SubnetExclusions>,
 }
 
 /// Ranges that subnets from a pool should not overlap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Avoid {
+pub struct SubnetExclusions {
     /// These are never overlapped.
     pub never: Vec<IpNet>,
     /// These are avoided while other subnets are available.
     pub rather_not: Vec<IpNet>,
 }
 
-impl Avoid {
+impl SubnetExclusions {
     /// The indices of a pool's subnets that are not to be taken.
     pub(super) fn indices(&self, pool: IpNet, prefix: u8) -> BTreeSet<u128> {
         subnet::avoided(pool, prefix, &self.never, &self.rather_not)
@@ -128,7 +128,7 @@ impl Allocator {
     /// A pool is exhausted, or the owners of free ranges are unreachable.
     pub async fn take_numbers(
         &self,
-        wanted: &Wanted<'_>,
+        wanted: &SubnetRequest<'_>,
     ) -> Result<NetworkAllocation, AddressError> {
         let taken = self
             .take(|state, reservations, now| choose_numbers(state, reservations, wanted, now))
@@ -137,8 +137,8 @@ impl Allocator {
         else {
             return taken;
         };
-        let avoid = Avoid { never: avoid.never.clone(), rather_not: Vec::new() };
-        let wanted = Wanted { avoid: Some(&avoid), ..*wanted };
+        let avoid = SubnetExclusions { never: avoid.never.clone(), rather_not: Vec::new() };
+        let wanted = SubnetRequest { avoid: Some(&avoid), ..*wanted };
         self.take(|state, reservations, now| choose_numbers(state, reservations, &wanted, now))
             .await
     }
@@ -305,7 +305,7 @@ fn not_in_subnet(network: &Network, address: IpAddr) -> AddressError {
 fn choose_numbers(
     state: &ClusterState,
     reservations: &Reservations,
-    wanted: &Wanted<'_>,
+    wanted: &SubnetRequest<'_>,
     now_ms: u64,
 ) -> Result<NetworkAllocation, AllocationFailure> {
     let rings = Rings::usable(state, reservations.node());
@@ -519,7 +519,7 @@ mod tests {
 
     fn numbers(
         cluster: &Cluster,
-        wanted: &Wanted<'_>,
+        wanted: &SubnetRequest<'_>,
     ) -> Result<NetworkAllocation, AllocationFailure> {
         choose_numbers(&cluster.state, &Reservations::new(cluster.node(0)), wanted, 0)
     }
@@ -531,8 +531,9 @@ mod tests {
         cluster.state.vnis.insert(offset);
         cluster.network(0, "app", "10.128.0.0/24");
         let never = vec!["10.128.1.0/25".parse().expect("a subnet")];
-        let avoid = Avoid { never, ..Avoid::default() };
-        let wanted = Wanted { subnet4: true, subnet6: true, avoid: Some(&avoid), given: &[] };
+        let avoid = SubnetExclusions { never, ..SubnetExclusions::default() };
+        let wanted =
+            SubnetRequest { subnet4: true, subnet6: true, avoid: Some(&avoid), given: &[] };
 
         let taken = numbers(&cluster, &wanted).expect("free");
 
@@ -549,8 +550,9 @@ mod tests {
         let net = |text: &str| text.parse().expect("a subnet");
         let choose = |never: &[&str]| {
             let never = never.iter().map(|text| net(text)).collect();
-            let avoid = Avoid { never, ..Avoid::default() };
-            let wanted = Wanted { subnet4: true, avoid: Some(&avoid), ..Wanted::default() };
+            let avoid = SubnetExclusions { never, ..SubnetExclusions::default() };
+            let wanted =
+                SubnetRequest { subnet4: true, avoid: Some(&avoid), ..SubnetRequest::default() };
             numbers(&cluster, &wanted)
         };
         let short = choose(&["10.128.0.0/10", "10.192.0.0/24"]);
@@ -569,7 +571,7 @@ mod tests {
     fn a_given_subnet_of_the_pool_is_taken_from_its_owner() {
         let mut cluster = Cluster::new(2);
         let given = ["10.128.4.0/22".parse().expect("a subnet")];
-        let wanted = Wanted { given: &given, ..Wanted::default() };
+        let wanted = SubnetRequest { given: &given, ..SubnetRequest::default() };
         assert!(numbers(&cluster, &wanted).is_ok());
         cluster.deed_of(RingId::Subnets4, 0, 1, (6, 32_767), None);
         assert!(matches!(
@@ -583,7 +585,7 @@ mod tests {
     fn uplink_subnet_is_reserved() {
         let cluster = Cluster::new(1);
         let given = ["fd12:3456:789a:ffff::/64".parse().expect("a subnet")];
-        let wanted = Wanted { given: &given, ..Wanted::default() };
+        let wanted = SubnetRequest { given: &given, ..SubnetRequest::default() };
         assert!(matches!(
             numbers(&cluster, &wanted),
             Err(AllocationFailure::Failed(AddressError::SubnetReserved { .. }))

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use desired::addresses::{ReliedOn, Rings, to_holder};
-use gossip::{ClusterState, DeedBody, Hash, NodeId, NodeKey, RingId, SignedDeed};
+use desired::addresses::{Rings, ValidGrants, to_holder};
+use gossip::{ClusterState, Hash, NodeId, NodeKey, RangeGrantBody, RingId, SignedRangeGrant};
 use ipam::Piece;
 
 /// Signs one grant to `to` for each piece, with consecutive serial numbers.
@@ -12,10 +12,10 @@ pub(super) fn cut(
     key: &NodeKey,
     pieces: &[(RingId, Piece)],
     to: NodeId,
-) -> Vec<SignedDeed> {
+) -> Vec<SignedRangeGrant> {
     let from = key.id();
     let next = next_serial(state, from);
-    let deed = |(serial, (ring, piece)): (u64, &(RingId, Piece))| DeedBody {
+    let deed = |(serial, (ring, piece)): (u64, &(RingId, Piece))| RangeGrantBody {
         ring: *ring,
         first: piece.span.first(),
         last: piece.span.last(),
@@ -25,16 +25,16 @@ pub(super) fn cut(
         epoch: next.0,
         serial,
     };
-    (next.1..).zip(pieces).map(deed).map(|deed| SignedDeed::sign(deed, key)).collect()
+    (next.1..).zip(pieces).map(deed).map(|deed| SignedRangeGrant::sign(deed, key)).collect()
 }
 
 /// A grant's ancestors in the cluster state, nearest first.
-pub(super) fn ancestors(state: &ClusterState, deed: &SignedDeed) -> Vec<SignedDeed> {
+pub(super) fn ancestors(state: &ClusterState, deed: &SignedRangeGrant) -> Vec<SignedRangeGrant> {
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
     let mut next = deed.deed.parent;
     while let Some(id) = next.filter(|id| seen.insert(*id)) {
-        let Some(parent) = state.deeds.get(&id) else { break };
+        let Some(parent) = state.range_grants.get(&id) else { break };
         found.push(parent.signed.clone());
         next = parent.signed.deed.parent;
     }
@@ -48,8 +48,8 @@ pub(super) fn unknown_to(
     donor: NodeId,
     asker: NodeId,
     known: &BTreeSet<Hash>,
-) -> Vec<SignedDeed> {
-    let made = state.deeds.iter().filter(|(id, deed)| {
+) -> Vec<SignedRangeGrant> {
+    let made = state.range_grants.iter().filter(|(id, deed)| {
         let deed = &deed.signed.deed;
         (deed.ring, deed.from, deed.to) == (ring, donor, asker) && !known.contains(id)
     });
@@ -63,19 +63,22 @@ pub(super) fn known(
     donor: NodeId,
     asker: NodeId,
 ) -> BTreeSet<Hash> {
-    unknown_to(state, ring, donor, asker, &BTreeSet::new()).iter().map(SignedDeed::id).collect()
+    unknown_to(state, ring, donor, asker, &BTreeSet::new())
+        .iter()
+        .map(SignedRangeGrant::id)
+        .collect()
 }
 
 /// The effective grants to `node`, with their ancestors, that its log lacks. It copies them so that they outlive their donors.
 ///
 /// Any member can sign useless or single-address grants to it, and grants are never deleted. So ineffective grants are skipped,
 /// and copying stops when half of the node's record quota is used.
-pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedDeed> {
+pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedRangeGrant> {
     let (mut lacking, mut seen) = (BTreeSet::new(), BTreeSet::new());
-    for (id, deed) in state.deeds.iter().filter(|(_, deed)| deed.signed.deed.to == node) {
+    for (id, deed) in state.range_grants.iter().filter(|(_, deed)| deed.signed.deed.to == node) {
         let mut next = Some(*id);
         while let Some(id) = next.filter(|id| seen.insert(*id)) {
-            let Some(line) = state.deeds.get(&id) else { break };
+            let Some(line) = state.range_grants.get(&id) else { break };
             if !line.logs.contains(&node) {
                 lacking.insert(deed.signed.deed.ring);
             }
@@ -93,7 +96,7 @@ pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedDeed> {
         for segment in space.ring.spans_of(to_holder(node)) {
             let mut next = segment.tip.map(|tip| Hash::from_bytes(tip.0));
             while let Some(id) = next.filter(|id| seen.insert(*id)) {
-                let Some(deed) = state.deeds.get(&id) else { break };
+                let Some(deed) = state.range_grants.get(&id) else { break };
                 if !deed.logs.contains(&node) {
                     copies.push(deed.signed.clone());
                 }
@@ -107,8 +110,13 @@ pub(super) fn to_copy(state: &ClusterState, node: NodeId) -> Vec<SignedDeed> {
 
 /// The received grants to copy: correctly signed, not yet in the log of `node`, and addressed to `node` or an ancestor of such
 /// a grant. A grant of a removed donor is skipped unless a member already has it.
-pub(super) fn provable(state: &ClusterState, node: NodeId, sent: &[SignedDeed]) -> Vec<SignedDeed> {
-    let sent: BTreeMap<Hash, &SignedDeed> = sent.iter().map(|deed| (deed.id(), deed)).collect();
+pub(super) fn provable(
+    state: &ClusterState,
+    node: NodeId,
+    sent: &[SignedRangeGrant],
+) -> Vec<SignedRangeGrant> {
+    let sent: BTreeMap<Hash, &SignedRangeGrant> =
+        sent.iter().map(|deed| (deed.id(), deed)).collect();
     let mut wanted = BTreeSet::new();
     for (id, _) in sent.iter().filter(|(_, deed)| deed.deed.to == node) {
         let mut next = Some(*id);
@@ -120,9 +128,9 @@ pub(super) fn provable(state: &ClusterState, node: NodeId, sent: &[SignedDeed]) 
         let removed = || state.removed.get(&id).and_then(|removed| removed.key);
         state.nodes.get(&id).map(|node| node.key).or_else(removed)
     };
-    let relied_on = ReliedOn::new(state);
-    let good = |id: &Hash, deed: &SignedDeed| {
-        let known = state.deeds.get(id);
+    let relied_on = ValidGrants::new(state);
+    let good = |id: &Hash, deed: &SignedRangeGrant| {
+        let known = state.range_grants.get(id);
         let is_late = state.removed.contains_key(&deed.deed.from)
             && known.is_none_or(|known| !relied_on.counts(id, known));
         let signed = || key_of(deed.deed.from).is_some_and(|key| deed.verify(&key));
@@ -134,12 +142,13 @@ pub(super) fn provable(state: &ClusterState, node: NodeId, sent: &[SignedDeed]) 
 
 /// Whether the cluster state has this grant, signed by a donor or created by reclaiming.
 pub(super) fn is_known(state: &ClusterState, deed: &Hash) -> bool {
-    state.deeds.contains_key(deed) || state.reclaimed.contains_key(deed)
+    state.range_grants.contains_key(deed) || state.reclaimed.contains_key(deed)
 }
 
 /// The epoch and serial number of the donor's next grant, which sort after all its earlier ones.
 fn next_serial(state: &ClusterState, donor: NodeId) -> (u64, u64) {
-    let made = state.deeds.values().map(|deed| &deed.signed.deed).filter(|d| d.from == donor);
+    let made =
+        state.range_grants.values().map(|deed| &deed.signed.deed).filter(|d| d.from == donor);
     let last = made.map(|deed| (deed.epoch, deed.serial)).max();
     let epoch = state.nodes.get(&donor).map_or(FIRST_EPOCH, |node| node.epoch.max(FIRST_EPOCH));
     match last {
@@ -157,10 +166,10 @@ mod tests {
     use super::*;
     use desired::testing::Cluster;
     use gossip::NetworkId;
-    use ipam::{DeedId, Span};
+    use ipam::{GrantId, Span};
 
     fn piece(first: u128, last: u128, parent: Option<Hash>) -> Piece {
-        let parent = parent.map(|parent| DeedId(*parent.as_bytes()));
+        let parent = parent.map(|parent| GrantId(*parent.as_bytes()));
         Piece { span: Span::new(first, last).expect("first <= last"), parent }
     }
 
@@ -170,7 +179,7 @@ mod tests {
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let ring = RingId::Addresses4(app);
         let first = cluster.deed(0, 1, app, (200, 254));
-        let last = cluster.state.deeds[&first].signed.deed.serial;
+        let last = cluster.state.range_grants[&first].signed.deed.serial;
 
         let pieces = [(ring, piece(10, 19, None)), (ring, piece(30, 39, None))];
         let made = cut(&cluster.state, &cluster.keys[0], &pieces, cluster.node(1));
@@ -201,7 +210,7 @@ mod tests {
         cluster.deed(0, 1, app, (64, 127));
 
         let copies = to_copy(&cluster.state, cluster.node(2));
-        let ids: BTreeSet<_> = copies.iter().map(SignedDeed::id).collect();
+        let ids: BTreeSet<_> = copies.iter().map(SignedRangeGrant::id).collect();
         assert_eq!(ids, BTreeSet::from([grandparent, mine]));
 
         for copy in copies {
@@ -238,7 +247,7 @@ mod tests {
         let lost = cluster.deed(0, 1, app, (128, 254));
 
         let again = unknown_to(&cluster.state, ring, donor, asker, &BTreeSet::new());
-        assert_eq!(again.iter().map(SignedDeed::id).collect::<Vec<_>>(), [lost]);
+        assert_eq!(again.iter().map(SignedRangeGrant::id).collect::<Vec<_>>(), [lost]);
         let known = known(&cluster.state, ring, donor, asker);
         assert_eq!(unknown_to(&cluster.state, ring, donor, asker, &known), []);
     }
@@ -251,15 +260,15 @@ mod tests {
         let parent = cluster.deed(0, 1, app, (128, 254));
         let mine = cluster.deed_of(ring, 1, 2, (192, 254), Some(parent));
         let unrelated = cluster.deed(0, 1, app, (2, 3));
-        let mut forged = cluster.state.deeds[&mine].signed.clone();
+        let mut forged = cluster.state.range_grants[&mine].signed.clone();
         forged.deed.first = 128;
-        let take = |id| cluster.state.deeds[&id].signed.clone();
+        let take = |id| cluster.state.range_grants[&id].signed.clone();
         let sent = [take(parent), take(mine), take(unrelated), forged];
-        cluster.state.deeds.clear();
+        cluster.state.range_grants.clear();
 
         let taken = provable(&cluster.state, cluster.node(2), &sent);
 
-        let ids: BTreeSet<_> = taken.iter().map(SignedDeed::id).collect();
+        let ids: BTreeSet<_> = taken.iter().map(SignedRangeGrant::id).collect();
         assert_eq!(ids, BTreeSet::from([parent, mine]));
     }
 
@@ -271,7 +280,7 @@ mod tests {
         let first = cluster.deed(0, 1, app, (128, 254));
         let second = cluster.deed_of(ring, 1, 2, (192, 254), Some(first));
         let third = cluster.deed_of(ring, 2, 0, (200, 200), Some(second));
-        let line = ancestors(&cluster.state, &cluster.state.deeds[&third].signed.clone());
-        assert_eq!(line.iter().map(SignedDeed::id).collect::<Vec<_>>(), [second, first]);
+        let line = ancestors(&cluster.state, &cluster.state.range_grants[&third].signed.clone());
+        assert_eq!(line.iter().map(SignedRangeGrant::id).collect::<Vec<_>>(), [second, first]);
     }
 }

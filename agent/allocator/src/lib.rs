@@ -18,13 +18,13 @@ use std::time::{Duration, Instant};
 
 use desired::addresses::{MANAGER_RINGS, Rings, to_holder};
 use gossip::net::{Handle, WriteError};
-use gossip::{Body as _, ClusterState, NodeId, NodeKey, OwnLog, Role, SignedDeed};
+use gossip::{Body as _, ClusterState, NodeId, NodeKey, OwnLog, Role, SignedRangeGrant};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tracing::{debug, info, warn};
 
-pub use allocate::{Addresses, Avoid, Claim, NetworkAllocation, Wanted};
+pub use allocate::{Addresses, Claim, NetworkAllocation, SubnetExclusions, SubnetRequest};
 pub use error::AddressError;
-pub use pending::Reserved;
+pub use pending::PendingAddresses;
 pub use status::ring_status;
 
 pub use propose::proposed;
@@ -143,8 +143,8 @@ impl Allocator {
     }
 
     /// Copies grants into this node's log.
-    async fn copy(&self, deeds: &[SignedDeed]) -> Result<(), WriteError> {
-        self.gossip.write(deeds.iter().map(SignedDeed::draft).collect()).await.map(drop)
+    async fn copy(&self, deeds: &[SignedRangeGrant]) -> Result<(), WriteError> {
+        self.gossip.write(deeds.iter().map(SignedRangeGrant::draft).collect()).await.map(drop)
     }
 
     /// Writes this node's grants, and holds the lock until they are durable, even if the caller is cancelled. Two grants of one
@@ -152,9 +152,9 @@ impl Allocator {
     async fn give(
         &self,
         reservations: OwnedMutexGuard<Reservations>,
-        deeds: &[SignedDeed],
+        deeds: &[SignedRangeGrant],
     ) -> Result<Arc<ClusterState>, WriteError> {
-        let drafts = deeds.iter().map(SignedDeed::draft).collect();
+        let drafts = deeds.iter().map(SignedRangeGrant::draft).collect();
         let gossip = self.gossip.clone();
         let write = tokio::spawn(async move {
             let written = gossip.write(drafts).await;

@@ -11,9 +11,9 @@ use super::Addresses;
 
 /// Addresses that Docker has requested and that no endpoint uses yet. Unclaimed entries expire.
 #[derive(Debug, Default)]
-pub struct Reserved(Mutex<BTreeMap<(NetworkId, IpAddr), (Instant, Addresses)>>);
+pub struct PendingAddresses(Mutex<BTreeMap<(NetworkId, IpAddr), (Instant, Addresses)>>);
 
-impl Reserved {
+impl PendingAddresses {
     /// Stores an allocation until an endpoint claims `address`.
     pub fn keep(&self, network: NetworkId, address: IpAddr, addresses: Addresses) {
         let mut all = self.lock();

@@ -5,7 +5,7 @@ use gossip::{ClusterState, NodeId, RingId};
 use ipam::{Span, subnet};
 use ipnet::IpNet;
 
-use super::Avoid;
+use super::SubnetExclusions;
 
 /// Suggests an unused subnet of the pool that does not overlap `avoid`, preferably one that `node` owns. It is not reserved:
 /// creating the network allocates it. `random` makes concurrent callers likely to get different subnets.
@@ -13,7 +13,7 @@ pub fn proposed(
     state: &ClusterState,
     node: NodeId,
     is_v6: bool,
-    avoid: &Avoid,
+    avoid: &SubnetExclusions,
     random: u64,
 ) -> Option<IpNet> {
     let genesis = &state.genesis;
@@ -54,7 +54,7 @@ mod tests {
         let mut cluster = Cluster::new(2);
         cluster.network(0, "app", "10.128.0.0/24");
         let never = vec!["10.128.1.0/25".parse().expect("a subnet")];
-        let avoid = Avoid { never, ..Avoid::default() };
+        let avoid = SubnetExclusions { never, ..SubnetExclusions::default() };
         let propose = |cluster: &Cluster, node, random| {
             proposed(&cluster.state, cluster.node(node), false, &avoid, random)
         };
@@ -64,7 +64,7 @@ mod tests {
         assert_ne!(propose(&cluster, 0, 1), first);
         cluster.deed_of(RingId::Subnets4, 0, 1, (16, 31), None);
         assert_eq!(propose(&cluster, 1, 0), "10.128.16.0/24".parse().ok());
-        let v6 = proposed(&cluster.state, cluster.node(0), true, &Avoid::default(), 0);
+        let v6 = proposed(&cluster.state, cluster.node(0), true, &SubnetExclusions::default(), 0);
         assert_eq!(v6, "fd12:3456:789a::/64".parse().ok());
     }
 }

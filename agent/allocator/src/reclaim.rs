@@ -16,7 +16,7 @@
 //!   each then lacks the other's promise. A node that promises to another heir reclaims nothing afterwards. What it reclaimed
 //!   before is in its log, which the new heir has.
 //! - Reclaiming overrides everything else that the removed key has signed or will sign. The grants under which that key held
-//!   the range stay valid permanently ([`ReliedOn`](desired::addresses::ReliedOn)).
+//!   the range stay valid permanently ([`ValidGrants`](desired::addresses::ValidGrants)).
 //!
 //! This assumes what `node rm` asserts: the machine is off or wiped, and so is every machine that only removed nodes knew of.
 //! VIPs stay with the removed node that allocated them while their services list them.
@@ -31,8 +31,8 @@ use desired::addresses::{
     RECLAIMED, Rings, Space, VipsOfRemoved, stated_vips, to_node, vips_of_removed,
 };
 use gossip::{
-    Body as _, ClusterState, DeedBody, Draft, Hash, MemberState, Members, NodeId, ReclaimPromise,
-    Reclaimed, RingId,
+    Body as _, ClusterState, Draft, Hash, MemberState, Members, NodeId, RangeGrantBody,
+    ReclaimPromise, Reclamation, RingId,
 };
 use ipam::Span;
 use tracing::info;
@@ -78,9 +78,9 @@ impl Allocator {
         }
         let deeds = left(&state, self.id());
         if !deeds.is_empty() {
-            let records = deeds.chunks(Reclaimed::MAX);
+            let records = deeds.chunks(Reclamation::MAX);
             let drafts: Vec<Draft> =
-                records.map(|deeds| Reclaimed { deeds: deeds.to_vec() }.draft()).collect();
+                records.map(|deeds| Reclamation { deeds: deeds.to_vec() }.draft()).collect();
             self.gossip.write(drafts).await?;
             let from: BTreeSet<_> = deeds.iter().map(|deed| state.node_name(deed.from)).collect();
             info!(?from, ranges = deeds.len(), "reclaimed the address ranges of removed nodes");
@@ -139,7 +139,7 @@ pub(super) fn pending(state: &ClusterState, members: &Members) -> String {
 }
 
 /// Everything that removed nodes hold, as it goes to `heir`, but for virtual addresses.
-fn left(state: &ClusterState, heir: NodeId) -> Vec<DeedBody> {
+fn left(state: &ClusterState, heir: NodeId) -> Vec<RangeGrantBody> {
     let mut deeds = Vec::new();
     for space in Rings::new(state).all() {
         let kept = vips(state, &space);
@@ -149,7 +149,7 @@ fn left(state: &ClusterState, heir: NodeId) -> Vec<DeedBody> {
                 continue;
             }
             let parent = segment.tip.map(|tip| Hash::from_bytes(tip.0));
-            let deed = |span: Span| DeedBody {
+            let deed = |span: Span| RangeGrantBody {
                 ring: space.id,
                 first: span.first(),
                 last: span.last(),
@@ -234,7 +234,7 @@ mod tests {
         assert_eq!(owner(128), Some(cluster.node(2)), "given away before");
         assert_eq!(owner(7), Some(cluster.node(3)), "a service has it");
         let claims = claim_states(&cluster.state);
-        assert!(claims[&own].counts() && !claims[&greedy].counts());
+        assert!(claims[&own].is_valid() && !claims[&greedy].is_valid());
         let again = left(&cluster.state, heir);
         assert!(again.is_empty(), "{again:?}");
         cluster.state.services.clear();
@@ -276,7 +276,7 @@ mod tests {
         let runs = cluster.endpoint(5, app, "runs", "10.0.0.240");
         for earlier in [2, 3] {
             cluster.remove(earlier);
-            assert!(claim_states(&cluster.state)[&runs].counts(), "without {earlier}");
+            assert!(claim_states(&cluster.state)[&runs].is_valid(), "without {earlier}");
             let again = left(&cluster.state, heir);
             assert!(again.iter().all(|deed| deed.last < 224), "{again:?}");
         }
@@ -296,7 +296,7 @@ mod tests {
             take(&mut cluster);
             let state = &cluster.state;
             let vips = vips_on(state, &Rings::new(state), &state.networks[&app]);
-            assert_eq!(vips.values().filter(|vip| vip.counts()).count(), 2, "{n}: {vips:?}");
+            assert_eq!(vips.values().filter(|vip| vip.is_valid()).count(), 2, "{n}: {vips:?}");
         }
         cluster.state.services.clear();
         let heir = take(&mut cluster);

@@ -6,7 +6,7 @@ use api::error::Chain;
 use desired::addresses::{Rings, Space, label, to_holder, to_node};
 use gossip::net::rpc::{self, Request, Response, SpaceRequest};
 use gossip::net::{CallError, WriteError};
-use gossip::{ClusterState, Hash, Member, MemberState, NodeId, RingId, SignedDeed};
+use gossip::{ClusterState, Hash, Member, MemberState, NodeId, RingId, SignedRangeGrant};
 use ipam::{AllocateError, Span};
 use tokio::time::timeout;
 use tracing::info;
@@ -101,7 +101,7 @@ impl Allocator {
     }
 
     /// Verifies received grants and copies them into this node's log.
-    async fn keep(&self, sent: &[SignedDeed]) -> Result<(), WriteError> {
+    async fn keep(&self, sent: &[SignedRangeGrant]) -> Result<(), WriteError> {
         {
             // this node promises nothing about removed donors meanwhile
             let _reservations = self.reservations.lock().await;
@@ -203,7 +203,7 @@ impl Allocator {
 
 /// The result of a request to one owner.
 enum SpaceReply {
-    Grants(Vec<SignedDeed>),
+    Grants(Vec<SignedRangeGrant>),
     Refused,
     Unavailable(String),
 }

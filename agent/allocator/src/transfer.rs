@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use desired::addresses::{MANAGER_RINGS, Rings, Space, label, to_holder};
 use gossip::net::rpc::{SpaceRefusal, SpaceRequest};
-use gossip::{ClusterState, MemberState, NetworkId, NodeId, RingId, Role, SignedDeed};
+use gossip::{ClusterState, MemberState, NetworkId, NodeId, RingId, Role, SignedRangeGrant};
 use ipam::{Piece, Span};
 use tokio::time::timeout;
 use tracing::{debug, info};
@@ -24,7 +24,7 @@ impl Allocator {
         &self,
         from: NodeId,
         request: &SpaceRequest,
-    ) -> Result<Vec<SignedDeed>, SpaceRefusal> {
+    ) -> Result<Vec<SignedRangeGrant>, SpaceRefusal> {
         self.hear(request).await;
         let mut reservations = self.reservations.clone().lock_owned().await;
         let mut state = self.state();
@@ -189,8 +189,8 @@ pub(super) fn without(span: Span, kept: &BTreeSet<u128>) -> Vec<Span> {
 }
 
 /// The grants and all their ancestors, without duplicates.
-fn with_ancestors(state: &ClusterState, given: Vec<SignedDeed>) -> Vec<SignedDeed> {
-    let mut seen: BTreeSet<_> = given.iter().map(SignedDeed::id).collect();
+fn with_ancestors(state: &ClusterState, given: Vec<SignedRangeGrant>) -> Vec<SignedRangeGrant> {
+    let mut seen: BTreeSet<_> = given.iter().map(SignedRangeGrant::id).collect();
     let mut all = given.clone();
     for deed in &given {
         let line = grants::ancestors(state, deed).into_iter();

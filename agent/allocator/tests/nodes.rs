@@ -5,16 +5,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use allocator::{AddressError, Addresses, Allocator, Claim, Wanted};
+use allocator::{AddressError, Addresses, Allocator, Claim, SubnetRequest};
 use desired::addresses::{Rings, claim_states, vips_on};
 use gossip::genesis::{self, GenesisParams};
 use gossip::net::rpc::{Request, Response, SpaceRefusal, SpaceRequest};
 use gossip::net::{self, Config, Handle, Identity, RpcCall, Socket};
-use gossip::service::{ServiceBody, ServiceNetwork, ServiceSpec, Since};
+use gossip::service::{PriorClaims, ServiceBody, ServiceNetwork, ServiceSpec};
 use gossip::{
-    Body as _, ClusterState, Draft, EndpointBody, EndpointId, Fork, Hlc, LiveSet, MacAddr,
-    NetworkBody, NetworkId, NetworkSettings, NodeId, NodeKey, OwnLog, Passport, Record, RingId,
-    Role, SealKey, ServiceId, Stamp, Via,
+    AdmissionChain, AdmissionMethod, Body as _, ClusterState, Draft, EndpointBody, EndpointId,
+    Fork, Hlc, LiveSet, MacAddr, NetworkBody, NetworkId, NetworkSettings, NodeId, NodeKey, OwnLog,
+    Record, RingId, Role, SealKey, ServiceId, Stamp,
 };
 use ipnet::Ipv4Net;
 use tempfile::TempDir;
@@ -41,13 +41,14 @@ impl Node {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
         let now = Hlc::from_unix_ms(since.as_millis() as u64);
         let (record, _) = genesis::create(params, &identity.key, now).expect("a short name");
-        Self::start(0, identity, Passport(vec![record.clone()]), vec![record], vec![]).await
+        Self::start(0, identity, AdmissionChain(vec![record.clone()]), vec![record], vec![]).await
     }
 
     /// Another member, admitted by this one.
     async fn admit(&self, number: u8, role: Role) -> Self {
         let identity = identity();
-        let admitted = self.gossip.admit(identity.key.public(), role, Via::Approval).await;
+        let admitted =
+            self.gossip.admit(identity.key.public(), role, AdmissionMethod::Approval).await;
         let admitted = admitted.expect("a manager admits");
         let contacts = vec![self.advertise];
         Self::start(number, identity, admitted.passport, admitted.records, contacts).await
@@ -56,7 +57,7 @@ impl Node {
     async fn start(
         number: u8,
         identity: Identity,
-        passport: Passport,
+        passport: AdmissionChain,
         records: Vec<Record>,
         contacts: Vec<SocketAddr>,
     ) -> Self {
@@ -121,7 +122,8 @@ impl Node {
 
     /// Creates a network and shares it with another manager.
     async fn network(&self, name: &str, subnet4: &str) -> NetworkId {
-        let numbers = self.addresses.take_numbers(&Wanted::default()).await.expect("free numbers");
+        let numbers =
+            self.addresses.take_numbers(&SubnetRequest::default()).await.expect("free numbers");
         let body = NetworkBody {
             creator: self.id(),
             driver: "overlay".into(),
@@ -189,7 +191,7 @@ impl Node {
             spec: ServiceSpec::new(name),
             networks: [(network, vips)].into(),
             nodes: BTreeSet::new(),
-            since: Since::default(),
+            since: PriorClaims::default(),
         };
         self.gossip.write(vec![body.draft()]).await.expect("the record is written");
         Ok((body.id, taken.ipv4.expect("an IPv4 network")))
@@ -199,7 +201,7 @@ impl Node {
     fn vips(&self, network: NetworkId) -> (usize, usize) {
         let state = self.state();
         let claims = vips_on(&state, &Rings::new(&state), &state.networks[&network]);
-        let held = claims.values().filter(|standing| standing.counts()).count();
+        let held = claims.values().filter(|standing| standing.is_valid()).count();
         (held, claims.len() - held)
     }
 
@@ -284,7 +286,7 @@ async fn a_slash_29_is_filled_to_the_last_address_by_nodes_that_ask_each_other()
     for node in &nodes {
         node.sees("every node owns the addresses that it uses", |state| {
             let claims = claim_states(state);
-            claims.len() == 5 && claims.values().all(|standing| standing.counts())
+            claims.len() == 5 && claims.values().all(|standing| standing.is_valid())
         })
         .await;
     }
@@ -354,7 +356,7 @@ async fn a_wanted_address_comes_from_its_owner_and_a_used_one_does_not() {
     assert!(error.to_string().ends_with("on host2"), "{error}");
     let copied = nodes[2]
         .state()
-        .deeds
+        .range_grants
         .values()
         .all(|deed| deed.signed.deed.to != nodes[2].id() || deed.logs.contains(&nodes[2].id()));
     assert!(copied, "grants to a node are in its own log");
@@ -411,7 +413,7 @@ async fn services_and_endpoints_never_get_the_same_address() {
     for node in &nodes {
         node.sees("two services and three endpoints, all of them held", |state| {
             let endpoints = claim_states(state);
-            let held = endpoints.values().filter(|standing| standing.counts()).count();
+            let held = endpoints.values().filter(|standing| standing.is_valid()).count();
             state.services.len() == 2 && held == 3 && node.vips(app) == (2, 0)
         })
         .await;
@@ -454,7 +456,7 @@ async fn a_new_manager_gets_numbers_and_uses_them_while_the_first_is_away() {
     for ring in [RingId::Vnis, RingId::Subnets4, RingId::Subnets6] {
         second.sees("its share", |_| second.owned(ring) > 0).await;
     }
-    let wanted = Wanted { subnet4: true, subnet6: true, ..Wanted::default() };
+    let wanted = SubnetRequest { subnet4: true, subnet6: true, ..SubnetRequest::default() };
     let here = first.addresses.take_numbers(&wanted).await.expect("free");
     first.stop().await;
 
@@ -520,7 +522,7 @@ async fn forked_node_neither_allocates_nor_grants() {
     let first = Node::first().await;
     let identity = identity();
     let key = identity.key.clone();
-    let admitted = first.gossip.admit(key.public(), Role::Manager, Via::Approval).await;
+    let admitted = first.gossip.admit(key.public(), Role::Manager, AdmissionMethod::Approval).await;
     let admitted = admitted.expect("a manager admits");
     let contacts = vec![first.advertise];
     let twin = Node::start(1, identity, admitted.passport, admitted.records, contacts).await;

@@ -13,8 +13,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use gossip::service::Protocol;
-use keeper::client::{self, KeeperAnswer, KeeperIntent, KeeperStatus, Options};
-use keeper::ports::{HostPort, NotHeld};
+use keeper::client::{self, KeeperInfo, KeeperIntent, KeeperStatus, Options};
+use keeper::ports::{HoldFailure, HostPort};
 use nix::sched::{CloneFlags, unshare};
 use rustix::process::{Pid, PidfdFlags, Signal, getsid, pidfd_open, pidfd_send_signal};
 use tokio::sync::watch;
@@ -76,7 +76,7 @@ impl RunDir {
         Agent { intent, status, cancel, task }
     }
 
-    async fn keeper(&self) -> Option<KeeperAnswer> {
+    async fn keeper(&self) -> Option<KeeperInfo> {
         client::ask(&self.0).await.unwrap()
     }
 
@@ -209,7 +209,8 @@ fn a_busy_port_is_reported_with_its_owner_and_bound_once_free() {
         let server = TcpListener::bind(("0.0.0.0", TCP.port)).unwrap();
         let mut agent = run_dir.agent(Some(wanted(&[TCP, UDP])));
         let own = format!("(pid {})", std::process::id());
-        let by_us = |why: &NotHeld| matches!(why, NotHeld::Taken { by } if by.ends_with(&own));
+        let by_us =
+            |why: &HoldFailure| matches!(why, HoldFailure::Taken { by } if by.ends_with(&own));
         agent.until(|status| status.refused.get(&TCP).is_some_and(by_us)).await;
         agent.holds(&[UDP]).await;
         assert!(agent.status.borrow().error.is_none(), "one port is no trouble of the keeper");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use desired::local::LocalEndpoint;
 use desired::testing::Cluster;
-use desired::{Inputs, Memory, macs};
+use desired::{DesiredCache, Inputs, macs};
 use gossip::{EndpointId, Hash};
 use overlay::Scope;
 
@@ -34,13 +34,13 @@ fn main() {
             one_more(&mut cluster, far);
         }
         let [whole, part] = [true, false].map(|forgets| {
-            let (mut memory, mut took) = (Memory::default(), Duration::ZERO);
+            let (mut memory, mut took) = (DesiredCache::default(), Duration::ZERO);
             let mut before = memory.compute(&inputs(&cluster));
             for _ in 0..ROUNDS {
                 one_more(&mut cluster, far);
                 let (inputs, begun) = (inputs(&cluster), Instant::now());
                 if forgets {
-                    memory = Memory::default();
+                    memory = DesiredCache::default();
                 }
                 let now = memory.compute(&inputs);
                 let [_, part] = Scope::between(&before.intent, &now.intent)

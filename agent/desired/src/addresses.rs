@@ -10,7 +10,7 @@ mod vips;
 
 pub use claims::{ClaimState, User, claim_state, claim_states, claim_states_of, with_prefix};
 pub use plan::{gateway, purpose};
-pub use removed_donors::{ReliedOn, VipsOfRemoved, vips_of_removed};
+pub use removed_donors::{ValidGrants, VipsOfRemoved, vips_of_removed};
 pub use rings::{
     MANAGER_RINGS, RECLAIMED, Rings, Space, ULA_PREFIX, address_of, families, label, to_holder,
     to_node,

@@ -4,6 +4,6 @@ mod clocks;
 mod namespaces;
 mod rules;
 
-pub use clocks::{Clocks, Draining, Ruled};
+pub use clocks::{DrainDeadlines, DrainTimers, EvictionPlan};
 pub use namespaces::Namespaces;
-pub use rules::{Due, Rules};
+pub use rules::{Rules, SweepScope};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gossip::{ClusterState, EndpointId, NodeId, Tag};
 use words::Diff;
 
-use crate::local::{Kept, LocalNode};
+use crate::local::{LocalNode, PersistentState};
 use crate::unreachable::Unreachable;
 
 /// The underlay addresses of the other members, verified by an authenticated exchange. The first is the one to send to; the
@@ -68,8 +68,15 @@ impl Inputs {
     /// The endpoints whose records or places have changed; `None` if more has.
     fn changed(&self, now: &Self) -> Option<Vec<EndpointId>> {
         // by name, so that no new field is forgotten
-        let Kept { endpoints, engines, given, name_servers, uplinks, docker_networks: _, held: _ } =
-            &*self.local.kept;
+        let PersistentState {
+            endpoints,
+            engines,
+            given,
+            name_servers,
+            uplinks,
+            docker_networks: _,
+            held: _,
+        } = &*self.local.kept;
         let kept = &now.local.kept;
         let [part, part_now] =
             [self, now].map(|of| Some(&of.state.nodes.get(&of.local.id)?.participations));

@@ -34,7 +34,7 @@ use dns::{SandboxView, Upstreams, Zones};
 use gossip::{ClusterState, EndpointId, Network};
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use keeper_types::{HostPort, Life, Tunnels};
+use keeper_types::{HostPort, Lifetime, Tunnels};
 use overlay::{Intent, Uplink};
 use words::Diff;
 
@@ -46,7 +46,7 @@ use crate::services::ServiceTable;
 use crate::site::Site;
 
 pub use inputs::{Inputs, Peers};
-pub use physical::{first_there, parent, without_endpoints as physical};
+pub use physical::{older_overlapping_network, parent, without_endpoints as physical};
 use ports::{Publisher, published_on};
 use publishing::LocalPorts;
 pub use publishing::{host_ports, pairs, ways_in};
@@ -70,7 +70,7 @@ pub struct Desired {
     /// The keeper's userspace WireGuard configuration. `None` without encrypted networks, or if the kernel's WireGuard is used.
     pub tunnels: Option<Tunnels>,
     /// The process or namespace whose end also ends each local endpoint.
-    pub lives: OrdMap<EndpointId, Life>,
+    pub lives: OrdMap<EndpointId, Lifetime>,
     /// Endpoints on this host's networks that are not programmed, with the reason.
     pub left_out: OrdMap<EndpointId, String>,
 }
@@ -78,7 +78,7 @@ pub struct Desired {
 /// Computes [`Desired`] incrementally. The cache never changes the result: it only saves work for unaffected endpoints and
 /// services.
 #[derive(Debug, Default)]
-pub struct Memory {
+pub struct DesiredCache {
     roster: RosterCache,
     services: ServiceTable,
     nftables: nftables::Renderer,
@@ -86,7 +86,7 @@ pub struct Memory {
     served: (OrdSet<String>, OrdMap<String, Arc<SandboxView>>),
 }
 
-impl Memory {
+impl DesiredCache {
     /// Computes the desired state. Unchanged parts share memory with the previous result, so comparing the two is cheap.
     pub fn compute(&mut self, inputs: &Inputs) -> Desired {
         let Inputs { state, peers, local, .. } = inputs;
@@ -140,7 +140,7 @@ impl Memory {
             sandboxes: served.clone(),
             underlay: overlay::Underlay {
                 address: local.source(),
-                gossip: local.gossip,
+                gossip_port: local.gossip,
                 ports: overlay::Ports {
                     vxlan: state.genesis.vxlan_port,
                     wireguard: state.genesis.wireguard_port,
@@ -151,7 +151,7 @@ impl Memory {
             tunnels: in_kernel,
             networks,
             physical,
-            tagged: physical::tagged(state, &sites, local),
+            vlans: physical::tagged(state, &sites, local),
             rules,
         };
         let reserved = published.reserved(state);
@@ -170,9 +170,9 @@ impl Memory {
 
 /// Incrementally computes the DNS zones of all networks, which this host serves to its own programs.
 #[derive(Debug, Default)]
-pub struct AllNames(RosterCache);
+pub struct HostZonesCache(RosterCache);
 
-impl AllNames {
+impl HostZonesCache {
     /// Computes the zones.
     pub fn compute(&mut self, inputs: &Inputs) -> Zones {
         // who is where has no say in names

@@ -35,7 +35,7 @@ pub struct LocalNode {
     /// Bytes of MTU of the underlay link that it goes by.
     pub underlay_mtu: u32,
     /// The host-local state that persists across restarts.
-    pub kept: Arc<Kept>,
+    pub kept: Arc<PersistentState>,
     /// Addresses of the host's interfaces, but for link-local ones.
     pub interfaces: Interfaces,
     /// The parent interfaces of physical networks that exist on this host.
@@ -72,14 +72,14 @@ pub struct EngineEndpoint {
     /// It is mounted in our run dir, too.
     pub mounted: bool,
     /// The interface that the sandbox's default route goes by, if that is none of ours.
-    pub elsewhere: Option<Elsewhere>,
+    pub elsewhere: Option<EngineInterface>,
     /// The engine process that created the endpoint, if known. A restarted engine does not resume unfinished operations.
     pub daemon: Option<Process>,
 }
 
 /// A sandbox interface that belongs to the container engine, not to overlayd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Elsewhere {
+pub struct EngineInterface {
     /// Its name there.
     pub ifname: String,
     /// Its addresses, but for link-local ones.
@@ -88,7 +88,7 @@ pub struct Elsewhere {
 
 /// The host-local state that persists across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct PersistentState {
     /// Sandboxes of this node's endpoints.
     pub endpoints: Places,
     /// Those of them that are a container engine's.
@@ -109,7 +109,7 @@ pub struct Kept {
     pub name_servers: OrdMap<String, Vec<IpAddr>>,
 }
 
-impl Kept {
+impl PersistentState {
     /// The uplink slot of a network; the lowest free one if it has none. `None` when all are taken.
     pub fn take_uplink(&mut self, vni: u32) -> Option<u16> {
         if let Some(slot) = self.uplinks.get(&vni) {

@@ -257,7 +257,11 @@ fn own_addresses(local: &LocalNode) -> impl Iterator<Item = IpAddr> {
 /// Redirects DNS queries to overlayd's resolver. It runs before the engine's chain at priority -100, because the first chain that
 /// sets up NAT wins. Queries from overlayd's resolver to the engine's resolver are left to that chain.
 fn names() -> overlay::Chain {
-    let (at, asker, ours) = (keeper_types::ADDRESS, keeper_types::ASKER, keeper_types::LISTENS);
+    let (at, asker, ours) = (
+        keeper_types::DNS_ADDRESS,
+        keeper_types::DNS_FORWARD_SOURCE,
+        keeper_types::DNS_LISTEN_ADDRESS,
+    );
     let (ip, port) = (at.ip(), at.port());
     let rule = format!(
         "ip saddr != {asker} ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {ours}"

@@ -7,7 +7,7 @@ use gossip::{ClusterState, Endpoint, EndpointId, Network};
 use imbl::OrdMap;
 use ipam::subnet::overlap;
 use overlay::HostLink;
-use overlay::{BRIDGE, Parent, PhysicalIntent, Sharing, Tagged};
+use overlay::{BRIDGE, Parent, PhysicalIntent, Sharing, Vlan};
 
 use super::placement::{self, Placements};
 use super::policy_routing::PolicyRouting;
@@ -57,8 +57,8 @@ fn detached(network: &Network) -> Option<PhysicalIntent> {
         name: network.settings.name.clone(),
         vni: network.body.vni,
         mtu: None,
-        parent: Parent { index: 0, below: 0, name: String::new() },
-        ports: None,
+        parent: Parent { index: 0, lowest_index: 0, name: String::new() },
+        port_mtu: None,
         sharing,
         gateways: placement::gateways(network),
         endpoints: OrdMap::new(),
@@ -66,7 +66,10 @@ fn detached(network: &Network) -> Option<PhysicalIntent> {
 }
 
 /// An older physical network whose subnet overlaps this one's. Both would allocate the same addresses.
-pub fn first_there<'a>(state: &'a ClusterState, network: &Network) -> Option<&'a Network> {
+pub fn older_overlapping_network<'a>(
+    state: &'a ClusterState,
+    network: &Network,
+) -> Option<&'a Network> {
     let is_before = |other: &&Network| {
         other.body.is_physical() && (other.claimed, other.id) < (network.claimed, network.id)
     };
@@ -118,7 +121,7 @@ pub fn without_endpoints(
         mtu: Some(mtu.map_or(link.mtu, |mtu| mtu.min(link.mtu))),
         parent: link.parent.clone(),
         // it takes the least of its ports for its own: one of ours would hold it there
-        ports: (sharing == Sharing::Bridged).then_some(link.mtu.max(USUAL)),
+        port_mtu: (sharing == Sharing::Bridged).then_some(link.mtu.max(USUAL)),
         sharing,
         gateways: placement::gateways(network),
         endpoints: OrdMap::new(),
@@ -151,7 +154,7 @@ pub(super) fn tagged(
     state: &ClusterState,
     sites: &[Site<'_>],
     local: &LocalNode,
-) -> BTreeMap<String, Tagged> {
+) -> BTreeMap<String, Vlan> {
     let node = state.node_name(local.id);
     let networks = sites.iter().map(|site| site.network).filter(|n| n.body.is_physical());
     let tagged = |network: &Network| {
@@ -162,9 +165,9 @@ pub(super) fn tagged(
 }
 
 /// The VLAN that an interface's name says, if what it is on is there. Bridges are the administrator's, whatever they are called.
-fn vlan(network: &Network, name: &str, local: &LocalNode) -> Option<Tagged> {
-    let (on, id) = Tagged::named(name).filter(|_| network.body.driver != BRIDGE)?;
-    Some(Tagged { parent: local.parents.get(on)?.parent.clone(), id })
+fn vlan(network: &Network, name: &str, local: &LocalNode) -> Option<Vlan> {
+    let (on, id) = Vlan::named(name).filter(|_| network.body.driver != BRIDGE)?;
+    Some(Vlan { parent: local.parents.get(on)?.parent.clone(), id })
 }
 
 /// Bytes of MTU that an interface has unless it is told otherwise.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use gossip::service::Exposed;
 use gossip::{ClusterState, Endpoint, EndpointId, Network};
 use overlay::NetworkIntent;
-use overlay::policies::{Allowed, Policies, ProtocolPort};
+use overlay::policies::{AllowRule, Policies, ProtocolPort};
 
 use crate::rules::{Rule, Rules};
 
@@ -18,7 +18,7 @@ pub(super) fn of(
 ) -> Option<Policies> {
     let watched = network.settings.watched;
     let Some(rules) = Rules::of(state, network) else {
-        return watched.then(|| Policies { watched, ..Policies::default() });
+        return watched.then(|| Policies { record_connections: watched, ..Policies::default() });
     };
     let groups = rules.groups();
     let is_here =
@@ -46,25 +46,25 @@ pub(super) fn of(
             allow(group, rule, clients.flat_map(|client| client.body.addresses()), &mut allowed);
         }
     }
-    Some(Policies { closed: closed.into(), allowed, watched })
+    Some(Policies { isolated: closed.into(), allowed, record_connections: watched })
 }
 
 fn allow(
     group: u32,
     rule: &Rule,
     clients: impl Iterator<Item = IpAddr>,
-    allowed: &mut BTreeSet<Allowed>,
+    allowed: &mut BTreeSet<AllowRule>,
 ) {
     let ports: Vec<_> = rule.ports.iter().flat_map(each).collect();
     if rule.is_for_everybody() && !ports.is_empty() {
-        allowed.extend(ports.into_iter().map(|port| Allowed::Anybody(group, port)));
+        allowed.extend(ports.into_iter().map(|port| AllowRule::AnySource(group, port)));
         return;
     }
     for client in clients {
         match ports.is_empty() {
-            true => _ = allowed.insert(Allowed::Host(group, client)),
+            true => _ = allowed.insert(AllowRule::Host(group, client)),
             false => {
-                allowed.extend(ports.iter().map(|port| Allowed::Port(group, client, *port)));
+                allowed.extend(ports.iter().map(|port| AllowRule::Port(group, client, *port)));
             }
         }
     }

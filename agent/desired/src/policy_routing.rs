@@ -12,7 +12,7 @@ use overlay::Fwmark;
 
 use super::Site;
 use crate::addresses::with_prefix;
-use crate::local::{Elsewhere, LocalEndpoint, LocalNode};
+use crate::local::{EngineInterface, LocalEndpoint, LocalNode};
 
 /// How the endpoints of this host take answers out of their sandboxes.
 #[derive(Debug, Default)]
@@ -99,7 +99,7 @@ struct SandboxEndpoint<'a> {
     addresses: Vec<IpNet>,
     meshed: bool,
     /// Where the default routes go, if not by an endpoint.
-    elsewhere: Option<&'a Elsewhere>,
+    elsewhere: Option<&'a EngineInterface>,
 }
 
 /// A number from 1 to 255 for each interface of a sandbox, from its name alone but for collisions: connections keep theirs while others come

@@ -1,6 +1,6 @@
 //! Lists the ports that a node publishes, with their owners and networks. All other code asks this module.
 
-use gossip::service::{Claimed, PortOnNode, Protocol, PublishedPort, Service};
+use gossip::service::{ClaimStatus, PortOnNode, Protocol, PublishedPort, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NodeId, ServiceId, Tag};
 
 /// The network through which a service publishes its ports: its oldest overlay network that is not being removed.
@@ -68,7 +68,7 @@ pub fn published_on<'a>(
 }
 
 /// The ports of a service that the mesh carries, with their claims; not those that another service holds.
-pub fn held(service: &Service) -> impl Iterator<Item = (&PublishedPort, &Claimed)> {
+pub fn held(service: &Service) -> impl Iterator<Item = (&PublishedPort, &ClaimStatus)> {
     let ports = service.body.spec.ports.iter().zip(&service.ports);
     ports.filter(|(port, at)| at.conflict.is_none() && is_carried(port.protocol))
 }

@@ -19,7 +19,7 @@ use crate::ports::{NodePort, Publisher, held, is_carried, mesh_network};
 pub(super) struct LocalPorts {
     /// What it should hold for them.
     pub(super) ports: BTreeMap<HostPort, Publisher>,
-    by_publisher: BTreeMap<Publisher, (NetworkId, Vec<loadbalancer::Published>)>,
+    by_publisher: BTreeMap<Publisher, (NetworkId, Vec<loadbalancer::PortMapping>)>,
 }
 
 impl LocalPorts {
@@ -38,7 +38,7 @@ impl LocalPorts {
         &self,
         publisher: Publisher,
         network: NetworkId,
-    ) -> &[loadbalancer::Published] {
+    ) -> &[loadbalancer::PortMapping] {
         let own = self.by_publisher.get(&publisher).filter(|(through, _)| *through == network);
         own.map_or(&[], |(_, ports)| ports)
     }
@@ -59,7 +59,7 @@ impl LocalPorts {
     /// The endpoints that publish ports themselves, each with its network.
     pub(super) fn endpoints(
         &self,
-    ) -> impl Iterator<Item = (EndpointId, NetworkId, &[loadbalancer::Published])> {
+    ) -> impl Iterator<Item = (EndpointId, NetworkId, &[loadbalancer::PortMapping])> {
         self.by_publisher.iter().filter_map(|(publisher, (network, ports))| match publisher {
             Publisher::Endpoint(id) => Some((*id, *network, ports.as_slice())),
             Publisher::Service(_) => None,
@@ -78,7 +78,7 @@ impl LocalPorts {
             for (number, target) in pairs(port) {
                 let at = HostPort { protocol: port.protocol, port: number, address };
                 let holder = *self.ports.entry(at).or_insert(publisher);
-                ports.push(loadbalancer::Published {
+                ports.push(loadbalancer::PortMapping {
                     port: number,
                     target,
                     host_ip: address,
@@ -195,7 +195,7 @@ impl<'a> ClusterPorts<'a> {
     }
 
     /// The ports by network, in order of claim.
-    pub(super) fn ports(&self) -> BTreeMap<NetworkId, Vec<(ServiceId, loadbalancer::Published)>> {
+    pub(super) fn ports(&self) -> BTreeMap<NetworkId, Vec<(ServiceId, loadbalancer::PortMapping)>> {
         let mut claimed: Vec<_> = self
             .state
             .services
@@ -213,7 +213,8 @@ impl<'a> ClusterPorts<'a> {
                     // two services may publish one port where their backends run: the first has it where both do
                     if taken.insert((host_ip, port.protocol, number)) {
                         let here = published(port);
-                        let at = loadbalancer::Published { port: number, target, host_ip, ..here };
+                        let at =
+                            loadbalancer::PortMapping { port: number, target, host_ip, ..here };
                         ports.entry(network.id).or_default().push((service.id, at));
                     }
                 }
@@ -262,8 +263,8 @@ fn is_on(only: IpAddr, ip: IpAddr) -> bool {
     if only.is_unspecified() { only.is_ipv4() == ip.is_ipv4() } else { only == ip }
 }
 
-fn published(port: &PublishedPort) -> loadbalancer::Published {
-    loadbalancer::Published {
+fn published(port: &PublishedPort) -> loadbalancer::PortMapping {
+    loadbalancer::PortMapping {
         protocol: port.protocol,
         port: port.published,
         target: port.target,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use dns::{SandboxView, Zone};
 use gossip::{Endpoint, EndpointId, NetworkId};
 use imbl::OrdMap;
-use keeper_types::Life;
+use keeper_types::Lifetime;
 
 use crate::addresses::{ClaimState, Rings, claim_states_of};
 use crate::inputs::Inputs;
@@ -36,7 +36,7 @@ pub(super) struct Roster {
     /// Endpoints whose claims to addresses do not count.
     pub(super) invalid_claims: OrdMap<EndpointId, ClaimState>,
     pub(super) left_out: OrdMap<EndpointId, String>,
-    pub(super) lives: OrdMap<EndpointId, Life>,
+    pub(super) lives: OrdMap<EndpointId, Lifetime>,
     /// Of each site: who is where, and the names of endpoints.
     pub(super) networks: BTreeMap<NetworkId, (Placements, Zone)>,
     /// By sandbox.
@@ -90,7 +90,7 @@ impl Roster {
         for (site, endpoints) in &mut some {
             here.extend(endpoints.iter().filter_map(|e| Some((*e, local.place(e)?))));
             let claims = claim_states_of(state, rings, site.network, endpoints);
-            for (id, claim) in claims.into_iter().filter(|(_, claim)| !claim.counts()) {
+            for (id, claim) in claims.into_iter().filter(|(_, claim)| !claim.is_valid()) {
                 roster.left_out.extend(claim.reason(state).map(|reason| (id, reason)));
                 roster.invalid_claims.insert(id, claim);
             }
@@ -158,13 +158,13 @@ fn replace<K: Ord + Clone, V: Clone>(
 }
 
 /// An endpoint ends with its process, or when the namespace is gone from where an engine or a person has it.
-fn lives(here: &[PlacedEndpoint<'_>], local: &LocalNode) -> OrdMap<EndpointId, Life> {
+fn lives(here: &[PlacedEndpoint<'_>], local: &LocalNode) -> OrdMap<EndpointId, Lifetime> {
     let life = |(endpoint, place): &PlacedEndpoint<'_>| {
         let id = endpoint.body.id;
         let engine =
             local.kept.engines.get(&id).map(|engine| &engine.key).filter(|key| !key.is_empty());
         let namespace = local.kept.given.get(&id).or(engine).map(PathBuf::from);
-        (id, Life { process: place.process, namespace })
+        (id, Lifetime { process: place.process, namespace })
     };
     here.iter().map(life).collect()
 }

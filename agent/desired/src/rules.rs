@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::compose;
-use gossip::service::{Backend, Exposed, Ineligible, PublishedPort, Service};
+use gossip::service::{Backend, Exposed, Ineligibility, PublishedPort, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Hash, Network, Party, PolicyId, ServiceId, wire};
 
 use crate::names_of;
@@ -259,7 +259,7 @@ pub fn claims(endpoint: &Endpoint) -> impl Iterator<Item = String> {
 fn backends(state: &ClusterState, service: &Service, network: &Network) -> BTreeSet<EndpointId> {
     let serves = |backend: &Backend<'_>| {
         backend.endpoint.body.network == network.id
-            && backend.ineligible != Some(Ineligible::NodeNotAllowed)
+            && backend.ineligible != Some(Ineligibility::NodeNotAllowed)
     };
     let backends = state.backends_of(service).into_iter().filter(serves);
     backends.map(|backend| backend.endpoint.body.id).collect()
@@ -352,7 +352,7 @@ mod tests {
         spec.allow_from = Some(["jobs", "tier=front"].map(|p| p.parse().expect("a party")).into());
         let names = &mut cluster.state.services.get_mut(&service).expect("made").names;
         let at = (gossip::Hlc(1), gossip::NodeId::from_bytes([0; 16]));
-        names.insert(app, gossip::service::Claimed { at, conflict: None });
+        names.insert(app, gossip::service::ClaimStatus { at, conflict: None });
         let pairs = [(web, db), (cron, db)];
         assert_eq!(verdicts(&cluster, app, &pairs), "-a");
         allow(&mut cluster, app, "*", "tier=back", &[]);

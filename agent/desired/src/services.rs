@@ -17,7 +17,7 @@ use std::sync::Arc;
 use gossip::{EndpointId, Family, NetworkId, NodeId, ServiceId};
 
 pub use eligibility::Ineligible;
-pub use loadbalancer::{Affinity, EndpointMode, Node, PublishMode, Published};
+pub use loadbalancer::{Affinity, EndpointMode, Node, PortMapping, PublishMode};
 pub(crate) use records::add_records;
 pub use records::names_of;
 
@@ -34,7 +34,7 @@ pub struct ServiceTable {
     pub endpoints: BTreeMap<NetworkId, BTreeMap<EndpointId, Arc<Service>>>,
     /// The ports that any node publishes through each network with a local endpoint, in order of claim. Local sandboxes connect
     /// straight to the backends of these ports, bypassing the node that they addressed.
-    pub cluster_ports: BTreeMap<NetworkId, Vec<(ServiceId, Published)>>,
+    pub cluster_ports: BTreeMap<NetworkId, Vec<(ServiceId, PortMapping)>>,
     /// The node addresses at which `cluster_ports` are published. Empty if there are no such ports.
     pub nodes: Vec<Node>,
 }
@@ -47,7 +47,7 @@ pub struct Service {
     /// The VIPs that the service validly holds, or DNS round robin.
     pub mode: EndpointMode,
     /// The ports that this host publishes for the service through this network.
-    pub ports: Vec<Published>,
+    pub ports: Vec<PortMapping>,
     /// Session affinity.
     pub affinity: Affinity,
     /// Whether backends on this host are preferred while any is eligible.
@@ -62,7 +62,7 @@ pub enum Frontend<'a> {
     /// A virtual IP, for all protocols and ports.
     Vip(IpAddr),
     /// A port published on this host, in one address family.
-    Port(&'a Published, Family),
+    Port(&'a PortMapping, Family),
 }
 
 /// An endpoint or external address behind a service.
@@ -103,7 +103,7 @@ pub enum BackendState {
 impl Service {
     /// The VIPs, then the ports published on this host.
     ///
-    /// A port appears once for each family that it is published in. It accepts traffic only while [`Published::held`] is true.
+    /// A port appears once for each family that it is published in. It accepts traffic only while [`PortMapping::held`] is true.
     pub fn frontends(&self) -> impl Iterator<Item = Frontend<'_>> {
         let vips = match &self.mode {
             EndpointMode::Vip(vips) => vips.as_slice(),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use dns::{Served, ServedPorts, Target, Zone};
+use dns::{ServiceRecords, SrvPortRange, Target, Zone};
 use gossip::service::ServiceSpec;
 use gossip::{ClusterState, NetworkId, ServiceId};
 
@@ -28,20 +28,20 @@ pub(super) fn serve(
             EndpointMode::Vip(_) => vec![Target { name: name.clone(), weight: 0 }],
             EndpointMode::DnsRoundRobin => backends(state, entry, zone),
         };
-        let served = Served { ports, targets };
+        let served = ServiceRecords { ports, targets };
         zone.services.extend(names.into_iter().map(|name| (name, served.clone())));
     }
 }
 
 /// What backends listen on: the targets of published ports, and what is exposed.
-fn ports(spec: &ServiceSpec) -> Vec<ServedPorts> {
-    let published = spec.ports.iter().filter(|port| port.count > 0).map(|port| ServedPorts {
+fn ports(spec: &ServiceSpec) -> Vec<SrvPortRange> {
+    let published = spec.ports.iter().filter(|port| port.count > 0).map(|port| SrvPortRange {
         protocol: port.protocol.to_string(),
         first: port.target,
         last: port.target.saturating_add(port.count - 1),
         name: port.name.as_deref().map(str::to_lowercase),
     });
-    let exposed = spec.expose.iter().map(|exposed| ServedPorts {
+    let exposed = spec.expose.iter().map(|exposed| SrvPortRange {
         protocol: exposed.protocol.to_string(),
         first: exposed.first,
         last: exposed.last,
@@ -72,7 +72,7 @@ fn backends(state: &ClusterState, service: &Service, zone: &mut Zone) -> Vec<Tar
 #[cfg(test)]
 mod tests {
     use gossip::EndpointId;
-    use gossip::service::{Claimed, Exposed, Protocol, PublishedPort};
+    use gossip::service::{ClaimStatus, Exposed, Protocol, PublishedPort};
 
     use super::*;
     use crate::services::{Affinity, Backend};
@@ -109,7 +109,7 @@ mod tests {
         fn service(&mut self, mode: EndpointMode) -> (ServiceId, Service) {
             let id = self.cluster.service(0, self.network, "web", "10.0.0.9");
             let service = self.cluster.state.services.get_mut(&id).expect("made before");
-            let claimed = Claimed { at: service.claimed, conflict: None };
+            let claimed = ClaimStatus { at: service.claimed, conflict: None };
             service.names.insert(self.network, claimed);
             service.body.spec.project = Some("shop".into());
             let port = PublishedPort { name: Some("http".into()), ..PublishedPort::new(8080, 80) };

@@ -6,13 +6,14 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use gossip::service::{
-    Claimed, PublishedPort, Service, ServiceBody, ServiceNetwork, ServiceSpec, Since, VipClaim,
+    ClaimStatus, PriorClaims, PublishedPort, Service, ServiceBody, ServiceNetwork, ServiceSpec,
+    VipClaim,
 };
 use gossip::{
-    ClusterId, ClusterState, Deed, DeedBody, Endpoint, EndpointBody, EndpointId, Endpoints, Family,
-    Genesis, Hash, Hlc, MacAddr, Member, MemberState, Network, NetworkBody, NetworkId,
-    NetworkSettings, Node, NodeFacts, NodeId, NodeKey, RemovedNode, RingId, Role, SealKey,
-    ServiceId, Settings, SignedDeed, Size, Surroundings,
+    ClusterId, ClusterState, Endpoint, EndpointBody, EndpointId, Endpoints, Family, Genesis, Hash,
+    Hlc, HostNetworks, MacAddr, Member, MemberState, Network, NetworkBody, NetworkId,
+    NetworkSettings, Node, NodeFacts, NodeId, NodeKey, RangeGrant, RangeGrantBody, RemovedNode,
+    RingId, Role, SealKey, ServiceId, Settings, SignedRangeGrant, Size,
 };
 use ipnet::IpNet;
 
@@ -75,7 +76,7 @@ impl Cluster {
             drained: BTreeSet::new(),
             drain_revisions: BTreeMap::new(),
             reclaimed: BTreeMap::new(),
-            deeds: BTreeMap::new(),
+            range_grants: BTreeMap::new(),
             vnis: BTreeSet::new(),
             tokens: BTreeMap::new(),
             revoked: BTreeSet::new(),
@@ -99,7 +100,7 @@ impl Cluster {
                 admitted: Hlc(n as u64),
                 demoted_by: BTreeSet::new(),
                 facts: Some(facts),
-                surroundings: Surroundings::default(),
+                surroundings: HostNetworks::default(),
                 tunnel: None,
                 lease: None,
                 participations: BTreeSet::new(),
@@ -241,7 +242,7 @@ impl Cluster {
             spec: ServiceSpec::new(name),
             networks: [(network, ServiceNetwork::default())].into(),
             nodes: BTreeSet::new(),
-            since: Since::default(),
+            since: PriorClaims::default(),
         };
         let service = Service {
             id,
@@ -269,7 +270,7 @@ impl Cluster {
     pub fn publish(&mut self, service: ServiceId, ports: Vec<PublishedPort>) {
         let service = self.state.services.get_mut(&service).expect("made before");
         let at = service.claimed;
-        service.ports = ports.iter().map(|_| Claimed { at, conflict: None }).collect();
+        service.ports = ports.iter().map(|_| ClaimStatus { at, conflict: None }).collect();
         service.body.spec.ports = ports;
     }
 
@@ -301,7 +302,7 @@ impl Cluster {
         parent: Option<Hash>,
     ) -> Hash {
         let id = self.sign_deed(ring, from, to, (first, last), parent);
-        let signed = self.state.deeds[&id].signed.clone();
+        let signed = self.state.range_grants[&id].signed.clone();
         self.hold(to, signed)
     }
 
@@ -316,8 +317,9 @@ impl Cluster {
     ) -> Hash {
         let (serial, to) = (self.next(), self.node(to));
         let from_id = self.node(from);
-        let deed = DeedBody { ring, first, last, from: from_id, to, parent, epoch: 1, serial };
-        self.hold(from, SignedDeed::sign(deed, &self.keys[from]))
+        let deed =
+            RangeGrantBody { ring, first, last, from: from_id, to, parent, epoch: 1, serial };
+        self.hold(from, SignedRangeGrant::sign(deed, &self.keys[from]))
     }
 
     /// Puts a node out, with its endpoints.
@@ -335,10 +337,10 @@ impl Cluster {
     }
 
     /// Puts a deed in the log of node `n`.
-    pub fn hold(&mut self, n: usize, signed: SignedDeed) -> Hash {
+    pub fn hold(&mut self, n: usize, signed: SignedRangeGrant) -> Hash {
         let (id, node) = (signed.id(), self.node(n));
-        let deed = Deed { signed, logs: BTreeSet::new() };
-        self.state.deeds.entry(id).or_insert(deed).logs.insert(node);
+        let deed = RangeGrant { signed, logs: BTreeSet::new() };
+        self.state.range_grants.entry(id).or_insert(deed).logs.insert(node);
         id
     }
 

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::*;
-use crate::local::{Kept, LocalEndpoint};
+use crate::local::{LocalEndpoint, PersistentState};
 use crate::macs;
 use crate::testing::{Cluster, Edit};
 use gossip::service::{EndpointHealth, Health};
@@ -68,7 +68,7 @@ impl Scene {
         self.cluster.body(id)
     }
 
-    fn kept(&mut self) -> &mut Kept {
+    fn kept(&mut self) -> &mut PersistentState {
         Arc::make_mut(&mut self.local.kept)
     }
 
@@ -87,7 +87,7 @@ impl Scene {
     }
 
     fn without(&self, unreachable: &Unreachable) -> Desired {
-        Memory::default()
+        DesiredCache::default()
             .compute(&Inputs { unreachable: Arc::new(unreachable.clone()), ..self.inputs() })
     }
 }
@@ -105,7 +105,7 @@ fn host_zones_include_networks_without_local_endpoints() {
     let mut scene = Scene::new(2);
     let app = scene.network("app", "10.0.0.0/24");
     scene.cluster.endpoint(1, app, "web", "10.0.0.200");
-    let names = AllNames::default().compute(&scene.inputs());
+    let names = HostZonesCache::default().compute(&scene.inputs());
     let zone = &names.networks[&app.to_string()];
     assert_eq!(zone.names["web"], ["10.0.0.200".parse::<IpAddr>().expect("an address")]);
     assert_eq!(scene.compute().zones.networks, BTreeMap::new(), "no sandbox here asks");

@@ -6,7 +6,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use gossip::{ClusterState, Hash, NodeId, SealKey};
 use imbl::OrdMap;
 use ipnet::Ipv6Net;
-use keeper_types::{Own, Peer, Tunnels};
+use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
 use overlay::{MacAddr, Wireguard, WireguardPeer};
 
 use super::{Peers, UPLINK_SUBNET};
@@ -42,7 +42,7 @@ pub(super) fn tunnels(
     let place: BTreeMap<_, _> = known.iter().enumerate().map(|(at, peer)| (peer.id, at)).collect();
     let behind = |(mac, node): (&MacAddr, &NodeId)| Some((*mac, *place.get(node)?));
     Some(Tunnels {
-        own: Own {
+        own: LocalTunnelConfig {
             secret: local.tunnel.clone(),
             address: address(state, local.id),
             listen: SocketAddr::new(local.source(), port),
@@ -65,7 +65,7 @@ pub(super) fn in_kernel(tunnels: &Tunnels, local: &LocalNode) -> overlay::Tunnel
         // of nodes that say the same key is theirs one has it
         peers.entry(key.0).or_insert(peer).addresses.insert(*address);
     }
-    let Own { secret, address, listen, .. } = &tunnels.own;
+    let LocalTunnelConfig { secret, address, listen, .. } = &tunnels.own;
     overlay::Tunnels {
         wireguard: Wireguard { secret: secret.clamped(), port: listen.port(), peers },
         address: Ipv6Net::new_assert(*address, 65),

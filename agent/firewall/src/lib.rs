@@ -23,29 +23,29 @@ use ruleset::{Action, Hook, Match, Packet, Rule, Table};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallStatus {
     /// The chains that drop forwarded traffic.
-    pub blocked: Vec<Blocked>,
+    pub blocked: Vec<BlockingChain>,
     /// The input rules for published ports. They have no effect, because that traffic is forwarded.
-    pub bypassed: Vec<Bypassed>,
+    pub bypassed: Vec<BypassedRule>,
     /// Commands that failed, and why.
     pub failed: Vec<String>,
 }
 
 /// A chain that drops what overlayd forwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blocked {
+pub struct BlockingChain {
     /// Its table.
     pub table: String,
     /// Its name.
     pub chain: String,
     /// The kinds of traffic that it drops.
-    pub what: String,
+    pub traffic: String,
     /// A command that would allow the traffic.
     pub command: String,
 }
 
 /// An input rule that restricts a published port, and that forwarded traffic bypasses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Bypassed {
+pub struct BypassedRule {
     /// Its table.
     pub table: String,
     /// Its chain, and how its program prints it.
@@ -65,7 +65,7 @@ pub async fn remove(run_dir: &Path) -> (usize, Vec<String>) {
 ///
 /// # Errors
 /// The rules cannot be listed.
-pub async fn blocked() -> Result<Vec<Blocked>, RunError> {
+pub async fn blocked() -> Result<Vec<BlockingChain>, RunError> {
     Ok(blocked_in(
         &commands::tables().await?,
         &Interfaces::here().uplinks,
@@ -75,7 +75,7 @@ pub async fn blocked() -> Result<Vec<Blocked>, RunError> {
 
 /// Reconciles the other firewalls for these interfaces once, and reports the remaining problems. If `may_add` is false, it
 /// removes overlayd's rules. `held` are the published ports.
-pub async fn settle(
+pub async fn reconcile(
     run_dir: &Path,
     may_add: bool,
     ours: &Interfaces,
@@ -109,7 +109,7 @@ pub async fn settle(
 
 /// Plans and runs the commands. Returns their number, and the failures.
 async fn apply_plan(run_dir: &Path, tables: Vec<Table>, ours: &Interfaces) -> (usize, Vec<String>) {
-    let file = run_dir.join(PLACED);
+    let file = run_dir.join(FIREWALLD_FILE);
     let ufw_added = match plan::may_be_in_ufw(&tables, ours) {
         true => commands::ufw_added().await,
         false => String::new(),
@@ -156,7 +156,7 @@ fn remember(file: &Path, before: &BTreeSet<String>, placed: &BTreeSet<String>) -
 }
 
 /// The chains that drop what `uplinks` need from and to the interface `outside`; if there are none, what one would need.
-fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Vec<Blocked> {
+fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Vec<BlockingChain> {
     let any = BTreeSet::from([commands::UPLINK.to_owned()]);
     let uplinks = if uplinks.is_empty() { &any } else { uplinks };
     let mut found = Vec::new();
@@ -175,10 +175,10 @@ fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Ve
                 what.push("inbound traffic to published ports");
             }
             if !what.is_empty() {
-                found.push(Blocked {
+                found.push(BlockingChain {
                     table: table.to_string(),
                     chain: chain.to_owned(),
-                    what: what.join(" and "),
+                    traffic: what.join(" and "),
                     command: plan::advice(table, chain),
                 });
             }
@@ -187,13 +187,13 @@ fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Ve
     found
 }
 
-fn bypassed_in(tables: &[Table], held: &BTreeSet<HostPort>) -> Vec<Bypassed> {
+fn bypassed_in(tables: &[Table], held: &BTreeSet<HostPort>) -> Vec<BypassedRule> {
     let mut found = BTreeSet::new();
     for table in tables {
         for (base, _) in table.hooked(Hook::Input) {
             for (chain, rule) in table.below(base) {
                 let named = held.iter().filter(|port| names(rule, port));
-                found.extend(named.map(|port| Bypassed {
+                found.extend(named.map(|port| BypassedRule {
                     table: table.to_string(),
                     rule: match rule.text.starts_with("-A") {
                         true => rule.text.clone(),
@@ -224,7 +224,7 @@ fn names(rule: &Rule, port: &HostPort) -> bool {
 }
 
 /// The file in the run directory that lists the uplinks added to a firewalld zone. Zone members cannot carry a comment.
-pub const PLACED: &str = "firewalld";
+pub const FIREWALLD_FILE: &str = "firewalld";
 
 #[cfg(test)]
 mod tests {
@@ -239,7 +239,7 @@ mod tests {
         iptables::read(Kind::IptablesNft, "ip", &text).expect("a table")
     }
 
-    fn found(table: Table) -> Vec<Blocked> {
+    fn found(table: Table) -> Vec<BlockingChain> {
         blocked_in(&[table], &["ov-1".to_owned()].into(), "eth0")
     }
 
@@ -252,13 +252,13 @@ mod tests {
         assert_eq!(blocked.table, "ip filter (iptables-nft)");
         assert_eq!(blocked.chain, "FORWARD");
         assert_eq!(
-            blocked.what,
+            blocked.traffic,
             "outbound traffic from networks and inbound traffic to published ports"
         );
         assert!(blocked.command.starts_with("iptables-nft -I DOCKER-USER -i ov-+ -j ACCEPT"));
         assert_eq!(found(docker(OURS)), []);
         let half = "-A DOCKER-USER -i ov-+ -j ACCEPT\n";
-        assert_eq!(found(docker(half))[0].what, "inbound traffic to published ports");
+        assert_eq!(found(docker(half))[0].traffic, "inbound traffic to published ports");
         let operators = "-A DOCKER-USER -j DROP\n";
         assert_eq!(found(docker(&format!("{operators}{OURS}"))).len(), 1);
     }
@@ -269,7 +269,7 @@ mod tests {
         let listing = serde_json::from_str(text).expect("JSON");
         let [blocked] = &found(nft::read("inet", "firewalld", &listing))[..] else { panic!("one") };
         assert_eq!(
-            (blocked.chain.as_str(), blocked.what.as_str()),
+            (blocked.chain.as_str(), blocked.traffic.as_str()),
             ("filter_FORWARD", "outbound traffic from networks")
         );
         assert!(blocked.command.starts_with("firewall-cmd --zone=trusted"));
@@ -307,7 +307,7 @@ mod tests {
     #[test]
     fn zone_list_round_trips_and_is_removed_when_empty() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let file = dir.path().join(PLACED);
+        let file = dir.path().join(FIREWALLD_FILE);
         let (none, some) = (BTreeSet::new(), ["ov-1".to_owned(), "ov-2".to_owned()].into());
         remember(&file, &none, &some).expect("writable");
         assert_eq!(commands::lines(&file), some);

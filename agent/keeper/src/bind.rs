@@ -99,7 +99,7 @@ fn bind_over_leftovers(port: HostPort) -> BindOutcome {
     match bind_with(port, true) {
         Ok(sockets) => BindOutcome::Here(sockets),
         Err(BindError { error, .. }) if is(&error, Errno::ADDRINUSE) => {
-            BindOutcome::Taken(PortOwner::Unseen)
+            BindOutcome::Taken(PortOwner::Invisible)
         }
         Err(BindError { error, .. }) => BindOutcome::Failed(error),
     }

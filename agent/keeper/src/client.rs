@@ -32,13 +32,13 @@ use api::error::Chain;
 use self::ports::Ports;
 use self::replace::Attempts;
 use self::sync::SyncState;
-use super::ended::Life;
+use super::ended::Lifetime;
 use super::frames::{FrameError, Frames};
 use super::launch::{LaunchError, NAME, SOCKET, launch};
 use super::message::{BUILD, ClientHello, KeeperHello, PROTOCOL, Reply, Request, Role};
 use super::sockets;
 use crate::file_id::FileId;
-use crate::ports::{HostPort, NotHeld};
+use crate::ports::{HoldFailure, HostPort};
 use crate::process::ProcessExt;
 use crate::tunnels::{Tunnels, TunnelsStatus};
 use crate::upgrade::{UpgradeLock, step};
@@ -58,7 +58,7 @@ pub struct KeeperIntent {
     /// The encrypted networks, if there are any.
     pub tunnels: Option<Tunnels>,
     /// What the lifetime of each local endpoint is tied to.
-    pub lives: OrdMap<EndpointId, Life>,
+    pub lives: OrdMap<EndpointId, Lifetime>,
     /// The host ports to reserve.
     pub ports: BTreeSet<HostPort>,
     /// Published ports that a container engine binds itself. The keeper does not hold them.
@@ -88,7 +88,7 @@ pub struct KeeperStatus {
     /// The ports that it holds.
     pub held: BTreeSet<HostPort>,
     /// The ports that it cannot hold, and why. One whose address is not of this host is in neither.
-    pub refused: BTreeMap<HostPort, NotHeld>,
+    pub refused: BTreeMap<HostPort, HoldFailure>,
     /// The encrypted networks that it carries, by VNI.
     pub carried: BTreeSet<u32>,
     /// The overlayd version of a keeper with another protocol version. It keeps serving its last zones.
@@ -194,9 +194,9 @@ pub async fn run(
 ///
 /// # Errors
 /// There is one, but it does not answer.
-pub async fn ask(run_dir: &Path) -> Result<Option<KeeperAnswer>, ClientError> {
+pub async fn ask(run_dir: &Path) -> Result<Option<KeeperInfo>, ClientError> {
     let Some(hello) = visit(run_dir).await? else { return Ok(None) };
-    Ok(Some(KeeperAnswer {
+    Ok(Some(KeeperInfo {
         speaks_ours: hello.protocol == PROTOCOL,
         build: hello.build,
         pid: hello.pid,
@@ -214,7 +214,7 @@ pub(crate) async fn visit(run_dir: &Path) -> Result<Option<KeeperHello>, ClientE
 
 /// The state that a keeper reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeeperAnswer {
+pub struct KeeperInfo {
     /// Whether it speaks our version of the protocol.
     pub speaks_ours: bool,
     /// Its version of overlayd.
@@ -347,12 +347,12 @@ impl Client {
 
     /// The published ports that other processes took while no keeper was running. Their clients' connections must not be
     /// redirected.
-    async fn taken_meanwhile(&self) -> BTreeMap<HostPort, NotHeld> {
+    async fn taken_meanwhile(&self) -> BTreeMap<HostPort, HoldFailure> {
         let wanted = self.intent.borrow().as_ref().map(|intent| intent.ports.clone());
         let taken = in_use::taken(wanted.unwrap_or_default()).await.into_iter();
         // a keeper that is just ending has them for a moment still
         let others = taken.filter(|taken| !taken.by.starts_with(NAME));
-        others.map(|taken| (taken.port, NotHeld::Taken { by: taken.by })).collect()
+        others.map(|taken| (taken.port, HoldFailure::Taken { by: taken.by })).collect()
     }
 
     /// The current intent, if it is known and complete.
@@ -444,7 +444,7 @@ impl Client {
     ) -> Result<SessionEnd, ClientError> {
         let is_idle = hello.is_idle();
         let mut serving = hello.serving;
-        if hello.socket != Some(sockets::LISTENS) {
+        if hello.socket != Some(sockets::DNS_LISTEN_ADDRESS) {
             // One of before an upgrade may have them elsewhere: they are opened anew.
             serving.values_mut().for_each(|id| *id = FileId::default());
         }

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 use api::types::{PortRequest, Protocol, Published};
 use ipnet::IpNet;
-pub use keeper_types::BORN;
+pub use keeper_types::CREATED_IN_LABEL;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
@@ -354,7 +354,7 @@ pub fn failure(message: impl std::fmt::Display) -> Value {
 
 /// The answer to [`Call::Join`].
 #[derive(Debug, Serialize)]
-pub struct Joined {
+pub struct JoinReply {
     /// The interface that Docker moves, and what it calls it.
     #[serde(rename = "InterfaceName")]
     pub interface: InterfaceName,
@@ -366,7 +366,7 @@ pub struct Joined {
     pub gateway6: Option<IpAddr>,
 }
 
-/// Part of [`Joined`].
+/// Part of [`JoinReply`].
 #[derive(Debug, Serialize)]
 pub struct InterfaceName {
     /// Its name in the host's namespace.
@@ -513,7 +513,7 @@ mod tests {
 
     #[test]
     fn answers_are_what_docker_reads() {
-        let joined = Joined {
+        let joined = JoinReply {
             interface: InterfaceName { source: "e1".into(), prefix: "eth".into() },
             gateway: Some([10, 1, 0, 1].into()),
             gateway6: None,

@@ -13,7 +13,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-pub use keeper_types::Life;
+pub use keeper_types::Lifetime;
 use overlay::kernel::netns::Netns;
 use words::EndpointId;
 
@@ -34,14 +34,14 @@ pub(super) async fn open(netns: &Netns) -> io::Result<std::net::UdpSocket> {
 
 /// A liveness query or its reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct LivenessMessage {
     /// Matches a reply to its query.
     pub nonce: [u8; NONCE],
     /// The endpoints asked about, or those that have ended.
     pub endpoints: Vec<EndpointId>,
 }
 
-impl Asked {
+impl LivenessMessage {
     /// Encodes the datagram.
     pub fn encode(&self) -> Vec<u8> {
         let ids = self.endpoints.iter().flat_map(|id| id.as_bytes());
@@ -53,7 +53,7 @@ impl Asked {
         let (nonce, ids) = bytes.split_first_chunk::<NONCE>()?;
         let (ids, rest) = ids.as_chunks::<{ EndpointId::LEN }>();
         let endpoints = ids.iter().map(|id| EndpointId::from_bytes(*id)).collect();
-        (rest.is_empty() && ids.len() <= AT_ONCE).then_some(Self { nonce: *nonce, endpoints })
+        (rest.is_empty() && ids.len() <= MAX_IDS).then_some(Self { nonce: *nonce, endpoints })
     }
 }
 
@@ -62,7 +62,7 @@ pub const PORT: u16 = 7949;
 /// The address of that socket.
 pub(crate) const LISTENS: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), PORT);
 /// The most IDs in one query. That many fit IPv6's minimum MTU of 1,280 bytes (RFC 8200, section 5).
-pub const AT_ONCE: usize = 60;
+pub const MAX_IDS: usize = 60;
 /// The receive buffer size. It is larger than any valid query, so an oversized one is detected.
 pub const BUFFER: usize = 1_280;
 const NONCE: usize = 16;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 use words::{EndpointId, MacAddr, NodeId, SealPublicKey};
 
-use crate::ended::Asked;
+use crate::ended::LivenessMessage;
 use crate::frames::Frames;
 use crate::message::{Reply, Request};
 
@@ -23,7 +23,7 @@ use crate::message::{Reply, Request};
 pub fn seeds() -> Vec<Vec<Vec<u8>>> {
     let requests = requests().into_iter().map(encoded::<Request>).collect::<Vec<_>>();
     let replies = replies().into_iter().map(encoded::<Reply>);
-    let asked = Asked { nonce: [1; 16], endpoints: vec![ENDPOINT; 2] };
+    let asked = LivenessMessage { nonce: [1; 16], endpoints: vec![ENDPOINT; 2] };
     let streams = requests.chunks(3).map(|some| some.iter().flat_map(|json| frame(json)).collect());
     let mut seeds: Vec<(u8, Vec<u8>)> = streams.map(|stream| (STREAM, stream)).collect();
     seeds.extend(requests.into_iter().map(|json| (REQUEST, json)));
@@ -42,9 +42,9 @@ pub fn run(messages: &[Vec<u8>]) -> bool {
         Some((&STREAM, bytes)) => stream(bytes),
         Some((&REQUEST, json)) => round_trip(json).map(|it| apply(it, &mut zones)).is_some(),
         Some((&REPLY, json)) => round_trip::<Reply>(json).is_some(),
-        Some((&DATAGRAM, bytes)) => {
-            Asked::decode(bytes).inspect(|asked| assert_eq!(asked.encode(), bytes)).is_some()
-        }
+        Some((&DATAGRAM, bytes)) => LivenessMessage::decode(bytes)
+            .inspect(|asked| assert_eq!(asked.encode(), bytes))
+            .is_some(),
         _ => false,
     })
 }

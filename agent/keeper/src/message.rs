@@ -10,7 +10,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use words::{Diff, EndpointId};
 
-use super::ended::Life;
+use super::ended::Lifetime;
 use crate::file_id::FileId;
 use crate::ports::HostPort;
 use crate::tunnels::{Tunnels, TunnelsStatus};
@@ -79,14 +79,14 @@ pub(crate) struct LivesChange {
     pub(crate) gone: Vec<EndpointId>,
     /// Those that are new or live otherwise.
     #[serde(default)]
-    pub(crate) new: Vec<(EndpointId, Life)>,
+    pub(crate) new: Vec<(EndpointId, Lifetime)>,
 }
 
 impl LivesChange {
     /// What leads from one state to the next; from none if nothing is known of it.
     pub(crate) fn between(
-        old: Option<&OrdMap<EndpointId, Life>>,
-        new: &OrdMap<EndpointId, Life>,
+        old: Option<&OrdMap<EndpointId, Lifetime>>,
+        new: &OrdMap<EndpointId, Lifetime>,
     ) -> Self {
         let mut change = Self { whole: old.is_none(), ..Self::default() };
         for (id, [_, life]) in old.unwrap_or(&OrdMap::new()).changed(new) {

@@ -6,7 +6,7 @@ pub use keeper_types::HostPort;
 
 /// Why a published port is not held here.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NotHeld {
+pub enum HoldFailure {
     /// Another process uses it.
     Taken {
         /// Process name and pid: `nginx (pid 123)`.
@@ -19,7 +19,7 @@ pub enum NotHeld {
     },
 }
 
-impl fmt::Display for NotHeld {
+impl fmt::Display for HoldFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Taken { by } => write!(f, "taken by {by}"),

@@ -36,7 +36,7 @@ use self::tunnels::Tunnels;
 use super::frames::{FrameError, Frames};
 use super::launch::{NAME, SOCKET};
 use super::message::{BUILD, KeeperHello, PROTOCOL, Reply, Request, Role};
-use super::sockets::LISTENS;
+use super::sockets::DNS_LISTEN_ADDRESS;
 use crate::file_id::FileId;
 use crate::upgrade::{DETACH, STAGE, TAKE_OVER, UpgradeError};
 
@@ -262,7 +262,7 @@ impl Keeper {
             build: BUILD.to_owned(),
             pid: std::process::id(),
             serving: self.served.ids().await,
-            socket: Some(LISTENS),
+            socket: Some(DNS_LISTEN_ADDRESS),
             holding: self.held.ports(),
             tunnels: self.with_tunnels(Tunnels::status).await,
         };

@@ -10,9 +10,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use dns::Transport;
-use dns::server::{Opening, Sockets, Way};
-use keeper_types::ASKER;
-pub(crate) use keeper_types::{ADDRESS, LISTENS};
+use dns::server::{EngineResolver, SocketFuture, Sockets};
+use keeper_types::DNS_FORWARD_SOURCE;
+pub(crate) use keeper_types::{DNS_ADDRESS, DNS_LISTEN_ADDRESS};
 use overlay::kernel::netns::Netns;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -23,8 +23,8 @@ use socket2::{Domain, Protocol, Socket, Type};
 pub(crate) async fn open(netns: &Netns) -> io::Result<Sockets> {
     netns
         .spawn(|| {
-            let udp = socket(Type::DGRAM, Protocol::UDP, LISTENS)?;
-            let tcp = socket(Type::STREAM, Protocol::TCP, LISTENS)?;
+            let udp = socket(Type::DGRAM, Protocol::UDP, DNS_LISTEN_ADDRESS)?;
+            let tcp = socket(Type::STREAM, Protocol::TCP, DNS_LISTEN_ADDRESS)?;
             tcp.listen(BACKLOG)?;
             Ok(Sockets { udp: udp.into(), tcp: tcp.into() })
         })
@@ -43,11 +43,11 @@ pub(crate) fn open_here(at: SocketAddr) -> io::Result<Sockets> {
 
 /// The way to the name server that a container engine has in the same namespace as these sockets. Where there is none, or without the rights to
 /// that namespace, it leads nowhere.
-pub(crate) fn behind(ours: &Sockets) -> Way {
+pub(crate) fn behind(ours: &Sockets) -> EngineResolver {
     let netns = Netns::of_socket(&ours.udp).map(Arc::new).map_err(|error| error.kind());
     let open = move |transport| {
         let netns = netns.clone();
-        let asker = SocketAddr::new(ASKER.into(), 0);
+        let asker = SocketAddr::new(DNS_FORWARD_SOURCE.into(), 0);
         let socket = move || {
             // Without one the question would go to a name server of the sandbox's own, which may ask us.
             if !has_engine(&File::open("/proc/thread-self/net/udp")?)? {
@@ -58,18 +58,18 @@ pub(crate) fn behind(ours: &Sockets) -> Way {
                 Transport::Tcp => socket(Type::STREAM, Protocol::TCP, asker),
             }
         };
-        Box::pin(async move { Ok(netns?.spawn(socket).await??.into()) }) as Opening
+        Box::pin(async move { Ok(netns?.spawn(socket).await??.into()) }) as SocketFuture
     };
-    Way { address: ADDRESS, open: Box::new(open) }
+    EngineResolver { address: DNS_ADDRESS, open: Box::new(open) }
 }
 
 /// Whether a table of UDP sockets (`proc_pid_net(5)`) has one of an engine's: at our address, but not ours.
 fn has_engine(table: impl Read) -> io::Result<bool> {
     let mut text = String::new();
     table.take(TABLE_LIMIT_BYTES).read_to_string(&mut text)?;
-    let IpAddr::V4(ip) = ADDRESS.ip() else { return Ok(false) };
+    let IpAddr::V4(ip) = DNS_ADDRESS.ip() else { return Ok(false) };
     let ip = u32::from_ne_bytes(ip.octets());
-    let (at, ours) = (format!("{ip:08X}:"), format!("{ip:08X}:{:04X}", LISTENS.port()));
+    let (at, ours) = (format!("{ip:08X}:"), format!("{ip:08X}:{:04X}", DNS_LISTEN_ADDRESS.port()));
     let mut sockets = text.lines().filter_map(|line| line.split_whitespace().nth(1));
     Ok(sockets.any(|local| local.starts_with(&at) && local != ours))
 }
@@ -99,8 +99,9 @@ mod tests {
         let line = |ip: [u8; 4], port: u16| {
             format!("  1: {:08X}:{port:04X} 00000000:0000 07\n", u32::from_ne_bytes(ip))
         };
-        let own =
-            line([127, 0, 0, 11], LISTENS.port()) + &line([0; 4], 53) + &line([127, 0, 0, 1], 53);
+        let own = line([127, 0, 0, 11], DNS_LISTEN_ADDRESS.port())
+            + &line([0; 4], 53)
+            + &line([127, 0, 0, 1], 53);
         assert!(!has_engine(own.as_bytes()).expect("it is text"));
         let with_engine = own + &line([127, 0, 0, 11], 40123);
         assert!(has_engine(with_engine.as_bytes()).expect("it is text"));

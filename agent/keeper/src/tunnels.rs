@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-pub use keeper_types::{Own, Peer, Tunnels};
+pub use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
 use serde::{Deserialize, Serialize};
 use words::SealPublicKey;
 

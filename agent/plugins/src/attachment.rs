@@ -7,7 +7,7 @@ use api::names::resolvable;
 use api::types::{AttachRequest, Endpoint, NetworkDetail, RESERVED_BY};
 use codes::ErrorCode;
 
-use super::Owed;
+use super::PendingDetach;
 use super::{Attachment, InterfaceState, Plugin, PluginError, inspect, own, release};
 
 /// A completed attachment.
@@ -28,7 +28,7 @@ pub async fn attach(
     netns: &str,
     mut request: AttachRequest,
 ) -> Result<AttachedEndpoint, PluginError> {
-    let owed = Owed::of(attachment, client);
+    let owed = PendingDetach::of(attachment, client);
     if owed.is_written() || inspect(netns, &attachment.ifname)?.is_none() {
         // whatever goes by this attachment's labels is of an earlier life of the container
         release(client, |one| one == attachment).await?;

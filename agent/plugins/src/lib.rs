@@ -17,7 +17,7 @@ pub use error::PluginError;
 pub use interface::{InterfaceState, inspect};
 pub use port::{PortMapping, PortMappingError};
 pub use release::{end, own, release};
-pub use sandbox::attachment::{Attachment, Owed, Plugin, is_identifier};
+pub use sandbox::attachment::{Attachment, PendingDetach, Plugin, is_identifier};
 
 /// A plugin's standard output and exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]

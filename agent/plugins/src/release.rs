@@ -7,12 +7,12 @@ use api::types::Endpoint;
 use codes::ErrorCode;
 use tokio::time::{Instant, sleep};
 
-use super::Owed;
+use super::PendingDetach;
 use super::{Attachment, PluginError};
 
 /// Detaches a container if it is attached. An engine asks only once, so a failure is recorded as a pending detach.
 pub async fn end(client: &Client, attachment: &Attachment) -> Result<(), PluginError> {
-    let owed = Owed::of(attachment, client);
+    let owed = PendingDetach::of(attachment, client);
     match release(client, |one| one == attachment).await {
         Err(_) => Ok(owed.write()?),
         Ok(()) => Ok(owed.settle()?),

@@ -6,7 +6,7 @@
 use api::error::Failure;
 use api::types::ApplyRequest;
 use codes::ErrorCode;
-use gossip::{ClusterState, NetworkBody, NodeId, WorkersMay};
+use gossip::{ClusterState, NetworkBody, NodeId, WorkerPermissions};
 use ipnet::IpNet;
 
 use crate::names;
@@ -26,7 +26,7 @@ pub fn check_network(state: &ClusterState, from: NodeId, name: &str) -> Result<(
         0 => format!("{node} is a worker, and workers may not create networks"),
         _ => format!("{node} has reached the network quota for workers: {limit}"),
     };
-    let more = WorkersMay { networks: (2 * limit).max(1), ..state.settings.workers_may };
+    let more = WorkerPermissions { networks: (2 * limit).max(1), ..state.settings.workers_may };
     Err(refusal(state, what, &format!("overlayd network create {name}"), more))
 }
 
@@ -42,9 +42,12 @@ pub fn check_reach(
 ) -> Result<(), Failure> {
     let may = state.settings.workers_may;
     let (what, more) = if !state.may_name(from, name) {
-        (format!("use names that contain a dot, such as {name}"), WorkersMay { names: true, ..may })
+        (
+            format!("use names that contain a dot, such as {name}"),
+            WorkerPermissions { names: true, ..may },
+        )
     } else if hosts && !may.ports && !state.is_manager(from) {
-        ("create networks that span all hosts".into(), WorkersMay { ports: true, ..may })
+        ("create networks that span all hosts".into(), WorkerPermissions { ports: true, ..may })
     } else {
         return Ok(());
     };
@@ -121,7 +124,7 @@ pub fn check_name(state: &ClusterState, node: NodeId, name: &str) -> Result<(), 
         "{} is a worker, and workers may not use names that contain a dot, such as {name}",
         state.node_name(node)
     );
-    let more = WorkersMay { names: true, ..state.settings.workers_may };
+    let more = WorkerPermissions { names: true, ..state.settings.workers_may };
     Err(refusal(state, what, &format!("overlayd run with the name {name}"), more))
 }
 
@@ -151,7 +154,7 @@ pub fn check_apply(
         _ => return Ok(()),
     };
     let what = format!("{} is a worker, and workers may not {what}", state.node_name(from));
-    let more = WorkersMay {
+    let more = WorkerPermissions {
         services: true,
         ports: may.ports || publishes,
         names: may.names || outside.is_some(),
@@ -161,7 +164,7 @@ pub fn check_apply(
 }
 
 /// Builds a refusal whose hint gives the command to run on a manager, and the setting that would allow the request.
-fn refusal(state: &ClusterState, what: String, command: &str, more: WorkersMay) -> Failure {
+fn refusal(state: &ClusterState, what: String, command: &str, more: WorkerPermissions) -> Failure {
     let managers = state.node_names(state.managers().map(|node| node.id)).join(" or ");
     Failure::forbidden(ErrorCode::WorkersMayNot, what).hint(format!(
         "on {managers}: {command}; or, to allow it for all workers: overlayd cluster set workers-may={more}"

@@ -21,12 +21,12 @@ use gossip::{ClusterState, NetworkId, NetworkSettings, NodeId, ServiceId};
 use crate::policies;
 
 pub use facts::overruled;
-pub use planned_service::{NetworkRef, OnNetwork, Wanted};
-pub use quota::{OF_WORKER, at_their_share};
+pub use planned_service::{NetworkRef, PlannedAttachment, PlannedService};
+pub use quota::{WORKER_PORT_QUOTA, workers_at_quota};
 
 /// The node that made a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Asker {
+pub struct Requester {
     /// The node.
     pub node: NodeId,
     /// Whether it may change objects that other nodes created.
@@ -45,7 +45,7 @@ pub struct Plan {
     /// Network settings to update.
     pub settings: Vec<NetworkSettings>,
     /// Services to create or to update.
-    pub services: Vec<Wanted>,
+    pub services: Vec<PlannedService>,
     /// The same changes in their API form.
     pub changes: Vec<Change>,
     /// Warnings to show with the plan.
@@ -72,7 +72,7 @@ impl Plan {
 pub fn of_apply(
     state: &ClusterState,
     request: &ApplyRequest,
-    asker: Asker,
+    asker: Requester,
 ) -> Result<Plan, Failure> {
     of_apply_avoiding(state, request, asker, &BTreeSet::new())
 }
@@ -84,7 +84,7 @@ pub fn of_apply(
 pub fn of_apply_avoiding(
     state: &ClusterState,
     request: &ApplyRequest,
-    asker: Asker,
+    asker: Requester,
     avoid: &BTreeSet<(Protocol, u16)>,
 ) -> Result<Plan, Failure> {
     let mut planner = Planner::new(state, &request.project, asker);
@@ -118,7 +118,7 @@ pub fn of_apply_avoiding(
 pub fn of_removal(
     state: &ClusterState,
     request: &RemoveRequest,
-    asker: Asker,
+    asker: Requester,
 ) -> Result<Plan, Failure> {
     let mut planner = Planner::new(state, &request.project, asker);
     for service in planner.services_of_project() {
@@ -138,7 +138,7 @@ pub fn of_removal(
 ///
 /// # Errors
 /// The requester may not remove it, or a policy depends on it.
-pub fn of_end(service: &Service, state: &ClusterState, asker: Asker) -> Result<Plan, Failure> {
+pub fn of_end(service: &Service, state: &ClusterState, asker: Requester) -> Result<Plan, Failure> {
     let mut planner = Planner::new(state, "", asker);
     planner.end_service(service);
     planner.done()
@@ -147,7 +147,7 @@ pub fn of_end(service: &Service, state: &ClusterState, asker: Asker) -> Result<P
 struct Planner<'a> {
     state: &'a ClusterState,
     project: &'a str,
-    asker: Asker,
+    asker: Requester,
     plan: Plan,
     problems: Vec<Failure>,
     /// Made when first asked for; it takes all deeds.
@@ -160,7 +160,7 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    fn new(state: &'a ClusterState, project: &'a str, asker: Asker) -> Self {
+    fn new(state: &'a ClusterState, project: &'a str, asker: Requester) -> Self {
         let (mut named, mut on_networks) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
         for service in state.services.values() {
             let spec = &service.body.spec;
@@ -192,7 +192,7 @@ impl<'a> Planner<'a> {
         let rings = self.rings.get_or_insert_with(|| Rings::new(self.state));
         let claims = self.vips.entry(network.id);
         let claims = claims.or_insert_with(|| vips_on(self.state, rings, network));
-        claims.get(&(service, vip)).is_some_and(ClaimState::counts)
+        claims.get(&(service, vip)).is_some_and(ClaimState::is_valid)
     }
 
     fn done(self) -> Result<Plan, Failure> {
@@ -301,8 +301,8 @@ impl<'a> Planner<'a> {
 }
 
 /// The permissions of a node as a requester.
-pub fn asker(state: &ClusterState, node: NodeId) -> Asker {
-    Asker { node, may_all: state.is_manager(node) }
+pub fn asker(state: &ClusterState, node: NodeId) -> Requester {
+    Requester { node, may_all: state.is_manager(node) }
 }
 
 /// The error for a worker that tries to change another node's object.

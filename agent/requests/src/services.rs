@@ -8,7 +8,7 @@ use api::types::{Backend, Port, PortConflict, Service, ServiceDetail, ServiceNet
 use desired::Unreachable;
 use desired::addresses::{ClaimState, Rings, claim_states, vips_on};
 use gossip::service::{
-    Backend as SelectedBackend, External, Health, HealthGate, Ineligible, PublishMode,
+    Backend as SelectedBackend, External, Health, HealthGate, Ineligibility, PublishMode,
     PublishedPort, Service as ServiceRecord,
 };
 use gossip::{ClusterState, EndpointId, NetworkId, NodeId, ServiceId};
@@ -126,7 +126,7 @@ impl<'a> View<'a> {
                 &service.body.spec.health,
                 self.state.health.get(&id).map(|known| known.health),
             ) {
-                _ if selected.ineligible == Some(Ineligible::NotChecked) => "unchecked",
+                _ if selected.ineligible == Some(Ineligibility::NotChecked) => "unchecked",
                 (HealthGate::Disabled, _) | (HealthGate::Engine, None) => "unchecked",
                 (HealthGate::Check(_), None) if selected.ineligible.is_none() => "unchecked",
                 (_, Some(Health::Healthy)) => "healthy",
@@ -161,7 +161,7 @@ impl<'a> View<'a> {
         let vip = || {
             body.vips().find_map(|(network, vip)| {
                 let standing = self.vips.get(&(network, service.id, vip))?;
-                if standing.counts() { None } else { standing.reason(state) }
+                if standing.is_valid() { None } else { standing.reason(state) }
             })
         };
         let ports = spec.ports.iter().enumerate();
@@ -272,7 +272,7 @@ fn count<'a>(backends: impl Iterator<Item = &'a Backend>) -> usize {
 #[cfg(test)]
 mod tests {
     use gossip::Hlc;
-    use gossip::service::{Claimed, PublishedPort};
+    use gossip::service::{ClaimStatus, PublishedPort};
 
     use super::*;
     use desired::testing::Cluster;
@@ -285,7 +285,7 @@ mod tests {
             let id = cluster.service(0, app, name, vip);
             let service = cluster.state.services.get_mut(&id).expect("made");
             service.body.spec.ports = vec![PublishedPort { mode, ..PublishedPort::new(80, 8080) }];
-            service.ports = vec![Claimed { at: service.claimed, conflict: None }];
+            service.ports = vec![ClaimStatus { at: service.claimed, conflict: None }];
             id
         });
         (cluster, app, services)
@@ -309,7 +309,7 @@ mod tests {
     fn a_port_that_another_service_holds_is_shown_as_a_conflict() {
         let (mut cluster, _, [a, b]) = two(PublishMode::Ingress);
         let loser = cluster.state.services.get_mut(&b).expect("made");
-        loser.ports = vec![Claimed { at: (Hlc(90), loser.claimed.1), conflict: Some(a) }];
+        loser.ports = vec![ClaimStatus { at: (Hlc(90), loser.claimed.1), conflict: Some(a) }];
         let detail = Some("its port 80/tcp is held by a".to_owned());
         assert_eq!(
             shown(&cluster),
@@ -331,7 +331,7 @@ mod tests {
         let shown = backends(&cluster.state, &unreachable, "a").expect("the service exists");
         let mut inputs = cluster.inputs(cluster.local_node());
         inputs.unreachable = unreachable.into();
-        let table = desired::Memory::default().compute(&inputs).services;
+        let table = desired::DesiredCache::default().compute(&inputs).services;
         let reasons: BTreeSet<_> = shown.iter().map(|backend| &backend.reason).collect();
         assert_eq!(reasons.len(), 3, "{reasons:?}");
         for backend in &shown {

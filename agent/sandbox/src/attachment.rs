@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::Path;
 
-pub use pending::Owed;
+pub use pending::PendingDetach;
 
 /// A container engine plugin that the `overlayd` binary can run as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

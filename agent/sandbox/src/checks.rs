@@ -39,7 +39,7 @@ use super::ENDPOINT_VARIABLE;
 
 /// The result of a health check command.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Done {
+pub struct CheckResult {
     /// Its exit status; `None` if a signal ended it.
     pub status: Option<i64>,
     /// The start of what it wrote; see [`keep`].
@@ -146,7 +146,7 @@ impl Checks {
     }
 
     /// Runs a check until it ends, with all that it has started in its process group. Dropped, it kills them.
-    async fn run(&self, command: &[String], endpoint: &str) -> Result<Done, String> {
+    async fn run(&self, command: &[String], endpoint: &str) -> Result<CheckResult, String> {
         let failed = |error: io::Error| error.to_string();
         let now = confinement(self.pid).map_err(failed)?;
         let differs = self.confined.iter().zip(&now).find(|(before, now)| before != now);
@@ -193,7 +193,7 @@ struct Group<'a> {
 
 impl Group<'_> {
     /// Waits for the end of the check, ends its children, and returns the start of what they wrote.
-    async fn wait(&mut self, output: pipe::Receiver) -> io::Result<Done> {
+    async fn wait(&mut self, output: pipe::Receiver) -> io::Result<CheckResult> {
         // as long as nobody waits for it, its pid stays its own, so the group can be killed after its end
         let leader = Process::of(self.leader.id())?;
         let ended = leader.ended();
@@ -209,7 +209,7 @@ impl Group<'_> {
         }
         self.kill();
         let status = self.leader.wait()?.code().map(i64::from);
-        Ok(Done { status, output: output.rest() })
+        Ok(CheckResult { status, output: output.rest() })
     }
 
     fn kill(&self) {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::sched::CloneFlags;
-use overlay::kernel::raise_loopback;
+use overlay::kernel::set_loopback_up;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use super::{
@@ -95,7 +95,7 @@ fn become_command(
     let namespaces = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
     nix::sched::unshare(namespaces)
         .map_err(|errno| failed("cannot create the sandbox's namespaces", errno.desc()))?;
-    raise_loopback().map_err(|error| failed("cannot bring up the loopback device", error))?;
+    set_loopback_up().map_err(|error| failed("cannot bring up the loopback device", error))?;
     mounts::prepare(&args.names).map_err(|error| {
         ExecError::Failed(Report::Failed {
             exit: FAILED,

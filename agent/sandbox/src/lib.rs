@@ -14,7 +14,7 @@ mod spawn;
 use serde::{Deserialize, Serialize};
 
 pub use checks::{CheckArgs, check, forget_checks};
-pub use checks::{Done, check_socket, keep};
+pub use checks::{CheckResult, check_socket, keep};
 pub use exec::{ExecArgs, exec};
 pub use names::Names;
 pub use spawn::{RunOutcome, run, run_here};

@@ -9,7 +9,7 @@ use std::time::Instant;
 use allocator::Allocator;
 use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
 use codes::ErrorCode;
-use desired::local::Kept;
+use desired::local::PersistentState;
 use gossip::net::{Handle, WriteError};
 use gossip::{
     ClusterId, ClusterState, Draft, LevelError, Members, NodeId, OwnLog, PrepareError, SealKey,
@@ -60,7 +60,7 @@ pub(crate) struct Joined {
 pub(crate) struct HostAccess {
     pub(crate) kernel: Kernel,
     /// The host-local state.
-    pub(crate) local: watch::Receiver<Arc<Kept>>,
+    pub(crate) local: watch::Receiver<Arc<PersistentState>>,
     /// The configured upstream DNS servers. Empty if the host's resolvers are used.
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     pub(crate) docker_socket: PathBuf,

@@ -6,7 +6,7 @@ use api::error::Failure;
 use api::types::{ApproveRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
 use codes::ErrorCode;
 use gossip::net::{AdmitError, ApproveError};
-use gossip::{ClusterState, NodeId, RecoverError, Role, Via};
+use gossip::{AdmissionMethod, ClusterState, NodeId, RecoverError, Role};
 use gossip::{MemberState, Members};
 use requests::names::{find_node, full_name};
 
@@ -63,8 +63,8 @@ pub(crate) fn shown(joined: &Joined, id: NodeId, state: &ClusterState, members: 
         level: outdated.or_else(|| node?.level()).map(|level| level.0),
         admitted: match node.and_then(|node| node.admitted_by) {
             None => "genesis",
-            Some((_, Via::Token(_))) => "token",
-            Some((_, Via::Approval)) => "approval",
+            Some((_, AdmissionMethod::Token(_))) => "token",
+            Some((_, AdmissionMethod::Approval)) => "approval",
         }
         .into(),
         ephemeral_seconds: node.filter(|node| node.role == Role::Worker).and_then(|n| n.lease),
@@ -148,7 +148,7 @@ pub(crate) async fn promote(
             let key = key.ok_or_else(|| {
                 Failure::not_found(ErrorCode::UnknownNode, "the node has been removed")
             })?;
-            let admitted = joined.gossip.admit(key, Role::Manager, Via::Approval).await;
+            let admitted = joined.gossip.admit(key, Role::Manager, AdmissionMethod::Approval).await;
             admitted.map_err(|error| {
                 let refusal =
                     Failure::conflict(ErrorCode::NotPromoted, "the node was not promoted").because(&error);

@@ -3,7 +3,7 @@
 use api::error::Failure;
 use api::types::SettingsRequest;
 use codes::ErrorCode;
-use gossip::{Body as _, Settings, WorkersMay};
+use gossip::{Body as _, Settings, WorkerPermissions};
 
 use crate::cluster::joined::Joined;
 
@@ -32,6 +32,6 @@ pub(crate) async fn set(joined: &Joined, request: &SettingsRequest) -> Result<()
 ///
 /// # Errors
 /// The text is invalid.
-pub(crate) fn workers_may(text: &str) -> Result<WorkersMay, Failure> {
+pub(crate) fn workers_may(text: &str) -> Result<WorkerPermissions, Failure> {
     text.parse().map_err(|error| Failure::bad_request(ErrorCode::BadRequest, error))
 }

@@ -19,8 +19,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::error::Chain;
-use desired::flows::{Clocks, Draining, Due, Namespaces, Ruled};
-use loadbalancer::Counted;
+use desired::flows::{DrainDeadlines, DrainTimers, EvictionPlan, Namespaces, SweepScope};
+use loadbalancer::TrafficCounter;
 use overlay::kernel::netns::NetnsError;
 use overlay::kernel::{FlowsError, Kernel};
 use overlay::{Family, NetnsKey};
@@ -40,21 +40,21 @@ pub(crate) struct ConntrackCleaner {
     /// The source of the desired state.
     pub(crate) reconcile: Handle,
     /// Receives the draining backends and the end of their grace periods.
-    pub(crate) draining: watch::Sender<Arc<Draining>>,
+    pub(crate) draining: watch::Sender<Arc<DrainDeadlines>>,
 }
 
 impl ConntrackCleaner {
     /// Runs for the life of a membership.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let mut views = self.reconcile.wanted();
-        let mut clocks = Clocks::new(Instant::now());
+        let mut clocks = DrainTimers::new(Instant::now());
         let mut swept: Option<Namespaces> = None;
         let mut again: Option<SecondSweep> = None;
         let mut owed = DeferredSweeps::new(Instant::now());
         // without a view nothing ends
         while let Ok(Some(view)) = views.wait_for(Option::is_some).await.map(|view| view.clone()) {
             let now = Instant::now();
-            let Ruled { rules, draining, next } = clocks.rule(&view.inputs, now);
+            let EvictionPlan { rules, draining, next } = clocks.rule(&view.inputs, now);
             publish(&self.draining, Arc::new(draining));
             let new = rules.due(swept.as_ref());
             let changed = !new.is_empty();
@@ -64,7 +64,7 @@ impl ConntrackCleaner {
             let mut due = new.clone();
             let due_again = again.take_if(|again| changed || again.at <= now);
             for (ns, again) in due_again.into_iter().flat_map(|again| again.of) {
-                let both = due.remove(&ns).into_iter().fold(again, Due::and);
+                let both = due.remove(&ns).into_iter().fold(again, SweepScope::and);
                 due.insert(ns, both);
             }
             let made = Arc::new(RuleCache::default());
@@ -100,18 +100,18 @@ impl ConntrackCleaner {
     }
 
     /// Whether a namespace may have entries that are due for deletion.
-    fn may_have(&self, ns: &NetnsKey, due: &Due) -> bool {
-        let (NetnsKey::Sandbox(_), Due::To(backends)) = (ns, due) else { return true };
-        let has_sent = |set: &String| self.kernel.may_have(ns, Family::Inet, set, backends);
-        !backends.is_empty() && Counted::Sent.in_sandbox().iter().any(has_sent)
+    fn may_have(&self, ns: &NetnsKey, due: &SweepScope) -> bool {
+        let (NetnsKey::Sandbox(_), SweepScope::To(backends)) = (ns, due) else { return true };
+        let has_sent = |set: &String| self.kernel.set_may_contain(ns, Family::Inet, set, backends);
+        !backends.is_empty() && TrafficCounter::Sent.in_sandbox().iter().any(has_sent)
     }
 
     /// Deletes the stale entries of one namespace. The rules are computed after the entries are listed, so that no entry
     /// belongs to a backend that the rules do not know yet.
-    async fn sweep(&self, clocks: &Clocks, made: &Arc<RuleCache>, ns: &NetnsKey) {
+    async fn sweep(&self, clocks: &DrainTimers, made: &Arc<RuleCache>, ns: &NetnsKey) {
         let (rules, key, views) = (OnceLock::new(), ns.clone(), self.reconcile.wanted());
         let (mut clocks, made) = (clocks.clone(), made.clone());
-        let ended = self.kernel.forget_flows(ns, move |flow| {
+        let ended = self.kernel.evict_flows(ns, move |flow| {
             let rules = rules.get_or_init(|| {
                 let view = views.borrow().clone();
                 let all = view.map(|view| made.rules(&view, &mut clocks, Instant::now()));
@@ -134,7 +134,7 @@ impl ConntrackCleaner {
 
 /// Namespaces to sweep a second time.
 struct SecondSweep {
-    of: BTreeMap<NetnsKey, Due>,
+    of: BTreeMap<NetnsKey, SweepScope>,
     at: Instant,
 }
 
@@ -175,7 +175,7 @@ struct CachedRules {
 }
 
 impl RuleCache {
-    fn rules(&self, view: &Arc<Target>, clocks: &mut Clocks, now: Instant) -> Arc<Namespaces> {
+    fn rules(&self, view: &Arc<Target>, clocks: &mut DrainTimers, now: Instant) -> Arc<Namespaces> {
         let mut made = self.0.lock().expect("the rule cache is not poisoned");
         let holds = |made: &&CachedRules| {
             Arc::ptr_eq(&made.view, view) && made.until.is_none_or(|until| now < until)
@@ -183,7 +183,7 @@ impl RuleCache {
         if let Some(made) = made.as_ref().filter(holds) {
             return made.rules.clone();
         }
-        let Ruled { rules, next, .. } = clocks.rule(&view.inputs, now);
+        let EvictionPlan { rules, next, .. } = clocks.rule(&view.inputs, now);
         let made =
             made.insert(CachedRules { view: view.clone(), until: next, rules: Arc::new(rules) });
         made.rules.clone()
@@ -215,10 +215,13 @@ mod tests {
             let vni = cluster.state.networks[&app].body.vni;
             Arc::make_mut(&mut local.kept).uplinks.insert(vni, 0);
             let inputs = cluster.inputs(local);
-            Arc::new(Target { desired: desired::Memory::default().compute(&inputs).into(), inputs })
+            Arc::new(Target {
+                desired: desired::DesiredCache::default().compute(&inputs).into(),
+                inputs,
+            })
         };
         let (made, start) = (RuleCache::default(), Instant::now());
-        let mut clocks = Clocks::new(start);
+        let mut clocks = DrainTimers::new(start);
         let before = view(&cluster);
         let mut ask = |view, now| made.rules(view, &mut clocks, now);
         let first = ask(&before, start);

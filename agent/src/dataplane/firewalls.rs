@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use config::{Config, Firewall};
-use desired::local::Kept;
-use firewall::{Blocked, FirewallStatus, Interfaces, settle};
+use desired::local::PersistentState;
+use firewall::{BlockingChain, FirewallStatus, Interfaces, reconcile};
 use overlay::kernel::Kernel;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -19,7 +19,7 @@ use crate::runtime::watches::publish;
 pub(crate) async fn run(
     kernel: Kernel,
     config: Config,
-    mut kept: watch::Receiver<Arc<Kept>>,
+    mut kept: watch::Receiver<Arc<PersistentState>>,
     told: watch::Sender<Arc<FirewallStatus>>,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
@@ -33,7 +33,7 @@ pub(crate) async fn run(
         // Skip the check if there is no traffic to allow and no rule of ours to remove.
         let idle = ours.is_empty() && before.as_ref() == Some(&ours);
         if !idle {
-            let status = settle(&config.run_dir, may_add, &ours, &held).await;
+            let status = reconcile(&config.run_dir, may_add, &ours, &held).await;
             before = status.failed.is_empty().then_some(ours.clone());
             tell(&told, &Arc::new(status));
         }
@@ -60,7 +60,11 @@ fn rest_after(took: Duration) -> Duration {
 }
 
 /// Waits until the set of overlayd's interfaces on this host changes.
-async fn others_than(ours: &Interfaces, kernel: &Kernel, links: &mut overlay::kernel::Notices) {
+async fn others_than(
+    ours: &Interfaces,
+    kernel: &Kernel,
+    links: &mut overlay::kernel::ChangeNotifications,
+) {
     let mut seen = None;
     loop {
         // most notices are of other namespaces
@@ -79,7 +83,7 @@ fn tell(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>)
         warn!(failed, "cannot update another firewall's rules");
     }
     for blocked in status.blocked.iter().filter(|blocked| !before.blocked.contains(blocked)) {
-        let Blocked { table, chain, what, .. } = blocked;
+        let BlockingChain { table, chain, traffic: what, .. } = blocked;
         warn!(table, chain, what, "another firewall drops overlay traffic");
     }
     if status.blocked.is_empty() && !before.blocked.is_empty() {

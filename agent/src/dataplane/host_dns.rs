@@ -44,7 +44,7 @@ impl HostDns {
     /// Sends the zones to the keeper.
     async fn answer(&self) -> Option<()> {
         let mut views = self.reconcile.wanted();
-        let mut names = desired::AllNames::default();
+        let mut names = desired::HostZonesCache::default();
         // before the first pass nothing is known that could be added to
         self.keeper.subscribe().wait_for(Option::is_some).await.ok()?;
         loop {

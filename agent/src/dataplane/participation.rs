@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::error::Failure;
 use codes::ErrorCode;
-use desired::local::Kept;
+use desired::local::PersistentState;
 use desired::participation::wanted_networks;
 use gossip::{Body as _, ClusterState, Draft, NetworkId, NodeId, Participation};
 use tracing::warn;
@@ -89,7 +89,7 @@ struct Change {
 }
 
 /// `None` if nothing needs to change, or this node is no longer a member.
-fn change(state: &ClusterState, kept: &Kept, node: NodeId) -> Option<Change> {
+fn change(state: &ClusterState, kept: &PersistentState, node: NodeId) -> Option<Change> {
     let part = &state.nodes.get(&node)?.participations;
     let wanted = wanted_networks(state, node, |id| kept.endpoints.contains_key(id));
     let missing = wanted.keys().filter(|network| !part.contains(network));
@@ -129,7 +129,10 @@ mod tests {
         cluster.state.networks.remove(&gone);
         let web = cluster.service(0, app, "web", "10.0.0.3");
         cluster.publish(web, vec![PublishedPort::new(80, 80)]);
-        let mut kept = Kept { uplinks: BTreeMap::from([(on_old, 0)]), ..Kept::default() };
+        let mut kept = PersistentState {
+            uplinks: BTreeMap::from([(on_old, 0)]),
+            ..PersistentState::default()
+        };
 
         let written = change(&cluster.state, &kept, node).expect("a change");
 

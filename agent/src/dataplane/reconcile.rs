@@ -25,7 +25,7 @@ use desired::Desired;
 use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use keeper::client::KeeperIntent;
-use overlay::kernel::{ApplyError, Kernel, Known, Look, ObserveError};
+use overlay::kernel::{ApplyError, Kernel, Observation, ObserveError, PreviousPass};
 use overlay::plan::{self, Plan};
 use overlay::{NetnsKey, NodeState};
 use tokio::sync::watch;
@@ -76,7 +76,7 @@ impl Reconciler {
             repeats: RepeatedPlan::default(),
             backoff: Backoff::default(),
             looks: ResyncSchedule::new(Instant::now()),
-            desired: desired::Memory::default(),
+            desired: desired::DesiredCache::default(),
             served: Default::default(),
             left: None,
             repaired: BTreeMap::new(),
@@ -165,8 +165,8 @@ impl Reconciler {
     ) -> Vec<PassFailure> {
         let (desired, now) = (&wanted.desired, Instant::now());
         let resting = memory.backoff.resting(&memory.backoff.wanted(&desired.intent), now);
-        self.kernel.leave_alone(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
-        let Look { desired: wanted, observed, read, unseen } =
+        self.kernel.set_quarantined(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
+        let Observation { desired: wanted, observed, read, unreadable: unseen } =
             match self.look(desired, memory).await {
                 Ok(look) => look,
                 Err(error) => return vec![PassFailure::everything(Chain(&error).to_string())],
@@ -232,11 +232,11 @@ impl Reconciler {
         &self,
         desired: &Desired,
         memory: &mut PassHistory,
-    ) -> Result<Look, ObserveError> {
+    ) -> Result<Observation, ObserveError> {
         let (intent, now) = (&desired.intent, Instant::now());
         if memory.looks.is_due(now) {
             self.kernel.listen().await;
-            self.kernel.next_turn();
+            self.kernel.next_round();
             let mut all = BTreeSet::from([NetnsKey::Host]);
             all.extend(intent.networks.keys().copied().map(NetnsKey::Network));
             all.extend(self.kernel.mounts().list().unwrap_or_default());
@@ -244,7 +244,7 @@ impl Reconciler {
         }
         let (left, mut doubted) = (memory.left.take(), memory.looks.take());
         doubted.extend(memory.backoff.doubtful());
-        let known = left.as_ref().map(|left| Known { intent: &left.intent, doubted });
+        let known = left.as_ref().map(|left| PreviousPass { intent: &left.intent, dirty: doubted });
         self.kernel.observe_changed(intent, known).await
     }
 
@@ -292,7 +292,7 @@ impl Reconciler {
 /// The state that the loop carries from one pass to the next.
 #[derive(Debug)]
 struct PassHistory {
-    desired: desired::Memory,
+    desired: desired::DesiredCache,
     /// The sandboxes in the keeper's intent, and their mount paths.
     served: (OrdSet<String>, OrdMap<String, PathBuf>),
     repeats: RepeatedPlan,

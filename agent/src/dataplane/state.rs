@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use desired::Unreachable;
-use desired::flows::Draining;
+use desired::flows::DrainDeadlines;
 use firewall::FirewallStatus;
 use keeper::client::{KeeperIntent, KeeperStatus};
 use overlay::kernel::Kernel;
@@ -53,7 +53,7 @@ pub(crate) struct BackendState {
     /// Peers, endpoints and external addresses that this host cannot reach.
     pub(crate) unreachable: watch::Sender<Arc<Unreachable>>,
     /// Draining backends, with the time at which this host closes its last connections to each.
-    pub(crate) draining: watch::Sender<Arc<Draining>>,
+    pub(crate) draining: watch::Sender<Arc<DrainDeadlines>>,
 }
 
 impl BackendState {

@@ -17,7 +17,7 @@ use bollard::query_parameters::InspectContainerOptions;
 use futures_util::{Stream, StreamExt as _};
 use keeper::process::{Process, ProcessExt};
 use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
-use sandbox::{Done, keep};
+use sandbox::{CheckResult, keep};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -68,7 +68,7 @@ impl Container {
     ///
     /// # Errors
     /// Docker rejects the exec. The text is meant for people.
-    pub(crate) async fn run(&self, command: &[String]) -> Result<Done, String> {
+    pub(crate) async fn run(&self, command: &[String]) -> Result<CheckResult, String> {
         let turn = self.turn.clone().lock_owned().await;
         let (tell, told) = oneshot::channel();
         let (container, command) = (self.clone(), command.to_vec());
@@ -81,7 +81,11 @@ impl Container {
     }
 
     /// Runs a command, and kills it if the receiver is dropped.
-    async fn follow(&self, command: Vec<String>, mut tell: oneshot::Sender<Result<Done, Error>>) {
+    async fn follow(
+        &self,
+        command: Vec<String>,
+        mut tell: oneshot::Sender<Result<CheckResult, Error>>,
+    ) {
         let (docker, exec, output) = match self.start(command).await {
             Ok(started) => started,
             // The receiver may be gone, here and below.
@@ -128,7 +132,7 @@ impl Container {
 }
 
 /// Reads a command's output and then its exit status.
-async fn finish(docker: &Docker, exec: &str, mut output: Output) -> Result<Done, Error> {
+async fn finish(docker: &Docker, exec: &str, mut output: Output) -> Result<CheckResult, Error> {
     let mut kept = Vec::new();
     while let Some(more) = output.next().await {
         keep(&mut kept, &more?.into_bytes());
@@ -137,7 +141,7 @@ async fn finish(docker: &Docker, exec: &str, mut output: Output) -> Result<Done,
         // Docker notes its end a moment after that of its output
         let seen = docker.inspect_exec(exec).await?;
         if seen.running != Some(true) && seen.exit_code.is_some() {
-            return Ok(Done { status: seen.exit_code, output: kept });
+            return Ok(CheckResult { status: seen.exit_code, output: kept });
         }
         sleep(SOON).await;
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use allocator::Reserved;
+use allocator::PendingAddresses;
 use api::types::Problem;
 use gossip::{EndpointId, service};
 use ipnet::IpNet;
@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, watch};
 #[derive(Debug, Default)]
 pub(crate) struct DockerState {
     /// Addresses that Docker has requested and not yet given to an endpoint.
-    pub(crate) addresses: Reserved,
+    pub(crate) addresses: PendingAddresses,
     /// Subnets of the networks that Docker is creating now.
     pub(crate) new_pools: watch::Sender<BTreeSet<IpNet>>,
     /// The result of the last sync.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use desired::local::Elsewhere;
+use desired::local::EngineInterface;
 use gossip::{EndpointId, MacAddr};
 use overlay::kernel::{Interface, Kernel};
 use tracing::{debug, warn};
@@ -36,7 +36,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
         // it is on its way in, or out
         let Some(ifname) = names.get(&mac) else { continue };
         let is_default = default.as_ref().is_some_and(|link| link.ifname == *ifname);
-        let is_ours = |link: &Elsewhere| {
+        let is_ours = |link: &EngineInterface| {
             names.iter().any(|(mac, name)| *name == link.ifname && ours.contains(mac))
         };
         let elsewhere = default.clone().filter(|link| !is_ours(link));
@@ -69,7 +69,7 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
 struct Links {
     names: BTreeMap<MacAddr, String>,
     /// The interface of the default route.
-    default: Option<Elsewhere>,
+    default: Option<EngineInterface>,
 }
 
 async fn links(kernel: &Kernel, sandbox: &str) -> io::Result<Links> {
@@ -80,7 +80,7 @@ async fn links(kernel: &Kernel, sandbox: &str) -> io::Result<Links> {
     let default = default.map(|link| {
         // An engine assigns one address per family, but the container can add any number.
         let addresses = link.addresses.iter().take(ADDRESSES).copied().collect();
-        Elsewhere { ifname: link.name.clone(), addresses }
+        EngineInterface { ifname: link.name.clone(), addresses }
     });
     let name = |link: Interface| Some((link.mac?, link.name));
     Ok(Links { names: all.into_iter().filter_map(name).collect(), default })

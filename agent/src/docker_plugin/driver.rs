@@ -15,8 +15,8 @@ use gossip::{Body as _, ClusterState, EndpointBody, Network, NetworkId, OwnLog};
 use ipam::subnet;
 use ipnet::IpNet;
 use keeper::docker::{
-    AddressRef, BORN, Call, CreateEndpoint, CreateNetwork, EndpointRef, InterfaceName, Join,
-    Joined, PoolData, PoolRef, Publish, RequestPool, address, failure, parse,
+    AddressRef, CREATED_IN_LABEL, Call, CreateEndpoint, CreateNetwork, EndpointRef, InterfaceName,
+    Join, JoinReply, PoolData, PoolRef, Publish, RequestPool, address, failure, parse,
 };
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -125,7 +125,7 @@ async fn delete_network(agent: &Agent, docker_id: &str) -> Result<Value, Failure
     let known = known.and_then(|id| state.networks.get(&id));
     let network = known.or_else(|| networks::of_user(&state, docker_id));
     let Some(network) = network.filter(|network| !network.removing) else { return Ok(json!({})) };
-    if !network.settings.labels.contains_key(BORN) {
+    if !network.settings.labels.contains_key(CREATED_IN_LABEL) {
         drop(adopted);
         mirror::give_back(&agent.config.docker.socket, network).await;
     } else if joined.require_running().is_ok() {
@@ -282,7 +282,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     let out = |is_v6: bool| {
         gateways().find(|gateway| gateway.is_ipv6() == is_v6 && !network.body.internal)
     };
-    let joined = Joined {
+    let joined = JoinReply {
         interface: InterfaceName { source, prefix: "eth".into() },
         gateway: out(false),
         gateway6: out(true).filter(|_| endpoint.body.ipv6.is_some()),

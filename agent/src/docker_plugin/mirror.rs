@@ -8,7 +8,7 @@ use api::compose;
 use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest};
 use desired::addresses::{families, gateway};
 use gossip::Network;
-use keeper::docker::{BORN, DRIVER, ENCRYPTED, MTU, NETWORK};
+use keeper::docker::{CREATED_IN_LABEL, DRIVER, ENCRYPTED, MTU, NETWORK};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -41,7 +41,7 @@ pub(super) async fn give_back(socket: &Path, network: &Network) {
 pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
     // Compose looks for labels and options of its own.
     let mut labels: HashMap<_, _> = network.settings.labels.clone().into_iter().collect();
-    labels.remove(BORN);
+    labels.remove(CREATED_IN_LABEL);
     labels.remove(compose::CONFIG_HASH);
     labels.insert(NETWORK.to_owned(), network.id.to_string());
     let mtu = network.settings.mtu.map(|mtu| (MTU.to_owned(), mtu.to_string()));

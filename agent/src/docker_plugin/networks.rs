@@ -14,7 +14,7 @@ use codes::ProblemCode;
 use desired::addresses::families;
 use gossip::{ClusterState, Network, NetworkId};
 use ipnet::IpNet;
-use keeper::docker::{BORN, DRIVER, ENCRYPTED, MTU, NETWORK, half};
+use keeper::docker::{CREATED_IN_LABEL, DRIVER, ENCRYPTED, MTU, NETWORK, half};
 use requests::networks::check::is_reserved;
 
 use super::create::encrypted;
@@ -151,7 +151,7 @@ fn request(network: &models::Network) -> NetworkRequest {
         isolated: false,
         multicast: false,
         hosts: false,
-        labels: labels.chain([(BORN.to_owned(), "docker".to_owned())]).collect(),
+        labels: labels.chain([(CREATED_IN_LABEL.to_owned(), "docker".to_owned())]).collect(),
         mtu: option(MTU).and_then(|value| value.parse().ok()),
         aux_addresses: aux.collect(),
         gateways: pools().filter_map(|pool| pool.gateway.as_ref()?.parse().ok()).collect(),
@@ -217,7 +217,7 @@ mod tests {
             (request.name.as_str(), request.ipv4, request.ipv6),
             ("app", Some(true), Some(false))
         );
-        assert_eq!(request.labels[BORN], "docker");
+        assert_eq!(request.labels[CREATED_IN_LABEL], "docker");
 
         let app = cluster.network(0, "app", "10.0.0.0/24");
         cluster.state.networks.get_mut(&app).expect("made before").body.nonce =

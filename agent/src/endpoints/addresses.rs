@@ -8,7 +8,7 @@ use codes::ErrorCode;
 use desired::macs;
 use gossip::Network;
 use overlay::MacAddr;
-use overlay::kernel::{HostLink, holder};
+use overlay::kernel::{HostLink, probe_address};
 use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
@@ -60,7 +60,7 @@ async fn other(agent: &Agent, joined: &Joined, network: &Network, ip: Ipv4Addr) 
     // a VLAN that is about to be made says nothing yet
     let link: HostLink = desired::parent(&state, network, &local).ok()??.clone();
     let own = macs::of_wanted(&network.body, &[ip.into()])?;
-    match spawn_blocking(move || holder(&link, ip)).await {
+    match spawn_blocking(move || probe_address(&link, ip)).await {
         // an endpoint that had it, and has just ended
         Ok(Ok(mac)) => mac.filter(|mac| *mac != own),
         Ok(Err(error)) => {

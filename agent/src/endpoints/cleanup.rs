@@ -9,13 +9,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use desired::local::{Kept, LocalEndpoint};
+use desired::local::{LocalEndpoint, PersistentState};
 use gossip::{Body as _, ClusterState, EndpointBody, EndpointId, OwnLog};
 use keeper::FileId;
 use keeper::process::ProcessExt;
 use overlay::NetnsKey;
 use requests::names::full_name;
-use sandbox::attachment::Owed;
+use sandbox::attachment::PendingDetach;
 use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 use words::Diff;
@@ -30,7 +30,7 @@ use exits::Exits;
 /// Watches this node's sandboxes for the life of a membership.
 pub(crate) async fn run(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut kept = agent.local.watch();
-    let mut watched = Arc::<Kept>::default();
+    let mut watched = Arc::<PersistentState>::default();
     let mut exits = Exits::new()?;
     let mut looks = tokio::time::interval(LOOK);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -70,7 +70,7 @@ fn may_live(agent: &Agent, id: &EndpointId, sandbox: &str) -> bool {
 }
 
 /// The endpoints whose process is gone.
-fn without_process(kept: &Kept) -> Vec<EndpointId> {
+fn without_process(kept: &PersistentState) -> Vec<EndpointId> {
     let is_gone = |place: &LocalEndpoint| place.process.is_some_and(|p| !p.has_pid());
     kept.endpoints.iter().filter(|(_, place)| is_gone(place)).map(|(id, _)| *id).collect()
 }
@@ -186,7 +186,7 @@ pub(crate) async fn remove_stale_once_synced(
 
 /// Carries out the detach requests that plugins left while the agent was down. A failed one stays pending.
 async fn settle_all(agent: &Agent, joined: &Joined) {
-    match Owed::all(agent.run_dir()) {
+    match PendingDetach::all(agent.run_dir()) {
         Ok(all) => {
             for owed in all {
                 settle(agent, joined, &owed).await;
@@ -196,7 +196,7 @@ async fn settle_all(agent: &Agent, joined: &Joined) {
     }
 }
 
-async fn settle(agent: &Agent, joined: &Joined, owed: &Owed) {
+async fn settle(agent: &Agent, joined: &Joined, owed: &PendingDetach) {
     let meant = || {
         let state = joined.state();
         let own = state.endpoints.values().filter(|e| e.node == joined.id);

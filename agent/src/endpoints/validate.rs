@@ -93,7 +93,7 @@ pub(crate) fn check_parent(
             .hint("connect to the endpoint's own address instead, or make an overlay network the first --network: ports are published on that one"));
     }
     let state = joined.state();
-    if let Some(first) = desired::first_there(&state, network) {
+    if let Some(first) = desired::older_overlapping_network(&state, network) {
         let first = &first.settings.name;
         let message = format!("network {name} has the same subnet as the older network {first}");
         return Err(Failure::conflict(ErrorCode::SubnetTaken, message).hint(format!(

@@ -6,7 +6,7 @@ use api::error::Failure;
 use api::types::{InitAnswer, InitRequest, SettingsRequest, TokenRequest};
 use codes::ErrorCode;
 use gossip::genesis::{self, GenesisParams};
-use gossip::{Body as _, ClusterLevel, Family, Hlc, Level, Passport, PublicKey, Role};
+use gossip::{AdmissionChain, Body as _, ClusterLevel, Family, Hlc, Level, PublicKey, Role};
 use ipam::subnet::Pool;
 
 use super::phase::require_unjoined;
@@ -56,7 +56,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     let (genesis, _) = genesis::create(params, &identity.key, now).map_err(|error| {
         Failure::bad_request(ErrorCode::BadName, "invalid cluster name").because(&error)
     })?;
-    let passport = Passport(vec![genesis.clone()]);
+    let passport = AdmissionChain(vec![genesis.clone()]);
     let records = vec![genesis];
     let entry =
         MemberSetup { socket, passport, records, reached, contacts: Vec::new(), fresh: true };

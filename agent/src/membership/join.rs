@@ -7,7 +7,7 @@ use api::error::Failure;
 use api::types::{JoinProgress, JoinRequest};
 use codes::ErrorCode;
 use gossip::JoinToken;
-use gossip::net::{self, JoinHello, JoinHow, JoinStep};
+use gossip::net::{self, JoinHello, JoinMethod, JoinStep};
 use gossip::trust::ParseTokenError;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -79,8 +79,8 @@ pub(crate) async fn join(
     let _changing = agent.changing.lock().await;
     require_unjoined(agent)?;
     let how = match &request.token {
-        Some(token) => JoinHow::Token(parse_token(token)?),
-        None => JoinHow::Approval,
+        Some(token) => JoinMethod::Token(parse_token(token)?),
+        None => JoinMethod::Approval,
     };
     if request.peers.is_empty() {
         return Err(Failure::bad_request(
@@ -113,12 +113,12 @@ enum JoinFailure {
 async fn request_admission(
     agent: &Arc<Agent>,
     request: &JoinRequest,
-    how: &JoinHow,
+    how: &JoinMethod,
     progress: &mpsc::Sender<JoinProgress>,
 ) -> Result<MemberSetup, Failure> {
     let seconds = match how {
-        JoinHow::Token(_) => JOIN_SECONDS,
-        JoinHow::Approval => APPROVAL_SECONDS,
+        JoinMethod::Token(_) => JOIN_SECONDS,
+        JoinMethod::Approval => APPROVAL_SECONDS,
     };
     let seconds = request.timeout_seconds.unwrap_or(seconds).min(MAX_JOIN_SECONDS);
     let deadline = Instant::now() + Duration::from_secs(seconds);
@@ -147,7 +147,7 @@ async fn ask_through(
     agent: &Arc<Agent>,
     request: &JoinRequest,
     peer: &str,
-    how: &JoinHow,
+    how: &JoinMethod,
     progress: &mpsc::Sender<JoinProgress>,
 ) -> Result<MemberSetup, JoinFailure> {
     report(progress, JoinProgress::Contacting { peer: peer.to_owned() }).await;
@@ -206,7 +206,7 @@ fn refused(peer: &str, error: &net::JoinError) -> JoinFailure {
     if error.is_final() { JoinFailure::Final(refusal) } else { JoinFailure::Again(refusal) }
 }
 
-fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Failure>) -> Failure {
+fn timed_out(request: &JoinRequest, how: &JoinMethod, last: Option<Failure>) -> Failure {
     let peers = request.peers.join(", ");
     match (how, last) {
         (_, Some(last)) => {
@@ -216,14 +216,14 @@ fn timed_out(request: &JoinRequest, how: &JoinHow, last: Option<Failure>) -> Fai
                     "check that overlayd is running there and that its UDP port (7947) is open between the hosts",
                 )
         }
-        (JoinHow::Approval, None) => Failure::unavailable(
+        (JoinMethod::Approval, None) => Failure::unavailable(
             ErrorCode::Timeout,
             "the join request was not approved in time",
         )
         .hint(
             "run overlayd join again, then overlayd node approve CODE on the manager that it names",
         ),
-        (JoinHow::Token(_), None) => {
+        (JoinMethod::Token(_), None) => {
             Failure::unavailable(ErrorCode::Timeout, format!("timed out waiting for a response from {peers}")).hint(
                 "check that overlayd is running there and that its UDP port (7947) is open between the hosts",
             )

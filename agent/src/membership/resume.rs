@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use api::error::Failure;
 use codes::ErrorCode;
-use gossip::Passport;
+use gossip::AdmissionChain;
 use tracing::warn;
 
 use super::shutdown;
@@ -23,7 +23,7 @@ use crate::storage::data_dir::AdvertiseSetting;
 /// The admission chain is not this node's, there is no address to advertise, the port is taken, or the disk fails.
 pub(crate) async fn resume(
     agent: &Arc<Agent>,
-    passport: Passport,
+    passport: AdmissionChain,
     peer: Option<SocketAddr>,
 ) -> Result<Arc<Joined>, Failure> {
     let _changing = agent.changing.lock().await;
@@ -39,7 +39,7 @@ pub(crate) async fn resume(
 ///
 /// # Errors
 /// There is no membership, or the admission chain cannot be read.
-pub(crate) async fn pause(agent: &Agent) -> Result<Passport, Failure> {
+pub(crate) async fn pause(agent: &Agent) -> Result<AdmissionChain, Failure> {
     let _changing = agent.changing.lock().await;
     let joined = agent.joined()?;
     let disk = |error| Failure::internal(ErrorCode::Disk, &error);

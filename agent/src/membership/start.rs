@@ -7,7 +7,7 @@ use allocator::Allocator;
 use api::error::{Chain, Failure};
 use codes::ErrorCode;
 use gossip::net::{self, DiskError, RpcCall, Socket, StartError};
-use gossip::{Passport, Record};
+use gossip::{AdmissionChain, Record};
 use keeper::process::boot_id;
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
@@ -23,7 +23,7 @@ use crate::storage::data_dir::DISK_HINT;
 /// The inputs for starting a membership.
 pub(super) struct MemberSetup {
     pub(super) socket: Socket,
-    pub(super) passport: Passport,
+    pub(super) passport: AdmissionChain,
     pub(super) records: Vec<Record>,
     pub(super) reached: AdvertisedAddresses,
     pub(super) contacts: Vec<SocketAddr>,

@@ -13,12 +13,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use allocator::Avoid;
+use allocator::SubnetExclusions;
 use api::error::Failure;
 use codes::ErrorCode;
 
 use desired::addresses::families;
-use gossip::{Body as _, ClusterState, NodeId, Role, Surroundings};
+use gossip::{Body as _, ClusterState, HostNetworks, NodeId, Role};
 use ipam::subnet::overlap;
 use ipnet::IpNet;
 use overlay::kernel::current_netns::foreign_routes;
@@ -50,10 +50,10 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
 }
 
 /// This host's routes and DNS servers. Private ranges come first, because the record's size is limited.
-fn here(upstreams: &[SocketAddr]) -> Surroundings {
+fn here(upstreams: &[SocketAddr]) -> HostNetworks {
     let routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
     let mut routes: Vec<_> = routes.into_iter().collect();
-    if routes.len() > Surroundings::MAX_ROUTES {
+    if routes.len() > HostNetworks::MAX_ROUTES {
         routes = IpNet::aggregate(&routes);
     }
     routes.sort_by_key(|net| match net.addr() {
@@ -65,7 +65,7 @@ fn here(upstreams: &[SocketAddr]) -> Surroundings {
     resolvers.extend(files.flat_map(|text| name_servers(&text)));
     let mut seen = BTreeSet::new();
     resolvers.retain(|ip| !ip.is_loopback() && !ip.is_unspecified() && seen.insert(*ip));
-    Surroundings { routes, resolvers }.cut()
+    HostNetworks { routes, resolvers }.cut()
 }
 
 fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
@@ -113,7 +113,7 @@ impl<'a> UnderlayMap<'a> {
         Self::new(state, joined.id, &here(&joined.host.dns_upstreams))
     }
 
-    fn new(state: &'a ClusterState, own: NodeId, here: &Surroundings) -> Self {
+    fn new(state: &'a ClusterState, own: NodeId, here: &HostNetworks) -> Self {
         let mut reached = Vec::new();
         for (id, node) in &state.nodes {
             let certain = *id == own || node.role == Role::Manager;
@@ -133,7 +133,7 @@ impl<'a> UnderlayMap<'a> {
     }
 
     /// The prefixes to avoid when a subnet is chosen. The neighbourhood of a known address probably has other machines too.
-    pub(crate) fn avoid(&self) -> Avoid {
+    pub(crate) fn avoid(&self) -> SubnetExclusions {
         let (certain, heard): (Vec<_>, Vec<_>) = self.reached.iter().partition(|r| r.certain);
         let near = self.reached.iter().filter_map(|reached| match reached.net {
             IpNet::V4(net) if net.prefix_len() > NEAR => {
@@ -141,7 +141,7 @@ impl<'a> UnderlayMap<'a> {
             }
             _ => None,
         });
-        Avoid {
+        SubnetExclusions {
             never: certain.into_iter().map(|reached| reached.net).collect(),
             rather_not: heard.into_iter().map(|reached| reached.net).chain(near).collect(),
         }
@@ -218,14 +218,14 @@ mod tests {
     use super::*;
     use desired::testing::Cluster;
 
-    fn around(routes: &[&str], resolvers: &[&str]) -> Surroundings {
+    fn around(routes: &[&str], resolvers: &[&str]) -> HostNetworks {
         let routes = routes.iter().map(|net| net.parse().expect("a subnet")).collect();
         let resolvers = resolvers.iter().map(|ip| ip.parse().expect("an address")).collect();
-        Surroundings { routes, resolvers }
+        HostNetworks { routes, resolvers }
     }
 
     /// Two managers and a worker; what each reaches.
-    fn cluster(second: Surroundings, worker: Surroundings) -> Cluster {
+    fn cluster(second: HostNetworks, worker: HostNetworks) -> Cluster {
         let mut cluster = Cluster::new(3);
         for (n, around) in [(1, second), (2, worker)] {
             let id = cluster.node(n);
@@ -265,7 +265,7 @@ mod tests {
         let mut cluster = cluster(around(&["10.9.0.0/25"], &["10.9.0.53"]), around(&[], &[]));
         cluster.network(0, "app", "10.9.0.0/24");
         cluster.network(0, "db", "10.8.0.0/24");
-        let site = UnderlayMap::new(&cluster.state, cluster.node(0), &Surroundings::default());
+        let site = UnderlayMap::new(&cluster.state, cluster.node(0), &HostNetworks::default());
         let overlap = Overlap {
             network: "app".into(),
             subnet: "10.9.0.0/24".parse().expect("a subnet"),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use api::error::Chain;
 use keeper::client::{KeeperIntent, KeeperStatus};
-use keeper::ports::{HostPort, NotHeld};
+use keeper::ports::{HoldFailure, HostPort};
 use overlay::NetnsKey;
 use overlay::kernel::Kernel;
 use tokio::sync::watch;
@@ -116,7 +116,8 @@ fn after(
     intent: &KeeperIntent,
     status: &KeeperStatus,
 ) -> BTreeSet<HostPort> {
-    let taken = |port: &&HostPort| matches!(status.refused.get(port), Some(NotHeld::Taken { .. }));
+    let taken =
+        |port: &&HostPort| matches!(status.refused.get(port), Some(HoldFailure::Taken { .. }));
     let held = before.union(&status.held);
     let held = held.filter(|port| intent.ports.contains(port) && !taken(port));
     held.chain(&intent.reserved).copied().collect()
@@ -155,7 +156,7 @@ mod tests {
         numbers.iter().map(|number| port(*number)).collect()
     }
 
-    fn status(held: &[u16], refused: BTreeMap<HostPort, NotHeld>) -> KeeperStatus {
+    fn status(held: &[u16], refused: BTreeMap<HostPort, HoldFailure>) -> KeeperStatus {
         KeeperStatus { connected: true, held: ports(held), refused, ..KeeperStatus::default() }
     }
 
@@ -189,11 +190,11 @@ mod tests {
         assert_eq!(after(&before, &intent, &KeeperStatus::default()), before);
         // a new one, which has done nothing yet
         assert_eq!(after(&before, &intent, &status(&[], BTreeMap::new())), before);
-        let taken = NotHeld::Taken { by: "nginx (pid 7)".into() };
+        let taken = HoldFailure::Taken { by: "nginx (pid 7)".into() };
         let refused = BTreeMap::from([(port(80), taken)]);
         assert_eq!(after(&before, &intent, &status(&[443], refused)), ports(&[443]));
         // what only fails may succeed the next time
-        let failed = NotHeld::Failed { error: "too many open files".into() };
+        let failed = HoldFailure::Failed { error: "too many open files".into() };
         let refused = BTreeMap::from([(port(80), failed)]);
         assert_eq!(after(&before, &intent, &status(&[443], refused)), before);
     }

@@ -16,7 +16,7 @@ use desired::ports::{NodePort, Publisher, published_on};
 use gossip::service::{Protocol, PublishMode, PublishedPort, check_ports};
 use gossip::{ClusterState, Endpoint, Network, NetworkId, NodeId};
 use keeper::in_use::{self, PortInUse};
-use keeper::ports::{HostPort, NotHeld};
+use keeper::ports::{HoldFailure, HostPort};
 use requests::names::full_name;
 use tokio::time::timeout;
 
@@ -92,7 +92,7 @@ pub(crate) async fn wait_until_published(
     }
     let keeper = agent.keeper.status.borrow().clone();
     Err(match keeper.refused.iter().find(|(port, _)| wanted.contains(port)) {
-        Some((port, NotHeld::Taken { by })) => taken(port, by),
+        Some((port, HoldFailure::Taken { by })) => taken(port, by),
         Some((port, why)) => {
             Failure::unavailable(ErrorCode::PortNotHeld, format!("port {port} {why}"))
         }
@@ -303,7 +303,7 @@ type ExcludedPorts = BTreeSet<(Protocol, u16)>;
 #[cfg(test)]
 mod tests {
     use gossip::Hlc;
-    use gossip::service::Claimed;
+    use gossip::service::ClaimStatus;
 
     use super::*;
     use desired::testing::Cluster;
@@ -364,7 +364,7 @@ mod tests {
         };
         assert_eq!(second(&cluster, app, 80), "port 8080/tcp is taken by endpoint app/web1");
         let web = cluster.service(0, app, "web", "10.0.0.100");
-        let claimed = Claimed { at: (Hlc(1), cluster.node(0)), conflict: None };
+        let claimed = ClaimStatus { at: (Hlc(1), cluster.node(0)), conflict: None };
         let service = cluster.state.services.get_mut(&web).expect("just made");
         (service.ports, service.body.spec.ports) = (vec![claimed], vec![port]);
         assert_eq!(second(&cluster, app, 80), "8080/tcp to 80");

@@ -7,7 +7,7 @@ use api::routes;
 use api::types::{Backend, DrainRequest, Drained};
 use codes::ErrorCode;
 use desired::Unreachable;
-use desired::flows::Draining;
+use desired::flows::DrainDeadlines;
 use gossip::service::{Drain, EndpointHealth, Health, HealthGate, ServiceSpec};
 use gossip::{Body as _, ClusterState, Endpoint, EndpointId, NodeId};
 use requests::names;
@@ -142,7 +142,7 @@ pub(crate) async fn drain_node(
 /// Unknown or ambiguous.
 pub(crate) fn show_ends(
     state: &ClusterState,
-    draining: &Draining,
+    draining: &DrainDeadlines,
     service: &str,
     backends: &mut [Backend],
 ) -> Result<(), Failure> {

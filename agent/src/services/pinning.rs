@@ -1,4 +1,4 @@
-//! Pins each single-replica service to one node (its `Home` record).
+//! Pins each single-replica service to one node (its `PinnedNode` record).
 //!
 //! Every host that runs such a service has its own data, so traffic must not fail over during a container restart or a
 //! partition. Managers record the first node, and the nodes that have had a replica before or at the same time.
@@ -16,7 +16,7 @@ use api::routes;
 use api::types::MoveRequest;
 use codes::ErrorCode;
 use desired::Unreachable;
-use gossip::service::{Home, Service};
+use gossip::service::{PinnedNode, Service};
 use gossip::{Body as _, ClusterState, Endpoint, MemberState, NodeId, ServiceId};
 use requests::names;
 use requests::names::find_one_service;
@@ -55,11 +55,11 @@ pub(crate) async fn run(
             false => (Vec::new(), None),
         };
         if !words.is_empty() {
-            for Home { service, node, .. } in &words {
+            for PinnedNode { service, node, .. } in &words {
                 let node = node.map(|node| state.node_name(node));
                 info!(service, node, "pinning a single-replica service");
             }
-            if let Err(error) = joined.write(words.iter().map(Home::draft).collect()).await {
+            if let Err(error) = joined.write(words.iter().map(PinnedNode::draft).collect()).await {
                 warn!(%error, "cannot write the pinned nodes of services");
                 next = Some(now + HOLD);
             }
@@ -103,7 +103,7 @@ impl PinTimers {
         most: bool,
         gone: impl Fn(&Endpoint) -> bool,
         now: Instant,
-    ) -> (Vec<Home>, Option<Instant>) {
+    ) -> (Vec<PinnedNode>, Option<Instant>) {
         let (ended, beside) = (take(&mut self.ended), take(&mut self.beside));
         let (mut words, mut next) = (Vec::new(), None::<Instant>);
         // of two with one name, the home is the one's that has it
@@ -140,7 +140,7 @@ impl PinTimers {
                         false => again(since + HOLD),
                     }
                 }
-                if !others.is_empty() && said.others.len() < Home::MOST {
+                if !others.is_empty() && said.others.len() < PinnedNode::MOST {
                     words.push(after(service, Some(home), others));
                 }
             } else if most {
@@ -160,14 +160,18 @@ impl PinTimers {
 }
 
 /// The next pin record of a service. `also` lists further nodes that have had a replica.
-fn after(service: &Service, node: Option<NodeId>, also: impl IntoIterator<Item = NodeId>) -> Home {
+fn after(
+    service: &Service,
+    node: Option<NodeId>,
+    also: impl IntoIterator<Item = NodeId>,
+) -> PinnedNode {
     let before = service.home.as_ref();
     let is_move = before.is_none_or(|home| home.node != node);
     let revision = before.map_or(0, |home| home.revision) + u64::from(is_move);
     let known = before.into_iter().flat_map(|home| home.others.iter().copied().chain(home.node));
     let others = known.chain(also).filter(|other| node.is_some_and(|node| node != *other));
-    let others = others.collect::<BTreeSet<_>>().into_iter().take(Home::MOST).collect();
-    Home { service: service.body.spec.full_name(), revision, node, others }
+    let others = others.collect::<BTreeSet<_>>().into_iter().take(PinnedNode::MOST).collect();
+    PinnedNode { service: service.body.spec.full_name(), revision, node, others }
 }
 
 /// Pins a single-replica service to another node, through a manager if this node is a worker.
@@ -207,7 +211,7 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     let elsewhere = backends.iter().filter(|b| b.is_fit()).map(|b| b.endpoint.node);
     let word = after(service, Some(node), elsewhere);
     // also if it seems to be there: it outranks what managers say by themselves at this moment
-    let word = Home { revision: word.revision + 1, ..word };
+    let word = PinnedNode { revision: word.revision + 1, ..word };
     joined.write(vec![word.draft()]).await?;
     Ok(())
 }

@@ -13,7 +13,7 @@ use gossip::service::{Protocol, PublishMode, PublishedPort};
 use gossip::{ClusterState, MemberState, NetworkId, NodeId};
 use keeper::in_use::PortInUse;
 use keeper::ports::HostPort;
-use requests::plan::{self, Asker, NetworkRef, Plan, Wanted};
+use requests::plan::{self, NetworkRef, Plan, PlannedService, Requester};
 
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc;
@@ -29,7 +29,7 @@ type PortQueries = BTreeMap<NodeId, Vec<PublishedPort>>;
 pub(super) async fn plan_of_apply(
     joined: &Joined,
     request: &ApplyRequest,
-    asker: Asker,
+    asker: Requester,
 ) -> Result<Plan, Failure> {
     let (mut avoid, mut silent) = (BTreeSet::new(), BTreeSet::new());
     let mut rounds = 0;
@@ -104,7 +104,7 @@ fn questions(state: &ClusterState, plan: &Plan) -> (PortQueries, Vec<(NodeId, Po
     (questions, taken)
 }
 
-fn known_networks(wanted: &Wanted) -> impl Iterator<Item = NetworkId> {
+fn known_networks(wanted: &PlannedService) -> impl Iterator<Item = NetworkId> {
     wanted.networks.keys().filter_map(|network| match network {
         NetworkRef::Known(id) => Some(*id),
         NetworkRef::New(_) => None,
@@ -112,7 +112,11 @@ fn known_networks(wanted: &Wanted) -> impl Iterator<Item = NetworkId> {
 }
 
 /// The nodes on which a port would be published now.
-fn would_publish(state: &ClusterState, wanted: &Wanted, port: &PublishedPort) -> BTreeSet<NodeId> {
+fn would_publish(
+    state: &ClusterState,
+    wanted: &PlannedService,
+    port: &PublishedPort,
+) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<_> = match port.mode {
         PublishMode::Ingress => state.nodes.keys().copied().collect(),
         PublishMode::Host => {
@@ -126,7 +130,7 @@ fn would_publish(state: &ClusterState, wanted: &Wanted, port: &PublishedPort) ->
 }
 
 /// Every address of the one family that the service's networks have, if it is one.
-fn only_family(state: &ClusterState, plan: &Plan, wanted: &Wanted) -> Option<IpAddr> {
+fn only_family(state: &ClusterState, plan: &Plan, wanted: &PlannedService) -> Option<IpAddr> {
     let families = wanted.networks.keys().filter_map(|network| match network {
         NetworkRef::Known(id) => {
             let body = &state.networks.get(id)?.body;

@@ -13,8 +13,8 @@ use desired::Unreachable;
 use gossip::genesis::{self, GenesisParams};
 use gossip::net::{self, Config, Identity, Socket};
 use gossip::{
-    Body as _, EndpointBody, EndpointId, Hlc, MacAddr, NodeKey, Passport, Record, Role, SealKey,
-    Via,
+    AdmissionChain, AdmissionMethod, Body as _, EndpointBody, EndpointId, Hlc, MacAddr, NodeKey,
+    Record, Role, SealKey,
 };
 use requests::names::find_service;
 use requests::services::list;
@@ -48,7 +48,7 @@ impl Member {
         let params = GenesisParams::new("test", recovery, rand::random());
         let now = Hlc::from_unix_ms(unix_ms());
         let (record, _) = genesis::create(params, &identity.key, now).expect("a short name");
-        Self::start(0, identity, Passport(vec![record.clone()]), vec![record], vec![]).await
+        Self::start(0, identity, AdmissionChain(vec![record.clone()]), vec![record], vec![]).await
     }
 
     async fn lets_workers(&self, may: &str) {
@@ -60,7 +60,7 @@ impl Member {
     async fn admit(&self, number: u8, role: Role) -> Self {
         let identity = identity();
         let gossip = &self.joined.gossip;
-        let admitted = gossip.admit(identity.key.public(), role, Via::Approval).await;
+        let admitted = gossip.admit(identity.key.public(), role, AdmissionMethod::Approval).await;
         let admitted = admitted.expect("a manager admits");
         let contacts = vec![self.joined.advertise];
         let other =
@@ -73,7 +73,7 @@ impl Member {
     async fn start(
         number: u8,
         identity: Identity,
-        passport: Passport,
+        passport: AdmissionChain,
         records: Vec<Record>,
         contacts: Vec<SocketAddr>,
     ) -> Self {

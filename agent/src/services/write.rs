@@ -7,10 +7,10 @@ use allocator::Addresses;
 use api::error::Failure;
 use api::types::ApplyAnswer;
 use codes::ErrorCode;
-use gossip::service::{ServiceBody, ServiceNetwork, ServiceRemoval, Since};
+use gossip::service::{PriorClaims, ServiceBody, ServiceNetwork, ServiceRemoval};
 use gossip::{Body as _, ClusterState, Draft, Hash, NetworkId, NetworkRemoval, NodeId, ServiceId};
 use requests::names;
-use requests::plan::{NetworkRef, Plan, Wanted};
+use requests::plan::{NetworkRef, Plan, PlannedService};
 use tracing::warn;
 
 use crate::cluster::joined::Joined;
@@ -84,7 +84,7 @@ type Vips = BTreeMap<(usize, NetworkId), Addresses>;
 async fn take_vips(
     joined: &Joined,
     state: &ClusterState,
-    services: &[Wanted],
+    services: &[PlannedService],
     taken: &mut Vips,
 ) -> Result<(), Failure> {
     let mut lacking: BTreeMap<_, Vec<_>> = BTreeMap::new();
@@ -111,7 +111,7 @@ async fn take_vips(
 /// The record of a service, with the virtual addresses taken for it.
 fn body<'a>(
     state: &ClusterState,
-    wanted: &Wanted,
+    wanted: &PlannedService,
     nonce: &[u8; 16],
     from: NodeId,
     taken: impl Fn(NetworkId) -> Option<&'a Addresses>,
@@ -136,7 +136,7 @@ fn body<'a>(
         spec: wanted.spec.clone(),
         networks,
         nodes,
-        since: Since::default(),
+        since: PriorClaims::default(),
     })
 }
 

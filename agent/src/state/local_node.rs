@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use desired::local::LocalNode;
 use gossip::{ClusterState, NodeId};
 use overlay::kernel::{HostLink, host_links};
-use overlay::{Secret, Tagged};
+use overlay::{Secret, Vlan};
 
 use super::Agent;
 use crate::cluster::joined::Joined;
@@ -39,6 +39,6 @@ fn parents(state: &ClusterState, own: NodeId) -> BTreeMap<String, HostLink> {
     if parents.is_empty() {
         return BTreeMap::new();
     }
-    let carrying = parents.iter().filter_map(|parent| Some(Tagged::named(parent)?.0));
+    let carrying = parents.iter().filter_map(|parent| Some(Vlan::named(parent)?.0));
     host_links(parents.iter().copied().chain(carrying).collect::<BTreeSet<_>>())
 }

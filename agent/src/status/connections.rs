@@ -13,7 +13,9 @@ pub(super) async fn problems(agent: &Agent, joined: &Joined) -> Vec<Problem> {
     let mut problems = Vec::new();
     for vni in kept.uplinks.keys() {
         // where nothing is tracked there is no table
-        let Ok((count, most)) = agent.dataplane.kernel.tracked(*vni).await else { continue };
+        let Ok((count, most)) = agent.dataplane.kernel.conntrack_usage(*vni).await else {
+            continue;
+        };
         let network = state.networks.values().find(|network| network.body.vni == *vni);
         if let Some(network) = network.filter(|_| count >= most / 10 * 9) {
             let name = &network.settings.name;

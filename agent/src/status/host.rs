@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::error::Chain;
 use api::types::{Problem, Status};
 use codes::ProblemCode;
-use firewall::{Blocked, Bypassed, FirewallStatus};
+use firewall::{BlockingChain, BypassedRule, FirewallStatus};
 use keeper::client::KeeperStatus;
 use requests::names::full_name;
 
@@ -138,14 +138,14 @@ fn keeper_problem(keeper: &KeeperStatus, log: &Path) -> Option<Problem> {
 }
 
 fn firewall_problems(problems: &mut Vec<Problem>, firewall: &FirewallStatus) {
-    for Blocked { table, chain, what, command } in &firewall.blocked {
+    for BlockingChain { table, chain, traffic: what, command } in &firewall.blocked {
         let message = format!("chain {chain} of table {table} drops {what}");
         problems.push(
             problem(ProblemCode::FirewallDrops, message, command)
                 .subject(format!("chain/{table}/{chain}")),
         );
     }
-    for Bypassed { table, rule, port } in &firewall.bypassed {
+    for BypassedRule { table, rule, port } in &firewall.bypassed {
         let message =
             format!("traffic to published port {port} bypasses this rule of table {table}: {rule}");
         let hint = "filter it in a table of your own: nft add table inet overlayd-user, and a \

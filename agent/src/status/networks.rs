@@ -38,7 +38,7 @@ pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode)
     }
     for network in state.networks.values().filter(|network| network.body.is_physical()) {
         let (name, id) = (&network.settings.name, network.id.short());
-        if let Some(first) = desired::first_there(state, network) {
+        if let Some(first) = desired::older_overlapping_network(state, network) {
             let first = format!("{} ({})", first.settings.name, first.id.short());
             let message = format!(
                 "networks {name} ({id}) and {first} have the same subnet: an address may be in use on both"

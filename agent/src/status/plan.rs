@@ -32,7 +32,7 @@ pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
 pub(crate) async fn verify(agent: &Agent, repair: bool) -> Result<PlanAnswer, Failure> {
     let mut found = plan(agent).await?;
     if repair && !found.steps.is_empty() {
-        agent.dataplane.kernel.doubt_all();
+        agent.dataplane.kernel.mark_all_dirty();
         agent.dataplane.reconcile.looked(REPAIR).await;
         found.failed = agent.dataplane.reconcile.status().failed.clone();
     }

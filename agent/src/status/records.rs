@@ -59,11 +59,11 @@ pub(super) fn quota_problems(problems: &mut Vec<Problem>, state: &ClusterState) 
             ).subject(format!("node/{name}")),
         });
     }
-    for node in requests::plan::at_their_share(state) {
+    for node in requests::plan::workers_at_quota(state) {
         let message = format!(
             "the services of {} publish {} or more ports on the cluster's hosts, which is a worker's full quota",
             state.node_name(node),
-            requests::plan::OF_WORKER
+            requests::plan::WORKER_PORT_QUOTA
         );
         problems.push(
             problem(ProblemCode::PortsUsed, message, "overlayd service ls")

@@ -4,7 +4,7 @@ use api::types::Problem;
 use codes::ProblemCode;
 use desired::Unreachable;
 use gossip::ClusterState;
-use gossip::service::Ineligible;
+use gossip::service::Ineligibility;
 use requests::names::full_name;
 
 use super::problem::problem;
@@ -15,7 +15,7 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
     for service in state.services.values().filter(|service| service.body.spec.one_replica) {
         let backends = state.backends_of(service);
         let second = backends.iter().find_map(|backend| match backend.ineligible {
-            Some(Ineligible::Second { home, first }) => Some((home, first, backend.endpoint)),
+            Some(Ineligibility::Second { home, first }) => Some((home, first, backend.endpoint)),
             _ => None,
         });
         let Some((home, first, second)) = second else { continue };

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use api::error::told;
-use gossip::service::{HealthGate, Ineligible, Service};
-use gossip::{ClusterState, WorkersMay};
+use gossip::service::{HealthGate, Ineligibility, Service};
+use gossip::{ClusterState, WorkerPermissions};
 use requests::networks::check::is_reserved;
 
 use crate::services::health::NO_EXECUTOR;
@@ -25,14 +25,14 @@ fn unchecked_backends(state: &ClusterState, service: &Service) -> Option<String>
     let HealthGate::Check(_) = service.body.spec.health else { return None };
     let name = service.name();
     state.backends_of(service).iter().find_map(|backend| match backend.ineligible? {
-        Ineligible::NotChecked => {
+        Ineligibility::NotChecked => {
             let worker = state.node_name(service.body.requested_by);
             Some(format!(
                 "service {name} has a health check and was applied on worker {worker}, so backends on other hosts get no traffic; \
                  run on a manager: overlayd service rm {name}, then overlayd apply"
             ))
         }
-        Ineligible::Unhealthy { output: NO_EXECUTOR } => Some(format!(
+        Ineligibility::Unhealthy { output: NO_EXECUTOR } => Some(format!(
             "service {name} has backends that get no traffic because its health check command cannot run in them; \
              restart them with overlayd run, or set `x-overlayd: {{healthcheck: {{tcp: PORT}}}}` and run overlayd apply"
         )),
@@ -51,7 +51,7 @@ fn dotted_names(state: &ClusterState) -> Option<String> {
         0 => told(first),
         more => format!("{} and {more} more", told(first)),
     };
-    let wider = WorkersMay { names: true, ..state.settings.workers_may };
+    let wider = WorkerPermissions { names: true, ..state.settings.workers_may };
     Some(format!(
         "workers' endpoint names with a dot resolve only on their own host ({names}); \
          to resolve them on all hosts, run on a manager: overlayd cluster set workers-may={wider}"

@@ -30,7 +30,7 @@ use api::error::Failure;
 use codes::ErrorCode;
 use config::{Advertise, ParseValueError};
 use gossip::net::Identity;
-use gossip::{NodeKey, Passport, SealKey, trust, wire};
+use gossip::{AdmissionChain, NodeKey, SealKey, trust, wire};
 
 pub use replace::remove_copies;
 
@@ -138,8 +138,9 @@ impl DataDir {
     ///
     /// # Errors
     /// The file exists but cannot be read or decoded.
-    pub(crate) fn passport(&self) -> Result<Option<Passport>, DataDirError> {
-        let decode = |bytes: Vec<u8>| wire::decode::<Passport, { trust::MAX_MESSAGE }>(&bytes);
+    pub(crate) fn passport(&self) -> Result<Option<AdmissionChain>, DataDirError> {
+        let decode =
+            |bytes: Vec<u8>| wire::decode::<AdmissionChain, { trust::MAX_MESSAGE }>(&bytes);
         let passport = self.read("passport")?.map(decode).transpose();
         passport
             .map_err(|source| DataDirError::Passport { path: self.path.join("passport"), source })
@@ -149,7 +150,7 @@ impl DataDir {
     ///
     /// # Errors
     /// It cannot be written; the node does not belong to the cluster then.
-    pub(crate) fn keep_passport(&self, passport: &Passport) -> Result<(), DataDirError> {
+    pub(crate) fn keep_passport(&self, passport: &AdmissionChain) -> Result<(), DataDirError> {
         self.write("passport", &wire::encode(passport))
     }
 
@@ -430,7 +431,7 @@ mod tests {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(temp.path()).expect("writable");
         let first = dir.identity().expect("keys").key.id();
-        dir.keep_passport(&Passport(Vec::new())).expect("writable");
+        dir.keep_passport(&AdmissionChain(Vec::new())).expect("writable");
         let records = dir.cluster_db().expect("writable");
         // as after a crash right behind the first step
         fs::rename(temp.path().join("passport"), temp.path().join(LEFT)).expect("it is there");
@@ -449,7 +450,7 @@ mod tests {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(temp.path()).expect("writable");
         let id = dir.identity().expect("keys").key.id();
-        dir.keep_passport(&Passport(Vec::new())).expect("writable");
+        dir.keep_passport(&AdmissionChain(Vec::new())).expect("writable");
         let records = dir.cluster_db().expect("writable");
         let mode = fs::metadata(&records).expect("it is there").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::error::Failure;
-use desired::local::Kept;
+use desired::local::PersistentState;
 
 use crate::storage::data_dir::write_whole;
 
@@ -22,7 +22,7 @@ pub(crate) struct LocalStore {
     path: PathBuf,
     /// Whether the last write failed.
     refused: AtomicBool,
-    now: tokio::sync::watch::Sender<Arc<Kept>>,
+    now: tokio::sync::watch::Sender<Arc<PersistentState>>,
 }
 
 impl LocalStore {
@@ -51,12 +51,12 @@ impl LocalStore {
     }
 
     /// The current state.
-    pub(crate) fn kept(&self) -> Arc<Kept> {
+    pub(crate) fn kept(&self) -> Arc<PersistentState> {
         self.now.borrow().clone()
     }
 
     /// Watches the state.
-    pub(crate) fn watch(&self) -> tokio::sync::watch::Receiver<Arc<Kept>> {
+    pub(crate) fn watch(&self) -> tokio::sync::watch::Receiver<Arc<PersistentState>> {
         self.now.subscribe()
     }
 
@@ -64,10 +64,13 @@ impl LocalStore {
     ///
     /// # Errors
     /// The write fails. Nothing has changed.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Kept)) -> Result<(), LocalStoreError> {
+    pub(crate) fn update(
+        &self,
+        change: impl FnOnce(&mut PersistentState),
+    ) -> Result<(), LocalStoreError> {
         let mut result = Ok(());
         self.now.send_if_modified(|now| {
-            let mut next = Kept::clone(now);
+            let mut next = PersistentState::clone(now);
             change(&mut next);
             if next == **now {
                 return false;
@@ -83,7 +86,7 @@ impl LocalStore {
     }
 
     /// The whole state, since it is small: a host has hundreds of endpoints.
-    fn save(&self, kept: &Kept) -> Result<(), LocalStoreError> {
+    fn save(&self, kept: &PersistentState) -> Result<(), LocalStoreError> {
         let written = write_whole(&self.path, &format::encode(kept));
         self.refused.store(written.is_err(), Ordering::Relaxed);
         Ok(written?)
@@ -100,7 +103,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::process::Command;
 
-    use desired::local::{Elsewhere, EngineEndpoint, LocalEndpoint};
+    use desired::local::{EngineEndpoint, EngineInterface, LocalEndpoint};
     use gossip::service::Protocol;
     use gossip::{EndpointId, NetworkId};
     use keeper::ports::HostPort;
@@ -170,7 +173,7 @@ mod tests {
                 assert_eq!((kept.take_uplink(9), kept.take_uplink(8)), (Some(0), Some(1)));
                 kept.held.extend(held);
                 let addresses = vec!["172.18.0.2/16".parse().expect("an address")];
-                let elsewhere = Some(Elsewhere { ifname: "eth1".into(), addresses });
+                let elsewhere = Some(EngineInterface { ifname: "eth1".into(), addresses });
                 let engine = EngineEndpoint {
                     key: "/x".into(),
                     mounted: true,
@@ -207,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_slot_that_was_given_back_is_used_again() {
-        let mut kept = Kept::default();
+        let mut kept = PersistentState::default();
         let slots = [1, 2, 1].map(|vni| kept.take_uplink(vni));
         assert_eq!(slots, [Some(0), Some(1), Some(0)]);
         kept.uplinks.remove(&1);

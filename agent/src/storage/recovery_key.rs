@@ -19,7 +19,7 @@ pub struct RecoveryKey(NodeKey);
 
 /// A saved key whose file has no final name yet; removed when dropped.
 #[derive(Debug)]
-pub struct Unnamed {
+pub struct TemporaryKeyFile {
     path: PathBuf,
     kept: bool,
 }
@@ -73,10 +73,10 @@ impl RecoveryKey {
     ///
     /// # Errors
     /// The directory cannot be written.
-    pub fn save(&self, dir: &Path) -> Result<Unnamed, RecoveryError> {
+    pub fn save(&self, dir: &Path) -> Result<TemporaryKeyFile, RecoveryError> {
         let public = encode(&self.public().0);
         let path = dir.join(format!(".overlayd-recovery-{}.key", &public[..16]));
-        let unnamed = Unnamed { path, kept: false };
+        let unnamed = TemporaryKeyFile { path, kept: false };
         let write = || {
             let mut options = std::fs::OpenOptions::new();
             let mut file = options.write(true).create_new(true).mode(0o600).open(&unnamed.path)?;
@@ -91,7 +91,7 @@ impl RecoveryKey {
     }
 }
 
-impl Unnamed {
+impl TemporaryKeyFile {
     /// Gives the file its final name, never one that exists.
     ///
     /// # Errors
@@ -114,7 +114,7 @@ impl Unnamed {
     }
 }
 
-impl Drop for Unnamed {
+impl Drop for TemporaryKeyFile {
     fn drop(&mut self) {
         if !self.kept {
             // It is of no use without a cluster; a leftover does no harm.

@@ -24,7 +24,7 @@ use super::{read_message, write_message};
 use crate::packet::{Outcome, Request, Transport};
 
 /// How to reach the container engine's DNS server.
-pub struct Way {
+pub struct EngineResolver {
     /// The server's address.
     pub address: SocketAddr,
     /// Opens an unconnected socket in the sandbox, bound to the source address that is exempt from redirection.
@@ -32,21 +32,21 @@ pub struct Way {
 }
 
 /// Opens a socket for the given transport.
-pub type SocketOpener = Box<dyn Fn(Transport) -> Opening + Send + Sync>;
+pub type SocketOpener = Box<dyn Fn(Transport) -> SocketFuture + Send + Sync>;
 /// A socket that is being opened.
-pub type Opening = Pin<Box<dyn Future<Output = io::Result<OwnedFd>> + Send>>;
+pub type SocketFuture = Pin<Box<dyn Future<Output = io::Result<OwnedFd>> + Send>>;
 
 /// A client of the engine's DNS server, with the queries in flight.
 #[derive(Debug)]
 pub(super) struct Engine {
-    way: Way,
+    way: EngineResolver,
     asked: Mutex<Vec<(u16, Query)>>,
     /// Idle sockets. They are reused, because opening one takes longer than a query.
     idle: Mutex<Vec<UdpSocket>>,
 }
 
 impl Engine {
-    pub(super) fn new(way: Way) -> Self {
+    pub(super) fn new(way: EngineResolver) -> Self {
         Self { way, asked: Mutex::default(), idle: Mutex::default() }
     }
 
@@ -122,7 +122,7 @@ impl Engine {
     }
 }
 
-impl fmt::Debug for Way {
+impl fmt::Debug for EngineResolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Way").field("address", &self.address).finish_non_exhaustive()
     }

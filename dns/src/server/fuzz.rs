@@ -17,7 +17,7 @@ use super::shared::{DomainSettings, SharedDomain};
 use crate::change::ZonesChange;
 use crate::key::{Hmac, TransferKey};
 use crate::packet::{EDNS_LIMIT, Outcome, PLAIN_LIMIT, Reaction, Transport, react};
-use crate::zone::{SandboxView, Served, ServedPorts, Target, Zone, Zones};
+use crate::zone::{SandboxView, ServiceRecords, SrvPortRange, Target, Zone, Zones};
 
 /// Queries of every kind that the servers distinguish: plain, with EDNS, and with an expired TSIG signature.
 pub fn seeds() -> Vec<Vec<Vec<u8>>> {
@@ -124,9 +124,9 @@ static ZONES: LazyLock<Zones> = LazyLock::new(|| {
     app.pointers.extend(web.map(|address| (address, "web".to_owned())));
     for service in ["web", "many"] {
         let http = Some("http".into());
-        let ports = vec![ServedPorts { protocol: "tcp".into(), first: 80, last: 81, name: http }];
+        let ports = vec![SrvPortRange { protocol: "tcp".into(), first: 80, last: 81, name: http }];
         let targets = vec![Target { name: service.into(), weight: 1 }];
-        app.services.insert(service.into(), Served { ports, targets });
+        app.services.insert(service.into(), ServiceRecords { ports, targets });
     }
     let mut other = Zone { name: "other".into(), ..Zone::default() };
     other.names.insert("db".into(), vec![OTHER_NETWORK]);

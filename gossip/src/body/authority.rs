@@ -60,7 +60,7 @@ pub struct Genesis {
 
 /// The method by which a node was admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Via {
+pub enum AdmissionMethod {
     /// By the token with this public key.
     Token(PublicKey),
     /// By a person who typed the joiner's code.
@@ -75,7 +75,7 @@ pub struct Admission {
     /// What it may write.
     pub role: Role,
     /// How it was admitted.
-    pub via: Via,
+    pub via: AdmissionMethod,
     /// Hash of the issuer's previous authority record (kinds 1 to 3, and 5).
     pub previous: Option<Hash>,
 }

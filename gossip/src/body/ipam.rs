@@ -26,7 +26,7 @@ pub enum RingId {
 
 /// A range grant: transfers a range of a ring from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeedBody {
+pub struct RangeGrantBody {
     /// The ring.
     pub ring: RingId,
     /// First index.
@@ -45,7 +45,7 @@ pub struct DeedBody {
     pub serial: u64,
 }
 
-impl DeedBody {
+impl RangeGrantBody {
     /// The id that other grants name as their parent: SHA-256 over the encoded grant.
     pub fn id(&self) -> Hash {
         Hash::of(&[&wire::encode(self)])
@@ -54,16 +54,16 @@ impl DeedBody {
 
 /// A range grant with its donor's signature. It is stored in the donor's log and copied to the recipient's. Key: its hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SignedDeed {
+pub struct SignedRangeGrant {
     /// What is moved.
-    pub deed: DeedBody,
+    pub deed: RangeGrantBody,
     /// The donor's, over the domain separator and the encoded range grant.
     pub signature: Signature,
 }
 
-impl SignedDeed {
+impl SignedRangeGrant {
     /// Signs a range grant as its donor.
-    pub fn sign(deed: DeedBody, donor: &NodeKey) -> Self {
+    pub fn sign(deed: RangeGrantBody, donor: &NodeKey) -> Self {
         let signature = donor.sign(&Self::message(&deed));
         Self { deed, signature }
     }
@@ -73,26 +73,26 @@ impl SignedDeed {
         donor.id() == self.deed.from && donor.verifies(&Self::message(&self.deed), &self.signature)
     }
 
-    /// See [`DeedBody::id`].
+    /// See [`RangeGrantBody::id`].
     pub fn id(&self) -> Hash {
         self.deed.id()
     }
 
-    fn message(deed: &DeedBody) -> Vec<u8> {
+    fn message(deed: &RangeGrantBody) -> Vec<u8> {
         [DEED_DOMAIN, &wire::encode(deed)].concat()
     }
 }
 
 /// A grant is copied between logs, and its signature covers only the core. Every build must agree on who owns a range, so
 /// all ignore its extension.
-impl Extension for SignedDeed {
+impl Extension for SignedRangeGrant {
     fn read_extension(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
         reader.skip();
         Ok(())
     }
 }
 
-impl Body for SignedDeed {
+impl Body for SignedRangeGrant {
     const KIND: Kind = Kind::RangeGrant;
 
     fn key(&self) -> Vec<u8> {
@@ -113,17 +113,17 @@ pub struct ReclaimPromise {
 /// Reassigns the ranges of removed nodes. Written by the manager that every member named in its [`ReclaimPromise`]. Key:
 /// SHA-256 of the encoded value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reclaimed {
+pub struct Reclamation {
     /// As a removed donor would have signed them.
-    pub deeds: Vec<DeedBody>,
+    pub deeds: Vec<RangeGrantBody>,
 }
 
-impl Reclaimed {
+impl Reclamation {
     /// The number of grants that fit into a record, including the [copy](Kind::Kept) that a remover makes of it.
     pub const MAX: usize = 256;
 }
 
 body!(ReclaimPromise, ReclaimPromise, |_this| Vec::new());
-body!(Reclaimed, Reclamation, |this| Hash::of(&[&wire::encode(this)]).as_bytes().to_vec());
+body!(Reclamation, Reclamation, |this| Hash::of(&[&wire::encode(this)]).as_bytes().to_vec());
 
 const DEED_DOMAIN: &[u8] = b"ovl-deed1";

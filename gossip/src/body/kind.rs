@@ -12,7 +12,7 @@ pub enum Kind {
     Admission = 2,
     /// [`Removal`](super::Removal).
     Removal = 3,
-    /// [`SignedDeed`](super::SignedDeed).
+    /// [`SignedRangeGrant`](super::SignedRangeGrant).
     RangeGrant = 4,
     /// [`Removal`](super::Removal) of a manager from among the managers alone: it stays, as a worker.
     Demotion = 5,
@@ -26,7 +26,7 @@ pub enum Kind {
     EndpointHealth = 19,
     /// [`Fork`](crate::Fork).
     Fork = 20,
-    /// [`Surroundings`](super::Surroundings).
+    /// [`HostNetworks`](super::HostNetworks).
     HostNetworks = 21,
     /// [`ReclaimPromise`](super::ReclaimPromise).
     ReclaimPromise = 22,
@@ -56,11 +56,11 @@ pub enum Kind {
     NameHolders = 41,
     /// Another record of cluster scope, whole: what a removed manager had written, as its remover keeps it. Key: its hash.
     Kept = 42,
-    /// [`Reclaimed`](super::Reclaimed).
+    /// [`Reclamation`](super::Reclamation).
     Reclamation = 43,
     /// [`PolicyBody`](super::PolicyBody).
     Policy = 44,
-    /// [`Home`](super::Home).
+    /// [`PinnedNode`](super::PinnedNode).
     PinnedNode = 45,
     /// [`ClusterLevel`](crate::ClusterLevel).
     ClusterLevel = 46,
@@ -120,13 +120,13 @@ macro_rules! with_body_type {
             Kind::Genesis => $($function)::+::<$crate::body::Genesis>($($argument),*),
             Kind::Admission => $($function)::+::<$crate::body::Admission>($($argument),*),
             Kind::Removal | Kind::Demotion => $($function)::+::<$crate::body::Removal>($($argument),*),
-            Kind::RangeGrant => $($function)::+::<$crate::body::SignedDeed>($($argument),*),
+            Kind::RangeGrant => $($function)::+::<$crate::body::SignedRangeGrant>($($argument),*),
             Kind::NodeFacts => $($function)::+::<$crate::body::NodeFacts>($($argument),*),
             Kind::Participation => $($function)::+::<$crate::body::Participation>($($argument),*),
             Kind::Endpoint => $($function)::+::<$crate::body::EndpointBody>($($argument),*),
             Kind::EndpointHealth => $($function)::+::<$crate::body::EndpointHealth>($($argument),*),
             Kind::Fork => $($function)::+::<$crate::Fork>($($argument),*),
-            Kind::HostNetworks => $($function)::+::<$crate::body::Surroundings>($($argument),*),
+            Kind::HostNetworks => $($function)::+::<$crate::body::HostNetworks>($($argument),*),
             Kind::ReclaimPromise => $($function)::+::<$crate::body::ReclaimPromise>($($argument),*),
             Kind::Lease => $($function)::+::<$crate::body::Lease>($($argument),*),
             Kind::TunnelKey => $($function)::+::<$crate::body::TunnelKey>($($argument),*),
@@ -140,9 +140,9 @@ macro_rules! with_body_type {
             Kind::Drain => $($function)::+::<$crate::body::Drain>($($argument),*),
             Kind::Settings => $($function)::+::<$crate::Settings>($($argument),*),
             Kind::NameHolders => $($function)::+::<$crate::body::NameHolders>($($argument),*),
-            Kind::Reclamation => $($function)::+::<$crate::body::Reclaimed>($($argument),*),
+            Kind::Reclamation => $($function)::+::<$crate::body::Reclamation>($($argument),*),
             Kind::Policy => $($function)::+::<$crate::body::PolicyBody>($($argument),*),
-            Kind::PinnedNode => $($function)::+::<$crate::body::Home>($($argument),*),
+            Kind::PinnedNode => $($function)::+::<$crate::body::PinnedNode>($($argument),*),
             Kind::ClusterLevel => $($function)::+::<$crate::ClusterLevel>($($argument),*),
             Kind::Kept => $kept,
         }

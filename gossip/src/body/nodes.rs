@@ -61,14 +61,14 @@ impl Lease {
 
 /// The routes and DNS resolvers of a node's host, which overlay subnets must not overlap. Key: empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Surroundings {
+pub struct HostNetworks {
     /// Destinations of its routes, without default routes.
     pub routes: Vec<IpNet>,
     /// Its name servers.
     pub resolvers: Vec<IpAddr>,
 }
 
-impl Surroundings {
+impl HostNetworks {
     /// Routes that count.
     pub const MAX_ROUTES: usize = 64;
     /// Name servers that count.
@@ -93,6 +93,6 @@ impl Body for NodeFacts {
     }
 }
 
-body!(Surroundings, HostNetworks, |_this| Vec::new());
+body!(HostNetworks, HostNetworks, |_this| Vec::new());
 body!(Lease, Lease, |_this| Vec::new());
 body!(TunnelKey, TunnelKey, |_this| Vec::new());

@@ -35,7 +35,7 @@ pub struct ServiceBody {
     /// The nodes whose endpoints serve it; all if empty.
     pub nodes: BTreeSet<NodeId>,
     /// The claims of the previous revision, so that an update keeps their dates.
-    pub since: Since,
+    pub since: PriorClaims,
 }
 
 /// A service on one network.
@@ -51,7 +51,7 @@ pub struct ServiceNetwork {
 
 /// The claims that a service carries over from its earlier revisions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Since {
+pub struct PriorClaims {
     /// Its name.
     pub name: Option<Claim>,
     /// Its name on each network.
@@ -90,7 +90,7 @@ pub struct Drain {
 /// The pinned node of a single-replica service. Key: the service's full name, so that a recreated service stays on its node.
 /// The highest (revision, node) wins; the other nodes that records of that revision name become [`others`](Self::others).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Home {
+pub struct PinnedNode {
     /// The service's full name.
     pub service: String,
     /// The revision its writer saw; plus one if it says another node.
@@ -101,7 +101,7 @@ pub struct Home {
     pub others: BTreeSet<NodeId>,
 }
 
-impl Home {
+impl PinnedNode {
     /// So many others are told.
     pub const MOST: usize = 1_000;
 }
@@ -225,7 +225,7 @@ const _: () = assert!(MAX_LEN + 16 * 1024 <= Record::MAX_VALUE);
 body!(EndpointHealth, EndpointHealth, |this| this.endpoint.as_bytes().to_vec());
 body!(ServiceRemoval, ServiceRemoval, |it| it.service.as_bytes().to_vec(), on_unsupported!(Apply););
 body!(Drain, Drain, |this| this.node.as_bytes().to_vec(), revision!(););
-body!(Home, PinnedNode, |this| this.service.clone().into_bytes(), revision!(););
+body!(PinnedNode, PinnedNode, |this| this.service.clone().into_bytes(), revision!(););
 
 #[cfg(test)]
 mod tests {

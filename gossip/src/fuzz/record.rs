@@ -23,7 +23,7 @@ use crate::hlc::Hlc;
 use crate::keys::NodeKey;
 use crate::level::{ClusterLevel, Level};
 use crate::record::{Draft, Record, Stamp, unsigned};
-use crate::settings::{Settings, WorkersMay};
+use crate::settings::{Settings, WorkerPermissions};
 use crate::wire;
 
 /// A valid value and a valid record of every kind.
@@ -125,18 +125,18 @@ pub(super) fn drafts() -> Vec<Draft> {
     let mut facts: NodeFacts = from_fields(("host", address, SealPublicKey([3; 32]), "0.1.0"));
     facts.others = vec![parse("[2001:db8::1]:7947")];
     facts.level = Some(Level::CURRENT);
-    let mut settings: Settings = from_fields((1u64, WorkersMay::default()));
+    let mut settings: Settings = from_fields((1u64, WorkerPermissions::default()));
     settings.encrypted = true;
     let lease = record_of(&draft::<Lease>(60u32));
     let mut drafts = vec![
         Genesis::decode(&genesis).expect("a genesis").draft(),
-        draft::<Admission>((public, Role::Worker, Via::Token(public), Some(hash))),
+        draft::<Admission>((public, Role::Worker, AdmissionMethod::Token(public), Some(hash))),
         removal.draft(),
         Draft { kind: Kind::Demotion as u16, ..removal.draft() },
-        draft::<SignedDeed>((grant, key.sign(b"grant"))),
+        draft::<SignedRangeGrant>((grant, key.sign(b"grant"))),
         facts.draft(),
         draft::<Fork>((&lease, record_of(&facts.draft()), vec![address.ip()])),
-        draft::<Surroundings>((vec![parse::<IpNet>("192.0.2.0/24")], vec![address.ip()])),
+        draft::<HostNetworks>((vec![parse::<IpNet>("192.0.2.0/24")], vec![address.ip()])),
         draft::<ReclaimPromise>((hash, NODE)),
         draft::<Lease>(60u32),
         draft::<TunnelKey>(SealPublicKey([4; 32])),
@@ -147,7 +147,7 @@ pub(super) fn drafts() -> Vec<Draft> {
         draft::<ClusterLevel>(Level::CURRENT),
         draft::<NameHolders>((vec![hash], vec![hash])),
         Draft { kind: Kind::Kept as u16, key: Vec::new(), value: Some(lease.bytes().to_vec()) },
-        draft::<Reclaimed>(vec![grant]),
+        draft::<Reclamation>(vec![grant]),
     ];
     drafts.extend(network_drafts());
     drafts.extend(service_drafts());
@@ -210,7 +210,7 @@ fn service_drafts() -> Vec<Draft> {
     });
     let networks = vec![(NETWORK, Some(parse::<Ipv4Addr>("10.0.0.9")), None::<()>, vec!["www"])];
     let plain: ServiceBody =
-        from_fields((SERVICE, 1u64, NODE, spec, networks, vec![NODE], Since::default()));
+        from_fields((SERVICE, 1u64, NODE, spec, networks, vec![NODE], PriorClaims::default()));
     let mut extended = plain.clone();
     extended.since.knew = Some(vec![(Hlc(7), NODE)]);
     extended.since.checked = Some((Hlc(8), NODE));
@@ -222,7 +222,7 @@ fn service_drafts() -> Vec<Draft> {
         extended.draft(),
         draft::<ServiceRemoval>(SERVICE),
         draft::<EndpointHealth>((ENDPOINT, Health::Unhealthy, true, 1u64 << 40, "refused")),
-        draft::<Home>(("web", 1u64, Some(NODE), BTreeSet::from([NODE]))),
+        draft::<PinnedNode>(("web", 1u64, Some(NODE), BTreeSet::from([NODE]))),
     ]
 }
 

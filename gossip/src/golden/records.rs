@@ -51,21 +51,21 @@ fn every_record_kind_keeps_its_bytes() {
 fn enums_inside_records_keep_their_bytes() {
     variants("family", &[Family::V4, Family::V6]);
     variants("role", &[Role::Manager, Role::Worker]);
-    variants("via", &[Via::Token(key().public()), Via::Approval]);
+    variants("via", &[AdmissionMethod::Token(key().public()), AdmissionMethod::Approval]);
     let (v4, v6) = (RingId::Addresses4(NETWORK), RingId::Addresses6(NETWORK));
     variants("ring", &[RingId::Vnis, RingId::Subnets4, RingId::Subnets6, v4, v6]);
     variants("party", &["*", "db", "tier=web"].map(|text| text.parse::<Party>().unwrap()));
 }
 
-fn deed() -> DeedBody {
+fn deed() -> RangeGrantBody {
     let (ring, from, parent) = (RingId::Addresses4(NETWORK), key().id(), Some(HASH));
-    DeedBody { ring, first: 2, last: 1 << 70, from, to: NODE, parent, epoch: 1, serial: 7 }
+    RangeGrantBody { ring, first: 2, last: 1 << 70, from, to: NODE, parent, epoch: 1, serial: 7 }
 }
 
 fn authority(samples: &mut Samples) {
     samples.body("genesis", &Genesis::decode(&genesis()).unwrap());
     let (key, previous) = (key(), Some(HASH));
-    let via = Via::Token(key.public());
+    let via = AdmissionMethod::Token(key.public());
     samples.body("admission", &Admission { key: key.public(), role: Role::Worker, via, previous });
     let removal = Removal { node: NODE, head: Some((1, 9, HASH)), previous, tips: None };
     samples.body("removal.short", &removal);
@@ -73,7 +73,7 @@ fn authority(samples: &mut Samples) {
     let removal = Removal { tips: Some(vec![HASH]), ..removal };
     samples.body("removal", &removal);
     samples.draft("demotion", &Draft { kind: Kind::Demotion as u16, ..removal.draft() });
-    samples.body("deed", &SignedDeed::sign(deed(), &key));
+    samples.body("deed", &SignedRangeGrant::sign(deed(), &key));
 }
 
 fn own(samples: &mut Samples) {
@@ -117,7 +117,7 @@ fn own(samples: &mut Samples) {
     };
     samples.body("health", &health);
     let (routes, resolvers) = (vec!["10.9.0.0/16".parse().unwrap()], vec![[10, 9, 0, 53].into()]);
-    samples.body("surroundings", &Surroundings { routes, resolvers });
+    samples.body("surroundings", &HostNetworks { routes, resolvers });
     samples.body("promise", &ReclaimPromise { removed: HASH, heir: NODE });
     samples.body("lease", &Lease { seconds: 3600 });
     samples.body("tunnel-key", &TunnelKey { key: seal });
@@ -182,7 +182,7 @@ fn services(samples: &mut Samples) {
         spec: ServiceSpec::new("web"),
         networks: [(NETWORK, ServiceNetwork::default())].into(),
         nodes: [NODE].into(),
-        since: Since::default(),
+        since: PriorClaims::default(),
     };
     samples.body("service.short", &service);
     service.since.knew = Some(vec![(Hlc(7), NODE)]);
@@ -196,7 +196,8 @@ fn services(samples: &mut Samples) {
     samples.body("service-removal", &ServiceRemoval { service: SERVICE });
     samples.body("drain", &Drain { node: NODE, revision: 3, draining: true, requested_by: NODE });
     let others = [NodeId::from_bytes([0x66; 16])].into();
-    samples.body("home", &Home { service: "db".into(), revision: 3, node: Some(NODE), others });
+    samples
+        .body("home", &PinnedNode { service: "db".into(), revision: 3, node: Some(NODE), others });
 }
 
 fn cluster(samples: &mut Samples) {
@@ -212,5 +213,5 @@ fn cluster(samples: &mut Samples) {
     let replaced = [Hash::from_bytes([9; 32])].into();
     samples.body("name-holders", &NameHolders { claims: [HASH].into(), replaced });
     samples.body("cluster-level", &ClusterLevel { level: Level::EXTENSIONS });
-    samples.body("reclaimed", &Reclaimed { deeds: vec![deed()] });
+    samples.body("reclaimed", &Reclamation { deeds: vec![deed()] });
 }

@@ -16,13 +16,14 @@ use super::frame::{self, FrameError};
 use super::join::{FromJoiner, MAX_JOIN, REMINDER, ToJoiner};
 use super::link::Purpose;
 use super::peers::Peers;
-use crate::body::{Role, Via};
+use crate::body::{AdmissionMethod, Role};
 use crate::keys::{NodeKey, PublicKey};
 use crate::members::MemberState;
 use crate::state::ClusterState;
 use crate::trust::PendingJoin as Request;
 use crate::trust::{
-    ApprovalRefusal, Commitment, JoinCode, Passport, PendingJoins, Source, TokenProof, TokenRefusal,
+    AdmissionChain, ApprovalRefusal, Commitment, JoinCode, PendingJoins, Source, TokenProof,
+    TokenRefusal,
 };
 
 /// A member's admissions. Cheap to clone.
@@ -32,7 +33,7 @@ pub(super) struct Admissions(Arc<Inner>);
 struct Inner {
     key: NodeKey,
     name: String,
-    passport: Passport,
+    passport: AdmissionChain,
     commands: mpsc::Sender<Command>,
     book: Mutex<ApprovalQueue>,
 }
@@ -60,7 +61,7 @@ impl Admissions {
         cluster: ClusterId,
         key: NodeKey,
         name: String,
-        passport: Passport,
+        passport: AdmissionChain,
         commands: mpsc::Sender<Command>,
     ) -> Self {
         let pending = PendingJoins::new(cluster);
@@ -85,7 +86,7 @@ impl Admissions {
             return Err(ApproveError::Gone);
         }
         let key = request.applicant.key;
-        let admitted = command::admit(&self.0.commands, key, role, Via::Approval).await;
+        let admitted = command::admit(&self.0.commands, key, role, AdmissionMethod::Approval).await;
         let admitted = admitted.map_err(ApproveError::Admit)?;
         let shown = visitor.shown();
         // It may have gone just now. It is a member all the same, and gets its admission chain when it asks again.
@@ -131,7 +132,8 @@ impl Admissions {
 
     /// The admission chain of a node that is already a member. Its role does not change.
     async fn readmit(&self, key: PublicKey) -> ToJoiner {
-        let admitted = command::admit(&self.0.commands, key, Role::Worker, Via::Approval).await;
+        let admitted =
+            command::admit(&self.0.commands, key, Role::Worker, AdmissionMethod::Approval).await;
         match admitted {
             Ok(admitted) => ToJoiner::Admitted(Box::new(admitted)),
             Err(AdmitError::Removed) => ToJoiner::ApprovalRefused(ApprovalRefusal::Removed),

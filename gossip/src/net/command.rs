@@ -12,12 +12,14 @@ use super::frame::FrameError;
 use super::hello::DialError;
 use super::link::MAX_CALL;
 use super::snapshot::Snapshot;
-use crate::body::{Role, Via};
+use crate::body::{AdmissionMethod, Role};
 use crate::keys::{NodeKey, PublicKey};
 use crate::record::{Draft, Record};
 use crate::replica::{EmptyLog, PrepareError, RecoverError};
 use crate::state::ClusterState;
-use crate::trust::{DecideError, ParseCodeError, Passport, TokenOffer, TokenProof, TokenRefusal};
+use crate::trust::{
+    AdmissionChain, DecideError, ParseCodeError, TokenOffer, TokenProof, TokenRefusal,
+};
 
 /// A request of another node's agent.
 #[derive(Debug)]
@@ -47,7 +49,7 @@ pub struct PendingJoin {
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct JoinBundle {
     /// Its proof of membership.
-    pub passport: Passport,
+    pub passport: AdmissionChain,
     /// Records to begin with: who the managers are, and where.
     pub records: Vec<Record>,
     /// The manager that admitted it.
@@ -168,7 +170,7 @@ pub(super) enum Command {
 /// The node to admit, and the grounds for admitting it.
 pub(super) enum Admission {
     /// A manager, or a person, wants it.
-    Direct { key: PublicKey, role: Role, via: Via },
+    Direct { key: PublicKey, role: Role, via: AdmissionMethod },
     /// Who proves to hold a token: judged when its turn has come, so that no two share its last use.
     ByToken(Box<TokenProof>),
 }
@@ -177,7 +179,7 @@ pub(super) async fn admit(
     commands: &mpsc::Sender<Command>,
     key: PublicKey,
     role: Role,
-    via: Via,
+    via: AdmissionMethod,
 ) -> Result<JoinBundle, AdmitError> {
     let admission = Admission::Direct { key, role, via };
     let asked = ask(commands, |reply| Command::Admit { admission, reply }).await;

@@ -12,7 +12,7 @@ use words::{Hash, NodeId, SealPublicKey};
 use super::hello::{Hello, HelloRefusal, HelloReply};
 use super::join::{FromJoiner, MAX_JOIN, ToJoiner};
 use super::rpc;
-use crate::body::{Body, Kind, NameHolders, RingId, Role, Surroundings, Via};
+use crate::body::{AdmissionMethod, Body, HostNetworks, Kind, NameHolders, RingId, Role};
 use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
 use crate::keys::NodeKey;
@@ -20,7 +20,7 @@ use crate::live::LiveSet;
 use crate::record::{Draft, Record, Stamp};
 use crate::replica::{Payload, Replica, ReplicaConfig};
 use crate::sync::{SyncReply, SyncRequest, decode_push, encode_push};
-use crate::trust::{ApprovalRefusal, Commitment, Passport, TokenRefusal};
+use crate::trust::{AdmissionChain, ApprovalRefusal, Commitment, TokenRefusal};
 use crate::wire;
 
 /// Single messages of every type, and the replies of a whole sync round.
@@ -103,7 +103,7 @@ fn handle(worker: &mut Option<Replica>, message: &[u8]) -> Option<()> {
             worker.handle_push(Instant::now(), UNIX_MS, manager_id(), records);
         }
         ADMISSION_CHAIN => {
-            let chain = round_trip::<Passport>(bytes)?;
+            let chain = round_trip::<AdmissionChain>(bytes)?;
             chain.verify().ok()?;
             assert!(chain.0.iter().all(|record| LOG.contains(record)));
         }
@@ -156,8 +156,8 @@ fn replica(node: u8, records: &[Record]) -> Replica {
     Replica::new(config, records.to_vec(), Instant::now(), UNIX_MS, 0).expect("a valid chain")
 }
 
-fn admission_chain() -> Passport {
-    Passport(LOG[..2].to_vec())
+fn admission_chain() -> AdmissionChain {
+    AdmissionChain(LOG[..2].to_vec())
 }
 
 fn manager_id() -> NodeId {
@@ -177,9 +177,14 @@ static LOG: LazyLock<Vec<Record>> = LazyLock::new(|| {
     let admission = Draft {
         kind: Kind::Admission as u16,
         key: worker.id().as_bytes().to_vec(),
-        value: Some(wire::encode(&(worker, Role::Worker, Via::Approval, Some(genesis.hash())))),
+        value: Some(wire::encode(&(
+            worker,
+            Role::Worker,
+            AdmissionMethod::Approval,
+            Some(genesis.hash()),
+        ))),
     };
-    let surroundings = Surroundings::default().draft();
+    let surroundings = HostNetworks::default().draft();
     let drafts = [admission, surroundings.clone(), NameHolders::default().draft(), surroundings];
     let mut live = LiveSet::default();
     live.apply(&genesis);

@@ -23,8 +23,8 @@ const NODE: NodeId = NodeId::from_bytes([0x22; 16]);
 const HASH: Hash = Hash::from_bytes([0x44; 32]);
 const CLUSTER: ClusterId = ClusterId::from_bytes([5; 32]);
 
-fn passport() -> Passport {
-    Passport(vec![genesis()])
+fn passport() -> AdmissionChain {
+    AdmissionChain(vec![genesis()])
 }
 
 fn sealer(n: u8) -> Sealer {
@@ -115,8 +115,9 @@ fn requests_keep_their_bytes() {
     let space = SpaceRequest { ring, want: Some((1, 1 << 70)), known: vec![HASH] };
     variants("request", &[Request::Space(space), Request::Command(b"{}".to_vec())]);
     let (from, to) = (key().id(), NODE);
-    let deed = DeedBody { ring, first: 1, last: 9, from, to, parent: None, epoch: 1, serial: 2 };
-    let space = Response::Space(Ok(vec![SignedDeed::sign(deed, &key())]));
+    let deed =
+        RangeGrantBody { ring, first: 1, last: 9, from, to, parent: None, epoch: 1, serial: 2 };
+    let space = Response::Space(Ok(vec![SignedRangeGrant::sign(deed, &key())]));
     variants("response", &[space, Response::Command(b"{}".to_vec()), Response::Unknown]);
     use SpaceRefusal::*;
     variants("space-refusal", &[NothingFree, UnknownRing, NotAManager, NotWritten, Fenced]);

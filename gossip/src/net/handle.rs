@@ -17,7 +17,7 @@ use super::hello::DialError;
 use super::link::MAX_CALL;
 use super::peers::{self, Peers};
 use super::snapshot::Snapshot;
-use crate::body::{Role, Via};
+use crate::body::{AdmissionMethod, Role};
 use crate::keys::{NodeKey, PublicKey};
 use crate::members::Members;
 use crate::record::Draft;
@@ -103,7 +103,7 @@ impl Handle {
         &self,
         key: PublicKey,
         role: Role,
-        via: Via,
+        via: AdmissionMethod,
     ) -> Result<JoinBundle, AdmitError> {
         admit(&self.commands, key, role, via).await
     }

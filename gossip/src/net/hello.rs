@@ -28,7 +28,7 @@ use crate::keys::{PublicKey, SealPublicKey};
 use crate::level::Level;
 use crate::record::Record;
 use crate::sealed::SealSession;
-use crate::trust::{AdmissionChainError, Passport, VerifiedPassport};
+use crate::trust::{AdmissionChain, AdmissionChainError, VerifiedChain};
 
 /// The dialling side's first message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ pub(super) enum Hello {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct MemberHello {
     /// Its admission chain, which is valid only for the key that the handshake authenticated.
-    pub(super) passport: Passport,
+    pub(super) passport: AdmissionChain,
     /// Key that SWIM datagrams to it are sealed for.
     pub(super) seal: SealPublicKey,
     /// Random, one per process: tells a restarted peer from the one that was there before.
@@ -85,8 +85,8 @@ pub enum HelloRefusal {
 /// A peer whose admission chain is valid for the key that it authenticated with.
 #[derive(Clone, Debug)]
 pub(super) struct VerifiedPeer {
-    pub(super) passport: Passport,
-    pub(super) verified: VerifiedPassport,
+    pub(super) passport: AdmissionChain,
+    pub(super) verified: VerifiedChain,
     pub(super) seal: SealPublicKey,
     pub(super) session: SealSession,
 }

@@ -42,7 +42,7 @@ use crate::trust::{
 
 /// The method by which to join.
 #[derive(Clone, Debug)]
-pub enum JoinHow {
+pub enum JoinMethod {
     /// By a token.
     Token(JoinToken),
     /// By a person, who types the code that [`JoinStep::Waiting`] shows.
@@ -245,7 +245,7 @@ pub(super) enum ToJoiner {
 pub async fn join(
     socket: &Socket,
     peer: SocketAddr,
-    how: JoinHow,
+    how: JoinMethod,
     hello: JoinHello,
     progress: mpsc::Sender<JoinStep>,
 ) -> Result<JoinBundle, JoinError> {
@@ -270,8 +270,8 @@ pub async fn join(
     let joined = async {
         let streams = link::open(&connection, Purpose::Join).await.map_err(JoinError::Lost)?;
         match how {
-            JoinHow::Token(token) => joiner.by_token(streams, &token).await,
-            JoinHow::Approval => joiner.by_approval(streams, &progress).await,
+            JoinMethod::Token(token) => joiner.by_token(streams, &token).await,
+            JoinMethod::Approval => joiner.by_approval(streams, &progress).await,
         }
     };
     let joined = joined.await;

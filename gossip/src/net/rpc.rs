@@ -8,7 +8,7 @@ use words::{Hash, NodeId};
 
 use super::command::CallError;
 use super::handle::Handle;
-use crate::body::{RingId, SignedDeed};
+use crate::body::{RingId, SignedRangeGrant};
 use crate::wire::{self, DecodeError};
 
 /// A request from one agent to another.
@@ -24,7 +24,7 @@ pub enum Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
     /// To [`Request::Space`]: range grants to the asker, with their ancestors.
-    Space(Result<Vec<SignedDeed>, SpaceRefusal>),
+    Space(Result<Vec<SignedRangeGrant>, SpaceRefusal>),
     /// To [`Request::Command`]: its result, in JSON.
     Command(Vec<u8>),
     /// The request was not understood: the asker is of another version.

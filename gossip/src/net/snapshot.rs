@@ -9,7 +9,7 @@ use crate::body::Kind;
 use crate::genesis;
 use crate::record::Record;
 use crate::store::{Store, has_log_of};
-use crate::trust::Passport;
+use crate::trust::AdmissionChain;
 
 /// The content of a node's database at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,9 +36,9 @@ impl Snapshot {
     }
 
     /// Rebuilds the admission chain of `node` in `cluster` from the records.
-    pub fn passport_of(&self, cluster: ClusterId, node: NodeId) -> Option<Passport> {
+    pub fn admission_chain_of(&self, cluster: ClusterId, node: NodeId) -> Option<AdmissionChain> {
         let mut geneses = self.records.iter().filter(|it| it.kind == Kind::Genesis as u16);
         let genesis = geneses.find(|record| genesis::cluster_of(record) == cluster)?;
-        Store::load(genesis.clone(), self.records.clone()).ok()?.passport_of(node)
+        Store::load(genesis.clone(), self.records.clone()).ok()?.admission_chain_of(node)
     }
 }

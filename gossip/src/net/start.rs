@@ -31,7 +31,7 @@ use crate::level::Level;
 use crate::record::Record;
 use crate::replica::{OwnLog, Replica, ReplicaConfig, ReplicaError};
 use crate::sealed::Sealer;
-use crate::trust::{AdmissionChainError, Passport};
+use crate::trust::{AdmissionChain, AdmissionChainError};
 
 /// The configuration that [`start`] takes.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub struct Config {
     /// Its keys.
     pub identity: Identity,
     /// Its proof of membership.
-    pub passport: Passport,
+    pub passport: AdmissionChain,
     /// Records to begin with, from `init` or a join; after a restart, none.
     pub records: Vec<Record>,
     /// The file that its records are kept in.

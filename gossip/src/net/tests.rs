@@ -16,17 +16,17 @@ use super::hello::{self, DialOutcome, Hello, HelloRefusal, HelloReply, MemberHel
 use super::link::{self, Purpose};
 use super::tls::TlsConfig;
 use super::{Config, DialError, Handle, Identity, Socket, start};
-use crate::body::{Body, Removal, Role, Via};
+use crate::body::{AdmissionMethod, Body, Removal, Role};
 use crate::genesis::{self, GenesisParams};
 use crate::hlc::Hlc;
 use crate::keys::{NodeKey, SealKey};
 use crate::record::Draft;
 use crate::sync::{Summary, SyncReply, SyncRequest, encode_push};
-use crate::trust::{JoinToken, Passport};
+use crate::trust::{AdmissionChain, JoinToken};
 
 struct Member {
     handle: Handle,
-    passport: Passport,
+    passport: AdmissionChain,
     identity: Identity,
     at: SocketAddr,
     _dir: TempDir,
@@ -47,7 +47,7 @@ async fn member() -> Member {
     let params = GenesisParams::new("test", identity.key.public(), rand::random());
     let (record, _) =
         genesis::create(params, &identity.key, Hlc::from_unix_ms(1)).expect("a short name");
-    let passport = Passport(vec![record]);
+    let passport = AdmissionChain(vec![record]);
     let socket = bind(&identity);
     let (dir, at) = (tempfile::tempdir().expect("a temporary directory"), socket.local_addr());
     let cancel = CancellationToken::new();
@@ -87,7 +87,7 @@ async fn still_lets_in(member: &Member) {
     let body = token.body(Role::Worker, u64::MAX, None);
     member.handle.write(vec![body.draft()]).await.expect("a good disk");
     let socket = bind(&identity());
-    let (how, hello) = (super::JoinHow::Token(token), super::JoinHello { name: "good".into() });
+    let (how, hello) = (super::JoinMethod::Token(token), super::JoinHello { name: "good".into() });
     let joined = super::join(&socket, member.at, how, hello, mpsc::channel(8).0).await;
     joined.expect("a good token");
 }
@@ -119,7 +119,8 @@ async fn an_invalid_hello_closes_only_its_connection() {
 #[tokio::test]
 async fn an_earlier_version_is_asked_for_one_log_at_a_time() {
     let (a, old, other) = (member().await, identity(), identity());
-    let admit = |it: &Identity| a.handle.admit(it.key.public(), Role::Worker, Via::Approval);
+    let admit =
+        |it: &Identity| a.handle.admit(it.key.public(), Role::Worker, AdmissionMethod::Approval);
     admit(&other).await.expect("a manager");
     let passport = admit(&old).await.expect("a manager").passport;
     let hello = Hello::Member(MemberHello { passport, seal: old.seal.public(), session: [0; 8] });
@@ -281,7 +282,8 @@ async fn a_removed_key_gets_the_proof_of_its_removal_and_nothing_more() {
     let dialled = hello::dial(&socket, a.at, &hello).await.expect("an answer");
     let DialOutcome::Removed(_, records) = dialled else { panic!("it was removed") };
     let removal = records.last().expect("a proof");
-    let passport = Passport(records[..records.len() - 1].to_vec()).verify().expect("a manager's");
+    let passport =
+        AdmissionChain(records[..records.len() - 1].to_vec()).verify().expect("a manager's");
     assert!(removal.verify(&passport.key) && passport.role == Role::Manager);
     assert_eq!(Removal::decode(removal).expect("a removal").node, node);
 }
@@ -321,8 +323,11 @@ struct Puppet {
 
 async fn admitted(a: &Member) -> Puppet {
     let own = identity();
-    let admitted =
-        a.handle.admit(own.key.public(), Role::Worker, Via::Approval).await.expect("a manager");
+    let admitted = a
+        .handle
+        .admit(own.key.public(), Role::Worker, AdmissionMethod::Approval)
+        .await
+        .expect("a manager");
     let socket = bind(&own);
     let hello = Hello::Member(MemberHello {
         passport: admitted.passport,

@@ -7,7 +7,7 @@ use words::{NodeId, Size};
 
 use super::own::DiskState;
 use super::{OwnLog, Replica};
-use crate::body::{Admission, Body, Kind, Removal, Role, Via};
+use crate::body::{Admission, AdmissionMethod, Body, Kind, Removal, Role};
 use crate::chain;
 use crate::keys::{NodeKey, PublicKey};
 use crate::log::Log;
@@ -15,7 +15,7 @@ use crate::record::{Draft, Record, RecordError, Stamp};
 use crate::size::tolerated;
 use crate::state::{ClusterState, LevelError};
 use crate::store::admission_in;
-use crate::trust::Passport;
+use crate::trust::AdmissionChain;
 use crate::view::{self, KnownHead};
 
 /// Why a batch of drafts cannot be written. None of them was.
@@ -92,11 +92,15 @@ impl Replica {
         let last = log.head().into_iter().chain(log.strays()).map(|record| record.version).max();
         let hlc = self.hlc.tick(unix_ms);
         let (epoch, version) = (log.epoch().max(FIRST_EPOCH), last.unwrap_or_default() + 1);
-        let admission =
-            Admission { key: member.key, role: Role::Manager, via: Via::Approval, previous };
+        let admission = Admission {
+            key: member.key,
+            role: Role::Manager,
+            via: AdmissionMethod::Approval,
+            previous,
+        };
         let stamp = Stamp { epoch, version, hlc };
         let record = log.whole_live_set().sign(recovery, stamp, &admission.draft());
-        self.learn(now, unix_ms, Passport(vec![record.map_err(RecoverError::Record)?]));
+        self.learn(now, unix_ms, AdmissionChain(vec![record.map_err(RecoverError::Record)?]));
         Ok(())
     }
 
@@ -232,7 +236,7 @@ impl Replica {
     }
 
     /// The draft that lets a node in.
-    pub fn admission(&self, key: PublicKey, role: Role, via: Via) -> Draft {
+    pub fn admission(&self, key: PublicKey, role: Role, via: AdmissionMethod) -> Draft {
         let previous = self.store.authority_tip(self.node);
         Admission { key, role, via, previous }.draft()
     }

@@ -18,12 +18,12 @@ pub struct Backend<'a> {
     /// Its share of the flows, relative to the others'.
     pub weight: u16,
     /// Why no new flows go to it.
-    pub ineligible: Option<Ineligible<'a>>,
+    pub ineligible: Option<Ineligibility<'a>>,
 }
 
 /// Why a backend gets no new flows, according to the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ineligible<'a> {
+pub enum Ineligibility<'a> {
     /// The service does not allow its node.
     NodeNotAllowed,
     /// Its node is drained.
@@ -66,7 +66,7 @@ impl ClusterState {
         let backend = |endpoint: &'a Endpoint| {
             let weight = weight(spec, endpoint);
             let ineligible = self.ineligible(service, endpoint);
-            let ineligible = ineligible.or((weight == 0).then_some(Ineligible::NoWeight));
+            let ineligible = ineligible.or((weight == 0).then_some(Ineligibility::NoWeight));
             Backend { endpoint, weight, ineligible }
         };
         let mut backends: Vec<_> = found.into_iter().map(backend).collect();
@@ -80,7 +80,7 @@ impl ClusterState {
     fn keep_one<'a>(&'a self, service: &Service, backends: &mut [Backend<'a>]) {
         if service.external().next().is_some() {
             for backend in backends {
-                backend.ineligible.get_or_insert(Ineligible::Outside);
+                backend.ineligible.get_or_insert(Ineligibility::Outside);
             }
             return;
         }
@@ -95,7 +95,7 @@ impl ClusterState {
         for backend in backends {
             let first = first.get(&backend.endpoint.body.network).copied();
             if first.is_none_or(|first| first.body.id != backend.endpoint.body.id) {
-                backend.ineligible.get_or_insert(Ineligible::Second { home, first });
+                backend.ineligible.get_or_insert(Ineligibility::Second { home, first });
             }
         }
     }
@@ -139,31 +139,31 @@ impl ClusterState {
         &'a self,
         service: &Service,
         endpoint: &'a Endpoint,
-    ) -> Option<Ineligible<'a>> {
+    ) -> Option<Ineligibility<'a>> {
         if !self.is_allowed(service, endpoint.node) {
-            return Some(Ineligible::NodeNotAllowed);
+            return Some(Ineligibility::NodeNotAllowed);
         }
         if self.drained.contains(&endpoint.node) {
-            return Some(Ineligible::NodeDraining);
+            return Some(Ineligibility::NodeDraining);
         }
         let known = self.health.get(&endpoint.body.id);
         if known.is_some_and(|known| known.draining) {
-            return Some(Ineligible::Draining);
+            return Some(Ineligibility::Draining);
         }
         let gate = &service.body.spec.health;
         if matches!(gate, HealthGate::Check(_)) && !service.may_check(endpoint.node) {
-            return Some(Ineligible::NotChecked);
+            return Some(Ineligibility::NotChecked);
         }
         match (gate, known.map(|known| known.health)) {
             (HealthGate::Disabled, _) | (_, Some(Health::Healthy)) => None,
             (_, Some(Health::Unhealthy)) => {
                 let output = known.map_or("", |known| &known.output);
-                Some(Ineligible::Unhealthy { output })
+                Some(Ineligibility::Unhealthy { output })
             }
             (HealthGate::Engine, None) => None,
             (HealthGate::Check(_), None) if service.served_unchecked(endpoint) => None,
             (_, Some(Health::Starting)) | (HealthGate::Check(_), None) => {
-                Some(Ineligible::Starting)
+                Some(Ineligibility::Starting)
             }
         }
     }
@@ -176,13 +176,15 @@ impl Backend<'_> {
             None => true,
             Some(why) => matches!(
                 why,
-                Ineligible::Starting | Ineligible::Unhealthy { .. } | Ineligible::Second { .. }
+                Ineligibility::Starting
+                    | Ineligibility::Unhealthy { .. }
+                    | Ineligibility::Second { .. }
             ),
         }
     }
 }
 
-impl fmt::Display for Ineligible<'_> {
+impl fmt::Display for Ineligibility<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NodeNotAllowed => f.write_str("its node is not among the service's allowed nodes"),

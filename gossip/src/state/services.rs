@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use words::spec::{External, HealthGate, PublishMode, PublishedPort, ServiceSpec};
 use words::{EndpointId, NetworkId, NodeId, ServiceId};
 
-use crate::body::{Claim, Home, ServiceBody, ServiceNetwork, Since};
+use crate::body::{Claim, PinnedNode, PriorClaims, ServiceBody, ServiceNetwork};
 
 use super::{ClusterState, Endpoint};
 
@@ -22,7 +22,7 @@ pub struct Service {
     /// Whether a manager asked for it, be it one that was removed since.
     pub by_manager: bool,
     /// Where it is if it has one replica, as a manager said last.
-    pub home: Option<Home>,
+    pub home: Option<PinnedNode>,
     /// When its full name was claimed.
     pub claimed: Claim,
     /// Since when it has a health check, if it has one.
@@ -30,9 +30,9 @@ pub struct Service {
     /// The service that holds its full name, if it is not this one: it works, by id.
     pub conflict: Option<ServiceId>,
     /// Its name on each of its networks.
-    pub names: BTreeMap<NetworkId, Claimed>,
+    pub names: BTreeMap<NetworkId, ClaimStatus>,
     /// Each port of its specification, in that order.
-    pub ports: Vec<Claimed>,
+    pub ports: Vec<ClaimStatus>,
     /// Who states its virtual addresses in a record that counts. Only an address whose owner does so is held.
     pub vips: Vec<VipClaim>,
     /// Managers that asked for something else which the writer of the record that prevails did not know.
@@ -43,7 +43,7 @@ pub struct Service {
 
 /// A claim, and the holder that it conflicts with, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Claimed {
+pub struct ClaimStatus {
     /// Since when it is claimed, and by whom.
     pub at: Claim,
     /// The service that holds it, if it is not this one.
@@ -126,7 +126,7 @@ impl Service {
             let mut before = self.body.spec.ports.iter().zip(&self.ports);
             before.find(|(old, _)| old.is_at(port)).map(|(_, claimed)| claimed.at)
         };
-        let since = Since {
+        let since = PriorClaims {
             name: (spec.full_name() == self.body.spec.full_name()).then_some(self.claimed),
             networks: self
                 .names
@@ -207,7 +207,7 @@ impl ClusterState {
                         && self.backends_of(service).iter().any(|b| b.endpoint.node == node)
                 }),
             };
-            let on_node = |(port, claimed): (&'a PublishedPort, &Claimed)| {
+            let on_node = |(port, claimed): (&'a PublishedPort, &ClaimStatus)| {
                 (claimed.at, PortOnNode { service, port, conflict: claimed.conflict })
             };
             wanted.extend(

@@ -14,13 +14,13 @@ use crate::state::ClusterState;
 use crate::store::{Store, admission_in};
 
 /// An admission chain: the genesis, then admissions, each signed by the node that the previous record admits. It can be
-/// verified without other state. [`VerifiedPassport::bearer`] checks whether one of its nodes was removed since.
+/// verified without other state. [`VerifiedChain::bearer`] checks whether one of its nodes was removed since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Passport(pub Vec<Record>);
+pub struct AdmissionChain(pub Vec<Record>);
 
 /// What an admission chain proves about the node at its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VerifiedPassport {
+pub struct VerifiedChain {
     /// The cluster.
     pub cluster: ClusterId,
     /// The cluster's first record.
@@ -56,7 +56,7 @@ pub enum AdmissionChainError {
     #[error("the admission chain is empty")]
     Empty,
     /// More admissions than a chain may have.
-    #[error("the admission chain has {len} records; the limit is {}", Passport::MAX_RECORDS)]
+    #[error("the admission chain has {len} records; the limit is {}", AdmissionChain::MAX_RECORDS)]
     TooLong {
         /// Records found.
         len: usize,
@@ -86,7 +86,7 @@ pub enum AdmissionChainError {
     },
 }
 
-impl Passport {
+impl AdmissionChain {
     /// Most records of an admission chain, the genesis included.
     pub const MAX_RECORDS: usize = 64;
 
@@ -94,7 +94,7 @@ impl Passport {
     ///
     /// # Errors
     /// Any link does not hold.
-    pub fn verify(&self) -> Result<VerifiedPassport, AdmissionChainError> {
+    pub fn verify(&self) -> Result<VerifiedChain, AdmissionChainError> {
         let (first, admissions) = self.0.split_first().ok_or(AdmissionChainError::Empty)?;
         if self.0.len() > Self::MAX_RECORDS {
             return Err(AdmissionChainError::TooLong { len: self.0.len() });
@@ -115,7 +115,7 @@ impl Passport {
             issuers.push(key.id());
             (key, role) = (admission.key, admission.role);
         }
-        Ok(VerifiedPassport { cluster, genesis, key, role, issuers })
+        Ok(VerifiedChain { cluster, genesis, key, role, issuers })
     }
 
     /// The genesis record, if there is any record.
@@ -124,7 +124,7 @@ impl Passport {
     }
 }
 
-impl VerifiedPassport {
+impl VerifiedChain {
     /// The node.
     pub fn node(&self) -> NodeId {
         self.key.id()
@@ -156,11 +156,11 @@ impl VerifiedPassport {
 
 impl Store {
     /// The shortest stored admission chain of a node; its chain as a manager, if it ever became one.
-    pub fn passport_of(&self, node: NodeId) -> Option<Passport> {
+    pub fn admission_chain_of(&self, node: NodeId) -> Option<AdmissionChain> {
         self.chain_to(node, Role::Manager).or_else(|| self.chain_to(node, Role::Worker))
     }
 
-    fn chain_to(&self, node: NodeId, role: Role) -> Option<Passport> {
+    fn chain_to(&self, node: NodeId, role: Role) -> Option<AdmissionChain> {
         let (first, recovery) = (self.genesis().manager.id(), self.genesis().recovery.id());
         let mut geneses = self.log(first)?.of_kind(Kind::Genesis);
         let genesis = geneses.find(|record| genesis::cluster_of(record) == self.cluster())?;
@@ -187,6 +187,6 @@ impl Store {
             }
             layer = next;
         }
-        chains.remove(&node).filter(|_| node == first || node != recovery).map(Passport)
+        chains.remove(&node).filter(|_| node == first || node != recovery).map(AdmissionChain)
     }
 }

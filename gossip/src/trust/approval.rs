@@ -24,7 +24,7 @@ use words::{ClusterId, Hash};
 
 use crate::body::Role;
 use crate::keys::{PublicKey, Signature};
-use crate::trust::admission_chain::Passport;
+use crate::trust::admission_chain::AdmissionChain;
 use crate::trust::applicant::Applicant;
 use crate::wire;
 
@@ -36,7 +36,7 @@ pub struct Commitment(pub Hash);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Challenge {
     /// M's admission chain.
-    pub passport: Passport,
+    pub passport: AdmissionChain,
     /// M's nonce.
     pub nonce: [u8; 32],
     /// M's signature over the commitment, its nonce and the cluster id.

@@ -4,7 +4,7 @@ use words::ClusterId;
 
 use crate::body::Role;
 use crate::keys::{NodeKey, PublicKey, Signature};
-use crate::trust::admission_chain::{AdmissionChainError, Passport, VerifiedPassport};
+use crate::trust::admission_chain::{AdmissionChain, AdmissionChainError, VerifiedChain};
 use crate::trust::applicant::Applicant;
 use crate::trust::approval::{Challenge, Commitment, JoinCode, Reveal, RevealAccepted, Transcript};
 
@@ -113,7 +113,7 @@ impl RevealedJoiner {
     ///
     /// # Errors
     /// It is not.
-    pub fn admitted(&self, passport: &Passport) -> Result<VerifiedPassport, ExchangeError> {
+    pub fn admitted(&self, passport: &AdmissionChain) -> Result<VerifiedChain, ExchangeError> {
         let verified = passport.verify().map_err(ExchangeError::Passport)?;
         let ours = verified.cluster == self.transcript.cluster
             && verified.key == self.transcript.applicant.key;

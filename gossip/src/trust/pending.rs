@@ -13,7 +13,7 @@ use words::{ClusterId, NodeId};
 
 use crate::body::Role;
 use crate::keys::NodeKey;
-use crate::trust::admission_chain::Passport;
+use crate::trust::admission_chain::AdmissionChain;
 use crate::trust::applicant::Applicant;
 use crate::trust::approval::{
     ApprovalRefusal, Challenge, Commitment, JoinCode, Reveal, RevealAccepted, Transcript,
@@ -150,7 +150,7 @@ impl PendingJoins {
         now: Instant,
         from: Source,
         manager: &NodeKey,
-        passport: Passport,
+        passport: AdmissionChain,
         commitment: Commitment,
         nonce: [u8; 32],
     ) -> Result<Challenge, ApprovalRefusal> {
@@ -302,7 +302,7 @@ mod tests {
 
     struct Manager {
         key: NodeKey,
-        passport: Passport,
+        passport: AdmissionChain,
         pending: PendingJoins,
         nonces: u8,
     }
@@ -318,7 +318,7 @@ mod tests {
             let params = GenesisParams::new("lab", recovery, [0; 32]);
             let (genesis, cluster) = genesis::create(params, &key, Hlc(1)).expect("a short name");
             let pending = PendingJoins::new(cluster);
-            Self { key, passport: Passport(vec![genesis]), pending, nonces: 0 }
+            Self { key, passport: AdmissionChain(vec![genesis]), pending, nonces: 0 }
         }
 
         fn commit(
@@ -336,7 +336,7 @@ mod tests {
             &mut self,
             now: Instant,
             from: Source,
-            passport: Passport,
+            passport: AdmissionChain,
             commitment: Commitment,
         ) -> Result<Challenge, ApprovalRefusal> {
             let nonce = [self.nonces; 32];

@@ -19,11 +19,11 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use words::ClusterId;
 
-use crate::body::{Body, Kind, Role, TokenBody, Via};
+use crate::body::{AdmissionMethod, Body, Kind, Role, TokenBody};
 use crate::keys::{NodeKey, PublicKey, Signature};
 use crate::record::Record;
 use crate::state::ClusterState;
-use crate::trust::admission_chain::{AdmissionChainError, Passport};
+use crate::trust::admission_chain::{AdmissionChain, AdmissionChainError};
 use crate::trust::applicant::Applicant;
 use crate::wire;
 
@@ -119,9 +119,9 @@ impl FromStr for JoinToken {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenOffer {
     /// The member's own admission chain.
-    pub passport: Passport,
+    pub passport: AdmissionChain,
     /// Admission chain of the manager that minted the token.
-    pub minter: Passport,
+    pub minter: AdmissionChain,
     /// The token's record.
     pub record: Record,
 }
@@ -225,7 +225,7 @@ pub struct Grant {
     /// What it may write.
     pub role: Role,
     /// The method of admission.
-    pub via: Via,
+    pub via: AdmissionMethod,
 }
 
 /// Why a manager refuses a token. Sent to the joining node.
@@ -300,7 +300,7 @@ impl TokenProof {
         let grant = Grant {
             applicant: applicant.clone(),
             role: token.body.role,
-            via: Via::Token(self.token),
+            via: AdmissionMethod::Token(self.token),
         };
         if state.nodes.contains_key(&applicant.node()) {
             return Ok(grant);

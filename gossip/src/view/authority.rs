@@ -23,14 +23,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use words::{Hash, NodeId};
 
-use crate::body::{Admission, Body, Kind, Removal, Role, Via};
+use crate::body::{Admission, AdmissionMethod, Body, Kind, Removal, Role};
 use crate::chain::{Chain, MAX_TIPS};
 use crate::genesis;
 use crate::hlc::Hlc;
 use crate::keys::PublicKey;
 use crate::log::{Log, LogPosition};
 use crate::record::Record;
-use crate::state::Refused;
+use crate::state::RejectedRecord;
 use crate::store::{Store, admission_in};
 
 /// Members, the removed and the demoted, and the authority records that do not count.
@@ -42,7 +42,7 @@ pub(super) struct Authority {
     /// Members that were managers.
     demoted: BTreeMap<NodeId, Removals>,
     /// Authority records that do not count.
-    pub(super) refused: BTreeSet<Refused>,
+    pub(super) refused: BTreeSet<RejectedRecord>,
     /// Admitted by what counts, removed or not; and the recovery key.
     admitted: BTreeMap<NodeId, Membership>,
     /// What still counts of each removed or demoted node.
@@ -54,7 +54,7 @@ pub(super) struct Authority {
 pub(super) struct Membership {
     pub(super) key: PublicKey,
     pub(super) role: Role,
-    pub(super) admitted_by: Option<(NodeId, Via)>,
+    pub(super) admitted_by: Option<(NodeId, AdmissionMethod)>,
     pub(super) admitted: Hlc,
 }
 
@@ -197,7 +197,7 @@ impl Authority {
     }
 
     /// How each node was admitted, including removed ones.
-    pub(super) fn admitted_via(&self) -> impl Iterator<Item = Via> {
+    pub(super) fn admitted_via(&self) -> impl Iterator<Item = AdmissionMethod> {
         self.admitted.values().filter_map(|member| member.admitted_by).map(|(_, via)| via)
     }
 
@@ -217,13 +217,13 @@ impl Authority {
     }
 
     /// The authority records that do not count, with the reason.
-    fn refuse(&self, store: &Store) -> BTreeSet<Refused> {
+    fn refuse(&self, store: &Store) -> BTreeSet<RejectedRecord> {
         let mut refused = BTreeSet::new();
         for (origin, log) in store.logs() {
             let word = self.words.get(&origin);
             for record in log.of_kind(Kind::Genesis) {
                 if genesis::cluster_of(record) != store.cluster() {
-                    refused.insert(Refused::new(
+                    refused.insert(RejectedRecord::new(
                         record,
                         "not the genesis record of this cluster".to_owned(),
                     ));
@@ -237,7 +237,7 @@ impl Authority {
                     }
                     Some(_) => self.check_manager(origin),
                 };
-                refused.extend(reason.err().map(|r| Refused::new(record, r.to_owned())));
+                refused.extend(reason.err().map(|r| RejectedRecord::new(record, r.to_owned())));
             }
             for record in log.of_kind(Kind::Removal).chain(log.of_kind(Kind::Demotion)) {
                 let reason = match removal_in(record) {
@@ -260,7 +260,7 @@ impl Authority {
                         _ => OUTRANKED,
                     })),
                 };
-                refused.extend(reason.err().map(|r| Refused::new(record, r.to_owned())));
+                refused.extend(reason.err().map(|r| RejectedRecord::new(record, r.to_owned())));
             }
         }
         refused

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use words::NodeId;
 
 use crate::fork::Fork;
-use crate::state::Forked;
+use crate::state::ForkPoint;
 
 use super::{SignatureCache, View};
 
@@ -14,8 +14,8 @@ pub(super) fn derive(
     view: &mut View<'_>,
     before: &SignatureCache,
     checked: &mut SignatureCache,
-) -> BTreeMap<NodeId, Forked> {
-    let mut forked: BTreeMap<NodeId, Forked> = BTreeMap::new();
+) -> BTreeMap<NodeId, ForkPoint> {
+    let mut forked: BTreeMap<NodeId, ForkPoint> = BTreeMap::new();
     for (record, fork) in view.own::<Fork>() {
         let node = fork.node();
         let Some(key) = view.store.key_of(node) else { continue };

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use words::spec::{Protocol, PublishedPort, is_bounded};
 use words::{EndpointId, NetworkId, NodeId, ServiceId};
 
-use crate::body::{Claim, Drain, EndpointHealth, Home, ServiceBody, ServiceRemoval};
-use crate::state::{Claimed, Endpoints, Network, Service, VipClaim};
+use crate::body::{Claim, Drain, EndpointHealth, PinnedNode, ServiceBody, ServiceRemoval};
+use crate::state::{ClaimStatus, Endpoints, Network, Service, VipClaim};
 
 use super::View;
 use super::claims::Claims;
@@ -41,8 +41,8 @@ pub(super) fn derive(
     for service in services.values_mut() {
         service.by_manager = view.authority.has_been_manager(service.body.requested_by);
     }
-    let mut homes: BTreeMap<String, Home> = BTreeMap::new();
-    for (_, home) in view.cluster_scope::<Home>() {
+    let mut homes: BTreeMap<String, PinnedNode> = BTreeMap::new();
+    for (_, home) in view.cluster_scope::<PinnedNode>() {
         match homes.get_mut(&home.service) {
             Some(known) if known.revision > home.revision => {}
             Some(known) if known.revision == home.revision => {
@@ -143,7 +143,7 @@ fn prevailing(
             .iter()
             .filter(|s| s.body.spec.name == spec.name && s.body.networks.contains_key(network));
         let at = named.map(|s| s.since(s.body.since.networks.get(network))).min()?;
-        Some((*network, Claimed { at, conflict: None }))
+        Some((*network, ClaimStatus { at, conflict: None }))
     };
     let known = body.networks.keys().filter(|network| networks.contains_key(network));
     let names = known.filter_map(on_network).collect();
@@ -153,7 +153,7 @@ fn prevailing(
             let same = ports.filter(|(_, other)| other.is_at(port));
             same.map(|(index, _)| s.since(s.body.since.ports.get(index).and_then(Option::as_ref)))
         });
-        Claimed { at: claims.min().unwrap_or(chosen.at), conflict: None }
+        ClaimStatus { at: claims.min().unwrap_or(chosen.at), conflict: None }
     };
     let ports = spec.ports.iter().map(of_port).collect();
     let checked = chosen.since(body.since.checked.as_ref());

@@ -1,8 +1,8 @@
 //! Joining by token and by approval.
 
-use gossip::net::{ApproveError, DialError, JoinError, JoinHow, WriteError, unix_ms};
+use gossip::net::{ApproveError, DialError, JoinError, JoinMethod, WriteError, unix_ms};
 use gossip::trust::{ApprovalRefusal, TokenRefusal};
-use gossip::{Body, ClusterId, JoinToken, OwnLog, Role, TokenRevocation, Via};
+use gossip::{AdmissionMethod, Body, ClusterId, JoinToken, OwnLog, Role, TokenRevocation};
 
 use crate::node::{Host, until};
 
@@ -32,7 +32,10 @@ async fn a_token_admits_a_node_and_records_flow_both_ways() {
         })
         .await;
     }
-    assert_eq!(a.state().nodes[&b.id()].admitted_by, Some((a.id(), Via::Token(token.public()))));
+    assert_eq!(
+        a.state().nodes[&b.id()].admitted_by,
+        Some((a.id(), AdmissionMethod::Token(token.public())))
+    );
     let by_a = a.mint(Role::Worker, None).await.public();
     b.sees("a's record", |state| state.tokens.contains_key(&by_a)).await;
     let by_b = b.mint(Role::Worker, None).await.public();
@@ -65,7 +68,7 @@ async fn without_a_manager_in_reach_a_worker_says_so() {
     b.sees("the token", |state| state.tokens.contains_key(&token.public())).await;
     a.stop().await;
     let c = Host::new("c", 8);
-    for how in [JoinHow::Token(token), JoinHow::Approval] {
+    for how in [JoinMethod::Token(token), JoinMethod::Approval] {
         let refused = c.try_join(&c.bind(), b.advertise, how).await;
         assert!(matches!(refused, Err(JoinError::NoManager)), "{refused:?}");
     }
@@ -93,7 +96,7 @@ async fn an_operator_admits_a_node_by_its_code() {
 
     // The answer to b was lost, say: it may ask again, and no person is needed.
     let (b, passport) = b.stop().await;
-    let again = b.try_join(&b.bind(), a.advertise, JoinHow::Approval).await;
+    let again = b.try_join(&b.bind(), a.advertise, JoinMethod::Approval).await;
     assert_eq!(again.expect("a member").passport, passport);
 }
 
@@ -115,7 +118,7 @@ async fn an_approval_is_passed_on_by_a_worker_and_may_be_denied() {
     let (code, _, joining) = Host::new("c", 13).ask(b.advertise).await;
     a.handle.approve(&code, Role::Worker).await.expect("the code shown");
     let c = joining.await.expect("no panic").expect("approved");
-    assert_eq!(c.state().nodes[&c.id()].admitted_by, Some((a.id(), Via::Approval)));
+    assert_eq!(c.state().nodes[&c.id()].admitted_by, Some((a.id(), AdmissionMethod::Approval)));
 }
 
 #[tokio::test]
@@ -139,7 +142,7 @@ async fn refused_tokens_report_the_reason() {
     let a = Host::new("a", 16).init().await;
     let b = Host::new("b", 17);
     let refusal = async |token: JoinToken| {
-        let refused = b.try_join(&b.bind(), a.advertise, JoinHow::Token(token)).await;
+        let refused = b.try_join(&b.bind(), a.advertise, JoinMethod::Token(token)).await;
         refused.expect_err("no good token")
     };
     let cluster = a.handle.cluster();
@@ -173,7 +176,7 @@ async fn refused_tokens_report_the_reason() {
 
     // The answer to c was lost, say: it may ask again, though the token is used up.
     let (c, passport) = c.stop().await;
-    let again = c.try_join(&c.bind(), a.advertise, JoinHow::Token(once)).await;
+    let again = c.try_join(&c.bind(), a.advertise, JoinMethod::Token(once)).await;
     assert_eq!(again.expect("a member").passport, passport);
 }
 
@@ -182,12 +185,14 @@ async fn peers_that_cannot_admit_report_the_reason() {
     let a = Host::new("a", 19);
     let b = Host::new("b", 20);
     let idle = b.bind();
-    let refused = a.try_join(&a.bind(), idle.local_addr(), JoinHow::Approval).await;
+    let refused = a.try_join(&a.bind(), idle.local_addr(), JoinMethod::Approval).await;
     assert!(matches!(refused, Err(JoinError::Peer(DialError::NotInCluster { .. }))), "{refused:?}");
     let deaf = std::net::UdpSocket::bind("127.0.0.20:0").expect("loopback");
     let deaf = deaf.local_addr().expect("bound");
-    let error =
-        a.try_join(&a.bind(), deaf, JoinHow::Approval).await.expect_err("no agent listens there");
+    let error = a
+        .try_join(&a.bind(), deaf, JoinMethod::Approval)
+        .await
+        .expect_err("no agent listens there");
     assert!(matches!(error, JoinError::Peer(DialError::Unreachable { .. })), "{error:?}");
     assert_eq!((error.code().as_str(), error.is_final()), ("peer_unreachable", false));
 }
@@ -199,11 +204,11 @@ async fn a_removed_node_is_not_admitted_again() {
     let b = Host::new("b", 22).join(a.advertise, &token).await;
     a.handle.remove(b.id()).await.expect("a good disk");
     let (b, _) = b.stop().await;
-    let error = b.try_join(&b.bind(), a.advertise, JoinHow::Token(token)).await;
+    let error = b.try_join(&b.bind(), a.advertise, JoinMethod::Token(token)).await;
     let error = error.expect_err("a removed key");
     assert_eq!(error.code(), "removed", "{error:?}");
 
-    let error = b.try_join(&b.bind(), a.advertise, JoinHow::Approval).await;
+    let error = b.try_join(&b.bind(), a.advertise, JoinMethod::Approval).await;
     let error = error.expect_err("a removed key");
     assert_eq!(error.code(), "removed", "{error:?}");
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gossip::net::{AdmitError, CallError, StartError, WriteError};
-use gossip::{MemberState, Members, OwnLog, PrepareError, Role, Via};
+use gossip::{AdmissionMethod, MemberState, Members, OwnLog, PrepareError, Role};
 
 use crate::node::{Host, LONG, Node, until};
 
@@ -196,7 +196,7 @@ async fn a_removed_node_is_cut_off_and_told_by_whom() {
 async fn a_demoted_manager_lives_on_and_no_manager_promotes_it_again() {
     let (a, b) = pair(81).await;
     let (id, key) = (b.id(), b.state().nodes[&b.id()].key);
-    a.handle.admit(key, Role::Manager, Via::Approval).await.expect("a worker");
+    a.handle.admit(key, Role::Manager, AdmissionMethod::Approval).await.expect("a worker");
     b.sees("that it is a manager", |state| state.is_manager(id)).await;
     let token = b.mint(Role::Worker, None).await;
     a.sees("its token", |state| state.tokens.contains_key(&token.public())).await;
@@ -207,9 +207,9 @@ async fn a_demoted_manager_lives_on_and_no_manager_promotes_it_again() {
         (Role::Worker, false)
     );
     b.sees("that it is a worker", |state| !state.is_manager(id)).await;
-    let refused = b.handle.admit(key, Role::Manager, Via::Approval).await;
+    let refused = b.handle.admit(key, Role::Manager, AdmissionMethod::Approval).await;
     assert!(matches!(refused, Err(AdmitError::NotAManager)), "{refused:?}");
-    let refused = a.handle.admit(key, Role::Manager, Via::Approval).await;
+    let refused = a.handle.admit(key, Role::Manager, AdmissionMethod::Approval).await;
     assert!(matches!(refused, Err(AdmitError::Demoted)), "{refused:?}");
 
     let b = b.restart().await;
@@ -246,7 +246,7 @@ async fn a_disk_of_another_cluster_is_refused() {
     let other = Host::new("other", 45).init().await;
     let token = other.mint(Role::Worker, None).await;
     let socket = host.bind();
-    let how = gossip::net::JoinHow::Token(token);
+    let how = gossip::net::JoinMethod::Token(token);
     let admitted = host.try_join(&socket, other.advertise, how).await.expect("a good token");
     let started = host.try_start(socket, admitted.passport, admitted.records, vec![]).await;
     assert!(matches!(started, Err(StartError::Disk(_))));

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use gossip::genesis::{self, GenesisParams};
 use gossip::net::{
-    self, Config, Handle, Identity, JoinBundle, JoinError, JoinHello, JoinHow, JoinStep, NetError,
-    RpcCall, Socket, StartError, unix_ms,
+    self, Config, Handle, Identity, JoinBundle, JoinError, JoinHello, JoinMethod, JoinStep,
+    NetError, RpcCall, Socket, StartError, unix_ms,
 };
 use gossip::{
-    Body, ClusterState, Hlc, JoinToken, Members, NodeId, NodeKey, Passport, Record, Role, SealKey,
+    AdmissionChain, Body, ClusterState, Hlc, JoinToken, Members, NodeId, NodeKey, Record, Role,
+    SealKey,
 };
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
@@ -33,7 +34,7 @@ pub(crate) struct Host {
 pub(crate) struct Node {
     pub(crate) host: Host,
     pub(crate) handle: Handle,
-    pub(crate) passport: Passport,
+    pub(crate) passport: AdmissionChain,
     pub(crate) advertise: SocketAddr,
     cancel: CancellationToken,
     task: JoinHandle<Result<(), NetError>>,
@@ -81,14 +82,14 @@ impl Host {
         let now = Hlc::from_unix_ms(unix_ms());
         let (record, _) = genesis::create(params, &self.identity.key, now).expect("a short name");
         let socket = self.bind();
-        self.start(socket, Passport(vec![record.clone()]), vec![record], vec![]).await
+        self.start(socket, AdmissionChain(vec![record.clone()]), vec![record], vec![]).await
     }
 
     pub(crate) async fn try_join(
         &self,
         socket: &Socket,
         peer: SocketAddr,
-        how: JoinHow,
+        how: JoinMethod,
     ) -> Result<JoinBundle, JoinError> {
         let (steps, _) = mpsc::channel(8);
         net::join(socket, peer, how, JoinHello { name: self.name.into() }, steps).await
@@ -103,7 +104,7 @@ impl Host {
         let token = token.clone();
         async move {
             let socket = self.bind();
-            let how = JoinHow::Token(token);
+            let how = JoinMethod::Token(token);
             let admitted = self.try_join(&socket, peer, how).await.expect("a good token");
             self.start(socket, admitted.passport, admitted.records, vec![peer]).await
         }
@@ -118,7 +119,7 @@ impl Host {
         let joining = tokio::spawn(async move {
             let socket = self.bind();
             let hello = JoinHello { name: self.name.into() };
-            let joined = net::join(&socket, peer, JoinHow::Approval, hello, steps).await?;
+            let joined = net::join(&socket, peer, JoinMethod::Approval, hello, steps).await?;
             Ok(self.start(socket, joined.passport, joined.records, vec![peer]).await)
         });
         loop {
@@ -137,7 +138,7 @@ impl Host {
     pub(crate) async fn start(
         self,
         socket: Socket,
-        passport: Passport,
+        passport: AdmissionChain,
         records: Vec<Record>,
         contacts: Vec<SocketAddr>,
     ) -> Node {
@@ -147,7 +148,7 @@ impl Host {
     pub(crate) async fn try_start(
         self,
         socket: Socket,
-        passport: Passport,
+        passport: AdmissionChain,
         records: Vec<Record>,
         contacts: Vec<SocketAddr>,
     ) -> Result<Node, StartError> {
@@ -203,7 +204,7 @@ impl Node {
     }
 
     /// Ends it as an agent that stops does: its place in the cluster stays.
-    pub(crate) async fn stop(self) -> (Host, Passport) {
+    pub(crate) async fn stop(self) -> (Host, AdmissionChain) {
         self.cancel.cancel();
         self.task.await.expect("no panic").expect("a good disk");
         self.handle.stopped().await;

@@ -4,8 +4,8 @@ use crate::support::{Writer, store_of};
 use gossip::trust::{AdmissionChainError, MembershipStatus, OfferError, TokenOffer, TokenRefusal};
 use gossip::view::derive;
 use gossip::{
-    Applicant, Body, JoinToken, Kind, NodeKey, Passport, Record, Role, SealKey, Store,
-    TokenRevocation, Via,
+    AdmissionChain, AdmissionMethod, Applicant, Body, JoinToken, Kind, NodeKey, Record, Role,
+    SealKey, Store, TokenRevocation,
 };
 
 fn founder_and_two() -> (Writer, Writer, Writer) {
@@ -16,22 +16,23 @@ fn founder_and_two() -> (Writer, Writer, Writer) {
     (founder, manager, worker)
 }
 
-fn chain(records: &[&Record]) -> Passport {
-    Passport(records.iter().map(|record| (*record).clone()).collect())
+fn chain(records: &[&Record]) -> AdmissionChain {
+    AdmissionChain(records.iter().map(|record| (*record).clone()).collect())
 }
 
 #[test]
 fn an_admission_chain_links_the_genesis_to_its_node() {
     let (founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
-    let passport = store.passport_of(worker.id()).expect("admitted");
+    let passport = store.admission_chain_of(worker.id()).expect("admitted");
     let verified = passport.verify().expect("a good chain");
     assert_eq!(verified.key, worker.key.public());
     assert_eq!((verified.role, verified.cluster), (Role::Worker, store.cluster()));
     assert_eq!(verified.issuers, [founder.id(), manager.id()]);
-    let first = store.passport_of(founder.id()).expect("the founder").verify().expect("good");
+    let first =
+        store.admission_chain_of(founder.id()).expect("the founder").verify().expect("good");
     assert_eq!((first.role, first.issuers), (Role::Manager, vec![]));
-    assert_eq!(store.passport_of(Writer::new(9).id()), None);
+    assert_eq!(store.admission_chain_of(Writer::new(9).id()), None);
 }
 
 #[test]
@@ -44,7 +45,7 @@ fn invalid_chains_are_refused() {
     let by_worker = worker.admit(20, &accomplice, Role::Manager);
     let facts = manager.facts(21, "web");
 
-    assert!(matches!(Passport(vec![]).verify(), Err(AdmissionChainError::Empty)));
+    assert!(matches!(AdmissionChain(vec![]).verify(), Err(AdmissionChainError::Empty)));
     let cases = [
         ("no genesis", chain(&[admits_manager])),
         ("a link left out", chain(&[genesis, &admits_worker])),
@@ -53,7 +54,7 @@ fn invalid_chains_are_refused() {
         ("issued by a worker", chain(&[genesis, admits_manager, &admits_worker, &by_worker])),
         ("not an admission", chain(&[genesis, admits_manager, &facts])),
         ("two geneses", chain(&[genesis, genesis])),
-        ("endless", Passport(vec![genesis.clone(); Passport::MAX_RECORDS + 1])),
+        ("endless", AdmissionChain(vec![genesis.clone(); AdmissionChain::MAX_RECORDS + 1])),
     ];
     for (what, passport) in cases {
         assert!(passport.verify().is_err(), "{what}");
@@ -65,7 +66,7 @@ fn invalid_chains_are_refused() {
 fn every_flipped_bit_of_an_admission_chain_is_detected() {
     let (founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
-    let passport = store.passport_of(worker.id()).expect("admitted");
+    let passport = store.admission_chain_of(worker.id()).expect("admitted");
     let good = passport.verify().expect("a good chain");
     for (index, record) in passport.0.iter().enumerate() {
         for bit in 0..record.bytes().len() * 8 {
@@ -84,8 +85,9 @@ fn every_flipped_bit_of_an_admission_chain_is_detected() {
 fn a_valid_chain_is_checked_against_removals() {
     let (mut founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
-    let passport = store.passport_of(worker.id()).expect("admitted").verify().expect("good");
-    let by_manager = store.passport_of(manager.id()).expect("admitted").verify().expect("good");
+    let passport = store.admission_chain_of(worker.id()).expect("admitted").verify().expect("good");
+    let by_manager =
+        store.admission_chain_of(manager.id()).expect("admitted").verify().expect("good");
     let standing = |writers: &[&Writer]| passport.bearer(&derive(&store_of(writers)));
     assert_eq!(standing(&[&founder, &manager]), MembershipStatus::Member);
     assert_eq!(standing(&[&founder]), MembershipStatus::Newcomer);
@@ -106,7 +108,7 @@ fn a_valid_chain_is_checked_against_removals() {
 fn a_late_admission_by_a_demoted_manager_is_invalid() {
     let (mut founder, manager, worker) = founder_and_two();
     let store = store_of(&[&founder, &manager, &worker]);
-    let passport = store.passport_of(worker.id()).expect("admitted").verify().expect("good");
+    let passport = store.admission_chain_of(worker.id()).expect("admitted").verify().expect("good");
     founder.end(Kind::Demotion, 20, &manager, 0);
     let state = derive(&store_of(&[&founder, &manager]));
     assert_eq!(passport.bearer(&state), MembershipStatus::TooLate);
@@ -139,7 +141,7 @@ fn a_token_lets_its_holder_in() {
     let joiner = Writer::new(3);
     let proof = token.sign_join(&joiner.key, applicant(&joiner.key), body.role, [1; 32]);
     let grant = proof.check(&derive(&store_of(&[&founder])), 500).expect("a good proof");
-    assert_eq!((grant.role, grant.via), (Role::Worker, Via::Token(token.public())));
+    assert_eq!((grant.role, grant.via), (Role::Worker, AdmissionMethod::Token(token.public())));
     founder.admit_via(20, &joiner, grant.role, grant.via);
     let state = derive(&store_of(&[&founder]));
     assert_eq!(proof.check(&state, 2_000), Ok(grant), "asked again: the answer was lost");
@@ -173,7 +175,7 @@ fn a_workers_token_record_convinces_no_joiner() {
     let Token { mut founder, token, mut offer } = with_token();
     let mut worker = Writer::new(3);
     founder.admit(20, &worker, Role::Worker);
-    let passport = store_of(&[&founder]).passport_of(worker.id()).expect("admitted");
+    let passport = store_of(&[&founder]).admission_chain_of(worker.id()).expect("admitted");
     offer.minter = passport;
     offer.record = worker.write(21, &token.body(Role::Worker, 1_000, None).draft());
     let refused = offer.check(&token, &founder.key.public(), 0);
@@ -200,7 +202,7 @@ fn invalid_proofs_are_refused_with_the_reason() {
     let elsewhere = derive(&Store::new(Writer::founder(5).0.records.remove(0)).expect("genesis"));
     assert_eq!(good.check(&elsewhere, 0), Err(TokenRefusal::OtherCluster));
 
-    founder.admit_via(20, &Writer::new(6), Role::Worker, Via::Token(token.public()));
+    founder.admit_via(20, &Writer::new(6), Role::Worker, AdmissionMethod::Token(token.public()));
     assert_eq!(good.check(&state(&founder), 0), Err(TokenRefusal::UsedUp { uses: 1 }));
     founder.write(21, &TokenRevocation { key: token.public() }.draft());
     assert_eq!(good.check(&state(&founder), 0), Err(TokenRefusal::Revoked));

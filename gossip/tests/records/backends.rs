@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use crate::support::three::{Three, health, id};
 use crate::support::{endpoint, network};
 use gossip::service::{
-    Drain, EndpointHealth, Health, HealthCheck, HealthGate, Home, Ineligible, Probe, Selector,
-    ServiceBody, ServiceNetwork, ServiceRemoval, ServiceSpec, Weight,
+    Drain, EndpointHealth, Health, HealthCheck, HealthGate, Ineligibility, PinnedNode, Probe,
+    Selector, ServiceBody, ServiceNetwork, ServiceRemoval, ServiceSpec, Weight,
 };
 use gossip::{Body, ClusterState, EndpointBody, ServiceId};
 
@@ -73,7 +73,7 @@ fn a_service_selects_what_any_of_its_selectors_matches_and_weighs_by_the_first_r
     assert_eq!(selected(4), [(2, 1), (4, 7)]);
     assert_eq!(selected(5), [(4, 7)]);
     assert_eq!((selected(6), selected(7)), (vec![], vec![]), "nothing selects nothing");
-    assert_eq!(state.backends(id(3))[0].ineligible, Some(Ineligible::NoWeight));
+    assert_eq!(state.backends(id(3))[0].ineligible, Some(Ineligibility::NoWeight));
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn every_backend_without_new_flows_has_its_reason() {
         expected.map(|(name, why)| (name.to_owned(), why.map(str::to_owned))).into();
     assert_eq!(reasons(&state, id(1)), expected);
     let why = state.backends(id(1))[3].ineligible;
-    assert_eq!(why, Some(Ineligible::Unhealthy { output: "connection refused" }));
+    assert_eq!(why, Some(Ineligibility::Unhealthy { output: "connection refused" }));
 
     three.manager.write(44, &Drain { revision: 2, draining: false, ..drain }.draft());
     assert_eq!(eligible(&three.state(), id(1)), ["up", "there"]);
@@ -203,7 +203,7 @@ fn a_single_replica_service_uses_only_its_pinned_node() {
     assert_eq!(eligible(&three.state(), id(1)), [""; 0], "the other has other data");
 
     // a manager has written down where it is: dates of endpoints, which are their nodes' own, count no more
-    let at = |node, revision| Home {
+    let at = |node, revision| PinnedNode {
         service: "db".into(),
         revision,
         node: Some(node),
@@ -233,14 +233,14 @@ fn a_single_replica_service_uses_only_its_pinned_node() {
     // one of the same name is where that was; who only adds to what is known of others moves nothing
     three.founder.write(31, &at(three.manager.id(), 3).draft());
     let others = [three.founder.id(), three.manager.id()].into();
-    three.manager.write(32, &Home { others, ..at(three.worker.id(), 2) }.draft());
+    three.manager.write(32, &PinnedNode { others, ..at(three.worker.id(), 2) }.draft());
     three.founder.write(33, &ServiceRemoval { service: id(1) }.draft());
     let mut again = three.service(2, "db");
     again.spec.one_replica = true;
     three.founder.write(34, &again.draft());
     assert_eq!(eligible(&three.state(), id(2)), [""; 0]);
     let others = [three.founder.id(), three.manager.id()].into();
-    three.manager.write(35, &Home { others, ..at(three.manager.id(), 3) }.draft());
+    three.manager.write(35, &PinnedNode { others, ..at(three.manager.id(), 3) }.draft());
     let home = three.state().services[&id(2)].home.clone().expect("it has one");
     assert_eq!((home.node, home.others), (Some(three.manager.id()), [three.founder.id()].into()));
 }

@@ -7,8 +7,8 @@ use std::time::Instant;
 use crate::support::{Writer, endpoint, network, store_of};
 use gossip::view::derive;
 use gossip::{
-    Admission, Body, ClusterState, Draft, EndpointId, Hash, JoinToken, Kind, NetworkId, NodeId,
-    NodeKey, Record, Removal, Replica, ReplicaConfig, Role, Store, Via,
+    Admission, AdmissionMethod, Body, ClusterState, Draft, EndpointId, Hash, JoinToken, Kind,
+    NetworkId, NodeId, NodeKey, Record, Removal, Replica, ReplicaConfig, Role, Store,
 };
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -77,7 +77,7 @@ impl Cluster {
 /// What `by`'s agent writes to demote a node.
 fn demote(by: &mut Writer, store: &Store, node: NodeId) {
     let records = store.logs().flat_map(|(_, log)| log.live()).cloned().collect();
-    let passport = store.passport_of(by.id()).expect("a member");
+    let passport = store.admission_chain_of(by.id()).expect("a member");
     let config = ReplicaConfig { key: by.key.clone(), passport, booted: false };
     let mut replica = Replica::new(config, records, Instant::now(), 0, 0).expect("a genesis");
     let drafts = replica.demotion(node);
@@ -107,7 +107,7 @@ fn substance(state: &ClusterState) -> Substance {
 }
 
 fn admission(of: &Writer, role: Role, previous: Option<Hash>) -> Draft {
-    Admission { key: of.key.public(), role, via: Via::Approval, previous }.draft()
+    Admission { key: of.key.public(), role, via: AdmissionMethod::Approval, previous }.draft()
 }
 
 fn ending(kind: Kind, of: &Writer, previous: Option<Hash>) -> Draft {

@@ -3,7 +3,10 @@
 use crate::support::{Writer, endpoint, fill, network};
 use gossip::trust::{Challenge, Reveal, TokenOffer, TokenProof};
 use gossip::view::derive;
-use gossip::{Body, Draft, JoinToken, Kind, LiveSet, Passport, Record, Role, Store, Via, wire};
+use gossip::{
+    AdmissionChain, AdmissionMethod, Body, Draft, JoinToken, Kind, LiveSet, Record, Role, Store,
+    wire,
+};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
@@ -107,7 +110,11 @@ fn records_of(history: &[(u8, u64, Act)]) -> Vec<Record> {
         match act {
             Act::Admit { node, manager, by_token } => {
                 let role = if *manager { Role::Manager } else { Role::Worker };
-                let via = if *by_token { Via::Token(token(0).public()) } else { Via::Approval };
+                let via = if *by_token {
+                    AdmissionMethod::Token(token(0).public())
+                } else {
+                    AdmissionMethod::Approval
+                };
                 let admitted = Writer::new(node + 1);
                 nodes[at].admit_via(hlc, &admitted, role, via);
             }
@@ -253,7 +260,7 @@ proptest! {
         let store = fill(&records_of(&history));
         let admitted: Vec<_> = store.admitted().collect();
         for node in admitted {
-            let passport = store.passport_of(node).expect("an admitted node has one");
+            let passport = store.admission_chain_of(node).expect("an admitted node has one");
             let verified = passport.verify().expect("made of good records");
             prop_assert_eq!((verified.node(), verified.cluster), (node, store.cluster()));
         }
@@ -261,14 +268,14 @@ proptest! {
 
     #[test]
     fn decoding_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..2_000)) {
-        let _ = wire::decode::<Passport, 4_096>(&bytes);
+        let _ = wire::decode::<AdmissionChain, 4_096>(&bytes);
         let _ = wire::decode::<TokenOffer, 4_096>(&bytes);
         let _ = wire::decode::<TokenProof, 4_096>(&bytes);
         let _ = wire::decode::<Challenge, 4_096>(&bytes);
         let _ = wire::decode::<Reveal, 4_096>(&bytes);
         let _ = String::from_utf8_lossy(&bytes).parse::<JoinToken>();
         if let Ok(record) = Record::parse(bytes.into()) {
-            let _ = Passport(vec![record.clone()]).verify();
+            let _ = AdmissionChain(vec![record.clone()]).verify();
             let _ = Store::new(record);
         }
     }

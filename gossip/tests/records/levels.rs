@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use gossip::service::ServiceRemoval;
 use gossip::{
-    Body, ClusterLevel, Draft, EndpointBody, Fields, JoinToken, Kind, Level, LevelError,
-    NetworkBody, NetworkId, NetworkSettings, NodeFacts, Party, Passport, PolicyBody, PrepareError,
-    Record, Removal, Replica, ReplicaConfig, Role, SealKey, Settings, SyncReply, SyncRequest,
-    TunnelKey,
+    AdmissionChain, Body, ClusterLevel, Draft, EndpointBody, Fields, JoinToken, Kind, Level,
+    LevelError, NetworkBody, NetworkId, NetworkSettings, NodeFacts, Party, PolicyBody,
+    PrepareError, Record, Removal, Replica, ReplicaConfig, Role, SealKey, Settings, SyncReply,
+    SyncRequest, TunnelKey,
 };
 
 use crate::support::three::{Three, id};
@@ -25,7 +25,7 @@ fn future(tag: u32) -> Fields {
 fn today(three: &Three) -> Replica {
     let writers = [&three.founder, &three.manager, &three.worker];
     let records: Vec<_> = writers.iter().flat_map(|writer| &writer.records).cloned().collect();
-    let passport = Passport(vec![records[0].clone()]);
+    let passport = AdmissionChain(vec![records[0].clone()]);
     let config = ReplicaConfig { key: three.founder.key.clone(), passport, booted: false };
     Replica::new(config, records, Instant::now(), 1_000, 1).expect("a cluster")
 }
@@ -193,7 +193,7 @@ fn a_range_grant_is_valid_whatever_follows_it_as_in_the_released_builds() {
         let mut draft = three.worker.deed(three.founder.id(), 1).draft();
         draft.value.as_mut().expect("a value").extend(extension);
         three.worker.write(30, &draft);
-        assert_eq!(three.state().deeds.len(), 1);
+        assert_eq!(three.state().range_grants.len(), 1);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::support::three::Three;
 use crate::support::{Writer, store_of};
-use gossip::service::{Exposed, Protocol, ServiceBody, ServiceNetwork, ServiceSpec, Since};
+use gossip::service::{Exposed, PriorClaims, Protocol, ServiceBody, ServiceNetwork, ServiceSpec};
 use gossip::view::derive;
 use gossip::{
     Body as _, Draft, Kind, NetworkId, NetworkSettings, Party, PolicyBody, Role, ServiceId,
@@ -79,7 +79,7 @@ fn access_settings_are_in_extensions_that_older_readers_skip() {
         spec,
         networks: [(app, ServiceNetwork::default())].into(),
         nodes: Default::default(),
-        since: Since::default(),
+        since: PriorClaims::default(),
     };
     founder.write(20, &service.draft());
     let first = NetworkSettings::new(app, "app", founder.id());

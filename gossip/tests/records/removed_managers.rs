@@ -5,8 +5,8 @@ use std::time::Instant;
 use crate::support::{Writer, network, store_of};
 use gossip::view::derive;
 use gossip::{
-    Admission, Body, ClusterState, Draft, Hash, JoinToken, NetworkBody, NodeKey, Passport, Record,
-    Removal, Replica, ReplicaConfig, Role, Store, Via,
+    Admission, AdmissionChain, AdmissionMethod, Body, ClusterState, Draft, Hash, JoinToken,
+    NetworkBody, NodeKey, Record, Removal, Replica, ReplicaConfig, Role, Store,
 };
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -68,7 +68,13 @@ fn substance(mut state: ClusterState) -> ClusterState {
 }
 
 fn admission(of: &Writer, previous: Option<Hash>) -> Draft {
-    Admission { key: of.key.public(), role: Role::Manager, via: Via::Approval, previous }.draft()
+    Admission {
+        key: of.key.public(),
+        role: Role::Manager,
+        via: AdmissionMethod::Approval,
+        previous,
+    }
+    .draft()
 }
 
 fn removal(of: &Writer, previous: Option<Hash>) -> Draft {
@@ -212,7 +218,7 @@ fn records_of_nodes_admitted_after_the_removal_are_not_stored() {
 /// `founder`'s node with all of `store`.
 fn replica(founder: &Writer, store: &Store) -> Replica {
     let records = store.logs().flat_map(|(_, log)| log.live()).cloned().collect();
-    let passport = Passport(vec![founder.records[0].clone()]);
+    let passport = AdmissionChain(vec![founder.records[0].clone()]);
     let config = ReplicaConfig { key: founder.key.clone(), passport, booted: false };
     Replica::new(config, records, Instant::now(), 0, 0).expect("a genesis")
 }
@@ -285,7 +291,8 @@ fn the_recovery_key_outranks_every_manager_and_cannot_be_removed() {
     expected.sort();
     assert_eq!(members, expected);
     assert_eq!(state.removed.len(), 2);
-    let passport = store.passport_of(fresh.id()).expect("admitted").verify().expect("a chain");
+    let passport =
+        store.admission_chain_of(fresh.id()).expect("admitted").verify().expect("a chain");
     assert_eq!((passport.node(), passport.issuers), (fresh.id(), vec![recovery.id()]));
 }
 

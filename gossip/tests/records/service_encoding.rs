@@ -2,9 +2,9 @@
 
 use data_encoding::HEXLOWER;
 use gossip::service::{
-    Affinity, Drain, EndpointHealth, EndpointMode, Exposed, Health, HealthCheck, HealthGate, Home,
-    Probe, Protocol, PublishMode, PublishedPort, Selector, ServiceBody, ServiceNetwork,
-    ServiceRemoval, ServiceSpec, Since, SourceIp, Weight,
+    Affinity, Drain, EndpointHealth, EndpointMode, Exposed, Health, HealthCheck, HealthGate,
+    PinnedNode, PriorClaims, Probe, Protocol, PublishMode, PublishedPort, Selector, ServiceBody,
+    ServiceNetwork, ServiceRemoval, ServiceSpec, SourceIp, Weight,
 };
 use gossip::{Body, EndpointId, Hlc, NetworkId, NodeId, ServiceId, wire};
 
@@ -62,7 +62,7 @@ fn service() -> ServiceBody {
         },
         networks: [(network, on)].into(),
         nodes: [node].into(),
-        since: Since {
+        since: PriorClaims {
             name: Some((Hlc(7), node)),
             networks: [(network, (Hlc(8), node))].into(),
             ports: vec![None],
@@ -141,7 +141,7 @@ fn a_removal_a_drain_and_a_health_stay() {
     };
     let hex = "22222222222222222222222222222222030144444444444444444444444444444444";
     stays(&drain, 39, &[0x22; 16], hex);
-    let home = Home {
+    let home = PinnedNode {
         service: "db".into(),
         revision: 3,
         node: Some(NodeId::from_bytes([0x22; 16])),

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use crate::support::{Writer, endpoint, fill, network};
 use gossip::service::{
-    Drain, EndpointHealth, Health, PublishMode, PublishedPort, ServiceBody, ServiceNetwork,
-    ServiceRemoval, ServiceSpec, Since,
+    Drain, EndpointHealth, Health, PriorClaims, PublishMode, PublishedPort, ServiceBody,
+    ServiceNetwork, ServiceRemoval, ServiceSpec,
 };
 use gossip::view::derive;
 use gossip::{Body, ClusterState, EndpointId, NodeId, Record, Role, ServiceId, Store, wire};
@@ -124,7 +124,7 @@ fn records_of(history: &[(u8, u64, Act)]) -> Vec<Record> {
                     },
                     networks: [(networks[usize::from(*network)], on)].into(),
                     nodes: Default::default(),
-                    since: Since::default(),
+                    since: PriorClaims::default(),
                 };
                 body.draft()
             }

@@ -3,8 +3,9 @@
 use crate::support::{Writer, endpoint, network, store_of};
 use gossip::view::derive;
 use gossip::{
-    Body, ClusterState, Draft, EndpointBody, EndpointId, InsertOutcome, JoinToken, Kind, MacAddr,
-    NameHolders, NodeId, Record, Rejection, Role, Settings, Size, Store, TokenRevocation, Via,
+    AdmissionMethod, Body, ClusterState, Draft, EndpointBody, EndpointId, InsertOutcome, JoinToken,
+    Kind, MacAddr, NameHolders, NodeId, Record, Rejection, Role, Settings, Size, Store,
+    TokenRevocation,
 };
 
 /// A founder, a second manager and a worker.
@@ -41,7 +42,10 @@ fn members_facts_networks_and_endpoints_show() {
     let state = derive(&store_of(&[&founder, &manager, &worker]));
     assert_eq!(state.nodes.len(), 3);
     assert_eq!(state.nodes[&manager.id()].role, Role::Manager);
-    assert_eq!(state.nodes[&worker.id()].admitted_by, Some((founder.id(), Via::Approval)));
+    assert_eq!(
+        state.nodes[&worker.id()].admitted_by,
+        Some((founder.id(), AdmissionMethod::Approval))
+    );
     assert_eq!(state.node_name(worker.id()), "web1");
     assert_eq!(state.find_network("app").map(|n| n.id), Some(app.id()));
     assert_eq!(state.endpoints.on(app.id()).count(), 1);
@@ -409,7 +413,7 @@ fn tokens_count_their_uses_and_end_when_revoked() {
     founder.write(20, &token.body(Role::Worker, 1_000, Some(1)).draft());
     let joined = [Writer::new(10), Writer::new(11)];
     for (hlc, node) in (30..).zip(&joined) {
-        manager.admit_via(hlc, node, Role::Worker, Via::Token(token.public()));
+        manager.admit_via(hlc, node, Role::Worker, AdmissionMethod::Token(token.public()));
     }
     worker.write(40, &TokenRevocation { key: token.public() }.draft());
     let state = derive(&store_of(&[&founder, &manager, &worker]));
@@ -432,8 +436,8 @@ fn range_grants_are_valid_by_donor_signature_in_any_log() {
     worker.write(22, &forged.draft());
     worker.write(23, &Writer::new(9).deed(worker.id(), 1).draft());
     let state = derive(&store_of(&[&founder, &manager, &worker]));
-    assert_eq!(state.deeds.len(), 1);
-    assert_eq!(state.deeds[&given.id()].logs, [founder.id(), worker.id()].into());
+    assert_eq!(state.range_grants.len(), 1);
+    assert_eq!(state.range_grants[&given.id()].logs, [founder.id(), worker.id()].into());
     assert_eq!(refused_of(&state, worker.id()).len(), 2);
 }
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use gossip::{
-    Body, ClusterId, Draft, NodeFacts, NodeId, NodeKey, Passport, PrepareError, Record, RecordKey,
-    Replica, ReplicaConfig, ReplicaEvent, SealKey, Sealer,
+    AdmissionChain, Body, ClusterId, Draft, NodeFacts, NodeId, NodeKey, PrepareError, Record,
+    RecordKey, Replica, ReplicaConfig, ReplicaEvent, SealKey, Sealer,
 };
 
 pub(crate) struct Host {
     pub(crate) key: NodeKey,
-    pub(crate) passport: Passport,
+    pub(crate) passport: AdmissionChain,
     pub(crate) disk: BTreeMap<(NodeId, RecordKey), Record>,
     pub(crate) replica: Option<Replica>,
     pub(crate) seal_key: SealKey,
@@ -22,7 +22,7 @@ impl Host {
     /// A host that joined with `records`, not yet running.
     pub(crate) fn new(
         key: NodeKey,
-        passport: Passport,
+        passport: AdmissionChain,
         records: impl IntoIterator<Item = Record>,
     ) -> Self {
         let seal_key = SealKey::from_bytes(*gossip::Hash::of(&[key.seed()]).as_bytes());

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use gossip::{
-    Body, DeedBody, Draft, Hlc, Kind, LiveSet, NodeId, NodeKey, PrepareError, Record, RingId, Role,
-    SignedDeed, Stamp,
+    Body, Draft, Hlc, Kind, LiveSet, NodeId, NodeKey, PrepareError, RangeGrantBody, Record, RingId,
+    Role, SignedRangeGrant, Stamp,
 };
 
 use crate::case;
@@ -71,7 +71,7 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
         let usual = world.endpoint(network, "usual".to_owned());
         world.write(gone, vec![usual.draft()]);
         let endpoint = world.endpoint(network, "bad".to_owned());
-        let deed = DeedBody {
+        let deed = RangeGrantBody {
             ring: RingId::Vnis,
             first: 1,
             last: 2,
@@ -81,7 +81,7 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
             epoch: 1,
             serial: 1,
         };
-        let deed = SignedDeed::sign(deed, &world.host(bad).key.clone());
+        let deed = SignedRangeGrant::sign(deed, &world.host(bad).key.clone());
         world.write(bad, vec![endpoint.draft(), deed.draft()]);
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
 
@@ -129,7 +129,7 @@ fn a_flood_of_unknown_records_is_bounded_and_dropped_with_its_author() {
             let kinds: Vec<_> = store.log(bad).expect("some").live().map(|r| r.kind).collect();
             assert_eq!(kinds, [Kind::RangeGrant as u16]);
             assert!(store.log(gone).is_none(), "no record of it is needed");
-            assert!(world.replica(id).state().deeds.contains_key(&deed.id()));
+            assert!(world.replica(id).state().range_grants.contains_key(&deed.id()));
         }
         world.check_disks();
         // Neither a restart nor who still has it brings it back.

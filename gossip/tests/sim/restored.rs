@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use gossip::{
-    Body, DeedBody, Draft, NodeId, OwnLog, PrepareError, Record, RingId, SignedDeed, wire,
+    Body, Draft, NodeId, OwnLog, PrepareError, RangeGrantBody, Record, RingId, SignedRangeGrant,
+    wire,
 };
 
 use crate::case;
@@ -13,11 +14,11 @@ use crate::world::World;
 const SOON: Duration = Duration::from_secs(15);
 
 /// A range grant by `from`, not written.
-fn deed(world: &mut World, from: NodeId, to: NodeId, serial: u64) -> SignedDeed {
+fn deed(world: &mut World, from: NodeId, to: NodeId, serial: u64) -> SignedRangeGrant {
     let (first, last) = (u128::from(serial), u128::from(serial));
     let (ring, parent, epoch) = (RingId::Vnis, None, 1);
-    let deed = DeedBody { ring, first, last, from, to, parent, epoch, serial };
-    SignedDeed::sign(deed, &world.host(from).key)
+    let deed = RangeGrantBody { ring, first, last, from, to, parent, epoch, serial };
+    SignedRangeGrant::sign(deed, &world.host(from).key)
 }
 
 fn own_log(world: &mut World, id: NodeId) -> OwnLog {
@@ -50,12 +51,12 @@ fn a_restored_node_writes_nothing_before_it_has_its_log_back_and_then_in_a_highe
         let unix_ms = world.unix_ms();
         let refused = world.replica(id).prepare(unix_ms, vec![endpoint.tombstone()]);
         assert!(matches!(refused, Err(PrepareError::Asking)), "{refused:?}");
-        assert!(!world.replica(id).state().deeds.contains_key(&given.id()));
+        assert!(!world.replica(id).state().range_grants.contains_key(&given.id()));
 
         world.network.sides.clear();
         world.eventually(SOON, "its log is back", |world| own_log(world, id) == OwnLog::Current);
         let state = world.replica(id).state();
-        assert!(state.deeds.contains_key(&given.id()) && state.endpoints.len() == 1);
+        assert!(state.range_grants.contains_key(&given.id()) && state.endpoints.len() == 1);
         world.eventually(SOON, "a higher epoch everywhere", |world| {
             world.replica(other).state().nodes[&id].epoch == 2 && world.is_converged()
         });
@@ -127,7 +128,7 @@ fn a_node_that_removes_its_only_peer_continues_alone() {
 
 /// A cluster whose `ids[1]` was restored, and could ask only one that had missed the same: so it wrote other records than
 /// the others hold, for the same places. Returns it, and a range grant that the others hold and it does not.
-fn forked(seed: u64) -> (World, NodeId, SignedDeed) {
+fn forked(seed: u64) -> (World, NodeId, SignedRangeGrant) {
     let mut world = World::new(seed, 6, 2);
     let network = world.create_network(world.ids[0], "app");
     world.eventually(SOON, "converged", World::is_converged);
@@ -164,10 +165,10 @@ fn two_records_for_one_place_fence_the_node_everywhere_until_it_opens_a_higher_e
         world.eventually(SOON, "cured", |world| all_hold_forked(world, id, false));
         assert_eq!(own_log(&mut world, id), OwnLog::Current);
         world.eventually(SOON, "converged", World::is_converged);
-        let known = world.replica(id).state().deeds.contains_key(&lost.id());
+        let known = world.replica(id).state().range_grants.contains_key(&lost.id());
         assert!(known, "it hears of what it had given away");
         let state = world.replica(world.ids[4]).state();
-        assert_eq!(state.deeds.len(), 2, "nothing that was given away is forgotten");
+        assert_eq!(state.range_grants.len(), 2, "nothing that was given away is forgotten");
         assert!(state.nodes[&id].epoch > 1);
         world.eventually(SOON, "no proof is left", |world| {
             let store = world.replica(id).store();
@@ -190,7 +191,7 @@ fn a_removed_forked_node_leaves_the_same_range_grants_everywhere() {
             let ids = world.running();
             ids.into_iter().all(|id| {
                 let state = world.replica(id).state();
-                state.deeds.len() == 2 && state.deeds.contains_key(&lost.id())
+                state.range_grants.len() == 2 && state.range_grants.contains_key(&lost.id())
             })
         });
         assert!(all_hold_forked(&mut world, id, false));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gossip::service::{PublishedPort, ServiceBody, ServiceSpec, Since};
+use gossip::service::{PriorClaims, PublishedPort, ServiceBody, ServiceSpec};
 use gossip::{Body, NetworkId, NodeId, ServiceId};
 
 use crate::case;
@@ -68,7 +68,7 @@ fn publishing(number: u8, by: NodeId, network: NetworkId, port: u16) -> ServiceB
         },
         networks: [(network, Default::default())].into(),
         nodes: BTreeSet::new(),
-        since: Since::default(),
+        since: PriorClaims::default(),
     }
 }
 

@@ -44,8 +44,11 @@ fn a_manager_that_is_demoted_while_it_is_cut_off_goes_on_as_a_worker() {
         let drafts = world.replica(manager).demotion(demoted);
         world.write(manager, drafts);
         let late = world.create_network(demoted, "meanwhile");
-        let draft =
-            world.replica(demoted).admission(let_in.public(), Role::Manager, gossip::Via::Approval);
+        let draft = world.replica(demoted).admission(
+            let_in.public(),
+            Role::Manager,
+            gossip::AdmissionMethod::Approval,
+        );
         world.write(demoted, vec![draft]);
         world.network.sides.clear();
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
@@ -127,7 +130,7 @@ fn forged_and_unadmitted_records_change_nothing_and_are_not_passed_on() {
         let forged = gossip::Record::parse(forged.into()).expect("well formed");
         world.eventually(Duration::from_secs(10), "the real one everywhere", World::is_converged);
         // Somebody who is no member shows the same to another one: nothing is kept of it.
-        let shown = gossip::Passport(vec![unadmitted.clone(), forged.clone()]);
+        let shown = gossip::AdmissionChain(vec![unadmitted.clone(), forged.clone()]);
         let (other, before) = (world.ids[3], world.replica(world.ids[3]).state());
         world.replica(other).learn(now, unix_ms, shown);
         assert_eq!(world.replica(other).state(), before);
@@ -179,8 +182,11 @@ fn records_waiting_for_a_local_admission_are_applied_and_stored() {
         let (now, unix_ms) = (world.now, world.unix_ms());
         world.replica(manager).handle_push(now, unix_ms, other, vec![record]);
         assert!(world.replica(manager).store().log(early.id()).is_none());
-        let draft =
-            world.replica(manager).admission(early.public(), Role::Worker, gossip::Via::Approval);
+        let draft = world.replica(manager).admission(
+            early.public(),
+            Role::Worker,
+            gossip::AdmissionMethod::Approval,
+        );
         world.write(manager, vec![draft]);
         world.eventually(Duration::from_secs(10), "converged", World::is_converged);
         assert!(world.replica(other).state().endpoints.contains_key(&endpoint.id));

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use gossip::genesis::{self, GenesisParams};
 use gossip::{
-    Body, Draft, EndpointBody, EndpointId, Hlc, LogPosition, MacAddr, MemberState, NetworkBody,
-    NetworkId, NetworkSettings, NodeId, NodeKey, OpenOutcome, Passport, Payload, Record, Replica,
-    Role, Via,
+    AdmissionChain, AdmissionMethod, Body, Draft, EndpointBody, EndpointId, Hlc, LogPosition,
+    MacAddr, MemberState, NetworkBody, NetworkId, NetworkSettings, NodeId, NodeKey, OpenOutcome,
+    Payload, Record, Replica, Role,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -59,7 +59,7 @@ impl World {
         let at = Hlc::from_unix_ms(self.unix_ms());
         let (record, _) = genesis::create(params, &key, at).expect("a good name");
         let id = key.id();
-        self.hosts.insert(id, Host::new(key, Passport(vec![record.clone()]), [record]));
+        self.hosts.insert(id, Host::new(key, AdmissionChain(vec![record.clone()]), [record]));
         self.ids.push(id);
         self.start(id);
     }
@@ -68,7 +68,7 @@ impl World {
     pub(crate) fn join(&mut self, role: Role) -> NodeId {
         let key = self.new_key();
         let (id, manager) = (key.id(), self.ids[0]);
-        let draft = self.replica(manager).admission(key.public(), role, Via::Approval);
+        let draft = self.replica(manager).admission(key.public(), role, AdmissionMethod::Approval);
         let admission = self.write(manager, vec![draft]).remove(0);
         let issuer = &self.hosts[&manager];
         let mut passport = issuer.passport.clone();

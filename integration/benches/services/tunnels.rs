@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use integration::{Lab, eventually};
-use wireguard::{Engine, Own, Peer, PublicKey, StaticSecret};
+use wireguard::{Engine, LocalConfig, Peer, PublicKey, StaticSecret};
 
 use crate::Effort;
 
@@ -35,7 +35,7 @@ fn idle(effort: &Effort) -> Result<(f64, f64)> {
         StaticSecret::from(bytes)
     };
     let address = |n: usize| Ipv6Addr::from(0xfd00 << 112 | n as u128);
-    let own = |n: usize| Own { secret: secret(n), address: address(n), port: 7950 };
+    let own = |n: usize| LocalConfig { secret: secret(n), address: address(n), port: 7950 };
     let peer = |n: usize, at: SocketAddr| Peer {
         id: (n as u128).to_be_bytes(),
         key: PublicKey::from(&secret(n)),

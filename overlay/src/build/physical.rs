@@ -41,9 +41,9 @@ pub(crate) fn bridge_port(
     Link {
         kind: LinkKind::Veth { peer },
         mac: Some(MacAddr([0xfe, b, c, d, e, f])),
-        mtu: network.ports,
-        master: network.ports.map(|_| network.parent.name.clone()),
-        port: network.ports.map(|_| Port::FRESH),
+        mtu: network.port_mtu,
+        master: network.port_mtu.map(|_| network.parent.name.clone()),
+        port: network.port_mtu.map(|_| Port::FRESH),
         ..link(network, mac)
     }
 }

@@ -16,7 +16,8 @@ const FREE_PORTS: &str = "32768-65535";
 /// Guards of the VXLAN sockets. Those of the encrypted port go by port: a match on the VNI is evaded by IPv6 fragments. What is sealed comes and
 /// goes by a TAP, so nothing may pass there in either direction.
 pub(crate) fn host(underlay: &Underlay) -> Ruleset {
-    let Underlay { gossip, ports: Ports { vxlan, wireguard, encrypted }, .. } = underlay;
+    let Underlay { gossip_port: gossip, ports: Ports { vxlan, wireguard, encrypted }, .. } =
+        underlay;
     let g = LINK_GROUP;
     ruleset(
         &[

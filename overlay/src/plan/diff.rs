@@ -198,7 +198,7 @@ impl<'a> Pass<'a> {
                     // What shares another link there is for an engine, on whose demand it is made.
                     LinkKind::Shared { .. } if *ns == NetnsKey::Host => {}
                     LinkKind::Shared { .. }
-                    | LinkKind::Tagged(_)
+                    | LinkKind::Vlan(_)
                     | LinkKind::Bridge
                     | LinkKind::Vxlan(_)
                     | LinkKind::Tap
@@ -464,7 +464,7 @@ fn changeable(now: &LinkKind, want: &LinkKind) -> bool {
     match (now, want) {
         (LinkKind::Vxlan(now), LinkKind::Vxlan(want)) => {
             let family = |a: Option<IpAddr>| a.map(|a| a.is_ipv4());
-            let made = |v: &Vxlan| (v.vni, v.port, v.learning, v.sealed);
+            let made = |v: &Vxlan| (v.vni, v.port, v.learning, v.encrypted);
             made(now) == made(want) && family(now.local) == family(want.local)
         }
         (LinkKind::Wireguard(_), LinkKind::Wireguard(_)) => true,

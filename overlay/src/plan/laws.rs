@@ -17,8 +17,8 @@ use super::model;
 use super::step::{Object, Step};
 use crate::intent::*;
 use crate::names::{port_mac, port_name};
-use crate::policies::{Allowed, Policies};
-use crate::sharing::{Parent, Sharing, Tagged};
+use crate::policies::{AllowRule, Policies};
+use crate::sharing::{Parent, Sharing, Vlan};
 use crate::state::{LinkKind, NetnsKey, NodeState, PolicyRule, Secret, Wireguard, WireguardPeer};
 
 fn mac(n: u8) -> MacAddr {
@@ -64,12 +64,15 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                 mac: mac(254),
             }),
             policies: uplink.then(|| Policies {
-                closed: (2..5).chain(8..12).map(|n| (mac(n + 32 * which), u32::from(n))).collect(),
+                isolated: (2..5)
+                    .chain(8..12)
+                    .map(|n| (mac(n + 32 * which), u32::from(n)))
+                    .collect(),
                 allowed: inside(which, 7)
                     .iter()
-                    .map(|from| Allowed::Port(2, from.addr(), (Protocol::Tcp, mtu as u16)))
+                    .map(|from| AllowRule::Port(2, from.addr(), (Protocol::Tcp, mtu as u16)))
                     .collect(),
-                watched: published,
+                record_connections: published,
             }),
             uplink: uplink.then(|| Uplink {
                 host: vec![format!("169.254.240.{}/31", which * 2).parse().expect("an address")],
@@ -157,8 +160,8 @@ fn physical() -> impl Strategy<Value = PhysicalIntent> {
         name: "lan".into(),
         vni: 9,
         mtu: Some(mtu),
-        parent: Parent { index, below: index, name: format!("p{index}") },
-        ports: (mtu > 1400).then_some(1500),
+        parent: Parent { index, lowest_index: index, name: format!("p{index}") },
+        port_mtu: (mtu > 1400).then_some(1500),
         sharing: Sharing::ALL[sharing].0,
         gateways: inside(9, 1),
         endpoints: endpoints
@@ -179,8 +182,8 @@ fn physical() -> impl Strategy<Value = PhysicalIntent> {
     })
 }
 
-fn tagged(parent: Parent) -> (String, Tagged) {
-    (format!("{}.9", parent.name), Tagged { parent, id: 9 })
+fn tagged(parent: Parent) -> (String, Vlan) {
+    (format!("{}.9", parent.name), Vlan { parent, id: 9 })
 }
 
 fn intent() -> impl Strategy<Value = Intent> {
@@ -190,7 +193,7 @@ fn intent() -> impl Strategy<Value = Intent> {
     (networks, 1_u8..3, 7948_u16..7950, rest).prop_map(|((a, b, c), own, port, rest)| Intent {
         underlay: Underlay {
             address: underlay(own),
-            gossip: 7947,
+            gossip_port: 7947,
             ports: Ports { vxlan: port, wireguard: 7949, encrypted: 7950 },
         },
         members: BTreeSet::from([vec![underlay(3)], vec![underlay(4), underlay(5)]]),
@@ -202,7 +205,7 @@ fn intent() -> impl Strategy<Value = Intent> {
         rules: rest.0.into(),
         tunnels: rest.1,
         sandboxes: Default::default(),
-        tagged: rest.2.iter().map(|lan| tagged(lan.parent.clone())).collect(),
+        vlans: rest.2.iter().map(|lan| tagged(lan.parent.clone())).collect(),
         physical: rest.2.into_iter().map(|lan| (9, lan)).collect(),
     })
 }
@@ -291,7 +294,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
     let intent = |sandbox_mounted| Intent {
         underlay: Underlay {
             address: underlay(1),
-            gossip: 7947,
+            gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         },
         members: BTreeSet::new(),
@@ -317,7 +320,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
             },
         )]),
         physical: BTreeMap::new(),
-        tagged: BTreeMap::new(),
+        vlans: BTreeMap::new(),
         sandboxes: Default::default(),
         rules: Default::default(),
     };

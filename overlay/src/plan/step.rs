@@ -177,7 +177,7 @@ impl Step {
         let link = |ns: &NetnsKey, name: &str| Object::Link(ns.clone(), name.to_string());
         match self {
             Self::AddLink { ns, link, .. } => match &link.kind {
-                LinkKind::Vxlan(Vxlan { sealed: true, .. }) => {
+                LinkKind::Vxlan(Vxlan { encrypted: true, .. }) => {
                     needs.push(Object::Table(NetnsKey::Tunnels, Family::Inet));
                     needs.push(Object::Table(ns.clone(), Family::Bridge));
                 }
@@ -376,7 +376,7 @@ impl fmt::Display for Properties<'_> {
                 write!(f, "wireguard port {} ({} peers)", w.port, w.peers.len())?;
             }
             LinkKind::Shared { parent, sharing } => write!(f, "{sharing} on {}", parent.name)?,
-            LinkKind::Tagged(vlan) => write!(f, "vlan {} on {}", vlan.id, vlan.parent.name)?,
+            LinkKind::Vlan(vlan) => write!(f, "vlan {} on {}", vlan.id, vlan.parent.name)?,
             LinkKind::Loopback => f.write_str("loopback")?,
             LinkKind::Other(kind) => f.write_str(kind)?,
         }

@@ -123,24 +123,24 @@ async fn only_matching_flows_are_evicted() {
     let kernel = host.kernel.clone();
     let forget = async |like: Flow| {
         let fits = move |flow: &Flow| {
-            let facts = |f: &Flow| (f.destination, f.answers, f.protocol, f.port);
+            let facts = |f: &Flow| (f.destination, f.reply_address, f.protocol, f.port);
             facts(flow) == facts(&like)
         };
-        kernel.forget_flows(&key(), fits).await.expect("listed")
+        kernel.evict_flows(&key(), fits).await.expect("listed")
     };
     let of = |vip: &str, backend: &str, port| Flow {
         destination: ip(vip),
-        answers: ip(backend),
+        reply_address: ip(backend),
         protocol: UDP,
         port: Some(port),
-        answering: Some(port),
-        translated: true,
-        answered: false,
+        reply_port: Some(port),
+        is_dnat: true,
+        seen_reply: false,
     };
     let first = of(VIPS[0], "10.9.0.1", PORT);
     for other in [
         Flow { destination: ip("10.9.0.99"), ..first },
-        Flow { answers: ip("10.9.0.2"), ..first },
+        Flow { reply_address: ip("10.9.0.2"), ..first },
         Flow { protocol: TCP, ..first },
         Flow { port: Some(PORT + 9), ..first },
     ] {
@@ -162,9 +162,9 @@ async fn only_matching_flows_are_evicted() {
     let see = seen.clone();
     let second = move |flow: &Flow| {
         see.lock().expect("no panic").push(*flow);
-        flow.answers == ip("10.9.0.1")
+        flow.reply_address == ip("10.9.0.1")
     };
-    assert_eq!(kernel.forget_flows(&key(), second).await.expect("listed"), 1);
+    assert_eq!(kernel.evict_flows(&key(), second).await.expect("listed"), 1);
     assert_eq!(heard(), [2, 2, 2, 2, 2]);
     let flow = of(VIPS[1], "10.9.0.1", PORT + 1);
     let seen = seen.lock().expect("no panic");
@@ -190,7 +190,7 @@ async fn a_connection_to_a_backend_that_left_is_reset() {
     let host = &mut lab.hosts[0];
     point_to(host, 2).await;
     let drained_one = |flow: &Flow| flow.protocol == TCP && flow.destination == ip(VIPS[0]);
-    assert_eq!(host.kernel.forget_flows(&key(), drained_one).await.expect("listed"), 1);
+    assert_eq!(host.kernel.evict_flows(&key(), drained_one).await.expect("listed"), 1);
     drained.write_all(b"x").expect("queued");
     let end = drained.read(&mut [0; 9]).expect_err("the evicted connection is reset");
     assert_eq!(end.kind(), ErrorKind::ConnectionReset);

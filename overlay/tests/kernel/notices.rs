@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::common;
-use overlay::kernel::{Known, Look, Notices};
+use overlay::kernel::{ChangeNotifications, Observation, PreviousPass};
 use overlay::plan::{Plan, Step, diff};
 use overlay::{Engine, Intent, NetnsKey, port_name};
 use tokio::time::timeout;
@@ -119,15 +119,15 @@ async fn our_own_steps_trigger_no_pass() {
 }
 
 /// Whether no notice comes: a sandbox is heard once a second.
-pub(crate) async fn quiet(notices: &mut Notices) -> bool {
+pub(crate) async fn quiet(notices: &mut ChangeNotifications) -> bool {
     timeout(Duration::from_millis(1_200), notices.changed()).await.is_err()
 }
 
 /// What a pass sees that knows `before` to stand.
-async fn look(host: &common::Host, before: &Intent) -> Look {
-    let known = Known { intent: before, doubted: BTreeSet::new() };
+async fn look(host: &common::Host, before: &Intent) -> Observation {
+    let known = PreviousPass { intent: before, dirty: BTreeSet::new() };
     let look = host.kernel.observe_changed(&host.intent, Some(known)).await.expect("observed");
-    assert!(look.unseen.is_empty(), "{:?}", look.unseen);
+    assert!(look.unreadable.is_empty(), "{:?}", look.unreadable);
     look
 }
 

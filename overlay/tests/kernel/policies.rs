@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use crate::common::mesh::{Server, assert_answers, serve, service};
 use crate::common::{APP, Lab, eventually, lab, mac, pings, sh};
 use overlay::kernel::netns::Netns;
-use overlay::policies::{Allowed, Policies, REFUSED, SEEN};
+use overlay::policies::{AllowRule, Policies, REFUSED, SEEN};
 use overlay::{Family, NetnsKey};
 use words::spec::Protocol;
 
@@ -39,11 +39,12 @@ async fn four() -> (Lab, [Server; 3]) {
 
 impl Lab {
     /// `e` is closed but for this.
-    async fn close(&mut self, allowed: &[Allowed]) {
+    async fn close(&mut self, allowed: &[AllowRule]) {
         for host in &mut self.hosts {
             let closed = vec![(mac(APP, 9), 7_u32)].into();
             let allowed = allowed.iter().copied().collect();
-            host.network(APP).policies = Some(Policies { closed, allowed, watched: true });
+            host.network(APP).policies =
+                Some(Policies { isolated: closed, allowed, record_connections: true });
             host.settle().await;
             assert_eq!(host.plan().await.to_string(), "");
         }
@@ -51,13 +52,13 @@ impl Lab {
 }
 
 /// Endpoint `n` may send to a port of `e`.
-fn may(n: u8, protocol: Protocol) -> [Allowed; 2] {
+fn may(n: u8, protocol: Protocol) -> [AllowRule; 2] {
     may_at(n, protocol, 80)
 }
 
-fn may_at(n: u8, protocol: Protocol, port: u16) -> [Allowed; 2] {
+fn may_at(n: u8, protocol: Protocol, port: u16) -> [AllowRule; 2] {
     [format!("10.128.1.{n}"), format!("fd00:0:0:1::{n}")]
-        .map(|from| Allowed::Port(7, from.parse().expect("an address"), (protocol, port)))
+        .map(|from| AllowRule::Port(7, from.parse().expect("an address"), (protocol, port)))
 }
 
 /// What port 80 there says, or what kept it from that.
@@ -185,8 +186,9 @@ async fn client_using_an_open_port_as_source_is_not_treated_as_a_server() {
     let mut held = Child::run(&a.sandbox("c"), PULL, &["80", "5432"]);
     for host in &mut lab.hosts {
         let closed = vec![(mac(APP, 9), 7_u32), (mac(APP, 5), 8)].into();
-        let allowed = [Allowed::Anybody(8, (Protocol::Tcp, 80))].into();
-        host.network(APP).policies = Some(Policies { closed, allowed, watched: false });
+        let allowed = [AllowRule::AnySource(8, (Protocol::Tcp, 80))].into();
+        host.network(APP).policies =
+            Some(Policies { isolated: closed, allowed, record_connections: false });
         host.settle().await;
     }
     assert_eq!(held.ask(), "ended");
@@ -277,7 +279,7 @@ async fn a_published_port_stays_open_to_all_and_no_other() {
     };
     open(&lab);
     let published =
-        [Protocol::Tcp, Protocol::Udp].map(|protocol| Allowed::Anybody(7, (protocol, 80)));
+        [Protocol::Tcp, Protocol::Udp].map(|protocol| AllowRule::AnySource(7, (protocol, 80)));
     lab.close(&published).await;
     open(&lab);
     let d = lab.hosts[0].sandbox("d");

@@ -403,7 +403,7 @@ async fn set_lookup_matches_the_last_address_of_each_key() {
     };
     let may_have = |host: &Host, set, address| {
         let web = NetnsKey::Sandbox(WEB.into());
-        host.kernel.may_have(&web, Family::Inet, set, &[ip(address)].into())
+        host.kernel.set_may_contain(&web, Family::Inet, set, &[ip(address)].into())
     };
     put(host, with(2));
     host.settle().await;

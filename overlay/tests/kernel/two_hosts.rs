@@ -235,7 +235,7 @@ async fn returning_address_is_announced_only_if_it_may_be_cached() {
     a.settle().await;
     a.restart();
     for _ in 0..4 {
-        a.kernel.next_turn();
+        a.kernel.next_round();
         a.settle().await;
     }
     let rule =

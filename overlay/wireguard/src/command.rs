@@ -10,7 +10,7 @@ use std::time::Duration;
 use boringtun::x25519::{PublicKey, StaticSecret};
 
 /// The local node's configuration, common to all tunnels.
-pub struct Own {
+pub struct LocalConfig {
     /// The private key.
     pub secret: StaticSecret,
     /// The node's address inside the tunnels.
@@ -79,7 +79,7 @@ pub struct Drops {
 }
 
 pub(crate) enum Command {
-    Own(Own),
+    Own(LocalConfig),
     Peers(Vec<Peer>),
     Network { vni: u32, tap: File },
     Stations { vni: u32, stations: HashMap<Mac, Id> },
@@ -88,7 +88,7 @@ pub(crate) enum Command {
     Stop,
 }
 
-impl fmt::Debug for Own {
+impl fmt::Debug for LocalConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Own").field("address", &self.address).finish_non_exhaustive()
     }

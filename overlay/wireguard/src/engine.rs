@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 
 use rustix::event::{EventfdFlags, eventfd};
 
-use crate::command::{Command, Id, Mac, Own, Peer, Status};
+use crate::command::{Command, Id, LocalConfig, Mac, Peer, Status};
 use crate::worker::Worker;
 
 /// A userspace WireGuard data path. Its thread runs until this handle is dropped.
@@ -28,7 +28,7 @@ impl Engine {
     /// # Errors
     ///
     /// A file descriptor or the thread cannot be created.
-    pub fn start(own: Own, socket: UdpSocket) -> io::Result<Self> {
+    pub fn start(own: LocalConfig, socket: UdpSocket) -> io::Result<Self> {
         let (commands, taken) = channel();
         let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
         let mut worker = Worker::new(own, socket, taken, wake.clone())?;
@@ -42,7 +42,7 @@ impl Engine {
     }
 
     /// Replaces the local configuration, for key rotation. Packets in flight still arrive.
-    pub fn set_own(&self, own: Own) {
+    pub fn set_local_config(&self, own: LocalConfig) {
         self.command(Command::Own(own));
     }
 

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::x25519::PublicKey;
 
-use crate::command::Own;
+use crate::command::LocalConfig;
 
 /// This node's side, with what follows from its key.
 pub(crate) struct Identity {
-    pub(crate) own: Own,
+    pub(crate) own: LocalConfig,
     pub(crate) public: PublicKey,
     pub(crate) limiter: Arc<RateLimiter>,
 }
 
 impl Identity {
-    pub(crate) fn new(own: Own) -> Self {
+    pub(crate) fn new(own: LocalConfig) -> Self {
         let public = PublicKey::from(&own.secret);
         Self { limiter: Arc::new(RateLimiter::new(&public, HANDSHAKES)), public, own }
     }

@@ -16,5 +16,5 @@ mod segment;
 mod worker;
 
 pub use boringtun::x25519::{PublicKey, StaticSecret};
-pub use command::{Drops, Id, Mac, Own, Peer, Status, Tunnel};
+pub use command::{Drops, Id, LocalConfig, Mac, Peer, Status, Tunnel};
 pub use engine::Engine;

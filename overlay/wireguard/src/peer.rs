@@ -194,7 +194,7 @@ mod tests {
     use boringtun::x25519::StaticSecret;
 
     use super::*;
-    use crate::command::Own;
+    use crate::command::LocalConfig;
 
     /// A third party that knows both public keys and saw the initiation can forge a cookie reply.
     #[test]
@@ -210,7 +210,7 @@ mod tests {
             endpoints: vec![peer],
         };
         let address = "fd00::1".parse().expect("an address");
-        let identity = Identity::new(Own { secret: own, address, port: 7950 });
+        let identity = Identity::new(LocalConfig { secret: own, address, port: 7950 });
         let mut known = PeerTunnel::new(of, &identity, 1);
         let mut begun = [0; 200];
         let TunnResult::WriteToNetwork(begun) =

@@ -21,7 +21,7 @@ use rustix::net::sockopt;
 use tracing::info;
 
 use crate::coalesce::Coalescer;
-use crate::command::{Command, Drops, Id, Mac, Own, Status};
+use crate::command::{Command, Drops, Id, LocalConfig, Mac, Status};
 use crate::envelope::{self, Envelope};
 use crate::identity::Identity;
 use crate::offload::{self, Offload};
@@ -73,7 +73,7 @@ impl Network {
 
 impl Worker {
     pub(crate) fn new(
-        own: Own,
+        own: LocalConfig,
         socket: UdpSocket,
         commands: Receiver<Command>,
         wake: Arc<OwnedFd>,
@@ -233,7 +233,7 @@ impl Worker {
                     self.drops.unknown += 1;
                     continue;
                 };
-                let Own { address: from, port, .. } = self.identity.own;
+                let LocalConfig { address: from, port, .. } = self.identity.own;
                 let envelope = Envelope { from, to: *to, port, vni };
                 while let Some(len) = frames.write_next(&mut self.packet[envelope::LEN..]) {
                     self.packet[..envelope::LEN].copy_from_slice(&envelope.write(len));

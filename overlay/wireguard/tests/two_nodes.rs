@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use overlay::kernel::tap;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use socket2::{Domain, Protocol, Socket, Type};
-use wireguard::{Engine, Id, Mac, Own, Peer, PublicKey, StaticSecret};
+use wireguard::{Engine, Id, LocalConfig, Mac, Peer, PublicKey, StaticSecret};
 
 /// Two network namespaces, each with an address on the wire and a TAP; gone when dropped.
 struct Hosts([String; 2]);
@@ -76,7 +76,7 @@ impl Hosts {
 
     fn engine(&self, n: usize, tap: File) -> Engine {
         let secret = |n: usize| StaticSecret::from([n as u8 + 1; 32]);
-        let own = Own { secret: secret(n), address: inner(n), port: 7950 };
+        let own = LocalConfig { secret: secret(n), address: inner(n), port: 7950 };
         let socket = self.inside(n, || UdpSocket::bind(("0.0.0.0", PORT)).unwrap()).join().unwrap();
         let engine = Engine::start(own, socket).unwrap();
         let other = 1 - n;
@@ -324,7 +324,7 @@ fn keys_change_and_no_packet_is_lost() {
         let secret = StaticSecret::from([n; 32]);
         key = PublicKey::from(&secret);
         pause();
-        first.set_own(Own { secret, address: inner(0), port: 7950 });
+        first.set_local_config(LocalConfig { secret, address: inner(0), port: 7950 });
         pause();
         let endpoints = vec![at(1)];
         second.set_peers(vec![Peer { id: OTHER, key, address: inner(0), endpoints }]);

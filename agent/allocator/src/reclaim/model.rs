@@ -10,8 +10,8 @@ use desired::addresses::{Rings, to_holder, vips_on};
 use desired::testing::Cluster;
 use gossip::service::Service;
 use gossip::{
-    ClusterState, Deed, DeedBody, Endpoint, EndpointId, NetworkId, NodeId, ReclaimPromise,
-    RemovedNode, RingId, Role, SignedDeed,
+    ClusterState, Endpoint, EndpointId, NetworkId, NodeId, RangeGrant, RangeGrantBody,
+    ReclaimPromise, RemovedNode, RingId, Role, SignedRangeGrant,
 };
 use ipam::Piece;
 
@@ -28,15 +28,15 @@ enum Entry {
     /// `known`: how much of its log the remover held.
     Remove {
         node: usize,
-        kept: Vec<DeedBody>,
+        kept: Vec<RangeGrantBody>,
         known: usize,
     },
     Promise(ReclaimPromise),
-    Deeds(Vec<SignedDeed>),
+    Deeds(Vec<SignedRangeGrant>),
     Uses(BTreeSet<u128>),
     /// The one service, with this virtual address.
     Service(u128),
-    Reclaimed(Vec<DeedBody>),
+    Reclaimed(Vec<RangeGrantBody>),
 }
 
 /// Everybody's log, and how much of each everybody knows.
@@ -53,7 +53,7 @@ struct World {
     side: Vec<bool>,
     uses: Vec<BTreeSet<u128>>,
     /// Deeds that were sent and have not arrived.
-    sent: Vec<(usize, Vec<SignedDeed>)>,
+    sent: Vec<(usize, Vec<SignedRangeGrant>)>,
     random: u64,
     /// Whether the heir waits for the promises.
     waits: bool,
@@ -135,8 +135,8 @@ impl World {
                 }
                 Entry::Deeds(deeds) => {
                     for signed in deeds {
-                        let fresh = || Deed { signed: signed.clone(), logs: BTreeSet::new() };
-                        let deed = state.deeds.entry(signed.id()).or_insert_with(fresh);
+                        let fresh = || RangeGrant { signed: signed.clone(), logs: BTreeSet::new() };
+                        let deed = state.range_grants.entry(signed.id()).or_insert_with(fresh);
                         deed.logs.insert(self.cluster.node(log));
                     }
                 }
@@ -203,7 +203,7 @@ impl World {
         self.known[n].insert(n, self.logs[n].len());
     }
 
-    fn copy(&mut self, n: usize, deeds: Vec<SignedDeed>) {
+    fn copy(&mut self, n: usize, deeds: Vec<SignedRangeGrant>) {
         if !deeds.is_empty() {
             self.append(n, Entry::Deeds(deeds));
         }
@@ -412,7 +412,7 @@ impl World {
             let held = self.holds(*n, &state);
             let own = self.uses[*n].iter().find(|index| !held.contains_key(index));
             let vips = vips_on(&state, &Rings::new(&state), &state.networks[&self.app]);
-            let vip = vips.values().find(|vip| !vip.counts());
+            let vip = vips.values().find(|vip| !vip.is_valid());
             (own.is_some() || vip.is_some()).then(|| format!("on node {n}: {own:?}, {vip:?}"))
         })
     }

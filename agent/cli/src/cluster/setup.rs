@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use agent::recovery::{self, RecoveryKey, Unnamed};
+use agent::recovery::{self, RecoveryKey, TemporaryKeyFile};
 use api::client::{Client, ClientError};
 use api::error::{Failure, Hint};
 use api::types::{
     InitAnswer, InitRequest, JoinProgress, JoinRequest, RaisedLevel, SettingsRequest,
 };
 use config::{Advertise, read_token_file};
-use gossip::{ParseWorkersMayError, WorkersMay};
+use gossip::{ParseWorkerPermissionsError, WorkerPermissions};
 use ipam::subnet::Pool;
 
 use crate::terminal::output::{Io, ShowFormat, short};
@@ -35,7 +35,7 @@ pub struct InitArgs {
     /// Worker permissions, comma-separated: networks=NUMBER, serve, services, ports, names; or nothing. See `overlayd cluster
     /// set --help`
     #[arg(long, value_name = "LIST", default_value_t)]
-    workers_may: WorkersMay,
+    workers_may: WorkerPermissions,
     /// Encrypt every network that is not created with --encrypted=false
     #[arg(long)]
     encrypted: bool,
@@ -143,8 +143,8 @@ async fn set(client: &Client, setting: SettingsRequest, io: &mut Io<'_>) -> anyh
 fn parse_setting(text: &str) -> Result<SettingsRequest, String> {
     match text.split_once('=') {
         Some(("workers-may", value)) => {
-            let may: WorkersMay =
-                value.parse().map_err(|error: ParseWorkersMayError| error.to_string())?;
+            let may: WorkerPermissions =
+                value.parse().map_err(|error: ParseWorkerPermissionsError| error.to_string())?;
             Ok(SettingsRequest { workers_may: Some(may.to_string()), encrypted: None })
         }
         Some(("encrypted", value)) => {
@@ -243,7 +243,7 @@ pub(crate) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> an
 }
 
 /// Explains a failed `init`. The key is kept if the cluster may have been made.
-fn init_failure(error: ClientError, saved: Unnamed) -> Failure {
+fn init_failure(error: ClientError, saved: TemporaryKeyFile) -> Failure {
     let certain = !matches!(
         error,
         ClientError::Timeout { .. } | ClientError::Broken { .. } | ClientError::Answer { .. }

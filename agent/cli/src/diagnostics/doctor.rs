@@ -11,7 +11,7 @@ use api::client::{Client, ClientError};
 use api::error::{Chain, Failure};
 use api::types::{Encryption, Status};
 use config::{Config, DEFAULT_RUN_DIR, Flags};
-use firewall::Blocked;
+use firewall::BlockingChain;
 use overlay::kernel::{Kernel, ProbeError, has_wireguard};
 
 use super::status;
@@ -313,12 +313,12 @@ async fn firewalls(root: bool) -> Check {
     }
 }
 
-fn drops(blocked: &[Blocked]) -> Check {
+fn drops(blocked: &[BlockingChain]) -> Check {
     let Some(first) = blocked.first() else {
         let text = "no other firewall drops forwarded overlay traffic";
         return Check::new(Outcome::Good, "firewall", text);
     };
-    let named = |b: &Blocked| format!("{} of {} drops {}", b.chain, b.table, b.what);
+    let named = |b: &BlockingChain| format!("{} of {} drops {}", b.chain, b.table, b.traffic);
     let text = blocked.iter().map(named).collect::<Vec<_>>().join("; ");
     Check::new(Outcome::Note, "firewall", text).hint(format!(
         "the agent adds accept rules for Docker, firewalld and ufw when this host gets its first network; otherwise: {}",
@@ -418,10 +418,10 @@ mod tests {
 
     #[test]
     fn a_dropping_chain_is_reported_with_a_fix() {
-        let blocked = Blocked {
+        let blocked = BlockingChain {
             table: "ip filter (iptables-legacy)".into(),
             chain: "FORWARD".into(),
-            what: "outbound traffic from networks".into(),
+            traffic: "outbound traffic from networks".into(),
             command: "iptables-legacy -I FORWARD -i ov-+ -j ACCEPT".into(),
         };
         let check = drops(&[blocked]);

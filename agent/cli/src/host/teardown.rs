@@ -16,7 +16,7 @@ use config::{Config, Flags};
 use keeper::FileId;
 use overlay::NetnsKey;
 use overlay::kernel::Kernel;
-use plugins::Owed;
+use plugins::PendingDetach;
 use sandbox::ENDPOINT_VARIABLE;
 
 use super::processes;
@@ -105,7 +105,8 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
         failure.causes.extend(failed);
         return Err(failure.into());
     }
-    Owed::forget_all(run_dir).context("cannot remove the plugins' records of pending detaches")?;
+    PendingDetach::forget_all(run_dir)
+        .context("cannot remove the plugins' records of pending detaches")?;
     sandbox::forget_checks(run_dir).context("cannot remove the sockets of `overlayd run`")?;
     remove_files(run_dir, &RUN_FILES)?;
     Ok((report.done + accepts, kept))
@@ -166,7 +167,7 @@ const RUN_FILES: [&str; 8] = [
     "keeper.sock",
     "keeper.lock",
     "keeper.log",
-    firewall::PLACED,
+    firewall::FIREWALLD_FILE,
     "own-log",
     "unreachable",
     "lock",

@@ -61,7 +61,7 @@ pub enum ClaimState {
 
 impl ClaimState {
     /// Whether the claim is valid, so that traffic and DNS records may use the address.
-    pub fn counts(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         matches!(self, Self::Held | Self::HeldContested { .. })
     }
 

@@ -15,17 +15,17 @@ use ipnet::IpNet;
 
 /// Tells which range grants of a cluster state are valid.
 #[derive(Debug)]
-pub struct ReliedOn<'a> {
+pub struct ValidGrants<'a> {
     state: &'a ClusterState,
     /// Grants that are valid even if no member has a copy.
     for_removed: BTreeSet<Hash>,
 }
 
-impl<'a> ReliedOn<'a> {
+impl<'a> ValidGrants<'a> {
     /// Evaluates the grants of a cluster state.
     pub fn new(state: &'a ClusterState) -> Self {
         let vips = vips_of_removed(state);
-        let of_vips = state.deeds.iter().filter(|(_, known)| {
+        let of_vips = state.range_grants.iter().filter(|(_, known)| {
             let deed = &known.signed.deed;
             let mut from_first = vips.range((deed.ring, deed.to, deed.first)..);
             from_first.next().is_some_and(|vip| *vip <= (deed.ring, deed.to, deed.last))
@@ -35,14 +35,14 @@ impl<'a> ReliedOn<'a> {
         for tip in of_reclaimed.chain(of_vips.map(|(id, _)| *id)) {
             let mut next = Some(tip);
             while let Some(id) = next.filter(|id| for_removed.insert(*id)) {
-                next = state.deeds.get(&id).and_then(|deed| deed.signed.deed.parent);
+                next = state.range_grants.get(&id).and_then(|deed| deed.signed.deed.parent);
             }
         }
         Self { state, for_removed }
     }
 
     /// Whether a grant is valid. Every grant from a donor that has not been removed is.
-    pub fn counts(&self, id: &Hash, deed: &gossip::Deed) -> bool {
+    pub fn counts(&self, id: &Hash, deed: &gossip::RangeGrant) -> bool {
         !self.state.removed.contains_key(&deed.signed.deed.from)
             || deed.logs.iter().any(|log| self.state.nodes.contains_key(log))
             || self.for_removed.contains(id)

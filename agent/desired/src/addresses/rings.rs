@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use gossip::{ClusterState, DeedBody, Hash, Network, NodeId, RingId};
-use ipam::{Deed, DeedId, History, Holder, Ring, Span, Stock, subnet};
+use gossip::{ClusterState, Hash, Network, NodeId, RangeGrantBody, RingId};
+use ipam::{FreeList, Grant, GrantId, History, Holder, Ring, Span, subnet};
 use ipnet::IpNet;
 
 use super::plan;
-use super::removed_donors::ReliedOn;
+use super::removed_donors::ValidGrants;
 use super::vip_claims::stated_vips;
 
 /// The allocation rings of one cluster state.
 #[derive(Debug)]
 pub struct Rings<'a> {
     state: &'a ClusterState,
-    deeds: BTreeMap<RingId, Vec<Deed>>,
+    deeds: BTreeMap<RingId, Vec<Grant>>,
 }
 
 /// One ring with its reserved indices and allocation range.
@@ -46,11 +46,13 @@ impl<'a> Rings<'a> {
         Self::of(state, |deed| deed.signed.deed.to != node || deed.logs.contains(&node))
     }
 
-    fn of(state: &'a ClusterState, counts: impl Fn(&gossip::Deed) -> bool) -> Self {
-        let mut deeds: BTreeMap<RingId, Vec<Deed>> = BTreeMap::new();
-        let relied_on = ReliedOn::new(state);
-        let signed =
-            state.deeds.iter().filter(|(id, deed)| counts(deed) && relied_on.counts(id, deed));
+    fn of(state: &'a ClusterState, counts: impl Fn(&gossip::RangeGrant) -> bool) -> Self {
+        let mut deeds: BTreeMap<RingId, Vec<Grant>> = BTreeMap::new();
+        let relied_on = ValidGrants::new(state);
+        let signed = state
+            .range_grants
+            .iter()
+            .filter(|(id, deed)| counts(deed) && relied_on.counts(id, deed));
         let signed = signed.map(|(id, known)| {
             let deed = &known.signed.deed;
             (id, deed, deed.epoch.max(RECLAIMED + 1))
@@ -177,9 +179,9 @@ impl Space {
         used: &'a BTreeSet<u128>,
         history: &'a History,
         now_ms: u64,
-    ) -> Stock<'a> {
+    ) -> FreeList<'a> {
         let (ring, reserved, range) = (&self.ring, &self.kept, self.range);
-        Stock { ring, holder, used, reserved, range, history, now_ms }
+        FreeList { ring, holder, used, reserved, range, history, now_ms }
     }
 }
 
@@ -225,10 +227,10 @@ pub fn to_node(holder: Holder) -> NodeId {
 }
 
 /// `None` for a deed of no index at all.
-fn to_ipam(id: &Hash, deed: &DeedBody, epoch: u64) -> Option<Deed> {
-    Some(Deed {
-        id: DeedId(*id.as_bytes()),
-        parent: deed.parent.map(|parent| DeedId(*parent.as_bytes())),
+fn to_ipam(id: &Hash, deed: &RangeGrantBody, epoch: u64) -> Option<Grant> {
+    Some(Grant {
+        id: GrantId(*id.as_bytes()),
+        parent: deed.parent.map(|parent| GrantId(*parent.as_bytes())),
         span: Span::new(deed.first, deed.last)?,
         from: to_holder(deed.from),
         to: to_holder(deed.to),

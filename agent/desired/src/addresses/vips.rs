@@ -128,7 +128,7 @@ mod tests {
         let web = cluster.endpoint(0, app, "web", "10.0.0.9");
         cluster.service(1, app, "db", "10.0.0.9");
         assert_eq!(claim_states(&cluster.state)[&web], ClaimState::Held);
-        assert!(vips(&cluster, app).values().all(|standing| !standing.counts()));
+        assert!(vips(&cluster, app).values().all(|standing| !standing.is_valid()));
     }
 
     #[test]

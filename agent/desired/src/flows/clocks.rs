@@ -12,7 +12,7 @@ use crate::Inputs;
 use crate::Unreachable;
 use crate::addresses::families;
 use crate::ports::{Publisher, published_on};
-use gossip::service::{Backend, EndpointMode, Ineligible, PublishedPort, Service};
+use gossip::service::{Backend, EndpointMode, Ineligibility, PublishedPort, Service};
 use gossip::{ClusterState, EndpointId, Network, NetworkId, ServiceId};
 use overlay::NetnsKey;
 
@@ -20,11 +20,11 @@ use super::namespaces::Namespaces;
 use super::rules::{Eviction, Family, HostNat, NetworkRules, Rules, ServiceRules};
 
 /// The deadline for this node's connections to each draining backend.
-pub type Draining = BTreeMap<(ServiceId, EndpointId), Instant>;
+pub type DrainDeadlines = BTreeMap<(ServiceId, EndpointId), Instant>;
 
 /// Remembers which endpoints each service has selected, and when they started draining.
 #[derive(Clone, Debug)]
-pub struct Clocks {
+pub struct DrainTimers {
     started: Instant,
     /// Endpoints that a service selects, or did since the start; since when they leave, if they do.
     leaving: BTreeMap<ServiceId, BTreeMap<EndpointId, Option<Instant>>>,
@@ -34,11 +34,11 @@ pub struct Clocks {
 
 /// The eviction rules and drain deadlines at one point in time.
 #[derive(Debug)]
-pub struct Ruled {
+pub struct EvictionPlan {
     /// The rules for each local namespace that does NAT.
     pub rules: Namespaces,
     /// The deadlines of draining backends.
-    pub draining: Draining,
+    pub draining: DrainDeadlines,
     /// When the next grace period is over.
     pub next: Option<Instant>,
 }
@@ -49,11 +49,11 @@ struct Evaluation<'a> {
     unreachable: &'a Unreachable,
     now: Instant,
     started: Instant,
-    draining: Draining,
+    draining: DrainDeadlines,
     next: Option<Instant>,
 }
 
-impl Clocks {
+impl DrainTimers {
     /// Starts with no history.
     pub fn new(now: Instant) -> Self {
         Self { started: now, leaving: BTreeMap::new(), selected: BTreeSet::new() }
@@ -64,13 +64,13 @@ impl Clocks {
         &mut self,
         Inputs { state, unreachable, local, peers }: &Inputs,
         now: Instant,
-    ) -> Ruled {
+    ) -> EvictionPlan {
         let mut look = Evaluation {
             state,
             unreachable,
             now,
             started: self.started,
-            draining: Draining::new(),
+            draining: DrainDeadlines::new(),
             next: None,
         };
         self.leaving.retain(|service, _| state.services.contains_key(service));
@@ -131,7 +131,7 @@ impl Clocks {
             endpoints: state.endpoints.clone(),
             places: local.kept.endpoints.clone(),
         };
-        Ruled { rules, draining: look.draining, next: look.next }
+        EvictionPlan { rules, draining: look.draining, next: look.next }
     }
 }
 
@@ -170,7 +170,7 @@ impl Evaluation<'_> {
             let in_reach = |b: &&Backend<'_>| !self.unreachable.has(b.endpoint);
             let another = here.iter().filter(gets).any(in_reach);
             for backend in &here {
-                let fails = matches!(backend.ineligible, Some(Ineligible::Unhealthy { .. }));
+                let fails = matches!(backend.ineligible, Some(Ineligibility::Unhealthy { .. }));
                 // out of reach with all others: then it is more likely this node's fault
                 let lost = another && !in_reach(backend);
                 let ends = if fails || lost { Eviction::Datagrams } else { Eviction::Nothing };
@@ -220,11 +220,11 @@ impl Evaluation<'_> {
             let leaves = matches!(
                 backend.ineligible,
                 Some(
-                    Ineligible::Draining
-                        | Ineligible::NodeDraining
-                        | Ineligible::NodeNotAllowed
-                        | Ineligible::Second { .. }
-                        | Ineligible::Outside
+                    Ineligibility::Draining
+                        | Ineligibility::NodeDraining
+                        | Ineligibility::NodeNotAllowed
+                        | Ineligibility::Second { .. }
+                        | Ineligibility::Outside
                 )
             );
             let since = leaving.entry(backend.endpoint.body.id).or_default();

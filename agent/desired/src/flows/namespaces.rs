@@ -6,7 +6,7 @@ use gossip::Endpoints;
 use overlay::NetnsKey;
 use words::Diff;
 
-use super::rules::{Due, DueCache, Rules};
+use super::rules::{DueCache, Rules, SweepScope};
 use crate::local::Places;
 
 /// The eviction rules of each namespace that does NAT.
@@ -34,7 +34,7 @@ impl Namespaces {
 
     /// The namespaces that need a sweep because their rules evict more than `before`. At startup, all do. A namespace created
     /// later has no stale flows.
-    pub fn due(&self, before: Option<&Self>) -> BTreeMap<NetnsKey, Due> {
+    pub fn due(&self, before: Option<&Self>) -> BTreeMap<NetnsKey, SweepScope> {
         let mut compared = DueCache::default();
         let places: Vec<_> = match before {
             Some(before) if compared.due(&self.inside, &before.inside).is_none() => {
@@ -48,7 +48,7 @@ impl Namespaces {
         let due = |ns: NetnsKey| {
             let due = match (self.get(&ns)?, before) {
                 (now, Some(before)) => compared.due(&now, &before.get(&ns)?)?,
-                (_, None) => Due::Any,
+                (_, None) => SweepScope::Any,
             };
             Some((ns, due))
         };

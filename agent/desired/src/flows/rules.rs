@@ -87,14 +87,14 @@ impl Rules {
 
 /// The flows that a sweep must examine after a rule change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Due {
+pub enum SweepScope {
     /// All flows.
     Any,
     /// Flows that were translated to these backends. Other flows are stale only after an earlier failure, and can wait.
     To(Arc<BTreeSet<IpAddr>>),
 }
 
-impl Due {
+impl SweepScope {
     /// The union of both.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
@@ -110,19 +110,19 @@ impl Due {
 #[derive(Debug, Default)]
 pub(super) struct DueCache {
     none: Arc<NetworkRules>,
-    due: BTreeMap<[*const NetworkRules; 2], Option<Due>>,
+    due: BTreeMap<[*const NetworkRules; 2], Option<SweepScope>>,
 }
 
 impl DueCache {
     /// The flows that may end by the rules of `now` and did not by those of `before`, if there are any.
-    pub(super) fn due(&mut self, now: &Rules, before: &Rules) -> Option<Due> {
+    pub(super) fn due(&mut self, now: &Rules, before: &Rules) -> Option<SweepScope> {
         let networks = now.networks.iter().filter_map(|(id, network)| {
             let before = before.networks.get(id).unwrap_or(&self.none);
             let which = [network, before].map(Arc::as_ptr);
             self.due.entry(which).or_insert_with(|| network.due_since(before)).clone()
         });
-        let host = (now.published.ports != before.published.ports).then_some(Due::Any);
-        networks.chain(host).reduce(Due::and)
+        let host = (now.published.ports != before.published.ports).then_some(SweepScope::Any);
+        networks.chain(host).reduce(SweepScope::and)
     }
 }
 
@@ -143,11 +143,11 @@ impl HostNat {
             && (to.is_loopback() || self.addresses.contains(&to));
         let mut led = self.ports.iter().filter(|(port, _)| meant(port));
         is_ours
-            && match flow.translated {
+            && match flow.is_dnat {
                 false => led.next().is_some(),
                 true => {
-                    self.uplinks.iter().any(|uplinks| uplinks.contains(&flow.answers))
-                        && !led.any(|(_, into)| into.contains(&flow.answers))
+                    self.uplinks.iter().any(|uplinks| uplinks.contains(&flow.reply_address))
+                        && !led.any(|(_, into)| into.contains(&flow.reply_address))
                 }
             }
     }
@@ -155,14 +155,15 @@ impl HostNat {
 
 impl NetworkRules {
     fn end(&self, flow: &Flow, ingress: bool) -> bool {
-        if !flow.translated {
+        if !flow.is_dnat {
             // the client spoke before there was such an address, and goes on; what is refused for want of backends is not tracked
             if self.vips.contains_key(&flow.destination) {
-                return !flow.answered;
+                return !flow.seen_reply;
             }
             let serves = |id: &Publisher| {
                 let service = self.services.get(id);
-                service.is_some_and(|service| service.serves.contains(&Family::of(flow.answers)))
+                service
+                    .is_some_and(|service| service.serves.contains(&Family::of(flow.reply_address)))
             };
             // by way of the node a backend is reached as well, but it does not see who asks
             return !ingress
@@ -170,18 +171,18 @@ impl NetworkRules {
                 && self.nodes.contains(&flow.destination)
                 && self.publishers(flow).is_some_and(|ids| ids.keys().any(serves));
         }
-        let gone = || !self.has_endpoint(flow.answers);
+        let gone = || !self.has_endpoint(flow.reply_address);
         // to the address of a service that is no more
         let is_orphan = !ingress
             && self.contains(flow.destination)
             && !self.vips.contains_key(&flow.destination)
             && !self.has_endpoint(flow.destination);
-        let ends = if !self.contains(flow.answers) {
+        let ends = if !self.contains(flow.reply_address) {
             Eviction::Nothing
         } else if gone() || (ingress && self.is_published_no_more(flow)) {
             Eviction::All
         } else {
-            let ends = self.service_of(flow).map(|service| service.ends(flow.answers));
+            let ends = self.service_of(flow).map(|service| service.ends(flow.reply_address));
             let moved = if is_orphan || self.leads_elsewhere(flow) {
                 Eviction::Datagrams
             } else {
@@ -200,7 +201,7 @@ impl NetworkRules {
         if let Some(id) = self.vips.get(&flow.destination) {
             return self.services.get(id);
         }
-        let has_it = |service: &&ServiceRules| service.backends.contains_key(&flow.answers);
+        let has_it = |service: &&ServiceRules| service.backends.contains_key(&flow.reply_address);
         let of = |ids: &BTreeMap<Publisher, u16>| {
             ids.keys().filter_map(|id| self.services.get(id)).collect::<Vec<_>>()
         };
@@ -224,7 +225,7 @@ impl NetworkRules {
         !self.aliases
             && !self.vips.contains_key(&flow.destination)
             && self.publishers(flow).is_some_and(|ids| {
-                flow.answering.is_some_and(|port| ids.values().all(|target| *target != port))
+                flow.reply_port.is_some_and(|port| ids.values().all(|target| *target != port))
             })
     }
 
@@ -237,9 +238,9 @@ impl NetworkRules {
         self.subnets.iter().any(|subnet| subnet.contains(&address))
     }
 
-    fn due_since(&self, before: &Self) -> Option<Due> {
+    fn due_since(&self, before: &Self) -> Option<SweepScope> {
         if self.vips != before.vips || !self.ports_of_services().eq(before.ports_of_services()) {
-            return Some(Due::Any);
+            return Some(SweepScope::Any);
         }
         let gone = before.selected.iter().filter(|address| !self.has_endpoint(**address));
         let mut backends: BTreeSet<_> = gone.copied().collect();
@@ -249,13 +250,13 @@ impl NetworkRules {
             let before = before.services.get(id).unwrap_or(&none);
             let serves_more = !now.serves.is_subset(&before.serves);
             if now.others > before.others || (serves_more && self.publishes_datagrams(id)) {
-                return Some(Due::Any);
+                return Some(SweepScope::Any);
             }
             others |= serves_more;
             let addresses = now.backends.keys().chain(before.backends.keys());
             backends.extend(addresses.filter(|at| now.ends(**at) > before.ends(**at)));
         }
-        (others || !backends.is_empty()).then(|| Due::To(Arc::new(backends)))
+        (others || !backends.is_empty()).then(|| SweepScope::To(Arc::new(backends)))
     }
 
     /// Those that sandboxes translate: of an endpoint's own ports they know nothing.

@@ -37,8 +37,9 @@ impl ServiceTable {
             for (site, claims) in sites.iter().zip(&claims) {
                 let (network, spec) = (site.network.id, &service.body.spec);
                 let Some(on) = service.body.networks.get(&network) else { continue };
-                let is_valid =
-                    |vip: &IpAddr| claims.get(&(service.id, *vip)).is_some_and(ClaimState::counts);
+                let is_valid = |vip: &IpAddr| {
+                    claims.get(&(service.id, *vip)).is_some_and(ClaimState::is_valid)
+                };
                 let entry = Service {
                     key: service.id.to_string(),
                     mode: match spec.mode {
@@ -135,7 +136,7 @@ fn backends(
 }
 
 /// The entry for a local endpoint that publishes ports itself. Health checks do not apply to it.
-fn of_endpoint(state: &ClusterState, endpoint: &Endpoint, ports: &[super::Published]) -> Service {
+fn of_endpoint(state: &ClusterState, endpoint: &Endpoint, ports: &[super::PortMapping]) -> Service {
     let Endpoint { node, body, .. } = endpoint;
     let node_draining = state.drained.contains(node).then_some(Ineligible::NodeDraining);
     let backend = Backend {

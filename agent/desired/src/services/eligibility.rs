@@ -52,11 +52,11 @@ impl Ineligible {
         claim: ClaimState,
         unreachable: &Unreachable,
     ) -> Option<Self> {
-        use service::Ineligible as Recorded;
+        use service::Ineligibility as Recorded;
         let endpoint = backend.endpoint;
         Some(match backend.ineligible {
             Some(Recorded::NodeNotAllowed) => Self::NodeNotAllowed,
-            _ if !claim.counts() => Self::InvalidAddress(claim),
+            _ if !claim.is_valid() => Self::InvalidAddress(claim),
             Some(Recorded::NodeDraining) => Self::NodeDraining,
             Some(Recorded::Draining) => Self::Draining,
             Some(Recorded::NotChecked) => Self::CheckNotAllowed,
@@ -75,7 +75,7 @@ impl Ineligible {
 
     /// The reason as a sentence about the backend `endpoint`, with names and probe output taken from `state`.
     pub fn describe(self, state: &ClusterState, endpoint: EndpointId) -> String {
-        use service::Ineligible as Recorded;
+        use service::Ineligibility as Recorded;
         let recorded = match self {
             Self::InvalidAddress(claim) => return claim.reason(state).unwrap_or_default(),
             Self::Exited => return "it has exited, and its node's agent is down".into(),

@@ -1,6 +1,6 @@
 //! The incremental result equals the result from scratch, and unaffected parts are reused.
 
-use gossip::service::{Claimed, EndpointMode, PublishMode, PublishedPort};
+use gossip::service::{ClaimStatus, EndpointMode, PublishMode, PublishedPort};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -25,7 +25,7 @@ fn scene() -> (Scene, [NetworkId; 3]) {
     let web = scene.cluster.service(0, networks[0], "web", "10.0.0.2");
     scene.cluster.publish(web, vec![PublishedPort::new(8080, 80)]);
     let service = scene.cluster.state.services.get_mut(&web).expect("just made");
-    service.names.insert(networks[0], Claimed { at: service.claimed, conflict: None });
+    service.names.insert(networks[0], ClaimStatus { at: service.claimed, conflict: None });
     (scene, networks)
 }
 
@@ -106,21 +106,21 @@ proptest! {
     #[test]
     fn incremental_result_equals_result_from_scratch(rounds in vec(vec(any::<[u8; 4]>(), 1..4), 1..25)) {
         let ((mut scene, networks), mut unreachable) = (scene(), Unreachable::default());
-        let (mut memory, mut names) = (Memory::default(), AllNames::default());
+        let (mut memory, mut names) = (DesiredCache::default(), HostZonesCache::default());
         for acts in rounds {
             acts.into_iter().for_each(|one| act(&mut scene, &networks, &mut unreachable, one));
             let inputs = Inputs { unreachable: Arc::new(unreachable.clone()), ..scene.inputs() };
             let desired = memory.compute(&inputs);
-            prop_assert_eq!(&desired, &Memory::default().compute(&inputs));
+            prop_assert_eq!(&desired, &DesiredCache::default().compute(&inputs));
             services::assert_rules_match_table(&scene, &desired);
-            prop_assert_eq!(names.compute(&inputs), AllNames::default().compute(&inputs));
+            prop_assert_eq!(names.compute(&inputs), HostZonesCache::default().compute(&inputs));
         }
     }
 }
 
 #[test]
 fn new_endpoint_reuses_unaffected_results() {
-    let ((mut scene, [app, ..]), mut memory) = (scene(), Memory::default());
+    let ((mut scene, [app, ..]), mut memory) = (scene(), DesiredCache::default());
     let (inputs, before) = (scene.inputs(), memory.compute(&scene.inputs()));
     let new = scene.here(app, "new", "10.0.0.9");
     scene.cluster.state.nodes.values_mut().for_each(|node| node.written = node.share);
@@ -133,7 +133,7 @@ fn new_endpoint_reuses_unaffected_results() {
 
 #[test]
 fn new_backend_reassigns_only_its_own_services_slots() {
-    let ((mut scene, [app, ..]), mut memory) = (scene(), Memory::default());
+    let ((mut scene, [app, ..]), mut memory) = (scene(), DesiredCache::default());
     scene.cluster.service(0, app, "db", "10.0.0.3");
     let before = memory.compute(&scene.inputs());
     let new = scene.here(app, "new", "10.0.0.9");

@@ -1,6 +1,6 @@
 //! Services with external backends.
 
-use gossip::service::{Claimed, External};
+use gossip::service::{ClaimStatus, External};
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn external_address_is_healthy_if_any_port_responds_and_resolves_only_in_its_fam
     scene.here(app, "web", "10.0.0.2,fd00::2");
     let db = scene.cluster.service(0, app, "db", "10.0.0.3,fd00::3");
     let service = scene.cluster.state.services.get_mut(&db).expect("made");
-    service.names.insert(app, Claimed { at: service.claimed, conflict: None });
+    service.names.insert(app, ClaimStatus { at: service.claimed, conflict: None });
     let ports = ["192.0.2.9:1", "192.0.2.9:2", "192.0.2.9:3"];
     let ports = ports.map(|text| text.parse::<External>().expect("outside"));
     service.body.spec.external = ports.iter().cloned().collect();

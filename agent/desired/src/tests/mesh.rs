@@ -3,7 +3,7 @@
 use api::types::RESERVED_BY;
 
 use super::*;
-use crate::local::{Elsewhere, EngineEndpoint};
+use crate::local::{EngineEndpoint, EngineInterface};
 use gossip::ServiceId;
 use gossip::service::{Protocol, PublishMode, PublishedPort};
 use overlay::{Family, NetnsKey, Rules};
@@ -353,7 +353,7 @@ fn container_with_engine_default_route_replies_on_the_incoming_network() {
     assert!(marks(&scene.compute()).is_empty(), "its interface is not known yet");
 
     scene.kept().endpoints.change(web, |place| place.ifname = "eth0".into());
-    let elsewhere = Elsewhere { ifname: "eth1".into(), addresses: nets(&["172.18.0.2/16"]) };
+    let elsewhere = EngineInterface { ifname: "eth1".into(), addresses: nets(&["172.18.0.2/16"]) };
     scene.kept().engines.insert(web, EngineEndpoint { elsewhere: Some(elsewhere), ..engine });
     let desired = scene.compute();
     assert_eq!(marks(&desired).len(), 1);

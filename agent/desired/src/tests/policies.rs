@@ -2,7 +2,7 @@
 
 use gossip::service::{Exposed, Protocol};
 use gossip::{Draft, Hlc, LiveSet, NodeKey, Party, PolicyBody, Stamp, Unsupported};
-use overlay::policies::{Allowed, Policies};
+use overlay::policies::{AllowRule, Policies};
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn a_host_knows_what_may_reach_its_own_endpoints_and_what_they_may_reach() {
     let found = |scene: &Scene| scene.compute().intent.networks[&vni].policies.clone();
     assert_eq!(found(&scene), None, "everybody may reach everybody");
     scene.cluster.state.networks.get_mut(&app).expect("made").settings.watched = true;
-    assert_eq!(found(&scene), Some(Policies { watched: true, ..Policies::default() }));
+    assert_eq!(found(&scene), Some(Policies { record_connections: true, ..Policies::default() }));
 
     let ports = [Exposed { first: 80, last: 81, protocol: Protocol::Tcp }];
     allow(&mut scene, app, Party::Everyone, "own", &[]);
@@ -33,18 +33,18 @@ fn a_host_knows_what_may_reach_its_own_endpoints_and_what_they_may_reach() {
     let policies = found(&scene).expect("closed");
     let group = |id: EndpointId| {
         let mac = scene.cluster.state.endpoints[&id].body.mac;
-        policies.closed[&mac]
+        policies.isolated[&mac]
     };
     let (own, b, c) = (group(own), group(b), group(c));
     let from = |n: u8| IpAddr::from([10, 0, 0, n]);
     let expected = [
-        Allowed::Host(own, from(2)),
-        Allowed::Host(own, from(129)),
-        Allowed::Host(own, from(130)),
-        Allowed::Anybody(b, (Protocol::Tcp, 80)),
-        Allowed::Anybody(b, (Protocol::Tcp, 81)),
-        Allowed::Port(c, from(2), (Protocol::Tcp, 80)),
-        Allowed::Port(c, from(2), (Protocol::Tcp, 81)),
+        AllowRule::Host(own, from(2)),
+        AllowRule::Host(own, from(129)),
+        AllowRule::Host(own, from(130)),
+        AllowRule::AnySource(b, (Protocol::Tcp, 80)),
+        AllowRule::AnySource(b, (Protocol::Tcp, 81)),
+        AllowRule::Port(c, from(2), (Protocol::Tcp, 80)),
+        AllowRule::Port(c, from(2), (Protocol::Tcp, 81)),
     ];
     assert_eq!(policies.allowed, expected.into(), "between two others it has no say");
 }
@@ -69,7 +69,7 @@ fn a_network_with_a_restriction_that_is_not_understood_is_not_programmed() {
     scene.here(app, "web", "10.0.0.2");
     scene.here(other, "db", "10.0.1.2");
     // One memory for all steps, so that the incremental path has to notice the change.
-    let mut memory = Memory::default();
+    let mut memory = DesiredCache::default();
     let mut programmed =
         |scene: &Scene| Vec::from_iter(memory.compute(&scene.inputs()).intent.networks.into_keys());
     assert_eq!(programmed(&scene), [scene.vni(app), scene.vni(other)]);

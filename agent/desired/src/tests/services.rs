@@ -240,7 +240,7 @@ fn endpoint_that_publishes_a_port_is_its_own_backend() {
 
 #[test]
 fn new_reason_reuses_the_rules_and_the_other_entries() {
-    let (mut web, mut memory) = (Web::new(), Memory::default());
+    let (mut web, mut memory) = (Web::new(), DesiredCache::default());
     let db = web.scene.cluster.service(0, web.app, "db", "10.0.0.4");
     let [before, after] = [Health::Starting, Health::Unhealthy].map(|health| {
         web.scene.set_health(web.far, health, false);

@@ -10,12 +10,12 @@ use super::{ClientError, request};
 use crate::bind::{BINDING, BindOutcome, bind_all};
 use crate::frames::Frames;
 use crate::message::{PortSockets, Request};
-use crate::ports::{HostPort, NotHeld};
+use crate::ports::{HoldFailure, HostPort};
 
 /// What the keeper holds, as far as we know, and why it does not hold more.
 pub(super) struct Ports {
     pub(super) held: BTreeSet<HostPort>,
-    pub(super) refused: BTreeMap<HostPort, NotHeld>,
+    pub(super) refused: BTreeMap<HostPort, HoldFailure>,
     /// Ports that were tried in vain.
     tried: BTreeSet<HostPort>,
     /// When it was last looked who has ports; `None`: it is to be looked at the next attempt.
@@ -77,8 +77,10 @@ impl Ports {
                     continue;
                 }
                 BindOutcome::Elsewhere => None,
-                BindOutcome::Taken(owner) => Some(NotHeld::Taken { by: owner.to_string() }),
-                BindOutcome::Failed(error) => Some(NotHeld::Failed { error: error.to_string() }),
+                BindOutcome::Taken(owner) => Some(HoldFailure::Taken { by: owner.to_string() }),
+                BindOutcome::Failed(error) => {
+                    Some(HoldFailure::Failed { error: error.to_string() })
+                }
             };
             match reason {
                 Some(reason) => self.refused.insert(port, reason),
@@ -101,8 +103,9 @@ impl Ports {
                 self.held.extend(bound.iter().map(|(port, _)| *port));
             }
             Err(ClientError::Refused { reason }) => {
-                let failed =
-                    NotHeld::Failed { error: format!("the keeper rejected the request: {reason}") };
+                let failed = HoldFailure::Failed {
+                    error: format!("the keeper rejected the request: {reason}"),
+                };
                 self.refused.extend(bound.iter().map(|(port, _)| (*port, failed.clone())));
             }
             Err(error) => return Err(error),

@@ -10,14 +10,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use words::EndpointId;
 
-use crate::ended::{Asked, BUFFER, Life, mounted};
+use crate::ended::{BUFFER, Lifetime, LivenessMessage, mounted};
 use crate::file_id::FileId;
 use crate::message::LivesChange;
 use crate::process::ProcessExt;
 
 /// The endpoints of this host.
 #[derive(Debug, Default)]
-pub(super) struct Lifetimes(Mutex<BTreeMap<EndpointId, (Life, Option<FileId>)>>);
+pub(super) struct Lifetimes(Mutex<BTreeMap<EndpointId, (Lifetime, Option<FileId>)>>);
 
 impl Lifetimes {
     /// Takes over what the agent says.
@@ -59,14 +59,14 @@ impl Lifetimes {
     }
 
     fn heed(&self, question: &[u8]) -> Option<Vec<u8>> {
-        let mut asked = Asked::decode(question)?;
+        let mut asked = LivenessMessage::decode(question)?;
         let lives = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         asked.endpoints.retain(|id| lives.get(id).is_some_and(has_ended));
         Some(asked.encode())
     }
 }
 
-fn has_ended((life, namespace): &(Life, Option<FileId>)) -> bool {
+fn has_ended((life, namespace): &(Lifetime, Option<FileId>)) -> bool {
     let process = life.process.is_some_and(|process| !process.is_alive());
     let at = life.namespace.as_deref().filter(|_| namespace.is_some());
     process || at.is_some_and(|path| mounted(path) != *namespace)
@@ -88,9 +88,9 @@ mod tests {
     ];
 
     fn ended(lives: &Lifetimes) -> Vec<EndpointId> {
-        let question = Asked { nonce: [7; 16], endpoints: IDS.to_vec() };
+        let question = LivenessMessage { nonce: [7; 16], endpoints: IDS.to_vec() };
         let answer = lives.heed(&question.encode()).expect("a question");
-        let answer = Asked::decode(&answer).expect("an answer");
+        let answer = LivenessMessage::decode(&answer).expect("an answer");
         assert_eq!(answer.nonce, question.nonce);
         answer.endpoints
     }
@@ -100,7 +100,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let mut child = std::process::Command::new("sleep").arg("60").spawn().expect("everywhere");
         let process = Process::of(child.id()).expect("it runs");
-        let by = |process, namespace| Life { process, namespace };
+        let by = |process, namespace| Lifetime { process, namespace };
         let new = vec![
             (IDS[0], by(Some(process), None)),
             (IDS[1], by(None, Some(file.path().to_owned()))),

@@ -162,11 +162,11 @@ async fn adopt_servers(
             at.parse().ok().and_then(pair)
         } else if name.starts_with(NETWORK) {
             inventory.socket(id, Kind::Datagram, ended::LISTENS).map(|udp| vec![udp])
-        } else if hello.socket == Some(sockets::LISTENS) {
-            pair(sockets::LISTENS)
+        } else if hello.socket == Some(sockets::DNS_LISTEN_ADDRESS) {
+            pair(sockets::DNS_LISTEN_ADDRESS)
         } else {
             // Protocol 2 listens on port 53 itself. The agent redirects that port, so these sockets receive nothing any more.
-            drop(pair(hello.socket.unwrap_or(sockets::ADDRESS)));
+            drop(pair(hello.socket.unwrap_or(sockets::DNS_ADDRESS)));
             reopen(&netns, id).await
         };
         let served = match sockets {

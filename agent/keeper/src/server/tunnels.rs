@@ -16,7 +16,9 @@ use wireguard::{Engine, PublicKey, StaticSecret};
 use words::{NodeId, SealPublicKey};
 
 use crate::file_id::FileId;
-use crate::tunnels::{Own, Peer, PeerStatus, Tunnels as TunnelsConfig, TunnelsStatus};
+use crate::tunnels::{
+    LocalTunnelConfig, Peer, PeerStatus, Tunnels as TunnelsConfig, TunnelsStatus,
+};
 
 /// The tunnels of this host, if it has any.
 #[derive(Debug)]
@@ -58,7 +60,7 @@ impl Tunnels {
         let running = running.insert(match before {
             Some(before) => {
                 if before.wanted.own != wanted.own {
-                    before.engine.set_own(own(&wanted.own));
+                    before.engine.set_local_config(own(&wanted.own));
                 }
                 ActiveTunnels { wanted, ..before }
             }
@@ -210,9 +212,9 @@ fn open(netns: &Path) -> io::Result<(File, FileId)> {
     Ok((netns.run(|| tap::open(TUNNEL))??, id))
 }
 
-fn own(own: &Own) -> wireguard::Own {
+fn own(own: &LocalTunnelConfig) -> wireguard::LocalConfig {
     let secret = StaticSecret::from(own.secret.0);
-    wireguard::Own { secret, address: own.address, port: own.port }
+    wireguard::LocalConfig { secret, address: own.address, port: own.port }
 }
 
 fn peer(peer: &Peer) -> wireguard::Peer {
@@ -241,7 +243,7 @@ mod tests {
         let (listen, address) = (at(&inherited), Ipv6Addr::LOCALHOST);
         let key = SealPublicKey(PublicKey::from(&StaticSecret::from([2; 32])).to_bytes());
         let wanted = |endpoint| TunnelsConfig {
-            own: Own { secret: Secret([1; 32]), address, listen, port: 7950 },
+            own: LocalTunnelConfig { secret: Secret([1; 32]), address, listen, port: 7950 },
             peers: vec![Peer {
                 id: NodeId::from_bytes([3; NodeId::LEN]),
                 key,

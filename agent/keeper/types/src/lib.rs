@@ -10,15 +10,15 @@ mod tunnels;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 pub use port::HostPort;
-pub use process::{Life, Process};
-pub use tunnels::{Own, Peer, Tunnels};
+pub use process::{Lifetime, Process};
+pub use tunnels::{LocalTunnelConfig, Peer, Tunnels};
 
 /// The address at which a sandbox queries its DNS server.
-pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
+pub const DNS_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
 /// The address that the DNS sockets are bound to. The port is above the ephemeral range and is no program's default.
-pub const LISTENS: SocketAddr = SocketAddr::new(ADDRESS.ip(), 65053);
-/// The source address of queries forwarded to a container engine's DNS server. Queries to [`ADDRESS`] from any other source
-/// are redirected to [`LISTENS`].
-pub const ASKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
+pub const DNS_LISTEN_ADDRESS: SocketAddr = SocketAddr::new(DNS_ADDRESS.ip(), 65053);
+/// The source address of queries forwarded to a container engine's DNS server. Queries to [`DNS_ADDRESS`] from any other source
+/// are redirected to [`DNS_LISTEN_ADDRESS`].
+pub const DNS_FORWARD_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);
 /// The label on cluster networks that were created through Docker. Such a network may also be removed through Docker.
-pub const BORN: &str = "overlayd.created-in";
+pub const CREATED_IN_LABEL: &str = "overlayd.created-in";

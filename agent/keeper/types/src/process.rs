@@ -17,7 +17,7 @@ pub struct Process {
 
 /// What an endpoint's lifetime is tied to. With neither field set, the endpoint exists until it is detached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
+pub struct Lifetime {
     /// The endpoint expires when this process exits.
     pub process: Option<Process>,
     /// The endpoint expires when its namespace, which another program mounted at this path, is unmounted.

@@ -11,7 +11,7 @@ use words::{NodeId, SealPublicKey};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tunnels {
     /// The local side, shared by all tunnels.
-    pub own: Own,
+    pub own: LocalTunnelConfig,
     /// The remote hosts.
     pub peers: Vec<Peer>,
     /// For the VNI of each encrypted network: every remote MAC address, with the index of its host in `peers`.
@@ -20,7 +20,7 @@ pub struct Tunnels {
 
 /// The local side of all tunnels.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Own {
+pub struct LocalTunnelConfig {
     /// The WireGuard private key.
     pub secret: Secret,
     /// This host's address inside the tunnels.

@@ -16,7 +16,7 @@ use super::config::{AddOptions, Config, Dns, VERSIONS};
 use super::result::AddResult;
 use super::status::check_available;
 use super::*;
-use crate::{AttachedEndpoint, InterfaceState, Owed};
+use crate::{AttachedEndpoint, InterfaceState, PendingDetach};
 
 const MAC: &str = "02:00:5e:10:00:01";
 
@@ -360,7 +360,7 @@ async fn del_without_an_agent_writes_a_marker() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let answer = call("DEL", &dir.path().join("api.sock"), "1.1.0", json!({})).await;
     assert_eq!(answer.code, 0, "{answer:?}");
-    let all = Owed::all(dir.path()).expect("readable");
+    let all = PendingDetach::all(dir.path()).expect("readable");
     assert_eq!(all.len(), 1);
     assert!(all[0].means(&attachment("mine", "c1").labels()));
 }

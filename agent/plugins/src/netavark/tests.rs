@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::exec::status;
 use super::*;
-use crate::{AttachedEndpoint, InterfaceState, Owed};
+use crate::{AttachedEndpoint, InterfaceState, PendingDetach};
 
 /// An agent with one network, `app`.
 fn agent() -> Served {
@@ -100,7 +100,7 @@ async fn setup_rejects_unsupported_requests_and_teardown_needs_no_agent() {
     let error = call(&["setup", netns], &exec).await.expect_err("no agent");
     assert!(error.contains("the agent is not running"), "{error}");
     assert_eq!(call(&["teardown", netns], &exec).await, Ok(Value::Null));
-    assert_eq!(Owed::all(dir.path()).expect("readable").len(), 1);
+    assert_eq!(PendingDetach::all(dir.path()).expect("readable").len(), 1);
     exec["container_id"] = "../x".into();
     assert!(call(&["teardown", netns], &exec).await.is_err());
 }

@@ -11,9 +11,9 @@ use gossip::service::{
 };
 use gossip::{ClusterState, NetworkSettings, NodeId, Parents};
 use ipnet::IpNet;
-use keeper_types::BORN;
+use keeper_types::CREATED_IN_LABEL;
 
-use super::planned_service::{NetworkRef, Wanted, selects_by_default};
+use super::planned_service::{NetworkRef, PlannedService, selects_by_default};
 use crate::networks::check;
 
 /// Settings that are not left at their default, by name.
@@ -123,7 +123,7 @@ pub(super) fn of_service(service: &Service, state: &ClusterState) -> Facts {
 }
 
 /// Of a service as it is to be.
-pub(super) fn of_wanted(wanted: &Wanted, state: &ClusterState) -> Facts {
+pub(super) fn of_wanted(wanted: &PlannedService, state: &ClusterState) -> Facts {
     let mut facts = of_spec(&wanted.spec);
     ports(&mut facts, &wanted.spec.ports, &wanted.chosen, state);
     for (network, on) in &wanted.networks {
@@ -273,5 +273,5 @@ fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
 
 /// Whether a label of a network is none that a file gives it.
 pub(super) fn is_engines(label: &str) -> bool {
-    label.starts_with(compose::PREFIX) || label == BORN
+    label.starts_with(compose::PREFIX) || label == CREATED_IN_LABEL
 }

@@ -8,7 +8,7 @@ use api::types::NetworkRequest;
 use codes::ErrorCode;
 use gossip::{Network, NetworkSettings};
 use ipnet::IpNet;
-use keeper_types::BORN;
+use keeper_types::CREATED_IN_LABEL;
 
 use super::{Planner, facts};
 use crate::allowed;
@@ -181,7 +181,7 @@ fn immutable_differences(network: &Network, wanted: &NetworkRequest) -> Vec<Stri
         let is = format!("its driver is {} {}", body.driver, body.mode);
         return vec![format!("{}, not {}", is.trim_end(), format!("{driver} {mode}").trim_end())];
     }
-    let is_dockers = network.settings.labels.contains_key(BORN);
+    let is_dockers = network.settings.labels.contains_key(CREATED_IN_LABEL);
     let mut differences = Vec::new();
     let given: BTreeSet<_> = wanted.subnets.iter().copied().collect();
     let families = [

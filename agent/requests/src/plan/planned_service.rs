@@ -9,13 +9,13 @@ use gossip::{NetworkId, NodeId, ServiceId};
 
 /// A service to create or to update.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct PlannedService {
     /// The service to update, or `None` to create one.
     pub existing: Option<ServiceId>,
     /// The requested specification.
     pub spec: ServiceSpec,
     /// Its networks.
-    pub networks: BTreeMap<NetworkRef, OnNetwork>,
+    pub networks: BTreeMap<NetworkRef, PlannedAttachment>,
     /// The nodes whose endpoints serve it; all if empty.
     pub nodes: BTreeSet<NodeId>,
     /// The ports that this plan chose, by index, each with a description of its range.
@@ -33,7 +33,7 @@ pub enum NetworkRef {
 
 /// A service on one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OnNetwork {
+pub struct PlannedAttachment {
     /// DNS aliases.
     pub aliases: BTreeSet<String>,
     /// The virtual IPv4 address that it has and keeps.

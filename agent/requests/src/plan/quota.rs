@@ -24,8 +24,8 @@ impl Planner<'_> {
         let others = of_workers(self.state, &ended);
         let own = wanted + others.get(&self.asker.node).copied().unwrap_or_default();
         let all = wanted + others.values().sum::<usize>();
-        let (who, ports, limit) = match own > OF_WORKER {
-            true => (self.state.node_name(self.asker.node), own, OF_WORKER),
+        let (who, ports, limit) = match own > WORKER_PORT_QUOTA {
+            true => (self.state.node_name(self.asker.node), own, WORKER_PORT_QUOTA),
             false if all > TOTAL_WORKER_PORT_QUOTA => {
                 ("all workers".into(), all, TOTAL_WORKER_PORT_QUOTA)
             }
@@ -47,9 +47,9 @@ impl Planner<'_> {
 }
 
 /// The workers that have reached their port quota.
-pub fn at_their_share(state: &ClusterState) -> Vec<NodeId> {
+pub fn workers_at_quota(state: &ClusterState) -> Vec<NodeId> {
     let published = of_workers(state, &BTreeSet::new()).into_iter();
-    published.filter(|(_, ports)| *ports >= OF_WORKER).map(|(node, _)| node).collect()
+    published.filter(|(_, ports)| *ports >= WORKER_PORT_QUOTA).map(|(node, _)| node).collect()
 }
 
 /// How many ports the services publish that each worker asked for, but for some of them.
@@ -69,6 +69,6 @@ fn count(spec: &ServiceSpec) -> usize {
 }
 
 /// Ports that the services of one worker may publish.
-pub const OF_WORKER: usize = 256;
+pub const WORKER_PORT_QUOTA: usize = 256;
 /// Ports that the services of all workers may publish: one in fourteen of those that Linux takes for connections.
 const TOTAL_WORKER_PORT_QUOTA: usize = 2_048;

@@ -13,7 +13,7 @@ use gossip::service::{
 };
 use gossip::{Endpoint, Network, NetworkId, NodeId, Party};
 
-use super::planned_service::{NetworkRef, OnNetwork, Wanted};
+use super::planned_service::{NetworkRef, PlannedAttachment, PlannedService};
 use super::ports::Ports;
 use super::{Planner, facts, network};
 use crate::names::place;
@@ -94,7 +94,7 @@ impl Planner<'_> {
         }
         let checks = self.notices_on_check(&spec, existing);
         let (existing_id, chosen) = (existing.map(|s| s.id), ports.chosen);
-        let wanted = Wanted { existing: existing_id, spec, networks, nodes, chosen };
+        let wanted = PlannedService { existing: existing_id, spec, networks, nodes, chosen };
         match existing {
             None => {
                 let fields = facts::created(&facts::of_wanted(&wanted, self.state));
@@ -174,7 +174,7 @@ impl Planner<'_> {
         name: &str,
         existing: Option<&Service>,
         created: &[NetworkRequest],
-    ) -> BTreeMap<NetworkRef, OnNetwork> {
+    ) -> BTreeMap<NetworkRef, PlannedAttachment> {
         let mut networks = BTreeMap::new();
         for (key, on) in &request.networks {
             for alias in on.aliases.iter().filter(|alias| !gossip::service::check_name(alias)) {
@@ -198,11 +198,11 @@ impl Planner<'_> {
             }
             let Some(network) = self.network_ref(key, name, created) else { continue };
             let wanted = match &network {
-                NetworkRef::New(_) => OnNetwork {
+                NetworkRef::New(_) => PlannedAttachment {
                     aliases: on.aliases.clone(),
                     take: on.vips.clone(),
                     lacks_vip: request.mode == EndpointMode::Vip,
-                    ..OnNetwork::default()
+                    ..PlannedAttachment::default()
                 },
                 NetworkRef::Known(id) => self.on_network(*id, request, on, name, existing),
             };
@@ -254,7 +254,7 @@ impl Planner<'_> {
         on: &ServiceOnNetwork,
         name: &str,
         existing: Option<&Service>,
-    ) -> OnNetwork {
+    ) -> PlannedAttachment {
         let state = self.state;
         let network = &state.networks[&id];
         let network_name = &network.settings.name;
@@ -275,7 +275,7 @@ impl Planner<'_> {
             self.check_shadows(network, &request.name, &aliases, name);
         }
         if request.mode == EndpointMode::Dnsrr {
-            return OnNetwork { aliases, ..OnNetwork::default() };
+            return PlannedAttachment { aliases, ..PlannedAttachment::default() };
         }
         for vip in &on.vips {
             if !families(network).any(|(_, net)| net.contains(vip)) {
@@ -305,7 +305,7 @@ impl Planner<'_> {
         let take = on.vips.iter().copied().filter(|vip| !kept.contains(&Some(*vip))).collect();
         let (want4, want6) = (network.body.subnet4.is_some(), network.body.subnet6.is_some());
         let lacks_vip = (want4 && vip4.is_none()) || (want6 && vip6.is_none());
-        OnNetwork { aliases, vip4, vip6, take, lacks_vip }
+        PlannedAttachment { aliases, vip4, vip6, take, lacks_vip }
     }
 
     /// Service names override endpoint names in DNS, so a worker's service may not shadow another node's endpoint.
@@ -363,9 +363,9 @@ impl Planner<'_> {
 }
 
 /// Whether a service is as wanted.
-fn is_so(service: &Service, wanted: &Wanted) -> bool {
+fn is_so(service: &Service, wanted: &PlannedService) -> bool {
     let body = &service.body;
-    let same = |network: &NetworkRef, on: &OnNetwork| {
+    let same = |network: &NetworkRef, on: &PlannedAttachment| {
         let NetworkRef::Known(id) = network else { return false };
         let wanted = ServiceNetwork { vip4: on.vip4, vip6: on.vip6, aliases: on.aliases.clone() };
         !on.lacks_vip && body.networks.get(id) == Some(&wanted)

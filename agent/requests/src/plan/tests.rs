@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use api::types::{Affinity, EndpointMode, ServiceOnNetwork, ServiceRequest};
 use desired::testing::Cluster;
 use gossip::service::{
-    Claimed, HealthCheck, HealthGate, Probe, ServiceBody, ServiceNetwork, Since, VipClaim,
+    ClaimStatus, HealthCheck, HealthGate, PriorClaims, Probe, ServiceBody, ServiceNetwork, VipClaim,
 };
 use gossip::{Hlc, ServiceId};
 
 use super::*;
 
-fn manager(cluster: &Cluster) -> Asker {
+fn manager(cluster: &Cluster) -> Requester {
     asker(&cluster.state, cluster.node(0))
 }
 
@@ -104,12 +104,12 @@ fn carry_out(cluster: &mut Cluster, plan: &Plan, by: usize) {
                 spec: wanted.spec.clone(),
                 networks,
                 nodes: wanted.nodes.clone(),
-                since: Since::default(),
+                since: PriorClaims::default(),
             },
         };
         let claimed = (Hlc(body.id.as_bytes()[0].into()), node);
         let names = body.networks.keys();
-        let names = names.map(|id| (*id, Claimed { at: claimed, conflict: None })).collect();
+        let names = names.map(|id| (*id, ClaimStatus { at: claimed, conflict: None })).collect();
         // the network's creator owns its addresses, and writes what it gives to a service
         let given = body.vips().map(|(network, address)| {
             let owner = cluster.state.networks[&network].body.creator;
@@ -125,7 +125,7 @@ fn carry_out(cluster: &mut Cluster, plan: &Plan, by: usize) {
             checked: claimed,
             conflict: None,
             names,
-            ports: vec![Claimed { at: claimed, conflict: None }; body.spec.ports.len()],
+            ports: vec![ClaimStatus { at: claimed, conflict: None }; body.spec.ports.len()],
             vips,
             overruled: BTreeSet::new(),
             records: Vec::new(),

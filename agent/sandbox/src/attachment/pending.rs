@@ -14,13 +14,13 @@ use super::{Attachment, Plugin};
 
 /// A pending detach: the agent must remove this node's endpoints that have all these labels.
 #[derive(Debug)]
-pub struct Owed {
+pub struct PendingDetach {
     path: PathBuf,
     /// The labels of the attachment.
     pub labels: BTreeMap<String, String>,
 }
 
-impl Owed {
+impl PendingDetach {
     /// The marker for an attachment. It does not exist until it is written.
     pub fn of(attachment: &Attachment, client: &Client) -> Self {
         Self::in_dir(attachment, client.socket().parent().unwrap_or(Path::new("/")))
@@ -118,10 +118,10 @@ mod tests {
             container: container.into(),
             ifname: "eth0".into(),
         };
-        assert!(Owed::all(dir.path()).expect("none yet").is_empty());
-        let note = Owed::in_dir(&attachment("c1"), dir.path());
+        assert!(PendingDetach::all(dir.path()).expect("none yet").is_empty());
+        let note = PendingDetach::in_dir(&attachment("c1"), dir.path());
         note.write().expect("writable");
-        let all = Owed::all(dir.path()).expect("readable");
+        let all = PendingDetach::all(dir.path()).expect("readable");
         assert_eq!(all.len(), 1);
         let mut labels = attachment("c1").labels();
         labels.insert("mine".into(), "too".into());
@@ -132,8 +132,8 @@ mod tests {
         all[0].settle().expect("twice is once");
         assert!(!note.is_written());
         note.write().expect("writable");
-        Owed::forget_all(dir.path()).expect("removable");
-        Owed::forget_all(dir.path()).expect("twice is once");
+        PendingDetach::forget_all(dir.path()).expect("removable");
+        PendingDetach::forget_all(dir.path()).expect("twice is once");
         assert_eq!(std::fs::read_dir(dir.path()).expect("readable").count(), 0);
     }
 
@@ -142,7 +142,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let [network, container, ifname] = ["n", "c", "eth0"].map(str::to_owned);
         let attachment = Attachment { plugin: Plugin::Cni, network, container, ifname };
-        let note = Owed::in_dir(&attachment, &dir.path().join("no"));
+        let note = PendingDetach::in_dir(&attachment, &dir.path().join("no"));
         note.write().expect("nothing to do");
         assert!(!note.is_written() && !dir.path().join("no").exists());
     }

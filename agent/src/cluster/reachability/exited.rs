@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gossip::{EndpointId, NodeId};
-use keeper::ended::{AT_ONCE, Asked, BUFFER, PORT};
+use keeper::ended::{BUFFER, LivenessMessage, MAX_IDS, PORT};
 use overlay::kernel::netns::Netns;
 use rustix::net::netdevice::name_to_index;
 use tokio::net::UdpSocket;
@@ -47,8 +47,8 @@ impl LivenessSocket {
     /// Queries a host about its endpoints. Replies to earlier queries are then ignored.
     pub(super) fn ask(&mut self, node: NodeId, router: Ipv6Addr, endpoints: &[EndpointId]) {
         self.asked.retain(|_, (asked, ..)| *asked != node);
-        for endpoints in endpoints.chunks(AT_ONCE) {
-            let question = Asked { nonce: rand::random(), endpoints: endpoints.to_vec() };
+        for endpoints in endpoints.chunks(MAX_IDS) {
+            let question = LivenessMessage { nonce: rand::random(), endpoints: endpoints.to_vec() };
             let to = SocketAddr::from(SocketAddrV6::new(router, PORT, 0, self.bridge));
             if let Err(error) = self.socket.try_send_to(&question.encode(), to) {
                 tracing::debug!(%router, %error, "cannot send a liveness query");
@@ -77,7 +77,7 @@ impl LivenessSocket {
     }
 
     fn heed(&self, bytes: &[u8], from: SocketAddr) -> Option<LivenessReply> {
-        let answer = Asked::decode(bytes)?;
+        let answer = LivenessMessage::decode(bytes)?;
         let (node, router, asked) = self.asked.get(&answer.nonce)?;
         if from.ip() != *router {
             return None;

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use desired::addresses::families;
-use desired::local::Kept;
+use desired::local::PersistentState;
 use dns::{DOMAIN, reverse_zones};
 use gossip::{ClusterState, Network};
 use overlay::uplink_name;
@@ -36,7 +36,7 @@ impl ResolvedConfig {
     }
 
     /// Updates systemd-resolved, if it runs on this host.
-    pub(super) async fn follow(&mut self, state: &ClusterState, kept: &Kept) {
+    pub(super) async fn follow(&mut self, state: &ClusterState, kept: &PersistentState) {
         if !Path::new(STATE).exists() {
             self.told.clear();
             return;

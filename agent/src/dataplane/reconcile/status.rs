@@ -242,7 +242,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use desired::local::{self, Kept, LocalNode};
+    use desired::local::{self, LocalNode, PersistentState};
     use desired::testing::Cluster;
 
     /// Two networks with one endpoint each on this host.
@@ -260,14 +260,14 @@ mod tests {
             process: None,
         };
         let local = LocalNode {
-            kept: Arc::new(Kept {
+            kept: Arc::new(PersistentState {
                 endpoints: ends.iter().map(|id| (*id, place(id))).collect::<OrdMap<_, _>>().into(),
-                ..Kept::default()
+                ..PersistentState::default()
             }),
             ..cluster.local_node()
         };
         let vnis = networks.map(|id| cluster.state.networks[&id].body.vni);
-        (desired::Memory::default().compute(&cluster.inputs(local)), ends, vnis)
+        (desired::DesiredCache::default().compute(&cluster.inputs(local)), ends, vnis)
     }
 
     fn failed(ns: NetnsKey, link: Option<&str>) -> PassFailure {

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use desired::local::LocalNode;
-use desired::{Desired, Inputs, Memory, Peers, Unreachable};
+use desired::{Desired, DesiredCache, Inputs, Peers, Unreachable};
 use gossip::{ClusterState, Member, Members, NodeId};
 use tokio::sync::watch;
 
@@ -33,7 +33,7 @@ impl InputSources {
     /// Computes the current target. Returns `last` itself if no input has changed.
     pub(super) fn wanted(
         &mut self,
-        memory: &mut Memory,
+        memory: &mut DesiredCache,
         last: Option<&Arc<Target>>,
     ) -> Arc<Target> {
         let state = self.states.borrow_and_update().clone();

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::sync::Mutex;
 
 use desired::Unreachable;
-use desired::local::{Kept, LocalEndpoint, LocalNode};
+use desired::local::{LocalEndpoint, LocalNode, PersistentState};
 use desired::testing::Cluster;
 use gossip::{ClusterState, EndpointId, Members, NetworkId};
 use overlay::kernel::netns::{Mounts, Netns};
@@ -75,9 +75,9 @@ impl Host {
         let mut cluster = Cluster::new(2);
         let network = cluster.network(0, "app", "10.128.0.0/24");
         let local = LocalNode {
-            kept: Arc::new(Kept {
+            kept: Arc::new(PersistentState {
                 uplinks: BTreeMap::from([(cluster.state.networks[&network].body.vni, 0)]),
-                ..Kept::default()
+                ..PersistentState::default()
             }),
             ..cluster.local_node()
         };

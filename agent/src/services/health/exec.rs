@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use gossip::EndpointId;
 use keeper::process::Process;
-use sandbox::Done;
+use sandbox::CheckResult;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -97,7 +97,8 @@ impl Executor {
                 ))
             }),
         };
-        let Done { status, output } = done.map_err(|why| format!("cannot run {program}: {why}"))?;
+        let CheckResult { status, output } =
+            done.map_err(|why| format!("cannot run {program}: {why}"))?;
         let output = String::from_utf8_lossy(&output).trim().to_owned();
         match status {
             Some(0) => Ok(output),
@@ -111,7 +112,7 @@ impl Executor {
 }
 
 /// Asks an `overlayd run`, which ends the command when the connection does.
-async fn ask(socket: &Path, command: &[String]) -> io::Result<Result<Done, String>> {
+async fn ask(socket: &Path, command: &[String]) -> io::Result<Result<CheckResult, String>> {
     let mut stream = UnixStream::connect(socket).await?;
     let mut line = serde_json::to_vec(command)?;
     line.push(b'\n');

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use desired::local::Kept;
-use gossip::service::{Backend, HealthCheck, HealthGate, Ineligible};
+use desired::local::PersistentState;
+use gossip::service::{Backend, HealthCheck, HealthGate, Ineligibility};
 use gossip::{ClusterState, EndpointId, NodeId};
 
 use super::exec::ExecContext;
@@ -29,7 +29,7 @@ pub(super) struct CheckedEndpoint {
 pub(super) fn wanted(
     state: &ClusterState,
     node: NodeId,
-    kept: &Kept,
+    kept: &PersistentState,
     netns: impl Fn(&str) -> Option<PathBuf>,
 ) -> BTreeMap<EndpointId, CheckedEndpoint> {
     let mut wanted: BTreeMap<EndpointId, CheckedEndpoint> = BTreeMap::new();
@@ -66,7 +66,7 @@ fn checked(state: &ClusterState) -> impl Iterator<Item = (EndpointId, &HealthChe
     });
     checked.flat_map(move |(service, check)| {
         let backends = state.backends_of(service).into_iter();
-        let allowed = backends.filter(|b| b.ineligible != Some(Ineligible::NodeNotAllowed));
+        let allowed = backends.filter(|b| b.ineligible != Some(Ineligibility::NodeNotAllowed));
         let allowed = allowed.filter(|b| service.may_check(b.endpoint.node));
         let checked = |b: Backend<'_>| (b.endpoint.body.id, check, b.ineligible.is_none());
         allowed.map(checked).collect::<Vec<_>>()
@@ -130,8 +130,10 @@ mod tests {
         serve(&mut cluster, 3, network, &["web"], Some(80));
         serve(&mut cluster, 4, network, &["web", "plain"], None);
         let places = [(web, local("a")), (six, local("b")), (far, local("c")), (plain, local("d"))];
-        let mut kept =
-            Kept { endpoints: imbl::OrdMap::from_iter(places).into(), ..Kept::default() };
+        let mut kept = PersistentState {
+            endpoints: imbl::OrdMap::from_iter(places).into(),
+            ..PersistentState::default()
+        };
         kept.engines.insert(six, EngineEndpoint::default());
 
         let found = wanted(&cluster.state, cluster.node(0), &kept, at);
@@ -152,8 +154,10 @@ mod tests {
         let network = cluster.network(0, "front", "10.1.0.0/24");
         let web = cluster.endpoint(0, network, "web", "10.1.0.5");
         serve(&mut cluster, 1, network, &["web"], Some(80));
-        let kept =
-            Kept { endpoints: imbl::OrdMap::unit(web, local("a")).into(), ..Kept::default() };
+        let kept = PersistentState {
+            endpoints: imbl::OrdMap::unit(web, local("a")).into(),
+            ..PersistentState::default()
+        };
         let node = cluster.node(0);
         cluster.state.drained.insert(node);
         assert_eq!(wanted(&cluster.state, node, &kept, at).len(), 1);
@@ -170,8 +174,10 @@ mod tests {
         let network = cluster.network(0, "front", "10.1.0.0/24");
         let web = cluster.endpoint(0, network, "web", "10.1.0.5");
         serve(&mut cluster, 1, network, &["web"], Some(80));
-        let kept =
-            Kept { endpoints: imbl::OrdMap::unit(web, local("a")).into(), ..Kept::default() };
+        let kept = PersistentState {
+            endpoints: imbl::OrdMap::unit(web, local("a")).into(),
+            ..PersistentState::default()
+        };
         let (node, worker) = (cluster.node(0), cluster.node(2));
         let wants = |cluster: &Cluster| wanted(&cluster.state, node, &kept, at).len();
         for (by, by_manager, expected) in

@@ -8,7 +8,7 @@ use api::error::{Chain, Failure};
 use codes::ErrorCode;
 use gossip::service::{PublishedPort, Service};
 use gossip::{ClusterState, ServiceId};
-use loadbalancer::Counted;
+use loadbalancer::TrafficCounter;
 use overlay::kernel::Kernel;
 use overlay::{Family, NetnsKey, Value};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Ro
     let mut sums: BTreeMap<(ServiceId, IpAddr), Counts> = BTreeMap::new();
     let services = Services::new(state);
     for ns in listed {
-        for counted in Counted::ALL {
+        for counted in TrafficCounter::ALL {
             let sets = match ns {
                 NetnsKey::Host | NetnsKey::Tunnels => continue,
                 NetnsKey::Sandbox(_) => counted.in_sandbox(),
@@ -63,9 +63,9 @@ pub(crate) async fn here(kernel: &Kernel, state: &ClusterState) -> Result<Vec<Ro
                     let Some((service, backend)) = services.of(element.key()) else { continue };
                     let mut counts = Counts::default();
                     match counted {
-                        Counted::Connections => counts.connections = count.packets,
-                        Counted::Sent => counts.sent_bytes = count.bytes,
-                        Counted::Received => counts.received_bytes = count.bytes,
+                        TrafficCounter::Connections => counts.connections = count.packets,
+                        TrafficCounter::Sent => counts.sent_bytes = count.bytes,
+                        TrafficCounter::Received => counts.received_bytes = count.bytes,
                     }
                     sums.entry((service, backend)).or_default().add(counts);
                 }

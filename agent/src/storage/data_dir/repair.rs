@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 use api::error::{Chain, Failure};
 use gossip::net::{keep_damaged, read_database};
-use gossip::{NodeKey, Passport};
+use gossip::{AdmissionChain, NodeKey};
 use tracing::warn;
 
 use super::{DataDir, DataDirError};
@@ -25,7 +25,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The identity of a member is lost, or the file system fails.
-    pub(crate) fn repair(&self) -> Result<Option<Passport>, Failure> {
+    pub(crate) fn repair(&self) -> Result<Option<AdmissionChain>, Failure> {
         let passport = self.repair_identity()?;
         for name in ["node.key", "seal.key", "tunnel.key"] {
             if self.read(name)?.is_some_and(|key| key.len() != 32) {
@@ -53,14 +53,14 @@ impl DataDir {
         Ok(self.read("node.key")?.and_then(|seed| seed.try_into().ok()).map(NodeKey::from_seed))
     }
 
-    fn repair_identity(&self) -> Result<Option<Passport>, Failure> {
+    fn repair_identity(&self) -> Result<Option<AdmissionChain>, Failure> {
         let key = self.stored_node_key()?;
         let (stored, is_damaged) = match self.passport() {
             Ok(stored) => (stored, false),
             Err(DataDirError::Passport { .. }) => (None, true),
             Err(error) => return Err(error.into()),
         };
-        let verified = stored.as_ref().map(Passport::verify);
+        let verified = stored.as_ref().map(AdmissionChain::verify);
         if let Some(Ok(verified)) = verified {
             return match key.is_some_and(|key| key.public() == verified.key) {
                 true => Ok(stored),
@@ -93,7 +93,7 @@ impl DataDir {
     }
 
     /// The admission chain of `key`, if the database shows that the node has run as a member.
-    fn rebuild_passport(&self, key: &NodeKey) -> Option<Passport> {
+    fn rebuild_passport(&self, key: &NodeKey) -> Option<AdmissionChain> {
         let path = self.path.join("cluster.redb");
         if !path.exists() {
             return None;
@@ -101,7 +101,7 @@ impl DataDir {
         let (cluster, snapshot) = read_database(&path)
             .inspect_err(|error| warn!(error = %Chain(error), "cannot read the database"))
             .ok()?;
-        snapshot.passport_of(cluster, key.id()).filter(|_| snapshot.has_log_of(key.id()))
+        snapshot.admission_chain_of(cluster, key.id()).filter(|_| snapshot.has_log_of(key.id()))
     }
 
     fn lost_key(&self) -> Failure {
@@ -145,7 +145,7 @@ mod tests {
     use crate::storage::data_dir::testing::member;
 
     /// The data directory of a member, with its database.
-    fn data_dir() -> (tempfile::TempDir, DataDir, Passport) {
+    fn data_dir() -> (tempfile::TempDir, DataDir, AdmissionChain) {
         let temp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(temp.path()).expect("writable");
         let identity = dir.identity().expect("keys");

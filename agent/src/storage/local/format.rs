@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use desired::local::Kept;
+use desired::local::PersistentState;
 use gossip::{Hash, wire};
 
 /// Why a state file cannot be decoded.
@@ -27,7 +27,7 @@ impl From<wire::DecodeError> for FormatError {
     }
 }
 
-pub(super) fn encode(kept: &Kept) -> Vec<u8> {
+pub(super) fn encode(kept: &PersistentState) -> Vec<u8> {
     let checksum_tail = (u32::from(CHECKSUM_BYTES).to_le_bytes(), [0_u8; CHECKSUM_BYTES as usize]);
     let tail = (BTreeMap::from_iter(&kept.name_servers), checksum_tail);
     let mut bytes = vec![FORMAT];
@@ -38,7 +38,7 @@ pub(super) fn encode(kept: &Kept) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Result<Kept, FormatError> {
+pub(super) fn decode(bytes: &[u8]) -> Result<PersistentState, FormatError> {
     let damaged = |why: &str| FormatError::Damaged(why.into());
     let body = match bytes.split_first() {
         Some((&FORMAT, body)) => body,
@@ -47,7 +47,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Kept, FormatError> {
         Some(_) => return Err(damaged("its first byte is not a known format")),
         None => return Err(damaged("it is empty")),
     };
-    let (mut kept, tail) = wire::decode_and_tail::<Kept, LIMIT_BYTES>(body)?;
+    let (mut kept, tail) = wire::decode_and_tail::<PersistentState, LIMIT_BYTES>(body)?;
     let tail = tail.ok_or_else(|| damaged("it is truncated"))?;
     let (name_servers, checksum_tail) =
         wire::decode_and_tail::<BTreeMap<String, Vec<IpAddr>>, LIMIT_BYTES>(tail)?;
@@ -68,8 +68,11 @@ const LIMIT_BYTES: usize = 16 << 20;
 mod tests {
     use super::*;
 
-    fn sample() -> Kept {
-        let mut kept = Kept { uplinks: BTreeMap::from([(7, 0), (9, 1)]), ..Kept::default() };
+    fn sample() -> PersistentState {
+        let mut kept = PersistentState {
+            uplinks: BTreeMap::from([(7, 0), (9, 1)]),
+            ..PersistentState::default()
+        };
         kept.name_servers.insert("s".into(), vec![[192, 0, 2, 53].into()]);
         kept
     }
@@ -103,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_damaged_length_takes_no_memory() {
-        let whole = encode(&Kept::default());
+        let whole = encode(&PersistentState::default());
         for at in 1..whole.len() {
             let damaged = [&whole[..at], &wire::encode(&(1_u64 << 50))].concat();
             assert!(matches!(decode(&damaged), Err(FormatError::Damaged(_))), "at {at}");

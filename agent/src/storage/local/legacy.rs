@@ -1,8 +1,8 @@
 //! Reads `local.redb`, in which the first release (c01ca53) stored this host's state.
 //!
-//! Its values have the same encoding as the entries of [`Kept`].
+//! Its values have the same encoding as the entries of [`PersistentState`].
 
-use desired::local::Kept;
+use desired::local::PersistentState;
 use gossip::{EndpointId, NetworkId, wire};
 use redb::backends::InMemoryBackend;
 use redb::{
@@ -14,14 +14,14 @@ use super::format::FormatError;
 
 /// Decodes the bytes of the database file. It works on a copy in memory, because redb writes to a database that was not closed
 /// cleanly.
-pub(super) fn decode(bytes: &[u8]) -> Result<Kept, FormatError> {
+pub(super) fn decode(bytes: &[u8]) -> Result<PersistentState, FormatError> {
     if bytes.is_empty() {
         return Err(FormatError::Damaged("it is empty".into()));
     }
     read(bytes).map_err(|error| FormatError::Damaged(format!("{error:#}")))
 }
 
-fn read(bytes: &[u8]) -> anyhow::Result<Kept> {
+fn read(bytes: &[u8]) -> anyhow::Result<PersistentState> {
     let copy = InMemoryBackend::new();
     copy.set_len(bytes.len() as u64)?;
     copy.write(0, bytes)?;
@@ -33,7 +33,7 @@ fn read(bytes: &[u8]) -> anyhow::Result<Kept> {
     anyhow::ensure!(format.is_some_and(|format| format.value() == [1]), "its format is not 1");
 
     let id = |bytes: &[u8]| bytes.try_into().map(EndpointId::from_bytes);
-    let mut kept = Kept::default();
+    let mut kept = PersistentState::default();
     each_row(&tables, ENDPOINTS, |key, endpoint| {
         kept.endpoints.insert(id(key)?, value(endpoint)?);
         Ok(())

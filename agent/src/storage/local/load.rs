@@ -12,7 +12,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use api::error::Failure;
-use desired::local::Kept;
+use desired::local::PersistentState;
 use gossip::net::keep_damaged;
 use tracing::{info, warn};
 
@@ -21,7 +21,7 @@ use super::legacy;
 use crate::storage::data_dir::write_whole;
 
 /// Returns the state stored at `path`. `mounted` names the sandboxes whose namespaces are mounted on this host.
-pub(super) fn load(path: &Path, mounted: &[String]) -> Result<Kept, Failure> {
+pub(super) fn load(path: &Path, mounted: &[String]) -> Result<PersistentState, Failure> {
     let legacy_path = legacy_path(path);
     let mut damaged = Vec::new();
     let current = read(path, format::decode, &mut damaged)?;
@@ -79,9 +79,9 @@ impl DamagedFile {
 /// Returns `None` for a missing file, and for a damaged one, which it adds to `damaged`.
 fn read(
     path: &Path,
-    decode: fn(&[u8]) -> Result<Kept, FormatError>,
+    decode: fn(&[u8]) -> Result<PersistentState, FormatError>,
     damaged: &mut Vec<DamagedFile>,
-) -> Result<Option<Kept>, Failure> {
+) -> Result<Option<PersistentState>, Failure> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
         Ok(_) => {}
@@ -115,7 +115,7 @@ fn io_failure(action: &str, path: &Path, error: &io::Error) -> Failure {
 /// Either file can be the stale one: 109a418 ignores `local.redb`, and c01ca53 ignores `local` after a rollback. A stale
 /// endpoint has no record, and the agent withdraws those at startup. Held ports are not merged: a stale one would take another
 /// process's traffic, and the keeper reports them again.
-fn merge(mut current: Kept, legacy: Kept) -> Kept {
+fn merge(mut current: PersistentState, legacy: PersistentState) -> PersistentState {
     for (id, endpoint) in legacy.endpoints.iter() {
         if !current.endpoints.contains_key(id) {
             current.endpoints.insert(*id, endpoint.clone());

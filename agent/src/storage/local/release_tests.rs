@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use desired::local::{Kept, LocalEndpoint};
+use desired::local::{LocalEndpoint, PersistentState};
 use gossip::EndpointId;
 use gossip::service::Protocol;
 use keeper::ports::HostPort;
@@ -44,8 +44,10 @@ impl Released {
         fs::write(self.file(name), bytes).expect("writable");
     }
 
-    fn open(&self) -> Kept {
-        Kept::clone(&LocalStore::open(&self.file("local"), &[]).expect("it opens").kept())
+    fn open(&self) -> PersistentState {
+        PersistentState::clone(
+            &LocalStore::open(&self.file("local"), &[]).expect("it opens").kept(),
+        )
     }
 
     fn listed(&self, kind: &str, name: &str) -> &Value {
@@ -58,7 +60,7 @@ impl Released {
     }
 
     /// Checks everything that both releases stored. `attached` names the endpoints that `overlayd attach` created.
-    fn assert_contents(&self, kept: &Kept, attached: &[&str], networks: &[&str]) {
+    fn assert_contents(&self, kept: &PersistentState, attached: &[&str], networks: &[&str]) {
         let place = |sandbox: String, ifname: &str, default_route, process| LocalEndpoint {
             sandbox,
             ifname: ifname.into(),
@@ -162,8 +164,8 @@ fn with_both_files_no_endpoint_is_lost_and_local_takes_precedence() {
 fn a_stale_local_does_not_hide_the_database_after_a_rollback_to_c01ca53() {
     let released = Released::unpack("c01ca53");
     let legacy = legacy::decode(&released.read("local.redb")).expect("intact");
-    released.write("local", &format::encode(&Kept::default()));
-    assert_eq!(released.open(), Kept { held: BTreeSet::new(), ..legacy });
+    released.write("local", &format::encode(&PersistentState::default()));
+    assert_eq!(released.open(), PersistentState { held: BTreeSet::new(), ..legacy });
 }
 
 #[test]
@@ -179,11 +181,11 @@ fn a_damaged_file_is_set_aside_only_when_no_mounted_sandbox_depends_on_it() {
             assert!(failure.hint.is_some_and(|hint| hint.contains(&format!("{name}.damaged"))));
             assert_eq!(released.read(name), damaged);
 
-            assert_eq!(released.open(), Kept::default());
+            assert_eq!(released.open(), PersistentState::default());
             assert_eq!(released.read(&format!("{name}.damaged")), damaged);
 
             released.write(name, b"");
-            assert_eq!(released.open(), Kept::default());
+            assert_eq!(released.open(), PersistentState::default());
             let data_dir = DataDir::open(local.parent().expect("a directory")).expect("unlocked");
             let copies =
                 ["damaged", "damaged.2"].map(|end| released.file(&format!("{name}.{end}")));

@@ -14,10 +14,10 @@ impl Actor {
     pub(super) fn admitted(&mut self, node: NodeId) -> Option<JoinBundle> {
         let state = self.replica.state();
         let store = self.replica.store();
-        let passport = store.passport_of(node)?;
+        let passport = store.admission_chain_of(node)?;
         let mut records: Vec<Record> = Vec::new();
         for manager in state.managers().take(MAX_MANAGERS_SENT) {
-            let chain = store.passport_of(manager.id).map(|passport| passport.0);
+            let chain = store.admission_chain_of(manager.id).map(|passport| passport.0);
             let facts = store.log(manager.id).map(|log| log.of_kind(Kind::NodeFacts));
             for record in chain.into_iter().flatten().chain(facts.into_iter().flatten().cloned()) {
                 if !records.contains(&record) {
@@ -34,8 +34,8 @@ impl Actor {
         let store = self.replica.store();
         let key = (Kind::Token as u16, token.0.to_vec());
         Some(Box::new(TokenOffer {
-            passport: store.passport_of(self.replica.node())?,
-            minter: store.passport_of(minter)?,
+            passport: store.admission_chain_of(self.replica.node())?,
+            minter: store.admission_chain_of(minter)?,
             record: store.log(minter)?.get(&key)?.clone(),
         }))
     }

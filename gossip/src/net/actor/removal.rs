@@ -76,7 +76,7 @@ impl Actor {
     /// This node's admission chain, then every removal and demotion of `nodes` with the chain of its writer.
     pub(super) fn removals(&self, nodes: &[NodeId]) -> Vec<Record> {
         let store = self.replica.store();
-        let passport = |node| store.passport_of(node).map(|p| p.0).unwrap_or_default();
+        let passport = |node| store.admission_chain_of(node).map(|p| p.0).unwrap_or_default();
         let mut found = passport(self.replica.node());
         for (origin, log) in store.logs() {
             let of_them = |record: &&Record| nodes.iter().any(|n| record.key() == n.as_bytes());

@@ -8,9 +8,10 @@ use std::net::Ipv4Addr;
 
 use gossip::genesis::{self, GenesisParams};
 use gossip::{
-    Admission, Body, ClusterId, DeedBody, Draft, EndpointBody, EndpointId, Hash, Hlc, Kind,
+    Admission, AdmissionMethod, Body, ClusterId, Draft, EndpointBody, EndpointId, Hash, Hlc, Kind,
     LiveSet, MacAddr, NetworkBody, NetworkId, NetworkRemoval, NetworkSettings, NodeFacts, NodeId,
-    NodeKey, Record, Removal, RingId, Role, SealKey, SignedDeed, Stamp, Store, Via,
+    NodeKey, RangeGrantBody, Record, Removal, RingId, Role, SealKey, SignedRangeGrant, Stamp,
+    Store,
 };
 
 /// A node and the log it writes.
@@ -64,10 +65,16 @@ impl Writer {
     }
 
     pub(crate) fn admit(&mut self, hlc: u64, node: &Writer, role: Role) -> Record {
-        self.admit_via(hlc, node, role, Via::Approval)
+        self.admit_via(hlc, node, role, AdmissionMethod::Approval)
     }
 
-    pub(crate) fn admit_via(&mut self, hlc: u64, node: &Writer, role: Role, via: Via) -> Record {
+    pub(crate) fn admit_via(
+        &mut self,
+        hlc: u64,
+        node: &Writer,
+        role: Role,
+        via: AdmissionMethod,
+    ) -> Record {
         let previous = self.tip;
         self.write(hlc, &Admission { key: node.key.public(), role, via, previous }.draft())
     }
@@ -133,8 +140,8 @@ impl Writer {
     }
 
     /// A range grant of a hundred addresses from this node.
-    pub(crate) fn deed(&self, to: NodeId, serial: u64) -> SignedDeed {
-        let body = DeedBody {
+    pub(crate) fn deed(&self, to: NodeId, serial: u64) -> SignedRangeGrant {
+        let body = RangeGrantBody {
             ring: RingId::Vnis,
             first: 100,
             last: 199,
@@ -144,7 +151,7 @@ impl Writer {
             epoch: 1,
             serial,
         };
-        SignedDeed::sign(body, &self.key)
+        SignedRangeGrant::sign(body, &self.key)
     }
 }
 

@@ -1,7 +1,9 @@
 //! A three-node cluster fixture with services.
 
 use super::{Writer, endpoint, network, store_of};
-use gossip::service::{EndpointHealth, Health, ServiceBody, ServiceNetwork, ServiceSpec, Since};
+use gossip::service::{
+    EndpointHealth, Health, PriorClaims, ServiceBody, ServiceNetwork, ServiceSpec,
+};
 use gossip::view::derive;
 use gossip::{ClusterState, EndpointBody, NetworkBody, NetworkId, NodeId, Role, ServiceId};
 
@@ -54,7 +56,7 @@ pub(crate) fn service(number: u8, name: &str, network: NetworkId) -> ServiceBody
         spec: ServiceSpec::new(name),
         networks: [(network, ServiceNetwork::default())].into(),
         nodes: Default::default(),
-        since: Since::default(),
+        since: PriorClaims::default(),
     }
 }
 

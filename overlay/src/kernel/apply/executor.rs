@@ -303,7 +303,7 @@ impl Pass<'_> {
                 .await?);
         }
         let from = match &link.kind {
-            LinkKind::Vxlan(vxlan) if vxlan.sealed => NetnsKey::Tunnels,
+            LinkKind::Vxlan(vxlan) if vxlan.encrypted => NetnsKey::Tunnels,
             LinkKind::Vxlan(_) | LinkKind::Wireguard(_) | LinkKind::Shared { .. } => NetnsKey::Host,
             _ => {
                 let message = Message::NewLink(encode::new_link(name, link, None));
@@ -427,7 +427,7 @@ pub(crate) fn not_shared(source: NetlinkError, name: &str, kind: &LinkKind) -> A
         LinkKind::Shared { parent, sharing } if source.errno != errno::EEXIST => {
             ApplyError::Parent { parent: parent.name.clone(), sharing: *sharing, source }
         }
-        LinkKind::Tagged(_) if source.errno == errno::EOPNOTSUPP => {
+        LinkKind::Vlan(_) if source.errno == errno::EOPNOTSUPP => {
             ApplyError::NoSharing { driver: "8021q", source }
         }
         _ => name_taken(source, name),

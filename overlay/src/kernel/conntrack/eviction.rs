@@ -86,7 +86,7 @@ impl Kernel {
     /// # Errors
     ///
     /// The namespace cannot be entered, or the kernel rejects a request.
-    pub async fn forget_flows(
+    pub async fn evict_flows(
         &self,
         ns: &NetnsKey,
         ends: impl FnMut(&Flow) -> bool + Send + 'static,
@@ -168,12 +168,12 @@ impl<'a> Entry<'a> {
         let status = attribute(entry, STATUS).and_then(be32).unwrap_or_default();
         let flow = Flow {
             destination: address(tuple, IP4_DESTINATION, IP6_DESTINATION)?,
-            answers: address(reply, IP4_SOURCE, IP6_SOURCE)?,
+            reply_address: address(reply, IP4_SOURCE, IP6_SOURCE)?,
             protocol: *attribute(protocol, PROTOCOL_NUMBER)?.first()?,
             port: port(protocol, DESTINATION_PORT),
-            answering: port(attribute(reply, TUPLE_PROTOCOL)?, SOURCE_PORT),
-            translated: status & DST_NAT != 0,
-            answered: status & SEEN_REPLY != 0,
+            reply_port: port(attribute(reply, TUPLE_PROTOCOL)?, SOURCE_PORT),
+            is_dnat: status & DST_NAT != 0,
+            seen_reply: status & SEEN_REPLY != 0,
         };
         let (id, zone) = (attribute(entry, ID)?, attribute(entry, ZONE));
         Some(Self { tuple, id, zone, is_over: is_over(entry).unwrap_or_default(), flow })
@@ -256,8 +256,8 @@ mod tests {
         assert!(!Entry::read(in_state(3).bytes()).expect("established").is_over);
         let read = Entry::read(entry.bytes()).expect("a flow");
         assert_eq!((read.flow.protocol, read.flow.port, read.is_over), (6, Some(80), false));
-        assert_eq!(read.flow.answering, Some(8080));
-        assert_eq!((read.flow.translated, read.flow.answered), (true, false));
+        assert_eq!(read.flow.reply_port, Some(8080));
+        assert_eq!((read.flow.is_dnat, read.flow.seen_reply), (true, false));
         let body = deletion(&read).body;
         let copied = attribute(body.bytes(), TUPLE_ORIGINAL);
         assert_eq!(copied, Some(tuple(IP4_DESTINATION).bytes()));

@@ -11,7 +11,7 @@ impl Kernel {
     /// # Errors
     ///
     /// The namespace does not exist, or conntrack is not loaded.
-    pub async fn tracked(&self, vni: u32) -> io::Result<(u64, u64)> {
+    pub async fn conntrack_usage(&self, vni: u32) -> io::Result<(u64, u64)> {
         let ns = self.open(&NetnsKey::Network(vni)).map_err(io::Error::other)?;
         let read = |what: &str| {
             let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{what}"))?;

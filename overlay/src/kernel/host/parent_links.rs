@@ -24,10 +24,10 @@ pub fn host_links<'a>(names: impl IntoIterator<Item = &'a str>) -> BTreeMap<Stri
         })?;
         // what shares a link that shares one shares that
         let below = match &raw.link.kind {
-            LinkKind::Shared { parent, .. } => parent.below,
+            LinkKind::Shared { parent, .. } => parent.lowest_index,
             _ => raw.index,
         };
-        let parent = Parent { index: raw.index, below, name: name.to_owned() };
+        let parent = Parent { index: raw.index, lowest_index: below, name: name.to_owned() };
         let Link { kind, mac, mtu, up, .. } = raw.link;
         let is_bridge = kind == LinkKind::Bridge;
         Some((name.to_owned(), HostLink { parent, mac, up, mtu: mtu?, is_bridge }))

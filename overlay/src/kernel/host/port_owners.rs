@@ -31,7 +31,7 @@ pub enum PortOwner {
     /// A kernel socket, such as a VXLAN device's.
     Kernel,
     /// A process that is not visible in `/proc`.
-    Unseen,
+    Invisible,
 }
 
 /// Finds what prevents binding each address in the calling thread's namespace.
@@ -55,14 +55,14 @@ pub fn port_owners(
     let processes = processes(&inodes);
     let owner = |socket: &Socket| match socket.inode {
         0 => PortOwner::Kernel,
-        inode => processes.get(&inode).cloned().unwrap_or(PortOwner::Unseen),
+        inode => processes.get(&inode).cloned().unwrap_or(PortOwner::Invisible),
     };
     found.into_iter().map(|(wanted, socket)| (wanted, owner(socket))).collect()
 }
 
 /// Describes the holder of a UDP port, on any address of the calling thread's namespace.
 pub fn port_owner(port: u16) -> String {
-    udp_owner(port).unwrap_or(PortOwner::Unseen).to_string()
+    udp_owner(port).unwrap_or(PortOwner::Invisible).to_string()
 }
 
 /// Finds the holder of a UDP port on any address. It does not try to bind, because two concurrent attempts would conflict.
@@ -79,7 +79,7 @@ impl fmt::Display for PortOwner {
             Self::Kernel => {
                 f.write_str("a kernel socket, probably the VXLAN device of another overlay network")
             }
-            Self::Unseen => f.write_str("a process that is not visible to overlayd"),
+            Self::Invisible => f.write_str("a process that is not visible to overlayd"),
         }
     }
 }

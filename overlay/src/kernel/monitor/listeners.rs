@@ -26,9 +26,9 @@ use crate::state::NetnsKey;
 
 /// Signals that kernel state may have changed in a managed namespace.
 #[derive(Clone, Debug)]
-pub struct Notices(watch::Receiver<()>);
+pub struct ChangeNotifications(watch::Receiver<()>);
 
-impl Notices {
+impl ChangeNotifications {
     /// Waits for the next change. Cancel-safe: a change that happened between calls completes the next one.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
@@ -103,8 +103,8 @@ impl Drop for Listeners {
 impl Kernel {
     /// Subscribes to changes in the host namespace and all mounted ones. overlayd's own changes count too, except those of
     /// single entries.
-    pub async fn notices(&self) -> Notices {
-        let notices = Notices(self.inner.listeners.changed.wake.subscribe());
+    pub async fn notices(&self) -> ChangeNotifications {
+        let notices = ChangeNotifications(self.inner.listeners.changed.wake.subscribe());
         self.listen().await;
         notices
     }
@@ -128,7 +128,7 @@ impl Kernel {
     }
 
     /// Marks every namespace as dirty.
-    pub fn doubt_all(&self) {
+    pub fn mark_all_dirty(&self) {
         let mounted = self.mounts().list().unwrap_or_default();
         self.mark_dirty([NetnsKey::Host].into_iter().chain(mounted));
     }

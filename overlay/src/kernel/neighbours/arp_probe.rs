@@ -16,7 +16,7 @@ use crate::kernel::host::parent_links::HostLink;
 /// # Errors
 ///
 /// The process is not root, or the interface no longer exists.
-pub fn holder(link: &HostLink, address: Ipv4Addr) -> io::Result<Option<MacAddr>> {
+pub fn probe_address(link: &HostLink, address: Ipv4Addr) -> io::Result<Option<MacAddr>> {
     let Some(own) = link.mac else { return Ok(None) };
     let arp = i32::from((libc::ETH_P_ARP as u16).to_be());
     let mut socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(arp)))?;

@@ -48,7 +48,7 @@ impl RecentAddresses {
 
 impl Kernel {
     /// Starts the next round of the periodic check, and forgets old addresses. Every namespace must be read between two calls.
-    pub fn next_turn(&self) {
+    pub fn next_round(&self) {
         self.recent_addresses().next_turn();
     }
 

@@ -20,7 +20,7 @@ use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 use words::MacAddr;
 
 use super::encode::ROUTE_PROTOCOL;
-use crate::sharing::{Parent, Sharing, Tagged};
+use crate::sharing::{Parent, Sharing, Vlan};
 use crate::state::{FdbEntry, Hop, Link, LinkKind, PolicyRule, Port, RouteKey, Vxlan, Wireguard};
 
 /// A link as listed: the peer of a veth is only known by its index.
@@ -65,11 +65,11 @@ pub(crate) fn link(message: &LinkMessage) -> RawLink {
             _ => {}
         }
     }
-    if let LinkKind::Shared { parent, .. } | LinkKind::Tagged(Tagged { parent, .. }) =
+    if let LinkKind::Shared { parent, .. } | LinkKind::Vlan(Vlan { parent, .. }) =
         &mut raw.link.kind
     {
         // left out where both have the same index, each in its namespace
-        parent.below = raw.other.unwrap_or(raw.index);
+        parent.lowest_index = raw.other.unwrap_or(raw.index);
     }
     if message.header.flags.contains(LinkFlags::Loopback) {
         raw.link = Link { up: raw.link.up, ..Link::loopback() };
@@ -94,8 +94,8 @@ fn read_info(link: &mut Link, infos: &[LinkInfo]) {
                     InfoVlan::Id(id) => Some(*id),
                     _ => None,
                 });
-                let parent = Parent { index: 0, below: 0, name: String::new() };
-                link.kind = LinkKind::Tagged(Tagged { parent, id: id.unwrap_or_default() });
+                let parent = Parent { index: 0, lowest_index: 0, name: String::new() };
+                link.kind = LinkKind::Vlan(Vlan { parent, id: id.unwrap_or_default() });
             }
             LinkInfo::Data(InfoData::MacVlan(data)) => {
                 let mode = data.iter().find_map(|of| match of {
@@ -120,13 +120,13 @@ fn read_info(link: &mut Link, infos: &[LinkInfo]) {
 /// The parent is the other link that the list names.
 fn shared(link: &mut Link, driver: &str, mode: Option<String>) {
     if let Some(sharing) = mode.and_then(|mode| Sharing::named(driver, &mode)) {
-        let parent = Parent { index: 0, below: 0, name: String::new() };
+        let parent = Parent { index: 0, lowest_index: 0, name: String::new() };
         link.kind = LinkKind::Shared { parent, sharing };
     }
 }
 
 fn vxlan(data: &[InfoVxlan]) -> Vxlan {
-    let mut vxlan = Vxlan { vni: 0, local: None, port: 0, learning: false, sealed: false };
+    let mut vxlan = Vxlan { vni: 0, local: None, port: 0, learning: false, encrypted: false };
     for attribute in data {
         match attribute {
             InfoVxlan::Id(vni) => vxlan.vni = *vni,

@@ -54,7 +54,7 @@ pub(crate) fn new_link(name: &str, link: &Link, into: Option<RawFd>) -> LinkMess
             message.attributes.push(LinkAttribute::Link(parent.index));
             shared_info(*sharing)
         }
-        LinkKind::Tagged(vlan) => {
+        LinkKind::Vlan(vlan) => {
             message.attributes.push(LinkAttribute::Link(vlan.parent.index));
             let data = InfoData::Vlan(vec![InfoVlan::Id(vlan.id)]);
             vec![LinkInfo::Kind(InfoKind::Vlan), LinkInfo::Data(data)]
@@ -153,7 +153,7 @@ fn vxlan_info(vxlan: &Vxlan) -> Vec<InfoVxlan> {
         InfoVxlan::Learning(vxlan.learning),
     ];
     info.extend(vxlan.local.map(vxlan_local));
-    if vxlan.sealed {
+    if vxlan.encrypted {
         // WireGuard has authenticated it (RFC 6935)
         info.extend([InfoVxlan::UDPZeroCsumTX(true), InfoVxlan::UDPZeroCsumRX(true)]);
     }

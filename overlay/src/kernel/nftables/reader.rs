@@ -263,7 +263,7 @@ mod tests {
 
         let underlay = Underlay {
             address: [192, 0, 2, 1].into(),
-            gossip: 7947,
+            gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         };
         let run = async |script: &str| nft_program::run(&ns, script.into()).await.expect("written");

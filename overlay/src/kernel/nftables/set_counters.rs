@@ -17,7 +17,7 @@ use crate::state::NetnsKey;
 impl Kernel {
     /// Whether a set may contain a key that ends in one of these addresses. It takes microseconds, and returns true if the set
     /// is large or cannot be read.
-    pub fn may_have(
+    pub fn set_may_contain(
         &self,
         ns: &NetnsKey,
         family: Family,

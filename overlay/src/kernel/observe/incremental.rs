@@ -23,16 +23,16 @@ use crate::state::{Link, LinkKind, Namespace, NetnsKey, NodeState};
 
 /// The result of the previous reconcile pass, which need not be read again.
 #[derive(Clone, Debug)]
-pub struct Known<'a> {
+pub struct PreviousPass<'a> {
     /// The intent that the previous pass applied.
     pub intent: &'a Intent,
     /// The namespaces that may differ from it.
-    pub doubted: BTreeSet<NetnsKey>,
+    pub dirty: BTreeSet<NetnsKey>,
 }
 
 /// The desired and observed state for one reconcile pass. Both omit the same parts: see [`Scope`].
 #[derive(Debug)]
-pub struct Look {
+pub struct Observation {
     /// The state that this host should converge to.
     pub desired: NodeState,
     /// The current state. An unreadable or quarantined sandbox is assumed to match the desired state, because its processes can
@@ -41,7 +41,7 @@ pub struct Look {
     /// The namespaces that were read.
     pub read: BTreeSet<NetnsKey>,
     /// The sandboxes that could not be read, with the error.
-    pub unseen: BTreeMap<NetnsKey, ObserveError>,
+    pub unreadable: BTreeMap<NetnsKey, ObserveError>,
 }
 
 impl Kernel {
@@ -52,7 +52,8 @@ impl Kernel {
     ///
     /// Any dump fails. A plan computed from partial state would be wrong.
     pub async fn observe(&self, desired: &NodeState) -> Result<NodeState, ObserveError> {
-        let Look { observed, unseen, .. } = self.observe_most(desired.clone()).await?;
+        let Observation { observed, unreadable: unseen, .. } =
+            self.observe_most(desired.clone()).await?;
         unseen.into_values().next().map_or(Ok(observed), Err)
     }
 
@@ -61,7 +62,7 @@ impl Kernel {
     /// # Errors
     ///
     /// A namespace that is not a sandbox cannot be read.
-    pub async fn observe_most(&self, desired: NodeState) -> Result<Look, ObserveError> {
+    pub async fn observe_most(&self, desired: NodeState) -> Result<Observation, ObserveError> {
         let mut due = BTreeSet::from([NetnsKey::Host]);
         due.extend(self.mounts().list().map_err(ObserveError::List)?);
         self.read(desired, NodeState::default(), &due).await
@@ -76,15 +77,15 @@ impl Kernel {
     pub async fn observe_changed(
         &self,
         intent: &Intent,
-        known: Option<Known<'_>>,
-    ) -> Result<Look, ObserveError> {
+        known: Option<PreviousPass<'_>>,
+    ) -> Result<Observation, ObserveError> {
         let DirtySet { namespaces: mut due, links } = self.take_dirty();
         let filters = Path::new("/proc/sys/net/bridge").exists();
         let as_before = self.inner.filters_bridges.swap(filters, Ordering::Relaxed) == filters;
         let Some(known) = known.filter(|_| as_before) else {
             return self.observe_most(NodeState::from_intent(intent)).await;
         };
-        due.extend(known.doubted);
+        due.extend(known.dirty);
         let mut scope = Scope::between(known.intent, intent);
         for (vni, names) in &links {
             scope.add_stations(*vni, names.iter().filter_map(|name| port_mac(name)));
@@ -158,7 +159,7 @@ impl Kernel {
         desired: NodeState,
         mut unread: NodeState,
         due: &BTreeSet<NetnsKey>,
-    ) -> Result<Look, ObserveError> {
+    ) -> Result<Observation, ObserveError> {
         let quarantined = self.quarantined();
         unread.namespaces.retain(|key, _| !due.contains(key) && !quarantined.contains(key));
         let (mut observed, mut links) = (NodeState::default(), RawLinks::new());
@@ -197,7 +198,7 @@ impl Kernel {
         join_pairs(&mut observed, &links, &desired, &unread);
         observed = observed.sharing(&desired);
         observed.namespaces.append(&mut unread.namespaces);
-        Ok(Look { desired, observed, read: links.into_keys().collect(), unseen })
+        Ok(Observation { desired, observed, read: links.into_keys().collect(), unreadable: unseen })
     }
 }
 
@@ -229,7 +230,7 @@ fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> b
     let shapes = [stands, wanted].map(|ns| ns.tables.iter().map(|(of, table)| (of, &table.shape)));
     let [stood, shapes] = shapes;
     let is_wanted = |(name, link): (&String, &Link)| {
-        !matches!(link.kind, LinkKind::Tagged(_)) || wanted.links.contains_key(name)
+        !matches!(link.kind, LinkKind::Vlan(_)) || wanted.links.contains_key(name)
     };
     let [before, now] =
         [stands, wanted].map(|ns| (&ns.links, &ns.addresses, &ns.routes, &ns.rules));
@@ -240,7 +241,7 @@ fn covers(key: &NetnsKey, stands: &Arc<Namespace>, wanted: &Arc<Namespace>) -> b
 }
 
 /// An end of a veth that is gone took the other one along: where those are that are still taken to stand.
-fn lost_ends(look: &Look) -> impl Iterator<Item = &NetnsKey> {
+fn lost_ends(look: &Observation) -> impl Iterator<Item = &NetnsKey> {
     let wanted = look.read.iter().filter_map(|ns| Some((ns, look.desired.namespaces.get(ns)?)));
     let missing = wanted.flat_map(|(ns, wanted)| {
         wanted.links.iter().filter(|(name, _)| look.observed.link(ns, name).is_none())
@@ -252,13 +253,13 @@ fn lost_ends(look: &Look) -> impl Iterator<Item = &NetnsKey> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sharing::{Parent, Tagged};
+    use crate::sharing::{Parent, Vlan};
 
     #[test]
     fn unwanted_vlan_is_read_before_removal() {
-        let parent = Parent { index: 2, below: 2, name: "eth0".into() };
+        let parent = Parent { index: 2, lowest_index: 2, name: "eth0".into() };
         let mut host = Namespace::default();
-        host.links.insert("eth0.40".into(), Link::tagged(&Tagged { parent, id: 40 }));
+        host.links.insert("eth0.40".into(), Link::tagged(&Vlan { parent, id: 40 }));
         let stands = Arc::new(host.clone());
         assert!(covers(&NetnsKey::Host, &stands, &Arc::new(host)));
         assert!(!covers(&NetnsKey::Host, &stands, &Arc::default()));

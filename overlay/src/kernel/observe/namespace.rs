@@ -259,7 +259,7 @@ fn links(
         let wanted = desired.and_then(|desired| desired.links.get(&raw.name));
         let is_ours = match key {
             NetnsKey::Host => {
-                let is_tagged = matches!(raw.link.kind, LinkKind::Tagged(_));
+                let is_tagged = matches!(raw.link.kind, LinkKind::Vlan(_));
                 let is_marked = raw.group == LINK_GROUP;
                 let serves = wanted.filter(|_| !is_marked && is_tagged);
                 if let Some(wanted) = serves {
@@ -296,17 +296,17 @@ fn complete(
     match (&mut raw.link.kind, wanted) {
         // one of the two namespaces has no VXLAN on that port
         (LinkKind::Vxlan(now), Some(LinkKind::Vxlan(wanted))) => {
-            now.sealed = wanted.sealed && now.port == wanted.port;
+            now.encrypted = wanted.encrypted && now.port == wanted.port;
             // the kernel does not tell of a source that is for its routes to say
             now.local = now.local.or(wanted.local.filter(IpAddr::is_unspecified));
         }
         (LinkKind::Shared { parent, .. }, Some(LinkKind::Shared { parent: wanted, .. }))
-            if parent.below == wanted.below =>
+            if parent.lowest_index == wanted.lowest_index =>
         {
             parent.clone_from(wanted);
         }
-        (LinkKind::Tagged(now), Some(LinkKind::Tagged(wanted)))
-            if now.parent.below == wanted.parent.index =>
+        (LinkKind::Vlan(now), Some(LinkKind::Vlan(wanted)))
+            if now.parent.lowest_index == wanted.parent.index =>
         {
             now.parent.clone_from(&wanted.parent);
         }

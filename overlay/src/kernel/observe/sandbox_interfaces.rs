@@ -44,7 +44,7 @@ impl Kernel {
 /// # Errors
 ///
 /// The caller lacks `CAP_NET_ADMIN` in the namespace.
-pub fn raise_loopback() -> io::Result<()> {
+pub fn set_loopback_up() -> io::Result<()> {
     let mut lists = BlockingSocket::open_here(ReadBudget::ALL)?;
     let up = LinkChange { up: Some(true), ..LinkChange::default() };
     let message = RouteNetlinkMessage::SetLink(encode::set_link(LOOPBACK, &up, None));

@@ -19,7 +19,7 @@ fn mixed(mut intent: Intent, other: &Intent, takes: &mut impl FnMut() -> bool) -
         mix(&mut network.remotes, &theirs.remotes, takes);
         mix(&mut network.routers, &theirs.routers, takes);
         if let Some((ours, theirs)) = network.policies.as_mut().zip(theirs.policies.as_ref()) {
-            mix(&mut ours.closed, &theirs.closed, takes);
+            mix(&mut ours.isolated, &theirs.isolated, takes);
             ours.allowed.retain(|_| !takes());
             ours.allowed.extend(theirs.allowed.iter().filter(|_| takes()));
         }
@@ -108,12 +108,12 @@ fn sandboxes_with_the_same_table_share_one_change_of_it() {
                 .map(|name| (NetnsKey::Sandbox(name), tables.clone()))
                 .collect(),
             sandboxes: sandboxes.collect(),
-            underlay: Underlay { address: underlay(1), gossip: 7947, ports },
+            underlay: Underlay { address: underlay(1), gossip_port: 7947, ports },
             members: BTreeSet::new(),
             tunnels: None,
             networks: BTreeMap::new(),
             physical: BTreeMap::new(),
-            tagged: BTreeMap::new(),
+            vlans: BTreeMap::new(),
         }
     };
     let (before, after) = (with(0..3), with(1..4));

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use loadbalancer::{
     Affinity, Backend, EndpointMode, HostNetwork, MESH_MARK, PLACEHOLDER_MAC,
-    PLACEHOLDER_NEIGHBOUR, Protocol, PublishMode, Published, Service, SourceIp,
+    PLACEHOLDER_NEIGHBOUR, PortMapping, Protocol, PublishMode, Service, SourceIp,
 };
 use overlay::kernel::netns::Netns;
 use overlay::{Family, LINK_GROUP, Mesh, NetnsKey, NetworkIntent, Rules, uplink_name};
@@ -18,7 +18,7 @@ const CLIENT: &str = include_str!("../../../../loadbalancer/tests/common/client.
 
 /// A service of network `APP` with one backend, on a port of every host by both protocols.
 pub(crate) fn service(name: &str, port: u16, backend: u8) -> Service {
-    let published = |protocol| Published {
+    let published = |protocol| PortMapping {
         protocol,
         port,
         target: 80,

@@ -252,14 +252,14 @@ fn intent(host: u8) -> Intent {
     Intent {
         underlay: Underlay {
             address: address(host),
-            gossip: 7947,
+            gossip_port: 7947,
             ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
         },
         members: BTreeSet::from([vec![other]]),
         tunnels: None,
         networks: networks.into(),
         physical: BTreeMap::new(),
-        tagged: BTreeMap::new(),
+        vlans: BTreeMap::new(),
         sandboxes: Default::default(),
         rules: Default::default(),
     }

@@ -1,12 +1,12 @@
 use std::net::IpAddr;
 
-use crate::local::{Kept, LocalEndpoint, LocalNode};
+use crate::local::{LocalEndpoint, LocalNode, PersistentState};
 use crate::testing::Cluster;
 use gossip::Hlc;
-use gossip::service::{Claimed, EndpointHealth, Health, Protocol, Selector};
+use gossip::service::{ClaimStatus, EndpointHealth, Health, Protocol, Selector};
 use overlay::Flow;
 
-use super::super::rules::{Due, DueCache};
+use super::super::rules::{DueCache, SweepScope};
 use super::*;
 use keeper_types::HostPort;
 
@@ -17,7 +17,7 @@ struct Scene {
     cluster: Cluster,
     unreachable: Unreachable,
     local: LocalNode,
-    clocks: Clocks,
+    clocks: DrainTimers,
     start: Instant,
     web: ServiceId,
     /// `10.0.0.2` on this node, `10.0.0.3` on another.
@@ -42,15 +42,15 @@ fn scene() -> Scene {
         process: None,
     };
     let local = LocalNode {
-        kept: Arc::new(Kept {
+        kept: Arc::new(PersistentState {
             endpoints: imbl::OrdMap::unit(client, place).into(),
             uplinks: [(cluster.state.networks[&app].body.vni, 0)].into(),
-            ..Kept::default()
+            ..PersistentState::default()
         }),
         ..cluster.local_node()
     };
     let start = Instant::now();
-    let clocks = Clocks::new(start);
+    let clocks = DrainTimers::new(start);
     let mut scene =
         Scene { cluster, unreachable: Unreachable::default(), local, clocks, start, web, backends };
     // what was selected before this agent ran is forgotten by then
@@ -59,7 +59,7 @@ fn scene() -> Scene {
 }
 
 impl Scene {
-    fn ruled_after(&mut self, since: Duration) -> Ruled {
+    fn ruled_after(&mut self, since: Duration) -> EvictionPlan {
         let inputs = Inputs {
             state: Arc::new(self.cluster.state.clone()),
             peers: [(self.cluster.node(1), vec![ip("192.0.2.2")])].into(),
@@ -103,12 +103,12 @@ fn ip(text: &str) -> IpAddr {
 fn to(backend: &str, protocol: u8) -> Flow {
     Flow {
         destination: ip(VIP),
-        answers: ip(backend),
+        reply_address: ip(backend),
         protocol,
         port: Some(80),
-        answering: Some(80),
-        translated: true,
-        answered: true,
+        reply_port: Some(80),
+        is_dnat: true,
+        seen_reply: true,
     }
 }
 
@@ -119,7 +119,7 @@ fn healthy_backends_keep_their_flows() {
     let rules = scene.rules_after(GRACE * 2);
     for flow in [
         // somewhere else, or not ours
-        Flow { destination: ip("10.0.0.3"), translated: false, ..to("10.0.0.3", 17) },
+        Flow { destination: ip("10.0.0.3"), is_dnat: false, ..to("10.0.0.3", 17) },
         Flow { destination: ip("192.0.2.9"), ..to("192.0.2.9", 17) },
         Flow { destination: ip("127.0.0.11"), ..to("127.0.0.11", 17) },
     ] {
@@ -162,7 +162,7 @@ fn a_drained_node_drains_all_of_its_backends_and_an_unselected_one_drains_too() 
     assert_eq!(second.ended_after(GRACE * 3), "u");
     assert_eq!(second.ended_after(GRACE * 4), "tu");
     // an agent that has started since knows nothing of it, and counts from its start
-    second.clocks = Clocks::new(second.start + GRACE * 5);
+    second.clocks = DrainTimers::new(second.start + GRACE * 5);
     assert_eq!(second.ended_after(GRACE * 5), "u");
     assert_eq!(second.ended_after(GRACE * 6), "tu");
 }
@@ -191,14 +191,14 @@ fn removed_backend_loses_all_flows_and_unhealthy_one_keeps_connections() {
 #[test]
 fn flows_from_before_the_first_backend_are_evicted() {
     let mut scene = scene();
-    let early = Flow { translated: false, answered: false, ..to(VIP, 17) };
+    let early = Flow { is_dnat: false, seen_reply: false, ..to(VIP, 17) };
     assert!(scene.rules_after(GRACE).end(&early));
-    assert!(!scene.rules_after(GRACE).end(&Flow { answered: true, ..early }));
+    assert!(!scene.rules_after(GRACE).end(&Flow { seen_reply: true, ..early }));
     // by way of a node it was answered, but as the node's
     let udp = PublishedPort { protocol: Protocol::Udp, ..PublishedPort::new(80, 80) };
     let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
     web.body.spec.ports = vec![udp];
-    let to_node = Flow { translated: false, ..to("192.0.2.2", 17) };
+    let to_node = Flow { is_dnat: false, ..to("192.0.2.2", 17) };
     let to_node = Flow { destination: ip("192.0.2.2"), ..to_node };
     assert!(scene.rules_after(GRACE).end(&to_node));
     for other in [
@@ -214,7 +214,7 @@ fn flows_from_before_the_first_backend_are_evicted() {
     let before = scene.rules_after(GRACE);
     assert!(before.end(&early) && !before.end(&to_node));
     scene.drain(0, false, Health::Healthy);
-    assert_eq!(DueCache::default().due(&scene.rules_after(GRACE), &before), Some(Due::Any));
+    assert_eq!(DueCache::default().due(&scene.rules_after(GRACE), &before), Some(SweepScope::Any));
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn published_port_flows_are_evicted_in_the_network_namespace() {
     assert!(rules.end(&by(8080, "10.0.0.3", 17)) && !rules.end(&by(8080, "10.0.0.3", 6)));
     assert!(!rules.end(&by(8080, "10.0.0.2", 17)));
     // the port has led to another one inside
-    let moved = |protocol| Flow { answering: Some(8000), ..by(8080, "10.0.0.2", protocol) };
+    let moved = |protocol| Flow { reply_port: Some(8000), ..by(8080, "10.0.0.2", protocol) };
     assert!(rules.end(&moved(17)) && !rules.end(&moved(6)));
     let rules = ruled(&mut scene, GRACE * 2);
     assert!(rules.end(&by(8080, "10.0.0.3", 6)) && !rules.end(&by(8080, "10.0.0.2", 6)));
@@ -290,12 +290,12 @@ fn datagrams_to_a_port_from_before_it_was_published_end() {
     };
     let early = |to: &str| Flow {
         destination: ip(to),
-        answers: ip(to),
+        reply_address: ip(to),
         protocol: 17,
         port: Some(53),
-        answering: Some(53),
-        translated: false,
-        answered: true,
+        reply_port: Some(53),
+        is_dnat: false,
+        seen_reply: true,
     };
     let all = host(&mut scene, held(Protocol::Udp, None));
     for own in ["192.0.2.1", "fd09::1", "127.0.0.1", "::1"] {
@@ -306,12 +306,12 @@ fn datagrams_to_a_port_from_before_it_was_published_end() {
         assert!(!all.end(&other), "{other:?}");
     }
     // another network, or nobody, has had it
-    let inside = |answers| Flow { translated: true, answers: ip(answers), ..own };
+    let inside = |answers| Flow { is_dnat: true, reply_address: ip(answers), ..own };
     assert!(all.end(&inside("169.254.240.9")) && !all.end(&inside("198.51.100.9")));
     let app = *scene.cluster.state.networks.keys().next().expect("one");
     let web = scene.cluster.state.services.get_mut(&scene.web).expect("made");
     let udp = PublishedPort { protocol: Protocol::Udp, ..PublishedPort::new(53, 53) };
-    web.ports = vec![Claimed { at: (Hlc(1), scene.local.id), conflict: None }];
+    web.ports = vec![ClaimStatus { at: (Hlc(1), scene.local.id), conflict: None }];
     web.body.spec.ports = vec![udp];
     let published = host(&mut scene, held(Protocol::Udp, Some("0.0.0.0")));
     let network = &scene.cluster.state.networks[&app];
@@ -383,8 +383,9 @@ fn endpoint_changes_sweep_only_flows_to_those_endpoints() {
         let now = scene.rules_after(GRACE);
         DueCache::default().due(&now, &std::mem::replace(&mut before, now.clone()))
     };
-    let to =
-        |backends: &[&str]| Some(Due::To(Arc::new(backends.iter().map(|at| ip(at)).collect())));
+    let to = |backends: &[&str]| {
+        Some(SweepScope::To(Arc::new(backends.iter().map(|at| ip(at)).collect())))
+    };
     scene.drain(1, false, Health::Unhealthy);
     assert_eq!(due(&mut scene), to(&["10.0.0.3"]));
     scene.cluster.state.endpoints.remove(&scene.backends[0]);
@@ -397,9 +398,9 @@ fn endpoint_changes_sweep_only_flows_to_those_endpoints() {
 
     let network = scene.cluster.state.endpoints[&client].body.network;
     let db = scene.cluster.service(0, network, "db", "10.0.0.101");
-    assert_eq!(due(&mut scene), Some(Due::Any));
+    assert_eq!(due(&mut scene), Some(SweepScope::Any));
     scene.cluster.publish(db, vec![PublishedPort::new(5432, 5432)]);
-    assert_eq!(due(&mut scene), Some(Due::Any));
+    assert_eq!(due(&mut scene), Some(SweepScope::Any));
     scene.cluster.state.services.remove(&db);
-    assert_eq!(due(&mut scene), Some(Due::Any));
+    assert_eq!(due(&mut scene), Some(SweepScope::Any));
 }

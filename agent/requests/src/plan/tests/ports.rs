@@ -85,10 +85,10 @@ fn port_quota_applies_to_workers_only() {
     let mut cluster = Cluster::new(3);
     let ports = |first, count| PortRequest { count, ..fixed(first) };
     let worker = |cluster: &Cluster| asker(&cluster.state, cluster.node(2));
-    let few = web(&[ports(33_000, OF_WORKER as u16 - 1)]);
+    let few = web(&[ports(33_000, WORKER_PORT_QUOTA as u16 - 1)]);
     let plan = of_apply(&cluster.state, &few, worker(&cluster)).expect("few");
     carry_out(&mut cluster, &plan, 2);
-    assert_eq!(at_their_share(&cluster.state), []);
+    assert_eq!(workers_at_quota(&cluster.state), []);
 
     let mut more = few.clone();
     more.services.push(publishing("db", &[ports(50_000, 2)]));
@@ -100,7 +100,7 @@ fn port_quota_applies_to_workers_only() {
     more.services[1] = publishing("db", &[fixed(50_000)]);
     let plan = of_apply(&cluster.state, &more, worker(&cluster)).expect("just as many");
     carry_out(&mut cluster, &plan, 2);
-    assert_eq!(at_their_share(&cluster.state), [cluster.node(2)]);
+    assert_eq!(workers_at_quota(&cluster.state), [cluster.node(2)]);
 }
 
 #[test]
