@@ -1,16 +1,16 @@
-# A web server, an application and PostgreSQL, each on a host of its own and started by that host's own Docker. On a manager:
+# nginx, an application and PostgreSQL on three hosts, each started by that host's Docker. On a manager:
 #
-#     overlayd apply -f compose.yaml             # their network, an address for each service, and port 8080 of every host
+#     overlayd apply -f compose.yaml             # creates the network and the virtual IPs, and publishes port 8080 on every host
 #
 # Then, with this directory on each host:
 #
 #     docker compose up -d --no-deps db          # host 1
 #     docker compose up -d --no-deps api         # host 2
 #     docker compose up -d --no-deps web         # host 3
-#     curl http://localhost:8080/                # on any of them; it tells the caller's own address
+#     curl http://localhost:8080/                # on any host; the page shows the client's IP address
 #
-# The containers find each other by the names of services, in whichever order they start. More of a service on more hosts share its work; but
-# db keeps its data in a volume, so of several only the first is used, and `overlayd status` says so.
+# The containers find each other by service name, and can start in any order. Start web or api on more hosts to share the load.
+# db has a named volume, so only its first container gets traffic; `overlayd status` reports any others.
 services:
   web:
     image: nginx:stable
@@ -32,4 +32,4 @@ services:
 volumes:
   db: {}
 networks:
-  default: {} # Compose 1 takes one with IPv6 only if its file names it
+  default: {} # Compose 1 accepts a default network with IPv6 only if the file declares it

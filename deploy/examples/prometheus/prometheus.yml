@@ -1,4 +1,4 @@
-# Reads the metrics of hosts whose agents have `metrics_listen` set, and warns of what should not wait.
+# Scrapes the agents that have `metrics_listen` set, and loads the alert rules.
 global: {scrape_interval: 15s}
 rule_files: [alerts.yml]
 scrape_configs:
