@@ -192,7 +192,7 @@ fn ttl_is_a_number_of_seconds_or_a_duration() {
     ] {
         assert_eq!(ttl(text), [Some(seconds); 2], "{text}");
     }
-    for text in ["-1", "-1s", "1.5", "500ms", "1h30", "4294967296", "200y", "true", "[5]"] {
+    for text in ["-1", "-1s", "1.5", "500ms", "1h30", "5M", "4294967296", "200y", "true", "[5]"] {
         assert_eq!(ttl(text), [None; 2], "{text}");
     }
     let error = read("dns:\n  ttl: 500ms").expect_err("not whole seconds");

@@ -216,7 +216,8 @@ impl FromStr for Seconds {
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let with_units = || {
-            let duration = humantime::parse_duration(text).ok()?;
+            // humantime reads `M` as months, which is more likely a mistyped `m`.
+            let duration = humantime::parse_duration(text).ok().filter(|_| !text.contains('M'))?;
             u32::try_from(duration.as_secs()).ok().filter(|_| duration.subsec_nanos() == 0)
         };
         let seconds = text.parse().ok().or_else(with_units);

@@ -4,6 +4,10 @@ use std::time::Duration;
 
 /// Parses the value of a duration flag, such as `500ms`, `90s`, `1h30m` or `7d`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    // humantime reads `M` as months, so a mistyped `--ttl 30M` would create a token for years.
+    if text.contains('M') {
+        return Err("the unit M is ambiguous; write m for minutes or d for days".to_owned());
+    }
     humantime::parse_duration(text.strip_prefix('+').unwrap_or(text))
         // A value that is valid in a Compose file is valid here too. humantime rejects a few, such as `.5s`.
         .or_else(|_| stack::parse_duration(text))
@@ -54,7 +58,7 @@ mod tests {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }
         assert_eq!(parse_duration("9999999d"), Ok(MAX_DURATION));
-        for text in ["", "5", "s", "-1h", "1x", "99999999999999999999d", "5ä"] {
+        for text in ["", "5", "s", "-1h", "1x", "30M", "99999999999999999999d", "5ä"] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
     }
