@@ -110,7 +110,7 @@ pub enum Command {
     /// Run a host program (not a container image) on a network
     ///
     /// The program comes from this host's file system and runs in a new network namespace. To run a container image, use
-    /// `docker run --network NETWORK IMAGE`.
+    /// `docker run --network NETWORK IMAGE`. When the program exits, the processes that it leaves behind are terminated.
     ///
     /// Exits with the program's exit code, or with 125 if overlayd fails, 126 if the program is not executable and 127 if it is
     /// not found.

@@ -72,11 +72,13 @@ impl Reaper {
         self.watchdog.as_ref().is_some_and(|watchdog| watchdog.id() == pid)
     }
 
-    /// The running descendants, without the inherited children and the watchdog.
+    /// The running descendants, without those outside the sandbox: the watchdog, inherited children and their orphans.
     fn leftovers(&mut self) -> Vec<Entry> {
         self.reap(|_| false);
         let mut roots = children();
-        roots.retain(|pid| !self.inherited.contains(pid) && !self.is_watchdog(*pid));
+        roots.retain(|pid| {
+            !self.inherited.contains(pid) && !self.is_watchdog(*pid) && !shares_our_namespaces(*pid)
+        });
         if roots.is_empty() { Vec::new() } else { subtrees(|pid| roots.contains(&pid)) }
     }
 }
@@ -125,6 +127,14 @@ pub(super) fn watchdog(descriptors: &[i32]) -> io::Result<()> {
         });
     }
     Ok(())
+}
+
+fn shares_our_namespaces(pid: u32) -> bool {
+    let id =
+        |process: &str, name| FileId::of(Path::new(&format!("/proc/{process}/ns/{name}"))).ok();
+    NAMESPACES
+        .into_iter()
+        .all(|name| id(&pid.to_string(), name).is_some_and(|it| Some(it) == id("self", name)))
 }
 
 /// Sends SIGKILL until `find` returns nothing. It repeats because a process can fork before the signal arrives.

@@ -38,6 +38,7 @@ fn main() -> ExitCode {
         leftovers_get_sigterm_first,
         orphans_are_reaped_while_the_command_runs,
         inherited_children_survive,
+        orphans_of_inherited_children_survive,
         sysfs_shows_the_sandbox_interfaces_and_keeps_submounts,
     ];
     let trials = tests.map(|(name, test)| {
@@ -120,6 +121,27 @@ fn inherited_children_survive() {
     assert!(run.wait().expect("wait succeeds").success());
     assert!(is_running(pids[0]));
     kill_process(Pid::from_raw(pids[0]).expect("a pid"), Signal::KILL).expect("it is running");
+}
+
+fn orphans_of_inherited_children_survive() {
+    let mut shell = Command::new("sh");
+    let script = r#"(sleep 60 & wait) & echo $!; exec "$0" run -- sh -c 'echo $$; exec sleep 60'"#;
+    shell.args(["-c", script]).arg(std::env::current_exe().expect("the test binary"));
+    let (mut run, pids) = start(shell, 2);
+    let kill =
+        |pid| kill_process(Pid::from_raw(pid).expect("a pid"), Signal::KILL).expect("it runs");
+    let orphan = || {
+        let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", pids[0]));
+        children.ok()?.trim().parse().ok()
+    };
+    eventually("the inherited child has forked", || orphan().is_some());
+    let orphan = orphan().expect("it is still there");
+    kill(pids[0]);
+    eventually("the inherited child has exited", || !is_running(pids[0]));
+    kill(pids[1]);
+    run.wait().expect("wait succeeds");
+    assert!(is_running(orphan));
+    kill(orphan);
 }
 
 fn sysfs_shows_the_sandbox_interfaces_and_keeps_submounts() {
