@@ -50,7 +50,7 @@ pub(crate) async fn track_problems(agent: Arc<Agent>) -> anyhow::Result<()> {
     }
 }
 
-/// The report without the kernel's drop counters, which take a read in every network's namespace.
+/// The report without the kernel's drop counters. No problem depends on them.
 async fn without_kernel_drops(agent: &Agent) -> Status {
     let phase = agent.phase.borrow().clone();
     let word = match &phase {

@@ -115,11 +115,12 @@ mod tests {
     struct Small(tempfile::TempDir);
 
     impl Small {
-        fn mount() -> Option<Self> {
+        fn mount() -> Self {
             let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
             let mount = ["-t", "tmpfs", "-o", "size=1m", "ovt-small"];
             let mounted = Command::new("mount").args(mount).arg(dir.path()).status();
-            mounted.is_ok_and(|status| status.success()).then_some(Self(dir))
+            assert!(mounted.is_ok_and(|status| status.success()), "cannot mount a tmpfs");
+            Self(dir)
         }
     }
 
@@ -131,11 +132,9 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_full_disk_refuses_changes_until_there_is_room() {
-        let Some(small) = Small::mount() else {
-            eprintln!("skipped: needs root");
-            return;
-        };
+        let small = Small::mount();
         let [path, rest] = ["local", "rest"].map(|name| small.0.path().join(name));
         let store = LocalStore::open(&path, &[]).expect("a new file");
         // more than the file has room for already
