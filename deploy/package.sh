@@ -29,7 +29,7 @@ fail() {
 
 # Builds a statically linked binary for $cpu, and sets $binary.
 build() {
-    local triple=$cpu-unknown-linux-gnu variable
+    local triple=$cpu-unknown-linux-gnu variable link=()
     target=$(realpath -m "$target")
     binary=$target/$triple/release/overlayd
     (
@@ -49,7 +49,9 @@ build() {
         stage "packages" install_missing
         # With --target, the flag does not reach procedural macros, which cannot be static.
         export RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static"
-        stage "build (release)" cargo build --release --locked --package overlayd --target "$triple" --target-dir "$target"
+        # Rust links x86-64 with lld, which can merge identical functions and pack the relocations.
+        [ "$cpu" != x86_64 ] || link=(-C "link-arg=-Wl,--icf=all,-z,pack-relative-relocs")
+        stage "build (release)" cargo rustc --release --locked --package overlayd --bin overlayd --target "$triple" --target-dir "$target" -- "${link[@]}"
     ) >&2
     # install.sh looks for it there.
     if [ "$cpu" = "$(uname -m)" ]; then install -D "$binary" "$target/release/overlayd"; fi
