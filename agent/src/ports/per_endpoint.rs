@@ -378,7 +378,7 @@ mod tests {
             shown(choose(requests, &[], &ExcludedPorts::new(), 0)).replace('\n', " ")
         };
         let twice = chosen(&[fixed(80, 80), fixed(80, 81)]);
-        assert_eq!(twice, "80/tcp is published twice: 80/tcp takes it too");
+        assert_eq!(twice, "80/tcp is published twice: it overlaps 80/tcp");
         let sctp = PortRequest { protocol: Protocol::Sctp, ..fixed(80, 80) };
         assert_eq!(chosen(&[sctp]), "80/sctp: published ports support only tcp and udp");
         assert!(chosen(&[fixed(80, 0)]).contains("ports are 1 to 65535"));

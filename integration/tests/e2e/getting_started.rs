@@ -92,7 +92,7 @@ fn install(engine: &Engine<'_>) -> Result<()> {
     fs::write(bin.join("docker"), docker)?;
     fs::set_permissions(bin.join("docker"), fs::Permissions::from_mode(0o755))?;
     let import = format!("tar -C {} -c . | docker import", engine.at("root"));
-    let server = r#"-c 'CMD ["httpd", "-f", "-h", "/www"]' -c 'STOPSIGNAL SIGKILL'"#;
+    let server = r#"-c 'CMD ["sh", "-c", "trap exit TERM; httpd -f -h /www & wait"]'"#;
     shell(engine, &format!("{import} {server} - nginx"))?;
     shell(engine, &format!(r#"{import} -c 'ENTRYPOINT ["curl"]' - curlimages/curl"#)).map(drop)
 }

@@ -80,7 +80,7 @@ fn every_host(lab: &Lab) -> Result<()> {
             Ok(())
         })
     };
-    says("not answered at 192.0.2.3: ")?;
+    says("not served at 192.0.2.3: ")?;
     drop(taken);
     says("overlay.internal, at 192.0.2.3")?;
     let at = format!("@{}", h3.address());

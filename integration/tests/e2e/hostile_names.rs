@@ -64,7 +64,7 @@ fn no_name(lab: &Lab) -> Result<()> {
         h3.overlayd(&[&["run", "--network", "app"], flags, &["--", "true"]].concat())
     };
     eventually("host 3 knows db", PATIENCE, || {
-        run(&["--name", "db"])?.explains(125, &["db on h1 already"])
+        run(&["--name", "db"])?.explains(125, &["already has an endpoint db on h1"])
     })?;
     for flag in ["--alias", "--name"] {
         run(&[flag, "github.com"])?.explains(125, &["contain a dot, such as github.com", "h1"])?;

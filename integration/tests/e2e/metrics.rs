@@ -103,7 +103,7 @@ fn hanging(lab: &Lab) -> Result<()> {
     eventually("status says that it hangs", SOON, || {
         let status = host.overlayd(&["status"])?.to_string();
         ensure!(status.contains("pass_hangs: a reconcile pass"), "{status}");
-        ensure!(status.contains("data plane     out of sync"), "{status}");
+        ensure!(status.contains("data plane    out of sync"), "{status}");
         Ok(())
     })?;
     late.wait(SOON)?.explains(125, &["was not ready after 10 s", "overlayd status"])?;

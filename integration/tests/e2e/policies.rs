@@ -96,7 +96,7 @@ fn errors(lab: &Lab) -> Result<()> {
     let h1 = lab.host(1);
     let _both = [h1.run("open", "twin", SERVER)?, h1.run("sealed", "twin", SERVER)?];
     for (words, why) in [
-        (&["allow", "twin", "nowhere:80"][..], &["called nowhere", "--network"][..]),
+        (&["allow", "twin", "nowhere:80"][..], &["named nowhere", "--network"][..]),
         (&["allow", "twin", "twin"], &["open", "sealed", "--network"]),
         (&["allow", "twin", "twin:0", "--network", "open"], &["invalid port"]),
         (&["allow", "twin", "twin:1-999", "--network", "open"], &["at most 256 ports"]),
@@ -131,7 +131,7 @@ fn a_file_says(lab: &Lab) -> Result<()> {
     let file = write(h1, "stack.yaml", FILE)?;
     let typo = write(h1, "typo.yaml", &FILE.replace("[web]", "[wbe]"))?;
     let told = h1.overlayd(&["diff", "-f", &typo])?.stderr;
-    ensure!(told.contains("`wbe` is let in") && told.contains("`web`"), "{told}");
+    ensure!(told.contains("`wbe`, which is not a service") && told.contains("`web`"), "{told}");
     let bad = write(h1, "bad.yaml", &FILE.replace("[web]", "['a b']"))?;
     h1.overlayd(&["apply", "-f", &bad])?.explains(1, &["bad.yaml:8:", "`allow_from`"])?;
 

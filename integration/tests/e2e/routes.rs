@@ -27,7 +27,7 @@ fn by_an_endpoint(lab: &Lab) -> Result<()> {
         eventually(&format!("it reaches {target}"), SOON, || client.ping(target))
     };
     let shown = h1.overlayd(&["network", "inspect", "app"])?.ok()?;
-    ensure!(shown.matches("198.18.0.0/24 by vpn").count() == 1, "{shown}");
+    ensure!(shown.matches("198.18.0.0/24 via vpn").count() == 1, "{shown}");
     let vpn = h2.run("app", "vpn", SERVER)?;
     for far in ["198.18.0.1/32", "fd18::1/128"] {
         vpn.exec(&["ip", "addr", "add", far, "dev", "lo"])?;

@@ -88,7 +88,7 @@ fn on_several_networks(lab: &Lab) -> Result<()> {
         ),
         (
             &["run", "--network", "app", "--network", "late", "--ip", "10.79.0.1", "--", "true"],
-            "10.79.0.1 is in none of these",
+            "10.79.0.1 is not in a subnet of any of these",
         ),
     ] {
         h1.overlayd(words)?.explains(125, &[why])?;
