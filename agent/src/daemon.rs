@@ -21,8 +21,8 @@ use tracing::{debug, error, info, warn};
 
 use crate::cluster::events::Events;
 use crate::cluster::reachability;
-use crate::dataplane::firewalls;
 use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
+use crate::dataplane::{firewalls, forwarding};
 use crate::docker_engine::DockerState;
 use crate::host::netns;
 use crate::membership::{address_change, underlay};
@@ -56,6 +56,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         .with_context(|| format!("cannot use {} for namespace mounts", config.run_dir.display()))?;
     let local = LocalStore::open(&data_dir.local(), &netns::mounted_sandboxes(&kernel)?)?;
     probe(&kernel, &config).await?;
+    forwarding::detect_inherited(&kernel, &config.run_dir).await;
     let wireguard_in_kernel = match config.wireguard {
         Wireguard::Auto => has_wireguard(),
         Wireguard::Kernel => true,
@@ -105,6 +106,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         (agent.dataplane.kernel.clone(), agent.config.clone(), agent.local.watch());
     let (told, scope) = (agent.dataplane.firewall.clone(), supervisor.cancel().child_token());
     supervisor.spawn("firewall", scope.clone(), firewalls::run(kernel, config, kept, told, scope));
+    let (settings, reconcile) =
+        (agent.dataplane.forwarding.clone(), agent.dataplane.reconcile.clone());
+    supervisor.follow("forwarding", forwarding::follow(settings, reconcile));
     supervisor.follow("address", address_change::run(agent.clone()));
     supervisor.follow("problems", crate::status::track_problems(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {

@@ -2,6 +2,7 @@
 
 pub(crate) mod conntrack;
 pub(crate) mod firewalls;
+pub(crate) mod forwarding;
 pub(crate) mod host_dns;
 pub(crate) mod participation;
 pub(crate) mod reconcile;

@@ -13,6 +13,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use nft::{Elements, Family, Rules, Shape, Table, Value, add_element, element};
 use words::link_local;
 
+use crate::forwarding::{self, ForwardingMode, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY};
 use crate::intent::{Engine, Intent, LocalEndpoint, NetworkIntent, Tunnels};
 use crate::names::{BRIDGE, TUNNEL, UPLINK, WIREGUARD, alias, port_name, uplink_name};
 use crate::policies;
@@ -114,14 +115,16 @@ fn host(intent: &Intent) -> Namespace {
             }
         }
         for address in &uplink.host {
-            let forwarding = match address {
-                IpNet::V4(_) => "net/ipv4/ip_forward",
+            let (sysctl, now) = match address {
+                IpNet::V4(_) => (IPV4_SYSCTL, &intent.forwarding.ipv4),
                 IpNet::V6(_) => {
                     ns.sysctls.insert(accept_dad(&name), "0".into());
-                    "net/ipv6/conf/all/forwarding"
+                    (IPV6_SYSCTL, &intent.forwarding.ipv6)
                 }
             };
-            ns.sysctls.insert(forwarding.into(), "1".into());
+            if now.mode != ForwardingMode::Unrestricted {
+                ns.sysctls.insert(sysctl.into(), OVERLAY_ONLY.into());
+            }
         }
         mesh::host(&mut ns, *vni, uplink, network.mesh.is_some());
     }
@@ -138,7 +141,10 @@ fn host_table(intent: &Intent) -> Table {
         let set = if member.is_ipv4() { "members4" } else { "members6" };
         add_element(&mut elements, set, element![*member]);
     }
-    Table { shape: Shape::Rules(rules::host(&intent.underlay)), elements }
+    let mut ruleset = rules::host(&intent.underlay);
+    let has_uplinks = intent.networks.values().any(|network| network.uplink.is_some());
+    forwarding::restrict(&mut ruleset, &intent.forwarding, has_uplinks);
+    Table { shape: Shape::Rules(ruleset), elements }
 }
 
 /// Which host may speak as which station, in all networks that are encrypted or all that are not.

@@ -29,6 +29,8 @@ pub struct Intent {
     pub physical: BTreeMap<u32, PhysicalIntent>,
     /// The VLAN interfaces that physical networks need, by name. One that overlayd did not create is never changed or removed.
     pub vlans: BTreeMap<String, Vlan>,
+    /// The host's IP forwarding settings. They decide whether forwarding is restricted to overlay traffic.
+    pub forwarding: crate::forwarding::HostForwarding,
     /// The sandboxes that get DNS. Their loopback device is brought up even if they have no endpoint.
     pub sandboxes: OrdSet<String>,
     /// Additional nftables rules for the host, its networks and its sandboxes. Rules for any other namespace are ignored.

@@ -13,6 +13,7 @@
 //! use overlay::{Intent, NodeState, Ports, Underlay, plan};
 //!
 //! let intent = Intent {
+//!     forwarding: Default::default(),
 //!     underlay: Underlay {
 //!         address: "192.0.2.1".parse().expect("an address"),
 //!         gossip: 7947,
@@ -34,6 +35,7 @@
 #![doc = include_str!("../README.md")]
 
 mod build;
+pub mod forwarding;
 mod intent;
 #[cfg(feature = "kernel")]
 pub mod kernel;

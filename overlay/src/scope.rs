@@ -51,6 +51,7 @@ impl Scope {
             networks,
             physical,
             vlans: tagged,
+            forwarding,
             sandboxes,
             rules,
         } = now;
@@ -59,7 +60,7 @@ impl Scope {
             scope.whole.extend([NetnsKey::Host, NetnsKey::Tunnels]);
             scope.whole.extend(networks.keys().copied().map(NetnsKey::Network));
         }
-        if (members, tagged) != (&before.members, &before.vlans) {
+        if (members, tagged, forwarding) != (&before.members, &before.vlans, &before.forwarding) {
             scope.add(NetnsKey::Host);
         }
         if *tunnels != before.tunnels {
@@ -210,6 +211,7 @@ impl Scope {
             networks: self.networks.iter().filter_map(network).collect(),
             physical: intent.physical.iter().map(physical).collect(),
             vlans: intent.vlans.clone(),
+            forwarding: intent.forwarding.clone(),
             sandboxes: self.sandboxes.iter().filter(|s| intent.sandboxes.contains(*s)).collect(),
             rules: only(&intent.rules, namespaces),
         }

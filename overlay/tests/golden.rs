@@ -60,6 +60,7 @@ fn intent() -> Intent {
         )]),
     };
     Intent {
+        forwarding: Default::default(),
         underlay: Underlay {
             address: "192.0.2.1".parse().expect("an address"),
             gossip_port: 7947,

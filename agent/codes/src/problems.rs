@@ -88,6 +88,10 @@ catalogue! {
         "Two machines run with one node identity, or a node's disk was rolled back",
         "If a copy is running, run `overlayd node new-identity` on it. Then restart the agent on the original. Until then the \
          node allocates no addresses.";
+    ForwardingInherited = "forwarding_inherited", Warning,
+        "IP forwarding is on for all interfaces, and overlayd 0.1.0 may have enabled it",
+        "Reboot the host. Or, if only overlayd needs forwarding, set the sysctls in the hint to 2. If the host is meant to \
+         forward, remove the file that the hint names.";
     Keeper = "keeper", Error,
         "The agent cannot update the keeper, the process that serves DNS and holds published ports",
         "Read `keeper.log` in the run directory, or `journalctl -u overlayd-keeper`.";

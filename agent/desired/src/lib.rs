@@ -151,6 +151,7 @@ impl DesiredCache {
             tunnels: in_kernel,
             networks,
             physical,
+            forwarding: local.forwarding.clone(),
             vlans: physical::tagged(state, &sites, local),
             rules,
         };

@@ -42,6 +42,8 @@ pub struct LocalNode {
     pub parents: BTreeMap<String, HostLink>,
     /// Whether the host's own interfaces have IPv6.
     pub ipv6: bool,
+    /// The host's IP forwarding settings.
+    pub forwarding: overlay::forwarding::HostForwarding,
     /// Seconds that a DNS answer lives.
     pub dns_ttl: u32,
     /// Upstream DNS servers. Empty means those in the host's `/etc/resolv.conf`.

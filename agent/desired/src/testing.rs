@@ -132,6 +132,7 @@ impl Cluster {
             interfaces: BTreeMap::new(),
             parents: BTreeMap::new(),
             ipv6: true,
+            forwarding: Default::default(),
             dns_ttl: 5,
             dns_upstreams: Vec::new(),
         }

@@ -6,7 +6,8 @@ use desired::Unreachable;
 use desired::flows::DrainDeadlines;
 use firewall::FirewallStatus;
 use keeper::client::{KeeperIntent, KeeperStatus};
-use overlay::kernel::Kernel;
+use overlay::forwarding::HostForwarding;
+use overlay::kernel::{Kernel, host_forwarding};
 use tokio::sync::watch;
 
 use super::reconcile;
@@ -20,6 +21,8 @@ pub(crate) struct DataPlaneState {
     pub(crate) wireguard_in_kernel: bool,
     /// The host's interface addresses and IPv6 settings.
     pub(crate) interfaces: InterfaceCache,
+    /// The host's IP forwarding settings, at most a second old.
+    pub(crate) forwarding: watch::Sender<HostForwarding>,
     /// The desired state, and the result of the last reconcile pass.
     pub(crate) reconcile: reconcile::Handle,
     /// What other firewalls on this host do to overlayd's traffic.
@@ -32,6 +35,7 @@ impl DataPlaneState {
             kernel,
             wireguard_in_kernel,
             interfaces: InterfaceCache::default(),
+            forwarding: watch::Sender::new(host_forwarding()),
             reconcile: reconcile::Handle::default(),
             firewall: watch::Sender::default(),
         }

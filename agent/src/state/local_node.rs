@@ -25,6 +25,7 @@ impl Agent {
             parents: parents(state, joined.id),
             interfaces: self.dataplane.interfaces.interfaces(self.dataplane.kernel.host_changes()),
             ipv6: self.dataplane.interfaces.has_ipv6(),
+            forwarding: self.dataplane.forwarding.borrow().clone(),
             dns_ttl: self.config.dns.ttl,
             dns_upstreams: self.config.dns.upstreams.clone(),
         }

@@ -8,10 +8,11 @@ use api::types::{Problem, Status};
 use codes::ProblemCode;
 use firewall::{BlockingChain, BypassedRule, FirewallStatus};
 use keeper::client::KeeperStatus;
+use overlay::forwarding::{ForwardingMode, HostForwarding, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY};
 use requests::names::full_name;
 
 use super::problem::problem;
-use crate::dataplane::reconcile;
+use crate::dataplane::{forwarding, reconcile};
 use crate::state::Agent;
 use crate::storage::data_dir::DataDir;
 
@@ -59,6 +60,7 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
             "ss -ltnp shows which process has the port",
         ));
     }
+    status.problems.extend(forwarding_problem(agent));
     firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
     status.problems.extend(agent.docker.status.borrow().problems.iter().cloned());
     let keeper = agent.keeper.status.borrow().clone();
@@ -135,6 +137,26 @@ fn keeper_problem(keeper: &KeeperStatus, log: &Path) -> Option<Problem> {
         keeper.error.as_ref()?
     );
     Some(problem(ProblemCode::Keeper, message, &format!("see {}", log.display())))
+}
+
+/// Reports unrestricted forwarding that release 0.1.0 may have enabled.
+fn forwarding_problem(agent: &Agent) -> Option<Problem> {
+    let marker = forwarding::inherited_marker(agent.run_dir());
+    let HostForwarding { ipv4, ipv6 } = agent.dataplane.forwarding.borrow().clone();
+    let sysctls: Vec<_> = [(ipv4, IPV4_SYSCTL), (ipv6, IPV6_SYSCTL)]
+        .into_iter()
+        .filter(|(settings, _)| settings.mode == ForwardingMode::Unrestricted)
+        .map(|(_, path)| format!("{}={OVERLAY_ONLY}", path.replace('/', ".")))
+        .collect();
+    (!sysctls.is_empty() && marker.exists()).then(|| {
+        let message = "IP forwarding is on, and overlayd 0.1.0 may have enabled it: this host may be routing between all its interfaces";
+        let hint = format!(
+            "reboot, or if only overlayd needs forwarding: sysctl -w {}; with Docker: iptables -P FORWARD DROP; once the host is as you want it: rm {}",
+            sysctls.join(" "),
+            marker.display()
+        );
+        problem(ProblemCode::ForwardingInherited, message.into(), &hint)
+    })
 }
 
 fn firewall_problems(problems: &mut Vec<Problem>, firewall: &FirewallStatus) {

@@ -22,6 +22,7 @@ mod errors;
 mod faults;
 mod firewall;
 mod firewalls;
+mod forwarding;
 mod getting_started;
 mod guards;
 mod homes;
@@ -108,6 +109,7 @@ fn main() -> ExitCode {
         command::scenarios(),
         faults::scenarios(),
         firewall::scenarios(),
+        forwarding::scenarios(),
         docker::scenarios(),
         docker_churn::scenarios(),
         docker_inside::scenarios(),

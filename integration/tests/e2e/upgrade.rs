@@ -134,7 +134,10 @@ fn rolling(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         eventually("the upgrade is finished", SOON, || {
             let status = host.json(&["status"])?;
-            ensure!(status["cluster"]["level"] == 3 && codes(&status).is_empty(), "{status}");
+            ensure!(
+                status["cluster"]["level"] == 3 && codes(&status) == ["forwarding_inherited"],
+                "{status}"
+            );
             ensure!(!status["notices"].to_string().contains("level"), "{status}");
             Ok(())
         })?;

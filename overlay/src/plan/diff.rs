@@ -21,13 +21,14 @@ pub fn diff(desired: &NodeState, observed: &NodeState) -> Plan {
         return Plan::default();
     }
     pass.namespaces();
-    pass.switches(false);
+    pass.sysctls(SysctlPhase::First);
     pass.tables();
+    pass.sysctls(SysctlPhase::AfterTables);
     pass.elements_of_sandboxes();
     pass.replaced_links();
     pass.new_links();
     pass.changed_links();
-    pass.switches(true);
+    pass.sysctls(SysctlPhase::AfterLinks);
     pass.addresses();
     pass.stale_fdb();
     pass.fdb_and_neighbours();
@@ -37,6 +38,29 @@ pub fn diff(desired: &NodeState, observed: &NodeState) -> Plan {
     pass.announcements();
     pass.removals();
     Plan { steps: pass.steps }
+}
+
+/// The point in a plan at which a sysctl is set.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SysctlPhase {
+    /// Namespace-wide settings, from which new links take their defaults.
+    First,
+    /// The host's forwarding, after the rules that restrict it.
+    AfterTables,
+    /// A link's own settings, and those of conntrack, which the tables load.
+    AfterLinks,
+}
+
+impl SysctlPhase {
+    fn of(ns: &NetnsKey, path: &str) -> Self {
+        if sysctl_device(path).is_some() || is_conntrack(path) {
+            Self::AfterLinks
+        } else if *ns == NetnsKey::Host && crate::forwarding::is_global_sysctl(path) {
+            Self::AfterTables
+        } else {
+            Self::First
+        }
+    }
 }
 
 /// Builds a plan. It tracks the state after the steps so far, to see what each step deletes implicitly.
@@ -94,13 +118,11 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// A namespace's switches come before its links, which take their defaults from them; a link's come after it, and those of connection tracking
-    /// after the tables that load it.
-    fn switches(&mut self, late: bool) {
+    fn sysctls(&mut self, phase: SysctlPhase) {
         for (ns, want) in self.wanted() {
             for (path, value) in &want.sysctls {
                 let stands = self.now(ns).and_then(|n| n.sysctls.get(path)) == Some(value);
-                if !stands && (sysctl_device(path).is_some() || is_conntrack(path)) == late {
+                if !stands && SysctlPhase::of(ns, path) == phase {
                     let (path, value) = (path.clone(), value.clone());
                     self.push(Step::SetSysctl { ns: ns.clone(), path, value });
                 }

@@ -191,6 +191,7 @@ fn intent() -> impl Strategy<Value = Intent> {
         (prop::option::of(network(1)), prop::option::of(network(2)), prop::option::of(network(3)));
     let rest = (rules(), prop::option::of(tunnels()), prop::option::of(physical()));
     (networks, 1_u8..3, 7948_u16..7950, rest).prop_map(|((a, b, c), own, port, rest)| Intent {
+        forwarding: Default::default(),
         underlay: Underlay {
             address: underlay(own),
             gossip_port: 7947,
@@ -292,6 +293,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
         engine: Some(Engine { sandbox_mounted }),
     };
     let intent = |sandbox_mounted| Intent {
+        forwarding: Default::default(),
         underlay: Underlay {
             address: underlay(1),
             gossip_port: 7947,

@@ -214,6 +214,9 @@ impl Step {
             Self::AddRoute { ns, hop, .. } => needs.push(link(ns, &hop.device)),
             Self::SetSysctl { ns, path, .. } => {
                 needs.extend(sysctl_device(path).map(|device| link(ns, device)));
+                if *ns == NetnsKey::Host && crate::forwarding::is_global_sysctl(path) {
+                    needs.push(Object::Table(NetnsKey::Host, Family::Inet));
+                }
             }
             _ => {}
         }

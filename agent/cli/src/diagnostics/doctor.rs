@@ -296,7 +296,7 @@ fn forwarding(read: impl Fn(&str) -> Option<String>) -> Check {
         return Check::new(Outcome::Good, "forwarding", "on for IPv4 and IPv6");
     }
     let text = format!(
-        "off for {}; the agent enables it when this host gets its first network",
+        "off for {}; the agent enables it, for overlay traffic only, when this host gets its first network",
         off.join(" and ")
     );
     Check::new(Outcome::Note, "forwarding", text)

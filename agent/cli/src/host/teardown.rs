@@ -162,7 +162,8 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 /// How long a program has to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The files that the agent and the keeper create in the run directory.
-const RUN_FILES: [&str; 8] = [
+const RUN_FILES: [&str; 9] = [
+    "forwarding-inherited",
     API_SOCKET,
     "keeper.sock",
     "keeper.lock",

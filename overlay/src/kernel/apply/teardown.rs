@@ -1,14 +1,16 @@
 //! Removes everything that overlayd created, identified only by mounts and marks.
 
 use super::executor::no_namespace;
+use crate::forwarding::{IPV4_SYSCTL, IPV6_SYSCTL};
 use crate::kernel::error::{ObserveError, StepError};
+use crate::kernel::host::forwarding;
 use crate::kernel::{ApplyReport, Kernel};
 use crate::plan::{Step, diff};
-use crate::state::NodeState;
+use crate::state::{NetnsKey, NodeState};
 
 impl Kernel {
     /// Removes overlayd's objects in the host namespace, the network namespaces, its links in sandboxes, and all mounts. It
-    /// needs no stored state. Host sysctls keep their values.
+    /// needs no stored state. IP forwarding is switched off if only overlayd needed it. Other host sysctls keep their values.
     ///
     /// # Errors
     ///
@@ -17,6 +19,22 @@ impl Kernel {
         let nothing = NodeState::default();
         // What is in a sandbox that cannot be read goes with its network.
         let observed = self.observe_most(nothing.clone()).await?.observed;
+        let mut report = ApplyReport::default();
+        // Before the rules that restrict forwarding are removed.
+        for path in [IPV4_SYSCTL, IPV6_SYSCTL] {
+            let disable = async {
+                self.inner.host.spawn(|| forwarding::disable(path)).await??;
+                Ok(())
+            };
+            if let Err(source) = disable.await {
+                let step =
+                    Step::SetSysctl { ns: NetnsKey::Host, path: path.into(), value: "0".into() };
+                report.failed.push(StepError { step, source });
+            }
+        }
+        if !report.failed.is_empty() {
+            return Ok(report);
+        }
         let mut report = self.apply(&diff(&nothing, &observed)).await;
         for key in self.mounts().list().map_err(ObserveError::List)? {
             self.ignore(&key);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
+use crate::forwarding::{IPV6_SYSCTL, OVERLAY_ONLY, is_global_sysctl};
 use crate::kernel::netlink::client::has_ipv6;
 use crate::plan::is_conntrack;
 
@@ -23,7 +24,8 @@ pub(crate) fn read_here(wanted: &BTreeMap<String, String>) -> BTreeMap<String, S
             }
             let now = fs::read_to_string(format!("/proc/sys/{path}")).ok()?;
             let seconds = |text: &str| text.trim().parse::<u32>().ok();
-            if is_conntrack(path) && seconds(&now) >= seconds(value) {
+            let is_on_already = is_overlay_forwarding(path, value) && now.trim() != "0";
+            if is_on_already || is_conntrack(path) && seconds(&now) >= seconds(value) {
                 return Some((path.clone(), value.clone()));
             }
             Some((path.clone(), now.trim().to_string()))
@@ -36,10 +38,18 @@ pub(crate) fn set_here(path: &str, value: &str) -> io::Result<()> {
     if lacks(path) {
         return Ok(());
     }
-    if path == "net/ipv6/conf/all/forwarding" && value == "1" {
+    if path == IPV6_SYSCTL && value != "0" {
         keep_router_advertisements()?;
     }
+    if is_overlay_forwarding(path, value) {
+        return super::forwarding::enable(path);
+    }
     fs::write(format!("/proc/sys/{path}"), value)
+}
+
+/// Whether this is the host's forwarding switch. Another program's 1 satisfies it, and is never overwritten.
+fn is_overlay_forwarding(path: &str, value: &str) -> bool {
+    is_global_sysctl(path) && value == OVERLAY_ONLY
 }
 
 /// A host that takes its default route from router advertisements would lose it when it forwards (`accept_ra` 1 means "unless forwarding").

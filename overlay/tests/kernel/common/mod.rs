@@ -250,6 +250,7 @@ fn intent(host: u8) -> Intent {
         (vni, network)
     });
     Intent {
+        forwarding: Default::default(),
         underlay: Underlay {
             address: address(host),
             gossip_port: 7947,

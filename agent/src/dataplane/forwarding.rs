@@ -1,0 +1,51 @@
+//! Follows the host's IP forwarding settings, so that overlayd's restriction ends when other software enables forwarding.
+//! [`overlay::forwarding`] has the design.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use overlay::NetnsKey;
+use overlay::forwarding::{DROP_COUNTER, HostForwarding};
+use overlay::kernel::{Kernel, host_forwarding};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use super::reconcile;
+
+/// Polls the settings, and triggers a reconcile pass when they change. The kernel sends no notification when IPv6 forwarding
+/// goes from 2 to 1.
+pub(crate) async fn follow(
+    forwarding: watch::Sender<HostForwarding>,
+    reconcile: reconcile::Handle,
+) -> anyhow::Result<()> {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let now = host_forwarding();
+        if *forwarding.borrow() != now {
+            info!(ipv4 = ?now.ipv4.mode, ipv6 = ?now.ipv6.mode, "the host's IP forwarding settings changed");
+            forwarding.send_replace(now);
+            reconcile.change();
+        }
+    }
+}
+
+/// The file that marks the forwarding settings as inherited from release 0.1.0. A reboot removes it and resets them.
+pub(crate) fn inherited_marker(run_dir: &Path) -> PathBuf {
+    run_dir.join("forwarding-inherited")
+}
+
+/// Creates the marker if release 0.1.0 wrote the host's rules. That release set the sysctls to 1, and their earlier values are
+/// unknown. Call it before the first reconcile pass replaces those rules.
+pub(crate) async fn detect_inherited(kernel: &Kernel, run_dir: &Path) {
+    let drops = kernel.drops().await.unwrap_or_default();
+    let counters: Vec<_> = drops.keys().filter(|(ns, _)| *ns == NetnsKey::Host).collect();
+    if !counters.is_empty()
+        && counters.iter().all(|(_, name)| name != DROP_COUNTER)
+        && let Err(error) = fs::write(inherited_marker(run_dir), "")
+    {
+        warn!(%error, "cannot record that the previous release may have enabled IP forwarding");
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,191 @@
+//! overlayd needs IP forwarding, but must not turn its host into a router.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Feature, Host, Lab, Namespace, Release, Sandbox, Scenario, eventually};
+
+use crate::firewalls::dockerd;
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    let firewalls = [Feature::OVERLAY, &[Feature::Firewalls]].concat();
+    vec![
+        Scenario::new("forwarding::only_overlay_traffic_is_routed", 1, overlay_only),
+        Scenario::new("forwarding::a_router_stays_a_router", 1, router),
+        Scenario::new("forwarding::docker_started_later_sets_its_drop_policy", 1, docker_later)
+            .needs(&firewalls),
+        Scenario::new("forwarding::a_setting_from_the_previous_release_is_reported", 1, inherited)
+            .needs_release(Release::Previous),
+    ]
+}
+
+fn overlay_only(lab: &Lab) -> Result<()> {
+    let host = multi_homed(lab)?;
+    let client = start(lab)?;
+    ensure!(routed(lab) == [false; 2], "a neighbour reaches the private network");
+    let dropped = host.json(&["status"])?["data_plane"]["dropped"]["not_a_router"].clone();
+    ensure!(dropped.as_u64() >= Some(2), "{dropped}");
+    bridged_frames_pass(lab)?;
+    host.overlayd(&["verify"])?.ok()?;
+
+    host.kill_agent()?;
+    ensure!(routed(lab) == [false; 2], "the restriction needs a running agent");
+    host.start_agent(&[])?;
+    ensure!(inherited_hint(host)?.is_none(), "a restart is not an upgrade");
+
+    // Other software enables forwarding, and the operator disables it again.
+    set(host, "1")?;
+    becomes_routed(lab, [true; 2])?;
+    set(host, "0")?;
+    eventually("the endpoint gets out again", PATIENCE, || gets_out(lab, &client))?;
+    ensure!(routed(lab) == [false; 2], "forwarding came back without the restriction");
+
+    host.stop_agent()?;
+    host.overlayd(&["teardown"])?.ok()?;
+    ensure!(values(host)? == "0\n0\n", "teardown leaves forwarding on");
+    Ok(())
+}
+
+/// IPv6 is routed globally, and IPv4 between two interfaces only.
+fn router(lab: &Lab) -> Result<()> {
+    let host = multi_homed(lab)?;
+    let (eth0, eth1) = ("net.ipv4.conf.eth0.forwarding=1", "net.ipv4.conf.eth1.forwarding=1");
+    host.exec(&["sysctl", "-qw", eth0, eth1, "net.ipv6.conf.all.forwarding=1"])?;
+    becomes_routed(lab, [true; 2])?;
+    let _client = start(lab)?;
+    ensure!(values(host)? == "2\n1\n");
+    host.stop_agent()?;
+    ensure!(routed(lab) == [true; 2], "overlayd blocks the host's own routing");
+    host.overlayd(&["teardown"])?.ok()?;
+    ensure!(values(host)? == "0\n1\n");
+    ensure!(routed(lab) == [true; 2], "teardown ends the host's own routing");
+    Ok(())
+}
+
+fn docker_later(lab: &Lab) -> Result<()> {
+    let host = multi_homed(lab)?;
+    let client = start(lab)?;
+    let docker = dockerd(host)?;
+    let rules = host.exec(&["iptables-nft-save", "-t", "filter"])?;
+    ensure!(rules.contains(":FORWARD DROP"), "{rules}");
+    eventually("IPv4 is left to Docker's rules", PATIENCE, || {
+        let table = host.exec(&["nft", "list", "table", "inet", "overlayd"])?;
+        ensure!(!table.contains("nfproto ipv4 counter"), "{table}");
+        client.ping(lab.outside())
+    })?;
+    ensure!(!routed(lab)[0], "a neighbour reaches the private network");
+    docker.stop()
+}
+
+fn inherited(lab: &Lab) -> Result<()> {
+    let host = multi_homed(lab)?;
+    host.install(Some(Release::Previous));
+    let client = start(lab)?;
+    becomes_routed(lab, [true; 2])?;
+    host.switch_to(None)?;
+    host.overlayd(&["wait", "--in-sync"])?.ok()?;
+    host.stop_agent()?;
+    host.start_agent(&[])?;
+    ensure!(routed(lab) == [true; 2], "the upgrade changed what the host forwards");
+
+    let hint = inherited_hint(host)?.context("the open router is not reported")?;
+    let command = hint.split([';', ':']).find(|part| part.starts_with(" sysctl "));
+    host.exec(&["sh", "-c", command.with_context(|| hint.clone())?])?;
+    becomes_routed(lab, [false; 2])?;
+    ensure!(inherited_hint(host)?.is_none(), "the problem outlasts its remedy");
+    gets_out(lab, &client)
+}
+
+/// Turns forwarding off on host 1 and gives it a private network on `eth1`, which the lab's router tries to reach through that host.
+fn multi_homed(lab: &Lab) -> Result<&Host> {
+    let (host, private) = (lab.host(1), lab.namespace("private")?);
+    set(host, "0")?;
+    connect(host, "eth1", &private)?;
+    let [v4, v6] = PRIVATE;
+    sh(
+        host.namespace(),
+        "ip addr add 203.0.113.1/24 dev eth1; ip addr add 2001:db8:7::1/64 dev eth1 nodad",
+    )?;
+    sh(&private, &format!("ip addr add {v4}/24 dev eth0; ip addr add {v6}/64 dev eth0 nodad"))?;
+    sh(&private, "ip route add default via 203.0.113.1; ip route add default via 2001:db8:7::1")?;
+    let (via, via_v6) = (host.address(), host.address_v6());
+    sh(lab.fabric(), &format!("ip route add {v4} via {via}; ip route add {v6} via {via_v6}"))?;
+    Ok(host)
+}
+
+/// With `br_netfilter`, which libvirt and Docker load, frames between two ports of a bridge pass the forward hook.
+fn bridged_frames_pass(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    sh(host.namespace(), "ip link add br1 up type bridge")?;
+    let guests = [lab.namespace("guest1")?, lab.namespace("guest2")?];
+    for (number, guest) in (1..).zip(&guests) {
+        connect(host, &format!("port{number}"), guest)?;
+        sh(host.namespace(), &format!("ip link set port{number} master br1"))?;
+        sh(guest, &format!("ip addr add 10.99.0.{number}/24 dev eth0"))?;
+    }
+    eventually("bridged frames pass", PATIENCE, || {
+        guests[0].exec(&["ping", "-c1", "-W1", "10.99.0.2"])
+    })
+    .map(drop)
+}
+
+fn connect(host: &Host, interface: &str, other: &Namespace) -> Result<()> {
+    let netns = other.path().display();
+    // Without duplicate address detection, link-local addresses are usable at once.
+    let no_dad = "sysctl -qw net.ipv6.conf.all.accept_dad=0 net.ipv6.conf.default.accept_dad=0";
+    sh(other, no_dad)?;
+    sh(
+        host.namespace(),
+        &format!("{no_dad}; ip link add {interface} up type veth peer name eth0 netns {netns}"),
+    )?;
+    sh(other, "ip link set eth0 up")
+}
+
+/// Starts a cluster with an endpoint that reaches the outside.
+fn start(lab: &Lab) -> Result<Sandbox> {
+    lab.form_cluster()?;
+    lab.host(1).overlayd(&["network", "create", "app"])?.ok()?;
+    let client = lab.host(1).run("app", "client", &["sleep", "600"])?;
+    eventually("the endpoint gets out", PATIENCE, || gets_out(lab, &client))?;
+    Ok(client)
+}
+
+fn gets_out(lab: &Lab, client: &Sandbox) -> Result<()> {
+    client.ping(lab.outside())?;
+    client.ping(lab.outside_v6())
+}
+
+/// Whether the lab's router reaches the private network, over IPv4 and IPv6.
+fn routed(lab: &Lab) -> [bool; 2] {
+    PRIVATE.map(|address| lab.fabric().exec(&["ping", "-c1", "-W1", address]).is_ok())
+}
+
+fn becomes_routed(lab: &Lab, expected: [bool; 2]) -> Result<()> {
+    eventually(&format!("routing is {expected:?}"), PATIENCE, || {
+        let found = routed(lab);
+        ensure!(found == expected, "{found:?}");
+        Ok(())
+    })
+}
+
+fn inherited_hint(host: &Host) -> Result<Option<String>> {
+    let problem = crate::restored::problem(host, "forwarding_inherited")?;
+    Ok(problem.and_then(|problem| problem["hint"].as_str().map(str::to_owned)))
+}
+
+fn set(host: &Host, value: &str) -> Result<()> {
+    let [v4, v6] = SYSCTLS.map(|name| format!("{name}={value}"));
+    host.exec(&["sysctl", "-qw", &v4, &v6]).map(drop)
+}
+
+fn values(host: &Host) -> Result<String> {
+    host.exec(&["sysctl", "-n", SYSCTLS[0], SYSCTLS[1]])
+}
+
+fn sh(namespace: &Namespace, script: &str) -> Result<()> {
+    namespace.exec(&["sh", "-ec", script]).map(drop)
+}
+
+const SYSCTLS: [&str; 2] = ["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"];
+const PRIVATE: [&str; 2] = ["203.0.113.2", "2001:db8:7::2"];
+const PATIENCE: Duration = Duration::from_secs(20);

@@ -1,0 +1,70 @@
+//! Reads and switches IP forwarding in the calling thread's network namespace. [`crate::forwarding`] has the design.
+
+use std::os::unix::net::UnixDatagram;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use rustix::net::netdevice::name_to_index;
+
+use crate::forwarding::{
+    Forwarding, ForwardingMode, HostForwarding, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY,
+};
+
+/// Reads the forwarding settings of the calling thread's network namespace.
+pub fn host_forwarding() -> HostForwarding {
+    let read = |sysctl| {
+        let mode = mode(sysctl);
+        let flags =
+            if mode == ForwardingMode::Unrestricted { Vec::new() } else { enabled_flags(sysctl) };
+        let index = |flag: &PathBuf| {
+            name_to_index(UnixDatagram::unbound().ok()?, flag.parent()?.file_name()?.to_str()?).ok()
+        };
+        Forwarding { mode, routed_interfaces: flags.iter().filter_map(index).collect() }
+    };
+    HostForwarding { ipv4: read(IPV4_SYSCTL), ipv6: read(IPV6_SYSCTL) }
+}
+
+/// Enables forwarding for overlayd, unless it is on already.
+pub(super) fn enable(sysctl: &str) -> io::Result<()> {
+    switch(sysctl, ForwardingMode::Off, OVERLAY_ONLY)
+}
+
+/// Disables the forwarding that only overlayd needed.
+pub(crate) fn disable(sysctl: &str) -> io::Result<()> {
+    switch(sysctl, ForwardingMode::OverlayOnly, "0")
+}
+
+fn switch(sysctl: &str, from: ForwardingMode, to: &str) -> io::Result<()> {
+    // The kernel copies the global value to every interface, which would erase the operator's settings.
+    let flags = enabled_flags(sysctl);
+    if mode(sysctl) != from {
+        return Ok(());
+    }
+    fs::write(format!("/proc/sys/{sysctl}"), to)?;
+    flags.into_iter().try_for_each(|flag| match fs::write(flag, "1") {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        written => written,
+    })
+}
+
+/// A sysctl that cannot be read counts as off, so that the restriction fails closed.
+fn mode(sysctl: &str) -> ForwardingMode {
+    match fs::read_to_string(format!("/proc/sys/{sysctl}")).as_deref().map(str::trim) {
+        Ok("0") | Err(_) => ForwardingMode::Off,
+        Ok(OVERLAY_ONLY) => ForwardingMode::OverlayOnly,
+        Ok(_) => ForwardingMode::Unrestricted,
+    }
+}
+
+/// The per-interface forwarding sysctls that are 1, including the default for new interfaces. IPv6 has them since Linux 6.17.
+fn enabled_flags(sysctl: &str) -> Vec<PathBuf> {
+    let (directory, flag) = if sysctl == IPV4_SYSCTL {
+        ("/proc/sys/net/ipv4/conf", "forwarding")
+    } else {
+        ("/proc/sys/net/ipv6/conf", "force_forwarding")
+    };
+    let interfaces = fs::read_dir(directory).into_iter().flatten().flatten();
+    let flags =
+        interfaces.filter(|entry| entry.file_name() != "all").map(|entry| entry.path().join(flag));
+    flags.filter(|flag| fs::read_to_string(flag).is_ok_and(|value| value.trim() == "1")).collect()
+}
