@@ -131,7 +131,7 @@ fn orphans_of_inherited_children_survive() {
     let kill =
         |pid| kill_process(Pid::from_raw(pid).expect("a pid"), Signal::KILL).expect("it runs");
     let orphan = || {
-        let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", pids[0]));
+        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", pids[0]));
         children.ok()?.trim().parse().ok()
     };
     eventually("the inherited child has forked", || orphan().is_some());

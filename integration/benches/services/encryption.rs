@@ -144,6 +144,8 @@ fn other(lab: &Lab, number: usize, program: &str, args: &[&str]) -> Result<(IpAd
             hosts[1 - n].address(),
         );
         eventually(&format!("{program} runs"), Duration::from_secs(10), || {
+            // wg deletes a control socket that is not listening yet, and the program then exits.
+            std::os::unix::net::UnixStream::connect(format!("/run/wireguard/{}.sock", device(n)))?;
             host.exec(&["sh", "-c", &script])
         })?;
         let (at, mac) = (n + 1, |n: usize| format!("02:00:00:00:00:0{n}"));
