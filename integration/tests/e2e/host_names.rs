@@ -164,6 +164,10 @@ fn resolved(lab: &Lab) -> Result<()> {
         "tar -C /mnt/resolved -c . | tar -C / -x --keep-directory-symlink && systemd-sysusers &&
         systemctl start dbus && systemd-run --unit resolved --property Type=notify \
             /lib/systemd/systemd-resolved || { journalctl --no-pager -u resolved >&2; exit 1; }";
+    // Links inherit these, and each would reject the answers of overlayd's server.
+    let strict = "mkdir -p /etc/systemd/resolved.conf.d &&
+        printf '[Resolve]\\nDNSOverTLS=yes\\nDNSSEC=yes\\n' >/etc/systemd/resolved.conf.d/strict.conf";
+    machine.run(&["sh", "-c", strict])?;
     machine.run(&["sh", "-c", begin])?;
     machine.run(&["dpkg", "--install", &package])?;
     let token = machine.run(&["overlayd", "init", "--json"])?;

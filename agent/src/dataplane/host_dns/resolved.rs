@@ -72,10 +72,11 @@ impl ResolvedConfig {
 
     async fn tell(&self, link: &str, domains: &[String]) -> Result<(), String> {
         let domains: Vec<_> = domains.iter().map(String::as_str).collect();
-        // The zones are unsigned, and LLMNR must not reach the network. The server comes last, because it activates the rest.
-        resolvectl(&["dnssec", link, "no"]).await?;
-        resolvectl(&["llmnr", link, "no"]).await?;
-        resolvectl(&["default-route", link, "no"]).await?;
+        // A link inherits the global settings. The zones are unsigned, the server has no TLS, and multicast queries must not
+        // reach the network. The server comes last, because it activates the rest.
+        for setting in ["dnssec", "dnsovertls", "llmnr", "mdns", "default-route"] {
+            resolvectl(&[setting, link, "no"]).await?;
+        }
         resolvectl(&[&["domain", link], &domains[..]].concat()).await?;
         resolvectl(&["dns", link, &self.server]).await
     }
