@@ -48,6 +48,8 @@ pub struct LocalNode {
     pub dns_ttl: u32,
     /// Upstream DNS servers. Empty means those in the host's `/etc/resolv.conf`.
     pub dns_upstreams: Vec<SocketAddr>,
+    /// The address of the host's DNS server, if it has one.
+    pub dns_listen: Option<SocketAddr>,
 }
 
 impl LocalNode {

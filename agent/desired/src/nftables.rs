@@ -11,6 +11,7 @@ use std::sync::Arc;
 use gossip::{NetworkId, ServiceId};
 use imbl::OrdMap;
 use ipnet::IpNet;
+use keeper_types::{HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS};
 use loadbalancer::{Host, HostNetwork, Interface, Network};
 use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, uplink_name};
 use words::Diff;
@@ -75,6 +76,10 @@ impl Renderer {
         let elements = network_elements(table, sites, &self.services);
         let mut tables = self.sandboxes.update(attached, elements);
         tables.extend(mesh(table, inputs, sites, networks, &self.services));
+        if inputs.local.dns_listen == Some(HOST_DNS_ADDRESS) {
+            let host = Arc::make_mut(tables.entry(NetnsKey::Host).or_default());
+            redirect_host_dns(host.entry(Family::Inet).or_default());
+        }
         tables
     }
 }
@@ -267,4 +272,18 @@ fn names() -> overlay::Chain {
         "ip saddr != {asker} ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {ours}"
     );
     overlay::Chain::base("type nat hook output priority -110", [rule])
+}
+
+/// Redirects the default address of the host's DNS server to its sockets. The rule precedes those of published ports, ours at
+/// priority -101 and the engines' at -100, which may match port 53 on every local address.
+fn redirect_host_dns(rules: &mut Rules) {
+    let (ip, port) = (HOST_DNS_ADDRESS.ip(), HOST_DNS_ADDRESS.port());
+    let redirect = format!(
+        "ip daddr {ip} meta l4proto {{ tcp, udp }} th dport {port} dnat ip to {HOST_DNS_LISTEN_ADDRESS}"
+    );
+    rules.chain("host_dns", Some("type nat hook output priority -110"), [redirect]);
+    // A late reply to a query from before the redirect would create a conntrack entry that lets the client's next queries
+    // bypass it. Redirected replies do not match: they still have the target's port here.
+    let late_reply = format!("ip saddr {ip} udp sport {port} notrack");
+    rules.chain("host_dns_untracked", Some("type filter hook output priority raw"), [late_reply]);
 }

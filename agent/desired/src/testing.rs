@@ -135,6 +135,7 @@ impl Cluster {
             forwarding: Default::default(),
             dns_ttl: 5,
             dns_upstreams: Vec::new(),
+            dns_listen: None,
         }
     }
 

@@ -24,12 +24,14 @@ use tracing::{info, warn};
 use words::EndpointId;
 
 mod ports;
+mod redirect;
 mod replace;
 mod sync;
 
 use api::error::Chain;
 
 use self::ports::Ports;
+pub use self::redirect::prepare_redirect;
 use self::replace::Attempts;
 use self::sync::SyncState;
 use super::ended::Lifetime;
@@ -68,12 +70,30 @@ pub struct KeeperIntent {
 /// The configuration and records of the host's DNS server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostNames {
-    /// The address to listen on.
+    /// The address that clients query.
     pub listen: SocketAddr,
+    /// Whether the default address is known to be redirected. Until then, a keeper that holds port 53 keeps it.
+    pub is_redirected: bool,
     /// The records of all networks. The per-sandbox views are ignored.
     pub zones: Zones,
     /// The domain's other settings.
     pub settings: DomainSettings,
+}
+
+impl HostNames {
+    /// The address of the server's sockets.
+    fn bind_address(&self) -> SocketAddr {
+        match self.listen {
+            sockets::HOST_DNS_ADDRESS => sockets::HOST_DNS_LISTEN_ADDRESS,
+            listen => listen,
+        }
+    }
+
+    /// The addresses whose sockets must stay open if the keeper has them.
+    fn kept_addresses(&self) -> BTreeSet<SocketAddr> {
+        let direct = (!self.is_redirected).then_some(self.listen);
+        direct.into_iter().chain([self.bind_address()]).collect()
+    }
 }
 
 /// The keeper's state as the agent last saw it.

@@ -21,6 +21,8 @@ mod upgrade;
 
 pub use file_id::FileId;
 pub use frames::FrameError;
-pub use keeper_types::{DNS_ADDRESS, DNS_FORWARD_SOURCE, DNS_LISTEN_ADDRESS};
+pub use keeper_types::{
+    DNS_ADDRESS, DNS_FORWARD_SOURCE, DNS_LISTEN_ADDRESS, HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS,
+};
 pub use launch::LaunchError;
 pub use upgrade::UpgradeError;

@@ -253,15 +253,20 @@ impl Keeper {
         let Some((Request::Hello(hello), _)) = first else { return Ok(()) };
         let speaks = hello.protocol == PROTOCOL;
         // Counted before it is told what is served: from then on that changes by its word only.
-        let _present = (hello.role == Role::Agent && speaks).then(|| {
+        let present = (hello.role == Role::Agent && speaks).then(|| {
             self.agent.fetch_max(number, Ordering::SeqCst);
             AgentGuard::new(&self.agents)
         });
+        let is_rollback = present.is_some() && hello.build == rollback::RELEASED;
+        let serving = match is_rollback {
+            true => rollback::serve_port_53(&self.served).await,
+            false => self.served.ids().await,
+        };
         let ours = KeeperHello {
             protocol: PROTOCOL,
             build: BUILD.to_owned(),
             pid: std::process::id(),
-            serving: self.served.ids().await,
+            serving,
             socket: Some(DNS_LISTEN_ADDRESS),
             holding: self.held.ports(),
             tunnels: self.with_tunnels(Tunnels::status).await,
@@ -287,7 +292,12 @@ impl Keeper {
                 request if is_agent && early_drops.refuses(&request) => Reply::Refused {
                     reason: "the host's DNS server stays open until the agent has started".into(),
                 },
-                request if is_agent => self.heed(request, descriptors).await,
+                request if is_agent => {
+                    if is_rollback {
+                        rollback::drop_omitted(&self.served, &request).await;
+                    }
+                    self.heed(request, descriptors).await
+                }
                 _ => Reply::Refused {
                     reason: "only the most recently connected agent may send this request".into(),
                 },

@@ -7,12 +7,15 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use dns::Transport;
 use dns::server::{EngineResolver, SocketFuture, Sockets};
 use keeper_types::DNS_FORWARD_SOURCE;
-pub(crate) use keeper_types::{DNS_ADDRESS, DNS_LISTEN_ADDRESS};
+pub(crate) use keeper_types::{
+    DNS_ADDRESS, DNS_LISTEN_ADDRESS, HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS,
+};
 use overlay::kernel::netns::Netns;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -31,14 +34,18 @@ pub(crate) async fn open(netns: &Netns) -> io::Result<Sockets> {
         .await?
 }
 
-/// Opens both sockets of the host's own name server, in this namespace.
+/// Opens the UDP and TCP sockets of the host's DNS server, in this namespace.
 ///
 /// # Errors
 /// The address is not the host's, or another program has its port.
-pub(crate) fn open_here(at: SocketAddr) -> io::Result<Sockets> {
-    let tcp = socket(Type::STREAM, Protocol::TCP, at)?;
-    tcp.listen(BACKLOG)?;
-    Ok(Sockets { udp: socket(Type::DGRAM, Protocol::UDP, at)?.into(), tcp: tcp.into() })
+pub(crate) fn open_here(at: SocketAddr) -> io::Result<Vec<OwnedFd>> {
+    let open = || {
+        let tcp = socket(Type::STREAM, Protocol::TCP, at)?;
+        tcp.listen(BACKLOG)?;
+        Ok(vec![socket(Type::DGRAM, Protocol::UDP, at)?.into(), tcp.into()])
+    };
+    // The port may differ from the one that the operator has configured.
+    open().map_err(|error: io::Error| io::Error::new(error.kind(), format!("{at}: {error}")))
 }
 
 /// The way to the name server that a container engine has in the same namespace as these sockets. Where there is none, or without the rights to

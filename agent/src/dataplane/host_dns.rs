@@ -3,6 +3,7 @@
 //! The keeper serves the zones of all networks on `dns.listen`, and systemd-resolved is configured to forward this host's
 //! networks there. This task is separate from the reconciler, so that networks without local endpoints do not slow its passes.
 
+mod redirect;
 mod resolved;
 
 use std::net::SocketAddr;
@@ -13,6 +14,7 @@ use desired::addresses::families;
 use dns::TransferKey;
 use dns::server::DomainSettings;
 use keeper::client::{HostNames, KeeperIntent};
+use overlay::kernel::Kernel;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -25,6 +27,8 @@ use resolved::ResolvedConfig;
 pub(crate) struct HostDns {
     /// The source of the cluster state and reachability.
     pub(crate) reconcile: Handle,
+    /// Access to the host's conntrack table.
+    pub(crate) kernel: Kernel,
     /// What the keeper should hold.
     pub(crate) keeper: watch::Sender<Option<Arc<KeeperIntent>>>,
     /// The address on which the keeper serves the host.
@@ -36,13 +40,15 @@ pub(crate) struct HostDns {
 impl HostDns {
     /// Runs for the life of a membership.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
+        let redirected = watch::Sender::new(false);
+        let redirect = redirect::follow(self.listen, &self.kernel, &self.reconcile, &redirected);
         // Apart: systemd-resolved may be slow to hear, or not there.
-        tokio::join!(self.answer(), self.lead());
+        tokio::join!(self.answer(redirected.subscribe()), self.lead(), redirect);
         Ok(())
     }
 
     /// Sends the zones to the keeper.
-    async fn answer(&self) -> Option<()> {
+    async fn answer(&self, mut redirected: watch::Receiver<bool>) -> Option<()> {
         let mut views = self.reconcile.wanted();
         let mut names = desired::HostZonesCache::default();
         // before the first pass nothing is known that could be added to
@@ -54,10 +60,15 @@ impl HostDns {
             let subnets = view.inputs.state.networks.values().flat_map(families);
             let subnets = subnets.map(|(_, subnet)| subnet).collect();
             let settings = DomainSettings { subnets, keys: self.transfer_keys.clone() };
-            self.tell(HostNames { listen: self.listen, zones, settings });
+            let is_redirected = *redirected.borrow_and_update();
+            self.tell(HostNames { listen: self.listen, is_redirected, zones, settings });
             // in a large cluster something always changes: that takes a part of the time
             sleep((begun.elapsed() * SHARE).clamp(PAUSE, LONGEST)).await;
-            views.changed().await.ok()?;
+            // cancel-safe: both are watches
+            tokio::select! {
+                changed = views.changed() => changed.ok()?,
+                changed = redirected.changed() => changed.ok()?,
+            }
         }
     }
 

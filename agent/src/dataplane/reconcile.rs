@@ -26,7 +26,7 @@ use imbl::ordset::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use keeper::client::KeeperIntent;
 use overlay::kernel::{ApplyError, Kernel, Observation, ObserveError, PreviousPass};
-use overlay::plan::{self, Plan};
+use overlay::plan::{self, Plan, Step};
 use overlay::{NetnsKey, NodeState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -183,6 +183,9 @@ impl Reconciler {
         if !plan.is_empty() {
             debug!(steps = plan.steps.len(), "changing the data plane");
             let report = self.kernel.apply(&plan).await;
+            if plan.steps.iter().any(|s| matches!(s, Step::WriteTable { ns: NetnsKey::Host, .. })) {
+                self.handle.host_table.notify_one();
+            }
             for error in &report.failed {
                 let step = PassFailure::step(error);
                 let is_blocked = matches!(error.source, ApplyError::Blocked(_));

@@ -80,7 +80,8 @@ impl Tasks<'_> {
         if let Some(listen) = config.dns.listen {
             let (keeper, transfer_keys) =
                 (agent.keeper.intent.clone(), config.dns.transfer_keys.clone());
-            let names = HostDns { reconcile: reconcile(), keeper, listen, transfer_keys };
+            let kernel = agent.dataplane.kernel.clone();
+            let names = HostDns { reconcile: reconcile(), kernel, keeper, listen, transfer_keys };
             self.follow("host-names", names.run());
         }
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));

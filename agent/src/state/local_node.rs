@@ -28,6 +28,7 @@ impl Agent {
             forwarding: self.dataplane.forwarding.borrow().clone(),
             dns_ttl: self.config.dns.ttl,
             dns_upstreams: self.config.dns.upstreams.clone(),
+            dns_listen: self.config.dns.listen,
         }
     }
 }

@@ -1,11 +1,12 @@
 //! DNS for a host's own programs, and zone transfers.
 
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Feature, Host, Job, Lab, Scenario, eventually};
+use integration::{Feature, Host, Job, Lab, Scenario, echo, eventually};
+use rustix::process::Signal;
 
 use crate::machine::{self, Machine};
 use crate::names::SERVER;
@@ -14,6 +15,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let packages = [Feature::OVERLAY, &[Feature::Packages]].concat();
     vec![
         Scenario::new("host_names::every_host_reaches_the_networks_for_hosts", 3, every_host),
+        Scenario::new("host_names::port_53_is_free_for_other_servers", 1, port_53),
         Scenario::new("host_names::zone_transfer_to_another_dns_server", 2, copied),
         Scenario::new("host_names::systemd_resolved_asks_for_them", 2, resolved).needs(&packages),
     ]
@@ -87,6 +89,88 @@ fn every_host(lab: &Lab) -> Result<()> {
     let found = h1.exec(&["dig", "+short", &at, "web.app.overlay.internal"])?;
     ensure!(found.trim() == web.v4(), "{found}");
     Ok(())
+}
+
+fn port_53(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    lab.form_cluster()?;
+    host.overlayd(&["network", "create", "app"])?.ok()?;
+    let web = host.run("app", "web", &["sleep", "600"])?;
+    let resolves_with = |option: &str| {
+        let found = dig(host, &["+tries=1", "+time=1", option, "web.app.overlay.internal"])?;
+        ensure!(found.trim() == web.v4(), "{option}: {found}");
+        Ok(())
+    };
+    let resolves = || ["+notcp", "+tcp"].into_iter().try_for_each(resolves_with);
+    eventually("the host resolves the endpoint", SOON, resolves)?;
+    let reaches = |server: &str| {
+        for address in ["127.0.0.1", &host.address()] {
+            eventually(&format!("{server} responds at {address}"), SOON, || {
+                let reply = host.namespace().within(|| ask_port_53(address))?;
+                ensure!(reply.starts_with(server), "{reply}");
+                Ok(())
+            })?;
+        }
+        anyhow::Ok(())
+    };
+
+    let published = ["-p", "53:53/udp", "-p", "53:53"];
+    let container = host.run_with("app", "dns", &published, &echo("container", &["53"]))?;
+    reaches("container")?;
+    resolves()?;
+    container.into_job().stop(Signal::TERM, SOON)?;
+
+    let mut wildcard = eventually("a server binds port 53 on all addresses", SOON, || {
+        let mut command = host.command("python3");
+        command.args(&echo("wildcard", &["53"])[1..]);
+        let mut job = host.spawn_command(command)?;
+        job.until("that it listens", SOON, |output| output.starts_with("ready").then_some(()))?;
+        Ok(job)
+    })?;
+    reaches("wildcard")?;
+    resolves()?;
+
+    // An engine without a userland proxy applies its DNAT to loopback addresses too.
+    let engine = "add table ip engine
+        add chain ip engine output { type nat hook output priority -100; }
+        add rule ip engine output fib daddr type local udp dport 53 dnat to 127.0.0.1:53";
+    host.exec(&["nft", engine])?;
+    host.kill_agent()?;
+    resolves()?;
+
+    // While the redirect is missing, a client starts a flow that goes to the other server.
+    host.exec(&["nft", &format!("flush ruleset\n{engine}")])?;
+    let same_flow = "-b127.0.0.1#20053";
+    ensure!(resolves_with(same_flow).is_err(), "the redirect has survived the flush");
+    host.start_agent(&[])?;
+    eventually("the flow is redirected", SOON, || resolves_with(same_flow))?;
+
+    // The same with an agent that keeps running.
+    host.signal_agent(Signal::STOP)?;
+    host.exec(&["nft", &format!("flush ruleset\n{engine}")])?;
+    let same_flow = "-b127.0.0.1#20054";
+    let bypassed = resolves_with(same_flow).is_err();
+    host.signal_agent(Signal::CONT)?;
+    ensure!(bypassed, "the redirect has survived the flush");
+    eventually("the flow is redirected after a repair", SOON, || resolves_with(same_flow))?;
+    resolves()?;
+    ensure!(wildcard.is_running()?, "{}", wildcard.stderr());
+
+    // While no keeper runs, the redirect's target must be out of an ordinary user's reach.
+    let sockets = host.exec(&["ss", "-Hlnu", "src", "127.0.0.79"])?;
+    let port = sockets.split_once("127.0.0.79:").and_then(|(_, rest)| rest.split(' ').next());
+    ensure!(port.context("no socket")?.parse::<u16>()? < 53, "{sockets}");
+    Ok(())
+}
+
+/// Sends a datagram to an echo server on port 53, and returns its reply.
+fn ask_port_53(address: &str) -> Result<String> {
+    let (socket, mut reply) = (UdpSocket::bind("0.0.0.0:0")?, [0; 512]);
+    socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+    socket.connect((address, 53))?;
+    socket.send(b"?")?;
+    let len = socket.recv(&mut reply)?;
+    Ok(String::from_utf8_lossy(&reply[..len]).into_owned())
 }
 
 /// BIND has the domain and a reverse zone from host 1, by a key.

@@ -4,6 +4,7 @@ mod probes;
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
+use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -47,6 +48,7 @@ fn up_and_back(lab: &Lab) -> Result<()> {
     let b = h2.run("app", "b", &["sleep", "600"])?;
     eventually("the tunnel is up", PATIENCE, || a.ping(b.v4()))?;
     probes.stream(&a, &b)?;
+    probes.one_flow(h1.namespace(), "a.app.overlay.internal")?;
     probes.advance()?;
 
     let released = keeper(h1)?;
@@ -54,6 +56,7 @@ fn up_and_back(lab: &Lab) -> Result<()> {
     let upgraded = replaced(h1, released, &binary()?)?;
     probes.advance()?;
     accepts_changes(h1, &a, "after-upgrade")?;
+    releases_port_53(h1)?;
     let log = fs::read_to_string(h1.run_dir().join("keeper.log"))?;
     let drain = log.split_once("draining").and_then(|(_, rest)| rest.split_once("keeper is ready"));
     let has_agent = drain.is_some_and(|(during, _)| during.contains("role=Agent"));
@@ -66,6 +69,10 @@ fn up_and_back(lab: &Lab) -> Result<()> {
     h1.switch_to(Some(Release::Previous))?;
     accepts_changes(h1, &a, "after-rollback")?;
     ensure!(keeper(h1)? == upgraded, "the released agent replaced the keeper");
+    probes.advance()?;
+
+    h1.switch_to(None)?;
+    releases_port_53(h1)?;
     probes.finish()
 }
 
@@ -138,6 +145,7 @@ fn denied(lab: &Lab) -> Result<()> {
     let wrapper = ["setpriv", "--bounding-set", "-sys_ptrace"];
     let _agent = start_agent(h1, &wrapper, &binary()?)?;
     upgrade_problem(h1, "CAP_SYS_PTRACE")?;
+    releases_port_53(h1)?;
     h1.overlayd(&["network", "create", "later"])?.ok()?;
     // The agent can enter the namespace only of a process that has no more capabilities than it has.
     let run = ["run", "--network", "later", "--name", "c", "--", "getent", "hosts", "c"];
@@ -299,6 +307,17 @@ fn accepts_changes(host: &Host, client: &Sandbox, name: &str) -> Result<()> {
     let mut codes = problems.as_array().context("a list")?.iter().map(|problem| &problem["code"]);
     ensure!(!codes.any(|code| code == "keeper" || code == "keeper_version"), "{problems}");
     Ok(())
+}
+
+/// Waits until another server can bind port 53 on all addresses.
+fn releases_port_53(host: &Host) -> Result<()> {
+    eventually("port 53 is free", PATIENCE, || {
+        host.namespace().within(|| {
+            UdpSocket::bind("0.0.0.0:53")?;
+            TcpListener::bind("0.0.0.0:53")?;
+            Ok(())
+        })
+    })
 }
 
 /// Waits until `status` gives this reason for an old keeper, and the command that restarts it.

@@ -92,15 +92,19 @@ impl SyncState {
             networks
                 .map(|(vni, at)| (message::network(*vni), (at.as_path(), ServerKind::Liveness))),
         );
-        let host = intent.host.as_ref().map(|host| (message::host(host.listen), host.listen));
+        let host = intent.host.as_ref().map(|host| host.bind_address());
+        let host = host.map(|at| (message::host(at), at));
         let own = Path::new(message::HOST_NETNS);
         places.extend(host.iter().map(|(name, at)| (name.clone(), (own, ServerKind::Host(*at)))));
-        let is_wanted = |name| intent.sandboxes.contains_key(name) || places.contains_key(name);
+        let listens = |intent: &KeeperIntent| -> Vec<String> {
+            intent.host.iter().flat_map(|host| host.kept_addresses()).map(message::host).collect()
+        };
+        let kept = listens(&intent);
+        let is_wanted = |name| {
+            intent.sandboxes.contains_key(name) || places.contains_key(name) || kept.contains(name)
+        };
         let mut gone: Vec<_> = changed().map(|(name, _)| name.clone()).collect();
-        let listens = |intent: &KeeperIntent| intent.host.as_ref().map(|host| host.listen);
-        if before
-            .as_ref()
-            .is_none_or(|old| old.networks != intent.networks || listens(old) != listens(&intent))
+        if before.as_ref().is_none_or(|old| old.networks != intent.networks || listens(old) != kept)
         {
             gone = self.serving.keys().cloned().collect();
         }
@@ -128,7 +132,7 @@ impl SyncState {
             let sockets = match answers {
                 ServerKind::SandboxDns => sockets::open(&opened).await.map(both),
                 ServerKind::Liveness => ended::open(&opened).await.map(|udp| vec![udp.into()]),
-                ServerKind::Host(at) => sockets::open_here(*at).map(both),
+                ServerKind::Host(at) => sockets::open_here(*at),
             };
             let served = match sockets {
                 Ok(sockets) => self.serve(frames, name, netns, id, &sockets).await,

@@ -2,10 +2,51 @@
 //!
 //! That agent applies its first intent before it has computed the host's zones. It drops the host's sockets, and opens
 //! new ones some milliseconds later. If the drop is refused it reconnects, and has the zones by then.
+//!
+//! That agent also removes the redirect of 127.0.0.79:53, before it opens any socket. The keeper therefore binds port 53 as
+//! soon as the agent connects.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use crate::message::{HOST, Request};
+use tracing::warn;
+
+use super::namespaces::NamespaceServers;
+use crate::file_id::FileId;
+use crate::message::{self, HOST, HOST_NETNS, Request};
+use crate::sockets::{self, HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS};
+
+/// The version whose agent needs this module.
+pub(super) const RELEASED: &str = "0.1.0";
+
+/// Serves port 53 beside the redirect's target, and returns the servers to report to an agent of 0.1.0.
+///
+/// The target is omitted, or the agent would drop it. Conntrack entries keep sending existing flows there.
+pub(super) async fn serve_port_53(served: &NamespaceServers) -> BTreeMap<String, FileId> {
+    let mut serving = served.ids().await;
+    let [direct, target] = [HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS].map(message::host);
+    let Some(&id) = serving.get(&target) else { return serving };
+    if !serving.contains_key(&direct) {
+        let serve = async {
+            let sockets = sockets::open_here(HOST_DNS_ADDRESS)?;
+            served.serve(direct.clone(), HOST_NETNS.into(), id, sockets).await
+        };
+        if let Err(error) = serve.await {
+            warn!(%error, "cannot serve the host's DNS on port 53 for an agent of {RELEASED}");
+            return serving;
+        }
+        serving.insert(direct, id);
+    }
+    serving.remove(&target);
+    serving
+}
+
+/// Closes the sockets that [`serve_port_53`] has omitted, if the agent's request drops those on port 53.
+pub(super) async fn drop_omitted(served: &NamespaceServers, request: &Request) {
+    if matches!(request, Request::Drop { sandbox } if *sandbox == message::host(HOST_DNS_ADDRESS)) {
+        served.drop(&message::host(HOST_DNS_LISTEN_ADDRESS)).await;
+    }
+}
 
 /// Counts the drops that were refused in a row, across connections.
 #[derive(Debug, Default)]
@@ -14,7 +55,7 @@ pub(super) struct EarlyDrops(AtomicU8);
 impl EarlyDrops {
     /// Starts to watch the connection of a client of this version.
     pub(super) fn watch(&self, build: &str) -> Watch<'_> {
-        Watch { refused: &self.0, is_starting: build == "0.1.0" }
+        Watch { refused: &self.0, is_starting: build == RELEASED }
     }
 }
 

@@ -16,6 +16,7 @@ pub(crate) struct Handle {
     pub(super) status: watch::Sender<Arc<ReconcileStatus>>,
     pub(super) look: Arc<Notify>,
     pub(super) changed: Arc<Notify>,
+    pub(super) host_table: Arc<Notify>,
 }
 
 impl Handle {
@@ -39,6 +40,11 @@ impl Handle {
     /// Watches the result of each pass.
     pub(crate) fn statuses(&self) -> watch::Receiver<Arc<ReconcileStatus>> {
         self.status.subscribe()
+    }
+
+    /// Waits until a pass has rewritten the host's nftables table, or has tried to, since the last call. Only one task may wait.
+    pub(crate) async fn host_table_written(&self) {
+        self.host_table.notified().await;
     }
 
     /// Triggers a pass, even if the desired state is unchanged.

@@ -23,11 +23,7 @@ fn failures_are_retried_soon_and_then_ever_later() {
 #[test]
 fn only_the_same_plan_in_a_row_counts_as_a_repeat() {
     let made = |path: &str| Plan {
-        steps: vec![plan::Step::SetSysctl {
-            ns: NetnsKey::Host,
-            path: path.into(),
-            value: "1".into(),
-        }],
+        steps: vec![Step::SetSysctl { ns: NetnsKey::Host, path: path.into(), value: "1".into() }],
     };
     let mut repeats = RepeatedPlan::default();
     let counts: Vec<_> =

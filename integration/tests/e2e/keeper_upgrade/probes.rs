@@ -38,6 +38,15 @@ impl Probes {
         });
     }
 
+    /// Resolves a name at the host's DNS server from one UDP socket, whose conntrack entry therefore never expires.
+    pub(super) fn one_flow(&mut self, host: &Namespace, name: &'static str) -> Result<()> {
+        let socket = host.within(|| udp_client(HOST_DNS))?;
+        self.repeat("query on one socket".into(), host, move || {
+            has_address(&exchange(&socket, name)?)
+        });
+        Ok(())
+    }
+
     /// Resolves names that a slow upstream answers, so that a forwarded query is in progress at almost any moment.
     pub(super) fn forwarded_dns(&mut self, lab: &Lab, from: &Namespace) -> Result<()> {
         let upstream = lab.fabric().within(|| Ok(UdpSocket::bind((lab.router(), 53))?))?;
@@ -210,7 +219,11 @@ fn udp_client(server: &str) -> Result<UdpSocket> {
 }
 
 fn over_udp(server: &str, name: &str) -> Result<Vec<u8>> {
-    let (socket, mut reply) = (udp_client(server)?, [0; 512]);
+    exchange(&udp_client(server)?, name)
+}
+
+fn exchange(socket: &UdpSocket, name: &str) -> Result<Vec<u8>> {
+    let mut reply = [0; 512];
     socket.send(&query(name))?;
     let len = socket.recv(&mut reply)?;
     Ok(reply[..len].to_vec())
