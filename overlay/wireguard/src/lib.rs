@@ -13,6 +13,7 @@ mod outbox;
 mod peer;
 mod peers;
 mod segment;
+mod socket;
 mod worker;
 
 pub use boringtun::x25519::{PublicKey, StaticSecret};

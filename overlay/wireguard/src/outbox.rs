@@ -1,10 +1,9 @@
 //! Batches encrypted datagrams into one system call with UDP GSO (`UDP_SEGMENT`, udp(7)). A batch has one destination, and all
 //! its datagrams but the last have the same length.
 
-use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 
-use quinn_udp::{Transmit, UdpSocketState};
+use crate::socket::Socket;
 
 /// Collects datagrams until they can be sent.
 #[derive(Debug)]
@@ -30,7 +29,7 @@ impl Outbox {
     /// Room for a datagram of so many bytes to `to`, and for any message of a handshake in its stead.
     pub(crate) fn room(&mut self, socket: &Socket, to: SocketAddr, len: usize) -> &mut [u8] {
         let is_over = self.count > 0 && !self.len.is_multiple_of(self.size);
-        let fits = self.count < socket.most_at_once() && self.len + len <= LONGEST;
+        let fits = self.count < socket.max_batch_len() && self.len + len <= LONGEST;
         if self.count > 0 && (to != self.to || is_over || len > self.size || !fits) {
             self.flush(socket);
         }
@@ -52,46 +51,21 @@ impl Outbox {
         let from = self.len;
         self.flush(socket);
         let contents = &self.buffer[from..from + len];
-        self.refused += u64::from(socket.send(self.to, contents, None).is_err());
+        self.refused += u64::from(socket.send(self.to, contents).is_err());
     }
 
     /// Sends something that was written elsewhere.
     pub(crate) fn send_now(&mut self, socket: &Socket, to: SocketAddr, datagram: &[u8]) {
-        self.refused += u64::from(socket.send(to, datagram, None).is_err());
+        self.refused += u64::from(socket.send(to, datagram).is_err());
     }
 
     /// Sends what was kept.
     pub(crate) fn flush(&mut self, socket: &Socket) {
         if self.count > 0 {
-            let size = (self.count > 1).then_some(self.size);
-            let sent = socket.send(self.to, &self.buffer[..self.len], size);
+            let sent = socket.send_batch(self.to, &self.buffer[..self.len], self.size);
             self.refused += u64::from(sent.is_err());
         }
         (self.len, self.count) = (0, 0);
-    }
-}
-
-/// The socket of all tunnels.
-#[derive(Debug)]
-pub(crate) struct Socket {
-    pub(crate) udp: UdpSocket,
-    pub(crate) state: UdpSocketState,
-}
-
-impl Socket {
-    pub(crate) fn new(udp: UdpSocket) -> io::Result<Self> {
-        let state = UdpSocketState::new((&udp).into())?;
-        Ok(Self { udp, state })
-    }
-
-    fn most_at_once(&self) -> usize {
-        self.state.max_gso_segments()
-    }
-
-    fn send(&self, to: SocketAddr, contents: &[u8], size: Option<usize>) -> io::Result<()> {
-        let transmit =
-            Transmit { destination: to, ecn: None, contents, segment_size: size, src_ip: None };
-        self.state.try_send((&self.udp).into(), &transmit)
     }
 }
 

@@ -7,7 +7,8 @@ use boringtun::x25519::PublicKey;
 
 use crate::command::{Peer, Tunnel};
 use crate::identity::Identity;
-use crate::outbox::{Outbox, Socket};
+use crate::outbox::Outbox;
+use crate::socket::Socket;
 
 /// A peer, and the tunnel to it.
 pub(crate) struct PeerTunnel {

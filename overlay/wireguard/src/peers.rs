@@ -11,8 +11,9 @@ use boringtun::x25519::PublicKey;
 
 use crate::command::{Id, Peer, Tunnel};
 use crate::identity::Identity;
-use crate::outbox::{Outbox, Socket};
+use crate::outbox::Outbox;
 use crate::peer::PeerTunnel;
+use crate::socket::Socket;
 
 #[derive(Default)]
 pub(crate) struct Peers {

@@ -25,10 +25,11 @@ use crate::command::{Command, Drops, Id, LocalConfig, Mac, Status};
 use crate::envelope::{self, Envelope};
 use crate::identity::Identity;
 use crate::offload::{self, Offload};
-use crate::outbox::{Outbox, Socket};
+use crate::outbox::Outbox;
 use crate::peer::{Decrypted, is_data};
 use crate::peers::Peers;
 use crate::segment::Frames;
+use crate::socket::Socket;
 
 pub(crate) struct Worker {
     identity: Identity,

@@ -18,18 +18,27 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use socket2::{Domain, Protocol, Socket, Type};
 use wireguard::{Engine, Id, LocalConfig, Mac, Peer, PublicKey, StaticSecret};
 
-/// Two network namespaces, each with an address on the wire and a TAP; gone when dropped.
-struct Hosts([String; 2]);
+mod path_mtu;
+
+/// Network namespaces, deleted on drop. The first two are hosts, each with an address on the wire and a TAP.
+struct Hosts(Vec<String>);
 
 impl Hosts {
-    fn new(name: &str) -> Self {
+    /// Creates one empty namespace per suffix.
+    fn unconnected(name: &str, suffixes: &[&str]) -> Self {
         assert!(rustix::process::geteuid().is_root(), "needs root to create network namespaces");
-        let hosts =
-            Self(["a", "b"].map(|end| format!("ovt-wg-{name}-{}-{end}", std::process::id())));
-        let [a, b] = &hosts.0;
-        for host in [a, b] {
+        let name = |suffix| format!("ovt-wg-{name}-{}-{suffix}", std::process::id());
+        let hosts = Self(suffixes.iter().map(name).collect());
+        for host in &hosts.0 {
             ip(&["netns", "add", host]);
         }
+        hosts
+    }
+
+    /// Creates two hosts on one link.
+    fn new(name: &str) -> Self {
+        let hosts = Self::unconnected(name, &["a", "b"]);
+        let (a, b) = (&hosts.0[0], &hosts.0[1]);
         ip(&["-n", a, "link", "add", "wire", "type", "veth", "peer", "name", "wire", "netns", b]);
         for (n, host) in hosts.0.iter().enumerate() {
             ip(&["-n", host, "addr", "add", &format!("192.0.2.{}/24", n + 1), "dev", "wire"]);
@@ -75,13 +84,18 @@ impl Hosts {
     }
 
     fn engine(&self, n: usize, tap: File) -> Engine {
+        let socket = self.inside(n, || UdpSocket::bind(("0.0.0.0", PORT)).unwrap()).join().unwrap();
+        Self::engine_on(n, tap, socket, at(2 - n as u8))
+    }
+
+    /// Starts the engine of host `n` on `socket`, with the other host at `peer`.
+    fn engine_on(n: usize, tap: File, socket: UdpSocket, peer: SocketAddr) -> Engine {
         let secret = |n: usize| StaticSecret::from([n as u8 + 1; 32]);
         let own = LocalConfig { secret: secret(n), address: inner(n), port: 7950 };
-        let socket = self.inside(n, || UdpSocket::bind(("0.0.0.0", PORT)).unwrap()).join().unwrap();
         let engine = Engine::start(own, socket).unwrap();
         let other = 1 - n;
         let key = PublicKey::from(&secret(other));
-        let endpoints = vec![at(other as u8 + 1)];
+        let endpoints = vec![peer];
         engine.set_peers(vec![Peer { id: OTHER, key, address: inner(other), endpoints }]);
         engine.add_network(VNI, tap);
         engine.set_stations(VNI, HashMap::from([(mac_of(other), OTHER)]));
@@ -127,6 +141,8 @@ const PORT: u16 = 7_949;
 const OTHER: Id = [7; 16];
 /// Of a stream; a prime, so that no two frames carry the same.
 const PERIOD: usize = 65_521;
+/// A stream that makes no progress for this long has failed.
+const STALL: Duration = Duration::from_secs(20);
 
 fn pattern() -> Vec<u8> {
     (0..PERIOD).map(|n| ((n * 31) >> 3) as u8).collect()
@@ -176,9 +192,10 @@ fn stream(hosts: &Hosts, to: &str, bytes: usize) {
     let listener = hosts.inside(1, move || TcpListener::bind(address).unwrap()).join().unwrap();
     let reader = thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
+        stream.set_read_timeout(Some(STALL)).unwrap();
         let (mut buffer, mut at) = (vec![0; 1 << 18], 0);
         loop {
-            let len = stream.read(&mut buffer).unwrap();
+            let len = stream.read(&mut buffer).expect("the stream makes progress");
             if len == 0 {
                 return at;
             }
@@ -193,6 +210,7 @@ fn stream(hosts: &Hosts, to: &str, bytes: usize) {
     });
     let writer = hosts.inside(0, move || {
         let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(10)).unwrap();
+        stream.set_write_timeout(Some(STALL)).unwrap();
         let mut left = bytes;
         while left > 0 {
             let part = left.min(PERIOD);
