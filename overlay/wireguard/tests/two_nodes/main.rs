@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsFd as _;
 use std::process::{Command, Stdio};
@@ -67,7 +67,20 @@ impl Hosts {
 
     /// Makes a host's side of the network.
     fn tap(&self, n: usize) -> File {
-        let made = || tap::make("tap").and_then(|()| tap::open("tap")).unwrap();
+        let made = || {
+            tap::make("tap").unwrap();
+            // A child process of a parallel test holds the descriptor that created the TAP until it calls exec.
+            let deadline = Instant::now() + Duration::from_secs(10);
+            loop {
+                match tap::open("tap") {
+                    Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                        assert!(Instant::now() < deadline, "the TAP stays busy");
+                        thread::sleep(Duration::from_millis(5));
+                    }
+                    opened => return opened.unwrap(),
+                }
+            }
+        };
         let tap = self.inside(n, made).join().unwrap();
         let host = &self.0[n];
         let mac = format!("02:00:00:00:00:0{n}");
