@@ -412,7 +412,11 @@ impl Independent {
             inner(0),
         );
         let deadline = Instant::now() + Duration::from_secs(10);
-        while !inside(&["sh", "-c", &set]).output().unwrap().status.success() {
+        // wg deletes a control socket that is not listening yet, and wireguard-go then exits.
+        let control = format!("/run/wireguard/{device}.sock");
+        while std::os::unix::net::UnixStream::connect(&control).is_err()
+            || !inside(&["sh", "-c", &set]).output().unwrap().status.success()
+        {
             assert!(Instant::now() < deadline, "wireguard-go does not start");
             thread::sleep(Duration::from_millis(20));
         }
