@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod commands;
+mod firewalld;
 mod iptables;
 mod nft;
 mod plan;

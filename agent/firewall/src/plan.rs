@@ -8,14 +8,14 @@
 //!
 //! firewalld cannot create a zone or policy at runtime, and a reload would discard the operator's runtime changes, so overlayd
 //! uses `trusted`. That zone also lets workloads reach the host's own ports. To prevent that, move the uplinks to another zone;
-//! overlayd leaves them there.
+//! overlayd leaves them there. A zone that has a wildcard such as `ov-+` counts too.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use super::commands::Interfaces;
-use super::iptables;
 use super::ruleset::{Action, Kind, Links, Match, Rule, Table};
+use super::{firewalld, iptables};
 
 /// A command that changes a firewall.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(crate) fn plan(seen: &FirewallState, ours: &Interfaces) -> Vec<Step> {
 pub(crate) fn placed_after(seen: &FirewallState, steps: &[Step]) -> BTreeSet<String> {
     // while firewalld reloads its table may be gone, and zones keep their interfaces
     let table = seen.tables.iter().find(|table| is_firewalld(table));
-    let stands = |link: &String| table.is_none_or(|table| zone(table, link).is_some());
+    let stands = |link: &String| table.is_none_or(|table| firewalld::has_zone(table, link));
     let mut placed: BTreeSet<String> = seen.placed.iter().filter(|l| stands(l)).cloned().collect();
     for step in steps.iter().filter(|step| step.program == FIREWALLD) {
         for arg in &step.args {
@@ -81,7 +81,14 @@ pub(crate) fn may_be_in_ufw(tables: &[Table], ours: &Interfaces) -> bool {
 /// What would let this table's chain pass our traffic, as a person types it.
 pub(crate) fn advice(table: &Table, chain: &str) -> String {
     if is_firewalld(table) {
-        return "firewall-cmd --zone=trusted --add-interface=NAME, for each interface ov-*".into();
+        // Unlike `--add-interface`, this also works for an interface that is in another zone.
+        let zone = "firewall-cmd --zone=trusted --change-interface=NAME, for each interface ov-*";
+        return match firewalld::has_strict_forward_ports(table) {
+            true => format!(
+                "set StrictForwardPorts=no in /etc/firewalld/firewalld.conf and run firewall-cmd --reload; for outbound traffic, {zone}"
+            ),
+            false => zone.into(),
+        };
     }
     if is_ufw(table) {
         return "ufw route allow in on ov-+; ufw route allow out on ov-+".into();
@@ -134,23 +141,12 @@ fn firewalld(table: &Table, uplinks: &BTreeSet<String>, placed: &BTreeSet<String
         program: FIREWALLD,
         args: vec![format!("--zone={ZONE}"), format!("--{verb}-interface={link}")],
     };
-    // one that stands in another zone is there by the operator's will
-    let missing = uplinks.iter().filter(|link| zone(table, link).is_none());
-    let stale = placed.iter().filter(|link| {
-        !uplinks.contains(*link) && zone(table, link).is_some_and(|zone| zone == ZONE)
-    });
+    let missing = uplinks.iter().filter(|link| !firewalld::has_zone(table, link));
+    // Our entry could take precedence over a wildcard that the operator has added since.
+    let is_unwanted = |link| !uplinks.contains(link) || firewalld::matches_wildcard(table, link);
+    let stale =
+        placed.iter().filter(|link| is_unwanted(*link) && firewalld::is_in(table, link, ZONE));
     missing.map(|link| step("add", link)).chain(stale.map(|link| step("remove", link))).collect()
-}
-
-/// The firewalld zone of an interface, according to the rule that dispatches to it.
-fn zone<'t>(table: &'t Table, link: &str) -> Option<&'t str> {
-    let stands = Match::In(Links::named(link));
-    let chain = table.chains.get("filter_FORWARD_ZONES")?;
-    let rule = chain.rules.iter().find(|rule| rule.matches == [stands.clone()])?;
-    match &rule.action {
-        Action::Goto(target) => target.strip_prefix("filter_FWD_"),
-        _ => None,
-    }
 }
 
 fn ufw(seen: &FirewallState, wanted: bool) -> Vec<Step> {
@@ -239,6 +235,7 @@ const UFW_FORWARD: [&str; 2] = ["ufw-user-forward", "ufw6-user-forward"];
 #[cfg(test)]
 mod tests {
     use super::super::nft;
+    use super::super::ruleset::Packet;
     use super::*;
 
     fn saved(kind: Kind, family: &str, text: &str) -> Table {
@@ -398,43 +395,80 @@ mod tests {
         );
     }
 
-    fn firewalld_with(zones: &[(&str, &str)]) -> FirewallState {
-        let text = include_str!("testdata/firewalld.json");
-        let listing = serde_json::from_str(text).expect("JSON");
-        let mut table = nft::read("inet", "firewalld", &listing);
-        let chain = table.chains.get_mut("filter_FORWARD_ZONES").expect("firewalld's");
-        for (link, zone) in zones {
-            let rule = Rule {
-                matches: vec![Match::In(Links::named(*link))],
-                action: Action::Goto(format!("filter_FWD_{zone}")),
-                comment: None,
-                text: String::new(),
-            };
-            chain.rules.insert(0, rule);
+    /// Recordings of firewalld 1.3.3 and 2.3.1 (`nft -j -t list table inet firewalld`), reduced to the chains that matter here.
+    ///
+    /// | Interface | Zone |
+    /// |---|---|
+    /// | `ov-1`, `ov-31` | `trusted` |
+    /// | `ov-2` | `containers`, with a policy that accepts its outbound traffic |
+    /// | `ov-3+` | `work` |
+    const FIREWALLD_VERSIONS: [&str; 2] = [
+        include_str!("testdata/firewalld-1.3-zones.json"),
+        include_str!("testdata/firewalld-2.3-zones.json"),
+    ];
+
+    fn firewalld_table(text: &str) -> Table {
+        nft::read("inet", "firewalld", &serde_json::from_str(text).expect("JSON"))
+    }
+
+    fn names(links: &[&str]) -> BTreeSet<String> {
+        links.iter().map(ToString::to_string).collect()
+    }
+
+    /// Checks the commands for `uplinks`, and the list of placed uplinks afterwards, with each version.
+    #[track_caller]
+    fn assert_firewalld(uplinks: &[&str], placed: &[&str], changes: &[&str], after: &[&str]) {
+        let command = |change| format!("firewall-cmd --zone=trusted {change}");
+        for (n, text) in FIREWALLD_VERSIONS.into_iter().enumerate() {
+            let seen = FirewallState { placed: names(placed), ..seen(vec![firewalld_table(text)]) };
+            let steps = plan(&seen, &Interfaces { uplinks: names(uplinks), has_ports: false });
+            let expected: Vec<_> = changes.iter().map(command).collect();
+            assert_eq!(lines(&steps), expected, "firewalld {}", n + 1);
+            assert_eq!(placed_after(&seen, &steps), names(after), "firewalld {}", n + 1);
         }
-        seen(vec![table])
     }
 
     #[test]
-    fn uplinks_without_a_zone_are_put_into_the_trusted_one() {
-        let seen = firewalld_with(&[("ov-2", "work")]);
-        let steps = plan(&seen, &uplinks());
-        assert_eq!(lines(&steps), ["firewall-cmd --zone=trusted --add-interface=ov-1"]);
-        assert_eq!(placed_after(&seen, &steps), ["ov-1".to_owned()].into());
+    fn uplink_is_added_to_the_trusted_zone_once() {
+        assert_firewalld(&["ov-9"], &[], &["--add-interface=ov-9"], &["ov-9"]);
+        assert_firewalld(&["ov-1"], &["ov-1"], &[], &["ov-1"]);
     }
 
     #[test]
-    fn uplinks_that_are_gone_leave_their_zone_if_this_host_put_them_there() {
-        let mut seen =
-            firewalld_with(&[("ov-1", "trusted"), ("ov-8", "trusted"), ("ov-9", "trusted")]);
-        seen.placed = ["ov-1", "ov-8", "ov-7"].map(str::to_owned).into();
-        let steps =
-            plan(&seen, &Interfaces { uplinks: ["ov-1".to_owned()].into(), has_ports: false });
-        assert_eq!(lines(&steps), ["firewall-cmd --zone=trusted --remove-interface=ov-8"]);
-        assert_eq!(
-            placed_after(&seen, &steps),
-            ["ov-1".to_owned()].into(),
-            "ov-7 went by a reload"
-        );
+    fn zones_chosen_by_the_operator_are_kept() {
+        assert_firewalld(&["ov-1", "ov-2", "ov-32"], &[], &[], &[]);
+        assert_firewalld(&[], &["ov-2", "ov-32"], &[], &["ov-2", "ov-32"]);
+    }
+
+    #[test]
+    fn uplink_leaves_the_trusted_zone_when_a_wildcard_covers_it() {
+        assert_firewalld(&["ov-31"], &["ov-31"], &["--remove-interface=ov-31"], &[]);
+    }
+
+    #[test]
+    fn removed_uplink_leaves_the_trusted_zone_only_if_overlayd_added_it() {
+        // A reload has dropped ov-7.
+        assert_firewalld(&[], &["ov-1", "ov-7"], &["--remove-interface=ov-1"], &[]);
+        assert_firewalld(&[], &[], &[], &[]);
+    }
+
+    #[test]
+    fn verdict_follows_zones_and_policies() {
+        for text in FIREWALLD_VERSIONS {
+            let table = firewalld_table(text);
+            let passes = |from| {
+                table.passes("filter_FORWARD", Packet { from, to: "eth0", states: &["new"] })
+            };
+            assert_eq!(["ov-1", "ov-2", "ov-32", "ov-9"].map(passes), [true, true, false, false]);
+            assert!(!advice(&table, "filter_FORWARD").contains("StrictForwardPorts"));
+        }
+    }
+
+    #[test]
+    fn strict_forward_ports_is_named_in_the_advice() {
+        let table = firewalld_table(include_str!("testdata/firewalld-2.3-strict.json"));
+        let published = Packet { from: "eth0", to: "ov-1", states: &["new", "dnat"] };
+        assert!(!table.passes("filter_FORWARD", published));
+        assert!(advice(&table, "filter_FORWARD").starts_with("set StrictForwardPorts=no"));
     }
 }

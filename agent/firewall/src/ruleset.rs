@@ -183,7 +183,8 @@ impl Links {
         Self { names: vec![name.into()], negated: false }
     }
 
-    fn have(&self, link: &str) -> bool {
+    /// Whether they match an interface.
+    pub(crate) fn have(&self, link: &str) -> bool {
         let is = |name: &String| match name.strip_suffix('*') {
             Some(beginning) => link.starts_with(beginning),
             None => link == name,
