@@ -13,13 +13,17 @@ use rustix::net::netdevice::name_to_index;
 
 /// The addresses of this host's interfaces, except link-local ones. A failed read yields none, and the next call retries.
 pub(crate) fn interfaces() -> Interfaces {
+    read().unwrap_or_default()
+}
+
+fn read() -> io::Result<Interfaces> {
     let mut interfaces = Interfaces::new();
-    for (link, net) in current_netns::addresses().unwrap_or_default() {
+    for (link, net) in current_netns::addresses()? {
         if !matches!(net.addr(), IpAddr::V6(address) if address.is_unicast_link_local()) {
             interfaces.entry(link).or_default().insert(net.addr());
         }
     }
-    interfaces
+    Ok(interfaces)
 }
 
 /// The index of an interface in the calling thread's network namespace.
@@ -32,23 +36,23 @@ pub(crate) fn index(name: &str) -> io::Result<u32> {
 /// sandboxes.
 #[derive(Debug, Default)]
 pub(crate) struct InterfaceCache {
-    interfaces: Mutex<Option<(u64, Interfaces)>>,
+    interfaces: Mutex<(Option<u64>, Interfaces)>,
     /// The `disable_ipv6` sysctls for all and for new interfaces. They stay open, because the path look-up is the slow part.
     switches: Mutex<Option<[File; 2]>>,
 }
 
 impl InterfaceCache {
-    /// Like [`interfaces`], but reread only if the change counter `changes` differs from the last call or is `None`.
+    /// Like [`interfaces`], but reread only if the change counter `changes` differs from the last call or is `None`. If the read
+    /// fails, the previous addresses are returned, so that their published ports stay open.
     pub(crate) fn interfaces(&self, changes: Option<u64>) -> Interfaces {
         let mut kept = self.interfaces.lock().unwrap_or_else(PoisonError::into_inner);
-        match &*kept {
-            Some((at, found)) if Some(*at) == changes => found.clone(),
-            _ => {
-                let found = interfaces();
-                *kept = changes.map(|changes| (changes, found.clone()));
-                found
+        if changes.is_none() || kept.0 != changes {
+            match read() {
+                Ok(found) => *kept = (changes, found),
+                Err(error) => tracing::warn!(%error, "cannot list this host's addresses"),
             }
         }
+        kept.1.clone()
     }
 
     /// Whether new interfaces of this host have IPv6: it may be switched off for them, and the kernel may have none.

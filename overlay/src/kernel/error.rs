@@ -23,6 +23,24 @@ impl NetlinkError {
     pub(crate) fn too_many_entries() -> Self {
         Self { errno: 0, message: Some("too many entries to read".into()) }
     }
+
+    /// A list changed while it was dumped.
+    pub(crate) fn interrupted() -> Self {
+        Self { errno: libc::EINTR, message: None }
+    }
+
+    /// Every attempt at a dump was interrupted.
+    pub(crate) fn keeps_changing(attempts: u32) -> Self {
+        let message = format!(
+            "another program changed the list during each of {attempts} attempts to read it"
+        );
+        Self { errno: 0, message: Some(message) }
+    }
+
+    /// Whether a dump was inconsistent, so that another attempt may succeed.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        [libc::EINTR, libc::EAGAIN].contains(&self.errno)
+    }
 }
 
 impl fmt::Display for NetlinkError {

@@ -4,4 +4,7 @@ pub(super) mod blocking;
 pub(super) mod client;
 pub(super) mod decode;
 pub(super) mod encode;
+pub(super) mod lookup;
 pub(super) mod netfilter;
+mod reply;
+pub(super) mod retry;

@@ -3,36 +3,50 @@
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::net::UnixDatagram;
 
 use ipnet::IpNet;
-// `rustix` has no `getifaddrs(3)`.
-use nix::ifaddrs::{InterfaceAddress, getifaddrs};
-use nix::sys::socket::SockaddrStorage;
+use netlink_packet_route::address::AddressAttribute;
+use rustix::io::Errno;
+use rustix::net::netdevice::index_to_name;
 use words::MacAddr;
 
-/// All addresses with their interfaces, in the kernel's order.
+use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
+use crate::kernel::netlink::{decode, lookup};
+
+/// All addresses with their interfaces, in the kernel's order. An IPv4 address with a label, such as `eth0:1`, is listed under
+/// that label. `getifaddrs(3)` does the same, but does not detect an interrupted dump.
 ///
 /// # Errors
-/// Of `getifaddrs(3)`.
+/// The addresses cannot be listed, or keep changing.
 pub fn addresses() -> io::Result<Vec<(String, IpNet)>> {
-    let ip = |address: Option<SockaddrStorage>| {
-        let v4 = address?.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
-        v4.or_else(|| address?.as_sockaddr_in6().map(|v6| v6.ip().into()))
-    };
-    let address = |entry: InterfaceAddress| {
-        let net = IpNet::with_netmask(ip(entry.address)?, ip(entry.netmask)?).ok()?;
-        Some((entry.interface_name, net))
-    };
-    Ok(getifaddrs()?.filter_map(address).collect())
+    let mut socket = BlockingSocket::open_here(ReadBudget::ALL)?;
+    // The ioctl needs a socket of any family.
+    let (ioctl, mut addresses) = (UnixDatagram::unbound()?, Vec::new());
+    for message in lookup::addresses(&mut socket).map_err(io::Error::other)? {
+        let Some(address) = decode::any_address(&message) else { continue };
+        let label = message.attributes.into_iter().find_map(|attribute| match attribute {
+            AddressAttribute::Label(label) => Some(label),
+            _ => None,
+        });
+        match label.map_or_else(|| index_to_name(&ioctl, message.header.index), Ok) {
+            Ok(name) => addresses.push((name, address)),
+            // The interface was just deleted, or its name is not UTF-8.
+            Err(Errno::NODEV | Errno::ILSEQ) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(addresses)
 }
 
 /// The MAC of an interface, if the interface exists and has one.
 ///
 /// # Errors
-/// Of `getifaddrs(3)`.
+/// The kernel rejects the request.
 pub fn mac(link: &str) -> io::Result<Option<MacAddr>> {
-    let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == link);
-    Ok(entries.find_map(|entry| entry.address?.as_link_addr()?.addr()).map(MacAddr))
+    let mut socket = BlockingSocket::open_here(ReadBudget::ALL)?;
+    let link = lookup::link_named(&mut socket, link).map_err(io::Error::other)?;
+    Ok(link.and_then(|raw| raw.link.mac))
 }
 
 /// A route from `/proc/net` (`proc_pid_net(5)`). For IPv4, only the main table is listed there.

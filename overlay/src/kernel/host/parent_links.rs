@@ -2,11 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::link::{LinkAttribute, LinkMessage};
-
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
-use crate::kernel::netlink::decode;
+use crate::kernel::netlink::lookup;
 pub use crate::observed::HostLink;
 use crate::sharing::Parent;
 use crate::state::{Link, LinkKind};
@@ -15,13 +12,7 @@ use crate::state::{Link, LinkKind};
 pub fn host_links<'a>(names: impl IntoIterator<Item = &'a str>) -> BTreeMap<String, HostLink> {
     let Ok(mut lists) = BlockingSocket::open_here(ReadBudget::ALL) else { return BTreeMap::new() };
     let mut link = |name: &str| {
-        let mut message = LinkMessage::default();
-        message.attributes.push(LinkAttribute::IfName(name.to_owned()));
-        let answers = lists.request(RouteNetlinkMessage::GetLink(message)).ok()?;
-        let raw = answers.iter().find_map(|answer| match answer {
-            RouteNetlinkMessage::NewLink(message) => Some(decode::link(message)),
-            _ => None,
-        })?;
+        let raw = lookup::link_named(&mut lists, name).ok()??;
         // what shares a link that shares one shares that
         let below = match &raw.link.kind {
             LinkKind::Shared { parent, .. } => parent.lowest_index,

@@ -2,12 +2,10 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
-use netlink_packet_route::link::LinkMessage;
 
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
-use crate::kernel::netlink::decode;
+use crate::kernel::netlink::lookup;
 use crate::kernel::{Kernel, ObserveError};
 use crate::state::NetnsKey;
 
@@ -21,34 +19,22 @@ impl Kernel {
         let ns = || NetnsKey::Host.to_string();
         let netns = self.open(&NetnsKey::Host);
         let netns = netns.map_err(|source| ObserveError::Open { ns: ns(), source })?;
-        let enter = |source| ObserveError::Enter { ns: ns(), source };
-        let list = |what| move |source| ObserveError::Netlink { ns: ns(), what, source };
-        let listed = netns.spawn(|| {
-            let mut lists = BlockingSocket::open_here(ReadBudget::ALL)?;
-            let addresses = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-            let links = RouteNetlinkMessage::GetLink(LinkMessage::default());
-            Ok((lists.dump(addresses), lists.dump(links)))
+        let enter = move |source| ObserveError::Enter { ns: ns(), source };
+        let list = move |what| move |source| ObserveError::Netlink { ns: ns(), what, source };
+        let holds = move |message: &AddressMessage| {
+            message.attributes.iter().any(|attribute| {
+                matches!(attribute,
+                    AddressAttribute::Address(found) | AddressAttribute::Local(found)
+                    if *found == address)
+            })
+        };
+        let read = netns.spawn(move || {
+            let mut socket = BlockingSocket::open_here(ReadBudget::ALL).map_err(enter)?;
+            let addresses = lookup::addresses(&mut socket).map_err(list("addresses"))?;
+            let Some(holder) = addresses.into_iter().find(holds) else { return Ok(None) };
+            let link = lookup::link_at(&mut socket, holder.header.index).map_err(list("links"))?;
+            Ok(link.and_then(|raw| raw.link.mtu))
         });
-        let (addresses, links) = listed.await.and_then(|listed| listed).map_err(enter)?;
-        let (addresses, links) =
-            (addresses.map_err(list("addresses"))?, links.map_err(list("links"))?);
-        let holder = addresses.into_iter().find_map(|message| match message {
-            RouteNetlinkMessage::NewAddress(message) => {
-                let holds = message.attributes.iter().any(|attribute| {
-                    matches!(attribute,
-                        AddressAttribute::Address(found) | AddressAttribute::Local(found)
-                        if *found == address)
-                });
-                holds.then_some(message.header.index)
-            }
-            _ => None,
-        });
-        let Some(holder) = holder else { return Ok(None) };
-        Ok(links.into_iter().find_map(|message| match message {
-            RouteNetlinkMessage::NewLink(message) if message.header.index == holder => {
-                decode::link(&message).link.mtu
-            }
-            _ => None,
-        }))
+        read.await.map_err(enter)?
     }
 }

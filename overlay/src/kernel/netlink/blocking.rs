@@ -10,10 +10,13 @@ use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
     NetlinkSerializable,
 };
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::Socket;
 use netlink_sys::constants::NETLINK_ROUTE;
 
 use super::client::refusal;
+use super::reply::{DONE, ERROR, aligned, split};
+use super::retry::retry_interrupted;
 use crate::kernel::error::NetlinkError;
 use crate::state::NetnsKey;
 
@@ -65,13 +68,33 @@ impl BlockingSocket {
         Ok(Self { socket, sequence: 0, budget, buffer: Vec::with_capacity(ANSWER_BYTES) })
     }
 
-    /// Lists everything of a sort. After an error this is of no more use.
+    /// Dumps a list, again if it changes meanwhile. All attempts share the budget. After an error the socket is unusable.
     pub(crate) fn dump<M>(&mut self, message: M) -> Result<Vec<M>, NetlinkError>
     where
         M: NetlinkSerializable + NetlinkDeserializable,
         NetlinkPayload<M>: From<M>,
     {
-        self.talk(message, NLM_F_DUMP)
+        Ok(decode(&self.dump_raw(message)?))
+    }
+
+    /// Like [`dump`](Self::dump), but an interruption is an error. The socket stays usable after that one.
+    pub(crate) fn dump_once<M>(&mut self, message: M) -> Result<Vec<M>, NetlinkError>
+    where
+        M: NetlinkSerializable + NetlinkDeserializable,
+        NetlinkPayload<M>: From<M>,
+    {
+        let request = self.encode(message, NLM_F_DUMP);
+        Ok(decode(&self.exchange(&request)?))
+    }
+
+    /// Like [`dump`](Self::dump), but returns the messages undecoded.
+    pub(super) fn dump_raw<M>(&mut self, message: M) -> Result<Vec<u8>, NetlinkError>
+    where
+        M: NetlinkSerializable + NetlinkDeserializable,
+        NetlinkPayload<M>: From<M>,
+    {
+        let request = self.encode(message, NLM_F_DUMP);
+        retry_interrupted(|| self.exchange(&request))
     }
 
     /// Makes a request, and returns what is answered to it.
@@ -80,18 +103,15 @@ impl BlockingSocket {
         M: NetlinkSerializable + NetlinkDeserializable,
         NetlinkPayload<M>: From<M>,
     {
-        self.talk(message, NLM_F_ACK)
+        let request = self.encode(message, NLM_F_ACK);
+        Ok(decode(&self.exchange(&request)?))
     }
 
-    fn talk<M>(&mut self, message: M, flags: u16) -> Result<Vec<M>, NetlinkError>
+    fn encode<M>(&mut self, message: M, flags: u16) -> Vec<u8>
     where
-        M: NetlinkSerializable + NetlinkDeserializable,
+        M: NetlinkSerializable,
         NetlinkPayload<M>: From<M>,
     {
-        let failed = |error: io::Error| NetlinkError {
-            errno: error.raw_os_error().unwrap_or_default(),
-            message: None,
-        };
         self.sequence += 1;
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
@@ -99,35 +119,117 @@ impl BlockingSocket {
         request.finalize();
         let mut bytes = vec![0; request.buffer_len()];
         request.serialize(&mut bytes);
-        self.socket.send(&bytes, 0).map_err(failed)?;
-        let mut list = Vec::new();
+        bytes
+    }
+
+    fn exchange(&mut self, request: &[u8]) -> Result<Vec<u8>, NetlinkError> {
+        self.socket.send(request, 0).map_err(failed)?;
+        self.receive()
+    }
+
+    /// Reads all replies to a request. They are decoded later, because a faster dump is less likely to be interrupted. An
+    /// interrupted dump is still read to its end: until then the socket accepts no other.
+    fn receive(&mut self) -> Result<Vec<u8>, NetlinkError> {
+        let (mut replies, mut interrupted) = (Vec::new(), false);
         loop {
             self.buffer.clear();
             self.socket.recv(&mut self.buffer, MSG_DONTWAIT).map_err(failed)?;
             self.budget.take(self.buffer.len())?;
-            let mut rest = &self.buffer[..];
-            while let Some(length) = rest.first_chunk().map(|length| u32::from_ne_bytes(*length)) {
-                let length = length as usize;
-                let Some(one) = rest.get(..length).filter(|_| length >= HEADER_BYTES) else {
-                    break;
-                };
-                rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-                // What cannot be read is none of ours.
-                let Ok(answer) = NetlinkMessage::deserialize(one) else { continue };
-                match answer.payload {
-                    NetlinkPayload::InnerMessage(message) => list.push(message),
-                    NetlinkPayload::Done(_) => return Ok(list),
-                    NetlinkPayload::Error(error) if error.code.is_some() => {
-                        return Err(refusal(&error));
+            for reply in split(&self.buffer) {
+                interrupted |= reply.is_interrupted();
+                match reply.kind {
+                    DONE if interrupted => return Err(NetlinkError::interrupted()),
+                    DONE => return reply.dump_result().map(|()| replies),
+                    ERROR => return refusal_in(reply.bytes).map_or(Ok(replies), Err),
+                    _ => {
+                        replies.extend_from_slice(reply.bytes);
+                        replies.resize(aligned(replies.len()), 0);
                     }
-                    NetlinkPayload::Error(_) => return Ok(list),
-                    _ => {}
                 }
             }
         }
     }
 }
 
+/// Skips messages that cannot be decoded, because those do not describe overlayd's objects.
+fn decode<M: NetlinkDeserializable>(replies: &[u8]) -> Vec<M> {
+    let decoded = split(replies).filter_map(|reply| NetlinkMessage::deserialize(reply.bytes).ok());
+    let inner = decoded.filter_map(|message| match message.payload {
+        NetlinkPayload::InnerMessage(message) => Some(message),
+        _ => None,
+    });
+    inner.collect()
+}
+
+/// The error in an `NLMSG_ERROR` message, which has the same format in every protocol. `None` for an acknowledgement.
+fn refusal_in(message: &[u8]) -> Option<NetlinkError> {
+    match NetlinkMessage::<RouteNetlinkMessage>::deserialize(message).map(|message| message.payload)
+    {
+        Ok(NetlinkPayload::Error(error)) => error.code.map(|_| refusal(&error)),
+        _ => Some(NetlinkError { errno: 0, message: None }),
+    }
+}
+
+fn failed(error: io::Error) -> NetlinkError {
+    // A missing reply must not look like the `EAGAIN` of an interrupted dump.
+    let errno = error.raw_os_error().filter(|errno| *errno != libc::EAGAIN);
+    NetlinkError { errno: errno.unwrap_or_default(), message: None }
+}
+
 /// An answer is at most 32 KiB (`linux/netlink.h` NLMSG_GOODSIZE and what `recv(2)` is given).
 const ANSWER_BYTES: usize = 64 << 10;
-const HEADER_BYTES: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+    use std::thread;
+
+    use netlink_packet_route::AddressFamily;
+    use netlink_packet_route::address::AddressMessage;
+
+    use super::*;
+
+    /// Runs a test with a socket in a new namespace.
+    fn in_namespace(test: fn(&mut BlockingSocket)) {
+        let run = thread::spawn(move || {
+            crate::kernel::netns::enter_new().expect("needs root to create a network namespace");
+            test(&mut BlockingSocket::open_here(ReadBudget::ALL).expect("a socket"));
+        });
+        run.join().expect("the test passes");
+    }
+
+    fn sh(script: &str) {
+        assert!(Command::new("sh").args(["-ec", script]).status().expect("a shell").success());
+    }
+
+    fn addresses_of(index: u32) -> RouteNetlinkMessage {
+        let mut message = AddressMessage::default();
+        (message.header.family, message.header.index) = (AddressFamily::Inet, index);
+        RouteNetlinkMessage::GetAddress(message)
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn interrupted_dump_is_rejected_and_the_socket_stays_usable() {
+        in_namespace(|socket| {
+            sh("for n in $(seq 250); do echo address add 10.0.0.$n/32 dev lo; done | ip -batch -");
+            // Sending fills the first datagram. The deletion then shifts the rest of the list.
+            let request = socket.encode(addresses_of(0), NLM_F_DUMP);
+            socket.socket.send(&request, 0).expect("sent");
+            sh("ip address del 10.0.0.1/32 dev lo");
+            assert_eq!(socket.receive(), Err(NetlinkError::interrupted()));
+            assert_eq!(socket.dump(addresses_of(0)).expect("a dump").len(), 249);
+        });
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn failed_dump_is_not_an_empty_list() {
+        in_namespace(|socket| {
+            assert_eq!(
+                socket.dump(addresses_of(99)).expect_err("no such link").errno,
+                libc::ENODEV
+            );
+        });
+    }
+}

@@ -1,4 +1,6 @@
 //! An asynchronous rtnetlink socket in one namespace, with a cache of interface indexes.
+//!
+//! It is not for dumps: the `rtnetlink` crate ignores `NLM_F_DUMP_INTR`, and drops `NLMSG_DONE` with its error code.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +20,7 @@ use crate::kernel::netns::Netns;
 
 /// The `errno(3)` values that callers handle.
 pub(crate) mod errno {
-    pub(crate) use libc::{EADDRINUSE, EEXIST, EINTR, ENODEV, ENOENT, EOPNOTSUPP, EPERM};
+    pub(crate) use libc::{EADDRINUSE, EEXIST, ENODEV, ENOENT, EOPNOTSUPP, EPERM};
 
     /// The object to remove does not exist.
     pub(crate) const GONE: [i32; 4] = [ENODEV, ENOENT, libc::ESRCH, libc::EADDRNOTAVAIL];

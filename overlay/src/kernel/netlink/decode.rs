@@ -157,6 +157,14 @@ fn port(flags: &[InfoBridgePort]) -> Port {
 
 /// Index of its link and the address; `None` for the link-local ones that the kernel makes.
 pub(crate) fn address(message: &AddressMessage) -> Option<(u32, IpNet)> {
+    match any_address(message)? {
+        IpNet::V6(net) if net.addr().is_unicast_link_local() && net.prefix_len() == 64 => None,
+        address => Some((message.header.index, address)),
+    }
+}
+
+/// The local address in a message, even a link-local one.
+pub(crate) fn any_address(message: &AddressMessage) -> Option<IpNet> {
     let (mut local, mut remote) = (None, None);
     for attribute in &message.attributes {
         match attribute {
@@ -165,11 +173,7 @@ pub(crate) fn address(message: &AddressMessage) -> Option<(u32, IpNet)> {
             _ => {}
         }
     }
-    let address = IpNet::new(local.or(remote)?, message.header.prefix_len).ok()?;
-    match address {
-        IpNet::V6(net) if net.addr().is_unicast_link_local() && net.prefix_len() == 64 => None,
-        _ => Some((message.header.index, address)),
-    }
+    IpNet::new(local.or(remote)?, message.header.prefix_len).ok()
 }
 
 /// A route of ours: one of our protocol by a device that is ours.

@@ -17,7 +17,8 @@ use netlink_sys::{Socket, SocketAddr};
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::blocking::ReadBudget;
-use super::client::errno;
+use super::reply::{DONE, ERROR, HEADER_BYTES, Reply, aligned, split, u16_at, u32_at};
+use super::retry::retry_interrupted;
 use crate::kernel::error::NetlinkError;
 use crate::kernel::netns::Netns;
 
@@ -32,12 +33,9 @@ const BATCH_END: u16 = 0x11;
 const BATCH_GENERATION: u16 = 1;
 
 /// `linux/netlink.h`
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
 const REQUEST: u16 = 1;
 const ACK: u16 = 4;
 const DUMP: u16 = 0x300;
-const DUMP_INTERRUPTED: u16 = 0x10;
 pub(crate) const CREATE: u16 = 0x400;
 /// The answer has the header of the request only; attributes follow.
 const CAPPED: u16 = 0x100;
@@ -45,7 +43,6 @@ const EXPLAINED: u16 = 0x200;
 /// The extended acknowledgement's text.
 const MESSAGE: u16 = 1;
 
-const HEADER_BYTES: usize = 16;
 const GENERIC_BYTES: usize = 4;
 /// An answer is at most 32 KiB (`linux/netlink.h` NLMSG_GOODSIZE and what `recv(2)` is given).
 const ANSWER_BYTES: usize = 64 << 10;
@@ -108,26 +105,26 @@ impl Netfilter {
 
     /// Makes a request and returns its answers, each from its attributes on.
     pub(crate) fn request(&mut self, message: &Message) -> Result<Vec<Vec<u8>>, NetlinkError> {
-        let mut bytes = Vec::new();
-        let sequence = self.write(&mut bytes, message, ACK, 0);
-        self.socket.send(&bytes, 0).map_err(|e| failed(&e))?;
-        self.answers(sequence)
+        Ok(self.exchange(message, ACK)?.list)
     }
 
-    /// Lists everything of a sort, each from its attributes on. A list that changes while it is read is read again: on the host others
-    /// may make many transactions in a row.
+    /// Dumps a list, again if it changes meanwhile. Returns each entry from its attributes on.
     pub(crate) fn dump(&mut self, message: &Message) -> Result<Vec<Vec<u8>>, NetlinkError> {
-        let mut tries = 50;
-        loop {
-            let mut bytes = Vec::new();
-            let sequence = self.write(&mut bytes, message, DUMP, 0);
-            self.socket.send(&bytes, 0).map_err(|e| failed(&e))?;
-            tries -= 1;
-            match self.answers(sequence) {
-                Err(e) if e.errno == errno::EINTR && tries > 0 => {}
-                answers => return answers,
-            }
-        }
+        retry_interrupted(|| self.dump_once(message))
+    }
+
+    /// Like [`dump`](Self::dump), but an interruption is an error.
+    pub(crate) fn dump_once(&mut self, message: &Message) -> Result<Vec<Vec<u8>>, NetlinkError> {
+        let Answers { list, interrupted } = self.exchange(message, DUMP)?;
+        if interrupted { Err(NetlinkError::interrupted()) } else { Ok(list) }
+    }
+
+    /// Like [`dump`](Self::dump), but ignores `NLM_F_DUMP_INTR`. The caller must establish that the list did not change.
+    pub(crate) fn dump_unchecked(
+        &mut self,
+        message: &Message,
+    ) -> Result<Vec<Vec<u8>>, NetlinkError> {
+        Ok(self.exchange(message, DUMP)?.list)
     }
 
     /// Makes requests of one subsystem in one transaction: all are done, or none. With a `generation`, none are if it is another by now
@@ -158,7 +155,7 @@ impl Netfilter {
 
         let (mut refusals, mut heard) = (Vec::new(), false);
         while let Some(answer) = self.receive().map_err(|e| whole(failed(&e)))? {
-            for Reply { kind, flags, sequence, payload } in split(&answer) {
+            for Reply { kind, flags, sequence, payload, .. } in split(&answer) {
                 if kind != ERROR {
                     continue;
                 }
@@ -193,25 +190,22 @@ impl Netfilter {
         self.sequence
     }
 
-    fn answers(&mut self, wanted: u32) -> Result<Vec<Vec<u8>>, NetlinkError> {
-        let (mut list, mut interrupted) = (Vec::new(), false);
-        // Unread replies to earlier requests are skipped.
+    fn exchange(&mut self, message: &Message, flags: u16) -> Result<Answers, NetlinkError> {
+        let mut bytes = Vec::new();
+        let sequence = self.write(&mut bytes, message, flags, 0);
+        self.socket.send(&bytes, 0).map_err(|e| failed(&e))?;
+        let mut answers = Answers::default();
         while let Some(answer) = self.receive().map_err(|e| failed(&e))? {
             self.budget.take(answer.len())?;
-            for Reply { kind, flags, sequence, payload } in split(&answer) {
-                if sequence != wanted {
-                    continue;
-                }
-                if flags & DUMP_INTERRUPTED != 0 && kind != ERROR {
-                    interrupted = true;
-                }
-                match kind {
-                    ERROR => return verdict(payload, flags).map_or(Ok(list), Err),
-                    DONE if interrupted => {
-                        return Err(NetlinkError { errno: errno::EINTR, message: None });
-                    }
-                    DONE => return Ok(list),
-                    _ => list.push(payload.get(GENERIC_BYTES..).unwrap_or_default().to_vec()),
+            // Unread replies to earlier requests are skipped.
+            for reply in split(&answer).filter(|reply| reply.sequence == sequence) {
+                answers.interrupted |= reply.is_interrupted();
+                match reply.kind {
+                    ERROR => return verdict(reply.payload, reply.flags).map_or(Ok(answers), Err),
+                    DONE => return reply.dump_result().map(|()| answers),
+                    _ => answers
+                        .list
+                        .push(reply.payload.get(GENERIC_BYTES..).unwrap_or_default().to_vec()),
                 }
             }
         }
@@ -228,24 +222,12 @@ impl Netfilter {
     }
 }
 
-/// A message from the kernel.
-struct Reply<'a> {
-    kind: u16,
-    flags: u16,
-    sequence: u32,
-    payload: &'a [u8],
-}
-
-fn split(mut bytes: &[u8]) -> Vec<Reply<'_>> {
-    let mut answers = Vec::new();
-    while bytes.len() >= HEADER_BYTES {
-        let length = u32_at(bytes, 0) as usize;
-        let Some(payload) = bytes.get(HEADER_BYTES..length) else { break };
-        let (kind, flags) = (u16_at(bytes, 4), u16_at(bytes, 6));
-        answers.push(Reply { kind, flags, sequence: u32_at(bytes, 8), payload });
-        bytes = bytes.get(aligned(length)..).unwrap_or_default();
-    }
-    answers
+/// The replies to one request.
+#[derive(Default)]
+struct Answers {
+    list: Vec<Vec<u8>>,
+    /// Whether any of them had `NLM_F_DUMP_INTR`.
+    interrupted: bool,
 }
 
 /// What an acknowledgement says: error number, header of the request, attributes.
@@ -331,18 +313,6 @@ pub(crate) fn be32(value: &[u8]) -> Option<u32> {
 pub(crate) fn text_of(value: &[u8]) -> String {
     let text = value.split(|b| *b == 0).next().unwrap_or_default();
     String::from_utf8_lossy(text).into_owned()
-}
-
-fn aligned(n: usize) -> usize {
-    n.div_ceil(4) * 4
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> u16 {
-    u16::from_ne_bytes([bytes[at], bytes[at + 1]])
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_ne_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Reads overlayd's nftables tables, elements and counters over netlink.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use nft::{Element, Elements, Family, Shape, TABLE, Table};
 
@@ -14,6 +14,7 @@ use crate::kernel::netlink::client::errno;
 use crate::kernel::netlink::netfilter::{
     Attributes, Message, Netfilter, attribute, attributes, be32, text_of,
 };
+use crate::kernel::netlink::retry::retry_interrupted;
 
 /// `linux/netfilter/nf_tables.h` NFT_MSG.
 const GETGEN: u16 = (SUBSYSTEM as u16) << 8 | 16;
@@ -85,8 +86,42 @@ impl TableDump {
 /// Names of the sets that are wanted, by family.
 pub(crate) type WantedSets = BTreeMap<Family, BTreeSet<String>>;
 
-/// Our tables in the socket's namespace, without counters and, but for tests, sets that are not `wanted`.
-pub(crate) fn read(
+/// Our tables at one point in time.
+pub(crate) struct Snapshot {
+    pub(crate) tables: BTreeMap<Family, TableDump>,
+    /// Their ruleset generation; `None` if it changed during the read.
+    pub(crate) generation: Option<u32>,
+}
+
+/// Reads our tables consistently, although that takes many dumps.
+///
+/// A read is consistent if the generation did not change during it. That alone would starve a long read on a host where other
+/// programs commit often, because all tables of a namespace share the generation. Two consecutive reads with equal results are
+/// therefore accepted too.
+pub(crate) fn snapshot(
+    socket: &mut Netfilter,
+    wanted: Option<&WantedSets>,
+) -> Result<Snapshot, NetlinkError> {
+    let mut previous = None;
+    retry_interrupted(|| {
+        let before = generation(socket)?;
+        let tables = match read(socket, wanted) {
+            // A table or set was deleted after it was listed.
+            Err(error) if error.errno == errno::ENOENT => return Err(NetlinkError::interrupted()),
+            tables => tables?,
+        };
+        let generation = (generation(socket)? == before).then_some(before);
+        if generation.is_some() || previous.as_ref() == Some(&tables) {
+            return Ok(Snapshot { tables, generation });
+        }
+        previous = Some(tables);
+        Err(NetlinkError::interrupted())
+    })
+}
+
+/// Our tables in the socket's namespace, without counters and, but for tests, sets that are not `wanted`. A concurrent
+/// transaction can make the result inconsistent: see [`snapshot`].
+pub(super) fn read(
     socket: &mut Netfilter,
     wanted: Option<&WantedSets>,
 ) -> Result<BTreeMap<Family, TableDump>, NetlinkError> {
@@ -159,7 +194,12 @@ fn table(
         let elements = match Layout::read(set) {
             _ if flags & DYNAMIC != 0 => Some(BTreeSet::new()),
             Some(layout) => {
-                each(&dump_elements(socket, family, &name)?).map(|e| layout.element(e)).collect()
+                // Transactions in other tables set the interruption flag too, but cannot shift this list.
+                let answers = socket.dump_unchecked(&get_elements(family, &name))?;
+                if has_duplicates(&answers) {
+                    return Err(NetlinkError::interrupted());
+                }
+                each(&answers).map(|e| layout.element(e)).collect()
             }
             None => None,
         };
@@ -179,26 +219,29 @@ pub(crate) fn counted(
     let described = socket.request(&Message { body, ..message(GETSET, family) })?;
     let layout = described.first().and_then(|set| Layout::read(set));
     let counted = |element| Some((layout.as_ref()?.element(element)?, count(element)?));
-    Ok(each(&dump_elements(socket, family, set)?).filter_map(counted).collect())
+    Ok(each(&socket.dump(&get_elements(family, set))?).filter_map(counted).collect())
 }
 
-/// The keys of a set, as the kernel has them.
+/// The keys of a set, as the kernel has them. An interrupted dump is not retried, so this never pauses.
 pub(crate) fn keys(
     socket: &mut Netfilter,
     family: Family,
     set: &str,
 ) -> Result<Vec<Vec<u8>>, NetlinkError> {
     let key = |element| Some(attribute(attribute(element, ELEMENT_KEY)?, VALUE)?.to_vec());
-    Ok(each(&dump_elements(socket, family, set)?).filter_map(key).collect())
+    Ok(each(&socket.dump_once(&get_elements(family, set))?).filter_map(key).collect())
 }
 
-fn dump_elements(
-    socket: &mut Netfilter,
-    family: Family,
-    set: &str,
-) -> Result<Vec<Vec<u8>>, NetlinkError> {
+fn get_elements(family: Family, set: &str) -> Message {
     let body = Attributes::default().text(LIST_TABLE, TABLE).text(LIST_SET, set);
-    socket.dump(&Message { kind: GETSETELEM, flags: 0, family: number(family), body })
+    Message { kind: GETSETELEM, flags: 0, family: number(family), body }
+}
+
+/// The kernel resizes a hash set in the background, which reorders it without a new generation or an interruption flag. A dump
+/// then repeats as many elements as it skips.
+fn has_duplicates(answers: &[Vec<u8>]) -> bool {
+    let mut seen = HashSet::new();
+    !each(answers).all(|element| seen.insert(element))
 }
 
 fn each(answers: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> {
@@ -248,6 +291,16 @@ mod tests {
         rules.element("kind", element![ip(1) => Value::Goto("pick".into())]);
         rules.element("counted", element![IpAddr::from([0xfd_u8; 16])]);
         rules
+    }
+
+    #[test]
+    fn element_repeated_in_a_later_datagram_is_detected() {
+        let answer = |keys: &[u8]| {
+            let list = keys.iter().fold(Attributes::default(), |list, key| list.put(1, &[*key]));
+            Attributes::default().nest(LIST_ELEMENTS, &list).bytes().to_vec()
+        };
+        assert!(!has_duplicates(&[answer(&[1, 2]), answer(&[3, 4])]));
+        assert!(has_duplicates(&[answer(&[1, 2]), answer(&[3, 1])]));
     }
 
     #[tokio::test]

@@ -30,7 +30,7 @@ use cache::TableCache;
 use nft::{Element, Family, TABLE};
 
 use super::constants::{DELTABLE, IN_TABLE, SUBSYSTEM, number};
-use super::reader::{self, Count, TableDump, WantedSets};
+use super::reader::{self, Count, Snapshot, TableDump, WantedSets};
 use crate::kernel::error::{ElementsError, NetlinkError};
 use crate::kernel::netlink::blocking::ReadBudget;
 use crate::kernel::netlink::client::errno;
@@ -239,10 +239,9 @@ impl Writer {
             return Ok(cache.tables.clone());
         }
         self.cache = None;
-        let tables = Arc::new(reader::read(&mut self.socket, wanted)?);
-        if reader::generation(&mut self.socket)? == generation {
-            self.cache = Some(TableCache { generation, tables: tables.clone() });
-        }
+        let Snapshot { tables, generation } = reader::snapshot(&mut self.socket, wanted)?;
+        let tables = Arc::new(tables);
+        self.cache = generation.map(|generation| TableCache { generation, tables: tables.clone() });
         Ok(tables)
     }
 }

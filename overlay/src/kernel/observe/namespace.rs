@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
 use netlink_packet_route::neighbour::NeighbourMessage;
 use netlink_packet_route::route::RouteMessage;
@@ -23,6 +22,7 @@ use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::client::{errno, has_ipv6};
 use crate::kernel::netlink::decode::{self, RawLink};
 use crate::kernel::netlink::encode::ROUTE_PROTOCOL;
+use crate::kernel::netlink::lookup;
 use crate::kernel::netns::Netns;
 use crate::kernel::nftables::reader::WantedSets;
 use crate::kernel::nftables::writer::{Tables, Writers, close};
@@ -333,9 +333,8 @@ fn addresses(
     seen: &mut Namespace,
     (names, ways): (&BTreeMap<u32, String>, &BTreeMap<u32, String>),
 ) -> Result<(), ObserveError> {
-    let message = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-    for answer in list(key, lists, "addresses", message)? {
-        let RouteNetlinkMessage::NewAddress(m) = answer else { continue };
+    let failed = |source| ObserveError::Netlink { ns: key.to_string(), what: "addresses", source };
+    for m in lookup::addresses_of(lists, names.keys().copied()).map_err(failed)? {
         let Some((index, address)) = decode::address(&m) else { continue };
         match names.get(&index) {
             Some(name) if seen.links[name].kind != LinkKind::Loopback => {

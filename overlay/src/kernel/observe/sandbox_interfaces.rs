@@ -4,7 +4,6 @@ use std::io;
 
 use ipnet::IpNet;
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::LinkMessage;
 use words::MacAddr;
 
@@ -12,6 +11,7 @@ use crate::kernel::Kernel;
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::decode;
 use crate::kernel::netlink::encode;
+use crate::kernel::netlink::lookup;
 use crate::plan::LinkChange;
 use crate::state::NetnsKey;
 
@@ -54,16 +54,10 @@ pub fn set_loopback_up() -> io::Result<()> {
 /// Those of the calling thread's namespace.
 fn here(budget: ReadBudget) -> io::Result<Vec<Interface>> {
     let mut lists = BlockingSocket::open_here(budget)?;
-    let mut list = |message| lists.dump(message).map_err(io::Error::other);
-    let addresses = list(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
-    let addresses: Vec<_> = addresses
-        .iter()
-        .filter_map(|message| match message {
-            RouteNetlinkMessage::NewAddress(message) => decode::address(message),
-            _ => None,
-        })
-        .collect();
-    let links = list(RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
+    let addresses = lookup::addresses(&mut lists).map_err(io::Error::other)?;
+    let addresses: Vec<_> = addresses.iter().filter_map(decode::address).collect();
+    let links = lists.dump(RouteNetlinkMessage::GetLink(LinkMessage::default()));
+    let links = links.map_err(io::Error::other)?;
     let interface = |message: &RouteNetlinkMessage| {
         let RouteNetlinkMessage::NewLink(message) = message else { return None };
         let raw = decode::link(message);

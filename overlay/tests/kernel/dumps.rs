@@ -1,0 +1,116 @@
+//! Reads of kernel state while another program keeps changing the same lists.
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::net::{IpAddr, Ipv4Addr};
+use std::process::{Child, Command, Stdio};
+use std::thread;
+
+use overlay::kernel::current_netns;
+use overlay::kernel::netns::Netns;
+
+use crate::common::{lab, sh};
+
+/// A program that is fed the same lines until this is dropped.
+struct Churn(Child);
+
+impl Churn {
+    fn start(ns: &Netns, script: &str, lines: &'static str) -> Self {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut child = ns.run(|| command.spawn()).expect("entered").expect("started");
+        let mut input = child.stdin.take().expect("a pipe");
+        // This is more than the pipe holds, so the program is running when it returns.
+        input.write_all(lines.repeat((72 << 10) / lines.len()).as_bytes()).expect("it reads");
+        thread::spawn(move || while input.write_all(lines.as_bytes()).is_ok() {});
+        Self(child)
+    }
+
+    fn assert_running(&mut self) {
+        assert_eq!(self.0.try_wait().expect("a status"), None);
+    }
+}
+
+impl Drop for Churn {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Changes the start of the address list, which shifts all later entries.
+fn churn_addresses(ns: &Netns) -> Churn {
+    let lines = "address add 10.99.0.1/32 dev a1 scope host\naddress del 10.99.0.1/32 dev a1\n";
+    Churn::start(ns, "exec ip -batch -", lines)
+}
+
+/// Adds 20 veth pairs, with [`ADDRESSES`] addresses of 10.50.0.0/16 spread over the links `a1` to `a20`.
+fn add_links(ns: &Netns) {
+    sh(
+        ns,
+        "for link in $(seq 20); do
+             echo link add a$link type veth peer name b$link
+             for n in $(seq 100); do echo address add 10.50.$link.$n/32 dev a$link; done
+         done | ip -batch -",
+    );
+}
+
+const ADDRESSES: usize = 2000;
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn addresses_are_complete_while_others_change() {
+    let lab = lab();
+    let host = &lab.hosts[0];
+    add_links(&host.ns);
+    host.settle().await;
+    let mut churn = churn_addresses(&host.ns);
+    for _ in 0..30 {
+        let listed = host.ns.run(current_netns::addresses).expect("entered").expect("addresses");
+        let mut stable: Vec<_> = listed.iter().map(|(_, net)| net.addr().to_string()).collect();
+        stable.retain(|address| address.starts_with("10.50."));
+        assert_eq!((stable.len(), BTreeSet::from_iter(&stable).len()), (ADDRESSES, ADDRESSES));
+        let mtu = host.kernel.underlay_mtu([10, 50, 20, 100].into()).await;
+        assert_eq!(mtu.expect("the MTU"), Some(1500));
+        let plan = host.plan().await;
+        assert!(plan.is_empty(), "{plan}");
+    }
+    churn.assert_running();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn addresses_have_their_labels_and_interfaces() {
+    let lab = lab();
+    let host = &lab.hosts[0];
+    host.sh("ip link set eth0 address 02:00:00:00:00:07
+         ip address add 10.1.0.1/24 dev eth0 label eth0:1
+         ip address add 10.2.0.1 peer 10.2.0.2/32 dev eth0
+         ip address add fe80::7/64 dev eth0 nodad");
+    let listed = host.ns.run(current_netns::addresses).expect("entered").expect("addresses");
+    let listed: Vec<_> = listed.iter().map(|(link, net)| format!("{link} {net}")).collect();
+    for expected in ["lo ::1/128", "eth0:1 10.1.0.1/24", "eth0 10.2.0.1/32", "eth0 fe80::7/64"] {
+        assert!(listed.iter().any(|line| line == expected), "{expected} in {listed:?}");
+    }
+    let mac = |link| host.ns.run(|| current_netns::mac(link)).expect("entered").expect("an answer");
+    assert_eq!((mac("eth0"), mac("eth9")), (Some(overlay::MacAddr([2, 0, 0, 0, 0, 7])), None));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn large_set_is_read_while_another_table_changes() {
+    let mut lab = lab();
+    let host = &mut lab.hosts[0];
+    let member = |n: u32| vec![IpAddr::from(Ipv4Addr::from(0x0a32_0000 + n))];
+    host.intent.members.extend((0..10_000).map(member));
+    host.settle().await;
+    host.sh("nft add table inet theirs");
+    // Each line is a transaction. Without a home directory, `nft` saves no history.
+    let line = "add chain inet theirs c { type filter hook input priority 0; policy accept; }\n";
+    let mut churn = Churn::start(&host.ns, "HOME=/nonexistent exec nft -i", line);
+    for _ in 0..10 {
+        let plan = host.plan().await;
+        assert!(plan.is_empty(), "{plan}");
+    }
+    churn.assert_running();
+}
