@@ -11,6 +11,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     let firewalls = [Feature::OVERLAY, &[Feature::Firewalls]].concat();
     vec![
         Scenario::new("forwarding::only_overlay_traffic_is_routed", 1, overlay_only),
+        Scenario::new("forwarding::the_restriction_outlasts_a_short_lived_network", 1, short_lived),
         Scenario::new("forwarding::a_router_stays_a_router", 1, router),
         Scenario::new("forwarding::docker_started_later_sets_its_drop_policy", 1, docker_later)
             .needs(&firewalls),
@@ -44,6 +45,20 @@ fn overlay_only(lab: &Lab) -> Result<()> {
     host.overlayd(&["teardown"])?.ok()?;
     ensure!(values(host)? == "0\n0\n", "teardown leaves forwarding on");
     Ok(())
+}
+
+/// The host's only network comes and goes between two polls of the sysctls.
+fn short_lived(lab: &Lab) -> Result<()> {
+    let host = multi_homed(lab)?;
+    lab.form_cluster()?;
+    host.overlayd(&["network", "create", "app"])?.ok()?;
+    host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
+    ensure!(values(host)? == "2\n2\n");
+    let restricted = eventually("the network has left the host", PATIENCE, || {
+        ensure!(!host.exec(&["ip", "link"])?.contains(" ov-"), "its uplink is there");
+        Ok(host.exec(&["nft", "list", "chain", "inet", "overlayd", "overlay_only"]))
+    })?;
+    restricted.map(drop)
 }
 
 /// IPv6 is routed globally, and IPv4 between two interfaces only.

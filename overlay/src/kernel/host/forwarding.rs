@@ -24,6 +24,13 @@ pub fn host_forwarding() -> HostForwarding {
     HostForwarding { ipv4: read(IPV4_SYSCTL), ipv6: read(IPV6_SYSCTL) }
 }
 
+/// Returns `settings` with the global switches read again. This is much cheaper than [`host_forwarding`], which reads a file
+/// for each interface.
+pub fn with_current_modes(mut settings: HostForwarding) -> HostForwarding {
+    (settings.ipv4.mode, settings.ipv6.mode) = (mode(IPV4_SYSCTL), mode(IPV6_SYSCTL));
+    settings
+}
+
 /// Enables forwarding for overlayd, unless it is on already.
 pub(super) fn enable(sysctl: &str) -> io::Result<()> {
     switch(sysctl, ForwardingMode::Off, OVERLAY_ONLY)
