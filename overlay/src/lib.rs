@@ -16,14 +16,14 @@
 //!     forwarding: Default::default(),
 //!     underlay: Underlay {
 //!         address: "192.0.2.1".parse().expect("an address"),
-//!         gossip: 7947,
+//!         gossip_port: 7947,
 //!         ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
 //!     },
 //!     members: BTreeSet::new(),
 //!     tunnels: None,
 //!     networks: BTreeMap::new(),
 //!     physical: BTreeMap::new(),
-//!     tagged: BTreeMap::new(),
+//!     vlans: BTreeMap::new(),
 //!     sandboxes: Default::default(),
 //!     rules: Default::default(),
 //! };

@@ -31,6 +31,7 @@ pub struct Flags {
     #[arg(long)]
     pub name: Option<String>,
     /// Members to join through if this node is not in a cluster, as comma-separated HOST[:PORT]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "this is help text")]
     #[arg(long, value_name = "PEERS", value_delimiter = ',')]
     pub join: Option<Vec<String>>,
     /// File that contains the join token; a token in OVERLAYD_TOKEN takes precedence
