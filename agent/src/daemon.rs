@@ -109,7 +109,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     supervisor.spawn("firewall", scope.clone(), firewalls::run(kernel, config, kept, told, scope));
     let (settings, reconcile) =
         (agent.dataplane.forwarding.clone(), agent.dataplane.reconcile.clone());
-    supervisor.follow("forwarding", forwarding::follow(settings, reconcile));
+    let marker = forwarding::inherited_marker(agent.run_dir());
+    supervisor.follow("forwarding", forwarding::follow(settings, reconcile, marker));
     supervisor.follow("address", address_change::run(agent.clone()));
     supervisor.follow("problems", crate::status::track_problems(agent.clone()));
     if let Some(at) = agent.config.metrics_listen {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay::NetnsKey;
-use overlay::forwarding::{DROP_COUNTER, HostForwarding};
+use overlay::forwarding::{DROP_COUNTER, ForwardingMode, HostForwarding};
 use overlay::kernel::{Kernel, host_forwarding};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -18,10 +18,15 @@ use super::reconcile;
 pub(crate) async fn follow(
     forwarding: watch::Sender<HostForwarding>,
     reconcile: reconcile::Handle,
+    inherited_marker: PathBuf,
 ) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let now = host_forwarding();
+        let now = tokio::task::spawn_blocking(host_forwarding).await?;
+        if ![now.ipv4.mode, now.ipv6.mode].contains(&ForwardingMode::Unrestricted) {
+            // Whatever enables forwarding from now on is not release 0.1.0. The file rarely exists.
+            let _ = fs::remove_file(&inherited_marker);
+        }
         if *forwarding.borrow() != now {
             info!(ipv4 = ?now.ipv4.mode, ipv6 = ?now.ipv6.mode, "the host's IP forwarding settings changed");
             forwarding.send_replace(now);
@@ -38,12 +43,12 @@ pub(crate) fn inherited_marker(run_dir: &Path) -> PathBuf {
 /// Creates the marker if release 0.1.0 wrote the host's rules. That release set the sysctls to 1, and their earlier values are
 /// unknown. Call it before the first reconcile pass replaces those rules.
 pub(crate) async fn detect_inherited(kernel: &Kernel, run_dir: &Path) {
-    let drops = kernel.drops().await.unwrap_or_default();
-    let counters: Vec<_> = drops.keys().filter(|(ns, _)| *ns == NetnsKey::Host).collect();
-    if !counters.is_empty()
-        && counters.iter().all(|(_, name)| name != DROP_COUNTER)
-        && let Err(error) = fs::write(inherited_marker(run_dir), "")
-    {
+    // If the rules cannot be read, a needless warning is better than a missing one.
+    let is_inherited = kernel.drops().await.map_or(true, |drops| {
+        let counters: Vec<_> = drops.keys().filter(|(ns, _)| *ns == NetnsKey::Host).collect();
+        !counters.is_empty() && counters.iter().all(|(_, name)| name != DROP_COUNTER)
+    });
+    if is_inherited && let Err(error) = fs::write(inherited_marker(run_dir), "") {
         warn!(%error, "cannot record that the previous release may have enabled IP forwarding");
     }
 }

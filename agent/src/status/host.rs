@@ -151,9 +151,9 @@ fn forwarding_problem(agent: &Agent) -> Option<Problem> {
     (!sysctls.is_empty() && marker.exists()).then(|| {
         let message = "IP forwarding is on, and overlayd 0.1.0 may have enabled it: this host may be routing between all its interfaces";
         let hint = format!(
-            "reboot, or if only overlayd needs forwarding: sysctl -w {}; with Docker: iptables -P FORWARD DROP; once the host is as you want it: rm {}",
+            "do one of these. Reboot. On a host without Docker, Podman, VMs or a VPN: sysctl -w {}; on a host with Docker, set the FORWARD policy to DROP with both iptables and ip6tables, then rm {marker}; on a router, only rm {marker}",
             sysctls.join(" "),
-            marker.display()
+            marker = marker.display()
         );
         problem(ProblemCode::ForwardingInherited, message.into(), &hint)
     })

@@ -29,6 +29,10 @@ fn overlay_only(lab: &Lab) -> Result<()> {
     bridged_frames_pass(lab)?;
     host.overlayd(&["verify"])?.ok()?;
 
+    host.exec(&["nft", "flush", "ruleset"])?;
+    eventually("the restriction is restored", PATIENCE, || {
+        host.exec(&["nft", "list", "chain", "inet", "overlayd", "overlay_only"])
+    })?;
     host.kill_agent()?;
     ensure!(routed(lab) == [false; 2], "the restriction needs a running agent");
     host.start_agent(&[])?;
@@ -44,6 +48,8 @@ fn overlay_only(lab: &Lab) -> Result<()> {
     host.stop_agent()?;
     host.overlayd(&["teardown"])?.ok()?;
     ensure!(values(host)? == "0\n0\n", "teardown leaves forwarding on");
+    let redirects = host.exec(&["sysctl", "-n", "net.ipv4.conf.all.accept_redirects"])?;
+    ensure!(redirects == "0\n", "teardown makes the host accept ICMP redirects");
     Ok(())
 }
 

@@ -287,11 +287,21 @@ fn gossip_port(port: u16, running: bool) -> Check {
 }
 
 fn forwarding(read: impl Fn(&str) -> Option<String>) -> Check {
-    let off: Vec<_> = FORWARDING
-        .into_iter()
-        .filter(|(path, _)| read(path).is_some_and(|value| value.trim() == "0"))
-        .map(|(_, name)| name)
-        .collect();
+    let versions_at = |wanted: &str| -> Vec<_> {
+        FORWARDING
+            .into_iter()
+            .filter(|(path, _)| read(path).is_some_and(|value| value.trim() == wanted))
+            .map(|(_, name)| name)
+            .collect()
+    };
+    let (off, restricted) = (versions_at("0"), versions_at(overlay::forwarding::OVERLAY_ONLY));
+    if !restricted.is_empty() {
+        let text = format!(
+            "{} for overlay traffic only; set the sysctl to 1 if this host must route other traffic",
+            restricted.join(" and ")
+        );
+        return Check::new(Outcome::Good, "forwarding", text);
+    }
     if off.is_empty() {
         return Check::new(Outcome::Good, "forwarding", "on for IPv4 and IPv6");
     }
@@ -391,6 +401,12 @@ mod tests {
         checks.push(forwarding(|_| Some("1\n".to_owned())));
         checks.push(group("root:x:0:\noverlayd:x:999:\n"));
         insta::assert_snapshot!("doctor_good", render(&checks));
+    }
+
+    #[test]
+    fn restricted_forwarding_is_not_reported_as_on() {
+        let text = render(&[forwarding(|_| Some("2\n".to_owned()))]);
+        assert!(text.contains("IPv4 and IPv6 for overlay traffic only"), "{text}");
     }
 
     #[test]

@@ -38,7 +38,11 @@ pub(super) fn enable(sysctl: &str) -> io::Result<()> {
 
 /// Disables the forwarding that only overlayd needed.
 pub(crate) fn disable(sysctl: &str) -> io::Result<()> {
-    switch(sysctl, ForwardingMode::OverlayOnly, "0")
+    // Disabling IPv4 forwarding makes the kernel accept ICMP redirects, which the operator may have forbidden.
+    let redirects = "/proc/sys/net/ipv4/conf/all/accept_redirects";
+    let before = fs::read(redirects)?;
+    switch(sysctl, ForwardingMode::OverlayOnly, "0")?;
+    if fs::read(redirects)? == before { Ok(()) } else { fs::write(redirects, before) }
 }
 
 fn switch(sysctl: &str, from: ForwardingMode, to: &str) -> io::Result<()> {
