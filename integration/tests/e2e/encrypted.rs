@@ -278,9 +278,11 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
     let b = h2.run("app", "b", &["sleep", "3600"])?;
     let talk = |what: &str| {
         all_talk(what, &[&a, &b])?;
-        a.exec(&["ping", "-n", "-c", "3", "-i", "0.2", "-W", "5", "-p", &hex(SECRET), "b"])
+        // By address: after repeated outages, DNS omits a host for a while although the tunnel works.
+        a.exec(&["ping", "-n", "-c", "3", "-i", "0.2", "-W", "5", "-p", &hex(SECRET), b.v4()])
     };
     talk("at first")?;
+    eventually("the name resolves", Duration::from_secs(20), || a.ping("b"))?;
     for (host, backend) in [(h1, "kernel"), (h2, "userspace")] {
         let status = host.overlayd(&["status"])?.ok()?;
         let up = format!("WireGuard in {backend}, 1 of 1 tunnel up");
