@@ -13,6 +13,7 @@ use words::MacAddr;
 
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
 use crate::kernel::netlink::{decode, lookup};
+use crate::state::Link;
 
 /// All addresses with their interfaces, in the kernel's order. An IPv4 address with a label, such as `eth0:1`, is listed under
 /// that label. `getifaddrs(3)` does the same, but does not detect an interrupted dump.
@@ -46,7 +47,9 @@ pub fn addresses() -> io::Result<Vec<(String, IpNet)>> {
 pub fn mac(link: &str) -> io::Result<Option<MacAddr>> {
     let mut socket = BlockingSocket::open_here(ReadBudget::ALL)?;
     let link = lookup::link_named(&mut socket, link).map_err(io::Error::other)?;
-    Ok(link.and_then(|raw| raw.link.mac))
+    // The decoder omits the loopback device's MAC, which is all zeros.
+    let is_loopback = |link: &Link| link.kind == Link::loopback().kind;
+    Ok(link.and_then(|raw| raw.link.mac.or(is_loopback(&raw.link).then_some(MacAddr([0; 6])))))
 }
 
 /// A route from `/proc/net` (`proc_pid_net(5)`). For IPv4, only the main table is listed there.
