@@ -27,7 +27,12 @@ async fn published() -> (Lab, Netns, [Server; 2]) {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn client_address_is_preserved_through_every_host() {
-    let (lab, client, _servers) = published().await;
+    let (mut lab, client, _servers) = published().await;
+    // The client reaches the second host through the first, which must therefore be a router.
+    let router = &mut lab.hosts[0];
+    router.sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
+    router.intent.forwarding = router.ns.run(overlay::kernel::host_forwarding).expect("entered");
+    router.settle().await;
     let [a, b] = &lab.hosts;
     // Only the first host has a way to the client, so answers of `e` go back by it.
     assert!(!pings(&b.ns, "198.51.100.9"));
