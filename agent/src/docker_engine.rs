@@ -3,6 +3,7 @@
 
 mod containers;
 mod exec;
+mod ready;
 mod state;
 mod withdraw;
 
@@ -14,6 +15,7 @@ use keeper::process::{Process, ProcessExt};
 
 pub(crate) use containers::{HAS_CONTAINERS, has_containers, name_projects, nowhere_else};
 pub(crate) use exec::Container;
+pub(crate) use ready::wait_for_networks;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
 pub use withdraw::withdraw;
 

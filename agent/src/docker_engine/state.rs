@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use allocator::PendingAddresses;
 use api::types::Problem;
-use gossip::{EndpointId, service};
+use gossip::{EndpointId, NetworkId, service};
 use ipnet::IpNet;
 use tokio::sync::{Mutex, watch};
 
@@ -18,6 +18,8 @@ pub(crate) struct DockerState {
     pub(crate) new_pools: watch::Sender<BTreeSet<IpNet>>,
     /// The result of the last sync.
     pub(crate) status: watch::Sender<Arc<DockerStatus>>,
+    /// The cluster's networks at the last sync. Each one is in Docker, unless `status` has a problem about it or it is not mirrored.
+    pub(crate) synced_networks: watch::Sender<BTreeSet<NetworkId>>,
     /// The running containers. `None` until Docker has been asked.
     pub(crate) containers: watch::Sender<Option<Containers>>,
     /// Held while a network that a user created or removed in Docker is created or removed in the cluster.

@@ -249,6 +249,7 @@ impl Synchronizer {
             }
             changed
         });
+        self.agent.docker.synced_networks.send_replace(state.networks.keys().copied().collect());
         Ok(changes.known)
     }
 

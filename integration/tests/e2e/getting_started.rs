@@ -16,7 +16,29 @@ const TOKEN_PLACEHOLDER: &str = "OVL1-...";
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
-    vec![Scenario::new("getting_started::every_command_works_as_written", 2, follow).needs(&needs)]
+    vec![
+        Scenario::new("getting_started::every_command_works_as_written", 2, follow).needs(&needs),
+        Scenario::new("getting_started::docker_has_a_network_when_the_command_returns", 1, script)
+            .needs(&needs),
+    ]
+}
+
+/// A script does not pause between `overlayd` and `docker`.
+fn script(lab: &Lab) -> Result<()> {
+    let engine = Engine::start(lab.host(1))?;
+    install(&engine)?;
+    fs::write(engine.host.home().join("compose.yaml"), "services: {web: {image: nginx}}")?;
+    shell(&engine, "overlayd init")?;
+    for n in 0..3 {
+        shell(&engine, &format!("overlayd network create n{n} && docker network inspect n{n}"))?;
+        shell(
+            &engine,
+            &format!(
+                "overlayd apply -f compose.yaml -p p{n} && docker network inspect p{n}_default"
+            ),
+        )?;
+    }
+    Ok(())
 }
 
 fn follow(lab: &Lab) -> Result<()> {
