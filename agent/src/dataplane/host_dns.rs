@@ -78,11 +78,13 @@ impl HostDns {
         let mut resolved = ResolvedConfig::new(self.listen);
         loop {
             let view = views.wait_for(Option::is_some).await.ok()?.clone()?;
-            resolved.follow(&view.inputs.state, &view.inputs.local.kept).await;
+            let is_pending = resolved.follow(&view.inputs.state, &view.inputs.local.kept).await;
             sleep(PAUSE).await;
+            // The view is published before its links exist.
+            let poll = if is_pending { PAUSE } else { POLL_INTERVAL };
             tokio::select! {
                 changed = views.changed() => changed.ok()?, // a watch: nothing is lost when the other arm wins
-                () = sleep(POLL_INTERVAL) => {} // it may have come, and links may
+                () = sleep(poll) => {} // systemd-resolved may have started
             }
         }
     }

@@ -35,12 +35,13 @@ impl ResolvedConfig {
         Self { server, told: BTreeMap::new() }
     }
 
-    /// Updates systemd-resolved, if it runs on this host.
-    pub(super) async fn follow(&mut self, state: &ClusterState, kept: &PersistentState) {
+    /// Updates systemd-resolved, if it runs on this host. Returns whether an uplink is still to be created.
+    pub(super) async fn follow(&mut self, state: &ClusterState, kept: &PersistentState) -> bool {
         if !Path::new(STATE).exists() {
             self.told.clear();
-            return;
+            return false;
         }
+        let mut is_pending = false;
         // where answers find back from other hosts
         let reached = desired::participation::meshed(state);
         let networks = reached.iter().filter_map(|id| state.networks.get(id));
@@ -50,7 +51,10 @@ impl ResolvedConfig {
                 continue;
             }
             let link = uplink_name(network.body.vni);
-            let Ok(index) = interfaces::index(&link) else { continue };
+            let Ok(index) = interfaces::index(&link) else {
+                is_pending = true;
+                continue;
+            };
             let domains = domains(network);
             // systemd-resolved loses its configuration if it restarts without its state files.
             let knows = Path::new(STATE).join(format!("netif/{index}")).exists();
@@ -68,6 +72,7 @@ impl ResolvedConfig {
                 Err(error) => debug!(link, error, "cannot configure systemd-resolved"),
             }
         }
+        is_pending
     }
 
     async fn tell(&self, link: &str, domains: &[String]) -> Result<(), String> {
