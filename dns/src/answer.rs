@@ -133,6 +133,8 @@ struct SrvName<'k> {
     port: Option<&'k str>,
     protocol: &'k str,
     name: &'k str,
+    /// Whether the query was under [`DOMAIN`]. Its targets then are too, because MongoDB's drivers reject any other.
+    is_qualified: bool,
 }
 
 /// Reads `_<port>._<protocol>.<name>` and `_<protocol>.<name>`, if the name is ours.
@@ -147,7 +149,7 @@ fn below<'a, 'k>(
         None => (None, first, rest),
     };
     let (zone, name) = owner(zones, view, name)?;
-    Some((zone, SrvName { port, protocol, name }))
+    Some((zone, SrvName { port, protocol, name, is_qualified: in_domain(key).is_some() }))
 }
 
 /// The SRV records of a name below a service; `None` if the service has nothing there. A number is as people write it.
@@ -164,11 +166,15 @@ fn records(zone: &Zone, served: &ServiceRecords, below: &SrvName<'_>) -> Option<
     if ports.is_empty() {
         return None;
     }
+    let domain = match below.is_qualified {
+        true => format!("{}.{DOMAIN}", zone.name),
+        false => zone.name.clone(),
+    };
     let targets: Vec<(Name, u16)> = served
         .targets
         .iter()
         .filter_map(|target| {
-            let name = Name::from_ascii(format!("{}.{}.", target.name, zone.name)).ok()?;
+            let name = Name::from_ascii(format!("{}.{domain}.", target.name)).ok()?;
             Some((name, target.weight))
         })
         .collect();
@@ -234,8 +240,9 @@ fn strip_suffix_ignoring_case<'a>(text: &'a str, suffix: &str) -> Option<&'a str
 
 /// The SRV priority. It is the same for all targets, because ineligible ones are omitted.
 const PRIORITY: u16 = 0;
-/// The host's names in every sandbox. The second is Docker's.
-pub const HOST_NAMES: [&str; 2] = ["host.overlayd.internal", "host.docker.internal"];
+/// The host's names in every sandbox. All but the first are Docker's.
+pub const HOST_NAMES: [&str; 3] =
+    ["host.overlayd.internal", "host.docker.internal", "gateway.docker.internal"];
 
 #[cfg(test)]
 mod tests {
@@ -440,6 +447,18 @@ mod tests {
     }
 
     #[test]
+    fn srv_targets_are_under_the_queried_domain() {
+        let found = vec![
+            srv(3, 80, "v4only.app.overlay.internal."),
+            srv(1, 80, "a.b.app.overlay.internal."),
+        ];
+        let answered = ask("s1", "_http._tcp.many.app.Overlay.internal.", RecordType::SRV);
+        assert_eq!(answered, Resolution::Found(found.clone()));
+        let addresses = additional(&zones(), "s1", &found);
+        assert_eq!(addresses[0], (name("v4only.app.overlay.internal."), a("10.128.0.3")));
+    }
+
+    #[test]
     fn unknown_srv_port_is_nxdomain_and_not_forwarded() {
         for asked in [
             "_https._tcp.web.",
@@ -478,10 +497,11 @@ mod tests {
     }
 
     #[test]
-    fn host_has_its_two_names_and_a_pointer() {
+    fn host_has_its_names_and_a_pointer() {
         let host = Resolution::Found(vec![a("169.254.240.0")]);
         assert_eq!(ask("inside", "host.overlayd.internal.", RecordType::A), host);
         assert_eq!(ask("s1", "Host.Docker.internal.", RecordType::A), host);
+        assert_eq!(ask("s1", "gateway.docker.internal.", RecordType::A), host);
         let pointer = Resolution::Found(vec![RData::PTR(PTR(name("host.overlayd.internal.")))]);
         assert_eq!(ask("s1", "0.240.254.169.in-addr.arpa.", RecordType::PTR), pointer);
     }
