@@ -20,12 +20,13 @@ use api::names::check_name;
 use api::routes;
 use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
 use codes::ErrorCode;
-use gossip::ClusterState;
+use gossip::{ClusterState, Level};
 use requests::allowed;
 use requests::names::find_one_service;
 use requests::networks::check::is_physical;
 use requests::plan;
 
+use crate::cluster::levels;
 use crate::cluster::rpc::{Call, Caller};
 use crate::networks::overlap::UnderlayMap;
 
@@ -44,6 +45,11 @@ pub(crate) async fn apply(
 ) -> Result<ApplyAnswer, Failure> {
     check_project(&request.project)?;
     let Caller { joined, from, .. } = caller;
+    // An older manager would ignore the field.
+    if request.services.iter().any(|service| !service.port_names.is_empty()) {
+        levels::require(&joined.state(), Level::EXTENSIONS)
+            .map_err(|failure| failure.within("cannot use port_names"))?;
+    }
     if caller.relays() {
         let done = |state: &ClusterState, _: &_| {
             let left = || plan::of_apply(state, &request, plan::asker(state, from));

@@ -148,13 +148,15 @@ pub fn reverse_zones(subnet: IpNet) -> Vec<Name> {
 }
 
 /// Names of a service's ports, by number and by name, and their numbers. Of a long run only the first are listed.
-fn ports(served: &ServiceRecords) -> impl Iterator<Item = (String, u16)> {
-    served.ports.iter().flat_map(|ports| {
+fn ports(served: &ServiceRecords) -> BTreeSet<(String, u16)> {
+    let names = served.ports.iter().flat_map(|ports| {
         let numbered = (ports.first..=ports.last).take(RUN).map(|port| (port.to_string(), port));
         let named = ports.name.iter().map(|name| (name.clone(), ports.first));
         let called = numbered.chain(named);
         called.map(|(port, number)| (format!("_{port}._{}", ports.protocol), number))
-    })
+    });
+    // A port can be published, exposed and named at once.
+    names.collect()
 }
 
 fn at(address: &IpAddr) -> RData {

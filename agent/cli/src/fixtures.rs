@@ -343,6 +343,7 @@ pub(super) fn services() -> Vec<Service> {
         weights: Vec::new(),
         allow_from: Some(vec!["web".into(), "tier=back".into()]),
         one_replica: false,
+        port_names: Default::default(),
         home: None,
         external: Default::default(),
         labels: BTreeMap::new(),
@@ -378,6 +379,7 @@ pub(super) fn services() -> Vec<Service> {
             },
         ],
         expose: Default::default(),
+        port_names: Default::default(),
         affinity: Affinity::ClientIp,
         local_first: true,
         health: HealthGate::Check(HealthCheck {

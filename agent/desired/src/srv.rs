@@ -33,7 +33,7 @@ pub(super) fn serve(
     }
 }
 
-/// What backends listen on: the targets of published ports, and what is exposed.
+/// What backends listen on: the targets of published ports, exposed ports and named ports.
 fn ports(spec: &ServiceSpec) -> Vec<SrvPortRange> {
     let published = spec.ports.iter().filter(|port| port.count > 0).map(|port| SrvPortRange {
         protocol: port.protocol.to_string(),
@@ -47,7 +47,15 @@ fn ports(spec: &ServiceSpec) -> Vec<SrvPortRange> {
         last: exposed.last,
         name: None,
     });
-    published.chain(exposed).collect::<BTreeSet<_>>().into_iter().collect()
+    let named = spec.port_names.iter().flat_map(|(name, ports)| {
+        ports.iter().map(|port| SrvPortRange {
+            protocol: port.protocol.to_string(),
+            first: port.first,
+            last: port.first,
+            name: Some(name.to_lowercase()),
+        })
+    });
+    published.chain(exposed).chain(named).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// The backends that get new flows from here, with their shares. One whose own name leads elsewhere, or that has none, is named by

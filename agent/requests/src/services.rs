@@ -196,6 +196,7 @@ impl<'a> View<'a> {
             select: spec.select.iter().map(Into::into).collect(),
             ports,
             expose: spec.expose,
+            port_names: spec.port_names,
             allow_from: spec.allow_from.map(|from| from.iter().map(ToString::to_string).collect()),
             one_replica: spec.one_replica,
             home: service

@@ -18,11 +18,22 @@ pub(crate) async fn raise(joined: &Joined) -> Result<RaisedLevel, Failure> {
     if level > previous {
         joined.write(vec![ClusterLevel { level }.draft()]).await?;
     } else if previous < Level::CURRENT {
-        let needed = Level(previous.0 + 1);
-        let hosts = state.node_names(state.members_below(needed).map(|node| node.id));
-        return Err(upgrade_required(&LevelError { needed, cluster: previous, hosts }));
+        require(&state, Level(previous.0 + 1))?;
     }
     Ok(RaisedLevel { level: level.max(previous).0, previous: previous.0 })
+}
+
+/// Checks that the cluster is at level `needed` or above.
+///
+/// # Errors
+/// It is not. The error names the hosts to upgrade.
+pub(crate) fn require(state: &ClusterState, needed: Level) -> Result<(), Failure> {
+    let cluster = state.level();
+    if cluster >= needed {
+        return Ok(());
+    }
+    let hosts = state.node_names(state.members_below(needed).map(|node| node.id));
+    Err(upgrade_required(&LevelError { needed, cluster, hosts }))
 }
 
 /// Refuses a new endpoint on a network that is suspended on this host.

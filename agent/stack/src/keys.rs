@@ -294,6 +294,7 @@ pub(super) const X_SERVICE: Keys = Keys {
         "interface",
         "local_first",
         "nodes",
+        "port_names",
         "select",
         "source_ip",
         "vip",

@@ -5,6 +5,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use api::types::{Exposed, PortRequest, Protocol, PublishMode, Published, SourceIp, run};
+use words::spec::PortNames;
+use words::spec::check::port_name_errors;
 
 use super::diagnostic::{Findings, Place};
 use super::fields;
@@ -84,8 +86,40 @@ pub(super) fn read(
 /// The exposed ports.
 pub(super) fn expose(what: &str, node: &Node, findings: &mut Findings) -> BTreeSet<Exposed> {
     let what = format!("`expose` of {what}");
+    exposed(fields::list(&what, node, findings), findings)
+}
+
+/// Reads `port_names`: a mapping from SRV service name to one port or a list of ports.
+pub(super) fn names(node: &Node, findings: &mut Findings) -> PortNames {
+    let mut names = PortNames::new();
+    let Some(map) = node.map() else {
+        findings
+            .error(
+                &node.place,
+                format!("`port_names` must be a mapping, not {}", node.kind().name()),
+            )
+            .hint("write `port_names: {mongodb: 27017}`");
+        return names;
+    };
+    for entry in &map.entries {
+        let items = fields::one_or_list("a named port", &entry.node, findings);
+        let ports = exposed(items, findings);
+        if ports.is_empty() && !items.is_empty() {
+            // The invalid ports have been reported.
+            continue;
+        }
+        let one = PortNames::from([(entry.key.clone(), ports)]);
+        for error in port_name_errors(&one) {
+            findings.error(&entry.place, error.to_string());
+        }
+        names.extend(one);
+    }
+    names
+}
+
+fn exposed(items: &[Node], findings: &mut Findings) -> BTreeSet<Exposed> {
     let mut exposed = BTreeSet::new();
-    for item in fields::list(&what, node, findings) {
+    for item in items {
         let Some(text) = fields::scalar("an exposed port", item, findings) else { continue };
         match with_protocol(&text).and_then(|(ports, protocol)| Ok((span(ports)?, protocol))) {
             Ok((Span { first, last }, protocol)) => {

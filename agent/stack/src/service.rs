@@ -86,6 +86,7 @@ impl Reader<'_> {
         let (nodes, ingress) = (nodes("nodes"), nodes("ingress"));
         let ports = self.ports(key, map, x, mode, (&nodes, &ingress));
         let expose = map.get("expose").map(|node| ports::expose(&what, node, self.findings));
+        let port_names = get_x("port_names").map(|node| ports::names(node, self.findings));
         let health = health::read(map.get("healthcheck"), get_x("healthcheck"), self.findings);
         let allow_from = get_x("allow_from").map(|node| self.allow_from(node));
         let external =
@@ -112,6 +113,7 @@ impl Reader<'_> {
             mode,
             ports,
             expose: expose.unwrap_or_default(),
+            port_names: port_names.unwrap_or_default(),
             health,
             weights: get_x("weight")
                 .map(|node| select::weights(node, findings))

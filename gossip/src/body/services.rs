@@ -172,7 +172,8 @@ extension!(
     positional: [
         since.knew as present, since.checked as plain,
         spec.allow_from as plain, spec.one_replica as plain, spec.external as optional
-    ]
+    ],
+    tagged: [2 => spec.port_names since Level::EXTENSIONS]
 );
 
 impl Body for ServiceBody {

@@ -193,6 +193,9 @@ fn services(samples: &mut Samples) {
     let external = ["192.0.2.100:5432", "db.example.net:5432"];
     service.spec.external = external.map(|text| text.parse().unwrap()).into();
     samples.body("service", &service);
+    let port = Exposed { first: 27_017, last: 27_017, protocol: Protocol::Tcp };
+    service.spec.port_names = [("mongodb".into(), [port].into())].into();
+    samples.body("service.port-names", &service);
     samples.body("service-removal", &ServiceRemoval { service: SERVICE });
     samples.body("drain", &Drain { node: NODE, revision: 3, draining: true, requested_by: NODE });
     let others = [NodeId::from_bytes([0x66; 16])].into();

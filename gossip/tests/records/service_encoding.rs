@@ -58,6 +58,7 @@ fn service() -> ServiceBody {
             health: HealthGate::Check(health),
             allow_from: None,
             one_replica: false,
+            port_names: Default::default(),
             external: Default::default(),
         },
         networks: [(network, on)].into(),

@@ -55,7 +55,13 @@ pub struct ServiceSpec {
     /// What serves it outside the cluster, if a manager says so.
     #[serde(skip)]
     pub external: BTreeSet<External>,
+    /// SRV service names for ports that need not be published.
+    #[serde(skip)]
+    pub port_names: PortNames,
 }
+
+/// Single ports by their SRV service name, without the underscore.
+pub type PortNames = BTreeMap<String, BTreeSet<Exposed>>;
 
 /// Matches an endpoint on the service's networks if all given conditions are true.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -270,6 +276,7 @@ impl ServiceSpec {
             allow_from: None,
             one_replica: false,
             external: BTreeSet::new(),
+            port_names: PortNames::new(),
         }
     }
 

@@ -159,6 +159,20 @@ fn ports_have_names(lab: &Lab) -> Result<()> {
         }
         Ok(())
     })?;
+    // The query of `mongodb+srv://`. A host gives the same records, and each of them once.
+    for (name, port) in [("_mongodb._tcp", 27_017), ("_domain._udp", 53), ("_53._udp", 53)] {
+        let query = ["dig", "+short", "SRV", &format!("{name}.rr.shop_front.overlay.internal")];
+        let expected = ["r1", "r2"].map(|n| format!("0 3 {port} {n}.shop_front.overlay.internal."));
+        eventually(&format!("{name} is under the domain"), Duration::from_secs(10), || {
+            for answer in [client.exec(&query)?, h1.exec(&[&query[..], &["@127.0.0.79"]].concat())?]
+            {
+                let mut records: Vec<_> = answer.lines().collect();
+                records.sort_unstable();
+                ensure!(records == expected, "{answer}");
+            }
+            Ok(())
+        })?;
+    }
     for (name, kind, status) in [
         ("_8081._tcp.web", "SRV", "NXDOMAIN"),
         ("_8080._udp.web", "SRV", "NXDOMAIN"),
@@ -186,7 +200,7 @@ services:
     networks: [front]
     expose: ['53/udp']
     deploy: {endpoint_mode: dnsrr}
-    x-overlayd: {weight: 3}
+    x-overlayd: {weight: 3, port_names: {mongodb: 27017, domain: 53/udp}}
 networks:
   front: {}
 ";

@@ -57,6 +57,9 @@ pub struct ServiceRequest {
     /// Ports to list in SRV records.
     #[serde(default)]
     pub expose: BTreeSet<Exposed>,
+    /// Ports by SRV service name: `mongodb` gives records at `_mongodb._tcp.NAME`. Each range must be a single port.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub port_names: BTreeMap<String, BTreeSet<Exposed>>,
     /// Backend weights. The first matching rule applies, and the default weight is 1.
     #[serde(default)]
     pub weights: Vec<Weight>,
@@ -204,6 +207,9 @@ pub struct Service {
     pub ports: Vec<Port>,
     /// The ports listed in SRV records.
     pub expose: BTreeSet<Exposed>,
+    /// Ports by SRV service name: `mongodb` gives records at `_mongodb._tcp.NAME`. Each range must be a single port.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub port_names: BTreeMap<String, BTreeSet<Exposed>>,
     /// Backend weights. The first matching rule applies, and the default weight is 1.
     pub weights: Vec<Weight>,
     /// Session affinity.

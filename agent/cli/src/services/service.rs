@@ -190,6 +190,9 @@ fn details(detail: &ServiceDetail) -> String {
     for PortNotHeld { port, reason } in &detail.not_held {
         fields.field("  not bound here", format!("{port}: {reason}"));
     }
+    for (name, ports) in &service.port_names {
+        fields.field("named port", format!("{name}: {}", list(ports)));
+    }
     fields
         .field("expose", list(&service.expose))
         .field("weights", list(&service.weights))

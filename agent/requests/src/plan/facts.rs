@@ -153,6 +153,9 @@ fn of_spec(spec: &ServiceSpec) -> Facts {
     if !spec.expose.is_empty() {
         fact("expose", joined(&spec.expose));
     }
+    for (name, ports) in &spec.port_names {
+        fact(&format!("SRV name {name}"), joined(ports));
+    }
     if !spec.weights.is_empty() {
         fact("weights", joined(spec.weights.iter().map(Weight::from)));
     }

@@ -389,6 +389,7 @@ fn spec(request: &ServiceRequest, project: &str, ports: &Ports) -> ServiceSpec {
         mode: request.mode,
         ports: ports.ports.clone(),
         expose: request.expose.clone(),
+        port_names: request.port_names.clone(),
         weights: request.weights.iter().map(Into::into).collect(),
         affinity: request.affinity,
         local_first: request.local_first,

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Affinity, EndpointMode, External, HealthCheck, HealthGate, Probe, Protocol, PublishMode,
-    PublishedPort, Selector, ServiceSpec,
+    Affinity, EndpointMode, External, HealthCheck, HealthGate, PortNames, Probe, Protocol,
+    PublishMode, PublishedPort, Selector, ServiceSpec,
 };
 
 /// A validation error in a service specification. [`field`](Self::field) gives its location.
@@ -150,6 +150,17 @@ pub enum SpecError {
     /// No ports among the exposed ones.
     #[error("exposed ports must be 1 to 65535, and a range must start with its lower port")]
     Expose,
+    /// An invalid entry of `port_names`.
+    #[error(
+        "invalid named port {name:?}: use a name of at most 62 lower-case letters, digits, - and _ that is not a number, and single ports from 1 to 65535"
+    )]
+    NamedPort {
+        /// The name.
+        name: String,
+    },
+    /// Too many entries in `port_names`.
+    #[error("a service can have at most {MAX_ENTRIES} named ports")]
+    TooManyNamedPorts,
     /// A time that cannot be meant.
     #[error("{value_ms} ms is out of range: use {least_ms} ms to 24 h")]
     Time {
@@ -198,6 +209,7 @@ impl SpecError {
             Self::DnsrrAffinity => "affinity".into(),
             Self::DnsrrVip | Self::NoNetwork => "networks".into(),
             Self::Expose => "expose".into(),
+            Self::NamedPort { .. } | Self::TooManyNamedPorts => "port_names".into(),
             Self::External | Self::ExternalPorts | Self::ExternalPolicy => "external".into(),
             Self::Weight { .. } => "weights".into(),
             Self::Time { field, .. } => (*field).into(),
@@ -248,7 +260,25 @@ pub fn check_name(name: &str) -> bool {
 
 /// Whether the view can take a service that someone wrote without checking it.
 pub fn is_bounded(spec: &ServiceSpec) -> bool {
-    too_many_ports(&spec.ports).is_none()
+    too_many_ports(&spec.ports).is_none() && !has_too_many(&spec.port_names)
+}
+
+/// All that is wrong with a service's named ports.
+pub fn port_name_errors(names: &PortNames) -> Vec<SpecError> {
+    if has_too_many(names) {
+        return vec![SpecError::TooManyNamedPorts];
+    }
+    let invalid = names.iter().filter(|(name, ports)| {
+        // The underscore is part of the DNS label, and a number would hide the port with that number.
+        let is_name = is_label(name) && name.len() < 63 && name.parse::<u64>().is_err();
+        let are_single = ports.iter().all(|port| port.first > 0 && port.first == port.last);
+        !is_name || ports.is_empty() || !are_single
+    });
+    invalid.map(|(name, _)| SpecError::NamedPort { name: name.clone() }).collect()
+}
+
+fn has_too_many(names: &PortNames) -> bool {
+    names.values().map(|ports| ports.len().max(1)).sum::<usize>() > MAX_ENTRIES
 }
 
 /// `Ok` if there are none.
@@ -290,6 +320,7 @@ pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
     if spec.expose.iter().any(|ports| ports.first == 0 || ports.first > ports.last) {
         errors.push(SpecError::Expose);
     }
+    errors.extend(port_name_errors(&spec.port_names));
     errors.extend(port_errors(spec.mode, &spec.ports));
     errors.extend(time_error("drain", spec.drain_grace_ms, 0));
     if let HealthGate::Check(check) = &spec.health {
@@ -489,6 +520,26 @@ mod tests {
             spec.ports = vec![range, PublishedPort::new(85, 1)];
         });
         assert_eq!(twice, ["85/tcp is published twice: it overlaps 80-89/tcp"]);
+    }
+
+    #[test]
+    fn named_ports_are_single_bounded_and_fit_a_dns_label() {
+        let port = |first, last| Exposed { first, last, protocol: Protocol::Tcp };
+        let errors = |name: &str, ports: &[Exposed]| {
+            port_name_errors(&[(name.to_owned(), ports.iter().copied().collect())].into()).len()
+        };
+        assert_eq!(errors("mongodb", &[port(1, 1), port(2, 2)]), 0);
+        assert_eq!(errors(&"a".repeat(62), &[port(1, 1)]), 0);
+        for name in ["", "80", "a.b", "Http", &"a".repeat(63)] {
+            assert_eq!(errors(name, &[port(1, 1)]), 1, "{name}");
+        }
+        for ports in [&[][..], &[port(0, 0)], &[port(1, 2)]] {
+            assert_eq!(errors("http", ports), 1, "{ports:?}");
+        }
+        let mut spec = ServiceSpec::new("web");
+        spec.port_names.insert("http".into(), (1..=257).map(|n| port(n, n)).collect());
+        assert_eq!(spec.check(), Err(vec![SpecError::TooManyNamedPorts]));
+        assert!(!is_bounded(&spec));
     }
 
     #[test]

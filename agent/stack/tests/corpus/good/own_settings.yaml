@@ -31,6 +31,7 @@ services:
       nodes: [mon-1, mon-2]
       ingress: edge-1
       drain: 45s
+      port_names: {http: 3000, sip: [5060, 5060/udp]}
   alertmanager:
     image: prom/alertmanager
     networks: [monitor-net]
