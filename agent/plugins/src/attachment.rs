@@ -8,7 +8,7 @@ use api::types::{AttachRequest, Endpoint, NetworkDetail, RESERVED_BY};
 use codes::ErrorCode;
 
 use super::PendingDetach;
-use super::{Attachment, InterfaceState, Plugin, PluginError, inspect, own, release};
+use super::{Attachment, InterfaceState, Plugin, PluginError, inspect, nerdctl, own, release};
 
 /// A completed attachment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,12 +34,6 @@ pub async fn attach(
         release(client, |one| one == attachment).await?;
         owed.settle()?;
     }
-    if !request.ports.is_empty() && is_published(attachment, client).await? {
-        request.ports.clear();
-    }
-    if !request.ports.is_empty() && engine_reserves_ports(attachment.plugin) {
-        request.labels.insert(RESERVED_BY.into(), "podman".into());
-    }
     request.labels.extend(attachment.labels());
     request.ifname = Some(attachment.ifname.clone());
     set_names(attachment, &mut request);
@@ -47,7 +41,7 @@ pub async fn attach(
         Some(pid) => request.pid = Some(pid),
         None => request.netns = Some(netns.to_owned()),
     }
-    let endpoint = attach_under_some_name(client, request).await?;
+    let endpoint = attach_and_publish(attachment, client, request).await?;
     let attached = describe(attachment, client, netns, &endpoint).await;
     if attached.is_err() {
         // the engine's own clean-up finds what this cannot undo
@@ -56,7 +50,28 @@ pub async fn attach(
     attached
 }
 
-/// Whether the container's ports are already published on another network. Engines request them on each.
+/// Attaches the endpoint. Engines request a container's ports on each of its networks, and only one can publish them.
+async fn attach_and_publish(
+    attachment: &Attachment,
+    client: &Client,
+    mut request: AttachRequest,
+) -> Result<Endpoint, ClientError> {
+    if !request.ports.is_empty() && !is_published(attachment, client).await? {
+        let mut publishing = request.clone();
+        let engine = port_reserver(attachment);
+        publishing.labels.extend(engine.map(|engine| (RESERVED_BY.into(), engine.into())));
+        let attached = attach_under_some_name(client, publishing).await;
+        // nerdctl attaches all networks in parallel, so another one may have been faster.
+        let is_taken = attached.as_ref().is_err_and(|error| error.has_code(ErrorCode::PortTaken));
+        if !is_taken || !is_published(attachment, client).await? {
+            return attached;
+        }
+    }
+    request.ports.clear();
+    attach_under_some_name(client, request).await
+}
+
+/// Whether the container's ports are already published on another network.
 async fn is_published(attachment: &Attachment, client: &Client) -> Result<bool, ClientError> {
     let is_it = |one: Attachment| {
         (one.plugin, &one.container) == (attachment.plugin, &attachment.container)
@@ -80,11 +95,8 @@ async fn describe(
 /// Uses the container's name and ID as DNS names if they are valid ones. Aliases are always passed on, so an invalid one
 /// fails.
 fn set_names(attachment: &Attachment, request: &mut AttachRequest) {
-    let id = if attachment.container.len() == FULL_ID_LEN {
-        &attachment.container[..SHORT_ID_LEN]
-    } else {
-        &attachment.container
-    };
+    let id = nerdctl::id(&attachment.container).unwrap_or(&attachment.container);
+    let id = if id.len() == FULL_ID_LEN { &id[..SHORT_ID_LEN] } else { id };
     request.name = request.name.as_deref().and_then(resolvable);
     request.aliases = request.aliases.iter().map(|alias| alias.to_lowercase()).collect();
     request.aliases.extend(resolvable(id));
@@ -93,15 +105,16 @@ fn set_names(attachment: &Attachment, request: &mut AttachRequest) {
     request.aliases.dedup();
 }
 
-/// Whether the calling engine binds published ports itself. Podman does: before version 5 after the plugin exits, and since
-/// then before it calls the plugin.
-fn engine_reserves_ports(plugin: Plugin) -> bool {
-    match plugin {
+/// The calling engine, if it binds published ports itself. Podman before version 5 does so after the plugin exits. Later
+/// versions and nerdctl do so before they call the plugin.
+fn port_reserver(attachment: &Attachment) -> Option<&'static str> {
+    match attachment.plugin {
+        Plugin::Cni if nerdctl::id(&attachment.container).is_some() => Some("nerdctl"),
         Plugin::Cni => {
-            let engine = format!("/proc/{}/comm", parent_id());
-            std::fs::read_to_string(engine).is_ok_and(|name| name.contains("podman"))
+            let engine = std::fs::read_to_string(format!("/proc/{}/comm", parent_id()));
+            engine.is_ok_and(|name| name.contains("podman")).then_some("podman")
         }
-        Plugin::Netavark => true,
+        Plugin::Netavark => Some("podman"),
     }
 }
 
@@ -153,6 +166,8 @@ mod tests {
             (name.as_deref(), aliases),
             (Some("web_1"), vec!["0123456789ab".into(), "www".into()])
         );
+        let (name, aliases) = named(&format!("default-{id}"), None, &[]);
+        assert_eq!((name, aliases), (None, vec!["0123456789ab".to_owned()]));
         let (name, aliases) = named("default-web", Some("no name"), &[]);
         assert_eq!((name, aliases), (None, vec!["default-web".to_owned()]));
     }

@@ -13,6 +13,7 @@ mod add;
 mod check;
 mod config;
 mod error;
+mod keys;
 mod result;
 mod status;
 #[cfg(test)]

@@ -5,6 +5,7 @@ mod attachment;
 pub mod cni;
 mod error;
 mod interface;
+mod nerdctl;
 pub mod netavark;
 mod port;
 mod release;

@@ -1,5 +1,7 @@
 //! The CNI ADD command: attaches a container.
 
+use std::path::Path;
+
 use api::client::Client;
 use api::types::AttachRequest;
 use serde_json::Value;
@@ -7,6 +9,7 @@ use serde_json::Value;
 use super::config::{AddOptions, Config, Env};
 use super::error::CniError;
 use super::result::AddResult;
+use crate::nerdctl;
 
 /// Attaches the container. Returns when the endpoint is ready.
 pub(super) async fn add(client: &Client, config: &Config, env: &Env) -> Result<Value, CniError> {
@@ -15,7 +18,7 @@ pub(super) async fn add(client: &Client, config: &Config, env: &Env) -> Result<V
     let wanted = AddOptions::read(config, env)?;
     let request = AttachRequest {
         network: wanted.network,
-        name: wanted.name,
+        name: nerdctl::name(&attachment.container, Path::new(".")).or(wanted.name),
         aliases: wanted.aliases,
         ips: wanted.ips,
         mac: wanted.mac,

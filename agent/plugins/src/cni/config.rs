@@ -6,13 +6,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use api::names::resolvable;
 use api::types::PortRequest;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::error::{self, CniError};
-use crate::{Attachment, Plugin, PortMapping, SOCKET, is_identifier, is_nothing};
+use super::keys::{self, VALID_ATTACHMENTS};
+use crate::{Attachment, Plugin, PortMapping, SOCKET, is_identifier, is_nothing, nerdctl};
 
 /// The supported versions, oldest first.
 pub(super) const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -48,7 +50,7 @@ pub(super) struct Config {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct AddOptions {
     pub(super) network: String,
-    /// The container's own name, where the runtime tells it.
+    /// The container's name, or else its host name, if the runtime passes one.
     pub(super) name: Option<String>,
     pub(super) service: Option<String>,
     pub(super) labels: BTreeMap<String, String>,
@@ -122,8 +124,10 @@ impl Env {
             })?;
             args.insert(key, value);
         }
-        let lenient = args.get("IgnoreUnknown").is_some_and(|v| ["1", "true"].contains(v));
-        let unknown = args.keys().find(|key| !["IP", "MAC", POD, "IgnoreUnknown"].contains(key));
+        let is_true = |value: &&str| *value == "1" || value.eq_ignore_ascii_case("true");
+        let lenient = args.get("IgnoreUnknown").is_some_and(is_true);
+        let known = ["IP", "MAC", POD, nerdctl::HOSTNAME, "IgnoreUnknown"];
+        let unknown = args.keys().find(|key| !known.contains(key));
         match unknown {
             Some(key) if !lenient => {
                 Err(bad_environment(format!("CNI_ARGS has an unknown key {key}")))
@@ -140,7 +144,7 @@ impl Env {
 
 impl Config {
     pub(super) fn read(stdin: &[u8], env: &Env) -> Result<Self, CniError> {
-        let raw: Map<String, Value> = serde_json::from_slice(stdin).map_err(|error| {
+        let raw = keys::parse(stdin).map_err(|error| {
             CniError::new(error::UNDECODABLE, "the network configuration is not a JSON object")
                 .details(error.to_string())
         })?;
@@ -207,9 +211,7 @@ impl AddOptions {
     /// Everything that ADD is asked for; what cannot be done is refused.
     pub(super) fn read(config: &Config, env: &Env) -> Result<Self, CniError> {
         let raw = &config.raw;
-        let unknown = raw.iter().find(|(key, value)| {
-            !KEYS.contains(&key.as_str()) && !key.starts_with("cni.dev/") && !is_nothing(value)
-        });
+        let unknown = raw.iter().find(|(key, value)| !keys::is_known(key) && !is_nothing(value));
         if let Some((key, value)) = unknown {
             return Err(CniError::unsupported(key, value));
         }
@@ -239,7 +241,7 @@ impl AddOptions {
                     wanted.dns.add(&dns, "runtimeConfig.dns", ["servers", "searches"])?;
                 }
                 // what they say concerns other plugins: which cgroup, which device
-                "cgroupPath" | "CgroupPath" | "deviceID" => {}
+                "cgroupPath" | "deviceID" => {}
                 _ if is_nothing(value) => {}
                 "portMappings" => {
                     let mappings: Vec<PortMapping> = optional(&runtime, key)?.unwrap_or_default();
@@ -254,7 +256,9 @@ impl AddOptions {
         }
         let args = env.args()?;
         ips.extend(args.get("IP").into_iter().flat_map(|ips| ips.split(',')).map(str::to_owned));
-        wanted.name = args.get(POD).map(|name| (*name).to_owned());
+        let hostname = args.get(nerdctl::HOSTNAME).and_then(|name| resolvable(name));
+        wanted.name = args.get(POD).map(|name| (*name).to_owned()).or_else(|| hostname.clone());
+        wanted.aliases.extend(hostname);
         if let Some(mac) = args.get("MAC") {
             wanted.mac = Some((*mac).to_owned());
         }
@@ -310,7 +314,7 @@ impl Dns {
 
 /// The version in the configuration if it is supported, otherwise the newest.
 pub(super) fn requested_version(stdin: &[u8]) -> String {
-    let said: Option<Value> = serde_json::from_slice(stdin).ok();
+    let said = keys::parse(stdin).ok();
     let said = said.as_ref().and_then(|value| value.get("cniVersion")).and_then(Value::as_str);
     let known = said.filter(|said| VERSIONS.contains(said));
     known.unwrap_or(VERSIONS[VERSIONS.len() - 1]).to_owned()
@@ -337,25 +341,5 @@ pub(super) fn bad_config(message: String) -> CniError {
     CniError::new(error::BAD_CONFIG, message)
 }
 
-/// Keys of a configuration that are understood, or are the runtime's.
-const KEYS: [&str; 16] = [
-    "aliases",
-    "args",
-    "capabilities",
-    "cniVersion",
-    "cniVersions",
-    "disableCheck",
-    "disableGC",
-    "dns",
-    "labels",
-    "name",
-    "network",
-    "prevResult",
-    "runtimeConfig",
-    "service",
-    "socket",
-    "type",
-];
 /// The container's name where Podman is the runtime, a pod's in Kubernetes.
 const POD: &str = "K8S_POD_NAME";
-const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";

@@ -418,3 +418,19 @@ fn the_example_is_understood() {
     let config = Config::read(plugin.to_string().as_bytes(), &env(&[])).expect("good");
     assert_eq!(AddOptions::read(&config, &env(&[])).expect("good").network, "app");
 }
+
+#[test]
+fn request_in_go_spelling_is_understood() {
+    let port = json!({"HostPort": 8080, "ContainerPort": 80, "Protocol": "udp", "HostIP": "::1"});
+    let runtime = json!({"portMappings": [port], "dns": {"Servers": null, "Searches": ["lan"]}});
+    let args = "IgnoreUnknown=True;OTHER=1;NERDCTL_CNI_DHCP_HOSTNAME=Web";
+    let options = wanted(json!({"runtimeConfig": runtime}), args).expect("valid");
+    let port = api::types::PortRequest {
+        published: api::types::Published::Fixed(8080),
+        protocol: api::types::Protocol::Udp,
+        host_ip: "::1".parse().ok(),
+        ..api::types::PortRequest::to(80)
+    };
+    assert_eq!((options.ports, options.dns.search), (vec![port], vec!["lan".to_owned()]));
+    assert_eq!((options.name.as_deref(), options.aliases), (Some("web"), vec!["web".to_owned()]));
+}
