@@ -1,14 +1,17 @@
 //! Starts containers that Docker failed to restart because the agent was down.
 //!
 //! Docker tries once at its own start and once after a container exits. If the network is unavailable then, the container stays
-//! stopped regardless of its restart policy.
+//! stopped regardless of its restart policy. So does a sidecar that shares one of its namespaces (`--network container:`, `--pid`
+//! or `--ipc`).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use api::error::Chain;
 use bollard::Docker;
 use bollard::errors::Error;
-use bollard::models::{ContainerInspectResponse, RestartPolicyNameEnum};
+use bollard::models::{
+    ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum, RestartPolicyNameEnum,
+};
 use bollard::query_parameters::{
     InspectContainerOptions, ListContainersOptions, StartContainerOptions,
 };
@@ -17,29 +20,39 @@ use tracing::{info, warn};
 
 use keeper::docker::DRIVER;
 
-/// Starts the containers on overlayd networks that have a restart policy and whose last start failed in the overlayd driver.
+/// What decides whether and when a container is started.
+#[derive(Debug, Default)]
+struct Container {
+    id: String,
+    /// Without the leading slash.
+    names: Vec<String>,
+    is_running: bool,
+    is_on_overlayd: bool,
+    /// The error of its last start, if it has a restart policy. Docker clears it when a start succeeds.
+    error: String,
+    /// The names or ID prefixes of the containers whose namespaces it joins.
+    owners: Vec<String>,
+}
+
+/// Starts the containers that have a restart policy and whose last start failed in the overlayd driver, and their sidecars.
 pub(super) async fn revive(
     docker: &Docker,
     networks: &BTreeMap<String, NetworkId>,
 ) -> Result<(), Error> {
-    let filters = HashMap::from([("status".to_owned(), vec!["exited".to_owned()])]);
-    let options = ListContainersOptions { all: true, filters: Some(filters), ..Default::default() };
-    for summary in docker.list_containers(Some(options)).await? {
-        let attached = summary.network_settings.and_then(|settings| settings.networks);
-        let mut attached = attached.into_iter().flatten().filter_map(|(_, n)| n.network_id);
-        let Some(id) = summary.id else { continue };
-        if !attached.any(|network| networks.contains_key(&network)) {
-            continue;
+    let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };
+    let mut containers = Vec::new();
+    for summary in docker.list_containers(Some(all)).await? {
+        let has_exited = summary.state == Some(ContainerSummaryStateEnum::EXITED);
+        let mut container = Container::listed(summary, networks);
+        let options = None::<InspectContainerOptions>;
+        // It may have been removed by now.
+        if has_exited && let Ok(details) = docker.inspect_container(&container.id, options).await {
+            container.add_details(details);
         }
-        // it may be gone by now
-        let Ok(details) = docker.inspect_container(&id, None::<InspectContainerOptions>).await
-        else {
-            continue;
-        };
-        if !is_due(&details) {
-            continue;
-        }
-        match docker.start_container(&id, None::<StartContainerOptions>).await {
+        containers.push(container);
+    }
+    for id in start_order(&containers) {
+        match docker.start_container(id, None::<StartContainerOptions>).await {
             Ok(()) => info!(
                 container = id,
                 "started a container that Docker could not start while the agent was down"
@@ -52,39 +65,132 @@ pub(super) async fn revive(
     Ok(())
 }
 
-fn is_due(container: &ContainerInspectResponse) -> bool {
-    let policy = container.host_config.as_ref().and_then(|host| host.restart_policy.as_ref());
-    let restarts = matches!(
-        policy.and_then(|policy| policy.name),
-        Some(RestartPolicyNameEnum::ALWAYS | RestartPolicyNameEnum::UNLESS_STOPPED)
-    );
-    // Docker forgets the error of a start when the next one succeeds.
-    let error = container.state.as_ref().and_then(|state| state.error.as_deref());
-    restarts && error.is_some_and(|error| error.contains(DRIVER))
+/// The IDs of the containers to start, each after the containers whose namespaces it joins.
+fn start_order(containers: &[Container]) -> Vec<&str> {
+    let mut order: Vec<&str> = Vec::new();
+    loop {
+        let is_started = |container: &Container| order.contains(&container.id.as_str());
+        let is_due = |container: &&Container| {
+            let owners = container.owners.iter().map(|owner| find(containers, owner));
+            let Some(owners) = owners.collect::<Option<Vec<_>>>() else { return false };
+            let failed_in_driver = container.is_on_overlayd && container.error.contains(DRIVER);
+            let failed_with_owner = OWNER_IS_DOWN.iter().any(|text| container.error.contains(text))
+                && owners.iter().any(|owner| owner.is_on_overlayd || is_started(owner));
+            (failed_in_driver || failed_with_owner)
+                && !is_started(container)
+                && owners.iter().all(|owner| owner.is_running || is_started(owner))
+        };
+        let due: Vec<_> = containers.iter().filter(is_due).map(|due| due.id.as_str()).collect();
+        if due.is_empty() {
+            return order;
+        }
+        order.extend(due);
+    }
 }
+
+/// Resolves a name or an ID prefix. A name wins, as in Docker.
+fn find<'a>(containers: &'a [Container], given: &str) -> Option<&'a Container> {
+    let given = given.trim_start_matches('/');
+    let by_name = containers.iter().find(|one| one.names.iter().any(|name| name == given));
+    by_name.or_else(|| containers.iter().find(|one| one.id.starts_with(given)))
+}
+
+impl Container {
+    fn listed(summary: ContainerSummary, networks: &BTreeMap<String, NetworkId>) -> Self {
+        let attached = summary.network_settings.and_then(|settings| settings.networks);
+        let mut attached = attached.into_iter().flatten().filter_map(|(_, n)| n.network_id);
+        let names = summary.names.iter().flatten();
+        Self {
+            id: summary.id.unwrap_or_default(),
+            names: names.map(|name| name.trim_start_matches('/').to_owned()).collect(),
+            is_running: summary.state == Some(ContainerSummaryStateEnum::RUNNING),
+            is_on_overlayd: attached.any(|network| networks.contains_key(&network)),
+            ..Self::default()
+        }
+    }
+
+    fn add_details(&mut self, details: ContainerInspectResponse) {
+        use RestartPolicyNameEnum::{ALWAYS, ON_FAILURE, UNLESS_STOPPED};
+        let host = details.host_config.unwrap_or_default();
+        let policy = host.restart_policy.and_then(|policy| policy.name);
+        if matches!(policy, Some(ALWAYS | UNLESS_STOPPED | ON_FAILURE)) {
+            self.error = details.state.and_then(|state| state.error).unwrap_or_default();
+        }
+        let modes = [host.network_mode, host.pid_mode, host.ipc_mode].into_iter().flatten();
+        self.owners =
+            modes.filter_map(|mode| mode.strip_prefix("container:").map(str::to_owned)).collect();
+    }
+}
+
+/// Parts of Docker's errors for joining a namespace of a container that does not run, in versions 20.10 to 29.
+const OWNER_IS_DOWN: [&str; 3] = ["non running container", "is not running", "is restarting"];
 
 #[cfg(test)]
 mod tests {
-    use bollard::models::{ContainerState, HostConfig, RestartPolicy};
+    use serde_json::{Value, json};
 
     use super::*;
 
+    const DRIVER_FAILED: &str = "remote: the overlayd agent is not running on this host";
+    const OWNER_FAILED: &str = "cannot join network of a non running container: 0123";
+
+    /// A stopped container with the policy `always`, unless `host` has another. Its ID is its name with the prefix `id-`.
+    fn stopped(name: &str, error: &str, mut host: Value) -> Container {
+        let is_on_overlayd = host["NetworkMode"].is_null();
+        if host["RestartPolicy"].is_null() {
+            host["RestartPolicy"] = json!({"Name": "always"});
+        }
+        let (id, names) = (format!("id-{name}"), vec![name.to_owned()]);
+        let mut container = Container { id, names, is_on_overlayd, ..Container::default() };
+        let details = json!({"HostConfig": host, "State": {"Error": error}});
+        container.add_details(serde_json::from_value(details).expect("as Docker sends it"));
+        container
+    }
+
+    fn sidecar(name: &str, error: &str, owner: &str) -> Container {
+        stopped(name, error, json!({"NetworkMode": format!("container:{owner}")}))
+    }
+
     #[test]
-    fn only_what_failed_because_of_us_and_is_to_restart_is_started() {
-        let container = |policy, error: &str| ContainerInspectResponse {
-            host_config: Some(HostConfig {
-                restart_policy: Some(RestartPolicy { name: Some(policy), ..Default::default() }),
-                ..Default::default()
-            }),
-            state: Some(ContainerState { error: Some(error.into()), ..Default::default() }),
-            ..Default::default()
+    fn container_needs_a_restart_policy_and_a_failure_in_the_driver() {
+        let is_started = |policy: &str, error: &str| {
+            let web = stopped("web", error, json!({"RestartPolicy": {"Name": policy}}));
+            !start_order(&[web]).is_empty()
         };
-        let ours =
-            "failed to create endpoint web on network app: remote: overlayd's agent does not run";
-        assert!(is_due(&container(RestartPolicyNameEnum::ALWAYS, ours)));
-        assert!(is_due(&container(RestartPolicyNameEnum::UNLESS_STOPPED, ours)));
-        assert!(!is_due(&container(RestartPolicyNameEnum::NO, ours)));
-        assert!(!is_due(&container(RestartPolicyNameEnum::ALWAYS, "")));
-        assert!(!is_due(&container(RestartPolicyNameEnum::ALWAYS, "port is already allocated")));
+        for policy in ["always", "unless-stopped", "on-failure"] {
+            assert!(is_started(policy, DRIVER_FAILED), "{policy}");
+        }
+        assert!(!is_started("no", DRIVER_FAILED));
+        assert!(!is_started("always", ""));
+        assert!(!is_started("always", "port is already allocated"));
+    }
+
+    #[test]
+    fn sidecars_start_after_their_owners() {
+        let containers = [
+            sidecar("nested", OWNER_FAILED, "id-sid"),
+            sidecar("side", OWNER_FAILED, "main"),
+            stopped("debugger", DRIVER_FAILED, json!({"PidMode": "container:main"})),
+            stopped("main", DRIVER_FAILED, json!({})),
+        ];
+        assert_eq!(start_order(&containers), ["id-main", "id-side", "id-debugger", "id-nested"]);
+    }
+
+    #[test]
+    fn sidecar_starts_only_if_it_failed_with_an_owner_that_runs_on_overlayd() {
+        let running = |name, host| Container { is_running: true, ..stopped(name, "", host) };
+        let containers = [
+            running("main", json!({})),
+            running("bridged", json!({"NetworkMode": "bridge"})),
+            stopped("off", "", json!({})),
+            sidecar("due", OWNER_FAILED, "main"),
+            sidecar("stopped-by-user", "", "main"),
+            sidecar("broken", "no such file or directory", "main"),
+            sidecar("of-bridged", OWNER_FAILED, "bridged"),
+            sidecar("of-off", OWNER_FAILED, "off"),
+            sidecar("of-removed", OWNER_FAILED, "removed"),
+            sidecar("of-itself", OWNER_FAILED, "of-itself"),
+        ];
+        assert_eq!(start_order(&containers), ["id-due"]);
     }
 }
