@@ -30,6 +30,7 @@ use crate::runtime::lifetime::AgentLifetime;
 use crate::runtime::supervisor::Supervisor;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::{DataDir, lock_dir};
+use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
 use crate::{api_server, membership, metrics};
 
@@ -70,6 +71,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (supervisor, mut ended) = Supervisor::new();
     let backends = BackendState::new(reachability::recall(&config.run_dir));
     let agent = Arc::new(Agent {
+        last_addresses: LastAddresses::open(&config.run_dir),
         config,
         data_dir: Arc::new(data_dir),
         local: Arc::new(local),

@@ -12,6 +12,7 @@ pub(crate) mod addresses;
 pub(crate) mod cleanup;
 mod describe;
 mod idempotency;
+pub(crate) mod last_addresses;
 pub(crate) mod name_conflicts;
 mod ready;
 pub(crate) mod validate;
@@ -133,6 +134,7 @@ pub(crate) async fn forget(
     joined.require_running()?;
     let state = joined.state();
     let own = ids.iter().filter_map(|id| state.endpoints.get(id)).filter(|e| e.node == joined.id);
+    last_addresses::remember(agent, own.clone().map(|endpoint| &*endpoint.body));
     let ends: Vec<Draft> = own.flat_map(|endpoint| end_of(&state, endpoint)).collect();
     if !ends.is_empty() {
         joined.write(ends).await?;
@@ -173,7 +175,8 @@ async fn attach_pinned(
     let is_reserved = request.labels.contains_key(RESERVED_BY);
     let ports = per_endpoint::allocate(joined, network, &request.ports, is_reserved).await?;
     let claim = Claim { network: network.id, name: request.name.as_deref(), wanted: &request.ips };
-    let addresses = addresses::take(agent, joined, network, &claim, None).await?;
+    let container = last_addresses::plugin_key(&request.labels);
+    let addresses = last_addresses::take(agent, joined, network, &claim, None, container).await?;
     let derived =
         || macs::of_endpoint(&network.body, addresses.ipv4, addresses.ipv6, rand::random());
     let body = EndpointBody {

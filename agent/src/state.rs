@@ -20,6 +20,7 @@ use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::docker_engine::DockerState;
 use crate::runtime::lifetime::AgentLifetime;
 use crate::storage::data_dir::DataDir;
+use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
 
 /// The state of a running agent, grouped by subsystem.
@@ -31,6 +32,8 @@ pub(crate) struct Agent {
     pub(crate) data_dir: Arc<DataDir>,
     /// The host-local state: sandboxes, uplink slots and held ports.
     pub(crate) local: Arc<LocalStore>,
+    /// The addresses that restarted containers get back.
+    pub(crate) last_addresses: LastAddresses,
     /// Full names of the running endpoints that this agent disconnected because they were missing from `local`.
     pub(crate) lost_endpoints: watch::Sender<BTreeSet<String>>,
     pub(crate) dataplane: DataPlaneState,

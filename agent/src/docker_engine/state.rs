@@ -1,13 +1,17 @@
 //! What the agent knows about Docker, shared by the plugin, the sync task, health checks and `status`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use allocator::PendingAddresses;
 use api::types::Problem;
+use bollard::Docker;
 use gossip::{EndpointId, NetworkId, service};
 use ipnet::IpNet;
 use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
+
+use super::requester::Requesters;
 
 /// The state of the Docker integration. It is held in memory only.
 #[derive(Debug, Default)]
@@ -16,6 +20,15 @@ pub(crate) struct DockerState {
     pub(crate) addresses: PendingAddresses,
     /// Subnets of the networks that Docker is creating now.
     pub(crate) new_pools: watch::Sender<BTreeSet<IpNet>>,
+    /// The sync task's client, while it is connected.
+    pub(crate) client: watch::Sender<Option<Docker>>,
+    /// Until when plugin requests wait for `client`. The first one that needs it sets this.
+    pub(crate) connect_deadline: OnceLock<Instant>,
+    /// What is known about the containers that request addresses, by network. No other lock is taken while it is held.
+    pub(crate) requesters: Mutex<BTreeMap<NetworkId, Requesters>>,
+    /// Held while Docker is asked for the containers of new endpoints, so that one answer serves a burst. No plugin request waits
+    /// for it.
+    pub(crate) learning: Mutex<()>,
     /// The result of the last sync.
     pub(crate) status: watch::Sender<Arc<DockerStatus>>,
     /// The cluster's networks at the last sync. Each one is in Docker, unless `status` has a problem about it or it is not mirrored.

@@ -27,7 +27,6 @@ use super::endpoints::{end, own_id};
 use super::{create, mirror, networks, sandbox};
 use crate::cluster::joined;
 use crate::docker_engine::DockerState;
-use crate::endpoints::addresses;
 use crate::networks::remove;
 use crate::ports::per_endpoint;
 use crate::state::{Agent, Phase};
@@ -242,6 +241,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     let joined = agent.joined()?;
     let state = joined.state();
     let id = request.at.endpoint;
+    tokio::spawn(super::last_addresses::learn(agent.clone(), id));
     let unknown = || {
         Failure::not_found(ErrorCode::UnknownEndpoint, "the endpoint does not exist on this node")
     };
@@ -428,7 +428,7 @@ async fn reserve(
 ) -> Result<Addresses, Failure> {
     let wanted: Vec<_> = wanted.into_iter().collect();
     let claim = Claim { network: network.id, name: None, wanted: &wanted };
-    addresses::take(agent, joined, network, &claim, Some(is_v6)).await
+    super::last_addresses::take(agent, joined, network, &claim, is_v6).await
 }
 
 fn pool(id: &str) -> Result<IpNet, Failure> {

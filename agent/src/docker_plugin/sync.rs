@@ -68,6 +68,7 @@ pub(crate) async fn run(
         loop {
             if is_up(&socket) {
                 let error = engine.follow().await.err().map(|error| Chain(&error).to_string());
+                engine.agent.docker.client.send_replace(None);
                 // said once
                 if error != said {
                     if let Some(error) = &error {
@@ -102,6 +103,7 @@ impl Synchronizer {
     /// Synchronizes after every possible change, until the connection to Docker closes.
     async fn follow(&mut self) -> Result<(), bollard::errors::Error> {
         let docker = connect(&self.agent.config.docker.socket).await?;
+        self.agent.docker.client.send_replace(Some(docker.clone()));
         self.agent.docker.status.send_modify(|status| Arc::make_mut(status).answers = true);
         let types = vec!["network".to_owned(), "container".to_owned(), "daemon".to_owned()];
         let filters = HashMap::from([("type".to_owned(), types)]);

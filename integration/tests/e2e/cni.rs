@@ -1,8 +1,11 @@
 //! The CNI plugin as a runtime calls it: environment, stdin, stdout.
 
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
+use std::process::Command;
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,6 +20,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("cni::containers_on_two_hosts_come_talk_and_go", 2, come_talk_and_go),
         Scenario::new("cni::gc_removes_unlisted_attachments", 1, what_is_not_listed_is_collected),
         Scenario::new("cni::del_takes_effect_while_the_agent_is_down", 1, goes_while_dead),
+        Scenario::new("cni::returning_container_keeps_its_addresses", 1, keeps_addresses),
+        Scenario::new("cni::nerdctl_container_has_its_names_and_ports", 2, as_nerdctl),
     ]
 }
 
@@ -170,6 +175,88 @@ fn goes_while_dead(lab: &Lab) -> Result<()> {
     })
 }
 
+fn keeps_addresses(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let host = lab.host(1);
+    host.overlayd(&["network", "create", "app"])?.ok()?;
+    let plugin = Plugin::new(lab)?;
+    let (old, new) = (Container::new(lab, "old", "one")?, Container::new(lab, "new", "two")?);
+    let add = |container| anyhow::Ok(plugin.add(host, container, json!({}))?["ips"].clone());
+    let del = |container| plugin.call(host, "DEL", Some(container), json!({}))?.ok();
+    let first = add(&old)?;
+    del(&old)?;
+    let other = add(&new)?;
+    ensure!(other[0] != first[0] && other[1] != first[1], "{other} are quarantined");
+    ensure!(add(&old)? == first, "the addresses were {first}");
+    del(&old)?;
+    del(&new)?;
+    host.kill_agent()?;
+    host.start_agent(&[])?;
+    ensure!(add(&new)? == other, "the addresses were {other}");
+
+    // An address that another container has used meanwhile does not return.
+    del(&new)?;
+    plugin.add(host, &old, json!({"runtimeConfig": {"ips": [other[0]["address"]]}}))?;
+    del(&old)?;
+    ensure!(add(&new)?[0] != other[0], "{} is quarantined", other[0]);
+    Ok(())
+}
+
+/// Calls the plugin as nerdctl's `pkg/ocihook` does, for `run --name web --hostname www -p 8080:80` on two networks.
+fn as_nerdctl(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    for network in ["app", "other"] {
+        h1.overlayd(&["network", "create", network])?.ok()?;
+    }
+    let id = "0123456789abcdef".repeat(4);
+    let container = Container::new(lab, &format!("default-{id}"), "one")?;
+    let plugin = Plugin::new(lab)?;
+    let state_dir = format!("/var/lib/nerdctl/1935db59/containers/default/{id}");
+    let bundle = json!({"annotations": {"nerdctl/name": "web", "nerdctl/state-dir": state_dir}});
+    fs::write(plugin.directory.join("config.json"), bundle.to_string())?;
+    let call = |command: &str, network: &str, ifname: &str| {
+        let port =
+            json!({"HostPort": 8080, "ContainerPort": 80, "Protocol": "tcp", "HostIP": "0.0.0.0"});
+        let config =
+            json!({"name": network, "network": network, "runtimeConfig": {"portMappings": [port]}});
+        let mut called = plugin.command(h1, command, Some(&container), config)?;
+        called.current_dir(&plugin.directory).env("CNI_IFNAME", ifname);
+        called.env("CNI_ARGS", "IgnoreUnknown=1;NERDCTL_CNI_DHCP_HOSTNAME=www");
+        if command == "DEL" {
+            called.env("CNI_NETNS", "");
+        }
+        h1.spawn_command(called)?.wait(Duration::from_secs(30))?.ok()
+    };
+    let on_both = |command: &str| {
+        thread::scope(|scope| {
+            let other = scope.spawn(|| call(command, "other", "eth1"));
+            call(command, "app", "eth0")?;
+            other.join().ok().context("a panic")?
+        })
+    };
+    let _reserved = h1.namespace().within(|| Ok(TcpListener::bind("0.0.0.0:8080")?))?;
+    on_both("DEL")?;
+    on_both("ADD")?;
+
+    let mut serving = container.netns.command(SERVER[0]);
+    serving.args(&SERVER[1..]).current_dir(h1.home());
+    let _serving = h1.spawn_command(serving)?;
+    let published = format!("http://{}:8080/", h1.address());
+    eventually("the port is published", Duration::from_secs(15), || {
+        h2.exec(&["curl", "-sS", "--max-time", "2", &published])
+    })?;
+    let client = h2.run("app", "client", &["sleep", "600"])?;
+    for name in ["web", "www", &id[..12]] {
+        eventually(&format!("{name} serves"), Duration::from_secs(15), || {
+            client.curl(&format!("http://{name}/"))
+        })?;
+    }
+    h1.json(&["endpoint", "inspect", "app/web"])?;
+    on_both("DEL")?;
+    attached(h1, &[])
+}
+
 /// The plugin where a runtime finds it.
 struct Plugin {
     directory: PathBuf,
@@ -218,12 +305,25 @@ impl Plugin {
         container: Option<&Container>,
         more: Value,
     ) -> Result<Finished> {
+        let called = self.command(host, command, container, more)?;
+        host.spawn_command(called)?.wait(Duration::from_secs(30))
+    }
+
+    /// The process that [`call`](Self::call) runs.
+    fn command(
+        &self,
+        host: &Host,
+        command: &str,
+        container: Option<&Container>,
+        more: Value,
+    ) -> Result<Command> {
         let mut config = json!({
             "cniVersion": "1.1.0", "name": "mine", "type": "overlayd-cni", "network": "app",
         });
         let keys = config.as_object_mut().context("an object")?;
         keys.extend(more.as_object().context("an object")?.clone());
-        let stdin = self.directory.join(format!("{}.json", host.name()));
+        let name = config["name"].as_str().context("no name")?;
+        let stdin = self.directory.join(format!("{}-{name}.json", host.name()));
         fs::write(&stdin, config.to_string())?;
         let mut called = host.command("sh");
         called
@@ -237,7 +337,7 @@ impl Plugin {
                 .env("CNI_IFNAME", "eth0")
                 .env("CNI_NETNS", container.netns.path());
         }
-        host.spawn_command(called)?.wait(Duration::from_secs(30))
+        Ok(called)
     }
 }
 

@@ -152,7 +152,10 @@ fn publishes(lab: &Lab, podman: &Podman<'_>, networks: &str) -> Result<()> {
     let second = ["run", "--rm", "--network", "app", "-p", "8080:80", "image", "true"];
     let refusal = podman.run(&second).expect_err("the port is taken").to_string();
     ensure!(refusal.contains("8080"), "{refusal}");
+    let address = ["inspect", "front", "--format", "{{.NetworkSettings.Networks.app.IPAddress}}"];
+    let before = podman.run(&address)?;
     podman.run(&["restart", "front"])?;
+    ensure!(podman.run(&address)? == before, "the address was {before}");
     answers()?;
     podman.run(&["rm", "--force", "--time", "0", "front"])?;
     ensure!(fetch(other, &at).is_err(), "the port leads somewhere still");

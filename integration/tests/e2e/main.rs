@@ -15,6 +15,7 @@ mod docker;
 mod docker_churn;
 mod docker_inside;
 mod docker_networks;
+mod docker_restarts;
 mod drain;
 mod encrypted;
 mod engines;
@@ -114,6 +115,7 @@ fn main() -> ExitCode {
         docker_churn::scenarios(),
         docker_inside::scenarios(),
         docker_networks::scenarios(),
+        docker_restarts::scenarios(),
         compose::scenarios(),
         stacks::scenarios(),
         package::scenarios(),

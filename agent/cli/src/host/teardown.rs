@@ -162,10 +162,11 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 /// How long a program has to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The files that the agent and the keeper create in the run directory.
-const RUN_FILES: [&str; 9] = [
+const RUN_FILES: [&str; 10] = [
     "forwarding-inherited",
     API_SOCKET,
     "keeper.sock",
+    "last-addresses",
     "keeper.lock",
     "keeper.log",
     firewall::FIREWALLD_FILE,
