@@ -11,9 +11,9 @@ use super::is_up;
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// Waits until the cluster's current networks have been synchronized to this host's Docker, if it runs.
+/// Waits until the cluster's current networks have been synchronized to this host's Docker, if it runs and the plugin is enabled.
 pub(crate) async fn wait_for_networks(agent: &Agent, joined: &Joined) {
-    if !is_up(&agent.config.docker.socket) {
+    if agent.config.docker_plugin().is_none() || !is_up(&agent.config.docker.socket) {
         return;
     }
     let wanted: Vec<_> = joined.state().networks.keys().copied().collect();
