@@ -110,8 +110,9 @@ fn candidates(containers: &[ContainerSummary], network: &NetworkInspect) -> Cand
                 || Some(given) == network.name.as_ref()
                 || network_id.starts_with(given.as_str())
         });
-        let is_stopped = matches!(container.state, Some(State::CREATED | State::EXITED));
-        (is_configured || !is_stopped) && !connected.contains(name(container))
+        // A crash loop on another network would otherwise make every search inconclusive.
+        let is_running = matches!(container.state, Some(State::RUNNING | State::PAUSED) | None);
+        (is_configured || is_running) && !connected.contains(name(container))
     };
     let found = containers.iter().filter(could_connect);
     found.map(|one| (one.id.clone().unwrap_or_default(), name(one).to_owned())).collect()
@@ -149,6 +150,7 @@ mod tests {
             container("running", "running", json!({"bridge": {"NetworkID": "def"}})),
             container("connected", "exited", json!({"app": {"NetworkID": "abc123"}})),
             container("elsewhere", "exited", json!({"bridge": {"NetworkID": "def"}})),
+            container("crashing", "restarting", json!({"bridge": {"NetworkID": "def"}})),
             container("sidecar", "exited", json!({})),
         ]);
         let network =

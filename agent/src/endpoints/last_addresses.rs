@@ -55,7 +55,12 @@ pub(super) fn remember<'a>(agent: &Agent, endpoints: impl Iterator<Item = &'a En
         let name = body.name.as_deref().filter(|_| engines.contains_key(&body.id));
         Some((body, name.map(ContainerKey::docker).or_else(|| plugin_key(&body.labels))?))
     });
-    agent.last_addresses.record(known.flat_map(|(body, key)| uses(body, key)));
+    // An endpoint's name is in lower case, so an existing entry is more exact.
+    let is_new = |used: &AddressUse| {
+        agent.last_addresses.on(used.network).iter().all(|(_, address)| *address != used.address)
+    };
+    let new: Vec<_> = known.flat_map(|(body, key)| uses(body, key)).filter(is_new).collect();
+    agent.last_addresses.record(new);
 }
 
 /// The uses of an endpoint's addresses by `container`.

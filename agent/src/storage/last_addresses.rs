@@ -31,7 +31,7 @@ pub(crate) struct AddressUse {
 /// Identifies a container on this host across its restarts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ContainerKey {
-    /// A Docker container, by its name in lower case. Docker lists a new endpoint with only the name.
+    /// A Docker container, by its name. Docker lists a new endpoint with only the name.
     Docker(String),
     /// A container of the CNI or netavark plugin, by its ID.
     Plugin(String),
@@ -40,7 +40,7 @@ pub(crate) enum ContainerKey {
 impl ContainerKey {
     /// The key of the Docker container with this name.
     pub(crate) fn docker(name: &str) -> Self {
-        Self::Docker(name.to_lowercase())
+        Self::Docker(name.to_owned())
     }
 }
 
@@ -119,12 +119,14 @@ mod tests {
     fn address_belongs_only_to_its_last_container() {
         let run_dir = tempfile::tempdir().expect("a directory");
         let last = LastAddresses::open(run_dir.path());
-        last.record([used("10.0.0.2", Some("Web")), used("fd00::2", Some("web"))]);
+        last.record([used("10.0.0.2", Some("web")), used("fd00::2", Some("web"))]);
+        last.record([used("10.0.0.9", Some("Web"))]);
         last.record([used("10.0.0.3", Some("web")), used("10.0.0.4", Some("db"))]);
         assert_eq!(of(&last, "web"), ["fd00::2", "10.0.0.3"]);
         last.record([used("10.0.0.3", Some("db")), used("fd00::2", None)]);
         assert!(of(&last, "web").is_empty());
         assert_eq!(of(&last, "db"), ["10.0.0.3"]);
+        assert_eq!(of(&last, "Web"), ["10.0.0.9"]);
         assert!(last.on(NetworkId::from_bytes([2; 16])).is_empty());
     }
 
