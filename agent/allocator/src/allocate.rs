@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
 
 use desired::addresses::{
     Rings, Space, ULA_PREFIX, address_of, families, purpose, to_node, vip_label, vip_user,
@@ -11,7 +12,7 @@ use ipam::{AllocateError, Span, subnet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::reservations::{IndexRequest, Reservation, Reservations};
-use super::{AddressError, Allocator};
+use super::{AddressError, Allocator, Quarantine};
 
 /// An endpoint's request for addresses.
 #[derive(Clone, Copy, Debug)]
@@ -99,7 +100,7 @@ impl Allocator {
     /// A wanted address is not available, the network is full, or the owners of free addresses are unreachable.
     pub async fn take_addresses(&self, claim: &Claim<'_>) -> Result<Addresses, AddressError> {
         let all = |_: &Space| true;
-        self.take(|state, reservations, now_ms| {
+        self.take(QUARANTINE_WAIT, |state, reservations, now_ms| {
             choose_addresses(state, reservations, claim, all, now_ms)
         })
         .await
@@ -116,7 +117,7 @@ impl Allocator {
     ) -> Result<Addresses, AddressError> {
         let of_it =
             move |space: &Space| space.subnet.is_some_and(|net| net.addr().is_ipv6() == is_v6);
-        self.take(|state, reservations, now_ms| {
+        self.take(QUARANTINE_WAIT, |state, reservations, now_ms| {
             choose_addresses(state, reservations, claim, of_it, now_ms)
         })
         .await
@@ -131,7 +132,9 @@ impl Allocator {
         wanted: &SubnetRequest<'_>,
     ) -> Result<NetworkAllocation, AddressError> {
         let taken = self
-            .take(|state, reservations, now| choose_numbers(state, reservations, wanted, now))
+            .take(Duration::ZERO, |state, reservations, now| {
+                choose_numbers(state, reservations, wanted, now)
+            })
             .await;
         let Some(avoid) = wanted.avoid.filter(|a| taken.is_err() && !a.rather_not.is_empty())
         else {
@@ -139,46 +142,60 @@ impl Allocator {
         };
         let avoid = SubnetExclusions { never: avoid.never.clone(), rather_not: Vec::new() };
         let wanted = SubnetRequest { avoid: Some(&avoid), ..*wanted };
-        self.take(|state, reservations, now| choose_numbers(state, reservations, &wanted, now))
-            .await
+        self.take(Duration::ZERO, |state, reservations, now| {
+            choose_numbers(state, reservations, &wanted, now)
+        })
+        .await
     }
 
+    /// Runs `choose` until it succeeds, and requests ranges in between. If no owner provides one, it waits up to `max_wait` for
+    /// the quarantine of a local index to end.
     pub(super) async fn take<T>(
         &self,
+        max_wait: Duration,
         choose: impl Fn(&ClusterState, &Reservations, u64) -> Result<T, AllocationFailure>,
     ) -> Result<T, AddressError> {
         self.require_own_log()?;
-        let mut tries = TRIES;
+        let (mut tries, mut deadline) = (TRIES, None);
         loop {
-            let (choice, state) = {
+            let (state, ring, want, here) = {
                 let mut reservations = self.reservations.lock().await;
                 let state = self.state();
                 reservations.observe(&state, self.now_ms());
-                (choose(&state, &reservations, self.now_ms()), state)
-            };
-            // what was gained may be gone again to another taker: then once more
-            tries -= 1;
-            match choice {
-                Ok(taken) => return Ok(taken),
-                Err(AllocationFailure::Failed(error)) => return Err(error),
-                Err(AllocationFailure::Short { ring, here, .. }) if tries == 0 => {
-                    return Err(self.full(ring, Some(&here)));
-                }
-                Err(AllocationFailure::Short { ring, want, here }) => {
-                    match self.ask(&state, ring, want, Some(&here)).await {
-                        Ok(()) => {}
-                        Err(full @ AddressError::Full { quarantined: 1.., .. }) => {
-                            // Reuse a quarantined address rather than fail. Clients with stale state may briefly reach the new
-                            // endpoint.
-                            let mut reservations = self.reservations.lock().await;
-                            let state = self.state();
-                            reservations.observe(&state, self.now_ms());
-                            return choose(&state, &reservations, u64::MAX).map_err(|_| full);
-                        }
-                        Err(error) => return Err(error),
+                match choose(&state, &reservations, self.now_ms()) {
+                    Ok(taken) => return Ok(taken),
+                    Err(AllocationFailure::Failed(error)) => return Err(error),
+                    Err(AllocationFailure::Short { ring, want, mut here }) => {
+                        reservations.count_dropped(ring, &mut here);
+                        (state, ring, want, here)
                     }
                 }
+            };
+            if tries == 0 {
+                return Err(self.full(ring, Quarantine::of(Some(&here), self.now_ms())));
             }
+            let Err(error) = self.ask(&state, ring, want, Some(&here)).await else {
+                // A concurrent allocation may use up the new range first.
+                tries -= 1;
+                continue;
+            };
+            let Some(wait) = error.quarantine().and_then(Quarantine::next) else {
+                return Err(error);
+            };
+            if matches!(error, AddressError::Full { .. }) {
+                // Reuse a quarantined address rather than fail. Clients with stale state may briefly reach the new endpoint.
+                let mut reservations = self.reservations.lock().await;
+                let state = self.state();
+                reservations.observe(&state, self.now_ms());
+                if let Ok(taken) = choose(&state, &reservations, u64::MAX) {
+                    return Ok(taken);
+                }
+            }
+            let now = Instant::now();
+            if now + wait > *deadline.get_or_insert(now + max_wait) {
+                return Err(error);
+            }
+            tokio::time::sleep(wait).await;
         }
     }
 }
@@ -400,7 +417,9 @@ fn short(
 /// How many subnets to ask another manager for.
 const FEW: usize = 16;
 /// How often to choose again after space was gained.
-const TRIES: u32 = 8;
+const TRIES: u32 = 7;
+/// The longest wait of an endpoint for a quarantined address. Other attachments on this host wait behind it.
+const QUARANTINE_WAIT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {

@@ -8,6 +8,8 @@ use codes::ErrorCode;
 use gossip::net::WriteError;
 use ipnet::IpNet;
 
+use super::Quarantine;
+
 /// The reason why an address, subnet or VNI cannot be allocated. Nothing was reserved.
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
@@ -59,7 +61,7 @@ pub enum AddressError {
         pool: IpNet,
     },
     /// No owner has a free index.
-    #[error("{what} is full: {size} in all, {holders}{}", quarantine_note(.quarantined, .next_seconds))]
+    #[error("{what} is full: {size} in all, {holders}{quarantine}")]
     Full {
         /// The network with its subnet, or the pool.
         what: String,
@@ -67,18 +69,18 @@ pub enum AddressError {
         size: u128,
         /// How many indices each owner uses.
         holders: String,
-        /// How many indices are quarantined on this node.
-        quarantined: usize,
-        /// Seconds until the first of them may be used.
-        next_seconds: Option<u64>,
+        /// The addresses that become available soon.
+        quarantine: Quarantine,
     },
     /// The owners with free indices are unavailable.
-    #[error("{what}: none is free on this node, and {owners}")]
+    #[error("{what}: none is free on this node, and {owners}{quarantine}")]
     Unreachable {
         /// The network with its subnet, or the pool.
         what: String,
         /// Each owner with what it has, its last contact and the reason.
         owners: String,
+        /// The addresses that become available soon.
+        quarantine: Quarantine,
     },
     /// No other manager can take over this node's ranges.
     #[error("no other manager is available to take over this node's addresses")]
@@ -114,9 +116,22 @@ impl AddressError {
         }
     }
 
+    /// The quarantine of an exhausted ring.
+    pub(super) fn quarantine(&self) -> Option<&Quarantine> {
+        match self {
+            Self::Full { quarantine, .. } | Self::Unreachable { quarantine, .. } => {
+                Some(quarantine)
+            }
+            _ => None,
+        }
+    }
+
     /// The next step for the user.
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self {
+            _ if self.quarantine().is_some_and(|quarantine| !quarantine.is_empty()) => {
+                "retry when the quarantine is over; overlayd ipam status shows which nodes own the addresses"
+            }
             Self::NotInSubnet { .. } | Self::Reserved { .. } => "overlayd network inspect NETWORK",
             Self::InUse { .. } => "overlayd endpoint ls",
             Self::SubnetReserved { .. } => "choose another --subnet",
@@ -135,15 +150,6 @@ impl AddressError {
             Self::Forked => FORKED_HINT,
             Self::Write(_) => return None,
         })
-    }
-}
-
-fn quarantine_note(quarantined: &usize, next_seconds: &Option<u64>) -> String {
-    match next_seconds {
-        Some(seconds) => {
-            format!("; {quarantined} in quarantine on this node, the first for another {seconds} s")
-        }
-        None => String::new(),
     }
 }
 

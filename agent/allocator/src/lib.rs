@@ -6,6 +6,7 @@ mod error;
 mod grants;
 mod pending;
 mod propose;
+mod quarantine;
 mod reclaim;
 mod request;
 mod reservations;
@@ -14,6 +15,7 @@ mod transfer;
 mod vips;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use desired::addresses::{MANAGER_RINGS, Rings, to_holder};
@@ -25,6 +27,7 @@ use tracing::{debug, info, warn};
 pub use allocate::{Addresses, Claim, NetworkAllocation, SubnetExclusions, SubnetRequest};
 pub use error::AddressError;
 pub use pending::PendingAddresses;
+pub use quarantine::Quarantine;
 pub use status::ring_status;
 
 pub use propose::proposed;
@@ -38,6 +41,8 @@ pub struct Allocator {
     gossip: Handle,
     key: NodeKey,
     started: Instant,
+    /// The time that tests have skipped.
+    skipped_ms: AtomicU64,
     /// Locked from choosing an index until it is reserved or its grant is durable. Never held during a request to another node.
     reservations: Arc<Mutex<Reservations>>,
 }
@@ -46,7 +51,13 @@ impl Allocator {
     /// The allocator of the node with this key.
     pub fn new(gossip: Handle, key: NodeKey) -> Self {
         let reservations = Arc::new(Mutex::new(Reservations::new(key.id())));
-        Self { gossip, key, started: Instant::now(), reservations }
+        Self { gossip, key, started: Instant::now(), skipped_ms: AtomicU64::new(0), reservations }
+    }
+
+    /// Advances the clock of the quarantine, so that tests need not wait for it.
+    #[doc(hidden)]
+    pub fn skip_ms(&self, ms: u64) {
+        self.skipped_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
     /// Runs the background work while the node is a member. It tracks freed indices, copies grants to this node into its log,
@@ -139,7 +150,8 @@ impl Allocator {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        let elapsed_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        elapsed_ms.saturating_add(self.skipped_ms.load(Ordering::Relaxed))
     }
 
     /// Copies grants into this node's log.

@@ -4,15 +4,15 @@ use std::time::{Duration, Instant};
 
 use api::error::Chain;
 use desired::addresses::{Rings, Space, label, to_holder, to_node};
-use gossip::net::rpc::{self, Request, Response, SpaceRequest};
+use gossip::net::rpc::{self, Request, Response, SpaceRefusal, SpaceRequest};
 use gossip::net::{CallError, WriteError};
 use gossip::{ClusterState, Hash, Member, MemberState, NodeId, RingId, SignedRangeGrant};
 use ipam::{AllocateError, Span};
 use tokio::time::timeout;
 use tracing::info;
 
-use super::transfer::GOSSIP_TIMEOUT;
-use super::{AddressError, Allocator, grants, reclaim};
+use super::transfer::{GOSSIP_TIMEOUT, has_enough};
+use super::{AddressError, Allocator, Quarantine, grants, reclaim};
 
 impl Allocator {
     /// Requests space in a ring, or the range `want`, trying the owners with the most free indices first. `here` is the local
@@ -36,7 +36,7 @@ impl Allocator {
         }
         let space = Rings::new(&state).space(ring).ok_or(AddressError::UnknownNetwork)?;
         let before = self.owned(&space, want);
-        let (mut silent, mut refusers) = (Vec::new(), Vec::new());
+        let (mut silent, mut refusers, mut exhausted) = (Vec::new(), Vec::new(), Vec::new());
         let asked = self.candidates(&state, &space, want);
         for (owner, free) in asked.iter().copied() {
             match self.ask_one(&state, &space, want, owner).await? {
@@ -51,7 +51,10 @@ impl Allocator {
                         return Ok(());
                     }
                 }
-                SpaceReply::Refused => refusers.push(owner),
+                SpaceReply::Refused(refusal) => {
+                    refusers.push(owner);
+                    exhausted.extend((refusal == SpaceRefusal::NothingFree).then_some(owner));
+                }
                 SpaceReply::Unavailable(reason) => {
                     let name = state.node_name(owner);
                     silent.push(format!("{name}, which has {} free, {reason}", amount(free)));
@@ -72,10 +75,19 @@ impl Allocator {
         if asked.iter().any(is_removed) && self.is_taken_back(ring, want).await {
             return Ok(());
         }
-        if silent.is_empty() {
-            return Err(self.full(ring, here));
+        let mut quarantine = Quarantine::of(here, self.now_ms());
+        if want.is_none() && space.subnet.is_some() {
+            // An owner also refuses a node that has many unused addresses.
+            exhausted.retain(|owner| !has_enough(&state, &space, *owner, self.id(), None));
+            let owners = self.candidates(&state, &space, None).into_iter();
+            let owners = owners.filter(|(owner, _)| exhausted.contains(owner));
+            quarantine.elsewhere = owners.map(|(id, free)| (state.node_name(id), free)).collect();
         }
-        Err(AddressError::Unreachable { what: what(&state, &space), owners: silent.join("; ") })
+        if silent.is_empty() {
+            return Err(self.full(ring, quarantine));
+        }
+        let (what, owners) = (what(&state, &space), silent.join("; "));
+        Err(AddressError::Unreachable { what, owners, quarantine })
     }
 
     /// Waits a while until removed nodes have nothing of what is wanted: where all members answer, that follows a removal at once.
@@ -119,22 +131,16 @@ impl Allocator {
     }
 
     /// The error for a ring in which no owner has a free index.
-    pub(super) fn full(&self, ring: RingId, here: Option<&AllocateError>) -> AddressError {
+    pub(super) fn full(&self, ring: RingId, quarantine: Quarantine) -> AddressError {
         let state = self.state();
         let Some(space) = Rings::new(&state).space(ring) else {
             return AddressError::UnknownNetwork;
         };
-        let (quarantined, next_ms) = match here {
-            Some(AllocateError::Full { quarantined, next_ms, .. }) => (*quarantined, *next_ms),
-            _ => (0, None),
-        };
-        let wait_ms = next_ms.map(|next| next.saturating_sub(self.now_ms()));
         AddressError::Full {
             what: what(&state, &space),
             size: space.capacity(),
             holders: holders(&state, &space),
-            quarantined,
-            next_seconds: wait_ms.map(|ms| ms.div_ceil(1000)),
+            quarantine,
         }
     }
 
@@ -185,7 +191,7 @@ impl Allocator {
             Ok(Response::Space(Ok(sent))) => SpaceReply::Grants(sent),
             Ok(Response::Space(Err(refusal))) => {
                 info!(owner = %state.node_name(owner), ring = %label(state, ring), %refusal, "the owner refused a range request");
-                SpaceReply::Refused
+                SpaceReply::Refused(refusal)
             }
             Ok(_other) => SpaceReply::Unavailable("sent an unexpected response".into()),
             Err(error) => SpaceReply::Unavailable(silence(&error, member)),
@@ -204,7 +210,7 @@ impl Allocator {
 /// The result of a request to one owner.
 enum SpaceReply {
     Grants(Vec<SignedRangeGrant>),
-    Refused,
+    Refused(SpaceRefusal),
     Unavailable(String),
 }
 

@@ -187,6 +187,17 @@ impl Reservations {
         pieces.into_iter().map(|piece| (space.id, piece)).collect()
     }
 
+    /// Counts dropped reservations as quarantined in a [`AllocateError::Full`] of `ring`. The free list sees them as used.
+    pub(super) fn count_dropped(&self, ring: RingId, error: &mut AllocateError) {
+        let AllocateError::Full { quarantined, next_ms, .. } = error else { return };
+        for (_, reservation) in self.promises().range((ring, 0)..=(ring, u128::MAX)) {
+            if let ReservationState::FreeFrom(at_ms) = *reservation {
+                *quarantined += 1;
+                *next_ms = Some(next_ms.map_or(at_ms, |next_ms| next_ms.min(at_ms)));
+            }
+        }
+    }
+
     /// Reserves an index.
     pub(super) fn hold(&self, ring: RingId, index: u128) -> Reservation {
         self.promises().insert((ring, index), ReservationState::Held);
@@ -244,7 +255,7 @@ impl Default for RingUsage {
 }
 
 /// The quarantine of a freed address: six times the default DNS TTL, and longer than gossip takes to converge.
-const QUARANTINE_MS: u64 = 30_000;
+pub(super) const QUARANTINE_MS: u64 = 30_000;
 
 #[cfg(test)]
 mod tests {

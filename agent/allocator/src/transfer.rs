@@ -139,7 +139,7 @@ impl Allocator {
 
 /// Whether `asker` has so many unused addresses that `owner` should refuse it. A request for one specific address is granted
 /// while few of the single addresses that `asker` owns are unused.
-fn has_enough(
+pub(super) fn has_enough(
     state: &ClusterState,
     space: &Space,
     owner: NodeId,

@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use desired::addresses::vip_label;
 use gossip::NetworkId;
@@ -28,7 +29,8 @@ impl Allocator {
             claims.push(Claim { network, name: Some(name), wanted });
         }
         let short = AtomicUsize::new(0);
-        let taken = self.take(|state, reservations, now_ms| {
+        // A relayed request would time out while waiting for a quarantine.
+        let taken = self.take(Duration::ZERO, |state, reservations, now_ms| {
             choose_all(state, reservations, &claims, |_| true, now_ms).map_err(|failed| {
                 short.store(failed.0, Ordering::Relaxed);
                 failed.1

@@ -174,6 +174,28 @@ impl Node {
         Ok(taken.ipv4.expect("an IPv4 network"))
     }
 
+    /// Attaches and detaches `count` endpoints, one after the other.
+    async fn run_jobs(&self, network: NetworkId, count: u128) {
+        for _ in 0..count {
+            let address = self.attach(network, &[]).await.expect("free");
+            // A failed allocation makes the allocator observe the current records.
+            let observe = [IpAddr::from(Ipv4Addr::UNSPECIFIED)];
+            self.take(network, &observe).await.expect_err("outside the subnet");
+            let state = self.state();
+            let job = state.endpoints.values().find(|job| job.body.ipv4 == Some(address));
+            let tombstone = job.expect("its record").body.tombstone();
+            self.gossip.write(vec![tombstone]).await.expect("the record is written");
+        }
+    }
+
+    /// The number of its addresses on a network that no record uses.
+    fn free(&self, network: NetworkId) -> u128 {
+        let state = self.state();
+        let space = Rings::new(&state).space(RingId::Addresses4(network)).expect("a ring");
+        let own = space.owners(&state).into_iter().find(|(owner, _)| *owner == self.id());
+        own.map_or(0, |(_, free)| free)
+    }
+
     /// Takes a virtual address and writes the service.
     async fn serve(
         &self,
@@ -495,6 +517,45 @@ async fn only_a_node_with_a_range_allocates_while_owners_are_unreachable() {
     for owner in ["host0, which has", "host1, which has", "host2, which has", "(last contact"] {
         assert!(text.contains(owner), "{owner}: {text}");
     }
+}
+
+#[tokio::test]
+async fn quarantine_is_reported_while_an_owner_is_down_and_awaited_when_it_is_nearly_over() {
+    let [first, second, worker, _] = cluster().await;
+    let app = first.network("app", "10.0.0.0/29").await;
+    worker
+        .sees("both owners", |state| {
+            let space = Rings::new(state).space(RingId::Addresses4(app));
+            space.is_some_and(|space| space.owners(state).len() == 2)
+        })
+        .await;
+    second.stop().await;
+    let own = first.free(app);
+    first.run_jobs(app, own).await;
+
+    let error = first.attach(app, &[]).await.expect_err("all are quarantined");
+    assert_eq!(error.code(), "owner_unreachable");
+    let note = format!("; {own} in quarantine on this node, the first for another ");
+    assert!(error.to_string().contains(&note), "{error}");
+    let error = worker.attach(app, &[]).await.expect_err("the live owner has none to grant");
+    let note = format!("; {own} being attached or in quarantine on host0, for up to 30 s");
+    assert!(error.to_string().contains(&note), "{error}");
+
+    first.addresses.skip_ms(22_000);
+    first.attach(app, &[]).await.expect("it waits for the rest of the quarantine");
+}
+
+#[tokio::test]
+async fn dropped_reservations_are_reported_and_awaited_as_quarantined() {
+    let node = Node::first().await;
+    let app = node.network("app", "10.0.0.0/29").await;
+    for _ in 0..5 {
+        drop(node.take(app, &[]).await.expect("free"));
+    }
+    let error = node.take(app, &[]).await.expect_err("all are quarantined");
+    assert!(error.to_string().contains("; 5 in quarantine on this node"), "{error}");
+    node.addresses.skip_ms(29_000);
+    node.take(app, &[]).await.expect("it waits for the rest of the quarantine");
 }
 
 #[tokio::test]

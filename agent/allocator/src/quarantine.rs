@@ -1,0 +1,60 @@
+//! Describes the quarantined addresses of an exhausted ring, and decides whether to wait for one.
+
+use std::fmt;
+use std::time::Duration;
+
+use ipam::AllocateError;
+
+use super::reservations::QUARANTINE_MS;
+
+/// The addresses that become available without any action. It displays as a suffix for an error message.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Quarantine {
+    /// How many are quarantined on this node.
+    pub(super) count: usize,
+    /// The time until the first of those is available.
+    next_ms: u64,
+    /// The owners that refused a request although no record uses some of their addresses, with the number of those.
+    pub(super) elsewhere: Vec<(String, u128)>,
+}
+
+impl Quarantine {
+    /// The quarantine on this node, from the error of a local allocation.
+    pub(super) fn of(here: Option<&AllocateError>, now_ms: u64) -> Self {
+        match here {
+            Some(AllocateError::Full { quarantined, next_ms: Some(at_ms), .. }) => Self {
+                count: *quarantined,
+                next_ms: at_ms.saturating_sub(now_ms),
+                elsewhere: Vec::new(),
+            },
+            _ => Self::default(),
+        }
+    }
+
+    /// The time until an address of this node is available, if any is quarantined.
+    pub(super) fn next(&self) -> Option<Duration> {
+        (self.count > 0).then(|| Duration::from_millis(self.next_ms))
+    }
+
+    /// Whether no address is quarantined on any node.
+    pub(super) fn is_empty(&self) -> bool {
+        self.count == 0 && self.elsewhere.is_empty()
+    }
+}
+
+impl fmt::Display for Quarantine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.count > 0 {
+            let (count, seconds) = (self.count, self.next_ms.div_ceil(1000));
+            write!(f, "; {count} in quarantine on this node, the first for another {seconds} s")?;
+        }
+        for (owner, count) in &self.elsewhere {
+            let seconds = QUARANTINE_MS / 1000;
+            write!(
+                f,
+                "; {count} being attached or in quarantine on {owner}, for up to {seconds} s"
+            )?;
+        }
+        Ok(())
+    }
+}
