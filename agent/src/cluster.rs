@@ -10,3 +10,4 @@ pub(crate) mod reconnect;
 pub(crate) mod rpc;
 pub(crate) mod settings;
 pub(crate) mod tokens;
+pub(crate) mod tunnels;

@@ -16,6 +16,7 @@ pub(crate) mod last_addresses;
 pub(crate) mod name_conflicts;
 mod ready;
 pub(crate) mod validate;
+mod verdicts;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -273,8 +273,8 @@ pub struct Node {
     pub this: bool,
     /// `manager` or `worker`.
     pub role: String,
-    /// `alive`, `suspect`, `down`, `unknown`, `agent-lost` (only its kernel responds, through the tunnel), `no-tunnel` (only
-    /// its agent responds) or `forked` (two machines use its identity).
+    /// `alive`, `suspect`, `down`, `unknown`, `agent-lost` (only its kernel responds, through the tunnel), `no-tunnel` (its
+    /// agent responds, but a tunnel does not) or `forked` (two machines use its identity).
     pub state: String,
     /// The underlay address and port. For a forked node it includes the other addresses at which it was seen.
     pub address: Option<String>,

@@ -27,7 +27,8 @@ pub(crate) fn leaves_by(
 ) -> Option<NodeId> {
     let all = &network.settings.egress;
     let is_there = |node: &&NodeId| {
-        **node == from || state.nodes.contains_key(node) && !unreachable.nodes.contains(node)
+        **node == from
+            || state.nodes.contains_key(node) && !unreachable.has_node(**node, network.id)
     };
     all.iter().find(is_there).or(all.first()).copied()
 }

@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use gossip::service::{External, HealthGate, Service};
-use gossip::{Endpoint, EndpointId, NodeId};
+use gossip::{Endpoint, EndpointId, NetworkId, NodeId};
 
 /// This host's reachability observations. Affected backends get no new connections from here, and DNS omits them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unreachable {
-    /// Peers that do not respond to probes through the tunnel.
+    /// Peers that are unreachable on every network: neither their agent nor any tunnel responds.
     pub nodes: BTreeSet<NodeId>,
+    /// Other peers, each with the networks on which it is unreachable, for example because one tunnel port is blocked.
+    pub networks: BTreeMap<NodeId, BTreeSet<NetworkId>>,
     /// Endpoints that have exited on hosts whose agent is down and cannot remove their records.
     pub ended: BTreeSet<EndpointId>,
     /// The resolved addresses of each external backend, with the error of the last probe if it failed.
@@ -32,8 +34,15 @@ impl Unreachable {
         })
     }
 
+    /// Whether a peer is unreachable on a network.
+    pub fn has_node(&self, node: NodeId, network: NetworkId) -> bool {
+        self.nodes.contains(&node)
+            || self.networks.get(&node).is_some_and(|networks| networks.contains(&network))
+    }
+
     /// Whether an endpoint is unreachable or has exited.
     pub fn has(&self, endpoint: &Endpoint) -> bool {
-        self.nodes.contains(&endpoint.node) || self.ended.contains(&endpoint.body.id)
+        self.has_node(endpoint.node, endpoint.body.network)
+            || self.ended.contains(&endpoint.body.id)
     }
 }

@@ -101,6 +101,8 @@ impl HostNames {
 pub struct KeeperStatus {
     /// Whether the keeper is connected and uses this protocol version.
     pub connected: bool,
+    /// The DNS zones that it has acknowledged.
+    pub zones: Option<Arc<Zones>>,
     /// The sandboxes that it serves, each with its namespace.
     pub serving: OrdMap<String, FileId>,
     /// Why the host's DNS server is not running, if it is configured.
@@ -494,6 +496,7 @@ impl Client {
             let look_again = backoff.map_or(look_again, |backoff| backoff.min(look_again));
             self.publish(KeeperStatus {
                 connected: true,
+                zones: held.told.as_ref().map(|intent| intent.zones.clone()),
                 serving: held.serving.clone(),
                 host_refused: held.host.clone(),
                 held: held.ports.held.clone(),

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
 
 use allocator::Allocator;
 use api::error::{FORKED_HINT, FULL_HINT, Failure, WAITING_HINT};
@@ -18,6 +17,8 @@ use overlay::kernel::Kernel;
 use tokio::sync::watch;
 
 use super::locks::MemberLocks;
+use super::tunnels::ProbeReport;
+pub(crate) use super::tunnels::TunnelStatus;
 use crate::runtime::lifetime::MemberLifetime;
 
 /// The underlay interface through which this host reaches its peers.
@@ -44,7 +45,9 @@ pub(crate) struct Joined {
     pub(crate) underlay: Underlay,
     /// This node's WireGuard private key.
     pub(crate) tunnel_key: watch::Sender<SealKey>,
-    /// The probe result for each peer that shares a network with this node.
+    /// The probe results for each tunnel.
+    pub(crate) probes: watch::Sender<Arc<ProbeReport>>,
+    /// The status of the best tunnel to each peer that shares a network with this node.
     pub(crate) peer_tunnels: watch::Sender<Arc<BTreeMap<NodeId, TunnelStatus>>>,
     /// The records and the peers.
     pub(crate) gossip: Handle,
@@ -65,17 +68,6 @@ pub(crate) struct HostAccess {
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     pub(crate) docker_socket: PathBuf,
     pub(crate) api_socket: PathBuf,
-}
-
-/// Whether a peer responds to probes through the tunnel.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TunnelStatus {
-    Down,
-    Up,
-    /// It responds after flapping, and is used again if it keeps responding until `until`.
-    Recovering {
-        until: Instant,
-    },
 }
 
 impl Joined {

@@ -1,45 +1,41 @@
-//! Probes peers through the tunnels to find which are unreachable from this host. Services and DNS use the result.
+//! Probes peers through the tunnels to find which are unreachable from this host. Services, DNS and egress use the result.
 //!
 //! The probe is an ICMPv6 echo request to the peer's router address on a shared network. The peer's kernel replies, whether its
-//! agent runs or not. If its agent is down, its keeper is also asked which endpoints have exited. The unreachable set is
-//! published on a watch for the reconciler.
-//!
-//! SWIM decides nothing here: a suspicion only makes the next probe come sooner.
+//! agent runs or not. If its agent is down, its keeper is also asked which endpoints have exited. This module does the I/O and
+//! publishes the results on watches. [`tracker`] makes the decisions.
 
 mod detector;
 mod echo;
 mod exited;
+mod paths;
+mod saved;
+mod sockets;
+mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::mem;
-use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use desired::{Unreachable, macs};
-use gossip::{ClusterState, Endpoint, EndpointId, MemberState, Members, NetworkId, NodeId, Tag};
-use keeper::FileId;
-use overlay::kernel::Kernel;
-use overlay::{NetnsKey, link_local};
+use desired::Unreachable;
+use gossip::{ClusterState, EndpointId, MemberState, NodeId, Tag};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use crate::cluster::joined::{Joined, TunnelStatus};
+use crate::cluster::joined::Joined;
+use crate::cluster::tunnels::{ProbeReport, Tunnel, TunnelStatus};
 use crate::runtime::watches::publish;
-use crate::storage::data_dir::write_whole;
-use detector::{FailureDetector, Interest};
-use echo::EchoSocket;
-use exited::LivenessSocket;
+pub(crate) use saved::recall;
+use sockets::{ProbeReply, ProbeSockets};
+use tracker::{Tracker, Verdicts};
 
 /// The state of a peer's host, from SWIM and tunnel probes combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HostStatus {
     /// Its agent responds, or did a moment ago.
     Up,
-    /// Its agent responds, but probes through the tunnel fail.
+    /// Its agent responds, but probes through at least one tunnel fail.
     NoTunnel,
     /// Its agent is down, but its kernel responds, so its workloads keep running.
     AgentLost,
@@ -49,11 +45,14 @@ pub(crate) enum HostStatus {
 
 /// The state of the host of `node`.
 pub(crate) fn host(joined: &Joined, node: NodeId) -> HostStatus {
+    let probes = joined.probes.borrow().clone();
+    let is_blocked = Tunnel::all_to(node).into_iter().any(|tunnel| probes.is_down(tunnel));
     let answers =
         joined.peer_tunnels.borrow().get(&node).map(|answers| *answers != TunnelStatus::Down);
     match (joined.members().0.get(&node).map(|member| member.state), answers) {
         _ if node == joined.id => HostStatus::Up,
-        (Some(MemberState::Alive), Some(false)) => HostStatus::NoTunnel,
+        (Some(MemberState::Alive), _) if is_blocked => HostStatus::NoTunnel,
+        (Some(MemberState::Alive), _) => HostStatus::Up,
         (Some(MemberState::Down), Some(true)) => HostStatus::AgentLost,
         (Some(MemberState::Down), None) | (_, Some(false)) => HostStatus::Lost,
         _ => HostStatus::Up,
@@ -64,58 +63,54 @@ pub(crate) fn host(joined: &Joined, node: NodeId) -> HostStatus {
 #[derive(Debug)]
 pub(crate) struct Prober {
     unreachable: watch::Sender<Arc<Unreachable>>,
-    /// The file that passes the unreachable peers on to the next agent.
-    noted: PathBuf,
+    run_dir: PathBuf,
 }
 
 impl Prober {
     pub(crate) fn new(run_dir: &Path, unreachable: watch::Sender<Arc<Unreachable>>) -> Self {
-        Self { unreachable, noted: run_dir.join(LOST) }
+        Self { unreachable, run_dir: run_dir.to_owned() }
     }
 
     /// Runs for the life of a membership.
     pub(crate) async fn run(self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let (mut states, mut members) = (joined.gossip.state(), joined.gossip.members());
         let mut kept = joined.host.local.clone();
-        let mut verdicts = FailureDetector::after(self.unreachable.borrow().nodes.clone());
-        let mut echoes = ProbeSockets::default();
-        // what hosts without an agent have said to have ended, until its records are gone or they say otherwise
+        let mut tracker = Tracker::new(joined.id, self.unreachable.borrow().clone());
+        let mut sockets = ProbeSockets::default();
+        // Endpoints that a keeper reported as exited, until their records are deleted or it reports them as running.
         let mut ended: BTreeMap<EndpointId, NodeId> = BTreeMap::new();
-        // many peers answer each second: who they are is found once for each change
-        let (mut state, mut here, mut paths) = (joined.state(), BTreeMap::new(), Paths::new());
+        let (mut last_state, mut here) = (None, BTreeMap::new());
         loop {
             let now = Instant::now();
-            let before = mem::replace(&mut state, states.borrow_and_update().clone());
-            let stood =
-                mem::replace(&mut here, self::here(&state, &kept.borrow_and_update().uplinks));
-            echoes.keep(&joined.host.kernel, &here);
-            if !Arc::ptr_eq(&before, &state) || stood != here {
-                let interests;
-                (paths, interests) = worth_probing(&state, joined.id, &here);
-                verdicts.watch(now, interests);
+            let state = states.borrow_and_update().clone();
+            let was_here =
+                mem::replace(&mut here, paths::here(&state, &kept.borrow_and_update().uplinks));
+            sockets.keep(&joined.host.kernel, &here);
+            tracker.set_members(now, &state, &members.borrow_and_update());
+            // Replies wake this loop many times a second, so the paths are recomputed only after a change.
+            let before = last_state.replace(state.clone());
+            if before.is_none_or(|before| !Arc::ptr_eq(&before, &state)) || was_here != here {
+                tracker.set_paths(now, &state, &here, |network| sockets.is_open(network));
             }
-            let (doubted, down) = doubted(&members.borrow_and_update());
-            verdicts.doubt(now, doubted.clone());
             ended.retain(|id, _| state.endpoints.contains_key(id));
-            for peer in verdicts.due(now) {
-                let in_doubt = doubted.contains(&peer) || ended.values().any(|node| *node == peer);
-                for (network, router) in paths.get(&peer).into_iter().flatten() {
-                    echoes.ask(*network, *router, peer);
+            for tunnel in tracker.due(now) {
+                let peer = tunnel.peer;
+                let in_doubt = tracker.is_suspected(peer) || ended.values().any(|n| *n == peer);
+                let mut is_sent = false;
+                for (network, router) in tracker.routers(tunnel) {
+                    is_sent |= sockets.ask(network, router, peer);
                     if in_doubt {
-                        let its = state.endpoints.with(Tag::Node(*network, peer));
+                        let its = state.endpoints.with(Tag::Node(network, peer));
                         let its: Vec<_> = its.map(|endpoint| endpoint.body.id).collect();
-                        echoes.ask_ended(*network, *router, peer, &its);
+                        sockets.ask_ended(network, router, peer, &its);
                     }
                 }
+                if !is_sent {
+                    tracker.not_sent(now, tunnel);
+                }
             }
-            let over = ended.keys().copied().collect();
-            let mut nodes = verdicts.unreachable();
-            // Of a host that shares no tunnel with this one there is nothing to ask but its agent.
-            nodes.extend(down.iter().filter(|node| !paths.contains_key(node)));
-            look_elsewhere(&joined, &state, nodes.difference(&self.unreachable.borrow().nodes));
-            self.publish(&state, nodes, over);
-            publish(&joined.peer_tunnels, Arc::new(verdicts.answering()));
-            let mut next = verdicts.next_due(now).max(now + TURN);
+            self.publish(&joined, &state, tracker.verdicts(), ended.keys().copied().collect());
+            let mut next = tracker.next_due(now).max(now + TURN);
             loop {
                 let (answer, network) = tokio::select! {
                     // cancel-safe: watches
@@ -125,35 +120,29 @@ impl Prober {
                     // cancel-safe: a timer
                     () = tokio::time::sleep_until(next.into()) => break,
                     // cancel-safe: an answer that is not read stays in its socket
-                    answered = echoes.answer() => answered,
+                    answered = sockets.answer() => answered,
                 };
-                let was_asked = |peer| paths.get(&peer).is_some_and(|on| on.contains_key(&network));
                 match answer {
-                    ProbeReply::Alive(peer) if was_asked(peer) => {
-                        verdicts.answered(Instant::now(), peer)
-                    }
-                    ProbeReply::Ended(said) if was_asked(said.node) => {
+                    ProbeReply::Alive(peer) => tracker.answered(Instant::now(), peer, network),
+                    ProbeReply::Ended(said) if tracker.tunnel(said.node, network).is_some() => {
                         ended.retain(|id, _| !said.live.contains(id));
                         ended.extend(said.ended.into_iter().map(|id| (id, said.node)));
                     }
-                    _ => continue,
+                    ProbeReply::Ended(_) => continue,
                 }
                 next = next.min(now + TURN);
             }
         }
     }
 
-    fn publish(&self, state: &ClusterState, nodes: BTreeSet<NodeId>, ended: BTreeSet<EndpointId>) {
+    fn publish(
+        &self,
+        joined: &Joined,
+        state: &ClusterState,
+        Verdicts { nodes, networks, report }: Verdicts,
+        ended: BTreeSet<EndpointId>,
+    ) {
         let before = self.unreachable.borrow().clone();
-        if before.nodes == nodes && before.ended == ended {
-            return;
-        }
-        if before.nodes != nodes {
-            let lines: String = nodes.iter().map(|node| format!("{node}\n")).collect();
-            if let Err(error) = write_whole(&self.noted, lines.as_bytes()) {
-                debug!(%error, "cannot save the list of unreachable peers");
-            }
-        }
         for endpoint in ended.difference(&before.ended) {
             warn!(endpoint = %endpoint.short(), "endpoint exited while its agent is down; it gets no new connections");
         }
@@ -163,62 +152,45 @@ impl Prober {
         for peer in before.nodes.difference(&nodes) {
             info!(peer = %state.node_name(*peer), "peer is reachable again");
         }
-        self.unreachable.send_modify(|now| {
-            let now = Arc::make_mut(now);
-            (now.nodes, now.ended) = (nodes, ended);
-        });
+        let last_report = joined.probes.borrow().clone();
+        let mut failed = log_tunnels(state, &last_report, &report);
+        failed.extend(nodes.difference(&before.nodes));
+        look_elsewhere(joined, state, failed.iter());
+
+        let has_changed = before.nodes != nodes || before.networks != networks;
+        if has_changed && let Err(error) = saved::save(&self.run_dir, &nodes, &networks) {
+            debug!(%error, "cannot save the list of unreachable peers");
+        }
+        if has_changed || before.ended != ended {
+            self.unreachable.send_modify(|now| {
+                let now = Arc::make_mut(now);
+                (now.nodes, now.networks, now.ended) = (nodes, networks, ended);
+            });
+        }
+        // The report comes last: a caller that sees a settled network expects the next reconcile pass to apply its verdicts.
+        publish(&joined.peer_tunnels, Arc::new(report.by_peer()));
+        publish(&joined.probes, Arc::new(report));
     }
 }
 
-/// The VNIs of the networks that are programmed on this host, by network id.
-fn here(state: &ClusterState, uplinks: &BTreeMap<u32, u16>) -> BTreeMap<NetworkId, u32> {
-    let networks = state.networks.values().map(|network| (network.id, network.body.vni));
-    networks.filter(|(_, vni)| uplinks.contains_key(vni)).collect()
-}
-
-/// The router address of each peer in each network it shares with this node.
-type Paths = BTreeMap<NodeId, BTreeMap<NetworkId, Ipv6Addr>>;
-
-/// Selects the peers to probe. Those with named endpoints or possible backends are probed often, and others that share a
-/// network rarely.
-fn worth_probing(
-    state: &ClusterState,
-    this: NodeId,
-    here: &BTreeMap<NetworkId, u32>,
-) -> (Paths, BTreeMap<NodeId, Interest>) {
-    let served: BTreeSet<NetworkId> = state
-        .services
-        .values()
-        .flat_map(|service| service.body.networks.keys().copied())
-        .filter(|network| here.contains_key(network))
-        .collect();
-    let is_used = |endpoint: &Endpoint| {
-        let body = &endpoint.body;
-        body.name.is_some() || !body.aliases.is_empty() || served.contains(&body.network)
-    };
-    let mut paths = Paths::new();
-    for (id, node) in state.nodes.iter().filter(|(id, _)| **id != this) {
-        for network in &node.participations {
-            if here.contains_key(network) {
-                let router = link_local(macs::router(*id, *network));
-                paths.entry(*id).or_default().insert(*network, router);
+/// Logs the tunnels that have failed or recovered, and returns the peers of the failed ones.
+fn log_tunnels(state: &ClusterState, before: &ProbeReport, now: &ProbeReport) -> BTreeSet<NodeId> {
+    let mut failed = BTreeSet::new();
+    for (tunnel, status) in &now.tunnels {
+        let (peer, port) = (tunnel.peer, tunnel.transport.port(state));
+        match (before.tunnels.get(tunnel), status) {
+            (Some(TunnelStatus::Down), TunnelStatus::Down) => {}
+            (_, TunnelStatus::Down) => {
+                warn!(peer = %state.node_name(peer), port, "peer is unreachable through this tunnel");
+                failed.insert(peer);
             }
+            (Some(was), TunnelStatus::Up) if was != status => {
+                info!(peer = %state.node_name(peer), port, "peer is reachable again through this tunnel");
+            }
+            _ => {}
         }
     }
-    let its = |id| paths[&id].keys().flat_map(move |on| state.endpoints.with(Tag::Node(*on, id)));
-    let interest =
-        |id: &NodeId| if its(*id).any(is_used) { Interest::InUse } else { Interest::Idle };
-    let interests = paths.keys().map(|id| (*id, interest(id))).collect();
-    (paths, interests)
-}
-
-/// The members that are suspected or down, and those that are down.
-fn doubted(members: &Members) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
-    let of = |states: &[MemberState]| {
-        let meant = members.0.iter().filter(|(_, member)| states.contains(&member.state));
-        meant.map(|(id, _)| *id).collect()
-    };
-    (of(&[MemberState::Suspect, MemberState::Down]), of(&[MemberState::Down]))
+    failed
 }
 
 /// Tries the other advertised addresses of newly unreachable peers, because only one link may have failed.
@@ -237,134 +209,5 @@ fn look_elsewhere<'a>(
     }
 }
 
-/// Loads the peers that were unreachable when the previous agent stopped. Otherwise a restart would send connections, DNS
-/// clients and egress traffic to a dead host until it is detected again.
-pub(crate) fn recall(run_dir: &Path) -> Unreachable {
-    let text = fs::read_to_string(run_dir.join(LOST)).unwrap_or_default();
-    let nodes = text.lines().filter_map(|line| line.parse().ok()).collect();
-    Unreachable { nodes, ..Unreachable::default() }
-}
-
 /// The shortest interval between two passes over all peers.
 const TURN: Duration = Duration::from_millis(25);
-/// The file in the run directory that lists unreachable nodes, one per line.
-const LOST: &str = "unreachable";
-
-/// A reply from a peer.
-enum ProbeReply {
-    /// Its kernel replied to an echo request.
-    Alive(NodeId),
-    /// Its keeper reported which endpoints have exited.
-    Ended(exited::LivenessReply),
-}
-
-/// The probe sockets of each network on this host. An open socket keeps its namespace alive, so it is closed with its network.
-#[derive(Default)]
-struct ProbeSockets {
-    sockets: BTreeMap<NetworkId, NetworkSockets>,
-    failed: BTreeSet<NetworkId>,
-}
-
-/// The sockets of one network, tied to the bridge that existed when they were opened.
-struct NetworkSockets {
-    echo: EchoSocket,
-    questions: LivenessSocket,
-    netns: FileId,
-    /// Whether the last send failed. A recreated bridge has a new index, so the sockets must be reopened.
-    failed: bool,
-}
-
-impl NetworkSockets {
-    fn open(path: &Path) -> io::Result<Self> {
-        let (echo, questions) = (EchoSocket::open(path)?, LivenessSocket::open(path)?);
-        Ok(Self { echo, questions, netns: FileId::of(path)?, failed: false })
-    }
-}
-
-impl ProbeSockets {
-    fn keep(&mut self, kernel: &Kernel, here: &BTreeMap<NetworkId, u32>) {
-        self.sockets.retain(|network, _| here.contains_key(network));
-        self.failed.retain(|network| here.contains_key(network));
-        for (network, vni) in here {
-            // not there yet: the next turn tries again
-            let Ok(path) = kernel.mounts().path(&NetnsKey::Network(*vni)) else { continue };
-            let stand = |sockets: &NetworkSockets| {
-                !sockets.failed && FileId::of(&path).is_ok_and(|netns| netns == sockets.netns)
-            };
-            if self.sockets.get(network).is_some_and(stand) {
-                continue;
-            }
-            self.sockets.remove(network);
-            match NetworkSockets::open(&path) {
-                Ok(sockets) => {
-                    self.failed.remove(network);
-                    self.sockets.insert(*network, sockets);
-                }
-                Err(error) => {
-                    if self.failed.insert(*network) {
-                        info!(network = %network.short(), %error, "cannot probe peers on this network yet");
-                    }
-                }
-            }
-        }
-    }
-
-    fn ask(&mut self, network: NetworkId, router: Ipv6Addr, peer: NodeId) {
-        if let Some(sockets) = self.sockets.get_mut(&network)
-            && let Err(error) = sockets.echo.ask(router, peer)
-        {
-            debug!(%router, %error, "cannot send a probe");
-            sockets.failed = true;
-        }
-    }
-
-    fn ask_ended(
-        &mut self,
-        network: NetworkId,
-        router: Ipv6Addr,
-        peer: NodeId,
-        endpoints: &[EndpointId],
-    ) {
-        if let Some(NetworkSockets { questions, .. }) = self.sockets.get_mut(&network) {
-            questions.ask(peer, router, endpoints);
-        }
-    }
-
-    /// Waits for the next reply on any network.
-    async fn answer(&self) -> (ProbeReply, NetworkId) {
-        let waits = self.sockets.iter().map(|(network, sockets)| {
-            Box::pin(async move {
-                let answer = tokio::select! {
-                    // cancel-safe: what is not read stays in its socket
-                    peer = sockets.echo.answer() => ProbeReply::Alive(peer),
-                    said = sockets.questions.answer() => ProbeReply::Ended(said),
-                };
-                (answer, *network)
-            })
-        });
-        let waits: Vec<_> = waits.collect();
-        if waits.is_empty() {
-            return std::future::pending().await;
-        }
-        futures_util::future::select_all(waits).await.0
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use desired::testing::Cluster;
-
-    use super::*;
-
-    #[test]
-    fn a_host_with_named_endpoints_is_probed_frequently() {
-        let mut cluster = Cluster::new(3);
-        let app = cluster.network(0, "app", "10.0.0.0/24");
-        cluster.endpoint(1, app, "db", "10.0.0.2");
-        let nameless = cluster.endpoint(2, app, "job", "10.0.0.3");
-        cluster.body(nameless).name = None;
-        cluster.state.nodes.values_mut().for_each(|node| _ = node.participations.insert(app));
-        let (_, interests) = worth_probing(&cluster.state, cluster.node(0), &[(app, 1)].into());
-        assert_eq!([1, 2].map(|n| interests[&cluster.node(n)]), [Interest::InUse, Interest::Idle]);
-    }
-}

@@ -111,6 +111,7 @@ async fn start(
         other_addresses: others,
         underlay,
         tunnel_key: watch::Sender::new(tunnel),
+        probes: watch::Sender::default(),
         peer_tunnels: watch::Sender::default(),
         allocator: Arc::new(Allocator::new(gossip.clone(), key)),
         host: HostAccess {

@@ -108,6 +108,7 @@ impl Member {
             other_addresses: Vec::new(),
             underlay: Underlay { address: [192, 0, 2, 1].into(), mtu: 1500, by_route: false },
             tunnel_key: watch::Sender::new(SealKey::from_bytes([7; 32])),
+            probes: watch::Sender::default(),
             peer_tunnels: watch::Sender::default(),
             allocator: Arc::new(Allocator::new(handle.clone(), key)),
             host: HostAccess {

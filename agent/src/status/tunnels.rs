@@ -9,18 +9,19 @@ use gossip::{ClusterState, MemberState, NodeId};
 use keeper::client;
 
 use super::problem::problem;
-use crate::cluster::joined::{Joined, TunnelStatus};
+use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{self, HostStatus};
+use crate::cluster::tunnels::{self, Transport, TunnelStatus};
 use crate::state::Agent;
 
-/// Reports peers whose agents are up but whose tunnel passes no traffic, including because of NAT.
+/// Reports peers whose agents are up but to which a tunnel passes no traffic, including because of NAT.
 pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let shown = |id: &NodeId| {
         let facts = state.nodes.get(id).and_then(|node| node.facts.as_ref());
         let at = facts.map_or_else(String::new, |facts| format!(" ({})", facts.advertise.ip()));
         format!("{}{at}", state.node_name(*id))
     };
-    let members = joined.members();
+    let (members, probes) = (joined.members(), joined.probes.borrow().clone());
     let own = shown(&joined.id);
     let genesis = &state.genesis;
     let lead = format!(
@@ -32,8 +33,9 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
     let (mut problems, mut by_port) = (Vec::new(), BTreeMap::<u16, Vec<String>>::new());
     for (id, member) in members.0.iter().filter(|(_, it)| it.state == MemberState::Alive) {
         let (other, all_encrypted) = (shown(id), all_encrypted(state, joined.id, *id));
-        let is_blocked = reachability::host(joined, *id) == HostStatus::NoTunnel;
-        if is_blocked && member.last_heard.is_none() {
+        let mut down = tunnels::Tunnel::all_to(*id).to_vec();
+        down.retain(|tunnel| probes.is_down(*tunnel));
+        if !down.is_empty() && member.last_heard.is_none() {
             let message = format!(
                 "{own} and {other} cannot reach each other, although other hosts reach both: if both are behind NAT, neither can initiate the tunnel"
             );
@@ -41,6 +43,7 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
                 problem(ProblemCode::Apart, message, &lead)
                     .subject(format!("node/{}", state.node_name(*id))),
             );
+            down.clear();
         } else if member.last_heard.is_some() && member.address.is_none() && !all_encrypted {
             let message = format!(
                 "{other} connects from a different address than it advertises: a host behind NAT can use only encrypted networks"
@@ -49,9 +52,11 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
                 problem(ProblemCode::Translated, message, &lead)
                     .subject(format!("node/{}", state.node_name(*id))),
             );
-        } else if is_blocked {
-            let port = if all_encrypted { genesis.wireguard_port } else { genesis.vxlan_port };
-            by_port.entry(port).or_default().push(other);
+            // NAT explains the failure of VXLAN, but not that of WireGuard.
+            down.retain(|tunnel| tunnel.transport != Transport::Vxlan);
+        }
+        for tunnel in down {
+            by_port.entry(tunnel.transport.port(state)).or_default().push(other.clone());
         }
     }
     let closed = |(port, peers): (u16, Vec<String>)| {
@@ -67,15 +72,20 @@ pub(super) fn blocked(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
 
 /// Reports peers that are serving a flap penalty. Everything else shows them as healthy.
 pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
-    let tunnels = joined.peer_tunnels.borrow().clone();
-    let waiting = tunnels.iter().filter_map(|(id, answers)| {
-        let TunnelStatus::Recovering { until } = answers else { return None };
+    let mut penalties = BTreeMap::<NodeId, Instant>::new();
+    for (tunnel, status) in &joined.probes.borrow().tunnels {
+        if let TunnelStatus::Recovering { until } = *status {
+            let last = penalties.entry(tunnel.peer).or_insert(until);
+            *last = until.max(*last);
+        }
+    }
+    let waiting = penalties.iter().map(|(id, until)| {
         let (name, left) = (state.node_name(*id), until.saturating_duration_since(Instant::now()));
         let message = format!(
             "{name} is flapping: DNS and services on this host use its endpoints again once it has stayed reachable for {} s more",
             left.as_secs() + 1
         );
-        Some(problem(ProblemCode::Flapping, message, "check the link between the two hosts; the agent's log shows when it was unreachable").subject(format!("node/{name}")))
+        problem(ProblemCode::Flapping, message, "check the link between the two hosts; the agent's log shows when it was unreachable").subject(format!("node/{name}"))
     });
     waiting.collect()
 }
@@ -114,7 +124,14 @@ pub(super) async fn encryption(
     for node in state.nodes.values() {
         let Some(peer) = node.tunnel.and_then(|key| peers.get(&key.0)) else { continue };
         let name = state.node_name(node.id);
-        if peer.handshake.is_none() && reachability::host(joined, node.id) == HostStatus::Up {
+        let is_up = match reachability::host(joined, node.id) {
+            HostStatus::Up => true,
+            HostStatus::NoTunnel => {
+                joined.peer_tunnels.borrow().get(&node.id) != Some(&TunnelStatus::Down)
+            }
+            HostStatus::AgentLost | HostStatus::Lost => false,
+        };
+        if peer.handshake.is_none() && is_up {
             let port = state.genesis.wireguard_port;
             let message = format!(
                 "encrypted networks do not reach {name}, although the host is up: check that UDP port {port} is open in both directions"

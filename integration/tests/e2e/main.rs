@@ -55,6 +55,7 @@ mod partition;
 mod physical;
 mod policies;
 mod ports;
+mod reachability;
 mod replicated;
 mod resolvers;
 mod restored;
@@ -83,6 +84,7 @@ fn main() -> ExitCode {
         hosts::scenarios(),
         homes::scenarios(),
         dead_hosts::scenarios(),
+        reachability::scenarios(),
         demoted::scenarios(),
         host_names::scenarios(),
         hostile_checks::scenarios(),

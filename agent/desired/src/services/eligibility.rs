@@ -38,7 +38,7 @@ pub enum Ineligible {
     ExternalReplica,
     /// The backend has exited, and its node's agent is down and cannot remove its record.
     Exited,
-    /// This host cannot reach the backend's node.
+    /// This host cannot reach the backend's node on the backend's network.
     Unreachable,
 }
 

@@ -1,46 +1,59 @@
-//! The failure detector: when to probe a peer, when it is unreachable, and flap damping. Pure: the time is an argument.
+//! The failure detector: when to probe a tunnel, when it is down, and flap damping. Pure: the time is an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use gossip::NodeId;
 
-use crate::cluster::joined::TunnelStatus;
+use crate::cluster::tunnels::{Transport, Tunnel, TunnelStatus};
 
-/// How much depends on a peer.
+/// How much depends on a tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interest {
-    /// DNS records or services on this host point to its endpoints.
+    /// DNS records, services or egress routes on this host point through it.
     InUse,
-    /// It shares a network with this node.
+    /// It only carries a shared network.
     Idle,
 }
 
-/// The probe schedule and reachability of each peer.
+/// The initial state of a tunnel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Start {
+    /// Used until its probes fail. The first probe is delayed, because the peer may still be programming its side.
+    Assumed,
+    /// Probed at once, and used meanwhile: it carried traffic before this agent started.
+    Inherited,
+    /// Probed at once, and not used before the first reply.
+    Unproven,
+    /// Down until it responds, as the previous agent found it.
+    Down,
+}
+
+/// The probe schedule and status of each tunnel.
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
-    peers: BTreeMap<NodeId, Peer>,
+    tunnels: BTreeMap<Tunnel, Probed>,
     /// Peers that SWIM suspects or reports down. Only a change triggers a probe.
     doubted: BTreeSet<NodeId>,
-    /// Peers that the previous agent on this host found unreachable.
-    lost: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
-struct Peer {
+struct Probed {
     interest: Interest,
     next: Instant,
     /// Whether it has ever responded. A new peer may still be programming its side.
     known: bool,
     /// Probes since the last reply.
     silent: u32,
-    reach: PeerState,
+    reach: Reach,
     /// How often it became unreachable without a long stable period in between.
     falls: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PeerState {
+enum Reach {
+    /// Waiting for the first reply. `unsent` counts the probes that could not be sent.
+    Pending { is_used: bool, unsent: u32 },
     /// Reachable.
     In { since: Instant },
     /// Unreachable.
@@ -50,104 +63,131 @@ enum PeerState {
 }
 
 impl FailureDetector {
-    /// Starts with the peers that the previous agent found unreachable. They stay so until they respond.
-    pub(super) fn after(lost: BTreeSet<NodeId>) -> Self {
-        Self { lost, ..Self::default() }
-    }
-
-    /// Sets the peers to probe. A new peer is reachable until its probes fail.
-    pub(super) fn watch(&mut self, now: Instant, interests: BTreeMap<NodeId, Interest>) {
-        self.peers.retain(|id, _| interests.contains_key(id));
-        for (id, interest) in interests {
-            let was_lost = self.lost.remove(&id);
-            let fresh = || Peer {
-                interest,
-                // its end may still be in the making, and would drop what it does not know
-                next: if was_lost { now } else { now + IN_USE },
-                known: was_lost,
-                silent: 0,
-                reach: if was_lost { PeerState::Out } else { PeerState::In { since: now } },
-                falls: 0,
-            };
-            let peer = self.peers.entry(id).or_insert_with(fresh);
-            peer.interest = interest;
-            peer.next = peer.next.min(now + peer.pace());
+    /// Sets the tunnels to probe. The [`Start`] applies only to new ones.
+    pub(super) fn watch(&mut self, now: Instant, tunnels: BTreeMap<Tunnel, (Interest, Start)>) {
+        self.tunnels.retain(|tunnel, _| tunnels.contains_key(tunnel));
+        for (tunnel, (interest, start)) in tunnels {
+            let probed = self.tunnels.entry(tunnel).or_insert_with(|| {
+                let (reach, next) = match start {
+                    Start::Assumed => (Reach::In { since: now }, now + IN_USE),
+                    Start::Inherited => (Reach::Pending { is_used: true, unsent: 0 }, now),
+                    Start::Unproven => (Reach::Pending { is_used: false, unsent: 0 }, now),
+                    Start::Down => (Reach::Out, now),
+                };
+                Probed { interest, next, known: start == Start::Down, silent: 0, reach, falls: 0 }
+            });
+            probed.interest = interest;
+            probed.next = probed.next.min(now + probed.pace());
         }
     }
 
     /// Sets the peers that SWIM suspects. A newly suspected peer is probed at once, and then quickly until it responds. A peer
     /// whose agent is down keeps responding, and is not probed more often.
     pub(super) fn doubt(&mut self, now: Instant, doubted: BTreeSet<NodeId>) {
-        for id in doubted.difference(&self.doubted) {
-            if let Some(peer) = self.peers.get_mut(id) {
-                peer.next = peer.next.min(now);
+        for tunnel in doubted.difference(&self.doubted).flat_map(|peer| Tunnel::all_to(*peer)) {
+            if let Some(probed) = self.tunnels.get_mut(&tunnel) {
+                probed.next = probed.next.min(now);
             }
         }
         self.doubted = doubted;
     }
 
-    /// Returns the peers to probe now, and schedules their next probes.
-    pub(super) fn due(&mut self, now: Instant) -> Vec<NodeId> {
+    /// Returns the tunnels to probe now, and schedules their next probes.
+    pub(super) fn due(&mut self, now: Instant) -> Vec<Tunnel> {
         let mut due = Vec::new();
-        for (id, peer) in &mut self.peers {
-            if peer.next > now {
+        for (tunnel, probed) in &mut self.tunnels {
+            if probed.next > now {
                 continue;
             }
-            peer.pass(now);
-            peer.silent = peer.silent.saturating_add(1);
-            let at_most = if peer.known { SILENT_AT_MOST } else { SILENT_AT_FIRST };
-            if peer.silent > at_most && !matches!(peer.reach, PeerState::Out) {
-                peer.fall(now);
+            probed.pass(now);
+            probed.silent = probed.silent.saturating_add(1);
+            if probed.silent > probed.limit(tunnel.transport) && probed.reach != Reach::Out {
+                probed.fall(now);
             }
-            peer.next = now + peer.pace();
-            due.push(*id);
+            probed.next = now + probed.pace();
+            due.push(*tunnel);
         }
         due
     }
 
-    /// Records a reply.
-    pub(super) fn answered(&mut self, now: Instant, peer: NodeId) {
-        let Some(peer) = self.peers.get_mut(&peer) else { return };
-        (peer.silent, peer.known) = (0, true);
-        if peer.reach == PeerState::Out {
-            peer.reach = PeerState::Back { since: now };
+    /// Records that a due probe could not be sent. The timeout of a pending tunnel starts once this host has programmed the
+    /// network.
+    pub(super) fn not_sent(&mut self, now: Instant, tunnel: Tunnel) {
+        if let Some(probed) = self.tunnels.get_mut(&tunnel)
+            && let Reach::Pending { unsent, .. } = &mut probed.reach
+            && *unsent < UNSENT_AT_MOST
+        {
+            *unsent += 1;
+            (probed.silent, probed.next) = (0, now + FIRST_RETRY);
         }
-        peer.pass(now);
-        peer.next = now + peer.pace();
     }
 
-    /// The peers that are unreachable or serving a flap penalty.
-    pub(super) fn unreachable(&self) -> BTreeSet<NodeId> {
-        let out = self.peers.iter().filter(|(_, peer)| !matches!(peer.reach, PeerState::In { .. }));
-        out.map(|(id, _)| *id).collect()
+    /// Records a reply.
+    pub(super) fn answered(&mut self, now: Instant, tunnel: Tunnel) {
+        let Some(probed) = self.tunnels.get_mut(&tunnel) else { return };
+        (probed.silent, probed.known) = (0, true);
+        if matches!(probed.reach, Reach::Out | Reach::Pending { .. }) {
+            probed.reach = Reach::Back { since: now };
+        }
+        probed.pass(now);
+        probed.next = now + probed.pace();
     }
 
-    /// The status of each peer. A new peer is omitted until it has responded or failed.
-    pub(super) fn answering(&self) -> BTreeMap<NodeId, TunnelStatus> {
-        let judged =
-            self.peers.iter().filter(|(_, peer)| peer.known || peer.reach == PeerState::Out);
-        let answers = |peer: &Peer| match peer.reach {
-            PeerState::In { .. } => TunnelStatus::Up,
-            PeerState::Out => TunnelStatus::Down,
-            PeerState::Back { since } => TunnelStatus::Recovering { until: since + peer.penalty() },
+    /// The tunnels that are down, unproven or serving a flap penalty.
+    pub(super) fn avoided(&self) -> BTreeSet<Tunnel> {
+        let is_used =
+            |reach: Reach| matches!(reach, Reach::In { .. } | Reach::Pending { is_used: true, .. });
+        self.tunnels.iter().filter(|(_, it)| !is_used(it.reach)).map(|(id, _)| *id).collect()
+    }
+
+    /// The inherited and unproven tunnels that have neither responded nor failed yet.
+    pub(super) fn pending(&self) -> impl Iterator<Item = Tunnel> {
+        let pending =
+            self.tunnels.iter().filter(|(_, it)| matches!(it.reach, Reach::Pending { .. }));
+        pending.map(|(tunnel, _)| *tunnel)
+    }
+
+    /// The status of each tunnel. A new tunnel is omitted until it has responded or failed.
+    pub(super) fn statuses(&self) -> BTreeMap<Tunnel, TunnelStatus> {
+        let status = |probed: &Probed| match probed.reach {
+            Reach::Pending { .. } => None,
+            Reach::In { .. } => probed.known.then_some(TunnelStatus::Up),
+            Reach::Out => Some(TunnelStatus::Down),
+            Reach::Back { since } => {
+                Some(TunnelStatus::Recovering { until: since + probed.penalty() })
+            }
         };
-        judged.map(|(id, peer)| (*id, answers(peer))).collect()
+        self.tunnels.iter().filter_map(|(id, probed)| Some((*id, status(probed)?))).collect()
     }
 
     /// When the next probe is due.
     pub(super) fn next_due(&self, now: Instant) -> Instant {
-        let next = self.peers.values().map(|peer| peer.next).min();
+        let next = self.tunnels.values().map(|probed| probed.next).min();
         next.unwrap_or(now + IDLE).min(now + IDLE)
     }
 }
 
-impl Peer {
+impl Probed {
     /// The interval to the next probe. It is short while a reply is missing, so that a failure is detected in about a second.
     fn pace(&self) -> Duration {
         match (self.reach, self.silent, self.interest) {
-            (PeerState::In { .. }, 1.., _) => HURRY,
-            (PeerState::In { .. }, 0, Interest::Idle) if self.known => IDLE,
+            // A new endpoint is waiting for the reply.
+            (Reach::Pending { is_used: false, .. }, sent, _) => {
+                HURRY.min(FIRST_RETRY * sent.max(1))
+            }
+            (Reach::Pending { .. }, ..) | (Reach::In { .. }, 1.., _) => HURRY,
+            (Reach::In { .. }, 0, Interest::Idle) if self.known => IDLE,
             _ => IN_USE,
+        }
+    }
+
+    /// How many probes may go unanswered before the tunnel is down.
+    fn limit(&self, transport: Transport) -> u32 {
+        match (self.reach, transport) {
+            (Reach::Pending { is_used: false, .. }, Transport::Wireguard) => SILENT_HANDSHAKE,
+            (Reach::Pending { .. }, _) => SILENT_PENDING,
+            _ if self.known => SILENT_AT_MOST,
+            _ => SILENT_AT_FIRST,
         }
     }
 
@@ -161,22 +201,22 @@ impl Peer {
 
     /// Marks a recovering peer as reachable once its penalty has passed.
     fn pass(&mut self, now: Instant) {
-        if let PeerState::Back { since } = self.reach
+        if let Reach::Back { since } = self.reach
             && now >= since + self.penalty()
         {
-            self.reach = PeerState::In { since: now };
+            self.reach = Reach::In { since: now };
         }
     }
 
     fn fall(&mut self, now: Instant) {
-        if let PeerState::In { since } = self.reach
+        if let Reach::In { since } = self.reach
             && now >= since + FORGIVEN
         {
             self.falls = 0;
         }
         // one that never answered has not flapped
         self.falls = (self.falls + u32::from(self.known)).min(MANY);
-        self.reach = PeerState::Out;
+        self.reach = Reach::Out;
     }
 }
 
@@ -185,6 +225,14 @@ impl Peer {
 const SILENT_AT_MOST: u32 = 6;
 /// The same for a peer that has never responded. It gets 2.5 s in all to program its side.
 const SILENT_AT_FIRST: u32 = 11;
+/// The same for a pending tunnel: about 2.5 s.
+const SILENT_PENDING: u32 = 18;
+/// The same for an unproven WireGuard tunnel: about 6 s, because a lost handshake is repeated after 5 s (protocol paper,
+/// section 6.1).
+const SILENT_HANDSHAKE: u32 = 42;
+/// Unsent probes that do not count against a pending tunnel: about 5 s.
+const UNSENT_AT_MOST: u32 = 200;
+const FIRST_RETRY: Duration = Duration::from_millis(25);
 const HURRY: Duration = Duration::from_millis(150);
 const IN_USE: Duration = Duration::from_secs(1);
 const IDLE: Duration = Duration::from_secs(10);
@@ -200,6 +248,7 @@ mod tests {
     use super::*;
 
     const PEER: NodeId = NodeId::from_bytes([1; 16]);
+    const TUNNEL: Tunnel = Tunnel { peer: PEER, transport: Transport::Vxlan };
 
     /// A watch with one peer in use, and a clock.
     struct Scene {
@@ -211,7 +260,7 @@ mod tests {
         fn new(interest: Interest) -> Self {
             let now = Instant::now();
             let mut verdicts = FailureDetector::default();
-            verdicts.watch(now, [(PEER, interest)].into());
+            verdicts.watch(now, [(TUNNEL, (interest, Start::Assumed))].into());
             Self { verdicts, now }
         }
 
@@ -232,18 +281,22 @@ mod tests {
         }
 
         fn is_out(&self) -> bool {
-            self.verdicts.unreachable().contains(&PEER)
+            self.verdicts.avoided().contains(&TUNNEL)
         }
     }
 
     #[test]
-    fn a_peer_stays_unreachable_across_a_restart_until_it_responds() {
-        let (now, [a, b]) = (Instant::now(), [1, 2].map(|n| NodeId::from_bytes([n; 16])));
-        let mut verdicts = FailureDetector::after([a].into());
-        verdicts.watch(now, [(a, Interest::Idle), (b, Interest::Idle)].into());
-        assert_eq!((verdicts.unreachable(), verdicts.due(now)), ([a].into(), vec![a]));
-        verdicts.answered(now, a);
-        assert!(verdicts.unreachable().is_empty());
+    fn timeout_of_an_unproven_tunnel_starts_when_probes_can_be_sent() {
+        let mut scene = Scene { verdicts: FailureDetector::default(), now: Instant::now() };
+        scene.verdicts.watch(scene.now, [(TUNNEL, (Interest::InUse, Start::Unproven))].into());
+        for _ in 0..2 * SILENT_PENDING {
+            assert_eq!(scene.run(Duration::ZERO, false), 1);
+            scene.verdicts.not_sent(scene.now - FIRST_RETRY, TUNNEL);
+        }
+        scene.run(Duration::from_secs(2), false);
+        assert_eq!(scene.verdicts.pending().count(), 1);
+        scene.run(Duration::from_secs(1), false);
+        assert_eq!(scene.verdicts.statuses()[&TUNNEL], TunnelStatus::Down);
     }
 
     #[test]
@@ -300,7 +353,7 @@ mod tests {
             while scene.is_out() {
                 scene.run(Duration::from_secs(1), true);
                 let says_so =
-                    matches!(scene.verdicts.answering()[&PEER], TunnelStatus::Recovering { .. });
+                    matches!(scene.verdicts.statuses()[&TUNNEL], TunnelStatus::Recovering { .. });
                 assert_eq!(says_so, scene.is_out());
                 wait += 1;
             }

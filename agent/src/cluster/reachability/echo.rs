@@ -4,7 +4,8 @@
 //!   request: type 128 | code 0 | checksum | identifier | sequence | peer id (16 bytes) | nonce (16 bytes)
 //! ```
 //!
-//! A reply is valid only if it comes from the probed address and carries the random bytes of the last request to that peer.
+//! A reply is valid only if it comes from the probed address and carries that peer's nonce. Requests repeat the nonce until
+//! one reply has used it, because the round trip may be longer than the interval between two requests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,8 +26,12 @@ use tokio::io::unix::AsyncFd;
 pub(super) struct EchoSocket {
     socket: AsyncFd<Socket>,
     bridge: u32,
-    asked: BTreeMap<NodeId, ([u8; 16], Ipv6Addr)>,
+    asked: Requests,
 }
+
+/// The nonce and the probed address of each peer that has not replied yet.
+#[derive(Debug, Default)]
+struct Requests(BTreeMap<NodeId, ([u8; 16], Ipv6Addr)>);
 
 impl EchoSocket {
     /// Opens a socket inside the namespace mounted at `path`.
@@ -46,7 +51,7 @@ impl EchoSocket {
             reason = "its replacement is unsafe; a socket stays the same descriptor"
         )]
         let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
-        Ok(Self { socket, bridge, asked: BTreeMap::new() })
+        Ok(Self { socket, bridge, asked: Requests::default() })
     }
 
     /// Sends an echo request to a peer's router address. A failed send counts as a lost probe.
@@ -54,18 +59,13 @@ impl EchoSocket {
     /// # Errors
     /// It was not sent, as after the bridge was deleted.
     pub(super) fn ask(&mut self, router: Ipv6Addr, peer: NodeId) -> io::Result<()> {
-        let nonce: [u8; 16] = rand::random();
-        let mut request = [0; LEN];
-        request[0] = REQUEST;
-        request[HEADER..HEADER + NodeId::LEN].copy_from_slice(peer.as_bytes());
-        request[HEADER + NodeId::LEN..].copy_from_slice(&nonce);
-        self.asked.insert(peer, (nonce, router));
+        let request = self.asked.request(router, peer);
         let to = SockAddr::from(SocketAddrV6::new(router, 0, 0, self.bridge));
         self.socket.get_ref().send_to(&request, &to).map(drop)
     }
 
     /// Waits for the next valid reply and returns its sender.
-    pub(super) async fn answer(&self) -> NodeId {
+    pub(super) async fn answer(&mut self) -> NodeId {
         loop {
             let Ok(mut ready) = self.socket.readable().await else {
                 return std::future::pending().await;
@@ -86,21 +86,40 @@ impl EchoSocket {
                     continue;
                 }
             };
-            if let Some(peer) = self.answered(&bytes, from.and_then(|from| from.try_into().ok())) {
+            if let Some(peer) =
+                self.asked.answered(&bytes, from.and_then(|from| from.try_into().ok()))
+            {
                 return peer;
             }
         }
     }
+}
 
-    fn answered(&self, bytes: &[u8], from: Option<SocketAddrV6>) -> Option<NodeId> {
+impl Requests {
+    /// Encodes the next request to a peer.
+    fn request(&mut self, router: Ipv6Addr, peer: NodeId) -> [u8; LEN] {
+        let (nonce, _) = *self.0.entry(peer).or_insert_with(|| (rand::random(), router));
+        let mut request = [0; LEN];
+        request[0] = REQUEST;
+        request[HEADER..HEADER + NodeId::LEN].copy_from_slice(peer.as_bytes());
+        request[HEADER + NodeId::LEN..].copy_from_slice(&nonce);
+        request
+    }
+
+    /// Returns the sender of a valid reply, and retires its nonce.
+    fn answered(&mut self, bytes: &[u8], from: Option<SocketAddrV6>) -> Option<NodeId> {
         let (header, body) = bytes.split_at_checked(HEADER)?;
         if header[0] != REPLY || body.len() != LEN - HEADER {
             return None;
         }
         let (peer, nonce) = body.split_at(NodeId::LEN);
         let peer = NodeId::from_bytes(peer.try_into().ok()?);
-        let (asked, router) = self.asked.get(&peer)?;
-        (nonce == asked && from.map(|from| *from.ip()) == Some(*router)).then_some(peer)
+        let (asked, router) = self.0.get(&peer)?;
+        if nonce != asked || from.map(|from| *from.ip()) != Some(*router) {
+            return None;
+        }
+        self.0.remove(&peer);
+        Some(peer)
     }
 }
 
@@ -110,3 +129,20 @@ const REQUEST: u8 = 128;
 const REPLY: u8 = 129;
 const HEADER: usize = 8;
 const LEN: usize = HEADER + NodeId::LEN + 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reply_that_is_slower_than_the_next_request_is_valid_once() {
+        let (peer, router) = (NodeId::from_bytes([1; 16]), Ipv6Addr::LOCALHOST);
+        let (mut asked, from) = (Requests::default(), Some(SocketAddrV6::new(router, 0, 0, 0)));
+        let mut reply = asked.request(router, peer);
+        reply[0] = REPLY;
+        asked.request(router, peer);
+        assert_eq!(asked.answered(&reply, from), Some(peer));
+        asked.request(router, peer);
+        assert_eq!(asked.answered(&reply, from), None, "a replay");
+    }
+}

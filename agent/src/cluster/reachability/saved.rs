@@ -1,0 +1,67 @@
+//! The file in the run directory that passes the unreachable peers on to the next agent.
+//!
+//! A line is `NODE` for a peer that is unreachable on every network, or `NODE NETWORK`. Agents skip lines that they cannot parse.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::{fs, io};
+
+use desired::Unreachable;
+use gossip::{NetworkId, NodeId};
+
+use crate::storage::data_dir::write_whole;
+
+/// Loads the peers that were unreachable when the previous agent stopped. Otherwise a restart would send connections, DNS
+/// clients and egress traffic to a dead host until it is detected again.
+pub(crate) fn recall(run_dir: &Path) -> Unreachable {
+    let mut saved = Unreachable::default();
+    for line in fs::read_to_string(run_dir.join(FILE)).unwrap_or_default().lines() {
+        if let Ok(node) = line.parse::<NodeId>() {
+            saved.nodes.insert(node);
+        } else if let Some((node, network)) = line.split_once(' ')
+            && let (Ok(node), Ok(network)) = (node.parse::<NodeId>(), network.parse::<NetworkId>())
+        {
+            saved.networks.entry(node).or_default().insert(network);
+        }
+    }
+    saved
+}
+
+/// Replaces the file.
+///
+/// # Errors
+/// The file cannot be written.
+pub(super) fn save(
+    run_dir: &Path,
+    nodes: &BTreeSet<NodeId>,
+    networks: &BTreeMap<NodeId, BTreeSet<NetworkId>>,
+) -> io::Result<()> {
+    let mut text: String = nodes.iter().map(|node| format!("{node}\n")).collect();
+    for (node, networks) in networks {
+        text.extend(networks.iter().map(|network| format!("{node} {network}\n")));
+    }
+    write_whole(&run_dir.join(FILE), text.as_bytes())
+}
+
+const FILE: &str = "unreachable";
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn saved_verdicts_are_loaded_again() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let unreachable = Unreachable {
+            nodes: [cluster.node(1)].into(),
+            networks: [(cluster.node(2), [app].into())].into(),
+            ..Unreachable::default()
+        };
+        let dir = tempfile::Builder::new().prefix("ovt-").tempdir().expect("a directory");
+        save(dir.path(), &unreachable.nodes, &unreachable.networks).expect("written");
+        assert_eq!(recall(dir.path()), unreachable);
+    }
+}

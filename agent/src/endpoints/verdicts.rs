@@ -1,0 +1,42 @@
+//! Delays a new endpoint until this host knows which peers respond on its network.
+//!
+//! A host probes only the peers that it shares a network with. Without this wait, the first requests of its first endpoint
+//! would come before the first probe results.
+
+use std::time::Duration;
+
+use gossip::EndpointId;
+use keeper::client::KeeperStatus;
+use tokio::time::timeout;
+use tracing::warn;
+
+use crate::state::Agent;
+
+/// Waits until the load balancer and DNS reflect the first probe results for an endpoint's network. A timeout is not an error:
+/// the endpoint works with the peers that have responded.
+pub(super) async fn wait(agent: &Agent, id: EndpointId) {
+    if timeout(MAX_WAIT, applied(agent, id)).await.is_err() {
+        warn!(endpoint = %id.short(), "timed out waiting for the first probes of the endpoint's network");
+    }
+}
+
+/// Returns `None` if there is nothing to wait for.
+async fn applied(agent: &Agent, id: EndpointId) -> Option<()> {
+    let joined = agent.joined().ok()?;
+    let state = joined.state();
+    let network = state.networks.get(&state.endpoints.get(&id)?.body.network);
+    let network = network.filter(|network| !network.body.is_physical())?.id;
+    joined.probes.subscribe().wait_for(|report| report.settled.contains(&network)).await.ok()?;
+    agent.dataplane.reconcile.settled(MAX_WAIT).await;
+
+    let zones = || agent.keeper.intent.borrow().as_ref().map(|intent| intent.zones.clone());
+    let wanted = zones();
+    // The keeper may skip an intent that a newer one has replaced.
+    let is_current = |status: &KeeperStatus| {
+        !status.connected || status.zones == wanted || status.zones == zones()
+    };
+    agent.keeper.status.subscribe().wait_for(|status| is_current(status)).await.ok().map(drop)
+}
+
+/// Longer than the timeout of a new tunnel's first probes.
+const MAX_WAIT: Duration = Duration::from_secs(8);

@@ -1,0 +1,120 @@
+//! DNS and load balancing follow the tunnel that the traffic uses, from an endpoint's first request on.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Host, Lab, Sandbox, Scenario, eventually};
+
+use crate::drain::{SERVER, apply};
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    vec![
+        Scenario::new("reachability::first_endpoint_avoids_unreachable_hosts", 3, first_endpoint),
+        Scenario::new("reachability::each_transport_has_its_own_verdict", 2, transports),
+    ]
+}
+
+/// Host 1 runs only short jobs. Host 3 first has a blocked tunnel, and is then cut off.
+fn first_endpoint(lab: &Lab) -> Result<()> {
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    create_services(lab)?;
+    let _backends = [backends(h2)?, backends(h3)?];
+    lab.converged()?;
+    let job = |network: &str| {
+        let args = ["run", "--network", network, "--", "python3", "-c", CLIENT, network];
+        Ok::<_, anyhow::Error>(h1.overlayd(&args)?.ok()?.trim().to_owned())
+    };
+    let expect = |network: &str, expected: &str| {
+        let seen = job(network)?;
+        ensure!(seen == expected, "on {network}: {seen}");
+        Ok(())
+    };
+    for network in NETWORKS {
+        expect(network, "dns: h2 h3, vip: h2 h3")?;
+    }
+
+    block(h3, 7948)?;
+    expect("plain", "dns: h2, vip: h2")?;
+
+    lab.cut(&[3], &[1, 2])?;
+    eventually("host 3 is down", SOON, || {
+        let nodes = h1.list(&["node", "ls"])?;
+        let node = nodes.iter().find(|node| node["name"] == "h3").context("h3 is not listed")?;
+        ensure!(node["state"] == "down", "{node}");
+        Ok(())
+    })?;
+    NETWORKS.into_iter().try_for_each(|network| expect(network, "dns: h2, vip: h2"))
+}
+
+/// Two hosts share a plain and an encrypted network, and one port at a time is blocked in one direction.
+fn transports(lab: &Lab) -> Result<()> {
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    create_services(lab)?;
+    let (clients, _remote) = (backends(h1)?, backends(h2)?);
+    for (port, blocked) in [(7948, "plain"), (7949, "secret")] {
+        block(h2, port)?;
+        eventually("status names only the blocked port", SOON, || {
+            let status = h1.json(&["status"])?;
+            let problems = status["problems"].as_array().context("no problems")?.iter();
+            let found: Vec<_> = problems.filter(|it| it["code"] == "tunnel_blocked").collect();
+            let is_named = |text: String| text.contains(&format!("UDP port {port}"));
+            ensure!(found.len() == 1 && is_named(found[0].to_string()), "{found:?}");
+            Ok(())
+        })?;
+        for (network, client) in NETWORKS.into_iter().zip(&clients) {
+            let hosts = if network == blocked { "h1" } else { "h1 h2" };
+            eventually(&format!("{network} uses {hosts}"), SOON, || {
+                let seen = client.exec(&["python3", "-c", CLIENT, network])?;
+                ensure!(seen.trim() == format!("dns: {hosts}, vip: {hosts}"), "{seen}");
+                Ok(())
+            })?;
+        }
+        h2.exec(&["nft", "delete table inet ovt-blocked"])?;
+    }
+    Ok(())
+}
+
+fn create_services(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let file = "services: {plain: {networks: [plain]}, secret: {networks: [secret]}}
+networks: {plain: {name: plain}, secret: {name: secret, driver_opts: {encrypted: 'true'}}}";
+    apply(lab.host(1), file)?;
+    lab.converged()
+}
+
+/// Starts a backend on each network. Its name and its response are the host's name.
+fn backends(host: &Host) -> Result<Vec<Sandbox>> {
+    let start = |network: &str| {
+        let server = ["python3", "-c", SERVER, host.name()];
+        let backend = host.run_with(network, host.name(), &["--service", network], &server)?;
+        eventually("the backend listens", SOON, || {
+            backend.exec(&["python3", "-c", "import socket; socket.create_connection(('::1', 80))"])
+        })?;
+        Ok(backend)
+    };
+    NETWORKS.into_iter().map(start).collect()
+}
+
+fn block(host: &Host, port: u16) -> Result<()> {
+    let rules = format!(
+        "table inet ovt-blocked {{ chain in {{ type filter hook input priority -350; udp dport {port} drop; }}; }}"
+    );
+    host.exec(&["nft", &rules]).map(drop)
+}
+
+/// Prints the backends that resolve by name, and those that respond through a service's VIP. A lost request is an error.
+const CLIENT: &str = "
+import socket, sys
+def resolves(name):
+    try: return socket.gethostbyname(f'{name}.{sys.argv[1]}.overlay.internal')
+    except OSError: return None
+def ask():
+    with socket.create_connection((sys.argv[1], 80), 5) as s:
+        s.send(b'x'); return s.recv(99).decode()
+names = [name for name in ['h1', 'h2', 'h3'] if resolves(name)]
+print('dns:', ' '.join(names) + ', vip:', *sorted({ask() for _ in range(40)}))
+";
+
+/// Each network has a service of the same name.
+const NETWORKS: [&str; 2] = ["plain", "secret"];
+const SOON: Duration = Duration::from_secs(30);
