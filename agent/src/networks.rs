@@ -2,6 +2,7 @@
 
 pub(crate) mod inspect;
 pub(crate) mod overlap;
+pub(crate) mod parents;
 
 use allocator::SubnetRequest;
 use api::error::Failure;
@@ -105,7 +106,7 @@ pub(crate) async fn create_locked(
     };
     let id = body.id();
     let settings = NetworkSettings {
-        parents: check::parents(&request),
+        parents: requests::networks::parents::bind(check::parents(&request), &state),
         routes: request.routes,
         egress,
         network: id,

@@ -1,6 +1,7 @@
 //! Validates network requests, and converts networks to their API form.
 
 pub mod check;
+pub mod parents;
 pub mod routes;
 
 use api::error::Failure;
@@ -32,7 +33,7 @@ pub fn shown(network: &gossip::Network, state: &ClusterState) -> Network {
         driver: body.driver.clone(),
         mode: Some(body.mode.clone()).filter(|mode| !mode.is_empty()),
         parent: Some(parents.everywhere.clone()).filter(|parent| !parent.is_empty()),
-        parents: parents.by_node.clone(),
+        parents: parents::by_current_name(parents, state),
         vni: body.vni,
         gateways: subnets.iter().map(|net| gateway(body, *net)).collect(),
         ip_ranges: body.plan.ranges.iter().copied().collect(),

@@ -16,7 +16,7 @@ use crate::dataplane::host_dns::HostDns;
 use crate::dataplane::reconcile::{InputSources, Reconciler};
 use crate::dataplane::{participation, tunnel_key};
 use crate::endpoints::{cleanup, name_conflicts};
-use crate::networks::overlap;
+use crate::networks::{overlap, parents};
 use crate::services::external::ExternalProber;
 use crate::services::health;
 use crate::state::Agent;
@@ -77,6 +77,7 @@ impl Tasks<'_> {
         };
         self.follow("health", health::run(joined(), executors, has_docker));
         self.follow("site", overlap::run(joined()));
+        self.follow("parents", parents::run(joined()));
         if let Some(listen) = config.dns.listen {
             let (keeper, transfer_keys) =
                 (agent.keeper.intent.clone(), config.dns.transfer_keys.clone());

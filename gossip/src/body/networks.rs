@@ -166,12 +166,17 @@ pub struct Parents {
     pub everywhere: String,
     /// By name of the node.
     pub by_node: BTreeMap<String, String>,
+    /// The node that each name in `by_node` is bound to. A name without one applies to whichever node has it.
+    #[serde(skip)]
+    pub ids: BTreeMap<String, NodeId>,
 }
 
 impl Parents {
-    /// The name of a node's; `None` if it is on no such network.
-    pub fn of(&self, node: &str) -> Option<&str> {
-        let own = self.by_node.get(node).unwrap_or(&self.everywhere);
+    /// The parent interface of the node with this id and current name; `None` if it has none.
+    pub fn of(&self, id: NodeId, name: &str) -> Option<&str> {
+        let bound = self.ids.iter().find(|(_, node)| **node == id).map(|(key, _)| key.as_str());
+        let key = bound.or(Some(name).filter(|name| !self.ids.contains_key(*name)));
+        let own = key.and_then(|key| self.by_node.get(key)).unwrap_or(&self.everywhere);
         Some(own.as_str()).filter(|own| !own.is_empty())
     }
 }
@@ -181,7 +186,9 @@ extension!(
     positional: [
         isolated as plain, watched as plain, multicast as plain, hosts as plain,
         parents as plain, routes as plain, egress as plain
-    ]
+    ],
+    // Builds that ignore it match by name, so it needs no level.
+    tagged: [2 => parents.ids since Level::FIRST]
 );
 
 impl Body for NetworkSettings {

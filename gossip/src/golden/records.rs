@@ -153,12 +153,15 @@ fn networks(samples: &mut Samples) {
         watched: false,
         multicast: true,
         hosts: false,
-        parents: Parents { everywhere: "eth0".into(), by_node },
+        parents: Parents { everywhere: "eth0".into(), by_node, ..Parents::default() },
         routes: [("10.20.0.0/16".parse().unwrap(), "vpn".into())].into(),
         egress: vec![NODE],
         ..NetworkSettings::new(NETWORK, "app", NODE)
     };
     samples.body("network-settings", &settings);
+    let mut bound = settings.clone();
+    bound.parents.ids.insert("h1".into(), NODE);
+    samples.body("network-settings.parent-ids", &bound);
     let other_flags = NetworkSettings { watched: true, multicast: false, ..settings };
     samples.body("network-settings.watched", &other_flags);
     samples.body("network-removal", &NetworkRemoval { network: NETWORK });

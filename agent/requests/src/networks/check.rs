@@ -76,11 +76,12 @@ pub fn plan(request: &NetworkRequest) -> AddressPlan {
     }
 }
 
-/// The parent interfaces to store in the record.
+/// The parent interfaces of a request, with no name [bound](super::parents::bind) to a node yet.
 pub fn parents(request: &NetworkRequest) -> Parents {
     Parents {
         everywhere: request.parent.clone().unwrap_or_default(),
         by_node: request.parents.clone(),
+        ids: Default::default(),
     }
 }
 

@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use keeper_types::CREATED_IN_LABEL;
 
 use super::planned_service::{NetworkRef, PlannedService, selects_by_default};
-use crate::networks::check;
+use crate::networks::{self, check};
 
 /// Settings that are not left at their default, by name.
 pub(super) type Facts = BTreeMap<String, String>;
@@ -99,7 +99,8 @@ fn egress(facts: &mut Facts, nodes: &[String]) {
 /// Of what of a network may change.
 pub(super) fn of_settings(settings: &NetworkSettings, state: &ClusterState) -> Facts {
     let mut facts = Facts::new();
-    parents(&mut facts, &settings.parents);
+    let by_node = networks::parents::by_current_name(&settings.parents, state);
+    parents(&mut facts, &Parents { by_node, ..settings.parents.clone() });
     routes(&mut facts, &settings.routes);
     let nodes: Vec<_> = settings.egress.iter().map(|node| state.node_name(*node)).collect();
     egress(&mut facts, &nodes);

@@ -122,7 +122,7 @@ impl Planner<'_> {
             isolated: wanted.isolated,
             multicast: wanted.multicast,
             hosts: wanted.hosts,
-            parents: check::parents(wanted),
+            parents: networks::parents::requested(wanted, &settings.parents, self.state),
             routes: wanted.routes.clone(),
             egress,
             ..settings.clone()

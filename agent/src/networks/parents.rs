@@ -1,0 +1,49 @@
+//! Binds node names in the parent interfaces of physical networks to node ids, where the request could not: the host joined
+//! later, or an older build wrote the record.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::{Body as _, Network, NetworkSettings};
+use requests::networks::parents::bind;
+use tokio::time::sleep;
+use tracing::debug;
+
+use crate::cluster::joined::Joined;
+
+/// Runs for the life of a membership, and writes while this node is a manager.
+pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
+    let mut states = joined.gossip.state();
+    // A record that does not prevail is written only once.
+    let mut written = BTreeMap::new();
+    joined.caught_up().await;
+    loop {
+        if joined.is_manager() {
+            let _objects = joined.locks.objects.lock().await;
+            let state = joined.state();
+            written.retain(|id, _| state.networks.contains_key(id));
+            let has_unbound = |network: &&Network| {
+                let parents = &network.settings.parents;
+                parents.ids.len() < parents.by_node.len()
+            };
+            for Network { id, settings, .. } in state.networks.values().filter(has_unbound) {
+                // The revision stays the same, so a concurrent change by an operator overrides this one.
+                let parents = bind(settings.parents.clone(), &state);
+                let next = NetworkSettings { parents, ..settings.clone() };
+                if next == *settings || written.get(id) == Some(&next) {
+                    continue;
+                }
+                match joined.write(vec![next.draft()]).await {
+                    Ok(_) => _ = written.insert(*id, next),
+                    Err(error) => debug!(%error, "cannot bind parent interfaces to nodes yet"),
+                }
+            }
+        }
+        sleep(PAUSE).await;
+        states.changed().await?;
+    }
+}
+
+/// Batches bursts of changes.
+const PAUSE: Duration = Duration::from_millis(500);
