@@ -20,6 +20,8 @@ pub const IPV4_SYSCTL: &str = "net/ipv4/ip_forward";
 pub const IPV6_SYSCTL: &str = "net/ipv6/conf/all/forwarding";
 /// The value of those sysctls while only overlayd needs forwarding.
 pub const OVERLAY_ONLY: &str = "2";
+/// The file in the run directory that marks the forwarding settings as inherited from release 0.1.0.
+pub const INHERITED_FILE: &str = "forwarding-inherited";
 
 /// The host's forwarding settings, as read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

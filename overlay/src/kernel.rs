@@ -14,6 +14,7 @@ mod netlink;
 pub mod netns;
 mod nftables;
 mod observe;
+mod prefix_routes;
 pub mod tap;
 mod wireguard;
 
@@ -31,6 +32,7 @@ pub use host::forwarding::{host_forwarding, with_current_modes};
 pub use host::parent_links::{HostLink, host_links};
 pub use host::port_owners::{PortOwner, Transport, port_owner, port_owners};
 pub use host::preflight::ProbeError;
+pub use host::sysctls::keep_router_advertisements;
 pub use monitor::listeners::ChangeNotifications;
 pub use monitor::rulesets::RulesetNotices;
 pub use neighbours::arp_probe::probe_address;

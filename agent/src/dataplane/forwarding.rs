@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay::NetnsKey;
-use overlay::forwarding::{DROP_COUNTER, ForwardingMode, HostForwarding};
-use overlay::kernel::{Kernel, host_forwarding};
+use overlay::forwarding::{DROP_COUNTER, ForwardingMode, HostForwarding, INHERITED_FILE};
+use overlay::kernel::{Kernel, host_forwarding, keep_router_advertisements};
 use tokio::sync::watch;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::reconcile;
 
@@ -20,12 +20,15 @@ pub(crate) async fn follow(
     reconcile: reconcile::Handle,
     inherited_marker: PathBuf,
 ) -> anyhow::Result<()> {
+    let mut may_be_marked = true;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let now = tokio::task::spawn_blocking(host_forwarding).await?;
-        if ![now.ipv4.mode, now.ipv6.mode].contains(&ForwardingMode::Unrestricted) {
+        let now = tokio::task::spawn_blocking(poll).await?;
+        if may_be_marked && ![now.ipv4.mode, now.ipv6.mode].contains(&ForwardingMode::Unrestricted)
+        {
             // Whatever enables forwarding from now on is not release 0.1.0. The file rarely exists.
             let _ = fs::remove_file(&inherited_marker);
+            may_be_marked = false;
         }
         if *forwarding.borrow() != now {
             info!(ipv4 = ?now.ipv4.mode, ipv6 = ?now.ipv6.mode, "the host's IP forwarding settings changed");
@@ -35,9 +38,21 @@ pub(crate) async fn follow(
     }
 }
 
+/// Reads the settings. While only overlayd needs IPv6 forwarding, it also keeps router advertisements working on interfaces that
+/// are new or whose sysctls were reset.
+fn poll() -> HostForwarding {
+    let now = host_forwarding();
+    if now.ipv6.mode == ForwardingMode::OverlayOnly
+        && let Err(error) = keep_router_advertisements()
+    {
+        debug!(%error, "cannot keep accepting router advertisements");
+    }
+    now
+}
+
 /// The file that marks the forwarding settings as inherited from release 0.1.0. A reboot removes it and resets them.
 pub(crate) fn inherited_marker(run_dir: &Path) -> PathBuf {
-    run_dir.join("forwarding-inherited")
+    run_dir.join(INHERITED_FILE)
 }
 
 /// Creates the marker if release 0.1.0 wrote the host's rules. That release set the sysctls to 1, and their earlier values are

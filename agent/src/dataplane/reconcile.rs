@@ -12,6 +12,7 @@ mod backoff;
 mod handle;
 mod resync;
 mod status;
+mod sysctls;
 mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +30,7 @@ use overlay::kernel::{ApplyError, Kernel, Observation, ObserveError, PreviousPas
 use overlay::plan::{self, Plan, Step};
 use overlay::{NetnsKey, NodeState};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -38,6 +39,7 @@ pub(crate) use handle::Handle;
 use resync::ResyncSchedule;
 pub(crate) use status::ReconcileStatus;
 use status::{Location, PassFailure};
+use sysctls::HostSysctls;
 pub(crate) use target::{InputSources, Target};
 
 /// The reconcile loop.
@@ -65,11 +67,17 @@ pub(crate) async fn plan(kernel: &Kernel, wanted: &Target) -> Result<Plan, Obser
 impl Reconciler {
     /// Reconciles until cancelled. A running pass is finished, and the kernel state stays in place.
     pub(crate) async fn run(mut self, cancel: CancellationToken) {
-        self.until(cancel).await;
+        let sysctls = HostSysctls::default();
+        let polling = sysctls.clone().poll(self.kernel.clone());
+        // cancel-safe: the polling never ends first, and only reads
+        tokio::select! {
+            () = self.until(cancel, sysctls) => {}
+            () = polling => {}
+        }
         self.handle.wanted.send_replace(None);
     }
 
-    async fn until(&mut self, cancel: CancellationToken) {
+    async fn until(&mut self, cancel: CancellationToken, sysctls: HostSysctls) {
         let mut notices = self.kernel.notices().await;
         let mut failures = 0;
         let mut memory = PassHistory {
@@ -80,8 +88,11 @@ impl Reconciler {
             served: Default::default(),
             left: None,
             repaired: BTreeMap::new(),
+            sysctls,
         };
         let mut again = Instant::now();
+        // The earliest pass that a kernel notification can trigger. `None` once one has been scheduled.
+        let mut repair_from = None;
         let mut forced = true;
         loop {
             let begun = self.handle.status.borrow().begun + 1;
@@ -109,21 +120,26 @@ impl Reconciler {
                 let repaired = memory.repeats.last.filter(|_| in_sync).map(|last| last + RETRY);
                 let next = next.into_iter().chain(repaired).chain(memory.backoff.next(now));
                 again = next.fold(now + wait(failures), Instant::min);
+                repair_from = Some(now + cooldown(in_sync, now - at));
             }
-            forced = tokio::select! {
-                // cancel-safe: a token
-                () = cancel.cancelled() => return,
-                // cancel-safe: see its documentation
-                changed = self.causes.changed() => if changed.is_ok() { false } else { return },
-                // cancel-safe: a permit that is not taken stays
-                () = self.handle.look.notified() => true,
-                // cancel-safe: likewise
-                () = self.handle.changed.notified() => false,
-                // cancel-safe: a notice that is not taken stays; the pause is lost at worst. While something fails, our own
-                // steps must not set off the next pass: the retry comes anyway
-                () = async { notices.changed().await; sleep(PAUSE).await }, if failures == 0 => true,
-                // cancel-safe: a timer
-                () = sleep_until(again) => true,
+            forced = loop {
+                tokio::select! {
+                    // cancel-safe: a token
+                    () = cancel.cancelled() => return,
+                    // cancel-safe: see its documentation
+                    changed = self.causes.changed() => if changed.is_ok() { break false } else { return },
+                    // cancel-safe: a permit that is not taken stays
+                    () = self.handle.look.notified() => break true,
+                    // cancel-safe: likewise
+                    () = self.handle.changed.notified() => break false,
+                    // cancel-safe: a notice that is not taken stays
+                    () = notices.changed(), if repair_from.is_some() => {
+                        let soon = repair_from.take().into_iter().fold(Instant::now() + PAUSE, Instant::max);
+                        again = again.min(soon);
+                    }
+                    // cancel-safe: a timer
+                    () = sleep_until(again) => break true,
+                }
             };
         }
     }
@@ -199,6 +215,7 @@ impl Reconciler {
                     _ => failed.push(step),
                 }
                 memory.looks.failed(&error.step);
+                memory.sysctls.failed(&error.step);
             }
         }
         memory.left = Some(desired.clone());
@@ -248,7 +265,9 @@ impl Reconciler {
         let (left, mut doubted) = (memory.left.take(), memory.looks.take());
         doubted.extend(memory.backoff.doubtful());
         let known = left.as_ref().map(|left| PreviousPass { intent: &left.intent, dirty: doubted });
-        self.kernel.observe_changed(intent, known).await
+        let look = self.kernel.observe_changed(intent, known).await?;
+        memory.sysctls.learn(&look);
+        Ok(look)
     }
 
     /// Updates the keeper's intent. This runs after the kernel is programmed, so that a new DNS name resolves only once it is
@@ -305,6 +324,7 @@ struct PassHistory {
     left: Option<Arc<Desired>>,
     /// Sandboxes that were repaired recently, and when.
     repaired: BTreeMap<String, Instant>,
+    sysctls: HostSysctls,
 }
 
 /// Detects a plan that is applied repeatedly because something undoes it.
@@ -338,6 +358,12 @@ fn wait(failures: u32) -> Duration {
         0 => RESYNC,
         n => words::Backoff { first: RETRY, max: RETRY_AT_MOST }.delay(n - 1),
     }
+}
+
+/// How long after a pass kernel notifications trigger no other. The steps of a failing pass cause notifications themselves, so
+/// such passes are limited to about a tenth of the time.
+fn cooldown(in_sync: bool, took: Duration) -> Duration {
+    if in_sync { Duration::ZERO } else { RETRY.max(took.saturating_mul(10)) }
 }
 
 /// The same plan in this many consecutive passes is reported as a failure.

@@ -5,8 +5,7 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
-use rustix::net::netdevice::name_to_index;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+use crate::kernel::host::current_netns;
 
 /// Creates a persistent TAP in the calling thread's network namespace. It drops all frames while no process has it open.
 ///
@@ -27,11 +26,8 @@ pub fn make(name: &str) -> io::Result<()> {
 ///
 /// The TAP does not exist or is already open, or the process lacks permission.
 pub fn open(name: &str) -> io::Result<File> {
-    // Attaching would create a missing TAP. Any socket of this namespace can look the name up.
-    name_to_index(
-        socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?,
-        name,
-    )?;
+    // Attaching would create a missing TAP.
+    current_netns::index(name)?;
     let file = attach(name)?;
     let mut request = Request { name: [0; 16], flags: 0, _rest: [0; 22] };
     #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]

@@ -11,12 +11,11 @@ use desired::addresses::families;
 use desired::local::PersistentState;
 use dns::{DOMAIN, reverse_zones};
 use gossip::{ClusterState, Network};
+use overlay::kernel::current_netns;
 use overlay::uplink_name;
 use tokio::process::Command;
 use tokio::time::timeout;
 use tracing::{debug, info};
-
-use crate::host::interfaces;
 
 /// The configuration that systemd-resolved has been given.
 #[derive(Debug)]
@@ -51,7 +50,7 @@ impl ResolvedConfig {
                 continue;
             }
             let link = uplink_name(network.body.vni);
-            let Ok(index) = interfaces::index(&link) else {
+            let Ok(index) = current_netns::index(&link) else {
                 is_pending = true;
                 continue;
             };

@@ -10,6 +10,7 @@ use gossip::{ClusterState, EndpointId, Members, NetworkId};
 use overlay::kernel::netns::{Mounts, Netns};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
+use tokio::time::sleep;
 
 use super::*;
 
@@ -326,6 +327,27 @@ async fn a_change_that_someone_keeps_undoing_is_reported_and_not_fought_without_
     over.cancel();
     undoing.await.expect("no panic");
     host.reports("all is well again", |status| status.in_sync).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn kernel_notification_triggers_a_pass_during_backoff() {
+    let mut host = Host::start().await;
+    let path = host._rig.mounts[0].path(&NetnsKey::Sandbox("ovt-host".into())).expect("a path");
+    let outer = Netns::open(&path).expect("it is mounted");
+    let uplink = overlay::uplink_name(host.cluster.state.networks[&host.network].body.vni);
+    sh(&outer, &format!("ip link add {uplink} type bridge"));
+    let _web = host.sandbox("web");
+    host.attach("web", "10.128.0.2");
+    host.reports("the uplink's name is taken", |status| !status.failed.is_empty()).await;
+    // After these failures, the next retry is later than the timeout below.
+    for _ in 0..8 {
+        host.handle.looked(PATIENCE).await;
+    }
+
+    sh(&outer, &format!("ip link del {uplink}"));
+
+    host.reports("the uplink is created", |status| status.in_sync).await;
 }
 
 const PATIENCE: Duration = Duration::from_secs(20);

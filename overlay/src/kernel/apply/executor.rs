@@ -22,6 +22,7 @@ use crate::kernel::netlink::encode;
 use crate::kernel::netns::{Netns, NetnsError};
 use crate::kernel::nftables::nft_program;
 use crate::kernel::nftables::writer::{Batches, Writer, close};
+use crate::kernel::prefix_routes;
 use crate::kernel::tap;
 use crate::kernel::wireguard;
 use crate::names::port_mac;
@@ -236,8 +237,7 @@ impl Pass<'_> {
                 (Message::NewLink(encode::set_port(client.index(name).await?, *port)), 0)
             }
             Step::AddAddress { device, address, .. } => {
-                let index = client.index(device).await?;
-                (Message::NewAddress(encode::address(index, *address)), create)
+                return Ok(prefix_routes::add_address(client, device, *address).await?);
             }
             Step::DelAddress { device, address, .. } => {
                 let index = client.index(device).await?;

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixDatagram;
 use ipnet::IpNet;
 use netlink_packet_route::address::AddressAttribute;
 use rustix::io::Errno;
-use rustix::net::netdevice::index_to_name;
+use rustix::net::netdevice::{index_to_name, name_to_index};
 use words::MacAddr;
 
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
@@ -38,6 +38,15 @@ pub fn addresses() -> io::Result<Vec<(String, IpNet)>> {
         }
     }
     Ok(addresses)
+}
+
+/// The index of an interface.
+///
+/// # Errors
+/// The interface does not exist.
+pub fn index(link: &str) -> io::Result<u32> {
+    // The ioctl needs a socket of any family.
+    Ok(name_to_index(UnixDatagram::unbound()?, link)?)
 }
 
 /// The MAC of an interface, if the interface exists and has one.

@@ -1,11 +1,9 @@
 //! Reads and switches IP forwarding in the calling thread's network namespace. [`crate::forwarding`] has the design.
 
-use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use rustix::net::netdevice::name_to_index;
-
+use super::current_netns;
 use crate::forwarding::{
     Forwarding, ForwardingMode, HostForwarding, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY,
 };
@@ -16,9 +14,8 @@ pub fn host_forwarding() -> HostForwarding {
         let mode = mode(sysctl);
         let flags =
             if mode == ForwardingMode::Unrestricted { Vec::new() } else { enabled_flags(sysctl) };
-        let index = |flag: &PathBuf| {
-            name_to_index(UnixDatagram::unbound().ok()?, flag.parent()?.file_name()?.to_str()?).ok()
-        };
+        let index =
+            |flag: &PathBuf| current_netns::index(flag.parent()?.file_name()?.to_str()?).ok();
         Forwarding { mode, routed_interfaces: flags.iter().filter_map(index).collect() }
     };
     HostForwarding { ipv4: read(IPV4_SYSCTL), ipv6: read(IPV6_SYSCTL) }

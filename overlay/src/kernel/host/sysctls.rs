@@ -5,8 +5,21 @@ use std::path::Path;
 use std::{fs, io};
 
 use crate::forwarding::{IPV6_SYSCTL, OVERLAY_ONLY, is_global_sysctl};
+use crate::kernel::Kernel;
 use crate::kernel::netlink::client::has_ipv6;
 use crate::plan::is_conntrack;
+use crate::state::NetnsKey;
+
+impl Kernel {
+    /// Marks the host's namespace as dirty if one of these sysctls has another value. Most sysctls change without a notification.
+    pub async fn check_host_sysctls(&self, wanted: BTreeMap<String, String>) {
+        let Ok(host) = self.open(&NetnsKey::Host) else { return };
+        let differ = move || read_here(&wanted).iter().any(|(path, now)| wanted[path] != *now);
+        if host.spawn(differ).await.unwrap_or(false) {
+            self.mark_dirty([NetnsKey::Host]);
+        }
+    }
+}
 
 /// Whether the kernel has nothing to switch there, and so there is nothing to do: it has no IPv6, or `br_netfilter` is not loaded.
 fn lacks(path: &str) -> bool {
@@ -52,18 +65,26 @@ fn is_overlay_forwarding(path: &str, value: &str) -> bool {
     is_global_sysctl(path) && value == OVERLAY_ONLY
 }
 
-/// A host that takes its default route from router advertisements would lose it when it forwards (`accept_ra` 1 means "unless forwarding").
-fn keep_router_advertisements() -> io::Result<()> {
+/// Sets `accept_ra` from 1 to 2 on the interfaces that would not forward without overlayd. The value 1 means "unless forwarding",
+/// so a host that takes its default route from router advertisements would lose it.
+///
+/// # Errors
+/// The sysctls cannot be listed or written.
+pub fn keep_router_advertisements() -> io::Result<()> {
+    let is_one = |path: &Path| fs::read_to_string(path).is_ok_and(|value| value.trim() == "1");
     for link in fs::read_dir("/proc/sys/net/ipv6/conf")? {
-        let path = link?.path();
-        // `all` and `default` are not links; a link may go away meanwhile.
-        let special = path.ends_with("all") || path.ends_with("default");
-        let path = path.join("accept_ra");
-        let takes = fs::read_to_string(&path).is_ok_and(|value| value.trim() == "1");
-        let forwards = fs::read_to_string(path.with_file_name("forwarding"))
-            .is_ok_and(|value| value.trim() == "1");
-        if takes && !forwards && !special {
-            fs::write(&path, "2")?;
+        let link = link?;
+        let name = link.file_name();
+        if name == "all" || name == "default" || name.as_encoded_bytes().starts_with(b"ov-") {
+            continue;
+        }
+        let path = link.path().join("accept_ra");
+        if is_one(&path) && !is_one(&path.with_file_name("forwarding")) {
+            match fs::write(&path, "2") {
+                // The link was just deleted.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                written => written?,
+            }
         }
     }
     Ok(())

@@ -26,6 +26,7 @@ use crate::kernel::netlink::lookup;
 use crate::kernel::netns::Netns;
 use crate::kernel::nftables::reader::WantedSets;
 use crate::kernel::nftables::writer::{Tables, Writers, close};
+use crate::kernel::prefix_routes::drop_unrouted_addresses;
 use crate::kernel::wireguard;
 use crate::names::{BRIDGE, LEAVING_GROUP, LINK_GROUP, bridge_port_of, is_for_engine};
 use crate::plan::sysctl_device;
@@ -132,6 +133,8 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
     }
     if let Some(desired) = desired {
         seen.sysctls = sysctls::read_here(&desired.sysctls);
+        let failed = |source| ObserveError::Netlink { ns: key.to_string(), what: "routes", source };
+        drop_unrouted_addresses(key, &mut lists, &names, desired, &mut seen).map_err(failed)?;
     }
     if let NetnsKey::Sandbox(_) = key {
         let nothing = Namespace::default();
