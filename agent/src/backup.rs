@@ -213,6 +213,8 @@ impl Backup {
             ("seal.key", payload.seal_key.to_vec()),
             ("passport", wire::encode(&AdmissionChain(payload.admission_chain.clone()))),
             (RESTORED, Vec::new()),
+            // The saved addresses may be those of another node.
+            ("underlay", Vec::new()),
         ];
         files.extend(payload.advertise.iter().map(|it| ("advertise", format!("{it}\n").into())));
         for (name, bytes) in files {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use api::error::{Chain, Hint as _};
+use api::error::{Chain, Failure, Hint as _};
 use api::types::{InitRequest, JoinProgress, JoinRequest};
 use config::{Config, Wireguard};
 use gossip::AdmissionChain;
@@ -25,6 +25,7 @@ use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::dataplane::{firewalls, forwarding};
 use crate::docker_engine::DockerState;
 use crate::host::netns;
+use crate::membership::late_address::{self, AddressWait};
 use crate::membership::{address_change, underlay};
 use crate::runtime::lifetime::AgentLifetime;
 use crate::runtime::supervisor::Supervisor;
@@ -81,6 +82,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         backends,
         docker: DockerState::default(),
         metrics_error: watch::Sender::default(),
+        address_error: watch::Sender::default(),
         problem_onsets: Default::default(),
         events: Events::new(),
         lifetime: AgentLifetime::new(supervisor.clone()),
@@ -88,7 +90,12 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         socket: Mutex::new(None),
         changing: Mutex::new(()),
     });
-    underlay::hold(&agent).await?;
+    match underlay::hold(&agent).await {
+        Err(error) if late_address::is_cause_of(&agent, &error) => {
+            warn!(%error, "the gossip port will be bound when a membership starts");
+        }
+        held => held?,
+    }
     let closing = agent.lifetime.api_closing.clone();
     let serving = api_server::run(agent.clone(), listener, closing.clone());
     let api = supervisor.spawn("api", closing, serving);
@@ -150,18 +157,52 @@ async fn feed_watchdog<Never>() -> Never {
     }
 }
 
-/// Resumes this host's membership, or joins or creates a cluster if the configuration says so.
+/// Resumes this host's membership, or joins or creates a cluster if the configuration says so. It does not wait for an address,
+/// because the service manager would time out and hold back the units that are ordered after this one.
 async fn begin(agent: &Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::Result<()> {
-    if let Some(passport) = passport {
-        check_token_matches(agent, &passport)?;
-        let resumed = membership::resume(agent, passport, None).await;
-        resumed.context("cannot resume cluster membership")?;
+    if let Some(passport) = &passport {
+        check_token_matches(agent, passport)?;
     } else if !agent.config.join.is_empty() {
         agent.lifetime.supervisor.follow("join", keep_joining(agent.clone()));
-    } else if agent.config.init_if_alone {
-        init_alone(agent).await?;
+        return Ok(());
+    } else if !agent.config.init_if_alone {
+        return Ok(());
     }
-    Ok(())
+    match resume_or_init(agent, passport.clone()).await {
+        Err(error) if missing_address(agent, &error).is_some() => {
+            agent.lifetime.supervisor.follow("start", keep_starting(agent.clone(), passport));
+            Ok(())
+        }
+        started => started,
+    }
+}
+
+async fn resume_or_init(
+    agent: &Arc<Agent>,
+    passport: Option<AdmissionChain>,
+) -> anyhow::Result<()> {
+    let Some(passport) = passport else { return init_alone(agent).await };
+    let resumed = membership::resume(agent, passport, None).await;
+    resumed.map(drop).context("cannot resume cluster membership")
+}
+
+fn missing_address<'a>(agent: &Agent, error: &'a anyhow::Error) -> Option<&'a Failure> {
+    error.downcast_ref().filter(|failure| late_address::is_cause_of(agent, failure))
+}
+
+/// Retries [`resume_or_init`] until this host has its address. Any other failure stops the agent.
+async fn keep_starting(agent: Arc<Agent>, passport: Option<AdmissionChain>) -> anyhow::Result<()> {
+    let mut wait = AddressWait::new(&agent).await;
+    while let Err(error) = resume_or_init(&agent, passport.clone()).await {
+        match missing_address(&agent, &error) {
+            Some(failure) => wait.after(failure).await,
+            // An init or join through the API was faster.
+            None if !matches!(&*agent.phase.borrow(), Phase::Starting | Phase::Unjoined) => break,
+            None => return Err(error),
+        }
+    }
+    drop(wait);
+    std::future::pending().await
 }
 
 /// Shuts down in dependency order: API requests, then gossip with their writes, then the running reconcile pass. Every change
@@ -220,11 +261,16 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
     };
     let mut phases = agent.phase.subscribe();
     let joining = async {
+        let mut wait = AddressWait::new(&agent).await;
         loop {
             // someone may be faster by the API
             let phase = phases.wait_for(|phase| !matches!(phase, Phase::Joining)).await?.clone();
             if !matches!(phase, Phase::Unjoined) {
                 return Ok(());
+            }
+            if let Err(missing) = late_address::check_configured(&agent) {
+                wait.after(&missing).await;
+                continue;
             }
             let request = JoinRequest {
                 peers: agent.config.join.clone(),
@@ -233,8 +279,12 @@ async fn keep_joining(agent: Arc<Agent>) -> anyhow::Result<()> {
                 timeout_seconds: None,
                 ephemeral_seconds: None,
             };
+            wait.clear();
             match membership::join(&agent, &request, &progress).await {
                 Ok(_joined) => return Ok(()),
+                Err(refusal) if late_address::is_cause_of(&agent, &refusal) => {
+                    wait.after(&refusal).await;
+                }
                 Err(refusal) if refusal.is_temporary() => tokio::time::sleep(JOIN_AGAIN).await,
                 Err(_) if !matches!(&*agent.phase.borrow(), Phase::Unjoined) => {}
                 Err(refusal) => return Err(anyhow::Error::from(refusal)),

@@ -6,6 +6,8 @@
 pub(crate) mod address_change;
 mod init;
 mod join;
+mod last_known;
+pub(crate) mod late_address;
 mod lease;
 mod leave;
 mod phase;

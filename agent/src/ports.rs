@@ -5,6 +5,7 @@ pub(crate) mod per_endpoint;
 
 use std::collections::BTreeMap;
 
+use api::error::Failure;
 use api::types::{Port, PortNotHeld, Service};
 use desired::host_ports;
 use gossip::service::PublishedPort;
@@ -20,13 +21,19 @@ use crate::host::interfaces;
 pub(crate) const IN_USE: Call<Vec<PublishedPort>, Vec<PortInUse>> = Call::new("ports_in_use");
 
 /// Which of these ports another process has on this node.
-pub(crate) async fn in_use_here(joined: &Joined, ports: &[PublishedPort]) -> Vec<PortInUse> {
-    let interfaces = interfaces::interfaces();
+///
+/// # Errors
+/// The host's addresses cannot be listed.
+pub(crate) async fn in_use_here(
+    joined: &Joined,
+    ports: &[PublishedPort],
+) -> Result<Vec<PortInUse>, Failure> {
+    let interfaces = interfaces::interfaces()?;
     let asked: Vec<_> = ports.iter().flat_map(|p| host_ports(p, None, &interfaces)).collect();
     let held = joined.host.local.borrow().held.clone();
     let mut in_use = in_use::by_others(asked, &held).await;
     docker_engine::name_projects(joined, &mut in_use).await;
-    in_use
+    Ok(in_use)
 }
 
 /// Ports of a service that are not held here.

@@ -67,7 +67,7 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
     on! {
         connectivity::ECHO, () => ();
         connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
-        ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await;
+        ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await?;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;

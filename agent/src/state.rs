@@ -42,6 +42,8 @@ pub(crate) struct Agent {
     pub(crate) docker: DockerState,
     /// Why the metrics listener cannot bind its address, while it cannot.
     pub(crate) metrics_error: watch::Sender<Option<String>>,
+    /// Why the membership cannot start, while it waits for an address.
+    pub(crate) address_error: watch::Sender<Option<String>>,
     pub(crate) problem_onsets: problem_onsets::ProblemOnsets,
     /// The source of `overlayd events`.
     pub(crate) events: Events,
@@ -88,6 +90,10 @@ impl Agent {
             Phase::Unjoined => {
                 Err(Failure::conflict(ErrorCode::NotJoined, "this host does not belong to a cluster")
                     .hint("overlayd init, or overlayd join PEER --token TOKEN"))
+            }
+            Phase::Starting if self.address_error.borrow().is_some() => {
+                Err(Failure::unavailable(ErrorCode::Starting, "the agent is waiting for this host's address")
+                    .hint("overlayd status"))
             }
             Phase::Starting => Err(Failure::unavailable(ErrorCode::Starting, "the agent is starting")
                 .hint("try again in a moment")),

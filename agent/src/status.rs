@@ -1,6 +1,7 @@
 //! `overlayd status`: assembles the report. Each submodule detects the problems of one subject, except `plan` and `wait`, which
 //! serve their own commands.
 
+mod address;
 mod connections;
 mod endpoints;
 mod host;
@@ -98,6 +99,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
                 status.notices.push(format!("hosts are recording connections on network {name} for overlayd policy learn; if that command is no longer running, stop the recording with overlayd policy learn {name} --for 1s"));
             }
             status.notices.extend(restrictions::notices(&state));
+            status.notices.extend(requests::networks::parents::notices(&state, joined.id));
             local_state::report(&mut status, agent, joined.id, &state);
             status.problems.extend(connections::problems(agent, joined).await);
             if let Some((encryption, dropped, problems)) = tunnels::encryption(agent, joined).await
@@ -114,6 +116,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
         )),
         Phase::Starting | Phase::Unjoined | Phase::Joining => {}
     }
+    status.problems.extend(address::missing(agent));
     host::problems(&mut status, agent);
     agent.problem_onsets.stamp(&mut status.problems, gossip::net::unix_ms());
     status

@@ -9,6 +9,10 @@ catalogue! {
     /// How urgent the problem is.
     fn severity -> Severity;
 
+    AddressMissing = "address_missing", Error,
+        "The address or interface that this host advertises or listens on does not exist",
+        "Bring the interface up, and the agent continues by itself. If it will not return, change `advertise` or `listen` and \
+         restart the agent.";
     Apart = "apart", Error,
         "Two hosts cannot reach each other, although other members reach both",
         "Usually both hosts are behind NAT. Forward the gossip and WireGuard ports (UDP 7947 and 7949 by default) to one of \

@@ -4,21 +4,25 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use config::{Advertise, AdvertiseHost, AdvertisedPlace};
+use gossip::Family;
 use gossip::net::source_toward;
-use overlay::kernel::current_netns;
+use serde::{Deserialize, Serialize};
+
+use super::interfaces;
 
 /// Resolves the configured addresses and interfaces to at least one distinct socket address. A missing interface is skipped if
-/// another entry resolves.
+/// another entry resolves. An interface yields an address of `family`, if that is known, and otherwise prefers IPv4.
 ///
 /// # Errors
 /// No interface exists and has a usable address, or they are of both families.
 pub(crate) fn resolve(
     given: &Advertise,
+    family: Option<Family>,
     default_port: u16,
 ) -> Result<Vec<SocketAddr>, AdvertiseError> {
     let (mut found, mut missing) = (Vec::new(), None);
     for place in &given.0 {
-        match address_of(place, default_port) {
+        match address_of(place, family, default_port) {
             Ok(address) if found.contains(&address) => {}
             Ok(address) => found.push(address),
             Err(error) => missing = missing.or(Some(error)),
@@ -38,10 +42,14 @@ pub(crate) fn resolve(
     }
 }
 
-fn address_of(place: &AdvertisedPlace, default_port: u16) -> Result<SocketAddr, AdvertiseError> {
+fn address_of(
+    place: &AdvertisedPlace,
+    family: Option<Family>,
+    default_port: u16,
+) -> Result<SocketAddr, AdvertiseError> {
     let address = match &place.host {
         AdvertiseHost::Ip(address) => *address,
-        AdvertiseHost::Interface(name) => interface_address(name)?,
+        AdvertiseHost::Interface(name) => interface_address(name, family)?,
     };
     Ok(SocketAddr::new(address, place.port.unwrap_or(default_port)))
 }
@@ -73,36 +81,69 @@ pub(crate) fn alone(port: u16) -> Result<SocketAddr, AdvertiseError> {
     }
 }
 
+/// The interface on which this host's address was first detected, and the last address that it advertised from there.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    interface: String,
+    address: IpAddr,
+}
+
+impl Origin {
+    /// The origin once `address` is advertised. An address on another interface is a substitute, and leaves `before` as it is.
+    pub(crate) fn after(before: Option<Self>, address: IpAddr) -> Option<Self> {
+        let holder = addresses().ok().into_iter().flatten().find(|(_, own)| *own == address);
+        let now = holder.map(|(interface, address)| Self { interface, address });
+        now.filter(|now| before.as_ref().is_none_or(|it| it.interface == now.interface)).or(before)
+    }
+}
+
 /// The default after a restart: `before` if this host still has it, or else the source address toward `peer` or of the default
-/// route. It never guesses, because at boot the right address may only be late.
+/// route. The host returns to its `origin` when that is back, as after a VPN has connected late. It never guesses, because at
+/// boot the right address may only be late.
 ///
 /// # Errors
 /// None of these exists. The error lists the candidates.
 pub(crate) fn again(
     before: Option<IpAddr>,
+    origin: Option<&Origin>,
     peer: Option<SocketAddr>,
     port: u16,
 ) -> Result<SocketAddr, AdvertiseError> {
-    if let Some(before) = before
-        && addresses()?.iter().any(|(_, address)| *address == before)
-    {
-        return Ok(SocketAddr::new(before, port));
-    }
-    let by_route = |to: SocketAddr| source_toward(to).ok().map(|ip| SocketAddr::new(ip, port));
-    match peer.into_iter().chain(SOMEWHERE).find_map(by_route) {
-        Some(found) => Ok(found),
+    let own = addresses()?;
+    match choose_again(&own, before, origin, peer, |to| source_toward(to).ok()) {
+        Some(address) => Ok(SocketAddr::new(address, port)),
         None => {
-            let candidates = addresses()?.into_iter().map(|(_, address)| address).collect();
+            let candidates = own.into_iter().map(|(_, address)| address).collect();
             Err(AdvertiseError::Ambiguous { candidates })
         }
     }
+}
+
+fn choose_again(
+    own: &[(String, IpAddr)],
+    before: Option<IpAddr>,
+    origin: Option<&Origin>,
+    peer: Option<SocketAddr>,
+    source_toward: impl Fn(SocketAddr) -> Option<IpAddr>,
+) -> Option<IpAddr> {
+    // IPv6 autoconfiguration often finishes before DHCP, but a cluster's IP family is fixed.
+    let fits = |address: &IpAddr| before.is_none_or(|it| it.is_ipv4() == address.is_ipv4());
+    let toward_peer = peer.and_then(&source_toward).filter(fits);
+    let at_origin = origin.and_then(|origin| {
+        let is_there = |address: &IpAddr| own.contains(&(origin.interface.clone(), *address));
+        [before, Some(origin.address), toward_peer].into_iter().flatten().find(is_there)
+    });
+    at_origin
+        .or(before.filter(|before| own.iter().any(|(_, address)| address == before)))
+        .or(toward_peer)
+        .or_else(|| SOMEWHERE.into_iter().filter_map(source_toward).find(fits))
 }
 
 /// Why no underlay address was found.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AdvertiseError {
     /// The interface does not exist or has no global address.
-    #[error("interface {name} does not exist here or has no global address")]
+    #[error("interface {name} does not exist here or has no usable global address")]
     Interface {
         /// The interface's name.
         name: String,
@@ -146,18 +187,20 @@ impl fmt::Display for List<'_> {
     }
 }
 
-fn interface_address(name: &str) -> Result<IpAddr, AdvertiseError> {
+fn interface_address(name: &str, family: Option<Family>) -> Result<IpAddr, AdvertiseError> {
     let own = addresses()?.into_iter().filter(|(interface, _)| interface == name);
     let own: Vec<_> = own.map(|(_, address)| address).collect();
     let first_of = |v4: bool| own.iter().copied().find(|address| address.is_ipv4() == v4);
-    first_of(true)
-        .or_else(|| first_of(false))
-        .ok_or_else(|| AdvertiseError::Interface { name: name.to_owned() })
+    let found = match family {
+        Some(family) => first_of(family == Family::V4),
+        None => first_of(true).or_else(|| first_of(false)),
+    };
+    found.ok_or_else(|| AdvertiseError::Interface { name: name.to_owned() })
 }
 
 /// This host's global addresses and their interfaces, except overlayd's own.
 fn addresses() -> Result<Vec<(String, IpAddr)>, AdvertiseError> {
-    let all = current_netns::addresses()?.into_iter().map(|(link, net)| (link, net.addr()));
+    let all = interfaces::addresses()?.into_iter().map(|(link, net)| (link, net.addr()));
     Ok(all.filter(|(link, address)| is_global(*address) && !link.starts_with("ov-")).collect())
 }
 
@@ -180,7 +223,7 @@ mod tests {
 
     #[test]
     fn an_interface_that_is_not_there_is_named() {
-        let missing = resolve(&"ovt-none".parse().expect("well formed"), 1);
+        let missing = resolve(&"ovt-none".parse().expect("well formed"), None, 1);
         let error = missing.expect_err("no such interface").to_string();
         assert!(error.contains("ovt-none"), "{error}");
     }
@@ -190,12 +233,30 @@ mod tests {
         let peer = "127.0.0.1:9".parse().expect("an address");
         // RFC 5737: no host has it
         let gone = "203.0.113.9".parse().expect("an address");
-        let found = again(Some(gone), Some(peer), 5).expect("lo is up");
+        let found = again(Some(gone), None, Some(peer), 5).expect("lo is up");
         assert_eq!(found.to_string(), "127.0.0.1:5");
         for (_, held) in addresses().expect("a list") {
-            let found = again(Some(held), Some(peer), 5).expect("it is here");
+            let found = again(Some(held), None, Some(peer), 5).expect("it is here");
             assert_eq!(found.ip(), held);
         }
+    }
+
+    #[test]
+    fn host_returns_to_its_original_interface() {
+        let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
+        let (lan, vpn, new_vpn) = (ip("192.0.2.1"), ip("10.8.0.1"), ip("10.8.0.7"));
+        let origin = Origin { interface: "vpn0".into(), address: vpn };
+        let choose = |on_vpn: Option<IpAddr>, before, source| {
+            let mut own = vec![("eth0".to_owned(), lan)];
+            own.extend(on_vpn.map(|address| ("vpn0".to_owned(), address)));
+            let peer = Some(SocketAddr::new(ip("10.8.0.2"), 1));
+            choose_again(&own, Some(before), Some(&origin), peer, |_| Some(source))
+        };
+        assert_eq!(choose(None, vpn, lan), Some(lan));
+        assert_eq!(choose(Some(vpn), lan, lan), Some(vpn));
+        assert_eq!(choose(Some(new_vpn), lan, new_vpn), Some(new_vpn));
+        assert_eq!(choose(Some(new_vpn), lan, lan), Some(lan), "it is not the path to the peers");
+        assert_eq!(choose(None, vpn, ip("2001:db8::1")), None, "the IP family is fixed");
     }
 
     #[test]

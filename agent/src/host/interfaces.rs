@@ -4,32 +4,45 @@ use std::fs::File;
 use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::FileExt as _;
-use std::os::unix::net::UnixDatagram;
 use std::sync::{Mutex, PoisonError};
 
+use api::error::Failure;
+use codes::ErrorCode;
 use desired::local::Interfaces;
+use ipnet::IpNet;
 use overlay::kernel::current_netns;
-use rustix::net::netdevice::name_to_index;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
 
-/// The addresses of this host's interfaces, except link-local ones. A failed read yields none, and the next call retries.
-pub(crate) fn interfaces() -> Interfaces {
-    read().unwrap_or_default()
+/// The addresses of this host's interfaces, except link-local ones.
+///
+/// # Errors
+/// The kernel cannot list them.
+pub(crate) fn interfaces() -> Result<Interfaces, Failure> {
+    read().map_err(|error| {
+        Failure::unavailable(ErrorCode::Observe, "cannot list this host's addresses")
+            .because(&error)
+            .hint("try again in a moment")
+    })
+}
+
+/// All addresses with their interfaces. An interrupted dump is retried for up to 2 s, so the runtime moves its other tasks to
+/// another thread meanwhile.
+pub(super) fn addresses() -> io::Result<Vec<(String, IpNet)>> {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => block_in_place(current_netns::addresses),
+        _ => current_netns::addresses(),
+    }
 }
 
 fn read() -> io::Result<Interfaces> {
     let mut interfaces = Interfaces::new();
-    for (link, net) in current_netns::addresses()? {
+    for (link, net) in addresses()? {
         if !matches!(net.addr(), IpAddr::V6(address) if address.is_unicast_link_local()) {
             interfaces.entry(link).or_default().insert(net.addr());
         }
     }
     Ok(interfaces)
-}
-
-/// The index of an interface in the calling thread's network namespace.
-pub(crate) fn index(name: &str) -> io::Result<u32> {
-    // The ioctl needs a socket of any family.
-    Ok(name_to_index(UnixDatagram::unbound()?, name)?)
 }
 
 /// Caches what several tasks read from the host's namespace on every change. Each read gets slower with the number of
@@ -45,14 +58,18 @@ impl InterfaceCache {
     /// Like [`interfaces`], but reread only if the change counter `changes` differs from the last call or is `None`. If the read
     /// fails, the previous addresses are returned, so that their published ports stay open.
     pub(crate) fn interfaces(&self, changes: Option<u64>) -> Interfaces {
-        let mut kept = self.interfaces.lock().unwrap_or_else(PoisonError::into_inner);
-        if changes.is_none() || kept.0 != changes {
+        let cached = || self.interfaces.lock().unwrap_or_else(PoisonError::into_inner);
+        if changes.is_none() || cached().0 != changes {
+            // The lock is not held during the read, which would block other callers' threads.
             match read() {
-                Ok(found) => *kept = (changes, found),
+                Ok(found) => {
+                    *cached() = (changes, found.clone());
+                    return found;
+                }
                 Err(error) => tracing::warn!(%error, "cannot list this host's addresses"),
             }
         }
-        kept.1.clone()
+        cached().1.clone()
     }
 
     /// Whether new interfaces of this host have IPv6: it may be switched off for them, and the kernel may have none.

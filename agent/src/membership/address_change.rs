@@ -1,6 +1,7 @@
-//! Handles a change of this host's address, for example by DHCP. The membership is paused and resumed from the new address, and
-//! the data plane stays in place meanwhile.
+//! Handles a change of this host's address, for example by DHCP, or of its host name. The membership is paused and resumed with
+//! the new values, and the data plane stays in place meanwhile.
 
+use std::mem;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,27 +10,35 @@ use api::error::Chain;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::start::node_name;
 use super::{resume, underlay};
 use crate::cluster::joined::Joined;
 use crate::state::Agent;
 
-/// Watches the advertised addresses for the life of the agent.
+/// Watches the advertised addresses and the host name for the life of the agent.
 pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
     let mut notices = agent.dataplane.kernel.notices().await;
+    let mut name = node_name(&agent);
     loop {
-        // cancel-safe: a notice, and a point in time
+        // cancel-safe: a notice, a point in time, and a comparison
         tokio::select! {
             () = notices.changed() => {}
             () = sleep(POLL_INTERVAL) => {}
+            () = renamed(&agent, &name) => {}
         }
         sleep(PAUSE).await;
-        let Some(addresses) = elsewhere(&agent).await else { continue };
-        // one that is renewed may be back in a moment
-        sleep(PAUSE).await;
-        if elsewhere(&agent).await.as_ref() != Some(&addresses) {
-            continue;
+        let before = mem::replace(&mut name, node_name(&agent));
+        if name != before {
+            info!(now = name, "this host's name has changed");
+        } else {
+            let Some(addresses) = elsewhere(&agent).await else { continue };
+            // one that is renewed may be back in a moment
+            sleep(PAUSE).await;
+            if elsewhere(&agent).await.as_ref() != Some(&addresses) {
+                continue;
+            }
+            info!(now = ?addresses, "this host's address has changed");
         }
-        info!(now = ?addresses, "this host's address has changed");
         let peer = agent.joined().ok().and_then(|joined| a_peer(&joined));
         // it may have left the cluster meanwhile
         let Ok(passport) = resume::pause(&agent).await else { continue };
@@ -37,6 +46,13 @@ pub(crate) async fn run(agent: Arc<Agent>) -> anyhow::Result<()> {
             warn!(error = %Chain(&error), "cannot resume from the new address; retrying");
             sleep(RETRY_DELAY).await;
         }
+    }
+}
+
+/// Waits until the node's name differs from `name`. A configured name never does.
+async fn renamed(agent: &Agent, name: &str) {
+    while node_name(agent) == name {
+        sleep(NAME_POLL_INTERVAL).await;
     }
 }
 
@@ -63,6 +79,7 @@ fn a_peer(joined: &Joined) -> Option<SocketAddr> {
 
 /// The polling interval, for changes that cause no kernel notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const NAME_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Batches bursts of changes.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -36,7 +36,7 @@ pub(crate) async fn init(agent: &Arc<Agent>, request: InitRequest) -> Result<Ini
     }
     let identity = identity(agent)?;
     let wanted = wanted_advertise(agent, request.advertise.as_deref())?;
-    let reached = reached_at(agent, wanted, advertise::alone)?;
+    let reached = reached_at(agent, wanted, None, advertise::alone)?;
     let advertise = reached.address;
     underlay::check_vxlan(agent).await?;
     let socket = underlay::bind(agent, advertise.ip(), &identity).await?;

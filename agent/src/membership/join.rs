@@ -159,7 +159,7 @@ async fn ask_through(
     let identity = identity(agent).map_err(JoinFailure::Final)?;
     let wanted =
         wanted_advertise(agent, request.advertise.as_deref()).map_err(JoinFailure::Final)?;
-    let reached = reached_at(agent, wanted, |port| advertise::toward(address, port))
+    let reached = reached_at(agent, wanted, None, |port| advertise::toward(address, port))
         .map_err(JoinFailure::Again)?;
     // before anyone is asked: what this host lacks would be noticed as a member only
     underlay::detect(&agent.dataplane.kernel, &reached.addresses())

@@ -2,16 +2,21 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::error::Failure;
 use codes::ErrorCode;
+use config::Advertise;
+use futures_util::future::join_all;
 use gossip::AdmissionChain;
+use tokio::time::timeout;
 use tracing::warn;
 
+use super::last_known::LastKnown;
 use super::shutdown;
-use super::start::{MemberSetup, enter};
+use super::start::{MemberSetup, keep_and_start};
 use super::underlay::{self, AdvertisedAddresses, identity, reached_at};
-use crate::cluster::joined::Joined;
+use crate::cluster::joined::{Joined, Underlay};
 use crate::host::advertise;
 use crate::host::resolve::resolve;
 use crate::state::{Agent, Phase};
@@ -29,10 +34,34 @@ pub(crate) async fn resume(
     let _changing = agent.changing.lock().await;
     let identity = identity(agent)?;
     let contacts = resolve_all(agent).await;
-    let reached = reached_today(agent, peer.or(contacts.first().copied()))?;
+    let (reached, underlay) =
+        current_or_last_known(agent, peer.or(contacts.first().copied())).await?;
     let socket = underlay::bind(agent, reached.address.ip(), &identity).await?;
     let records = Vec::new();
-    enter(agent, MemberSetup { socket, passport, records, reached, contacts, fresh: false }).await
+    let setup = MemberSetup { socket, passport, records, reached, contacts, fresh: false };
+    keep_and_start(agent, setup, underlay).await
+}
+
+/// This host's addresses, or the last known ones while it has none.
+async fn current_or_last_known(
+    agent: &Agent,
+    peer: Option<SocketAddr>,
+) -> Result<(AdvertisedAddresses, Underlay), Failure> {
+    let current = async {
+        let reached = reached_today(agent, peer)?;
+        let underlay = underlay::detect(&agent.dataplane.kernel, &reached.addresses()).await?;
+        Ok::<_, Failure>((reached, underlay))
+    };
+    match current.await {
+        Err(error) if error.code == ErrorCode::NoAddress.as_ref() => {
+            let last = LastKnown::load(agent).and_then(|last| last.reuse(agent, wanted(agent)));
+            if let Some((reached, _)) = &last {
+                warn!(%error, address = %reached.address, "resuming with the last known address");
+            }
+            last.ok_or(error)
+        }
+        current => current,
+    }
 }
 
 /// Stops the membership until it is [resumed](resume). Endpoints and their connections are not affected.
@@ -62,22 +91,35 @@ pub(crate) fn reached_today(
     agent: &Agent,
     peer: Option<SocketAddr>,
 ) -> Result<AdvertisedAddresses, Failure> {
-    let (given, found) = match agent.data_dir.advertised() {
-        Some(AdvertiseSetting::Given(given)) => (Some(given), None),
-        Some(AdvertiseSetting::Found(address)) => (None, Some(address)),
-        None => (None, None),
+    let found = match agent.data_dir.advertised() {
+        Some(AdvertiseSetting::Found(address)) => Some(address),
+        Some(AdvertiseSetting::Given(_)) | None => None,
     };
-    let wanted = agent.config.advertise.clone().or(given);
-    reached_at(agent, wanted, |port| advertise::again(found, peer, port))
+    let last = LastKnown::load(agent);
+    let (family, origin) = (last.as_ref().map(LastKnown::family), last.and_then(|it| it.origin));
+    let detect = |port| advertise::again(found, origin.as_ref(), peer, port);
+    reached_at(agent, wanted(agent), family, detect)
 }
 
-async fn resolve_all(agent: &Agent) -> Vec<SocketAddr> {
-    let mut found = Vec::new();
-    for peer in &agent.config.join {
-        match resolve(peer).await {
-            Ok(address) => found.push(address),
-            Err(error) => warn!(%peer, %error, "cannot resolve a configured peer"),
-        }
-    }
-    found
+/// The `advertise` setting, from the configuration or from the command that made this host a member.
+fn wanted(agent: &Agent) -> Option<Advertise> {
+    agent.config.advertise.clone().or_else(|| match agent.data_dir.advertised()? {
+        AdvertiseSetting::Given(given) => Some(given),
+        AdvertiseSetting::Found(_) => None,
+    })
 }
+
+/// The addresses of the configured peers that resolve in time. The `reconnect` task retries the others.
+async fn resolve_all(agent: &Agent) -> Vec<SocketAddr> {
+    let found = join_all(agent.config.join.iter().map(|peer| resolve_in_time(peer))).await;
+    found.into_iter().flatten().collect()
+}
+
+async fn resolve_in_time(peer: &str) -> Option<SocketAddr> {
+    let found =
+        timeout(RESOLVE_TIMEOUT, resolve(peer)).await.unwrap_or_else(|late| Err(late.into()));
+    found.inspect_err(|error| warn!(%peer, %error, "cannot resolve a configured peer")).ok()
+}
+
+/// DNS may not work yet at boot, and local endpoints wait for the resume.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,6 +12,7 @@ use keeper::process::boot_id;
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
+use super::last_known::LastKnown;
 use super::tasks::Tasks;
 use super::underlay::{self, AdvertisedAddresses, identity};
 use crate::cluster::joined::{HostAccess, Joined, Underlay};
@@ -45,7 +46,8 @@ pub(super) async fn enter(agent: &Arc<Agent>, entry: MemberSetup) -> Result<Arc<
     started
 }
 
-async fn keep_and_start(
+/// Like [`enter`], on a known underlay and without reverting.
+pub(super) async fn keep_and_start(
     agent: &Arc<Agent>,
     entry: MemberSetup,
     underlay: Underlay,
@@ -60,6 +62,7 @@ async fn keep_and_start(
         // a member goes on with a full disk
         warn!(error = %Chain(&error), "cannot save the advertised address for the next start");
     }
+    LastKnown::save(agent, &reached, underlay, fresh);
     let records_db = agent.data_dir.cluster_db().map_err(|error| disk(&error))?;
     let identity = identity(agent)?;
     let witness = agent.run_dir().join("own-log");

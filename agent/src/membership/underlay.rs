@@ -31,7 +31,7 @@ pub(crate) fn wanted_advertise(
 
 /// The addresses that this host advertises, and the setting that they were resolved from.
 pub(crate) struct AdvertisedAddresses {
-    given: Option<Advertise>,
+    pub(super) given: Option<Advertise>,
     /// The preferred address.
     pub(crate) address: SocketAddr,
     /// The other addresses, in order of preference.
@@ -60,11 +60,12 @@ impl AdvertisedAddresses {
 pub(crate) fn reached_at(
     agent: &Agent,
     wanted: Option<Advertise>,
+    family: Option<gossip::Family>,
     otherwise: impl FnOnce(u16) -> Result<SocketAddr, AdvertiseError>,
 ) -> Result<AdvertisedAddresses, Failure> {
     let port = gossip_port(agent);
     let found = match &wanted {
-        Some(given) => resolve(given, port),
+        Some(given) => resolve(given, family, port),
         None => otherwise(port).map(|address| vec![address]),
     };
     let found = found.map(|mut all| AdvertisedAddresses {
@@ -82,7 +83,7 @@ pub(crate) fn reached_at(
     })
 }
 
-fn gossip_port(agent: &Agent) -> u16 {
+pub(super) fn gossip_port(agent: &Agent) -> u16 {
     let port = agent.config.listen.and_then(|listen| listen.port);
     port.unwrap_or(agent.config.ports.gossip)
 }

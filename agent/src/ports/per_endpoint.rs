@@ -41,7 +41,7 @@ pub(crate) async fn allocate(
     if requests.is_empty() {
         return Ok(Vec::new());
     }
-    let (state, interfaces) = (joined.state(), interfaces::interfaces());
+    let (state, interfaces) = (joined.state(), interfaces::interfaces()?);
     let held = joined.host.local.borrow().held.clone();
     let others = others(&state, joined.id, network.id);
     let mut avoid = ExcludedPorts::new();
@@ -83,7 +83,7 @@ pub(crate) async fn wait_until_published(
     if ports.is_empty() {
         return Ok(());
     }
-    let interfaces = interfaces::interfaces();
+    let interfaces = interfaces::interfaces()?;
     let wanted = ports.iter().flat_map(|port| host_ports(port, Some(network), &interfaces));
     let wanted: BTreeSet<_> = wanted.collect();
     held::settled(agent, joined, TIMEOUT).await;

@@ -175,7 +175,7 @@ async fn ask_all(
     let (taken, unheard) = rpc::gather(up, |node| async move {
         let ports = &questions[&node];
         let in_use = match node == joined.id {
-            true => in_use_here(joined, ports).await,
+            true => in_use_here(joined, ports).await?,
             false => believed(ports, IN_USE.ask(joined, node, ports).await?),
         };
         Ok(in_use.into_iter().map(|port| (node, port)).collect::<Vec<_>>())

@@ -7,6 +7,7 @@
 //! | `passport` | 0600 | the admission chain; exists exactly while this node belongs to a cluster |
 //! | `passport.left` | 0600 | the former admission chain, while that membership's files are being deleted |
 //! | `advertise` | 0600 | the configured or detected address to advertise |
+//! | `underlay` | 0600 | the addresses of the last start, for a start without the interface |
 //! | `cluster.redb` | 0600 | every record of the cluster |
 //! | `local` | 0600 | the host-local state |
 //! | `restored` | 0600 | nothing; exists from a restore until the next start of the agent |
@@ -171,6 +172,19 @@ impl DataDir {
         self.write("advertise", format!("{advertised}\n").as_bytes())
     }
 
+    /// The addresses of the last start, if they can be read.
+    pub(crate) fn last_underlay(&self) -> Option<Vec<u8>> {
+        self.read("underlay").ok()?
+    }
+
+    /// Saves the addresses for the next start.
+    ///
+    /// # Errors
+    /// They cannot be written.
+    pub(crate) fn keep_last_underlay(&self, encoded: &[u8]) -> Result<(), DataDirError> {
+        self.write("underlay", encoded)
+    }
+
     /// The recovery key for a cluster that is created unattended. An existing key is reused, because it may be some cluster's
     /// only copy.
     ///
@@ -198,7 +212,7 @@ impl DataDir {
     /// # Errors
     /// A file cannot be removed.
     pub(crate) fn forget_cluster(&self) -> Result<(), DataDirError> {
-        self.remove(&["passport", "cluster.redb", "advertise"])
+        self.remove(&["passport", "cluster.redb", "advertise", "underlay"])
     }
 
     /// Deletes the records and the keys. A removed key is never admitted again, so the host joins its next cluster as a new
@@ -213,6 +227,7 @@ impl DataDir {
             renamed => renamed.map_err(|source| DataDirError::Io { path: passport, source })?,
         }
         self.sync()?;
+        self.remove(&["underlay"])?;
         self.remove(&["cluster.redb", "advertise", "node.key", "seal.key", "tunnel.key", LEFT])
     }
 
@@ -336,8 +351,9 @@ pub(crate) fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// The temporary files that a crash in [`write_whole`] can leave.
-const HALF_WRITTEN: [&str; 7] = [
+const HALF_WRITTEN: [&str; 8] = [
     "local.new",
+    "underlay.new",
     "passport.new",
     "advertise.new",
     "node.new",

@@ -27,6 +27,7 @@ mod forwarding;
 mod getting_started;
 mod guards;
 mod homes;
+mod host_changes;
 mod host_names;
 mod hostile_checks;
 mod hostile_floods;
@@ -82,6 +83,7 @@ fn main() -> ExitCode {
         guards::scenarios(),
         hostile_sandbox::scenarios(),
         hosts::scenarios(),
+        host_changes::scenarios(),
         homes::scenarios(),
         dead_hosts::scenarios(),
         reachability::scenarios(),

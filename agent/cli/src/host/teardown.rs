@@ -163,7 +163,7 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The files that the agent and the keeper create in the run directory.
 const RUN_FILES: [&str; 10] = [
-    "forwarding-inherited",
+    overlay::forwarding::INHERITED_FILE,
     API_SOCKET,
     "keeper.sock",
     "last-addresses",
@@ -175,10 +175,11 @@ const RUN_FILES: [&str; 10] = [
     "lock",
 ];
 /// The files that the agent creates in the data directory. The recovery key is not listed, because it belongs to the cluster.
-const DATA_FILES: [&str; 14] = [
+const DATA_FILES: [&str; 15] = [
     "passport",
     "passport.left",
     "advertise",
+    "underlay",
     "cluster.redb",
     "local",
     "local.damaged",
