@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::time::{Duration, Instant};
 
 use desired::addresses::{
     Rings, Space, ULA_PREFIX, address_of, families, purpose, to_node, vip_label, vip_user,
@@ -100,7 +99,7 @@ impl Allocator {
     /// A wanted address is not available, the network is full, or the owners of free addresses are unreachable.
     pub async fn take_addresses(&self, claim: &Claim<'_>) -> Result<Addresses, AddressError> {
         let all = |_: &Space| true;
-        self.take(QUARANTINE_WAIT, |state, reservations, now_ms| {
+        self.take(|state, reservations, now_ms| {
             choose_addresses(state, reservations, claim, all, now_ms)
         })
         .await
@@ -117,7 +116,7 @@ impl Allocator {
     ) -> Result<Addresses, AddressError> {
         let of_it =
             move |space: &Space| space.subnet.is_some_and(|net| net.addr().is_ipv6() == is_v6);
-        self.take(QUARANTINE_WAIT, |state, reservations, now_ms| {
+        self.take(|state, reservations, now_ms| {
             choose_addresses(state, reservations, claim, of_it, now_ms)
         })
         .await
@@ -132,9 +131,7 @@ impl Allocator {
         wanted: &SubnetRequest<'_>,
     ) -> Result<NetworkAllocation, AddressError> {
         let taken = self
-            .take(Duration::ZERO, |state, reservations, now| {
-                choose_numbers(state, reservations, wanted, now)
-            })
+            .take(|state, reservations, now| choose_numbers(state, reservations, wanted, now))
             .await;
         let Some(avoid) = wanted.avoid.filter(|a| taken.is_err() && !a.rather_not.is_empty())
         else {
@@ -142,21 +139,18 @@ impl Allocator {
         };
         let avoid = SubnetExclusions { never: avoid.never.clone(), rather_not: Vec::new() };
         let wanted = SubnetRequest { avoid: Some(&avoid), ..*wanted };
-        self.take(Duration::ZERO, |state, reservations, now| {
-            choose_numbers(state, reservations, &wanted, now)
-        })
-        .await
+        self.take(|state, reservations, now| choose_numbers(state, reservations, &wanted, now))
+            .await
     }
 
-    /// Runs `choose` until it succeeds, and requests ranges in between. If no owner provides one, it waits up to `max_wait` for
-    /// the quarantine of a local index to end.
+    /// Runs `choose` until it succeeds, and requests ranges in between. If no owner provides one, it ends the quarantine of
+    /// a local index early.
     pub(super) async fn take<T>(
         &self,
-        max_wait: Duration,
         choose: impl Fn(&ClusterState, &Reservations, u64) -> Result<T, AllocationFailure>,
     ) -> Result<T, AddressError> {
         self.require_own_log()?;
-        let (mut tries, mut deadline) = (TRIES, None);
+        let mut tries = TRIES;
         loop {
             let (state, ring, want, here) = {
                 let mut reservations = self.reservations.lock().await;
@@ -179,23 +173,14 @@ impl Allocator {
                 tries -= 1;
                 continue;
             };
-            let Some(wait) = error.quarantine().and_then(Quarantine::next) else {
-                return Err(error);
-            };
-            if matches!(error, AddressError::Full { .. }) {
-                // Reuse a quarantined address rather than fail. Clients with stale state may briefly reach the new endpoint.
-                let mut reservations = self.reservations.lock().await;
-                let state = self.state();
-                reservations.observe(&state, self.now_ms());
-                if let Ok(taken) = choose(&state, &reservations, u64::MAX) {
-                    return Ok(taken);
-                }
-            }
-            let now = Instant::now();
-            if now + wait > *deadline.get_or_insert(now + max_wait) {
+            if error.quarantine().is_none_or(|quarantine| quarantine.count == 0) {
                 return Err(error);
             }
-            tokio::time::sleep(wait).await;
+            // Reuse a quarantined address rather than fail. Clients with stale state may briefly reach the new endpoint.
+            let mut reservations = self.reservations.lock().await;
+            let state = self.state();
+            reservations.observe(&state, self.now_ms());
+            return choose(&state, &reservations, u64::MAX).map_err(|_| error);
         }
     }
 }
@@ -418,8 +403,6 @@ fn short(
 const FEW: usize = 16;
 /// How often to choose again after space was gained.
 const TRIES: u32 = 7;
-/// The longest wait of an endpoint for a quarantined address. Other attachments on this host wait behind it.
-const QUARANTINE_WAIT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {

@@ -129,7 +129,10 @@ impl AddressError {
     /// The next step for the user.
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self {
-            _ if self.quarantine().is_some_and(|quarantine| !quarantine.is_empty()) => {
+            Self::Unreachable { quarantine, .. } if !quarantine.is_empty() => {
+                "retry when the quarantine is over, or restart the owner: overlayd node ls; overlayd ipam status"
+            }
+            Self::Full { quarantine, .. } if !quarantine.is_empty() => {
                 "retry when the quarantine is over; overlayd ipam status shows which nodes own the addresses"
             }
             Self::NotInSubnet { .. } | Self::Reserved { .. } => "overlayd network inspect NETWORK",

@@ -15,7 +15,6 @@ mod transfer;
 mod vips;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use desired::addresses::{MANAGER_RINGS, Rings, to_holder};
@@ -41,8 +40,6 @@ pub struct Allocator {
     gossip: Handle,
     key: NodeKey,
     started: Instant,
-    /// The time that tests have skipped.
-    skipped_ms: AtomicU64,
     /// Locked from choosing an index until it is reserved or its grant is durable. Never held during a request to another node.
     reservations: Arc<Mutex<Reservations>>,
 }
@@ -51,13 +48,7 @@ impl Allocator {
     /// The allocator of the node with this key.
     pub fn new(gossip: Handle, key: NodeKey) -> Self {
         let reservations = Arc::new(Mutex::new(Reservations::new(key.id())));
-        Self { gossip, key, started: Instant::now(), skipped_ms: AtomicU64::new(0), reservations }
-    }
-
-    /// Advances the clock of the quarantine, so that tests need not wait for it.
-    #[doc(hidden)]
-    pub fn skip_ms(&self, ms: u64) {
-        self.skipped_ms.fetch_add(ms, Ordering::Relaxed);
+        Self { gossip, key, started: Instant::now(), reservations }
     }
 
     /// Runs the background work while the node is a member. It tracks freed indices, copies grants to this node into its log,
@@ -150,8 +141,7 @@ impl Allocator {
     }
 
     fn now_ms(&self) -> u64 {
-        let elapsed_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        elapsed_ms.saturating_add(self.skipped_ms.load(Ordering::Relaxed))
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Copies grants into this node's log.

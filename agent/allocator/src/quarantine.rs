@@ -1,7 +1,6 @@
-//! Describes the quarantined addresses of an exhausted ring, and decides whether to wait for one.
+//! Describes the quarantined addresses of an exhausted ring.
 
 use std::fmt;
-use std::time::Duration;
 
 use ipam::AllocateError;
 
@@ -29,11 +28,6 @@ impl Quarantine {
             },
             _ => Self::default(),
         }
-    }
-
-    /// The time until an address of this node is available, if any is quarantined.
-    pub(super) fn next(&self) -> Option<Duration> {
-        (self.count > 0).then(|| Duration::from_millis(self.next_ms))
     }
 
     /// Whether no address is quarantined on any node.

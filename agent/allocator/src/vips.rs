@@ -3,7 +3,6 @@
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use desired::addresses::vip_label;
 use gossip::NetworkId;
@@ -29,8 +28,7 @@ impl Allocator {
             claims.push(Claim { network, name: Some(name), wanted });
         }
         let short = AtomicUsize::new(0);
-        // A relayed request would time out while waiting for a quarantine.
-        let taken = self.take(Duration::ZERO, |state, reservations, now_ms| {
+        let taken = self.take(|state, reservations, now_ms| {
             choose_all(state, reservations, &claims, |_| true, now_ms).map_err(|failed| {
                 short.store(failed.0, Ordering::Relaxed);
                 failed.1

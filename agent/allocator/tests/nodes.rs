@@ -520,7 +520,7 @@ async fn only_a_node_with_a_range_allocates_while_owners_are_unreachable() {
 }
 
 #[tokio::test]
-async fn quarantine_is_reported_while_an_owner_is_down_and_awaited_when_it_is_nearly_over() {
+async fn while_an_owner_is_down_own_quarantine_is_cut_short_and_anothers_is_reported() {
     let [first, second, worker, _] = cluster().await;
     let app = first.network("app", "10.0.0.0/29").await;
     worker
@@ -533,20 +533,16 @@ async fn quarantine_is_reported_while_an_owner_is_down_and_awaited_when_it_is_ne
     let own = first.free(app);
     first.run_jobs(app, own).await;
 
-    let error = first.attach(app, &[]).await.expect_err("all are quarantined");
-    assert_eq!(error.code(), "owner_unreachable");
-    let note = format!("; {own} in quarantine on this node, the first for another ");
-    assert!(error.to_string().contains(&note), "{error}");
     let error = worker.attach(app, &[]).await.expect_err("the live owner has none to grant");
     let note = format!("; {own} being attached or in quarantine on host0, for up to 30 s");
     assert!(error.to_string().contains(&note), "{error}");
-
-    first.addresses.skip_ms(22_000);
-    first.attach(app, &[]).await.expect("it waits for the rest of the quarantine");
+    assert_eq!(error.code(), "owner_unreachable");
+    assert!(error.hint().is_some_and(|hint| hint.contains("restart the owner")));
+    first.run_jobs(app, own * 2).await;
 }
 
 #[tokio::test]
-async fn dropped_reservations_are_reported_and_awaited_as_quarantined() {
+async fn dropped_reservations_are_reported_as_quarantined() {
     let node = Node::first().await;
     let app = node.network("app", "10.0.0.0/29").await;
     for _ in 0..5 {
@@ -554,8 +550,6 @@ async fn dropped_reservations_are_reported_and_awaited_as_quarantined() {
     }
     let error = node.take(app, &[]).await.expect_err("all are quarantined");
     assert!(error.to_string().contains("; 5 in quarantine on this node"), "{error}");
-    node.addresses.skip_ms(29_000);
-    node.take(app, &[]).await.expect("it waits for the rest of the quarantine");
 }
 
 #[tokio::test]
