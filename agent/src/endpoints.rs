@@ -56,6 +56,7 @@ use validate::{check, check_network, sandbox_source};
 pub(crate) use describe::{inspect, list};
 pub(crate) use ready::wait_until_ready;
 pub(crate) use validate::wanted_mac;
+pub(crate) use verdicts::wait_for_probes;
 
 /// Attaches a sandbox on this host to a network, and returns when it can send and receive. A repeated request returns the
 /// existing endpoint.
@@ -64,6 +65,15 @@ pub(crate) use validate::wanted_mac;
 /// The request is invalid, the network is unknown, a name or port is taken, no address is free, or the data plane fails.
 /// Nothing is left behind.
 pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Failure> {
+    let endpoint = program(agent, request).await?;
+    if let Ok(id) = endpoint.id.parse() {
+        wait_for_probes(agent, id).await;
+    }
+    Ok(endpoint)
+}
+
+/// The part of [`attach`] that holds `changing`.
+async fn program(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Failure> {
     check(&request)?;
     // before anything is held: others need not wait for whatever is at a path
     let (source, process) = sandbox_source(&request)?;

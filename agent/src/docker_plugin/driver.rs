@@ -277,6 +277,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     let source = made.map_err(|error| Failure::internal(ErrorCode::DataPlane, &error))?;
     agent.dataplane.reconcile.looked(SETTLE).await;
     endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
+    endpoints::wait_for_probes(agent, id).await;
     tokio::spawn(sandbox::mount_when_there(agent.clone(), id));
     let gateways = || families(network).map(|(_, net)| gateway(&network.body, net));
     let out = |is_v6: bool| {

@@ -9,11 +9,10 @@ use keeper::client::KeeperStatus;
 use requests::names::own_name;
 use tokio::time::timeout;
 
-use super::verdicts;
 use crate::state::Agent;
 
 /// Waits until the endpoint is programmed in the kernel and its network's tunnel is set up. With `sandbox`, it also waits for
-/// that sandbox's DNS server. It then waits for the first probes of the network's peers.
+/// that sandbox's DNS server.
 ///
 /// # Errors
 /// The endpoint is not ready after `max_wait`. The error names the step that did not finish.
@@ -37,7 +36,6 @@ pub(crate) async fn wait_until_ready(
         wait_for_tunnel(agent, id).await
     };
     if matches!(timeout(max_wait, ready).await, Ok(Some(()))) {
-        verdicts::wait(agent, id).await;
         return Ok(());
     }
 

@@ -14,7 +14,9 @@ use crate::state::Agent;
 
 /// Waits until the load balancer and DNS reflect the first probe results for an endpoint's network. A timeout is not an error:
 /// the endpoint works with the peers that have responded.
-pub(super) async fn wait(agent: &Agent, id: EndpointId) {
+///
+/// The caller must not hold `Agent::changing`: a blocked tunnel would delay the withdrawal of other endpoints by seconds.
+pub(crate) async fn wait_for_probes(agent: &Agent, id: EndpointId) {
     if timeout(MAX_WAIT, applied(agent, id)).await.is_err() {
         warn!(endpoint = %id.short(), "timed out waiting for the first probes of the endpoint's network");
     }

@@ -29,8 +29,8 @@ pub(super) struct Tracker {
     not_alive: BTreeMap<NodeId, MemberState>,
     /// The peers that were unreachable on all networks at the last verdict.
     lost: BTreeSet<NodeId>,
-    /// Networks that this host joined while the peer's agent was down. That agent cannot add this host to them, even if the
-    /// tunnel works for other networks.
+    /// Shared networks on which the peer has not replied yet. While its agent is down, it cannot add this host to them, even if
+    /// the tunnel works for other networks.
     unprogrammed: BTreeSet<(NodeId, NetworkId)>,
     /// The previous agent's verdicts, until the first call of [`Self::set_paths`].
     recalled: Option<Arc<Unreachable>>,
@@ -66,7 +66,7 @@ impl Tracker {
         let swim = |id: &NodeId| members.0.get(id).map_or(MemberState::Unknown, |it| it.state);
         let peers = state.nodes.keys().filter(|id| **id != self.this).map(|id| (*id, swim(id)));
         self.not_alive = peers.filter(|(_, swim)| *swim != MemberState::Alive).collect();
-        self.unprogrammed.retain(|(peer, _)| self.not_alive.contains_key(peer));
+        self.unprogrammed.retain(|(peer, _)| state.nodes.contains_key(peer));
         let suspected = self.not_alive.keys().copied().filter(|peer| self.is_suspected(*peer));
         let suspected = suspected.collect();
         self.detector.doubt(now, suspected);
@@ -97,7 +97,7 @@ impl Tracker {
             for network in networks() {
                 let is_unprogrammed = match &recalled {
                     Some(before) => start != Start::Down && before.has_node(peer, network),
-                    None => swim == Some(MemberState::Down) && self.tunnel(peer, network).is_none(),
+                    None => self.tunnel(peer, network).is_none(),
                 };
                 if is_unprogrammed {
                     self.unprogrammed.insert((peer, network));
@@ -108,7 +108,10 @@ impl Tracker {
         self.tunnels = tunnels;
         let networks = here.keys().filter_map(|id| state.networks.get(id));
         self.networks = networks.map(|network| (network.id, Transport::of(network))).collect();
-        self.unprogrammed.retain(|(_, network)| here.contains_key(network));
+        self.unprogrammed.retain(|(peer, network)| {
+            let is_joined = |node: &gossip::Node| node.participations.contains(network);
+            here.contains_key(network) && state.nodes.get(peer).is_some_and(is_joined)
+        });
     }
 
     /// Whether SWIM suspects a peer or reports it down.
@@ -180,9 +183,15 @@ impl Tracker {
             networks.entry(tunnel.peer).or_default().extend(carried.map(|(id, _)| *id));
         }
         for (peer, network) in self.unprogrammed.iter().filter(|(peer, _)| !nodes.contains(peer)) {
-            networks.entry(*peer).or_default().insert(*network);
+            if let Some(MemberState::Down | MemberState::Unknown) = self.not_alive.get(peer) {
+                networks.entry(*peer).or_default().insert(*network);
+            }
         }
-        for tunnel in self.detector.pending().filter(|tunnel| !nodes.contains(&tunnel.peer)) {
+        // A peer without an agent is avoided on a new network, whatever its probes say.
+        let is_awaited = |Tunnel { peer, .. }: &Tunnel| {
+            !nodes.contains(peer) && self.not_alive.get(peer) != Some(&MemberState::Down)
+        };
+        for tunnel in self.detector.pending().filter(is_awaited) {
             for (network, _) in self.routers(tunnel) {
                 report.settled.remove(&network);
             }

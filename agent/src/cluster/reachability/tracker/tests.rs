@@ -191,3 +191,27 @@ fn host_without_an_agent_is_avoided_only_on_networks_that_this_host_joined_since
     scene.run(1, &[plain, second]);
     assert_eq!(scene.avoided(), [false; 3]);
 }
+
+#[test]
+fn network_joined_just_before_the_agent_is_declared_down_is_avoided_too() {
+    let mut scene = Scene::new(MemberState::Alive);
+    let (plain, second) = (scene.plain, scene.second);
+    scene.join(&[plain]);
+    scene.run(1, &[plain]);
+    scene.join(&[plain, second]);
+    scene.run(3, &[plain]);
+    scene.swim(MemberState::Down);
+    assert_eq!(scene.avoided(), [false, true, false]);
+}
+
+#[test]
+fn host_without_an_agent_does_not_delay_a_new_network() {
+    let mut scene = Scene::new(MemberState::Alive);
+    let (plain, encrypted) = (scene.plain, scene.encrypted);
+    scene.join(&[plain]);
+    scene.run(1, &[plain]);
+    scene.swim(MemberState::Down);
+    scene.join(&[plain, encrypted]);
+    assert!(scene.is_settled(encrypted));
+    assert_eq!(scene.avoided(), [false, false, true]);
+}
