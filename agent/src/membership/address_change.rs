@@ -59,7 +59,8 @@ async fn renamed(agent: &Agent, name: &str) {
 /// The addresses to advertise now, if they or their interfaces have changed.
 async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     let joined = agent.joined().ok()?;
-    let today = resume::reached_today(agent, a_peer(&joined)).ok()?.addresses();
+    let family = Some(joined.state().genesis.underlay);
+    let today = resume::reached_today(agent, family, a_peer(&joined)).ok()?.addresses();
     let known = [joined.advertise].into_iter().chain(joined.other_addresses.iter().copied());
     if !known.map(|known| known.ip()).eq(today.iter().copied()) {
         return Some(today);

@@ -7,7 +7,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use api::error::Chain;
 use config::Advertise;
-use gossip::Family;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -63,11 +62,6 @@ impl LastKnown {
         {
             warn!(error = %Chain(&error), "cannot save this host's addresses for the next start");
         }
-    }
-
-    /// The IP family of the cluster's underlay.
-    pub(super) fn family(&self) -> Family {
-        if self.advertised.is_ipv4() { Family::V4 } else { Family::V6 }
     }
 
     /// The saved addresses, if they belong to the setting `given`. After a change of the setting, the operator may not want

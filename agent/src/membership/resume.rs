@@ -8,7 +8,7 @@ use api::error::Failure;
 use codes::ErrorCode;
 use config::Advertise;
 use futures_util::future::join_all;
-use gossip::AdmissionChain;
+use gossip::{AdmissionChain, Family};
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -34,8 +34,9 @@ pub(crate) async fn resume(
     let _changing = agent.changing.lock().await;
     let identity = identity(agent)?;
     let contacts = resolve_all(agent).await;
+    let family = passport.verify().ok().map(|chain| chain.genesis.underlay);
     let (reached, underlay) =
-        current_or_last_known(agent, peer.or(contacts.first().copied())).await?;
+        current_or_last_known(agent, family, peer.or(contacts.first().copied())).await?;
     let socket = underlay::bind(agent, reached.address.ip(), &identity).await?;
     let records = Vec::new();
     let setup = MemberSetup { socket, passport, records, reached, contacts, fresh: false };
@@ -45,10 +46,11 @@ pub(crate) async fn resume(
 /// This host's addresses, or the last known ones while it has none.
 async fn current_or_last_known(
     agent: &Agent,
+    family: Option<Family>,
     peer: Option<SocketAddr>,
 ) -> Result<(AdvertisedAddresses, Underlay), Failure> {
     let current = async {
-        let reached = reached_today(agent, peer)?;
+        let reached = reached_today(agent, family, peer)?;
         let underlay = underlay::detect(&agent.dataplane.kernel, &reached.addresses()).await?;
         Ok::<_, Failure>((reached, underlay))
     };
@@ -83,20 +85,21 @@ pub(crate) async fn pause(agent: &Agent) -> Result<AdmissionChain, Failure> {
     Ok(passport)
 }
 
-/// The addresses to advertise now, from the configuration or the setting saved at join. `peer` is a member's address.
+/// The addresses to advertise now, from the configuration or the setting saved at join. `family` is that of the cluster's
+/// underlay, and `peer` is a member's address.
 ///
 /// # Errors
 /// There is no such address.
 pub(crate) fn reached_today(
     agent: &Agent,
+    family: Option<Family>,
     peer: Option<SocketAddr>,
 ) -> Result<AdvertisedAddresses, Failure> {
     let found = match agent.data_dir.advertised() {
         Some(AdvertiseSetting::Found(address)) => Some(address),
         Some(AdvertiseSetting::Given(_)) | None => None,
     };
-    let last = LastKnown::load(agent);
-    let (family, origin) = (last.as_ref().map(LastKnown::family), last.and_then(|it| it.origin));
+    let origin = LastKnown::load(agent).and_then(|last| last.origin);
     let detect = |port| advertise::again(found, origin.as_ref(), peer, port);
     reached_at(agent, wanted(agent), family, detect)
 }
