@@ -138,9 +138,15 @@ pub fn parent<'a>(
     local: &'a LocalNode,
 ) -> Result<Option<&'a HostLink>, String> {
     let (node, name) = (state.node_name(local.id), &network.settings.name);
-    let parent = network.settings.parents.of(local.id, &node).ok_or_else(|| {
-        format!("{node} has no interface for network {name}: no parent is configured for this node")
-    })?;
+    let parent = network
+        .settings
+        .parents
+        .of(local.id, &node, |id| state.nodes.contains_key(id))
+        .ok_or_else(|| {
+            format!(
+                "{node} has no interface for network {name}: no parent is configured for this node"
+            )
+        })?;
     match (local.parents.get(parent), vlan(network, parent, local)) {
         (None, None) => {
             Err(format!("{node} has no interface {parent}, the parent of network {name}"))
@@ -158,7 +164,8 @@ pub(super) fn tagged(
     let node = state.node_name(local.id);
     let networks = sites.iter().map(|site| site.network).filter(|n| n.body.is_physical());
     let tagged = |network: &Network| {
-        let parent = network.settings.parents.of(local.id, &node)?;
+        let parent =
+            network.settings.parents.of(local.id, &node, |id| state.nodes.contains_key(id))?;
         Some((parent.to_owned(), vlan(network, parent, local)?))
     };
     networks.filter_map(tagged).collect()

@@ -1,5 +1,5 @@
 //! Binds node names in the parent interfaces of physical networks to node ids, where the request could not: the host joined
-//! later, or an older build wrote the record.
+//! later or was reinstalled, or an older build wrote the record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
             written.retain(|id, _| state.networks.contains_key(id));
             let has_unbound = |network: &&Network| {
                 let parents = &network.settings.parents;
-                parents.ids.len() < parents.by_node.len()
+                let bound = parents.ids.values().filter(|id| state.nodes.contains_key(id));
+                bound.count() < parents.by_node.len()
             };
             for Network { id, settings, .. } in state.networks.values().filter(has_unbound) {
                 // The revision stays the same, so a concurrent change by an operator overrides this one.

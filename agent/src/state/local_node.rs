@@ -38,7 +38,9 @@ impl Agent {
 fn parents(state: &ClusterState, own: NodeId) -> BTreeMap<String, HostLink> {
     let physical = state.networks.values().filter(|network| network.body.is_physical());
     let name = state.node_name(own);
-    let parents: Vec<_> = physical.filter_map(|n| n.settings.parents.of(own, &name)).collect();
+    let is_member = |id: &NodeId| state.nodes.contains_key(id);
+    let parents: Vec<_> =
+        physical.filter_map(|n| n.settings.parents.of(own, &name, is_member)).collect();
     if parents.is_empty() {
         return BTreeMap::new();
     }

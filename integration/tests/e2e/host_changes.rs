@@ -55,7 +55,7 @@ fn late_member(lab: &Lab) -> Result<()> {
 
     // An upgraded host has no last address, and must still wait for one of the cluster's IP family.
     h2.stop_agent()?;
-    std::fs::remove_file(h2.data_dir().join("underlay"))?;
+    fs::remove_file(h2.data_dir().join("underlay"))?;
     sh(h2, "ip -4 address flush dev eth0")?;
     h2.spawn_agent(&["--advertise", "eth0"]).and_then(|_agent| reaches(h2, "starting", true))?;
     sh(h2, &format!("ip address add {}/24 dev eth0", h2.address()))?;

@@ -19,8 +19,9 @@ pub fn requested(request: &NetworkRequest, before: &Parents, state: &ClusterStat
     })
 }
 
-/// Binds each unbound name to the member that has it.
-pub fn bind(parents: Parents, state: &ClusterState) -> Parents {
+/// Releases the names of former members, and binds each unbound name to the member that has it.
+pub fn bind(mut parents: Parents, state: &ClusterState) -> Parents {
+    parents.ids.retain(|_, id| state.nodes.contains_key(id));
     bind_with(parents, |name| member(state, name))
 }
 
@@ -65,7 +66,7 @@ pub fn notices(state: &ClusterState, own: NodeId) -> Vec<String> {
     let notice = |network: &gossip::Network| {
         let parents = &network.settings.parents;
         let (other, parent) = (parents.ids.get(&name)?, parents.by_node.get(&name)?);
-        parents.ids.values().all(|id| *id != own).then(|| {
+        (state.nodes.contains_key(other) && parents.ids.values().all(|id| *id != own)).then(|| {
             format!(
                 "network {} sets parent {parent} for an earlier node named {name} ({}), not for this host; to use it here, run overlayd apply or recreate the network",
                 network.settings.name,
@@ -99,7 +100,10 @@ mod tests {
 
     /// The parent interface of each of the three nodes.
     fn used<'a>(parents: &'a Parents, cluster: &Cluster) -> [&'a str; 3] {
-        let of = |id| parents.of(id, &cluster.state.node_name(id)).expect("there is a default");
+        let is_member = |id: &NodeId| cluster.state.nodes.contains_key(id);
+        let of = |id| {
+            parents.of(id, &cluster.state.node_name(id), is_member).expect("there is a default")
+        };
         [0, 1, 2].map(|node| of(cluster.node(node)))
     }
 
@@ -132,6 +136,18 @@ mod tests {
         rename(&mut cluster, 2, "host1");
         let second = requested(&request, &first, &cluster.state);
         assert_eq!(used(&second, &cluster), ["eth0", "eth0", "dmz0"]);
+    }
+
+    #[test]
+    fn reinstalled_host_gets_the_parent_of_its_removed_predecessor() {
+        let mut cluster = Cluster::new(3);
+        let parents =
+            requested(&request(&[("host1", "dmz0")]), &Parents::default(), &cluster.state);
+        let (old, new) = (cluster.node(1), cluster.node(2));
+        cluster.state.nodes.remove(&old);
+        rename(&mut cluster, 2, "host1");
+        assert_eq!(parents.of(new, "host1", |id| *id != old), Some("dmz0"));
+        assert_eq!(bind(parents, &cluster.state).ids, [("host1".into(), new)].into());
     }
 
     #[test]
