@@ -247,6 +247,8 @@ pub(crate) fn guards() -> Ruleset {
                 Chain::jumped_to([
                     "arp htype 1 arp ptype ip iifname . arp saddr ip @port_ip4 iifname . arp saddr ether @port_mac accept",
                     "arp htype 1 arp ptype ip iifname . arp saddr ip @port_net4 iifname . arp saddr ether @port_mac accept",
+                    // Claims no address: an RFC 5227 probe, or Docker's announcement on a plugin's network.
+                    "arp saddr ip 0.0.0.0 iifname . arp saddr ether @port_mac drop",
                     "counter name arp_sender drop",
                 ]),
             ),
