@@ -47,7 +47,11 @@ cores() {
     cargo check --locked --package desired --package requests --lib
 }
 
+# Without it, its tests are ignored, or fail where OVERLAYD_TEST_EXPECT promises it.
+current_docker() { integration/docker.sh >/dev/null || true; }
+
 stage "packages" install_missing
+stage "current Docker" current_docker
 stage "previous release" integration/released.sh
 if [ $# -gt 0 ]; then
     stage "tests matching $*" run_tests --workspace "$@"

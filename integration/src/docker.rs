@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
 use crate::eventually::eventually;
-use crate::features::docker_programs;
+use crate::features::{current_docker_programs, docker_programs};
 use crate::host::Host;
 use crate::process::Job;
 
@@ -20,6 +20,8 @@ pub struct Engine<'a> {
     /// Where it runs.
     pub host: &'a Host,
     home: PathBuf,
+    /// The directory of its programs, unless they are the machine's.
+    programs: Option<PathBuf>,
     daemon: Mutex<Option<Job>>,
 }
 
@@ -29,11 +31,23 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// The daemon does not start.
     pub fn start(host: &'a Host) -> Result<Self> {
+        Self::start_with(host, docker_programs())
+    }
+
+    /// As [`Engine::start`], with Docker 28 or later. Needs [`crate::Feature::CurrentDocker`].
+    ///
+    /// # Errors
+    /// The daemon does not start.
+    pub fn start_current(host: &'a Host) -> Result<Self> {
+        Self::start_with(host, Some(current_docker_programs()?))
+    }
+
+    fn start_with(host: &'a Host, programs: Option<PathBuf>) -> Result<Self> {
         let home = host.home().join("docker");
         for part in ["run", "machine/docker/plugins"] {
             fs::create_dir_all(home.join(part))?;
         }
-        let engine = Self { host, home, daemon: Mutex::default() };
+        let engine = Self { host, home, programs, daemon: Mutex::default() };
         fs::write(engine.at("daemon.json"), "{}")?;
         let (plugin, socket) =
             (engine.at("machine/docker/plugins/overlayd.sock"), engine.at("docker.sock"));
@@ -54,11 +68,13 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// It does not answer in time.
     pub fn daemon(&self) -> Result<()> {
+        let path = self.programs.iter().map(|bin| format!("PATH={}:$PATH", bin.display()));
         // It has a /run of its own: plugins are looked for there, and containers may be given the socket that is there.
         let script = format!(
             "for m in / /run; do mount --make-private $m 2>/dev/null; done
-             mount --bind {} /run; exec dockerd \"$@\"",
-            self.at("machine")
+             mount --bind {} /run; {} exec dockerd \"$@\"",
+            self.at("machine"),
+            path.collect::<String>()
         );
         let mut command = self.host.command("unshare");
         command.args(["--mount", "--propagation", "unchanged", "sh", "-c", &script, "sh"]);
@@ -108,7 +124,7 @@ impl<'a> Engine<'a> {
         let root = self.home.join("root");
         make_root(self.host, &root)?;
         let (root, socket) = (root.display(), self.at("docker.sock"));
-        let docker = docker_client();
+        let docker = self.client();
         let script = format!("tar -C {root} -c . | {docker} --host unix://{socket} import - image");
         self.host.exec(&["sh", "-c", &script]).map(drop)
     }
@@ -118,7 +134,7 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// It fails.
     pub fn docker(&self, args: &[&str]) -> Result<String> {
-        let (docker, socket) = (docker_client(), format!("unix://{}", self.at("docker.sock")));
+        let (docker, socket) = (self.client(), format!("unix://{}", self.at("docker.sock")));
         let said = self.host.exec(&[&[&docker, "--host", &socket], args].concat())?;
         Ok(said.trim().to_owned())
     }
@@ -129,7 +145,7 @@ impl<'a> Engine<'a> {
     /// It succeeds.
     pub fn refusal(&self, args: &[&str]) -> Result<String> {
         let socket = format!("unix://{}", self.at("docker.sock"));
-        let mut command: Command = self.host.command(docker_client());
+        let mut command: Command = self.host.command(self.client());
         let output = command.args(["--host", &socket]).args(args).output()?;
         ensure!(!output.status.success(), "it succeeds: {args:?}");
         Ok(String::from_utf8_lossy(&output.stderr).into_owned())
@@ -154,6 +170,11 @@ impl<'a> Engine<'a> {
             ensure!(names.lines().any(|line| line == name), "{names}");
             Ok(())
         })
+    }
+
+    fn client(&self) -> String {
+        let own = self.programs.as_ref().map(|bin| bin.join("docker").display().to_string());
+        own.unwrap_or_else(docker_client)
     }
 
     fn running(&self) -> MutexGuard<'_, Option<Job>> {

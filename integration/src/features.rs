@@ -33,6 +33,8 @@ pub enum Feature {
     Firewalls,
     /// Docker, and what its containers run.
     Docker,
+    /// Docker 28 or later, as `integration/docker.sh` unpacks it.
+    CurrentDocker,
     /// Debian's packages, systemd, and what reads the manual and the completions.
     Packages,
     /// Podman before 5, which uses CNI, and what its containers run.
@@ -83,6 +85,7 @@ impl fmt::Display for Feature {
             Self::Vxlan => "vxlan",
             Self::Firewalls => "firewalls",
             Self::Docker => "docker",
+            Self::CurrentDocker => "current-docker",
             Self::Packages => "packages",
             Self::Podman => "podman",
             Self::Netavark => "netavark",
@@ -120,6 +123,9 @@ fn probe() -> BTreeMap<Feature, String> {
         if let Err(error) = release.binary() {
             lacking.insert(Feature::Released(release), format!("{error:#}"));
         }
+    }
+    if let Err(error) = current_docker_programs() {
+        lacking.insert(Feature::CurrentDocker, format!("{error:#}"));
     }
     if std::env::var_os("OVERLAYD_TEST_GIT_URL").is_none() {
         lacking.insert(Feature::GitUrl, "a full build: set OVERLAYD_TEST_GIT_URL".to_owned());
@@ -313,6 +319,24 @@ pub(crate) fn check(needed: &[Feature]) -> Result<()> {
 /// Where Docker's programs are, and containerd's: `OVERLAYD_TEST_DOCKER`, a directory, where other ones than the machine's are to be tried.
 pub(crate) fn docker_programs() -> Option<PathBuf> {
     std::env::var_os("OVERLAYD_TEST_DOCKER").map(PathBuf::from)
+}
+
+/// The directory with the programs of Docker 28 or later: [`docker_programs`] if they are that new, else `target/docker/bin`.
+pub(crate) fn current_docker_programs() -> Result<PathBuf> {
+    let is_current = |programs: &PathBuf| {
+        let version = process::output(Command::new(programs.join("dockerd")).arg("--version"));
+        let version = version.unwrap_or_default();
+        let major = version.split(|c: char| !c.is_ascii_digit()).find_map(|n| n.parse().ok());
+        major >= Some(28_u32)
+    };
+    if let Some(programs) = docker_programs().filter(is_current) {
+        return Ok(programs);
+    }
+    let test = std::env::current_exe()?;
+    let target = test.ancestors().nth(3).context("the test is not in a target directory")?;
+    let programs = target.join("docker/bin");
+    ensure!(programs.is_dir(), "no Docker 28 or later: run integration/docker.sh");
+    Ok(programs)
 }
 
 /// Where Debian keeps PostgreSQL's programs, of the newest version there.
