@@ -10,10 +10,13 @@
 
 mod create;
 mod default_routes;
+mod disabled_ipv6;
 mod driver;
 mod endpoints;
+mod gateways;
 mod health;
 mod last_addresses;
+mod ifname;
 mod mirror;
 mod names;
 mod networks;

@@ -28,6 +28,7 @@ pub use apply::executor::ApplyReport;
 pub use conntrack::eviction::{Flow, FlowsError};
 pub use error::{ApplyError, ElementsError, NetlinkError, NftError, ObserveError, StepError};
 pub use host::current_netns;
+pub use host::engine_settings;
 pub use host::forwarding::{host_forwarding, with_current_modes};
 pub use host::parent_links::{HostLink, host_links};
 pub use host::port_owners::{PortOwner, Transport, port_owner, port_owners};

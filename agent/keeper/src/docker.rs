@@ -27,9 +27,16 @@ pub const NETWORK: &str = "overlayd.network";
 pub const ENCRYPTED: &str = "encrypted";
 /// The option that sets a network's MTU.
 pub const MTU: &str = "com.docker.network.driver.mtu";
+/// The options that enable a network's IP families, like `--ipv4` and `--ipv6`.
+pub const FAMILIES: [&str; 2] =
+    ["com.docker.network.enable_ipv4", "com.docker.network.enable_ipv6"];
+/// The endpoint option that names the container's interface.
+pub const IFNAME: &str = "com.docker.network.endpoint.ifname";
 
 /// The method that unpublishes a container's ports.
 pub const UNPUBLISH: &str = "NetworkDriver.RevokeExternalConnectivity";
+/// The method that removes an endpoint from its sandbox, which also unpublishes its ports.
+pub const LEAVE: &str = "NetworkDriver.Leave";
 
 /// A call that the agent handles.
 #[derive(Debug, PartialEq)]
@@ -120,6 +127,16 @@ pub struct CreateEndpoint {
     /// What Docker has chosen for it.
     #[serde(rename = "Interface", default, deserialize_with = "or_default")]
     pub interface: Interface,
+    /// The endpoint's driver options, among others.
+    #[serde(rename = "Options", default, deserialize_with = "or_default")]
+    pub options: BTreeMap<String, Value>,
+}
+
+impl CreateEndpoint {
+    /// The requested name of the container's interface.
+    pub fn ifname(&self) -> Option<&str> {
+        self.options.get(IFNAME)?.as_str().filter(|name| !name.is_empty())
+    }
 }
 
 /// `NetworkDriver.ProgramExternalConnectivity`.
@@ -314,7 +331,7 @@ pub fn is_an_end(method: &str) -> bool {
     matches!(
         method,
         UNPUBLISH
-            | "NetworkDriver.Leave"
+            | LEAVE
             | "NetworkDriver.DeleteEndpoint"
             | "IpamDriver.ReleaseAddress"
             | "IpamDriver.ReleasePool"
@@ -336,7 +353,7 @@ pub fn parse(method: &str, body: &[u8]) -> Result<Call, ParseError> {
         "NetworkDriver.Join" => read(|b| json(b).map(Call::Join)),
         "NetworkDriver.ProgramExternalConnectivity" => read(|b| json(b).map(Call::Publish)),
         UNPUBLISH => read(|b| json(b).map(Call::Unpublish)),
-        "NetworkDriver.Leave" => read(|b| json(b).map(Call::Leave)),
+        LEAVE => read(|b| json(b).map(Call::Leave)),
         "NetworkDriver.DeleteEndpoint" => read(|b| json(b).map(Call::DeleteEndpoint)),
         "IpamDriver.RequestPool" => read(|b| json(b).map(Call::RequestPool)),
         "IpamDriver.ReleasePool" => read(|b| json(b).map(Call::ReleasePool)),

@@ -15,7 +15,7 @@ use codes::ErrorCode;
 use desired::addresses::families;
 use gossip::{ClusterState, Network};
 use ipnet::IpNet;
-use keeper::docker::{CreateNetwork, ENCRYPTED, MTU, RequestPool, SPACE};
+use keeper::docker::{CreateNetwork, ENCRYPTED, FAMILIES, MTU, RequestPool, SPACE};
 use requests::networks::{check as check_request, check_free_in};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -50,6 +50,12 @@ pub(super) fn pool(
         )
         .because(&error)
     })?;
+    if subnet.addr().is_unspecified() {
+        let message = format!("cannot choose a subnet by its size ({subnet})");
+        return Err(Failure::bad_request(ErrorCode::BadRequest, message).hint(
+            "give the subnet's address, or omit --subnet for one of the cluster's default size",
+        ));
+    }
     if appearing(agent, &state, subnet).is_some() {
         return Ok(subnet);
     }
@@ -97,7 +103,7 @@ fn free(joined: &Joined, state: &ClusterState, is_v6: bool) -> Result<IpNet, Fai
 /// # Errors
 /// One of them is not supported.
 pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
-    if request.ipv4.iter().any(|data| data.space != SPACE) {
+    if request.ipv4.iter().chain(&request.ipv6).any(|data| data.space != SPACE) {
         let message = "the network needs overlayd's IPAM driver: otherwise Docker on each host would assign the same addresses";
         return Err(Failure::bad_request(ErrorCode::IpamDriver, message).hint(
             "docker network create -d overlayd --ipam-driver overlayd NAME; in Compose: ipam: {driver: overlayd}",
@@ -105,7 +111,9 @@ pub(super) fn check(request: &CreateNetwork) -> Result<(), Failure> {
     }
     let generic = request.options.get("com.docker.network.generic").and_then(Value::as_object);
     let options: BTreeMap<_, _> = generic.into_iter().flatten().collect();
-    for (name, value) in options {
+    // Docker has applied these to the pools.
+    for (name, value) in options.into_iter().filter(|(name, _)| !FAMILIES.contains(&name.as_str()))
+    {
         if name == ENCRYPTED {
             let value = value.as_str().unwrap_or_default();
             encrypted(value).ok_or_else(|| {

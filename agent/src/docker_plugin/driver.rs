@@ -11,6 +11,7 @@ use codes::ErrorCode;
 use desired::addresses::{families, gateway};
 use desired::local::{EngineEndpoint, LocalEndpoint};
 use desired::macs;
+use gossip::service::PublishedPort;
 use gossip::{Body as _, ClusterState, EndpointBody, Network, NetworkId, OwnLog};
 use ipam::subnet;
 use ipnet::IpNet;
@@ -24,7 +25,7 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::endpoints::{end, own_id};
-use super::{create, mirror, networks, sandbox};
+use super::{create, gateways, ifname, mirror, networks, sandbox};
 use crate::cluster::joined;
 use crate::docker_engine::DockerState;
 use crate::networks::remove;
@@ -54,9 +55,9 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
         Call::CreateEndpoint(request) => create_endpoint(agent, request).await,
         Call::Join(request) => join(agent, request).await,
         Call::Publish(request) => publish(agent, &request).await,
-        Call::Unpublish(request) => unpublish(agent, &request).await,
-        // Docker takes the interface back out of the sandbox; the endpoint is deleted next, and that ends it.
-        Call::Leave(_) => Ok(json!({})),
+        Call::Unpublish(request) => unpublish(agent, &request, false).await,
+        // After a live restore, Docker 29 does not unpublish first. The endpoint is deleted next.
+        Call::Leave(request) => unpublish(agent, &request, true).await,
         Call::DeleteEndpoint(request) => delete_endpoint(agent, &request).await,
         Call::RequestPool(request) => request_pool(agent, &request),
         Call::ReleasePool(request) => release_pool(&agent.docker, &request),
@@ -94,7 +95,7 @@ async fn create_network(agent: &Agent, request: &CreateNetwork) -> Result<Value,
     let subnet = |data: &PoolData| data.pool.parse().ok();
     let made = request.ipv4.iter().chain(&request.ipv6).filter_map(subnet).collect();
     no_longer_new(&agent.docker, &made);
-    let subnet = request.ipv4.iter().find_map(subnet);
+    let subnet = request.ipv4.iter().chain(&request.ipv6).find_map(subnet);
     let Some(network) = subnet.and_then(|subnet| create::appearing(agent, &state, subnet)) else {
         return create::is_seen(agent).await.map(|()| json!({}));
     };
@@ -152,6 +153,13 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
     };
     let ipv4 = address(&request.interface.ipv4).map_err(|error| bad(&error))?;
     let ipv6 = address(&request.interface.ipv6).map_err(|error| bad(&error))?;
+    if network.body.subnet4.is_none() && ipv6.is_none() {
+        let name = &network.settings.name;
+        let message = format!("network {name} has only IPv6, which is disabled in the container");
+        return Err(Failure::bad_request(ErrorCode::NoAddress, message)
+            .hint("remove the container's disable_ipv6 sysctl, or use a network with IPv4"));
+    }
+    let labels = ifname::labels(&request)?;
     let given = request.interface.mac.as_str();
     let wanted = (!given.is_empty()).then(|| endpoints::wanted_mac(given, network, &[], &state));
     let wanted = wanted.transpose()?;
@@ -183,7 +191,7 @@ async fn create_endpoint(agent: &Agent, request: CreateEndpoint) -> Result<Value
         mac,
         ipv4,
         ipv6,
-        labels: Default::default(),
+        labels,
         service: None,
         // Docker says later which of a container's networks has them
         ports: Vec::new(),
@@ -251,6 +259,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         let message = format!("{:?} is not a valid sandbox key", request.sandbox_key);
         Failure::bad_request(ErrorCode::BadRequest, message)
     })?;
+    let prefix = ifname::prefix(&endpoint.body, &request.sandbox_key).await?;
     let placed = agent.local.update(|kept| {
         kept.endpoints.change(id, |place| place.sandbox = name.clone());
         let daemon = kept.engines.get(&id).and_then(|engine| engine.daemon);
@@ -284,15 +293,15 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         gateways().find(|gateway| gateway.is_ipv6() == is_v6 && !network.body.internal)
     };
     let joined = JoinReply {
-        interface: InterfaceName { source, prefix: "eth".into() },
+        interface: InterfaceName { source, prefix },
         gateway: out(false),
         gateway6: out(true).filter(|_| endpoint.body.ipv6.is_some()),
     };
     serde_json::to_value(joined).map_err(|error| Failure::internal(ErrorCode::Internal, &error))
 }
 
-/// Publishes a container's ports on an endpoint. Docker picks one endpoint per container, and moves the ports when its choice
-/// changes.
+/// Publishes a container's ports on an endpoint. Docker picks one endpoint per container and IP family, and moves the ports when
+/// its choice changes.
 async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     let wanted = request.ports().map_err(|error| {
         Failure::bad_request(ErrorCode::BadRequest, "invalid port bindings").because(&error)
@@ -301,6 +310,7 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
         return Ok(json!({}));
     }
     let joined = agent.joined()?;
+    let wanted = gateways::bindings(agent, &joined, request.at.endpoint, wanted).await;
     let _changing = agent.changing.lock().await;
     let state = joined.state();
     let unknown = || {
@@ -308,7 +318,7 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     };
     let own = state.endpoints.get(&request.at.endpoint).filter(|e| e.node == joined.id);
     let before = &own.ok_or_else(unknown)?.body;
-    if !before.ports.is_empty() {
+    if gateways::is_published(&before.ports, &wanted) {
         return Ok(json!({}));
     }
     let network = state.networks.get(&before.network).ok_or_else(unknown)?;
@@ -316,8 +326,10 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
         // as with Docker's own drivers for such networks
         return Ok(json!({}));
     }
+    // Docker 29 repeats the request when the endpoint gains or loses a family.
+    let before = reduce_ports(agent, &joined, before, Vec::new()).await?;
     let ports = per_endpoint::allocate(&joined, network, &wanted, false).await?;
-    let body = EndpointBody { ports: ports.clone(), ..(**before).clone() };
+    let body = EndpointBody { ports: ports.clone(), ..before.clone() };
     joined.write(vec![body.draft()]).await?;
     if let Err(refusal) = per_endpoint::wait_until_published(agent, &joined, network, &ports).await
     {
@@ -328,22 +340,38 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
 }
 
 /// Unpublishes an endpoint's ports and waits until they are free, because Docker may publish them on its own bridge next.
-async fn unpublish(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
+async fn unpublish(agent: &Agent, request: &EndpointRef, leaves: bool) -> Result<Value, Failure> {
     let joined = agent.joined()?;
+    if joined.state().endpoints.get(&request.endpoint).is_none_or(|e| e.body.ports.is_empty()) {
+        return Ok(json!({}));
+    }
     let _changing = agent.changing.lock().await;
     let state = joined.state();
     let own = state.endpoints.get(&request.endpoint).filter(|e| e.node == joined.id);
-    if let Some(endpoint) = own.filter(|endpoint| !endpoint.body.ports.is_empty()) {
-        let body = EndpointBody { ports: Vec::new(), ..(*endpoint.body).clone() };
-        joined.write(vec![body.draft()]).await?;
-        per_endpoint::wait_until_released(
-            &agent.dataplane.reconcile,
-            &agent.keeper,
-            &endpoint.body.ports,
-        )
-        .await;
+    if let Some(endpoint) = own {
+        let remaining = match leaves {
+            true => Vec::new(),
+            false => gateways::after_revocation(agent, &joined, &endpoint.body).await,
+        };
+        reduce_ports(agent, &joined, &endpoint.body, remaining).await?;
     }
     Ok(json!({}))
+}
+
+/// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The caller holds `changing`.
+async fn reduce_ports(
+    agent: &Agent,
+    joined: &joined::Joined,
+    before: &EndpointBody,
+    remaining: Vec<PublishedPort>,
+) -> Result<EndpointBody, Failure> {
+    let body = EndpointBody { ports: remaining, ..before.clone() };
+    if body.ports != before.ports {
+        joined.write(vec![body.draft()]).await?;
+        let reconcile = &agent.dataplane.reconcile;
+        per_endpoint::wait_until_released(reconcile, &agent.keeper, &before.ports).await;
+    }
+    Ok(body)
 }
 
 async fn delete_endpoint(agent: &Arc<Agent>, request: &EndpointRef) -> Result<Value, Failure> {

@@ -5,7 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use api::compose;
+use api::types::Problem;
+use bollard::ClientVersion;
 use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest};
+use codes::ProblemCode;
 use desired::addresses::{families, gateway};
 use gossip::Network;
 use keeper::docker::{CREATED_IN_LABEL, DRIVER, ENCRYPTED, MTU, NETWORK};
@@ -37,6 +40,20 @@ pub(super) async fn give_back(socket: &Path, network: &Network) {
     let _ = timeout(FIRST, tried).await;
 }
 
+/// The reason why a Docker with this API version cannot have a network, if there is one.
+pub(super) fn unsupported(network: &Network, api: ClientVersion) -> Option<Problem> {
+    let name = &network.settings.name;
+    (network.body.subnet4.is_none() && api < IPV6_ONLY_API).then(|| {
+        let message = format!(
+            "network {name} is missing from this host's Docker: IPv6-only networks need Docker 28 or later"
+        );
+        let hint = format!(
+            "upgrade Docker, or attach containers with: overlayd attach --network {name} --container NAME"
+        );
+        Problem::new(ProblemCode::DockerRefuses, message).hint(hint).subject(format!("network/{name}"))
+    })
+}
+
 /// The request that creates a cluster network in Docker.
 pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
     // Compose looks for labels and options of its own.
@@ -58,6 +75,7 @@ pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
         internal: Some(network.body.internal),
         // A node that leaves a swarm takes all containers off attachable networks, whosever they are.
         attachable: Some(false),
+        enable_ipv4: Some(network.body.subnet4.is_some()),
         enable_ipv6: Some(network.body.subnet6.is_some()),
         ipam: Some(Ipam {
             driver: Some(DRIVER.to_owned()),
@@ -74,3 +92,24 @@ pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
 const GIVING_BACK: usize = 20;
 /// How long the first try may take.
 const FIRST: Duration = Duration::from_millis(500);
+/// The API of Docker 28. Earlier versions ignore `EnableIPv4`, and add an IPv4 subnet.
+const IPV6_ONLY_API: ClientVersion = ClientVersion { major_version: 1, minor_version: 48 };
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn ipv6_only_networks_need_docker_28() {
+        let mut cluster = Cluster::new(1);
+        let (four, six) =
+            (cluster.network(0, "four", "10.0.0.0/24"), cluster.network(0, "six", "fd00::/64"));
+        let is_supported = |id, minor_version| {
+            let api = ClientVersion { major_version: 1, minor_version };
+            unsupported(&cluster.state.networks[&id], api).is_none()
+        };
+        assert!(is_supported(four, 41) && is_supported(six, 48) && !is_supported(six, 47));
+    }
+}

@@ -78,7 +78,7 @@ pub(super) fn changes(
         .networks
         .values()
         .filter(|n| !n.removing && !there.contains(&n.id) && !is_test_network(n));
-    for network in missing.filter(|n| n.conflict.is_none() && n.body.subnet4.is_some()) {
+    for network in missing.filter(|n| n.conflict.is_none()) {
         let name = &network.settings.name;
         if changes.adopt.iter().any(|(_, request)| request.name == *name) {
             // adopting says what is wrong

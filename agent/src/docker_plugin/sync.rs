@@ -25,10 +25,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::endpoints::{end, own_id};
-use super::mirror::wanted;
+use super::mirror::{unsupported, wanted};
 use super::names::{self, Container};
 use super::stopping::StoppingContainers;
-use super::{default_routes, health, networks, restart, sandbox};
+use super::{default_routes, disabled_ipv6, health, networks, restart, sandbox};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
 use crate::docker_engine::{DockerStatus, connect, is_up};
@@ -164,6 +164,7 @@ impl Synchronizer {
         let containers = self.containers(docker, &networks).await?;
         health::tell(&self.agent.docker, &self.joined, &containers).await;
         default_routes::look(&self.agent, &self.joined).await;
+        disabled_ipv6::release_addresses(&self.agent, &self.joined, &containers).await;
         self.name(&containers).await;
         self.end_what_is_gone(&containers).await;
         Ok(networks)
@@ -229,6 +230,10 @@ impl Synchronizer {
         }
         for network in changes.make.iter().filter_map(|id| state.networks.get(id)) {
             let name = &network.settings.name;
+            if let Some(problem) = unsupported(network, docker.client_version()) {
+                changes.problems.push(problem);
+                continue;
+            }
             match docker.create_network(wanted(network)).await {
                 Ok(made) => {
                     info!(network = name, "created the network in Docker");

@@ -172,19 +172,34 @@ struct ExistingPort<'a> {
     by: String,
     /// Whether it belongs to a service on the same network, so that the new endpoint may share it.
     is_shared: bool,
+    /// Whether it is bound in IPv4, and in IPv6, as far as the new endpoint's network has that family.
+    families: [bool; 2],
 }
 
 impl ExistingPort<'_> {
     fn is_in_the_way_of(&self, port: &PublishedPort) -> bool {
-        self.port.overlaps(port) && !(self.is_shared && self.port.covers(port))
+        let [ipv4, ipv6] = self.families;
+        let has_family = port.host_ip.is_none_or(|ip| if ip.is_ipv4() { ipv4 } else { ipv6 });
+        has_family && self.port.overlaps(port) && !(self.is_shared && self.port.covers(port))
     }
+}
+
+/// Whether a port with `host_ip` on this network is bound in IPv4, and in IPv6.
+fn families(network: &Network, host_ip: Option<IpAddr>) -> [bool; 2] {
+    [
+        network.body.subnet4.is_some() && host_ip.is_none_or(|ip| ip.is_ipv4()),
+        network.body.subnet6.is_some() && host_ip.is_none_or(|ip| ip.is_ipv6()),
+    ]
 }
 
 /// All ports that a node publishes, as seen by a new endpoint on `network`. A port that an endpoint shares with a service
 /// counts as the service's.
 fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<ExistingPort<'a>> {
     let ports = published_on(state, node, |_| true).into_iter();
+    let own = state.networks.get(&network).map_or([true; 2], |own| families(own, None));
     let other = |on: NodePort<'a>| {
+        let theirs = families(on.network, on.port.host_ip);
+        let families = [own[0] && theirs[0], own[1] && theirs[1]];
         let (by, is_shared) = match on.publisher {
             Publisher::Service(id) => {
                 let service = state.services.get(&id)?;
@@ -195,7 +210,7 @@ fn others<'a>(state: &'a ClusterState, node: NodeId, network: NetworkId) -> Vec<
                 (format!("endpoint {}", full_name(state.endpoints.get(&id)?, state)), false)
             }
         };
-        Some(ExistingPort { port: on.port, by, is_shared })
+        families.contains(&true).then_some(ExistingPort { port: on.port, by, is_shared, families })
     };
     ports.filter_map(other).collect()
 }
@@ -327,7 +342,12 @@ mod tests {
     #[test]
     fn given_ports_are_taken_as_they_are_and_free_ones_are_found_beside_them() {
         let web = PublishedPort { count: 2, ..PublishedPort::new(8000, 80) };
-        let others = [ExistingPort { port: &web, by: "service web".into(), is_shared: false }];
+        let others = [ExistingPort {
+            port: &web,
+            by: "service web".into(),
+            is_shared: false,
+            families: [true; 2],
+        }];
         let chosen = |requests: &[PortRequest], avoid: &[u16], begin| {
             let avoid = avoid.iter().map(|port| (Protocol::Tcp, *port)).collect();
             shown(choose(requests, &others, &avoid, begin))
@@ -344,7 +364,12 @@ mod tests {
         assert_eq!(chosen(&[wider], &[], 1), "no free port in 8000-8003/tcp");
         assert_eq!(chosen(&[PortRequest::to(80)], &[], 5), "30005/tcp to 80");
 
-        let shared = [ExistingPort { port: &web, by: "service web".into(), is_shared: true }];
+        let shared = [ExistingPort {
+            port: &web,
+            by: "service web".into(),
+            is_shared: true,
+            families: [true; 2],
+        }];
         let chosen = |request| shown(choose(&[request], &shared, &ExcludedPorts::new(), 0));
         assert_eq!(chosen(fixed(8001, 81)), "8001/tcp to 81");
         assert_eq!(chosen(fixed(8001, 80)), "port 8001/tcp is taken by service web");
@@ -370,6 +395,23 @@ mod tests {
         assert_eq!(second(&cluster, app, 80), "8080/tcp to 80");
         assert_eq!(second(&cluster, app, 81), "port 8080/tcp is taken by service web");
         assert_eq!(second(&cluster, other, 80), "port 8080/tcp is taken by service web");
+    }
+
+    #[test]
+    fn ports_conflict_only_within_an_ip_family() {
+        let mut cluster = Cluster::new(1);
+        let [four, six, both] =
+            [("four", "10.0.0.0/24"), ("six", "fd00::/64"), ("both", "10.0.1.0/24,fd01::/64")]
+                .map(|(name, subnets)| cluster.network(0, name, subnets));
+        let web = cluster.endpoint(0, four, "web", "10.0.0.2");
+        cluster.body(web).ports = vec![PublishedPort::new(8080, 80)];
+        let is_free = |network, host_ip: &str| {
+            let others = others(&cluster.state, cluster.node(0), network);
+            let request = PortRequest { host_ip: host_ip.parse().ok(), ..fixed(8080, 80) };
+            choose(&[request], &others, &ExcludedPorts::new(), 0).is_ok()
+        };
+        assert!(is_free(six, "") && is_free(both, "::"));
+        assert!(!is_free(four, "") && !is_free(both, "") && !is_free(both, "0.0.0.0"));
     }
 
     #[test]

@@ -130,6 +130,19 @@ fn as_docker_has_them(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
+    // Docker 20.10 assigns an IPv6 address before this sysctl removes it.
+    let no_ipv6 = ["--sysctl", "net.ipv6.conf.all.disable_ipv6=1", "--name", "four"];
+    one.docker(&[&run[..4], &no_ipv6, &["image", "sleep", "600"]].concat())?;
+    named(host, "app/four")?;
+    eventually("it has an A record and no AAAA record", PATIENCE, || {
+        let records = one.docker(&["exec", "one", "nslookup", "four."])?;
+        ensure!(records.contains("10.77.0.") && !records.contains("fd77:"), "{records}");
+        Ok(())
+    })?;
+    let records = one.docker(&["exec", "four", "nslookup", "one."])?;
+    ensure!(records.contains("fd77::9"), "{records}");
+    one.docker(&["rm", "--force", "four"])?;
+
     // A node that leaves a swarm is off Swarm's networks, and off none of ours.
     one.docker(&["swarm", "init", "--advertise-addr", &host.address()])?;
     one.docker(&["run", "--rm", "--network", "app", "image", "true"])?;

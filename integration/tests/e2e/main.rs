@@ -13,9 +13,11 @@ mod demo;
 mod demoted;
 mod docker;
 mod docker_churn;
+mod docker_current;
 mod docker_inside;
 mod docker_networks;
 mod docker_restarts;
+mod docker_protocol;
 mod drain;
 mod encrypted;
 mod engines;
@@ -120,6 +122,8 @@ fn main() -> ExitCode {
         docker_inside::scenarios(),
         docker_networks::scenarios(),
         docker_restarts::scenarios(),
+        docker_current::scenarios(),
+        docker_protocol::scenarios(),
         compose::scenarios(),
         stacks::scenarios(),
         package::scenarios(),

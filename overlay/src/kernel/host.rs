@@ -2,6 +2,7 @@
 //! the preflight checks.
 
 pub mod current_netns;
+pub mod engine_settings;
 pub(super) mod forwarding;
 pub(super) mod parent_links;
 pub(super) mod port_owners;

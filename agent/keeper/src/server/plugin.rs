@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   Docker --- POST /Join ---> keeper --- POST /docker/Join ---> agent      the agent's reply, or an error
-//!          --- POST /Leave --> keeper: done                                 queued, and delivered to the agent in order
+//!          --- a removal ----> keeper: done                                 queued, and delivered to the agent in order
 //! ```
 //! Removals are queued in memory while the agent is down. If the keeper also exits, the agent recovers them from Docker's state.
 
@@ -93,7 +93,7 @@ impl Plugin {
             Err(error) => return (StatusCode::BAD_REQUEST, failure(Chain(&error))),
             Ok(_) => {}
         }
-        if method == protocol::UNPUBLISH {
+        if matches!(method, protocol::UNPUBLISH | protocol::LEAVE) {
             // Docker may want the ports for a bridge of its own next. An agent that is dead hears of it later, as of every end.
             let told = timeout(ENDS_FIRST, self.agent.docker(method, body.clone())).await;
             if matches!(told, Ok(Ok(_))) {
