@@ -22,6 +22,7 @@ mod names;
 mod networks;
 mod restart;
 mod sandbox;
+mod several_networks;
 mod stopping;
 mod sync;
 

@@ -73,7 +73,7 @@ pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endp
 }
 
 /// The part of [`attach`] that holds `changing`.
-async fn program(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Failure> {
+async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, Failure> {
     check(&request)?;
     // before anything is held: others need not wait for whatever is at a path
     let (source, process) = sandbox_source(&request)?;
@@ -84,6 +84,10 @@ async fn program(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Fail
     let state = joined.state();
     let network = find_network(&state, &request.network)?.clone();
     levels::require_not_suspended(&state, &network)?;
+    if network.body.is_physical() && Attachment::of(&request.labels).is_some() {
+        // An engine requests a container's ports on each of its networks, and a later one may be an overlay.
+        request.ports.clear();
+    }
 
     let id = EndpointId::of(joined.id, rand::random());
     let (sandbox, pinned) = pin(agent, &netns, id)?;
@@ -179,6 +183,9 @@ async fn attach_pinned(
         names.try_for_each(|name| allowed::check_name(&state, joined.id, name))?;
     }
     validate::check_parent(agent, joined, network, !request.ports.is_empty())?;
+    let is_called = |name: &str| request.name.iter().chain(&request.aliases).any(|own| own == name);
+    let places = &agent.local.kept().endpoints;
+    validate::check_other_networks(&state, places, sandbox, network, is_called)?;
     let local = place_in_sandbox(agent, network, request, sandbox, process, &state).await?;
     let wanted_mac =
         request.mac.as_ref().map(|text| wanted_mac(text, network, &request.ips, &state));

@@ -5,3 +5,4 @@ pub(crate) mod interfaces;
 pub(crate) mod netns;
 pub mod nss;
 pub(crate) mod resolve;
+pub(crate) mod routing;

@@ -14,6 +14,7 @@ mod problem;
 mod records;
 mod replicas;
 mod restrictions;
+mod routing;
 mod services;
 mod tunnels;
 mod wait;
@@ -147,6 +148,7 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     problems.extend(replicas::problems(&state, &agent.backends.unreachable.borrow()));
     services::conflict_problems(problems, &state);
     endpoints::problems(problems, &state, joined.id, &agent.dataplane.reconcile.status());
+    problems.extend(routing::problems(&state, &agent.local_node(joined, &state)));
     records::rejected_problems(problems, &state);
     host::recovery_key_problem(problems, &agent.data_dir);
 }

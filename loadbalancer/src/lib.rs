@@ -33,6 +33,7 @@
 
 mod count;
 mod host;
+mod multihoming;
 mod network;
 mod pick;
 mod publish;

@@ -49,6 +49,8 @@ fn table_of_a_sandbox() {
         ifname: ifname.into(),
         index,
         default,
+        marked: !default,
+        routes: Vec::new(),
         addresses: addresses.map(|a| a.parse().expect("an address")).into(),
     };
     let mut table = sandbox(&[

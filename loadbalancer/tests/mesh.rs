@@ -272,6 +272,8 @@ fn a_backend_on_two_networks_answers_by_the_right_one() {
         ifname: ifname.into(),
         index,
         default,
+        marked: !default,
+        routes: Vec::new(),
         addresses: [format!("10.0.{net}.8/24"), format!("fd0{net}::8/64")]
             .map(|a| a.parse().expect("an address"))
             .into(),

@@ -1,9 +1,11 @@
 //! Computes the desired [`NodeState`] from an [`Intent`].
 
 mod egress;
+mod host_routes;
 mod mesh;
 pub(crate) mod physical;
 pub(crate) mod rules;
+mod sandbox_routes;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -46,9 +48,12 @@ impl NodeState {
                 let link = Link { mac: Some(own.mac), ..veth(network, peer) };
                 endpoint(&mut namespaces, *vni, &network.gateways, own, link);
                 let is_there = own.engine != Some(Engine { sandbox_mounted: false });
-                if is_there && !own.default_route && !own.ifname.is_empty() {
-                    let sandbox = NetnsKey::Sandbox(own.sandbox.clone());
-                    beyond(namespaces.entry(sandbox).or_default(), network, own);
+                if is_there && !own.ifname.is_empty() {
+                    let ns = namespaces.entry(NetnsKey::Sandbox(own.sandbox.clone())).or_default();
+                    if !own.default_route || own.fwmark.is_some() {
+                        beyond(ns, network, own);
+                    }
+                    sandbox_routes::add(ns, *vni, network, own);
                 }
             }
         }
@@ -131,6 +136,7 @@ fn host(intent: &Intent) -> Namespace {
     let tagged = intent.vlans.iter().map(|(name, tagged)| (name.clone(), Link::tagged(tagged)));
     ns.links.extend(tagged);
     ns.tables.insert(Family::Inet, host_table(intent));
+    host_routes::add(&mut ns, intent);
     ns
 }
 
@@ -419,7 +425,7 @@ fn answers(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEnd
     let Some(fwmark) = endpoint.fwmark else { return };
     for address in &endpoint.addresses {
         if let Some(via) = same_family(gateways, address.addr()) {
-            mesh::answers(ns, vni, &endpoint.ifname, fwmark, default_destination(via), via);
+            mesh::answers(ns, vni, fwmark, via, Hop::via(&endpoint.ifname, via));
         }
     }
 }

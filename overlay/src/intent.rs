@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv6Net};
@@ -31,6 +32,8 @@ pub struct Intent {
     pub vlans: BTreeMap<String, Vlan>,
     /// The host's IP forwarding settings. They decide whether forwarding is restricted to overlay traffic.
     pub forwarding: crate::forwarding::HostForwarding,
+    /// The host's own routes and policy rules. They decide whether replies of published ports need policy routing.
+    pub routing: Arc<crate::host_routing::HostRouting>,
     /// The sandboxes that get DNS. Their loopback device is brought up even if they have no endpoint.
     pub sandboxes: OrdSet<String>,
     /// Additional nftables rules for the host, its networks and its sandboxes. Rules for any other namespace are ignored.
@@ -140,7 +143,9 @@ pub struct LocalEndpoint {
     pub addresses: Vec<IpNet>,
     /// Whether the sandbox's default routes use this network's gateways.
     pub default_route: bool,
-    /// On an interface without the default routes: the mark of packets that use this network's gateways anyway.
+    /// Whether outbound traffic uses this network although the default routes use another.
+    pub overrides_default: bool,
+    /// The mark of packets that use this network's gateways, whatever the sandbox's other routes say.
     pub fwmark: Option<Fwmark>,
     /// Set if a container engine manages the sandbox's end of the link.
     pub engine: Option<Engine>,

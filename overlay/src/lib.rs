@@ -14,6 +14,7 @@
 //!
 //! let intent = Intent {
 //!     forwarding: Default::default(),
+//!     routing: Default::default(),
 //!     underlay: Underlay {
 //!         address: "192.0.2.1".parse().expect("an address"),
 //!         gossip_port: 7947,
@@ -36,6 +37,7 @@
 
 mod build;
 pub mod forwarding;
+pub mod host_routing;
 mod intent;
 #[cfg(feature = "kernel")]
 pub mod kernel;

@@ -52,6 +52,7 @@ impl Scope {
             physical,
             vlans: tagged,
             forwarding,
+            routing,
             sandboxes,
             rules,
         } = now;
@@ -61,6 +62,9 @@ impl Scope {
             scope.whole.extend(networks.keys().copied().map(NetnsKey::Network));
         }
         if (members, tagged, forwarding) != (&before.members, &before.vlans, &before.forwarding) {
+            scope.add(NetnsKey::Host);
+        }
+        if *routing != before.routing {
             scope.add(NetnsKey::Host);
         }
         if *tunnels != before.tunnels {
@@ -212,6 +216,7 @@ impl Scope {
             physical: intent.physical.iter().map(physical).collect(),
             vlans: intent.vlans.clone(),
             forwarding: intent.forwarding.clone(),
+            routing: intent.routing.clone(),
             sandboxes: self.sandboxes.iter().filter(|s| intent.sandboxes.contains(*s)).collect(),
             rules: only(&intent.rules, namespaces),
         }

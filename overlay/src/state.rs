@@ -309,6 +309,11 @@ pub struct Hop {
 }
 
 impl Hop {
+    /// Directly on a device, without a gateway.
+    pub(crate) fn on_link(device: impl Into<String>) -> Self {
+        Self { device: device.into(), gateway: None, local: false }
+    }
+
     /// By a neighbour on a device.
     pub(crate) fn via(device: impl Into<String>, gateway: IpAddr) -> Self {
         Self { device: device.into(), gateway: Some(gateway), local: false }
@@ -331,7 +336,7 @@ pub struct PolicyRule {
 }
 
 impl PolicyRule {
-    /// Priority of our rules: after the local table's (0), before the main table's (32766).
+    /// Priority of our rules in networks and sandboxes: after the local table's (0), before the main table's (32766).
     pub const PRIORITY: u32 = 1110;
 }
 

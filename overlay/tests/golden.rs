@@ -40,6 +40,7 @@ fn intent() -> Intent {
                 mac: MacAddr([2, 0x42, 0, 0, 1, 5]),
                 addresses: vec![net("10.128.1.5/24"), net("fd00:0:0:1::5/64")],
                 default_route: true,
+                overrides_default: false,
                 fwmark: None,
                 engine: None,
             },
@@ -61,6 +62,7 @@ fn intent() -> Intent {
     };
     Intent {
         forwarding: Default::default(),
+        routing: Default::default(),
         underlay: Underlay {
             address: "192.0.2.1".parse().expect("an address"),
             gossip_port: 7947,
@@ -269,7 +271,7 @@ fn an_internal_network_that_publishes_a_port_has_a_way_in_alone() {
     let desired = NodeState::from_intent(&intent);
     let routes = desired.namespaces[&NetnsKey::Host].routes.keys();
     let routes: Vec<String> = routes.map(|key| key.destination.to_string()).collect();
-    assert_eq!(routes, ["::1/128"]);
+    assert_eq!(routes, ["169.254.240.0/31", "::1/128", "fdff::/127"]);
     let table = &desired.namespaces[&NetnsKey::Network(VNI)].tables[&Family::Inet];
     insta::assert_snapshot!(table_script(Family::Inet, table));
 }

@@ -166,6 +166,9 @@ catalogue! {
     NetworkRemoving = "network_removing", Caller,
         "The network is being removed",
         "Use another network. To complete the removal, remove what `overlayd network inspect ID` still lists.";
+    NetworksConflict = "networks_conflict", Caller,
+        "The network's routes or egress hosts conflict with another network of the sandbox",
+        "Use only one of the two networks, or change the settings of one.";
     NoAddress = "no_address", Caller,
         "The host lacks the address to advertise or to publish a port on, or Docker's request yielded no address",
         "List the host's addresses with `ip address`, and use one in `--advertise` or `--publish`. The network must have a \

@@ -121,6 +121,9 @@ catalogue! {
     NetworkRemoving = "network_removing", Warning,
         "A network was removed while endpoints or services were still on it",
         "List them with `overlayd network inspect ID`, and remove them to complete the removal.";
+    NetworksConflict = "networks_conflict", Warning,
+        "A sandbox is on networks whose routes or egress hosts cannot work together",
+        "Disconnect it from one of them, or change the network's settings.";
     ParentDown = "parent_down", Error,
         "The parent interface of a physical network is down on this host",
         "Run `ip link set INTERFACE up`, and check the link.";
@@ -143,6 +146,9 @@ catalogue! {
     Removed = "removed", Error,
         "This node was removed from its cluster, and its endpoints are stopped",
         "Run `overlayd node leave`, then `overlayd join` to join as a new node.";
+    ReplyRouting = "reply_routing", Warning,
+        "This host's policy routing may keep published ports from answering some clients",
+        "Change the routing rule or sysctl that the hint names.";
     SandboxLeftAlone = "sandbox_left_alone", Warning,
         "A sandbox is in backoff, because changes to it keep failing or being undone",
         "Find the process in the container that changes interfaces or firewall rules, which needs `CAP_NET_ADMIN`. `overlayd \

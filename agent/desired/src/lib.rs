@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+pub mod conflicts;
 pub mod flows;
 mod inputs;
 pub mod local;
@@ -152,6 +153,7 @@ impl DesiredCache {
             networks,
             physical,
             forwarding: local.forwarding.clone(),
+            routing: local.routing.clone(),
             vlans: physical::tagged(state, &sites, local),
             rules,
         };

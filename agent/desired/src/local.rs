@@ -44,6 +44,8 @@ pub struct LocalNode {
     pub ipv6: bool,
     /// The host's IP forwarding settings.
     pub forwarding: overlay::forwarding::HostForwarding,
+    /// The host's own routes and policy rules.
+    pub routing: Arc<overlay::host_routing::HostRouting>,
     /// Seconds that a DNS answer lives.
     pub dns_ttl: u32,
     /// Upstream DNS servers. Empty means those in the host's `/etc/resolv.conf`.
@@ -75,7 +77,7 @@ pub struct EngineEndpoint {
     pub key: String,
     /// It is mounted in our run dir, too.
     pub mounted: bool,
-    /// The interface that the sandbox's default route goes by, if that is none of ours.
+    /// An interface of the sandbox that is not overlayd's: the one with the default route, unless an endpoint has that route.
     pub elsewhere: Option<EngineInterface>,
     /// The engine process that created the endpoint, if known. A restarted engine does not resume unfinished operations.
     pub daemon: Option<Process>,

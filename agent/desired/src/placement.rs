@@ -184,6 +184,7 @@ pub(super) fn here(
         mac: endpoint.body.mac,
         addresses: with_prefix(endpoint, network),
         default_route: place.default_route,
+        overrides_default: routing.overrides_default(id),
         fwmark: routing.mark(id),
         engine: engine.map(|engine| Engine { sandbox_mounted: engine.mounted }),
     })

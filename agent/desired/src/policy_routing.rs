@@ -1,23 +1,25 @@
-//! Chooses the reply interface in sandboxes that are on several networks, or only on internal ones.
+//! Decides the policy routing of sandboxes that have several interfaces, or no default route.
 //!
-//! A connection through a published port has a source address outside the network. Its replies must leave through the interface
-//! that it arrived on, even if the sandbox's default route points elsewhere or does not exist.
+//! A connection from outside a network, such as through a published port, must get its replies through the interface that it
+//! arrived on. The sandbox's routes may point elsewhere: to the default network, or to another network that the client is on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gossip::{Endpoint, EndpointId};
+use gossip::{Endpoint, EndpointId, Network};
 use ipnet::IpNet;
 use loadbalancer::Interface;
 use overlay::Fwmark;
 
 use super::Site;
 use crate::addresses::with_prefix;
+use crate::conflicts::has_egress;
 use crate::local::{EngineInterface, LocalEndpoint, LocalNode};
 
-/// How the endpoints of this host take answers out of their sandboxes.
+/// The policy routing of this host's sandboxes.
 #[derive(Debug, Default)]
 pub(super) struct PolicyRouting {
     marks: BTreeMap<EndpointId, Fwmark>,
+    overriding: BTreeSet<EndpointId>,
     sandboxes: BTreeMap<String, Vec<Interface>>,
 }
 
@@ -32,74 +34,114 @@ impl PolicyRouting {
                 if place.ifname.is_empty() {
                     continue;
                 }
-                let addresses = with_prefix(endpoint, site.network);
-                let (id, vni) = (endpoint.body.id, site.network.body.vni);
+                let id = endpoint.body.id;
                 let engine = local.kept.engines.get(&id);
-                let elsewhere = engine.and_then(|engine| engine.elsewhere.as_ref());
-                let at =
-                    SandboxEndpoint { id, vni, place, addresses, meshed: site.meshed, elsewhere };
-                sandboxes.entry(&place.sandbox).or_default().push(at);
+                let serves = !endpoint.body.ports.is_empty() || endpoint.body.service.is_some();
+                sandboxes.entry(&place.sandbox).or_default().push(SandboxEndpoint {
+                    endpoint,
+                    network: site.network,
+                    place,
+                    meshed: site.meshed,
+                    foreign: engine.and_then(|engine| engine.elsewhere.as_ref()),
+                    serves_beside_unknown: serves && local.kept.given.contains_key(&id),
+                });
             }
         }
         let mut routing = Self::default();
         for (sandbox, mut on) in sandboxes {
-            // in the order in which their networks' routes are taken where nothing else leads outside
-            on.sort_by_key(|at| at.vni);
+            // The order of their fallback default routes.
+            on.sort_by_key(|at| (!at.has_outside(), at.network.body.internal, at.network.body.vni));
             routing.add(sandbox, &on);
         }
         routing
     }
 
-    /// What marks the answers that leave by an endpoint's interface, where the default routes do not take them there.
+    /// The mark of packets that must leave through an endpoint's interface, if its sandbox needs policy routing.
     pub(super) fn mark(&self, id: EndpointId) -> Option<Fwmark> {
         self.marks.get(&id).copied()
     }
 
-    /// The interfaces of a sandbox, if answers need help there.
+    /// Whether an endpoint carries its sandbox's outbound traffic although another has the default route.
+    pub(super) fn overrides_default(&self, id: EndpointId) -> bool {
+        self.overriding.contains(&id)
+    }
+
+    /// The interfaces of a sandbox, if it needs policy routing.
     pub(super) fn of(&self, sandbox: &str) -> &[Interface] {
         self.sandboxes.get(sandbox).map_or(&[], Vec::as_slice)
     }
 
     fn add(&mut self, sandbox: &str, on: &[SandboxEndpoint<'_>]) {
-        if !on.iter().any(|at| at.meshed && !at.place.default_route) {
+        let foreign = on.iter().find_map(|at| at.foreign);
+        let is_needed = |at: &SandboxEndpoint<'_>| match at.place.default_route {
+            true => at.meshed && (on.len() > 1 || foreign.is_some() || at.serves_beside_unknown),
+            false => at.has_outside(),
+        };
+        if !on.iter().any(is_needed) {
             return;
         }
-        let elsewhere = on.iter().find_map(|at| at.elsewhere);
+        let default = on.iter().find(|at| at.place.default_route);
+        // Outbound traffic belongs to a network with egress hosts. A foreign default route stays, because replies on its
+        // interface depend on it.
+        let egress = on.iter().find(|at| has_egress(at.network));
+        let egress = egress.filter(|_| default.is_some_and(|at| !has_egress(at.network)));
+        self.overriding.extend(egress.map(|at| at.endpoint.body.id));
+        let outbound = egress.or(default).map(|at| at.endpoint.body.id);
+
         let ours = on.iter().map(|at| at.place.ifname.as_str());
-        let indices = indices(ours.chain(elsewhere.map(|link| link.ifname.as_str())).collect());
-        let interface = |at: &SandboxEndpoint<'_>| Interface {
-            ifname: at.place.ifname.clone(),
-            index: indices[at.place.ifname.as_str()],
-            default: at.place.default_route,
-            addresses: at.addresses.clone(),
-        };
-        let elsewhere = elsewhere.map(|link| Interface {
+        let indices = indices(ours.chain(foreign.map(|link| link.ifname.as_str())).collect());
+        let mut interfaces = Vec::new();
+        for at in on {
+            let id = at.endpoint.body.id;
+            let interface = Interface {
+                ifname: at.place.ifname.clone(),
+                index: indices[at.place.ifname.as_str()],
+                default: outbound == Some(id),
+                marked: at.has_outside(),
+                addresses: with_prefix(at.endpoint, at.network),
+                routes: at.routes(),
+            };
+            let mark = Fwmark { mark: interface.mark(), mask: Interface::MASK };
+            self.marks.extend(interface.marked.then_some((id, mark)));
+            interfaces.push(interface);
+        }
+        interfaces.extend(foreign.map(|link| Interface {
             ifname: link.ifname.clone(),
             index: indices[link.ifname.as_str()],
-            default: true,
+            default: outbound.is_none(),
+            marked: false,
             addresses: link.addresses.clone(),
-        });
-        let interfaces: Vec<_> = on.iter().map(interface).chain(elsewhere).collect();
-        let marked = on.iter().zip(&interfaces).filter(|(_, interface)| !interface.default);
-        let marks: Vec<_> = marked
-            .map(|(at, interface)| {
-                (at.id, Fwmark { mark: interface.mark(), mask: Interface::MASK })
-            })
-            .collect();
-        self.marks.extend(marks);
+            routes: Vec::new(),
+        }));
         self.sandboxes.insert(sandbox.to_owned(), interfaces);
     }
 }
 
 /// An endpoint of a sandbox.
 struct SandboxEndpoint<'a> {
-    id: EndpointId,
-    vni: u32,
+    endpoint: &'a Endpoint,
+    network: &'a Network,
     place: &'a LocalEndpoint,
-    addresses: Vec<IpNet>,
     meshed: bool,
-    /// Where the default routes go, if not by an endpoint.
-    elsewhere: Option<&'a EngineInterface>,
+    /// An interface that Docker has added to the sandbox.
+    foreign: Option<&'a EngineInterface>,
+    /// Whether it is a server in a namespace to which other software, such as another CNI plugin, may add interfaces.
+    serves_beside_unknown: bool,
+}
+
+impl SandboxEndpoint<'_> {
+    /// Whether connections from outside the network can arrive on its interface.
+    fn has_outside(&self) -> bool {
+        self.meshed || !self.network.body.internal
+    }
+
+    /// The network's static routes, except those that this endpoint is the gateway of.
+    fn routes(&self) -> Vec<IpNet> {
+        let body = &self.endpoint.body;
+        let is_own = |via: &String| body.name.as_ref() == Some(via) || body.aliases.contains(via);
+        let routes = self.network.settings.routes.iter();
+        routes.filter(|(_, via)| !is_own(via)).map(|(range, _)| *range).collect()
+    }
 }
 
 /// A number from 1 to 255 for each interface of a sandbox, from its name alone but for collisions: connections keep theirs while others come

@@ -133,6 +133,7 @@ impl Cluster {
             parents: BTreeMap::new(),
             ipv6: true,
             forwarding: Default::default(),
+            routing: Default::default(),
             dns_ttl: 5,
             dns_upstreams: Vec::new(),
             dns_listen: None,

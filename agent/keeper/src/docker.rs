@@ -140,7 +140,7 @@ impl CreateEndpoint {
 }
 
 /// `NetworkDriver.ProgramExternalConnectivity`.
-#[derive(Debug, PartialEq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct Publish {
     /// The endpoint that the call applies to.
     #[serde(flatten)]
@@ -213,7 +213,7 @@ pub struct Interface {
 }
 
 /// An endpoint of a network.
-#[derive(Debug, PartialEq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Deserialize)]
 pub struct EndpointRef {
     /// Docker's id of its network.
     #[serde(rename = "NetworkID")]
@@ -381,6 +381,24 @@ pub struct JoinReply {
     /// The same for IPv6.
     #[serde(rename = "GatewayIPv6", skip_serializing_if = "Option::is_none")]
     pub gateway6: Option<IpAddr>,
+    /// Routes that Docker adds with the interface.
+    #[serde(rename = "StaticRoutes", skip_serializing_if = "Vec::is_empty")]
+    pub static_routes: Vec<StaticRoute>,
+}
+
+/// Part of [`JoinReply`].
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct StaticRoute {
+    destination: IpNet,
+    route_type: u8,
+}
+
+impl StaticRoute {
+    /// An on-link route (libnetwork's `types.CONNECTED`).
+    pub fn connected(destination: IpNet) -> Self {
+        Self { destination, route_type: 1 }
+    }
 }
 
 /// Part of [`JoinReply`].
@@ -534,6 +552,7 @@ mod tests {
             interface: InterfaceName { source: "e1".into(), prefix: "eth".into() },
             gateway: Some([10, 1, 0, 1].into()),
             gateway6: None,
+            static_routes: Vec::new(),
         };
         assert_eq!(
             serde_json::to_value(joined).expect("plain data"),

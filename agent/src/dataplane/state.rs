@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use super::reconcile;
 use crate::host::interfaces::InterfaceCache;
+use crate::host::routing::RoutingCache;
 
 /// The kernel, and the tasks that program it.
 #[derive(Debug)]
@@ -23,6 +24,8 @@ pub(crate) struct DataPlaneState {
     pub(crate) interfaces: InterfaceCache,
     /// The host's IP forwarding settings, at most a second old.
     pub(crate) forwarding: watch::Sender<HostForwarding>,
+    /// The host's own routes and policy rules.
+    pub(crate) routing: RoutingCache,
     /// The desired state, and the result of the last reconcile pass.
     pub(crate) reconcile: reconcile::Handle,
     /// What other firewalls on this host do to overlayd's traffic.
@@ -36,6 +39,7 @@ impl DataPlaneState {
             wireguard_in_kernel,
             interfaces: InterfaceCache::default(),
             forwarding: watch::Sender::new(host_forwarding()),
+            routing: RoutingCache::default(),
             reconcile: reconcile::Handle::default(),
             firewall: watch::Sender::default(),
         }

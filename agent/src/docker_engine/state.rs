@@ -29,6 +29,8 @@ pub(crate) struct DockerState {
     /// Held while Docker is asked for the containers of new endpoints, so that one answer serves a burst. No plugin request waits
     /// for it.
     pub(crate) learning: Mutex<()>,
+    /// The ports that Docker has asked physical endpoints to publish.
+    pub(crate) physical_ports: std::sync::Mutex<BTreeMap<EndpointId, keeper::docker::Publish>>,
     /// The result of the last sync.
     pub(crate) status: watch::Sender<Arc<DockerStatus>>,
     /// The cluster's networks at the last sync. Each one is in Docker, unless `status` has a problem about it or it is not mirrored.

@@ -32,14 +32,16 @@ pub(super) async fn look(agent: &Agent, joined: &Joined) {
                 }
             }
         }
-        let Links { names, default } = &seen[sandbox];
+        let Links { names, default, addressed } = &seen[sandbox];
         // it is on its way in, or out
         let Some(ifname) = names.get(&mac) else { continue };
         let is_default = default.as_ref().is_some_and(|link| link.ifname == *ifname);
         let is_ours = |link: &EngineInterface| {
             names.iter().any(|(mac, name)| *name == link.ifname && ours.contains(mac))
         };
-        let elsewhere = default.clone().filter(|link| !is_ours(link));
+        // A client on another interface's subnet would get its replies there.
+        let others = addressed.iter().filter(|_| default.is_some());
+        let elsewhere = default.iter().chain(others).find(|link| !is_ours(link)).cloned();
         if (ifname, is_default, &elsewhere)
             != (&place.ifname, place.default_route, &engine.elsewhere)
         {
@@ -70,20 +72,24 @@ struct Links {
     names: BTreeMap<MacAddr, String>,
     /// The interface of the default route.
     default: Option<EngineInterface>,
+    /// All interfaces with an address, except loopback.
+    addressed: Vec<EngineInterface>,
 }
 
 async fn links(kernel: &Kernel, sandbox: &str) -> io::Result<Links> {
     let all = kernel.interfaces(sandbox).await?;
     let netns = netns::open(kernel, sandbox).map_err(io::Error::other)?;
     let default = netns.spawn(overlay::kernel::current_netns::default_link).await?;
-    let default = all.iter().find(|link| Some(&link.name) == default.as_ref());
-    let default = default.map(|link| {
+    let described = |link: &Interface| {
         // An engine assigns one address per family, but the container can add any number.
         let addresses = link.addresses.iter().take(ADDRESSES).copied().collect();
         EngineInterface { ifname: link.name.clone(), addresses }
-    });
+    };
+    let default = all.iter().find(|link| Some(&link.name) == default.as_ref()).map(described);
+    let addressed = all.iter().filter(|link| link.name != "lo" && !link.addresses.is_empty());
+    let addressed = addressed.map(described).collect();
     let name = |link: Interface| Some((link.mac?, link.name));
-    Ok(Links { names: all.into_iter().filter_map(name).collect(), default })
+    Ok(Links { names: all.into_iter().filter_map(name).collect(), default, addressed })
 }
 
 /// The most addresses that are read from that interface.

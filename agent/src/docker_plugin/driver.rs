@@ -26,6 +26,9 @@ use tracing::{info, warn};
 
 use super::endpoints::{end, own_id};
 use super::{create, gateways, ifname, mirror, networks, sandbox};
+use super::several_networks::{
+    redirect_publish, redirect_unpublish, static_routes, waiting_publish,
+};
 use crate::cluster::joined;
 use crate::docker_engine::DockerState;
 use crate::networks::remove;
@@ -49,6 +52,11 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
     if writes && let Ok(own_log) = agent.joined().map(|joined| joined.gossip.own_log()) {
         until_known(own_log, OWN_LOG).await;
     }
+    let call = match call {
+        Call::Publish(request) => Call::Publish(redirect_publish(agent, request)),
+        Call::Unpublish(request) => Call::Unpublish(redirect_unpublish(agent, request)),
+        other => other,
+    };
     let answer = match call {
         Call::CreateNetwork(request) => create_network(agent, &request).await,
         Call::DeleteNetwork(request) => delete_network(agent, &request.network).await,
@@ -260,6 +268,9 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         Failure::bad_request(ErrorCode::BadRequest, message)
     })?;
     let prefix = ifname::prefix(&endpoint.body, &request.sandbox_key).await?;
+    // Docker has not named the container yet, so it may be the gateway of any route.
+    let places = &agent.local.kept().endpoints;
+    endpoints::validate::check_other_networks(&state, places, &name, network, |_| true)?;
     let placed = agent.local.update(|kept| {
         kept.endpoints.change(id, |place| place.sandbox = name.clone());
         let daemon = kept.engines.get(&id).and_then(|engine| engine.daemon);
@@ -288,6 +299,9 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
     endpoints::wait_for_probes(agent, id).await;
     tokio::spawn(sandbox::mount_when_there(agent.clone(), id));
+    if let Some(ports) = waiting_publish(agent, &state, id) {
+        publish(agent, &ports).await?;
+    }
     let gateways = || families(network).map(|(_, net)| gateway(&network.body, net));
     let out = |is_v6: bool| {
         gateways().find(|gateway| gateway.is_ipv6() == is_v6 && !network.body.internal)
@@ -296,6 +310,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         interface: InterfaceName { source, prefix },
         gateway: out(false),
         gateway6: out(true).filter(|_| endpoint.body.ipv6.is_some()),
+        static_routes: static_routes(agent, &state, id),
     };
     serde_json::to_value(joined).map_err(|error| Failure::internal(ErrorCode::Internal, &error))
 }

@@ -8,7 +8,8 @@ use api::error::Failure;
 use api::names::check_name;
 use api::types::AttachRequest;
 use codes::ErrorCode;
-use desired::macs;
+use desired::local::Places;
+use desired::{conflicts, macs};
 use gossip::{ClusterState, EndpointId, MacAddr, Network, NodeId, Tag};
 use keeper::process::{Process, ProcessExt};
 use loadbalancer::PLACEHOLDER_MAC;
@@ -90,7 +91,7 @@ pub(crate) fn check_parent(
     if publishes {
         let message = format!("cannot publish ports on physical network {name}");
         return Err(Failure::bad_request(ErrorCode::PhysicalNetwork, message)
-            .hint("connect to the endpoint's own address instead, or make an overlay network the first --network: ports are published on that one"));
+            .hint("connect to the endpoint's own address instead, or add an overlay network: ports are published on that one"));
     }
     let state = joined.state();
     if let Some(first) = desired::older_overlapping_network(&state, network) {
@@ -111,6 +112,27 @@ pub(crate) fn check_parent(
             "overlayd network inspect {name} shows the parent interface of each host"
         ))
     })
+}
+
+/// Rejects a network that conflicts with another network of the sandbox. `is_called` says whether the new endpoint has a name.
+pub(crate) fn check_other_networks(
+    state: &ClusterState,
+    places: &Places,
+    sandbox: &str,
+    network: &Network,
+    is_called: impl Fn(&str) -> bool,
+) -> Result<(), Failure> {
+    let others = places.inside(sandbox).filter_map(|(id, _)| state.endpoints.get(id));
+    for other in others.filter(|other| other.body.network != network.id) {
+        let Some(attached) = state.networks.get(&other.body.network) else { continue };
+        let names = || other.body.name.iter().chain(&other.body.aliases);
+        let is_gateway = |name: &str| is_called(name) || names().any(|own| own == name);
+        if let Some(conflict) = conflicts::between(attached, network, is_gateway) {
+            let failure = Failure::conflict(ErrorCode::NetworksConflict, conflict.to_string());
+            return Err(failure.hint(conflict.hint()));
+        }
+    }
+    Ok(())
 }
 
 /// Parses a requested MAC address and checks that it is free on the network.

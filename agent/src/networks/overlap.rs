@@ -22,6 +22,7 @@ use gossip::{Body as _, ClusterState, HostNetworks, NodeId, Role};
 use ipam::subnet::overlap;
 use ipnet::IpNet;
 use overlay::kernel::current_netns::foreign_routes;
+use overlay::kernel::host_routing;
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -51,7 +52,10 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
 
 /// This host's routes and DNS servers. Private ranges come first, because the record's size is limited.
 fn here(upstreams: &[SocketAddr]) -> HostNetworks {
-    let routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
+    let mut routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
+    // VPNs keep their routes in other tables. The largest prefixes there are pieces of a default route.
+    let all_tables = host_routing().unwrap_or_default().prefixes;
+    routes.extend(all_tables.into_iter().filter(|net| net.prefix_len() >= 8));
     let mut routes: Vec<_> = routes.into_iter().collect();
     if routes.len() > HostNetworks::MAX_ROUTES {
         routes = IpNet::aggregate(&routes);

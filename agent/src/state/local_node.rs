@@ -27,6 +27,7 @@ impl Agent {
             ipv6: self.dataplane.interfaces.has_ipv6(),
             // The last pass may have enabled forwarding, and a stale "off" would remove the restriction.
             forwarding: with_current_modes(self.dataplane.forwarding.borrow().clone()),
+            routing: self.dataplane.routing.get(self.dataplane.kernel.host_changes()),
             dns_ttl: self.config.dns.ttl,
             dns_upstreams: self.config.dns.upstreams.clone(),
             dns_listen: self.config.dns.listen,

@@ -31,6 +31,7 @@ mod guards;
 mod homes;
 mod host_changes;
 mod host_names;
+mod host_routing;
 mod hostile_checks;
 mod hostile_floods;
 mod hostile_managers;
@@ -68,6 +69,7 @@ mod sandboxes;
 mod servers;
 mod services;
 mod several_links;
+mod several_networks;
 mod stacks;
 mod story;
 mod teardown;
@@ -91,6 +93,7 @@ fn main() -> ExitCode {
         reachability::scenarios(),
         demoted::scenarios(),
         host_names::scenarios(),
+        host_routing::scenarios(),
         hostile_checks::scenarios(),
         hostile_names::scenarios(),
         metrics::scenarios(),
@@ -135,6 +138,7 @@ fn main() -> ExitCode {
         physical::scenarios(),
         bridges::scenarios(),
         several_links::scenarios(),
+        several_networks::scenarios(),
         policies::scenarios(),
         hostile_managers::scenarios(),
         ports::scenarios(),

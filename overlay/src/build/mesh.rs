@@ -43,24 +43,14 @@ pub(super) fn network(ns: &mut Namespace, vni: u32, network: &NetworkIntent, mes
     }
 }
 
-/// In a sandbox: marked answers go by the interface that their connection came in by.
-pub(super) fn answers(
-    ns: &mut Namespace,
-    vni: u32,
-    device: &str,
-    fwmark: Fwmark,
-    destination: IpNet,
-    gateway: IpAddr,
-) {
-    ns.routes.insert(RouteKey::new(table(vni), destination), Hop::via(device, gateway));
-    ns.rules.insert(rule(gateway, fwmark.mark, fwmark.mask, vni));
-    // The kernel looks for a way before it looks at marks: where nothing else leads outside, this does.
-    let last = RouteKey { table: RouteKey::MAIN, destination, metric: table(vni) };
-    ns.routes.insert(last, Hop::via(device, gateway));
-    if gateway.is_ipv4() {
-        // Loosely, or what comes in here from where the main table leads elsewhere is dropped. The guards hold sources to their ports.
-        ns.sysctls.insert(format!("net/ipv4/conf/{device}/rp_filter"), "2".into());
+/// In a sandbox: marked packets in the address family of `like` leave through `hop`.
+pub(super) fn answers(ns: &mut Namespace, vni: u32, fwmark: Fwmark, like: IpAddr, hop: Hop) {
+    if like.is_ipv4() {
+        // Strict filtering would drop requests from sources that the main table routes elsewhere.
+        ns.sysctls.insert(format!("net/ipv4/conf/{}/rp_filter", hop.device), "2".into());
     }
+    ns.routes.insert(RouteKey::new(table(vni), default_destination(like)), hop);
+    ns.rules.insert(rule(like, fwmark.mark, fwmark.mask, vni));
 }
 
 /// The table of a network's marked packets; VNIs have 24 bits.

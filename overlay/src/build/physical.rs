@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use ipnet::IpNet;
 use words::MacAddr;
 
-use crate::intent::{LocalEndpoint, PhysicalIntent};
+use super::{mesh, same_family, sandbox_routes};
+use crate::intent::{Engine, LocalEndpoint, PhysicalIntent};
 use crate::names::{alias, bridge_port_name, engine_link_name};
 use crate::sharing::Sharing;
-use crate::state::{Link, LinkKind, Namespace, NetnsKey, Port};
+use crate::state::{Hop, Link, LinkKind, Namespace, NetnsKey, Port};
 
 /// The link itself, in a sandbox or on its way there.
 pub(crate) fn link(network: &PhysicalIntent, mac: MacAddr) -> Link {
@@ -67,11 +69,14 @@ pub(crate) fn endpoint(
     }
     let gateways = if network.sharing.is_routed() { &[][..] } else { &network.gateways };
     super::endpoint(namespaces, network.vni, gateways, endpoint, own);
+    if endpoint.engine == Some(Engine { sandbox_mounted: false }) {
+        return;
+    }
+    let ns = namespaces.entry(NetnsKey::Sandbox(endpoint.sandbox.clone())).or_default();
+    policy_routes(ns, network, endpoint);
     if endpoint.engine.is_some() {
         return;
     }
-    let sandbox = NetnsKey::Sandbox(endpoint.sandbox.clone());
-    let ns = namespaces.entry(sandbox).or_default();
     let name = &endpoint.ifname;
     for (family, switch, value) in [
         // where an address was before, it may have had another MAC
@@ -86,5 +91,22 @@ pub(crate) fn endpoint(
         for address in &endpoint.addresses {
             super::default_by_device(ns, name, address.addr());
         }
+    }
+}
+
+/// Adds the fallback default routes of an endpoint with policy routing. A routed ipvlan has no gateway, so its marked packets
+/// get their on-link route here too.
+fn policy_routes(ns: &mut Namespace, network: &PhysicalIntent, endpoint: &LocalEndpoint) {
+    let Some(fwmark) = endpoint.fwmark else { return };
+    for address in endpoint.addresses.iter().map(IpNet::addr) {
+        let hop = if network.sharing.is_routed() {
+            let hop = Hop::on_link(&endpoint.ifname);
+            mesh::answers(ns, network.vni, fwmark, address, hop.clone());
+            hop
+        } else {
+            let Some(gateway) = same_family(&network.gateways, address) else { continue };
+            Hop::via(&endpoint.ifname, gateway)
+        };
+        sandbox_routes::fallback(ns, network.vni, false, endpoint, address, hop);
     }
 }

@@ -7,5 +7,6 @@ pub(super) mod forwarding;
 pub(super) mod parent_links;
 pub(super) mod port_owners;
 pub(super) mod preflight;
+pub(super) mod routing;
 pub(super) mod sysctls;
 mod underlay_mtu;

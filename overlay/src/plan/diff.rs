@@ -322,7 +322,10 @@ impl<'a> Pass<'a> {
 
     fn routes(&mut self) {
         for (ns, want) in self.wanted() {
-            for (key, hop) in &want.routes {
+            // The kernel accepts a gateway only if an on-link route leads to it.
+            let (on_link, others): (Vec<_>, Vec<_>) =
+                want.routes.iter().partition(|(_, hop)| hop.gateway.is_none());
+            for (key, hop) in on_link.into_iter().chain(others) {
                 let (ns, key) = (ns.clone(), *key);
                 let now = self.now(&ns).and_then(|n| n.routes.get(&key)).cloned();
                 if now.as_ref() == Some(hop) {

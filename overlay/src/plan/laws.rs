@@ -90,6 +90,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                         mac: mac(n + 32 * which),
                         addresses: inside(which, n),
                         default_route,
+                        overrides_default: false,
                         fwmark: (fwmark && !default_route)
                             .then_some(Fwmark { mark: 0x1000, mask: 0xf000 }),
                         engine: None,
@@ -173,6 +174,7 @@ fn physical() -> impl Strategy<Value = PhysicalIntent> {
                     mac: mac(n + 100),
                     addresses: inside(9, n),
                     default_route,
+                    overrides_default: false,
                     fwmark: None,
                     engine: None,
                 };
@@ -192,6 +194,7 @@ fn intent() -> impl Strategy<Value = Intent> {
     let rest = (rules(), prop::option::of(tunnels()), prop::option::of(physical()));
     (networks, 1_u8..3, 7948_u16..7950, rest).prop_map(|((a, b, c), own, port, rest)| Intent {
         forwarding: Default::default(),
+        routing: Default::default(),
         underlay: Underlay {
             address: underlay(own),
             gossip_port: 7947,
@@ -289,11 +292,13 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
         mac,
         addresses: inside(1, 5),
         default_route: true,
+        overrides_default: false,
         fwmark: None,
         engine: Some(Engine { sandbox_mounted }),
     };
     let intent = |sandbox_mounted| Intent {
         forwarding: Default::default(),
+        routing: Default::default(),
         underlay: Underlay {
             address: underlay(1),
             gossip_port: 7947,
@@ -407,6 +412,6 @@ proptest! {
         without.networks.get_mut(&0x10_0000).expect("just inserted").endpoints.remove(first);
         let desired = NodeState::from_intent(&with);
         let plan = diff(&desired, &NodeState::from_intent(&without));
-        prop_assert!(plan.steps.len() <= 28 + network.routes.len(), "{}", plan);
+        prop_assert!(plan.steps.len() <= 31 + network.routes.len(), "{}", plan);
     }
 }

@@ -134,6 +134,8 @@ async fn backend_on_two_networks_replies_on_the_incoming_interface() {
         ifname: ifname.into(),
         index,
         default,
+        marked: !default,
+        routes: Vec::new(),
         addresses: [format!("10.128.{net}.9/24"), format!("fd00:0:0:{net}::9/64")]
             .map(|a| a.parse().expect("an address"))
             .into(),

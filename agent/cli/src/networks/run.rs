@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api::client::Client;
 use api::error::{Failure, report};
-use api::types::AttachRequest;
+use api::types::{AttachRequest, Network};
 use codes::ErrorCode;
 use tokio::time::{sleep, timeout};
 
@@ -46,7 +46,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, io: &mut Io<'_>) -> anyh
         }
         None => {
             args.endpoint.warn_of_unknown_service(client, io).await?;
-            let mut requests = requests(client, args.networks, args.endpoint).await?;
+            let mut requests = requests(client, args.networks, args.endpoint, io).await?;
             requests[0].dns = args.dns;
             requests
         }
@@ -99,11 +99,13 @@ fn check_alone(name: &str, args: &RunArgs) -> Result<(), Failure> {
     .hint("remove those flags, or use a network from `overlayd network ls`"))
 }
 
-/// Builds one request per network. Each `--ip` goes to the network that contains it; the MAC and ports go to the first.
+/// Builds one request per network. Each `--ip` goes to the network that contains it; the MAC goes to the first, and the
+/// ports to the first overlay network.
 async fn requests(
     client: &Client,
     mut networks: Vec<String>,
     endpoint: EndpointArgs,
+    io: &mut Io<'_>,
 ) -> anyhow::Result<Vec<AttachRequest>> {
     let all = endpoint.on(networks.remove(0));
     if networks.is_empty() {
@@ -116,15 +118,29 @@ async fn requests(
         ports: Vec::new(),
         ..all.clone()
     };
-    let mut requests = vec![AttachRequest { ips: Vec::new(), ..all.clone() }];
+    let mut requests = vec![AttachRequest { ips: Vec::new(), ports: Vec::new(), ..all.clone() }];
     requests.extend(networks.into_iter().map(on));
-    let mut subnets = Vec::new();
-    for request in requests.iter().take_while(|_| !all.ips.is_empty()) {
-        let detail = client.network(&request.network).await?;
-        subnets.push(detail.network.subnets);
+    let mut found = Vec::new();
+    for request in &requests {
+        // If the lookup fails, the attach request reports why.
+        match client.network(&request.network).await {
+            Err(error) if !all.ips.is_empty() => return Err(error.into()),
+            detail => found.push(detail.ok().map(|detail| detail.network)),
+        }
+    }
+    let overlay = found.iter().position(|n| n.as_ref().is_some_and(|n| n.driver == "overlay"));
+    requests[overlay.unwrap_or(0)].ports = all.ports;
+    let multicast: Vec<_> =
+        found.iter().flatten().filter(|n| n.multicast).map(|n| &*n.name).collect();
+    if multicast.len() > 1 {
+        io.explain(&format!(
+            "warning: networks {} all have multicast; a program that names no interface uses only one of them\n",
+            multicast.join(", ")
+        ))?;
     }
     for ip in all.ips {
-        let of = subnets.iter().position(|subnets| subnets.iter().any(|net| net.contains(&ip)));
+        let has_ip = |network: &Network| network.subnets.iter().any(|net| net.contains(&ip));
+        let of = found.iter().position(|network| network.as_ref().is_some_and(has_ip));
         let Some(of) = of else {
             let message = format!("{ip} is not in a subnet of any of these networks");
             return Err(Failure::new(message).hint("overlayd network ls").into());

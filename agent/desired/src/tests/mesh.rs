@@ -322,17 +322,19 @@ fn multi_network_sandbox_replies_on_the_incoming_network() {
     let leg = |desired: &Desired, scene: &Scene, network, id: EndpointId| {
         desired.intent.networks[&scene.vni(network)].endpoints[&id.to_string()].fwmark
     };
+    scene.cluster.state.networks.get_mut(&back).expect("just made").body.internal = true;
+    assert_eq!(leg(&scene.compute(), &scene, front, on_front), None, "nothing is published");
     scene.publishes(front, "front", "10.0.0.3", vec![PublishedPort::new(80, 80)]);
     let desired = scene.compute();
     assert_eq!(leg(&desired, &scene, back, on_back), None, "nothing comes in by it");
+    let first = leg(&desired, &scene, front, on_front).expect("a client may be on the other one");
 
     scene.publishes(back, "back", "10.0.1.3", vec![PublishedPort::new(81, 80)]);
     let desired = scene.compute();
-    assert_eq!(leg(&desired, &scene, front, on_front), None);
     let mark = leg(&desired, &scene, back, on_back).expect("a mark");
     let sandbox = NetnsKey::Sandbox("box-web".into());
     let marks = elements(&desired, sandbox.clone(), "leg_mark");
-    assert_eq!(marks, [format!("eth1 : {}", mark.mark)]);
+    assert_eq!(marks, [format!("eth0 : {}", first.mark), format!("eth1 : {}", mark.mark)]);
     let inside = ["eth0 . 10.0.0.0/24", "eth1 . 10.0.1.0/24"];
     assert_eq!(elements(&desired, sandbox, "leg_inside4"), inside);
 }
@@ -359,6 +361,26 @@ fn container_with_engine_default_route_replies_on_the_incoming_network() {
     assert_eq!(marks(&desired).len(), 1);
     let primary = elements(&desired, sandbox.clone(), "leg_primary4");
     assert!(primary.len() == 1 && primary[0].ends_with(" : 172.18.0.2"), "{primary:?}");
+}
+
+#[test]
+fn server_beside_a_foreign_interface_marks_replies_on_its_default_network() {
+    let marked = |foreign: fn(&mut Scene, EndpointId)| {
+        let mut scene = Scene::new(2);
+        let app = scene.network("app", "10.0.0.0/24");
+        let web = scene.here(app, "web", "10.0.0.2");
+        scene.body(web).ports = vec![PublishedPort::new(8080, 80)];
+        foreign(&mut scene, web);
+        elements(&scene.compute(), NetnsKey::Sandbox("box-web".into()), "leg_mark").len()
+    };
+    assert_eq!(marked(|_, _| {}), 0);
+    assert_eq!(marked(|scene, web| _ = scene.kept().given.insert(web, "/run/netns/pod".into())), 1);
+    let docker = |scene: &mut Scene, web| {
+        let lan = EngineInterface { ifname: "eth1".into(), addresses: nets(&["192.0.2.9/24"]) };
+        let engine = EngineEndpoint { mounted: true, elsewhere: Some(lan), ..Default::default() };
+        scene.kept().engines.insert(web, engine);
+    };
+    assert_eq!(marked(docker), 1);
 }
 
 #[test]

@@ -2,15 +2,17 @@
 
 use super::executor::no_namespace;
 use crate::forwarding::{IPV4_SYSCTL, IPV6_SYSCTL};
+use crate::host_routing::SRC_VALID_MARK_SYSCTL;
 use crate::kernel::error::{ObserveError, StepError};
-use crate::kernel::host::forwarding;
+use crate::kernel::host::{forwarding, routing};
 use crate::kernel::{ApplyReport, Kernel};
 use crate::plan::{Step, diff};
 use crate::state::{NetnsKey, NodeState};
 
 impl Kernel {
     /// Removes overlayd's objects in the host namespace, the network namespaces, its links in sandboxes, and all mounts. It
-    /// needs no stored state. IP forwarding is switched off if only overlayd needed it. Other host sysctls keep their values.
+    /// needs no stored state. IP forwarding and `src_valid_mark` are switched off if only overlayd needed them. Other host
+    /// sysctls keep their values.
     ///
     /// # Errors
     ///
@@ -21,9 +23,13 @@ impl Kernel {
         let observed = self.observe_most(nothing.clone()).await?.observed;
         let mut report = ApplyReport::default();
         // Before the rules that restrict forwarding are removed.
-        for path in [IPV4_SYSCTL, IPV6_SYSCTL] {
+        for path in [IPV4_SYSCTL, IPV6_SYSCTL, SRC_VALID_MARK_SYSCTL] {
             let disable = async {
-                self.inner.host.spawn(|| forwarding::disable(path)).await??;
+                let reset = move || match path {
+                    SRC_VALID_MARK_SYSCTL => routing::set_src_valid_mark("0"),
+                    _ => forwarding::disable(path),
+                };
+                self.inner.host.spawn(reset).await??;
                 Ok(())
             };
             if let Err(source) = disable.await {

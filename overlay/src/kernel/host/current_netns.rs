@@ -80,14 +80,16 @@ pub fn foreign_routes() -> impl Iterator<Item = Route> {
     routes(u64::MAX).filter(Route::is_foreign)
 }
 
-/// The default routes, IPv4 first. Only the first MiB of each table is read, because a sandbox may have millions of routes.
+/// The default routes, IPv4 first, without overlayd's fallback routes. Only the first MiB of each table is read, because a
+/// sandbox may have millions of routes.
 pub fn default_routes() -> impl Iterator<Item = Route> {
-    routes(1 << 20).filter(|route| route.destination.prefix_len() == 0)
+    routes(1 << 20)
+        .filter(|route| route.destination.prefix_len() == 0 && route.metric < LAST_RESORT)
 }
 
 /// The interface of the IPv4 default route, ignoring overlayd's fallback routes.
 pub fn default_link() -> Option<String> {
-    let routes = default_routes().filter(|r| r.gateway.is_ipv4() && r.metric < LAST_RESORT);
+    let routes = default_routes().filter(|r| r.gateway.is_ipv4());
     routes.min_by_key(|route| route.metric).map(|route| route.link)
 }
 

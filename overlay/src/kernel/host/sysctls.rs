@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
+use super::routing::{set_src_valid_mark, src_valid_mark_satisfies};
 use crate::forwarding::{IPV6_SYSCTL, OVERLAY_ONLY, is_global_sysctl};
 use crate::kernel::Kernel;
+use crate::host_routing::SRC_VALID_MARK_SYSCTL;
 use crate::kernel::netlink::client::has_ipv6;
 use crate::plan::is_conntrack;
 use crate::state::NetnsKey;
@@ -37,7 +39,8 @@ pub(crate) fn read_here(wanted: &BTreeMap<String, String>) -> BTreeMap<String, S
             }
             let now = fs::read_to_string(format!("/proc/sys/{path}")).ok()?;
             let seconds = |text: &str| text.trim().parse::<u32>().ok();
-            let is_on_already = is_overlay_forwarding(path, value) && now.trim() != "0";
+            let is_on_already = is_overlay_forwarding(path, value) && now.trim() != "0"
+                || path == SRC_VALID_MARK_SYSCTL && src_valid_mark_satisfies(now.trim(), value);
             if is_on_already || is_conntrack(path) && seconds(&now) >= seconds(value) {
                 return Some((path.clone(), value.clone()));
             }
@@ -50,6 +53,9 @@ pub(crate) fn read_here(wanted: &BTreeMap<String, String>) -> BTreeMap<String, S
 pub(crate) fn set_here(path: &str, value: &str) -> io::Result<()> {
     if lacks(path) {
         return Ok(());
+    }
+    if path == SRC_VALID_MARK_SYSCTL {
+        return set_src_valid_mark(value);
     }
     if path == IPV6_SYSCTL && value != "0" {
         keep_router_advertisements()?;

@@ -94,6 +94,8 @@ pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notification {
         }
         // Another's route may have taken the place of ours, of which nothing more is said.
         Some(libc::RTM_NEWROUTE) if replaces(message) => None,
+        // A host link that was down has silently lost our IPv4 reply routes. Its connected route shows that it is back.
+        Some(libc::RTM_NEWROUTE) if *ns == NetnsKey::Host && is_connected_ipv4(message) => None,
         // rtm_protocol
         Some(libc::RTM_NEWROUTE | libc::RTM_DELROUTE) => {
             change(message.get(21).is_none_or(|protocol| *protocol == ROUTE_PROTOCOL))
@@ -101,6 +103,12 @@ pub(crate) fn of_routing(ns: &NetnsKey, message: &[u8]) -> Notification {
         _ => None,
     };
     notice.unwrap_or(Notification::Change)
+}
+
+/// Checks `rtm_family`, `rtm_table` and `rtm_protocol`.
+fn is_connected_ipv4(message: &[u8]) -> bool {
+    let header = message.get(16..22);
+    matches!(header, Some([family, _, _, _, libc::RT_TABLE_MAIN, libc::RTPROT_KERNEL]) if *family != INET6)
 }
 
 fn replaces(message: &[u8]) -> bool {

@@ -30,6 +30,9 @@ impl ReadBudget {
     /// What is not worth a wait: a longer list is given up.
     pub(crate) const SHORT: Self = Self(256 << 10);
 
+    /// The host's routes, which are read after every change: some 30,000 IPv4 routes.
+    pub(crate) const HOST_ROUTES: Self = Self(2 << 20);
+
     /// Bytes of a namespace's lists: of a sandbox some 1,000 interfaces or 20,000 addresses. `more` is for what we have put there ourselves.
     pub(crate) fn of(key: &NetnsKey, more: usize) -> Self {
         match key {

@@ -230,7 +230,7 @@ pub(crate) fn rule(message: &RuleMessage) -> Option<PolicyRule> {
     ours.then_some(rule)
 }
 
-fn ip(address: &RouteAddress) -> Option<IpAddr> {
+pub(crate) fn ip(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(a) => Some(IpAddr::V4(*a)),
         RouteAddress::Inet6(a) => Some(IpAddr::V6(*a)),

@@ -125,8 +125,8 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
     let listed = list(key, &mut lists, "links", get_link(None))?;
     let (raw, all) = links(key, &listed, &mut seen, desired)?;
     let names: BTreeMap<u32, String> = raw.iter().map(|l| (l.index, l.name.clone())).collect();
-    // In a sandbox our routes may go by links of an engine's.
-    let ways = if matches!(key, NetnsKey::Sandbox(_)) { &all } else { &names };
+    // In a sandbox and on the host, our routes may use links that are not ours.
+    let ways = if matches!(key, NetnsKey::Sandbox(_) | NetnsKey::Host) { &all } else { &names };
     addresses(key, &mut lists, &mut seen, (&names, ways))?;
     if matches!(key, NetnsKey::Network(_)) {
         neighbours(key, &mut lists, &mut seen, &names)?;

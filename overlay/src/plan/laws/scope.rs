@@ -109,6 +109,7 @@ fn sandboxes_with_the_same_table_share_one_change_of_it() {
                 .collect(),
             sandboxes: sandboxes.collect(),
             forwarding: Default::default(),
+            routing: Default::default(),
             underlay: Underlay { address: underlay(1), gossip_port: 7947, ports },
             members: BTreeSet::new(),
             tunnels: None,

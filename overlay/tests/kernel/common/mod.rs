@@ -133,6 +133,7 @@ impl Host {
             mac: mac(vni, n),
             addresses: inside(vni, n),
             default_route: true,
+            overrides_default: false,
             fwmark: None,
             engine: None,
         }
@@ -251,6 +252,7 @@ fn intent(host: u8) -> Intent {
     });
     Intent {
         forwarding: Default::default(),
+        routing: Default::default(),
         underlay: Underlay {
             address: address(host),
             gossip_port: 7947,

@@ -1,0 +1,96 @@
+//! Gives a container the features of networks that Docker did not choose as its gateway.
+//!
+//! Docker asks only the gateway's endpoint to publish ports. A physical network cannot, so the request goes to one of the
+//! container's overlay endpoints, which may join later.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::{MutexGuard, PoisonError};
+
+use gossip::{ClusterState, EndpointId, Network};
+use ipnet::IpNet;
+use keeper::docker::{EndpointRef, Publish, StaticRoute};
+
+use crate::state::Agent;
+
+/// Redirects a physical endpoint's request to an overlay endpoint of its container, and remembers it for one that joins later.
+pub(super) fn redirect_publish(agent: &Agent, mut request: Publish) -> Publish {
+    let Ok(state) = agent.joined().map(|joined| joined.state()) else { return request };
+    let id = request.at.endpoint;
+    let siblings = siblings(agent, &state, id);
+    let mut requests = requests(agent);
+    // The container's gateway has changed, or the container is gone.
+    requests.retain(|of, _| !siblings.contains_key(of) && state.endpoints.get(of).is_some());
+    if siblings.get(&id).is_some_and(|network| network.body.is_physical()) {
+        requests.insert(id, request.clone());
+        request.at.endpoint = publisher(&state, &siblings).unwrap_or(id);
+    }
+    request
+}
+
+/// Redirects the revocation of a redirected request.
+pub(super) fn redirect_unpublish(agent: &Agent, mut request: EndpointRef) -> EndpointRef {
+    let Ok(state) = agent.joined().map(|joined| joined.state()) else { return request };
+    let id = request.endpoint;
+    if requests(agent).remove(&id).is_some() {
+        request.endpoint = publisher(&state, &siblings(agent, &state, id)).unwrap_or(id);
+    }
+    request
+}
+
+/// The request that has been waiting for this endpoint to join, if any.
+pub(super) fn waiting_publish(
+    agent: &Agent,
+    state: &ClusterState,
+    id: EndpointId,
+) -> Option<Publish> {
+    let siblings = siblings(agent, state, id);
+    let mut request = siblings.keys().find_map(|of| requests(agent).get(of).cloned())?;
+    request.at.endpoint = id;
+    (publisher(state, &siblings) == Some(id)).then_some(request)
+}
+
+/// The routes that Docker adds with the interface, because a program may join a multicast group before overlayd has seen that
+/// interface. Docker fails on a duplicate route, so only the container's first multicast network gets one.
+pub(super) fn static_routes(
+    agent: &Agent,
+    state: &ClusterState,
+    id: EndpointId,
+) -> Vec<StaticRoute> {
+    let siblings = siblings(agent, state, id);
+    let multicast = siblings.iter().filter(|(_, network)| network.settings.multicast);
+    match multicast.collect::<Vec<_>>()[..] {
+        [(only, network)] if *only == id && network.body.subnet4.is_some() => {
+            vec![StaticRoute::connected(IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4))]
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// The endpoints in the sandbox of `id`, including that one, with their networks.
+fn siblings<'a>(
+    agent: &Agent,
+    state: &'a ClusterState,
+    id: EndpointId,
+) -> BTreeMap<EndpointId, &'a Network> {
+    let kept = agent.local.kept();
+    let Some(place) = kept.endpoints.get(&id) else { return BTreeMap::new() };
+    let network = |id: &EndpointId| state.networks.get(&state.endpoints.get(id)?.body.network);
+    let inside = kept.endpoints.inside(&place.sandbox);
+    inside.filter_map(|(id, _)| Some((*id, network(id)?))).collect()
+}
+
+/// The overlay endpoint that has the ports, or else one that can have them. Docker publishes nothing on internal networks.
+fn publisher(
+    state: &ClusterState,
+    siblings: &BTreeMap<EndpointId, &Network>,
+) -> Option<EndpointId> {
+    let able = siblings.iter().filter(|(_, n)| !n.body.is_physical() && !n.body.internal);
+    let has_ports =
+        |id: &EndpointId| state.endpoints.get(id).is_some_and(|e| !e.body.ports.is_empty());
+    able.map(|(id, _)| *id).max_by_key(has_ports)
+}
+
+fn requests(agent: &Agent) -> MutexGuard<'_, BTreeMap<EndpointId, Publish>> {
+    agent.docker.physical_ports.lock().unwrap_or_else(PoisonError::into_inner)
+}

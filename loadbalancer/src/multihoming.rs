@@ -1,0 +1,194 @@
+//! Rules for a sandbox with several interfaces. A reply leaves through the interface that its connection arrived on, and a new
+//! connection leaves with a source address that its interface may use.
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use nft::{Rules, element};
+
+use crate::sandbox::Interface;
+use crate::service::Ip;
+
+/// Adds the rules, if any interface has policy routing.
+pub(crate) fn add(table: &mut Rules, interfaces: &[Interface]) {
+    if !interfaces.iter().any(|interface| interface.marked) {
+        return;
+    }
+    for d in ["4", "6"] {
+        table.set(format!("leg_inside{d}"), format!("type ifname . ipv{d}_addr; flags interval"));
+    }
+    for interface in interfaces {
+        for net in &interface.addresses {
+            let d = Ip::of(net.addr()).digit();
+            table.element(format!("leg_inside{d}"), element![&*interface.ifname, *net]);
+        }
+    }
+    mark_incoming(table, interfaces);
+    wildcard_udp(table, interfaces);
+    route_outgoing(table, interfaces);
+}
+
+/// Marks connections from outside an interface's subnet with that interface.
+fn mark_incoming(table: &mut Rules, interfaces: &[Interface]) {
+    table.map("leg_mark", "type ifname : mark");
+    for interface in interfaces.iter().filter(|interface| interface.marked) {
+        table.element("leg_mark", element![&*interface.ifname => interface.mark()]);
+    }
+    table.chain(
+        "leg_in",
+        Some("type filter hook prerouting priority mangle"),
+        [
+            "ct state new iifname . ip saddr != @leg_inside4 ct mark set iifname map @leg_mark".into(),
+            "ct state new ip6 saddr != fe80::/10 iifname . ip6 saddr != @leg_inside6 ct mark set iifname map @leg_mark".into(),
+            format!(
+                "ct state new {} meta l4proto udp fib daddr type local socket wildcard 1 ct mark set ct mark | {:#x}",
+                is_marked(),
+                Interface::WILDCARD
+            ),
+        ],
+    );
+}
+
+/// A UDP server on the wildcard address replies from the interface that the main table chooses for the client. Its requests are
+/// translated to that address, so that conntrack recognises the reply and translates it back.
+fn wildcard_udp(table: &mut Rules, interfaces: &[Interface]) {
+    let both = Interface::MARKED | Interface::WILDCARD;
+    let mut rules = vec![format!("ct mark & 0xffffff00 != {both:#x} return")];
+    for (prefix, source) in prefixes(interfaces) {
+        let ip = keyword(source);
+        rules.push(format!("{ip} saddr {prefix} dnat {ip} to {source}"));
+    }
+    for (ip, keyword) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
+        let d = ip.digit();
+        table.map(format!("leg_primary{d}"), format!("type mark : ipv{d}_addr"));
+        rules.push(format!("dnat {keyword} to ct mark map @leg_primary{d}"));
+        let by_preference = interfaces.iter().filter(|one| one.default).chain(interfaces);
+        let mut addressed = by_preference.filter_map(|one| Some((one, address(one, ip)?)));
+        let Some((primary, source)) = addressed.next() else { continue };
+        for interface in interfaces.iter().filter(|one| one.marked && *one != primary) {
+            let mark = interface.mark() | Interface::WILDCARD;
+            table.element(format!("leg_primary{d}"), element![mark => source]);
+        }
+    }
+    table.chain("leg_nat", Some("type nat hook prerouting priority dstnat"), rules);
+}
+
+/// Routes replies by their connection's mark. Other packets for the outside use the interface that has their source address: the
+/// program has bound it, or it was chosen for a VIP whose backend is external.
+fn route_outgoing(table: &mut Rules, interfaces: &[Interface]) {
+    table.set("leg_direct", "type ifname . mark");
+    for d in ["4", "6"] {
+        table.map(format!("leg_source{d}"), format!("type ipv{d}_addr : mark"));
+    }
+    for interface in interfaces.iter().filter(|interface| interface.marked) {
+        for mark in [interface.mark(), interface.mark() | Interface::WILDCARD] {
+            table.element("leg_direct", element![&*interface.ifname, mark]);
+        }
+        for net in interface.addresses.iter().filter(|_| !interface.default) {
+            let map = format!("leg_source{}", Ip::of(net.addr()).digit());
+            table.element(map, element![net.addr() => interface.mark()]);
+        }
+    }
+    table.chain(
+        "leg_out",
+        // After the DNAT of VIPs.
+        Some("type route hook output priority -90"),
+        [
+            // The main table has chosen the right interface, and may know a better gateway there.
+            "oifname . ct mark @leg_direct return".into(),
+            format!("{} meta mark set ct mark & {:#x} return", is_marked(), Interface::MASK),
+            "meta mark != 0 return".into(),
+            "ct status dnat goto leg_by_source".into(),
+            "oifname . ip saddr != @leg_inside4 goto leg_by_source".into(),
+            "oifname . ip6 saddr != @leg_inside6 goto leg_by_source".into(),
+        ],
+    );
+    let attached = prefixes(interfaces).into_iter();
+    let attached =
+        attached.map(|(prefix, source)| format!("{} daddr {prefix} return", keyword(source)));
+    let outside = [
+        "ip6 daddr fe80::/10 return",
+        "fib daddr type != unicast return",
+        "meta mark set ip saddr map @leg_source4",
+        "meta mark set ip6 saddr map @leg_source6",
+    ];
+    table.chain("leg_by_source", None, attached.chain(outside.map(String::from)));
+    // A connection to a node's published port gets its source from the default route, and is then translated to a backend that
+    // may be on another interface.
+    let masquerade = [("ip", 4), ("ip6", 6)].map(|(ip, d)| {
+        format!(
+            "ct status dnat oifname . {ip} daddr @leg_inside{d} oifname . {ip} saddr != @leg_inside{d} fib saddr type local masquerade"
+        )
+    });
+    table.chain("leg_snat", Some("type nat hook postrouting priority srcnat"), masquerade);
+}
+
+/// The subnets and routed prefixes of all interfaces, longest first, each with the source address that the kernel chooses for it.
+fn prefixes(interfaces: &[Interface]) -> Vec<(IpNet, IpAddr)> {
+    let mut prefixes = Vec::new();
+    for interface in interfaces {
+        prefixes.extend(interface.addresses.iter().map(|net| (net.trunc(), net.addr())));
+        let source = |net: &IpNet| Some((net.trunc(), address(interface, Ip::of(net.addr()))?));
+        prefixes.extend(interface.routes.iter().filter_map(source));
+    }
+    prefixes.sort_by_key(|(prefix, _)| Reverse(prefix.prefix_len()));
+    prefixes
+}
+
+fn address(interface: &Interface, ip: Ip) -> Option<IpAddr> {
+    interface.addresses.iter().map(IpNet::addr).find(|address| Ip::of(*address) == ip)
+}
+
+fn keyword(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { "ip" } else { "ip6" }
+}
+
+/// Matches the whole range of our marks, because a VPN in the sandbox may use one that shares a bit with them.
+fn is_marked() -> String {
+    format!("ct mark & 0xfffffe00 == {:#x}", Interface::MARKED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sandbox::sandbox;
+
+    fn interface(ifname: &str, index: u8, default: bool, address: &str) -> Interface {
+        let addresses = vec![address.parse().expect("an address")];
+        let (ifname, routes) = (ifname.into(), Vec::new());
+        Interface { ifname, index, default, marked: true, addresses, routes }
+    }
+
+    fn two(default: bool) -> [Interface; 2] {
+        [interface("eth0", 1, default, "10.0.1.8/24"), interface("eth1", 2, false, "10.0.2.8/24")]
+    }
+
+    #[test]
+    fn wildcard_udp_is_translated_to_the_default_or_first_interface() {
+        let wildcard = two(true)[1].mark() | Interface::WILDCARD;
+        for default in [true, false] {
+            let primary = nft::texts(&sandbox(&two(default)).elements["leg_primary4"]);
+            assert_eq!(primary, [format!("{wildcard} : 10.0.1.8")]);
+        }
+    }
+
+    #[test]
+    fn wildcard_udp_from_a_routed_prefix_is_translated_to_that_interface() {
+        let mut interfaces = two(true);
+        interfaces[1].routes = vec!["10.0.0.0/16".parse().expect("a prefix")];
+        let table = sandbox(&interfaces);
+        let expected = [
+            "ip saddr 10.0.1.0/24 dnat ip to 10.0.1.8",
+            "ip saddr 10.0.2.0/24 dnat ip to 10.0.2.8",
+            "ip saddr 10.0.0.0/16 dnat ip to 10.0.2.8",
+        ];
+        assert_eq!(table.ruleset.chains["leg_nat"].rules[1..4], expected);
+    }
+
+    #[test]
+    fn unmarked_interfaces_need_no_rules() {
+        let unmarked = two(true).map(|interface| Interface { marked: false, ..interface });
+        assert!(!sandbox(&unmarked).ruleset.chains.contains_key("leg_in"));
+    }
+}

@@ -1,0 +1,66 @@
+//! Routes that give a sandbox a network's features although its default route may use another network.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+
+use super::{LAST, default_destination, same_family};
+use crate::intent::{LocalEndpoint, NetworkIntent};
+use crate::state::{Hop, Namespace, RouteKey};
+
+/// Adds the routes of an endpoint on an overlay network.
+pub(super) fn add(ns: &mut Namespace, vni: u32, network: &NetworkIntent, own: &LocalEndpoint) {
+    for address in own.addresses.iter().map(IpNet::addr) {
+        if network.multicast {
+            multicast(ns, own, address);
+        }
+        let Some(gateway) = same_family(&network.gateways, address) else { continue };
+        let hop = Hop::via(&own.ifname, gateway);
+        if own.overrides_default {
+            // The default route may be an engine's. Its two halves win without touching it.
+            for half in default_destination(address).subnets(1).into_iter().flatten() {
+                ns.routes.insert(RouteKey { metric: LAST, ..RouteKey::main(half) }, hop.clone());
+            }
+        }
+        fallback(ns, vni, network.internal, own, address, hop);
+    }
+}
+
+/// Adds a default route of last resort through an interface with policy routing. The kernel needs some route before it looks at
+/// marks, and the default network may lack this IP version. Internal networks come last, because only replies leave them.
+pub(super) fn fallback(
+    ns: &mut Namespace,
+    vni: u32,
+    internal: bool,
+    own: &LocalEndpoint,
+    like: IpAddr,
+    hop: Hop,
+) {
+    if own.fwmark.is_some() && !own.default_route {
+        let metric = vni | if internal { 0x6f00_0000 } else { 0x6e00_0000 };
+        ns.routes.insert(RouteKey { metric, ..RouteKey::main(default_destination(like)) }, hop);
+    }
+}
+
+/// Routes multicast and broadcast of programs that name no interface. Among several multicast networks, the one with the default
+/// route wins, and otherwise the first.
+fn multicast(ns: &mut Namespace, own: &LocalEndpoint, like: IpAddr) {
+    let keys = match like {
+        IpAddr::V4(_) => {
+            let groups = IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4);
+            let all = [groups, IpAddr::from(Ipv4Addr::BROADCAST).into()];
+            all.map(|to| RouteKey { metric: LAST, ..RouteKey::main(to) }).to_vec()
+        }
+        IpAddr::V6(_) => {
+            // The kernel gives every interface such a route, with metric 256.
+            let destination =
+                IpNet::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
+            vec![RouteKey { table: RouteKey::LOCAL, destination, metric: 255 }]
+        }
+    };
+    for key in keys {
+        if own.default_route || !ns.routes.contains_key(&key) {
+            ns.routes.insert(key, Hop::on_link(&own.ifname));
+        }
+    }
+}
