@@ -2,9 +2,11 @@
 
 pub(crate) mod conntrack;
 pub(crate) mod firewalls;
+pub(crate) mod floating;
 pub(crate) mod forwarding;
 pub(crate) mod host_dns;
 pub(crate) mod participation;
 pub(crate) mod reconcile;
 pub(crate) mod state;
 pub(crate) mod tunnel_key;
+pub(crate) mod uplinks;

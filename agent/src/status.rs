@@ -2,7 +2,9 @@
 //! serve their own commands.
 
 mod address;
+mod addresses;
 mod connections;
+mod egress;
 mod endpoints;
 mod host;
 mod levels;
@@ -144,7 +146,11 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     networks::conflict_problems(problems, &state);
     problems
         .extend(UnderlayMap::of(joined, &state).overlaps().iter().map(networks::overlap_problem));
-    problems.extend(networks::problems(joined, &state, &agent.local_node(joined, &state)));
+    problems.extend(networks::problems(&state, &agent.local_node(joined, &state)));
+    problems.extend(egress::problems(&state, &agent.backends.unreachable.borrow()));
+    problems.extend(addresses::duplicated(&state, &agent.backends.unreachable.borrow()));
+    problems
+        .extend(addresses::rejected(&state, &agent.dataplane.reconcile.added_addresses().borrow()));
     problems.extend(replicas::problems(&state, &agent.backends.unreachable.borrow()));
     services::conflict_problems(problems, &state);
     endpoints::problems(problems, &state, joined.id, &agent.dataplane.reconcile.status());

@@ -13,6 +13,7 @@ mod kind;
 mod networks;
 mod nodes;
 mod policies;
+mod reports;
 mod services;
 
 pub use authority::{
@@ -26,6 +27,7 @@ pub(crate) use kind::with_body_type;
 pub use networks::{AddressPlan, NetworkBody, NetworkRemoval, NetworkSettings, Parents};
 pub use nodes::{HostNetworks, Lease, NodeFacts, TunnelKey};
 pub use policies::PolicyBody;
+pub use reports::{FailedProbes, FloatingClaims, LostUplinks, ProbeFailure, Reports};
 pub use services::{
     Claim, Drain, EndpointHealth, Health, PinnedNode, PriorClaims, ServiceBody, ServiceNetwork,
     ServiceRemoval,

@@ -47,6 +47,7 @@ pub use body::{
     OnUnsupported, Parents, Participation, PolicyBody, RangeGrantBody, ReclaimPromise, Reclamation,
     Removal, RingId, Role, SignedRangeGrant, TokenBody, TokenRevocation, TunnelKey,
 };
+pub use body::{FailedProbes, FloatingClaims, LostUplinks, ProbeFailure, Reports};
 pub use extension::{Extension, Fields, Reader, Writer};
 pub use fork::Fork;
 pub use hlc::Hlc;

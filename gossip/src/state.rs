@@ -15,8 +15,8 @@ use words::{ClusterId, EndpointId, Hash, NetworkId, NodeId, PolicyId, ServiceId,
 
 use crate::body::{
     AdmissionMethod, EndpointBody, EndpointHealth, Genesis, HostNetworks, NetworkBody,
-    NetworkSettings, NodeFacts, PolicyBody, RangeGrantBody, ReclaimPromise, Role, SignedRangeGrant,
-    TokenBody,
+    NetworkSettings, NodeFacts, PolicyBody, RangeGrantBody, ReclaimPromise, Reports, Role,
+    SignedRangeGrant, TokenBody,
 };
 use crate::hlc::Hlc;
 use crate::keys::{PublicKey, SealPublicKey};
@@ -101,6 +101,8 @@ pub struct Node {
     pub tunnel: Option<SealPublicKey>,
     /// The networks it takes part in; one that is removed until its record ends.
     pub participations: BTreeSet<NetworkId>,
+    /// What it reports about uplinks, external backends and floating addresses.
+    pub reports: Reports,
     /// What it has promised last, once everything is held that it had written by then.
     pub promise: Option<ReclaimPromise>,
     /// Seconds without a manager after which it goes by itself; `None` for one that stays.
@@ -216,8 +218,8 @@ impl RejectedRecord {
 }
 
 impl ClusterState {
-    /// Whether the two differ in nothing but endpoints and what comes with them: their health, who takes part in which network, how much nodes have
-    /// written, and what is refused.
+    /// Whether the two differ in nothing but endpoints and what comes with them: their health, who takes part in which network, what nodes report and
+    /// how much they have written, and what is refused.
     pub fn is_same_but_for_endpoints(&self, other: &Self) -> bool {
         let is_same = |(a, b): (&Node, &Node)| {
             a == b
@@ -225,6 +227,7 @@ impl ClusterState {
                     == Node {
                         written: a.written,
                         participations: a.participations.clone(),
+                        reports: a.reports.clone(),
                         ..b.clone()
                     }
         };

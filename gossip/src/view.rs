@@ -27,6 +27,7 @@ mod forks;
 pub(crate) mod kept;
 mod levels;
 mod networks;
+mod reports;
 mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -273,6 +274,7 @@ impl<'a> View<'a> {
                     surroundings: HostNetworks::default(),
                     tunnel: None,
                     participations: BTreeSet::new(),
+                    reports: Default::default(),
                     promise: None,
                     lease: None,
                     written: self.store.log(*id).map(Log::size).unwrap_or_default(),
@@ -315,6 +317,7 @@ impl<'a> View<'a> {
                 node.participations.insert(participation.network);
             }
         }
+        reports::derive(self, &mut nodes);
         nodes
     }
 

@@ -2,6 +2,7 @@
 
 mod egress;
 mod host_routes;
+mod floating;
 mod mesh;
 pub(crate) mod physical;
 pub(crate) mod rules;
@@ -47,6 +48,7 @@ impl NodeState {
                 let peer = (NetnsKey::Network(*vni), port_name(own.mac));
                 let link = Link { mac: Some(own.mac), ..veth(network, peer) };
                 endpoint(&mut namespaces, *vni, &network.gateways, own, link);
+                floating::tolerate(&mut namespaces, own, network.floating.keys());
                 let is_there = own.engine != Some(Engine { sandbox_mounted: false });
                 if is_there && !own.ifname.is_empty() {
                     let ns = namespaces.entry(NetnsKey::Sandbox(own.sandbox.clone())).or_default();
@@ -60,6 +62,7 @@ impl NodeState {
         for network in intent.physical.values() {
             for endpoint in network.endpoints.values() {
                 physical::endpoint(&mut namespaces, network, endpoint);
+                floating::tolerate(&mut namespaces, endpoint, network.floating.iter());
             }
         }
         let mut state = Self::default();
@@ -192,6 +195,7 @@ fn sealed(intent: &Intent, tunnels: &Tunnels) -> Namespace {
 }
 
 fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
+    let network = &*floating::with_holders(network);
     let mut ns = Namespace::default();
     ns.links.insert("lo".into(), Link::loopback());
     let link = |kind| Link {
@@ -285,8 +289,8 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         let rules = Rules { ruleset: rules::beyond(&network.routes), ..Rules::default() };
         ns.tables.entry(Family::Inet).or_insert_with(Table::empty).merge(&rules);
     }
-    if let Some(router) = network.egress {
-        let rules = egress::lead(&mut ns, vni, network, router);
+    if let Some(routers) = network.egress {
+        let rules = egress::lead(&mut ns, vni, network, routers);
         ns.tables.entry(Family::Inet).or_insert_with(Table::empty).merge(&rules);
     }
     if network.multicast {

@@ -95,8 +95,10 @@ pub struct NetworkIntent {
     pub uplink: Option<Uplink>,
     /// Prefixes that are routed through an endpoint, with its address. While that is `None`, the prefix is unreachable.
     pub routes: BTreeMap<IpNet, Option<IpAddr>>,
-    /// The router of the egress host, if outbound connections leave through another host.
-    pub egress: Option<MacAddr>,
+    /// The routers of the egress hosts, if outbound connections leave through another host.
+    pub egress: Option<EgressRouters>,
+    /// The reserved addresses that sandboxes may add to their interfaces, each with the MAC of the endpoint that holds it.
+    pub floating: BTreeMap<IpAddr, Option<MacAddr>>,
     /// Routing mesh parameters, while the network has published ports.
     pub mesh: Option<Mesh>,
     /// The network policies; `None` allows all traffic.
@@ -107,6 +109,15 @@ pub struct NetworkIntent {
     pub remotes: OrdMap<MacAddr, RemoteEndpoint>,
     /// The other hosts of the network, by the MAC of their router.
     pub routers: BTreeMap<MacAddr, RemoteRouter>,
+}
+
+/// The router of the egress host in each address family. A family without one leaves through this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EgressRouters {
+    /// The router for IPv4.
+    pub ipv4: Option<MacAddr>,
+    /// The router for IPv6.
+    pub ipv6: Option<MacAddr>,
 }
 
 /// Routing parameters of the routing mesh. Replies on connections that arrived through another node are marked and routed to a
@@ -204,6 +215,8 @@ pub struct PhysicalIntent {
     pub port_mtu: Option<u32>,
     /// How sandboxes attach to the parent.
     pub sharing: Sharing,
+    /// The reserved addresses that sandboxes may add to their interfaces.
+    pub floating: BTreeSet<IpAddr>,
     /// The network's routers, at most one per family, with the subnet's prefix length.
     pub gateways: Vec<IpNet>,
     /// Endpoints on this host, by a key that is stable for the endpoint's life.

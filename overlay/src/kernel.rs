@@ -41,6 +41,7 @@ pub use neighbours::arp_probe::probe_address;
 pub use nftables::drop_counters::Drops;
 pub use nftables::reader::Count;
 pub use observe::incremental::{Observation, PreviousPass};
+pub use observe::sandbox_addresses::SandboxAddresses;
 pub use observe::sandbox_interfaces::{Interface, set_loopback_up};
 pub use wireguard::{Tunnel, has_wireguard};
 

@@ -50,8 +50,8 @@ mod sharing;
 mod state;
 
 pub use intent::{
-    Engine, Fwmark, Intent, LocalEndpoint, Mesh, NetworkIntent, PhysicalIntent, Ports,
-    RemoteEndpoint, RemoteRouter, Tunnels, Underlay, Uplink,
+    EgressRouters, Engine, Fwmark, Intent, LocalEndpoint, Mesh, NetworkIntent, PhysicalIntent,
+    Ports, RemoteEndpoint, RemoteRouter, Tunnels, Underlay, Uplink,
 };
 pub use names::{
     LINK_GROUP, TUNNEL, engine_link_name, engine_name, port_mac, port_name, uplink_name,

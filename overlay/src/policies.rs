@@ -88,6 +88,9 @@ pub(crate) fn bridged(network: &NetworkIntent, policies: &Policies) -> Rules {
         rules.ruleset.merge(&watch(network));
     }
     let elements = &mut rules.elements;
+    for router in network.egress.iter().flat_map(|egress| [egress.ipv4, egress.ipv6]).flatten() {
+        add_element(elements, "policy_egress", element![router]);
+    }
     for mac in policies.isolated.keys() {
         add_element(elements, "policy_closed", element![*mac]);
         if network.endpoints.values().any(|endpoint| endpoint.mac == *mac) {
@@ -163,6 +166,11 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         mesh.iter().flat_map(|mesh| network.gateways.iter().map(move |g| (mesh, g)))
     {
         errors.push(format!("{mesh} {} saddr != {} accept", ip(gateway.addr()), gateway.trunc()));
+    }
+    // Errors from outside, about a connection that left through an egress host.
+    for gateway in network.gateways.iter().filter(|_| network.egress.is_some()) {
+        let (ip, net) = (ip(gateway.addr()), gateway.trunc());
+        errors.push(format!("{ip} saddr != {net} ct original {ip} daddr != {net} accept"));
     }
     for (ip, _, digit) in FAMILIES {
         for end in ["saddr", "daddr"] {
@@ -265,6 +273,16 @@ fn lifts(network: &NetworkIntent) -> Ruleset {
         lift.push(format!(
             r#"iifname "vx0" ether daddr {own} meta mark 0 {ip} daddr {net} {ip} daddr != {gateway} counter name forged_source drop"#
         ));
+    }
+    if network.egress.is_some() {
+        set("policy_egress".into(), Set::of("type ether_addr"));
+        // Outbound connections pass through this router, so its connection tracking must see their replies too.
+        lift.extend(network.gateways.iter().map(|gateway| {
+            let (ip, net) = (ip(gateway.addr()), gateway.trunc());
+            format!(
+                r#"iifname "vx0" ether saddr @policy_egress ether type {ip} {ip} saddr != {net} {ip} daddr {net} ether daddr set {own} meta pkttype set host"#
+            )
+        }));
     }
     lift.extend([
         format!("ether daddr {own} accept"),

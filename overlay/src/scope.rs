@@ -267,6 +267,7 @@ fn frame(network: &NetworkIntent) -> NetworkIntent {
         gateways: network.gateways.clone(),
         uplink: network.uplink.clone(),
         routes: network.routes.clone(),
+        floating: network.floating.clone(),
         policies: network.policies.as_ref().map(watched),
         endpoints: OrdMap::new(),
         remotes: OrdMap::new(),
@@ -279,6 +280,7 @@ fn physical_frame(network: &PhysicalIntent) -> PhysicalIntent {
     PhysicalIntent {
         name: network.name.clone(),
         parent: network.parent.clone(),
+        floating: network.floating.clone(),
         gateways: network.gateways.clone(),
         endpoints: OrdMap::new(),
         ..*network

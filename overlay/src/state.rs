@@ -75,6 +75,8 @@ pub struct Namespace {
     pub links: BTreeMap<String, Link>,
     /// By device, with prefix length. Link-local addresses that the kernel makes are not listed.
     pub addresses: BTreeSet<(String, IpNet)>,
+    /// Addresses that are neither added nor removed, by device. Only a desired state has any.
+    pub tolerated: BTreeSet<(String, IpAddr)>,
     /// Routes of our protocol number.
     pub routes: BTreeMap<RouteKey, Hop>,
     /// Policy rules of our protocol number.

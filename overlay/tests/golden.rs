@@ -26,6 +26,7 @@ fn intent() -> Intent {
         multicast: false,
         routes: BTreeMap::new(),
         egress: None,
+        floating: BTreeMap::new(),
         mesh: None,
         policies: None,
         uplink: Some(Uplink {

@@ -9,10 +9,18 @@ catalogue! {
     /// How urgent the problem is.
     fn severity -> Severity;
 
+    AddressDuplicated = "address_duplicated", Warning,
+        "Several endpoints have added the same floating address",
+        "Traffic goes to the endpoint that added it last. Let the VRRP peers receive each other's advertisements: configure \
+         unicast peers, or use a network with `--multicast`.";
     AddressMissing = "address_missing", Error,
         "The address or interface that this host advertises or listens on does not exist",
         "Bring the interface up, and the agent continues by itself. If it will not return, change `advertise` or `listen` and \
          restart the agent.";
+    AddressRejected = "address_rejected", Warning,
+        "A container added an address that its network does not reserve, so the address was removed or is blocked",
+        "For a floating address, recreate the network with `--aux-address NAME=IP`. Put an address that only the container \
+         needs on `lo`. A removal is reported for an hour, or until the container stops.";
     Apart = "apart", Error,
         "Two hosts cannot reach each other, although other members reach both",
         "Usually both hosts are behind NAT. Forward the gossip and WireGuard ports (UDP 7947 and 7949 by default) to one of \
@@ -43,8 +51,8 @@ catalogue! {
         "A cluster network is missing from this host's Docker, because its subnet overlaps a Docker bridge network",
         "Remove Docker's network with `docker network rm NAME`, and create it again with another `--subnet`.";
     EgressLost = "egress_lost", Error,
-        "An egress host of a network is unavailable",
-        "Outbound traffic uses the next host in the list, and fails if none is left. Bring the host back, or change \
+        "An egress host of a network is unreachable or has no uplink",
+        "Outbound traffic uses the next host in the list, and fails if none is left. Restore the host or its default route, or change \
          `x-overlayd.egress` and run `overlayd apply`. A network that is not in a Compose file must be recreated with another \
          `--egress`.";
     EncryptionBlocked = "encryption_blocked", Error,

@@ -3,6 +3,9 @@
 
 pub mod addresses;
 pub mod conflicts;
+pub mod egress;
+pub mod external;
+pub mod floating;
 pub mod flows;
 mod inputs;
 pub mod local;

@@ -60,6 +60,7 @@ fn detached(network: &Network) -> Option<PhysicalIntent> {
         parent: Parent { index: 0, lowest_index: 0, name: String::new() },
         port_mtu: None,
         sharing,
+        floating: crate::floating::addresses(network),
         gateways: placement::gateways(network),
         endpoints: OrdMap::new(),
     })
@@ -123,6 +124,7 @@ pub fn without_endpoints(
         // it takes the least of its ports for its own: one of ours would hold it there
         port_mtu: (sharing == Sharing::Bridged).then_some(link.mtu.max(USUAL)),
         sharing,
+        floating: crate::floating::addresses(network),
         gateways: placement::gateways(network),
         endpoints: OrdMap::new(),
     })

@@ -12,26 +12,10 @@ use overlay::{Engine, LocalEndpoint, Mesh, NetworkIntent, RemoteEndpoint, Remote
 
 use super::policy_routing::PolicyRouting;
 use super::tunnels::address;
-use super::{Inputs, Site, Unreachable, mtu, uplink};
+use super::{Inputs, Site, mtu, uplink};
 use crate::addresses::{families, gateway, with_prefix};
 use crate::local::LocalNode;
-use crate::macs;
-
-/// The egress node of a network as `from` sees it: the first reachable node of the list, or the first node if none is
-/// reachable. A listed node forwards only to nodes before it, so hosts that disagree cannot form a loop.
-pub(crate) fn leaves_by(
-    state: &ClusterState,
-    network: &Network,
-    unreachable: &Unreachable,
-    from: NodeId,
-) -> Option<NodeId> {
-    let all = &network.settings.egress;
-    let is_there = |node: &&NodeId| {
-        **node == from
-            || state.nodes.contains_key(node) && !unreachable.has_node(**node, network.id)
-    };
-    all.iter().find(is_there).or(all.first()).copied()
-}
+use crate::{egress, floating, macs};
 
 /// Where the endpoints of a network are.
 #[derive(Debug, Default, PartialEq)]
@@ -143,8 +127,12 @@ pub(super) fn network(
     let slot = local.kept.uplinks.get(&network.body.vni);
     let slot = slot.filter(|_| !network.body.internal || site.need.port);
     let mesh = Mesh { mark: MESH_MARK, neighbour: PLACEHOLDER_NEIGHBOUR, mac: PLACEHOLDER_MAC };
-    let egress = leaves_by(state, network, unreachable, local.id);
-    let egress = egress.filter(|node| *node != local.id);
+    // The MAC in a record may belong to another endpoint.
+    let is_programmed = |Endpoint { body, .. }: &Endpoint| {
+        let remote = stations.remotes.get(&body.mac).filter(|_| counts(&body.id));
+        stations.here.contains_key(&body.id.to_string())
+            || remote.is_some_and(|remote| body.addresses().eq(remote.addresses.iter().copied()))
+    };
     let intent = NetworkIntent {
         name: network.settings.name.clone(),
         mtu: mtu(network, local),
@@ -154,8 +142,9 @@ pub(super) fn network(
         internal: network.body.internal,
         multicast: network.settings.multicast,
         uplink: slot.map(|slot| uplink(state, network, local, *slot)),
-        routes: routes(state, network, counts),
-        egress: egress.map(|node| macs::router(node, network.id)),
+        routes: routes(state, network, &counts),
+        egress: egress::routers(state, unreachable, network, local.id),
+        floating: floating::holders(state, unreachable, network, is_programmed),
         mesh: site.meshed.then_some(mesh),
         policies: None,
         endpoints: stations.here.clone(),
@@ -198,23 +187,32 @@ fn routes(
 ) -> BTreeMap<IpNet, Option<IpAddr>> {
     let routes = network.settings.routes.iter();
     let via = |range: &IpNet, name: &str| {
-        let is_called = |endpoint: &&&Endpoint| {
-            endpoint.conflict.is_none() && endpoint.body.name.as_deref() == Some(name)
-        };
-        // Compose gives the service's name as an alias
-        let is_known_as =
-            |endpoint: &&&Endpoint| endpoint.body.aliases.iter().any(|alias| alias == name);
-        let named = state.endpoints.with(Tag::Name(network.id, name));
-        let mut named: Vec<_> = named.filter(|endpoint| counts(&endpoint.body.id)).collect();
-        named.sort_by_key(|endpoint| endpoint.claimed);
-        let called = named.iter().find(is_called);
-        let mut addresses = called.or(named.iter().find(is_known_as))?.body.addresses();
+        let mut addresses = route_gateway(state, network, name, &counts)?.body.addresses();
         addresses.find(|address| address.is_ipv4() == range.addr().is_ipv4())
     };
     // who leads to a range may speak for it, and never for others on the network
     let is_beyond = |range: &IpNet| !families(network).any(|(_, net)| overlap(net, *range));
     let routes = routes.filter(|(range, _)| is_beyond(range));
     routes.map(|(range, name)| (*range, via(range, name))).collect()
+}
+
+/// The endpoint that a route names, among those that `counts` accepts.
+pub(super) fn route_gateway<'a>(
+    state: &'a ClusterState,
+    network: &Network,
+    name: &str,
+    counts: impl Fn(&EndpointId) -> bool,
+) -> Option<&'a Endpoint> {
+    let is_called = |endpoint: &&&Endpoint| {
+        endpoint.conflict.is_none() && endpoint.body.name.as_deref() == Some(name)
+    };
+    // Compose gives the service's name as an alias
+    let is_known_as =
+        |endpoint: &&&Endpoint| endpoint.body.aliases.iter().any(|alias| alias == name);
+    let named = state.endpoints.with(Tag::Name(network.id, name));
+    let mut named: Vec<_> = named.filter(|endpoint| counts(&endpoint.body.id)).collect();
+    named.sort_by_key(|endpoint| endpoint.claimed);
+    named.iter().find(is_called).or(named.iter().find(is_known_as)).copied()
 }
 
 /// The gateways of a network, each with its subnet's prefix length.

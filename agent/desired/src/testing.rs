@@ -104,6 +104,7 @@ impl Cluster {
                 tunnel: None,
                 lease: None,
                 participations: BTreeSet::new(),
+                reports: Default::default(),
                 promise: None,
                 written: Size::default(),
                 share: Role::Worker.share(),

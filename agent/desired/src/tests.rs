@@ -1,7 +1,9 @@
 //! Tests of the desired state of the first host in a small cluster.
 
 mod changes;
+mod egress;
 mod external;
+mod floating;
 mod mesh;
 mod policies;
 mod services;

@@ -94,9 +94,13 @@ impl<'a> View<'a> {
         let selected = self.state.backends_of(service);
         let mut backends: Vec<_> =
             selected.iter().map(|selected| self.backend(service, selected)).collect();
-        backends.extend(
-            self.unreachable.outside(service).map(|(e, at, wrong)| outside(e, Some(at), wrong)),
-        );
+        // An external backend has several rows only if its health differs between the service's networks.
+        let on = |network: &NetworkId| {
+            desired::external::backends(self.state, self.unreachable, service, *network)
+        };
+        let probed: BTreeSet<_> = service.body.networks.keys().flat_map(on).collect();
+        backends
+            .extend(probed.iter().map(|(e, at, wrong)| outside(e, Some(*at), wrong.as_deref())));
         let is_found = |e: &&External| backends.iter().any(|found| found.name == e.to_string());
         let lost: Vec<_> = service.body.spec.external.iter().filter(|e| !is_found(e)).collect();
         backends.extend(

@@ -8,6 +8,7 @@
 //!
 //! The loop is level-triggered. A wake-up at most narrows down where to look, and each pass reads the state itself.
 
+mod added_addresses;
 mod backoff;
 mod handle;
 mod resync;
@@ -34,6 +35,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+pub(crate) use added_addresses::{AddedAddresses, HeldAddresses};
 use backoff::Backoff;
 pub(crate) use handle::Handle;
 use resync::ResyncSchedule;
@@ -180,9 +182,10 @@ impl Reconciler {
         memory: &mut PassHistory,
     ) -> Vec<PassFailure> {
         let (desired, now) = (&wanted.desired, Instant::now());
+        let state = &wanted.inputs.state;
         let resting = memory.backoff.resting(&memory.backoff.wanted(&desired.intent), now);
         self.kernel.set_quarantined(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
-        let Observation { desired: wanted, observed, read, unreadable: unseen } =
+        let Observation { desired: wanted, observed, read, addresses, unreadable: unseen } =
             match self.look(desired, memory).await {
                 Ok(look) => look,
                 Err(error) => return vec![PassFailure::everything(Chain(&error).to_string())],
@@ -195,6 +198,9 @@ impl Reconciler {
             sandboxes.entry(name).or_default().push(failed);
         }
         let plan = plan::diff(&wanted, &observed);
+        self.handle
+            .added
+            .send_if_modified(|added| added.update(state, &desired.intent, &addresses, &plan));
         let mut failed = Vec::new();
         if !plan.is_empty() {
             debug!(steps = plan.steps.len(), "changing the data plane");

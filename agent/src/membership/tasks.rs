@@ -14,7 +14,7 @@ use crate::cluster::reconnect;
 use crate::dataplane::conntrack::ConntrackCleaner;
 use crate::dataplane::host_dns::HostDns;
 use crate::dataplane::reconcile::{InputSources, Reconciler};
-use crate::dataplane::{participation, tunnel_key};
+use crate::dataplane::{floating, participation, tunnel_key, uplinks};
 use crate::endpoints::{cleanup, name_conflicts};
 use crate::networks::{overlap, parents};
 use crate::services::external::ExternalProber;
@@ -86,6 +86,8 @@ impl Tasks<'_> {
             self.follow("host-names", names.run());
         }
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
+        self.follow("uplinks", uplinks::run(joined()));
+        self.follow("floating", floating::run(joined(), reconcile()));
         self.follow("disputes", name_conflicts::run(joined()));
         self.follow(
             "homes",

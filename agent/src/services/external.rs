@@ -1,10 +1,15 @@
 //! Resolves and probes the external backends of services, from this host.
 //!
+//! A backend that a network reaches through an egress host or a routed endpoint is only resolved here. The node that forwards
+//! its traffic probes it ([`forwarded`]).
+//!
 //! The last results are stored in `<run-dir>/outside`, so that a restarted agent has them even if DNS is unavailable.
+
+mod forwarded;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -49,39 +54,57 @@ impl ExternalProber {
     }
 
     /// Runs for the life of a membership.
-    pub(crate) async fn run(mut self, joined: Arc<Joined>) -> anyhow::Result<()> {
+    pub(crate) async fn run(self, joined: Arc<Joined>) -> anyhow::Result<()> {
+        let forwarded = forwarded::run(joined.clone(), self.unreachable.subscribe());
+        tokio::try_join!(self.resolve_and_probe(joined), forwarded).map(drop)
+    }
+
+    async fn resolve_and_probe(mut self, joined: Arc<Joined>) -> anyhow::Result<()> {
         let mut states = joined.gossip.state();
-        let names = &Forwarder::new();
-        let upstreams = &Upstreams { servers: joined.host.dns_upstreams.clone() };
+        let names = Forwarder::new();
+        let upstreams = Upstreams { servers: joined.host.dns_upstreams.clone() };
         loop {
             let wanted = wanted(&states.borrow_and_update(), joined.id);
-            let before =
-                wanted.iter().map(|e| (e.clone(), self.known.get(e).cloned().unwrap_or_default()));
-            let looks =
-                before.collect::<Vec<_>>().into_iter().map(|(external, before)| async move {
-                    let found = look(&external, before, names, upstreams).await;
-                    (external, found)
-                });
-            let before = self.known.clone();
-            self.known.retain(|external, _| wanted.contains(external));
-            self.publish();
-            let mut looking = pin!(stream::iter(looks).buffer_unordered(AT_ONCE));
-            while let Some((external, found)) = looking.next().await {
-                self.known.insert(external, found);
-                // Publish each result at once, so that a slow backend delays no other.
-                self.publish();
-            }
-            if self.known != before
-                && let Err(error) = write_whole(&self.file, &wire::encode(&self.known))
-            {
-                warn!(%error, "cannot save the state of external backends");
-            }
+            self.round(&joined.state(), &wanted, &names, &upstreams).await;
             let others_wanted = states.wait_for(|state| self::wanted(state, joined.id) != wanted);
             tokio::select! {
                 // what changes meanwhile is seen in the next turn
                 others = others_wanted => drop(others?),
                 () = sleep(RETRY_DELAY), if !wanted.is_empty() => {}
             }
+        }
+    }
+
+    /// Resolves and probes each wanted backend once, and forgets the others.
+    async fn round(
+        &mut self,
+        state: &ClusterState,
+        wanted: &BTreeSet<External>,
+        names: &Forwarder,
+        upstreams: &Upstreams,
+    ) {
+        let unreachable = self.unreachable.borrow().clone();
+        let unreachable = &*unreachable;
+        let before =
+            wanted.iter().map(|e| (e.clone(), self.known.get(e).cloned().unwrap_or_default()));
+        let looks = before.collect::<Vec<_>>().into_iter().map(|(external, before)| async move {
+            let is_direct = |address| is_direct(state, unreachable, &external, address);
+            let found = look(&external, before, names, upstreams, &is_direct).await;
+            (external, found)
+        });
+        let before = self.known.clone();
+        self.known.retain(|external, _| wanted.contains(external));
+        self.publish();
+        let mut looking = pin!(stream::iter(looks).buffer_unordered(AT_ONCE));
+        while let Some((external, found)) = looking.next().await {
+            self.known.insert(external, found);
+            // Publish each result at once, so that a slow backend delays no other.
+            self.publish();
+        }
+        if self.known != before
+            && let Err(error) = write_whole(&self.file, &wire::encode(&self.known))
+        {
+            warn!(%error, "cannot save the state of external backends");
         }
     }
 
@@ -112,12 +135,26 @@ fn wanted(state: &ClusterState, own: NodeId) -> BTreeSet<External> {
     state.services.values().filter(is_here).flat_map(Service::external).cloned().collect()
 }
 
-/// Resolves and probes one backend. A name that fails to resolve keeps its previous addresses.
+/// Whether this host's own probe of a backend's address decides its health on any network.
+fn is_direct(
+    state: &ClusterState,
+    unreachable: &Unreachable,
+    external: &External,
+    address: IpAddr,
+) -> bool {
+    let services = state.services.values().filter(|it| it.external().any(|it| it == external));
+    let address = SocketAddr::new(address, external.port);
+    let mut networks = services.flat_map(|service| service.body.networks.keys());
+    networks.any(|id| desired::external::reported(state, unreachable, *id, address).is_none())
+}
+
+/// Resolves one backend, and probes the addresses that `is_direct` accepts. A name that fails to resolve keeps its previous addresses.
 async fn look(
     external: &External,
     before: AddressHealth,
     names: &Forwarder,
     upstreams: &Upstreams,
+    is_direct: &(dyn Fn(IpAddr) -> bool + Sync),
 ) -> AddressHealth {
     let addresses = match external.address() {
         Some(address) => vec![address],
@@ -137,6 +174,9 @@ async fn look(
     let port = external.port;
     let before = addresses.into_iter().take(ADDRESSES).map(|at| (at, before.get(&at).map(|b| b.0)));
     let tries = before.collect::<Vec<_>>().into_iter().map(|(address, misses)| async move {
+        if !is_direct(address) {
+            return (address, (0, String::new()));
+        }
         let wrong = match timeout(TIMEOUT, TcpStream::connect((address, port))).await {
             Ok(Ok(_)) => return (address, (0, String::new())),
             Ok(Err(error)) => error.to_string(),

@@ -1,41 +1,16 @@
-//! Problems with networks: conflicts, overlaps, egress hosts and parent interfaces.
+//! Problems with networks: conflicts, overlaps and parent interfaces.
 
 use api::types::Problem;
 use codes::ProblemCode;
 use desired::local::LocalNode;
-use gossip::{ClusterState, NodeId};
+use gossip::ClusterState;
 
 use super::problem::problem;
-use crate::cluster::joined::Joined;
-use crate::cluster::reachability::{self, HostStatus};
 use crate::networks::overlap::Overlap;
 
-/// Reports unavailable egress hosts, physical networks that got the same subnet during a partition, and parent interfaces that
-/// are down.
-pub(super) fn problems(joined: &Joined, state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
+/// Reports physical networks that got the same subnet during a partition, and parent interfaces that are down.
+pub(super) fn problems(state: &ClusterState, local: &LocalNode) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for network in state.networks.values() {
-        let is_lost = |node: &&NodeId| {
-            !state.nodes.contains_key(node)
-                || reachability::host(joined, **node) == HostStatus::Lost
-        };
-        // The unavailable hosts that rank before the first usable one.
-        let egress = &network.settings.egress;
-        let lost: Vec<_> = egress.iter().take_while(is_lost).map(|n| state.node_name(*n)).collect();
-        if lost.is_empty() {
-            continue;
-        }
-        let (name, nodes) = (&network.settings.name, lost.join(" or "));
-        let left = match lost.len() == egress.len() {
-            true => "has no outbound connectivity",
-            false => "uses a fallback egress host",
-        };
-        let message = format!("network {name} {left}: egress through {nodes} is unavailable");
-        let hint = "if the host is permanently gone, set other egress hosts in the Compose file (x-overlayd: {egress: [HOST, …]}) and run overlayd apply, or recreate the network";
-        problems.push(
-            problem(ProblemCode::EgressLost, message, hint).subject(format!("network/{name}")),
-        );
-    }
     for network in state.networks.values().filter(|network| network.body.is_physical()) {
         let (name, id) = (&network.settings.name, network.id.short());
         if let Some(first) = desired::older_overlapping_network(state, network) {

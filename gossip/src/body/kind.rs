@@ -34,6 +34,12 @@ pub enum Kind {
     Lease = 23,
     /// [`TunnelKey`](super::TunnelKey).
     TunnelKey = 24,
+    /// [`LostUplinks`](super::LostUplinks).
+    LostUplinks = 25,
+    /// [`FailedProbes`](super::FailedProbes).
+    FailedProbes = 26,
+    /// [`FloatingClaims`](super::FloatingClaims).
+    FloatingClaims = 27,
     /// [`TokenBody`](super::TokenBody).
     Token = 32,
     /// [`TokenRevocation`](super::TokenRevocation).
@@ -92,6 +98,9 @@ impl Kind {
             22 => Self::ReclaimPromise,
             23 => Self::Lease,
             24 => Self::TunnelKey,
+            25 => Self::LostUplinks,
+            26 => Self::FailedProbes,
+            27 => Self::FloatingClaims,
             32 => Self::Token,
             33 => Self::TokenRevocation,
             34 => Self::Network,
@@ -130,6 +139,9 @@ macro_rules! with_body_type {
             Kind::ReclaimPromise => $($function)::+::<$crate::body::ReclaimPromise>($($argument),*),
             Kind::Lease => $($function)::+::<$crate::body::Lease>($($argument),*),
             Kind::TunnelKey => $($function)::+::<$crate::body::TunnelKey>($($argument),*),
+            Kind::LostUplinks => $($function)::+::<$crate::body::LostUplinks>($($argument),*),
+            Kind::FailedProbes => $($function)::+::<$crate::body::FailedProbes>($($argument),*),
+            Kind::FloatingClaims => $($function)::+::<$crate::body::FloatingClaims>($($argument),*),
             Kind::Token => $($function)::+::<$crate::body::TokenBody>($($argument),*),
             Kind::TokenRevocation => $($function)::+::<$crate::body::TokenRevocation>($($argument),*),
             Kind::Network => $($function)::+::<$crate::body::NetworkBody>($($argument),*),

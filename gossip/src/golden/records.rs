@@ -50,6 +50,10 @@ fn every_record_kind_keeps_its_bytes() {
 #[test]
 fn enums_inside_records_keep_their_bytes() {
     variants("family", &[Family::V4, Family::V6]);
+    variants(
+        "probe-failure",
+        &[ProbeFailure::Refused, ProbeFailure::TimedOut, ProbeFailure::Unreachable],
+    );
     variants("role", &[Role::Manager, Role::Worker]);
     variants("via", &[AdmissionMethod::Token(key().public()), AdmissionMethod::Approval]);
     let (v4, v6) = (RingId::Addresses4(NETWORK), RingId::Addresses6(NETWORK));
@@ -121,6 +125,11 @@ fn own(samples: &mut Samples) {
     samples.body("promise", &ReclaimPromise { removed: HASH, heir: NODE });
     samples.body("lease", &Lease { seconds: 3600 });
     samples.body("tunnel-key", &TunnelKey { key: seal });
+    samples.body("lost-uplinks", &LostUplinks([(NETWORK, Family::V6)].into()));
+    let backend = (NETWORK, "192.0.2.9:5432".parse().unwrap());
+    samples.body("failed-probes", &FailedProbes([(backend, ProbeFailure::TimedOut)].into()));
+    let claim = (ENDPOINT, [10, 0, 0, 9].into());
+    samples.body("floating-claims", &FloatingClaims([(claim, 3)].into()));
 }
 
 fn networks(samples: &mut Samples) {

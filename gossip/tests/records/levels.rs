@@ -54,6 +54,18 @@ fn announce(writer: &mut Writer, name: &str, level: Level) {
 }
 
 #[test]
+fn reports_of_a_node_that_was_rolled_back_are_ignored() {
+    for (level, applies) in [(Level::EXTENSIONS, true), (Level::ENCRYPTION, false)] {
+        let mut three = Three::new();
+        let report = gossip::LostUplinks([(three.app(), gossip::Family::V4)].into());
+        announce(&mut three.worker, "worker", level);
+        three.worker.write(23, &report.draft());
+        let state = three.state();
+        assert_eq!(*state.nodes[&three.worker.id()].reports.lost_uplinks == report, applies);
+    }
+}
+
+#[test]
 fn an_unknown_optional_field_survives_a_rewrite_by_todays_manager() {
     let mut three = Three::new();
     let drafts = [

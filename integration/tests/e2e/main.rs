@@ -19,12 +19,14 @@ mod docker_networks;
 mod docker_restarts;
 mod docker_protocol;
 mod drain;
+mod egress;
 mod encrypted;
 mod engines;
 mod errors;
 mod faults;
 mod firewall;
 mod firewalls;
+mod floating;
 mod forwarding;
 mod getting_started;
 mod guards;
@@ -152,6 +154,8 @@ fn main() -> ExitCode {
         join_errors::scenarios(),
         hostile_floods::scenarios(),
         routes::scenarios(),
+        egress::scenarios(),
+        floating::scenarios(),
         run_errors::scenarios(),
         demo::scenarios(),
         upgrade::scenarios(),

@@ -1,13 +1,14 @@
 //! Egress through one host: the other hosts route outbound connections of the network to that host's router.
+//! Each address family may use a different host.
 //!
 //! Replies must leave through the host where their connection arrived, so routing is per connection, not per destination.
 //! Traffic that another host's router forwards here leaves through this host, because that router cannot reach the egress host.
 
 use nft::{Chain, Elements, Rules, Ruleset, Set, element};
-use words::{MacAddr, link_local};
+use words::link_local;
 
 use super::default_destination;
-use crate::intent::NetworkIntent;
+use crate::intent::{EgressRouters, NetworkIntent};
 use crate::names::{BRIDGE, UPLINK};
 use crate::state::{Hop, Namespace, PolicyRule, RouteKey};
 
@@ -16,11 +17,14 @@ pub(super) fn lead(
     ns: &mut Namespace,
     vni: u32,
     network: &NetworkIntent,
-    router: MacAddr,
+    egress: EgressRouters,
 ) -> Rules {
     let table = TABLES | vni;
     for gateway in &network.gateways {
         let like = gateway.addr();
+        let Some(router) = (if like.is_ipv4() { egress.ipv4 } else { egress.ipv6 }) else {
+            continue;
+        };
         let hop = Hop::via(BRIDGE, link_local(router).into());
         ns.routes.insert(RouteKey::new(table, default_destination(like)), hop);
         let priority = PolicyRule::PRIORITY;
@@ -52,12 +56,14 @@ pub(super) fn lead(
         chains: [("egress".to_owned(), chain)].into(),
         ..Ruleset::default()
     };
-    let routers = network.routers.keys().map(|mac| element![*mac]).collect();
+    // A router that enforces policies forwards with the source MAC of the endpoint.
+    let remotes = network.remotes.keys().filter(|_| network.policies.is_some());
+    let routers = network.routers.keys().chain(remotes).map(|mac| element![*mac]).collect();
     let elements = Elements::from([(ROUTERS.to_owned(), routers)]);
     Rules { ruleset, elements, ..Rules::default() }
 }
 
-/// The other hosts' routers.
+/// The source MACs of traffic that other hosts' routers forward here.
 const ROUTERS: &str = "egress_routers";
 /// On packets that leave by another host. The highest bit is that of published ports.
 const MARK: u32 = 0x4000_0000;

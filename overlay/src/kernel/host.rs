@@ -10,3 +10,4 @@ pub(super) mod preflight;
 pub(super) mod routing;
 pub(super) mod sysctls;
 mod underlay_mtu;
+mod uplinks;

@@ -2,5 +2,6 @@
 
 pub(super) mod incremental;
 mod namespace;
+pub(super) mod sandbox_addresses;
 pub(super) mod sandbox_interfaces;
 mod veth_pairs;

@@ -409,6 +409,8 @@ impl<'a> Pass<'a> {
             steps.push(Step::DelNeighbour { ns: ns.clone(), device, address });
         }
         let addresses = now.addresses.difference(&want.addresses);
+        let addresses = addresses
+            .filter(|(device, net)| !want.tolerated.contains(&(device.clone(), net.addr())));
         for (device, address) in addresses.filter(|(device, _)| stays(device)).cloned() {
             steps.push(Step::DelAddress { ns: ns.clone(), device, address });
         }

@@ -57,7 +57,12 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
                 inside(7, 0)[0].trunc(),
                 uplink.then(|| inside(which, 2)[0].addr()),
             )]),
-            egress: internal.then(|| mac(221)),
+            egress: internal
+                .then(|| EgressRouters { ipv4: Some(mac(221)), ipv6: published.then(|| mac(222)) }),
+            floating: inside(which, 100)
+                .iter()
+                .map(|net| (net.addr(), Some(mac(if encrypted { 2 } else { 8 } + 32 * which))))
+                .collect(),
             mesh: published.then(|| Mesh {
                 mark: 0x8000_0000,
                 neighbour: "fe80::fe".parse().expect("an address"),
@@ -165,6 +170,7 @@ fn physical() -> impl Strategy<Value = PhysicalIntent> {
         port_mtu: (mtu > 1400).then_some(1500),
         sharing: Sharing::ALL[sharing].0,
         gateways: inside(9, 1),
+        floating: BTreeSet::new(),
         endpoints: endpoints
             .into_iter()
             .map(|(n, (sandbox, default_route))| {
@@ -229,6 +235,7 @@ fn ours(state: &NodeState, desired: &NodeState) -> NodeState {
     for (ns, namespace) in &mut state.namespaces {
         let wanted = desired.namespaces.get(ns);
         let namespace = Arc::make_mut(namespace);
+        namespace.tolerated = wanted.map(|w| w.tolerated.clone()).unwrap_or_default();
         namespace.sysctls.retain(|path, _| wanted.is_some_and(|w| w.sysctls.contains_key(path)));
         for (name, link) in &mut namespace.links {
             let wanted = wanted.and_then(|w| w.links.get(name));
@@ -318,6 +325,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
                 multicast: false,
                 routes: BTreeMap::new(),
                 egress: None,
+                floating: BTreeMap::new(),
                 mesh: None,
                 policies: None,
                 uplink: None,
@@ -412,6 +420,7 @@ proptest! {
         without.networks.get_mut(&0x10_0000).expect("just inserted").endpoints.remove(first);
         let desired = NodeState::from_intent(&with);
         let plan = diff(&desired, &NodeState::from_intent(&without));
-        prop_assert!(plan.steps.len() <= 31 + network.routes.len(), "{}", plan);
+        let most = 31 + network.routes.len() + 2 * network.floating.len();
+        prop_assert!(plan.steps.len() <= most, "{}", plan);
     }
 }

@@ -178,7 +178,9 @@ impl Evaluation<'_> {
                     .extend(backend.endpoint.body.addresses().map(|address| (address, ends)));
             }
             let serving = here.iter().filter(gets).flat_map(|b| b.endpoint.body.addresses());
-            let outside: Vec<_> = self.unreachable.outside(service).collect();
+            let outside: Vec<_> =
+                crate::external::backends(self.state, self.unreachable, service, *network)
+                    .collect();
             of.backends.extend(outside.iter().map(|(_, address, _)| (*address, Eviction::Nothing)));
             let serving = serving.chain(outside.iter().filter(|o| o.2.is_none()).map(|o| o.1));
             of.serves = serving.map(Family::of).collect();

@@ -118,7 +118,7 @@ fn backends(
         };
         backends.insert(body.id.to_string(), backend);
     }
-    for (_, address, failure) in unreachable.outside(service) {
+    for (_, address, failure) in crate::external::backends(state, unreachable, service, network) {
         let backend = backends.entry(address.to_string()).or_insert(Backend {
             endpoint: None,
             v4: if let IpAddr::V4(v4) = address { Some(v4) } else { None },

@@ -7,13 +7,14 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{ReconcileStatus, Target};
+use super::{AddedAddresses, ReconcileStatus, Target};
 
 /// A handle to the reconcile loop. It is cheap to clone, outlives the loop, and serves the next one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Handle {
     pub(super) wanted: watch::Sender<Option<Arc<Target>>>,
     pub(super) status: watch::Sender<Arc<ReconcileStatus>>,
+    pub(super) added: watch::Sender<AddedAddresses>,
     pub(super) look: Arc<Notify>,
     pub(super) changed: Arc<Notify>,
     pub(super) host_table: Arc<Notify>,
@@ -35,6 +36,11 @@ impl Handle {
     /// The result of the last pass.
     pub(crate) fn status(&self) -> Arc<ReconcileStatus> {
         self.status.borrow().clone()
+    }
+
+    /// Watches the addresses that containers added. Only a change of the floating ones wakes the receiver.
+    pub(crate) fn added_addresses(&self) -> watch::Receiver<AddedAddresses> {
+        self.added.subscribe()
     }
 
     /// Watches the result of each pass.

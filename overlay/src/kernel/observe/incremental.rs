@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::namespace::{NamespaceDump, namespace, some_links};
+use super::sandbox_addresses::SandboxAddresses;
 use super::veth_pairs::{RawLinks, join_pairs};
 use crate::intent::Intent;
 use crate::kernel::Kernel;
@@ -40,6 +41,8 @@ pub struct Observation {
     pub observed: NodeState,
     /// The namespaces that were read.
     pub read: BTreeSet<NetnsKey>,
+    /// The addresses in each sandbox that was read, including those that overlayd does not manage.
+    pub addresses: BTreeMap<String, SandboxAddresses>,
     /// The sandboxes that could not be read, with the error.
     pub unreadable: BTreeMap<NetnsKey, ObserveError>,
 }
@@ -163,7 +166,7 @@ impl Kernel {
         let quarantined = self.quarantined();
         unread.namespaces.retain(|key, _| !due.contains(key) && !quarantined.contains(key));
         let (mut observed, mut links) = (NodeState::default(), RawLinks::new());
-        let mut unseen = BTreeMap::new();
+        let (mut unseen, mut addresses) = (BTreeMap::new(), BTreeMap::new());
         for key in due.difference(&quarantined) {
             let ns = match self.open(key) {
                 Ok(ns) => ns,
@@ -176,7 +179,10 @@ impl Kernel {
             };
             let wanted = desired.namespaces.get(key).cloned();
             match namespace(key, &ns, wanted, &self.inner.writers).await {
-                Ok(NamespaceDump { seen, raw, neighbours }) => {
+                Ok(NamespaceDump { seen, raw, neighbours, addresses: found }) => {
+                    if let (NetnsKey::Sandbox(name), Some(found)) = (key, found) {
+                        addresses.insert(name.clone(), found);
+                    }
                     match neighbours {
                         Some(neighbours) => self.recent_addresses().saw(neighbours),
                         None => self.recent_addresses().mark_incomplete(),
@@ -198,7 +204,8 @@ impl Kernel {
         join_pairs(&mut observed, &links, &desired, &unread);
         observed = observed.sharing(&desired);
         observed.namespaces.append(&mut unread.namespaces);
-        Ok(Observation { desired, observed, read: links.into_keys().collect(), unreadable: unseen })
+        let read = links.into_keys().collect();
+        Ok(Observation { desired, observed, read, addresses, unreadable: unseen })
     }
 }
 

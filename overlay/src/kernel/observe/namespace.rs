@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
 use netlink_packet_route::neighbour::NeighbourMessage;
 use netlink_packet_route::route::RouteMessage;
@@ -16,6 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use words::MacAddr;
 
+use super::sandbox_addresses::{self, SandboxAddresses};
 use crate::kernel::error::{NetlinkError, ObserveError};
 use crate::kernel::host::sysctls;
 use crate::kernel::netlink::blocking::{BlockingSocket, ReadBudget};
@@ -47,6 +49,8 @@ pub(crate) struct NamespaceDump {
     pub(crate) raw: Vec<RawLink>,
     /// Addresses of the neighbours of a network or a sandbox; `None` if they are too many.
     pub(crate) neighbours: Option<Vec<IpAddr>>,
+    /// The addresses on all interfaces, if the namespace is a sandbox.
+    pub(crate) addresses: Option<SandboxAddresses>,
 }
 
 /// Reads a namespace.
@@ -64,7 +68,7 @@ pub(crate) async fn namespace(
             .map_err(|_| ObserveError::Timeout { ns: key.to_string(), limit: TIMEOUT })?,
         NetnsKey::Host | NetnsKey::Tunnels | NetnsKey::Network(_) => listed.await,
     };
-    let NamespaceDump { mut seen, raw, neighbours } =
+    let NamespaceDump { mut seen, raw, neighbours, addresses } =
         listed.map_err(|source| enter(key, source))??;
     let elements = |table: &Table| table.elements.values().map(BTreeSet::len).sum::<usize>();
     let listed = tables(key, ns, desired, writers).await?;
@@ -81,7 +85,7 @@ pub(crate) async fn namespace(
     if let Some(desired) = desired.filter(|_| !has_ipv6()) {
         assume_ipv6(&mut seen, desired);
     }
-    Ok(NamespaceDump { seen, raw, neighbours })
+    Ok(NamespaceDump { seen, raw, neighbours, addresses })
 }
 
 /// Those links of these names that there are in a network's namespace, and its bridge; `None` if they cannot be read.
@@ -127,7 +131,9 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
     let names: BTreeMap<u32, String> = raw.iter().map(|l| (l.index, l.name.clone())).collect();
     // In a sandbox and on the host, our routes may use links that are not ours.
     let ways = if matches!(key, NetnsKey::Sandbox(_) | NetnsKey::Host) { &all } else { &names };
-    addresses(key, &mut lists, &mut seen, (&names, ways))?;
+    let found = addresses(key, &mut lists, &mut seen, (&names, ways))?;
+    let addresses =
+        matches!(key, NetnsKey::Sandbox(_)).then(|| sandbox_addresses::by_mac(&listed, &found));
     if matches!(key, NetnsKey::Network(_)) {
         neighbours(key, &mut lists, &mut seen, &names)?;
     }
@@ -152,7 +158,7 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
         NetnsKey::Sandbox(_) if all.values().any(|name| name != "lo") => learnt(),
         _ => Some(seen.neighbours.keys().map(|(_, address)| *address).collect()),
     };
-    Ok(NamespaceDump { seen, raw, neighbours })
+    Ok(NamespaceDump { seen, raw, neighbours, addresses })
 }
 
 /// Those that the kernel of the calling thread's namespace has looked for, found or not.
@@ -330,15 +336,18 @@ fn complete(
 }
 
 /// Addresses of our links, routes and policy rules of our protocol. Takes the names of our links, and of those that our routes go by.
+/// Returns the addresses of all those links, by index.
 fn addresses(
     key: &NetnsKey,
     lists: &mut BlockingSocket,
     seen: &mut Namespace,
     (names, ways): (&BTreeMap<u32, String>, &BTreeMap<u32, String>),
-) -> Result<(), ObserveError> {
+) -> Result<Vec<(u32, IpNet)>, ObserveError> {
     let failed = |source| ObserveError::Netlink { ns: key.to_string(), what: "addresses", source };
-    for m in lookup::addresses_of(lists, names.keys().copied()).map_err(failed)? {
-        let Some((index, address)) = decode::address(&m) else { continue };
+    let links: BTreeSet<u32> = names.keys().chain(ways.keys()).copied().collect();
+    let found = lookup::addresses_of(lists, links.iter().copied()).map_err(failed)?;
+    let found: Vec<_> = found.iter().filter_map(decode::address).collect();
+    for &(index, address) in &found {
         match names.get(&index) {
             Some(name) if seen.links[name].kind != LinkKind::Loopback => {
                 seen.addresses.insert((name.clone(), address));
@@ -364,7 +373,7 @@ fn addresses(
             seen.rules.extend(decode::rule(&m));
         }
     }
-    Ok(())
+    Ok(found)
 }
 
 /// The FDB of the ports, and the permanent neighbours of the bridge.
@@ -412,7 +421,7 @@ mod tests {
     fn without_ipv6_only_ipv4_is_missed() {
         let mut desired = Namespace::default();
         for (net, via) in [("10.0.0.1/24", "10.0.0.9"), ("fd00::1/64", "fe80::9")] {
-            let (net, via): (ipnet::IpNet, _) = (net.parse().expect("a net"), via.parse());
+            let (net, via): (IpNet, _) = (net.parse().expect("a net"), via.parse());
             let via = via.expect("an address");
             desired.addresses.insert(("eth0".into(), net));
             desired.routes.insert(RouteKey::main(net.trunc()), Hop::via("eth0", via));

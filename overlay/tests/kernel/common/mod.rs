@@ -235,6 +235,7 @@ fn intent(host: u8) -> Intent {
             multicast: false,
             routes: BTreeMap::new(),
             egress: None,
+            floating: BTreeMap::new(),
             mesh: None,
             policies: None,
             uplink: Some(Uplink {

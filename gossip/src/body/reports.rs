@@ -1,0 +1,58 @@
+//! The records in which a node reports what only its host can observe: lost uplinks, failed probes and floating addresses.
+//!
+//! A node writes none of them until it has something to report. None restricts anything, so older builds may ignore them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use words::{EndpointId, NetworkId};
+
+use super::Family;
+use super::codec::body;
+
+/// A node's current reports. A missing record is an empty report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reports {
+    /// The outbound traffic that it cannot forward.
+    pub lost_uplinks: Arc<LostUplinks>,
+    /// The external backends that do not respond to it.
+    pub failed_probes: Arc<FailedProbes>,
+    /// The reserved addresses that its endpoints have added.
+    pub floating: Arc<FloatingClaims>,
+}
+
+impl Reports {
+    /// The most entries that a node writes into one report. That many always fit into a record.
+    pub const MAX_ENTRIES: usize = 1_000;
+}
+
+/// The networks and address families for which this egress host has no usable route to the outside. Key: empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostUplinks(pub BTreeSet<(NetworkId, Family)>);
+
+/// The external backends that do not respond through this node, by the network whose traffic it forwards. Key: empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedProbes(pub BTreeMap<(NetworkId, SocketAddr), ProbeFailure>);
+
+/// Why a TCP probe failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProbeFailure {
+    /// The connection was refused.
+    Refused,
+    /// There was no response.
+    TimedOut,
+    /// There is no route, or a router rejected the connection.
+    Unreachable,
+}
+
+/// The reserved addresses that this node's endpoints have added to their interfaces. Key: empty.
+///
+/// Each claim has a serial number, one higher than that of any claim to the address that the node knew. No clock is involved.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FloatingClaims(pub BTreeMap<(EndpointId, IpAddr), u64>);
+
+body!(LostUplinks, LostUplinks, |_this| Vec::new());
+body!(FailedProbes, FailedProbes, |_this| Vec::new());
+body!(FloatingClaims, FloatingClaims, |_this| Vec::new());
