@@ -1,11 +1,13 @@
 //! Programs this host: the reconciler, conntrack cleanup, firewall integration, host DNS and the WireGuard key.
 
 pub(crate) mod conntrack;
+pub(crate) mod engine_mtu;
 pub(crate) mod firewalls;
 pub(crate) mod floating;
 pub(crate) mod forwarding;
 pub(crate) mod host_dns;
 pub(crate) mod participation;
+pub(crate) mod path_mtu;
 pub(crate) mod reconcile;
 pub(crate) mod state;
 pub(crate) mod tunnel_key;

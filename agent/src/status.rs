@@ -10,6 +10,7 @@ mod host;
 mod levels;
 mod local_state;
 mod members;
+mod mtu;
 mod networks;
 mod plan;
 mod problem;
@@ -75,6 +76,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
         data_plane: data_plane(agent),
         encryption: None,
         names: None,
+        mtu: None,
         problems: Vec::new(),
         notices: Vec::new(),
     };
@@ -91,6 +93,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
         Phase::Joined(joined) => {
             add_cluster(&mut status, agent, joined);
             status.names = names(agent);
+            mtu::report(&mut status, agent);
             let advertised = joined.advertise.ip();
             if advertised != joined.underlay.address {
                 status.notices.push(format!("this host advertises {advertised}, which none of its interfaces has: the NAT gateway must forward the gossip, VXLAN and WireGuard UDP ports from that address to this host"));

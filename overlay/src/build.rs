@@ -4,6 +4,7 @@ mod egress;
 mod host_routes;
 mod floating;
 mod mesh;
+mod path_limit;
 pub(crate) mod physical;
 pub(crate) mod rules;
 mod sandbox_routes;
@@ -56,6 +57,10 @@ impl NodeState {
                         beyond(ns, network, own);
                     }
                     sandbox_routes::add(ns, *vni, network, own);
+                }
+                if is_there && !own.ifname.is_empty() && network.path_limit.is_some() {
+                    let ns = namespaces.entry(NetnsKey::Sandbox(own.sandbox.clone())).or_default();
+                    path_limit::sandbox(ns, network, &own.ifname, &own.addresses);
                 }
             }
         }
@@ -135,6 +140,7 @@ fn host(intent: &Intent) -> Namespace {
             }
         }
         mesh::host(&mut ns, *vni, uplink, network.mesh.is_some());
+        path_limit::router(&mut ns, network, &name, &[]);
     }
     let tagged = intent.vlans.iter().map(|(name, tagged)| (name.clone(), Link::tagged(tagged)));
     ns.links.extend(tagged);
@@ -229,7 +235,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     }
     for (range, via) in &network.routes {
         // Without a gateway the prefix is on-link and unreachable. It must not fall back to the uplink.
-        let hop = Hop { device: BRIDGE.into(), gateway: *via, local: false };
+        let hop = Hop { device: BRIDGE.into(), gateway: *via, local: false, mtu: None };
         ns.routes.insert(RouteKey::main(*range), hop);
     }
     if let Some(uplink) = &network.uplink {
@@ -295,6 +301,10 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     }
     if network.multicast {
         let rules = Rules { ruleset: rules::multicast(), ..Rules::default() };
+        ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
+    }
+    path_limit::router(&mut ns, network, BRIDGE, &network.gateways);
+    if let Some(rules) = path_limit::bridge_rules(network) {
         ns.tables.entry(Family::Bridge).or_insert_with(Table::empty).merge(&rules);
     }
     if let Some(policies) = &network.policies {
@@ -421,7 +431,7 @@ fn sandbox(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEnd
 
 /// Adds an on-link default route through a device, for the address family of `like`.
 pub(crate) fn default_by_device(ns: &mut Namespace, device: &str, like: IpAddr) {
-    let hop = Hop { device: device.into(), gateway: None, local: false };
+    let hop = Hop { device: device.into(), gateway: None, local: false, mtu: None };
     ns.routes.entry(RouteKey::main(default_destination(like))).or_insert(hop);
 }
 

@@ -80,6 +80,8 @@ pub struct NetworkIntent {
     pub name: String,
     /// The MTU of its endpoints, in bytes.
     pub mtu: u32,
+    /// Set while a path to another host of the network is too narrow for `mtu`.
+    pub path_limit: Option<PathLimit>,
     /// Whether frames may leave this host only inside WireGuard.
     pub encrypted: bool,
     /// The anycast gateway in each family, with the subnet's prefix length.
@@ -119,6 +121,20 @@ pub struct EgressRouters {
     /// The router for IPv6.
     pub ipv6: Option<MacAddr>,
 }
+
+/// The largest packets that this host sends into a network, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PathLimit {
+    /// The size whose outer packet fits every path. TCP keeps to it.
+    pub unfragmented: u32,
+    /// The MTU of IPv4 routes. The outer packets of sizes above `unfragmented` are fragmented.
+    pub ipv4: u32,
+    /// The MTU of IPv6 routes.
+    pub ipv6: u32,
+}
+
+/// The lowest MTU of an interface with IPv6 (RFC 8200, section 5). Hosts use IPv6 between them on every network.
+pub const IPV6_MIN_MTU: u32 = 1280;
 
 /// Routing parameters of the routing mesh. Replies on connections that arrived through another node are marked and routed to a
 /// placeholder neighbour. The rules then replace its MAC with that of the node's router.

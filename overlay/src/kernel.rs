@@ -31,6 +31,7 @@ pub use host::current_netns;
 pub use host::engine_settings;
 pub use host::forwarding::{host_forwarding, with_current_modes};
 pub use host::parent_links::{HostLink, host_links};
+pub use host::path_mtu_cache::PathMtuCache;
 pub use host::port_owners::{PortOwner, Transport, port_owner, port_owners};
 pub use host::preflight::ProbeError;
 pub use host::sysctls::keep_router_advertisements;

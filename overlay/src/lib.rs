@@ -53,6 +53,7 @@ pub use intent::{
     EgressRouters, Engine, Fwmark, Intent, LocalEndpoint, Mesh, NetworkIntent, PhysicalIntent,
     Ports, RemoteEndpoint, RemoteRouter, Tunnels, Underlay, Uplink,
 };
+pub use intent::{IPV6_MIN_MTU, PathLimit};
 pub use names::{
     LINK_GROUP, TUNNEL, engine_link_name, engine_name, port_mac, port_name, uplink_name,
 };

@@ -308,6 +308,8 @@ pub struct Hop {
     pub gateway: Option<IpAddr>,
     /// Whether this is a local route, which delivers to the namespace itself.
     pub local: bool,
+    /// The route's MTU in bytes, if it is not the device's.
+    pub mtu: Option<u32>,
 }
 
 impl Hop {
@@ -318,7 +320,7 @@ impl Hop {
 
     /// By a neighbour on a device.
     pub(crate) fn via(device: impl Into<String>, gateway: IpAddr) -> Self {
-        Self { device: device.into(), gateway: Some(gateway), local: false }
+        Self { device: device.into(), gateway: Some(gateway), local: false, mtu: None }
     }
 }
 

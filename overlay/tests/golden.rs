@@ -19,6 +19,7 @@ fn intent() -> Intent {
     let network = NetworkIntent {
         name: "app".into(),
         mtu: 1450,
+        path_limit: None,
         gateways: vec![net("10.128.1.1/24"), net("fd00:0:0:1::1/64")],
         router_mac: MacAddr([2, 0xaa, 0, 0, 0, 1]),
         encrypted: false,

@@ -2,6 +2,7 @@
 //! Their doc comments become the descriptions in `docs/openapi.json`.
 
 mod encryption;
+mod mtu;
 mod networks;
 mod pairs;
 mod policies;
@@ -19,6 +20,7 @@ use words::Size;
 use crate::failure::Failure;
 
 pub use encryption::{Encryption, Tunnel};
+pub use mtu::{MtuStatus, NarrowPath};
 pub use networks::{Network, NetworkDetail, NetworkRequest};
 pub use pairs::{Pair, TestRequest, Through};
 pub use policies::{Flow, Flows, Policy, PolicyRequest, PolicyTest, PolicyVerdict, SettingRequest};
@@ -75,6 +77,9 @@ pub struct Status {
     /// The DNS server for programs on the host; absent if it is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub names: Option<HostNames>,
+    /// The working packet sizes; absent unless this node has joined a cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<MtuStatus>,
     /// The current problems.
     pub problems: Vec<Problem>,
     /// Informational messages, such as settings that are worth knowing about.

@@ -2,5 +2,6 @@
 
 pub(crate) mod connectivity;
 pub(crate) mod doctor;
+mod mtu;
 pub(crate) mod reconcile;
 pub(crate) mod status;

@@ -73,6 +73,7 @@ pub(super) fn status() -> Status {
         },
         encryption: None,
         names: None,
+        mtu: None,
         problems: Vec::new(),
         notices: Vec::new(),
     }

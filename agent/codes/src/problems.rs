@@ -104,6 +104,10 @@ catalogue! {
         "IP forwarding is on for all interfaces, and overlayd 0.1.0 may have enabled it",
         "Reboot the host. Or, if only overlayd needs forwarding, set the sysctls in the hint to 2. If the host is meant to \
          forward, remove the file that the hint names.";
+    FragmentsDropped = "fragments_dropped", Warning,
+        "A path is too narrow for 1,280-byte packets in the tunnel, and it drops IP fragments",
+        "Allow IP fragments between the two hosts, or raise the path's MTU. Until then, endpoints send smaller packets, and \
+         protocols that need 1,280 bytes, such as QUIC, may fail.";
     Keeper = "keeper", Error,
         "The agent cannot update the keeper, the process that serves DNS and holds published ports",
         "Read `keeper.log` in the run directory, or `journalctl -u overlayd-keeper`.";

@@ -12,6 +12,7 @@ pub mod local;
 pub mod macs;
 mod nftables;
 pub mod participation;
+pub mod path_mtu;
 mod physical;
 mod placement;
 mod policies;
@@ -39,7 +40,7 @@ use gossip::{ClusterState, EndpointId, Network};
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use keeper_types::{HostPort, Lifetime, Tunnels};
-use overlay::{Intent, Uplink};
+use overlay::{IPV6_MIN_MTU, Intent, Uplink};
 use words::Diff;
 
 use crate::addresses::Rings;
@@ -199,12 +200,13 @@ impl HostZonesCache {
     }
 }
 
-/// Bytes of MTU inside a network on this host: its own setting, or what the underlay link leaves after VXLAN, and WireGuard if it is encrypted.
+/// The MTU of a network's interfaces on this host, in bytes: its own setting, or the underlay MTU minus the tunnel overhead. It
+/// is at least 1,280, and does not depend on the paths to other hosts.
 pub fn mtu(network: &Network, local: &LocalNode) -> u32 {
     let ip = if local.underlay.is_ipv4() { 20 } else { 40 };
     let computed = match network.body.encrypted {
-        true => tunnels::mtu(local).saturating_sub(40 + VXLAN),
-        false => local.underlay_mtu.saturating_sub(ip + VXLAN),
+        true => tunnels::mtu(local) - tunnels::VXLAN_INSIDE,
+        false => local.underlay_mtu.saturating_sub(ip + VXLAN).max(IPV6_MIN_MTU),
     };
     match network.settings.mtu.map(u32::from) {
         // what does not fit into a datagram is not sealed

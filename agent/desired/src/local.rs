@@ -34,6 +34,8 @@ pub struct LocalNode {
     pub wireguard_in_kernel: bool,
     /// Bytes of MTU of the underlay link that it goes by.
     pub underlay_mtu: u32,
+    /// The measured paths to other hosts.
+    pub paths: Arc<crate::path_mtu::PathMtus>,
     /// The host-local state that persists across restarts.
     pub kept: Arc<PersistentState>,
     /// Addresses of the host's interfaces, but for link-local ones.

@@ -12,7 +12,7 @@ use overlay::{Engine, LocalEndpoint, Mesh, NetworkIntent, RemoteEndpoint, Remote
 
 use super::policy_routing::PolicyRouting;
 use super::tunnels::address;
-use super::{Inputs, Site, mtu, uplink};
+use super::{Inputs, Site, mtu, path_mtu, uplink};
 use crate::addresses::{families, gateway, with_prefix};
 use crate::local::LocalNode;
 use crate::{egress, floating, macs};
@@ -52,14 +52,6 @@ pub(super) fn stations(
     elsewhere.sort_by_key(|endpoint| state.nodes.get(&endpoint.node).map(|node| node.admitted));
     for endpoint in here {
         let Some(intent) = self::here(endpoint, network, local, routing) else { continue };
-        if network.body.encrypted && mtu(network, local) < LEAST_MTU {
-            let reason = format!(
-                "the underlay link has an MTU of {} bytes, which leaves less than {LEAST_MTU} inside an encrypted network",
-                local.underlay_mtu
-            );
-            left_out.insert(endpoint.body.id, reason);
-            continue;
-        }
         if !holds(endpoint) {
             left_out.insert(endpoint.body.id, mac_taken(endpoint));
             continue;
@@ -136,6 +128,7 @@ pub(super) fn network(
     let intent = NetworkIntent {
         name: network.settings.name.clone(),
         mtu: mtu(network, local),
+        path_limit: path_mtu::limit(state, network, local),
         encrypted: network.body.encrypted,
         gateways: gateways(network),
         router_mac,
@@ -153,9 +146,6 @@ pub(super) fn network(
     };
     Some((intent, nodes))
 }
-
-/// IPv6 takes so much (RFC 8200, section 5), and hosts speak it with each other in every network.
-const LEAST_MTU: u32 = 1280;
 
 /// An endpoint of this host in its sandbox; `None` if this host does not know where that is.
 pub(super) fn here(

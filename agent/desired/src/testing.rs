@@ -129,6 +129,7 @@ impl Cluster {
             tunnel: overlay::Secret([7; 32]),
             wireguard_in_kernel: false,
             underlay_mtu: 1500,
+            paths: Arc::default(),
             kept: Default::default(),
             interfaces: BTreeMap::new(),
             parents: BTreeMap::new(),

@@ -5,6 +5,7 @@ mod egress;
 mod external;
 mod floating;
 mod mesh;
+mod path_mtu;
 mod policies;
 mod services;
 

@@ -7,9 +7,9 @@ use gossip::{ClusterState, Hash, NodeId, SealKey};
 use imbl::OrdMap;
 use ipnet::Ipv6Net;
 use keeper_types::{LocalTunnelConfig, Peer, Tunnels};
-use overlay::{MacAddr, Wireguard, WireguardPeer};
+use overlay::{IPV6_MIN_MTU, MacAddr, Wireguard, WireguardPeer};
 
-use super::{Peers, UPLINK_SUBNET};
+use super::{Peers, UPLINK_SUBNET, VXLAN};
 use crate::local::LocalNode;
 
 /// The node behind each remote MAC on encrypted networks, by VNI.
@@ -73,10 +73,10 @@ pub(super) fn in_kernel(tunnels: &Tunnels, local: &LocalNode) -> overlay::Tunnel
     }
 }
 
-/// Bytes of MTU inside the tunnels: what the underlay link leaves, and at least what IPv6 takes (RFC 8200, section 5).
+/// The MTU inside the tunnels, in bytes: what the underlay link leaves, but enough for a network with IPv6's minimum MTU.
 pub(super) fn mtu(local: &LocalNode) -> u32 {
     let ip = if local.underlay.is_ipv4() { 20 } else { 40 };
-    local.underlay_mtu.saturating_sub(ip + WIREGUARD).max(1280)
+    local.underlay_mtu.saturating_sub(ip + WIREGUARD).max(IPV6_MIN_MTU + VXLAN_INSIDE)
 }
 
 /// A node's address inside: in the upper half of the subnet whose lower half uplinks have.
@@ -87,5 +87,7 @@ pub(super) fn address(state: &ClusterState, node: NodeId) -> Ipv6Addr {
 }
 
 /// Bytes that WireGuard takes after the IP header: UDP 8, its own 16, the tag 16 (protocol paper, section 5.4.6).
-const WIREGUARD: u32 = 40;
+pub(super) const WIREGUARD: u32 = 40;
+/// The overhead of VXLAN over IPv6 inside a tunnel, in bytes.
+pub(super) const VXLAN_INSIDE: u32 = 40 + VXLAN;
 const ADDRESS_DOMAIN: &[u8] = b"ovl-tunnel1";

@@ -43,6 +43,8 @@ pub(crate) struct Joined {
     /// The other advertised addresses, in order of preference.
     pub(crate) other_addresses: Vec<SocketAddr>,
     pub(crate) underlay: Underlay,
+    /// The measured path MTUs.
+    pub(crate) path_mtus: watch::Sender<Arc<desired::path_mtu::PathMtus>>,
     /// This node's WireGuard private key.
     pub(crate) tunnel_key: watch::Sender<SealKey>,
     /// The probe results for each tunnel.

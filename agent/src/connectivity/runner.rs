@@ -44,6 +44,7 @@ pub(crate) async fn here(
             named: found.is_some_and(|found| found.named),
             ipv4: found.and_then(|found| found.ipv4).map(through),
             ipv6: found.and_then(|found| found.ipv6).map(through),
+            path_mtu: joined.path_mtus.borrow().peers.get(other).map(|path| path.mtu),
             wrong: None,
         };
         pair.wrong = wrong(&pair, *other, &state);
@@ -136,7 +137,7 @@ fn wrong(pair: &Pair, other: NodeId, state: &ClusterState) -> Option<String> {
         (_, None, _) => Some("no reply over IPv4".into()),
         (_, _, None) => Some("no reply over IPv6".into()),
         (_, ipv4, ipv6) => cut(ipv4).or(cut(ipv6)).map(|mtu| {
-            format!("packets of {mtu} bytes are lost: the path MTU between the hosts is lower than the MTU of their interfaces")
+            format!("packets of {mtu} bytes are lost: the tunnel's path MTU is lower than the measured one; if that persists, set the network's --mtu")
         }),
     }
 }

@@ -65,10 +65,9 @@ async fn elsewhere(agent: &Agent) -> Option<Vec<IpAddr>> {
     if !known.map(|known| known.ip()).eq(today.iter().copied()) {
         return Some(today);
     }
-    // An interface may have gained an address since the start, or the route to the NAT gateway may have moved.
-    let may_change = today != [joined.underlay.address];
+    // An interface may have gained an address since the start, its MTU may have changed, or the route to the NAT gateway may have moved.
     let now = underlay::detect(&agent.dataplane.kernel, &today).await.ok();
-    (may_change && now.is_some_and(|now| now != joined.underlay)).then_some(today)
+    now.is_some_and(|now| now != joined.underlay).then_some(today)
 }
 
 /// The address of any other member.

@@ -17,6 +17,7 @@ use super::tasks::Tasks;
 use super::underlay::{self, AdvertisedAddresses, identity};
 use crate::cluster::joined::{HostAccess, Joined, Underlay};
 use crate::cluster::locks::MemberLocks;
+use crate::dataplane::path_mtu;
 use crate::runtime::lifetime::MemberLifetime;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::DISK_HINT;
@@ -113,6 +114,7 @@ async fn start(
         advertise,
         other_addresses: others,
         underlay,
+        path_mtus: watch::Sender::new(Arc::new(path_mtu::recall(agent.run_dir()))),
         tunnel_key: watch::Sender::new(tunnel),
         probes: watch::Sender::default(),
         peer_tunnels: watch::Sender::default(),

@@ -14,7 +14,7 @@ use crate::cluster::reconnect;
 use crate::dataplane::conntrack::ConntrackCleaner;
 use crate::dataplane::host_dns::HostDns;
 use crate::dataplane::reconcile::{InputSources, Reconciler};
-use crate::dataplane::{floating, participation, tunnel_key, uplinks};
+use crate::dataplane::{engine_mtu, floating, participation, path_mtu, tunnel_key, uplinks};
 use crate::endpoints::{cleanup, name_conflicts};
 use crate::networks::{overlap, parents};
 use crate::services::external::ExternalProber;
@@ -39,6 +39,7 @@ impl Tasks<'_> {
         let at_once = Tasks { is_behind: false, ..*self };
         at_once.follow("rpc", rpc_server::run(joined(), incoming));
         at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
+        at_once.follow("path-mtu", path_mtu::run(joined(), reconcile(), config.run_dir.clone()));
         at_once.follow("removal", shutdown::watch_removal(agent.clone(), joined()));
         self.follow("addresses", self.joined.allocator.clone().run().map(Ok));
         ports::held::clear_if_stale(&agent.dataplane.kernel, &agent.local);
@@ -88,6 +89,7 @@ impl Tasks<'_> {
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
         self.follow("uplinks", uplinks::run(joined()));
         self.follow("floating", floating::run(joined(), reconcile()));
+        self.follow("engine-mtu", engine_mtu::run(agent.dataplane.kernel.clone(), reconcile()));
         self.follow("disputes", name_conflicts::run(joined()));
         self.follow(
             "homes",

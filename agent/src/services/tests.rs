@@ -107,6 +107,7 @@ impl Member {
             advertise,
             other_addresses: Vec::new(),
             underlay: Underlay { address: [192, 0, 2, 1].into(), mtu: 1500, by_route: false },
+            path_mtus: watch::Sender::default(),
             tunnel_key: watch::Sender::new(SealKey::from_bytes([7; 32])),
             probes: watch::Sender::default(),
             peer_tunnels: watch::Sender::default(),

@@ -21,6 +21,7 @@ impl Agent {
             tunnel: Secret(*joined.tunnel_key.borrow().as_bytes()),
             wireguard_in_kernel: self.dataplane.wireguard_in_kernel,
             underlay_mtu: joined.underlay.mtu,
+            paths: joined.path_mtus.borrow().clone(),
             kept: self.local.kept(),
             parents: parents(state, joined.id),
             interfaces: self.dataplane.interfaces.interfaces(self.dataplane.kernel.host_changes()),

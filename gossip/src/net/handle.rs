@@ -15,6 +15,7 @@ use super::command::{
 };
 use super::hello::DialError;
 use super::link::MAX_CALL;
+use super::path_probe::{PathProbe, ProbePort};
 use super::peers::{self, Peers};
 use super::snapshot::Snapshot;
 use crate::body::{AdmissionMethod, Role};
@@ -39,6 +40,7 @@ pub struct Handle {
     pub(super) caught_up: watch::Receiver<SyncTimes>,
     pub(super) peers: Peers,
     pub(super) admissions: Admissions,
+    pub(super) probes: Arc<ProbePort>,
 }
 
 impl Handle {
@@ -191,6 +193,16 @@ impl Handle {
     pub async fn look_for(&self, node: NodeId) {
         // what comes of it is seen in `members`
         let _ = self.peers.dial_each(&self.peers.ways_past(node), node).await;
+    }
+
+    /// Starts replying to path MTU probes, with the MTU of this host's underlay interface.
+    pub fn reply_to_path_probes(&self, link_mtu: u32) {
+        self.probes.set_link_mtu(link_mtu);
+    }
+
+    /// Opens a session of path MTU probes to a member; `None` if it has no known address. `session` must be random.
+    pub fn probe_path(&self, node: NodeId, session: [u8; 16]) -> Option<PathProbe> {
+        Some(self.probes.open(self.peers.address_of(node)?, session))
     }
 
     /// Compares records with one node now; what differs is exchanged, and [`members`](Self::members) tells when they are

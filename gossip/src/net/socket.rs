@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   0x20         an encrypted datagram: copied out; quinn then drops it (its fixed bit is clear)
+//!   0x22         a path MTU probe, or its reply
 //!   0x40..0xff   QUIC
 //! ```
 //!
@@ -26,6 +27,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::debug;
 
 use super::Identity;
+use super::path_probe::ProbePort;
 use super::tls::{SERVER_NAME, TlsConfig};
 
 /// This node's UDP port. Cheap to clone; the port is closed with the last clone.
@@ -39,6 +41,7 @@ struct Shared {
     client: quinn::ClientConfig,
     udp: Arc<dyn AsyncUdpSocket>,
     outlet: Arc<Outlet>,
+    probes: Arc<ProbePort>,
     identity: Identity,
     released: CancellationToken,
     /// The kernel's socket, for whoever has the port next.
@@ -73,6 +76,7 @@ impl Socket {
 
     fn on(socket: std::net::UdpSocket, identity: &Identity) -> io::Result<Self> {
         let port = socket.try_clone()?;
+        let probes = Arc::new(ProbePort::new(socket.try_clone()?));
         let udp = TokioRuntime.wrap_udp_socket(socket)?;
         let (outlet, is_renewed) = (Arc::new(Outlet::default()), Arc::new(AtomicBool::new(false)));
         let released = CancellationToken::new();
@@ -80,6 +84,7 @@ impl Socket {
         let demux = Arc::new(Demux {
             udp: udp.clone(),
             outlet: outlet.clone(),
+            probes: probes.clone(),
             is_renewed: is_renewed.clone(),
             _released: guard,
         });
@@ -93,7 +98,8 @@ impl Socket {
         tokio::spawn(accept(endpoint.clone(), outlet.clone()));
         let identity = identity.clone();
         let client = tls.client;
-        let shared = Shared { endpoint, client, udp, outlet, identity, released, port, is_renewed };
+        let shared =
+            Shared { endpoint, client, udp, outlet, probes, identity, released, port, is_renewed };
         Ok(Self { shared: Arc::new(shared) })
     }
 
@@ -123,6 +129,11 @@ impl Socket {
     /// The keys this socket proves.
     pub(super) fn identity(&self) -> &Identity {
         &self.shared.identity
+    }
+
+    /// The path MTU probes on this port.
+    pub(super) fn probes(&self) -> &Arc<ProbePort> {
+        &self.shared.probes
     }
 
     /// Begins a handshake with `to`.
@@ -230,6 +241,7 @@ async fn accept(endpoint: Endpoint, outlet: Arc<Outlet>) {
 struct Demux {
     udp: Arc<dyn AsyncUdpSocket>,
     outlet: Arc<Outlet>,
+    probes: Arc<ProbePort>,
     is_renewed: Arc<AtomicBool>,
     /// Tells, by being dropped, that quinn has let go.
     _released: DropGuard,
@@ -266,6 +278,8 @@ impl AsyncUdpSocket for Demux {
                 for datagram in buf[..meta.len].chunks(meta.stride.max(1)) {
                     if datagram.first() == Some(&SEALED) {
                         self.outlet.datagram(meta.addr, datagram);
+                    } else {
+                        self.probes.receive(meta.addr, datagram);
                     }
                 }
             }

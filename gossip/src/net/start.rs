@@ -169,6 +169,7 @@ pub async fn start(
     for (node, proved) in &saved.addresses {
         peers.recall(*node, proved);
     }
+    let probes = socket.probes().clone();
     let Inlet { incoming, datagrams } = socket.attach();
     let accepting = serve::accept(peers.clone(), incoming);
     let accepting = cancel.clone().run_until_cancelled_owned(accepting);
@@ -209,6 +210,7 @@ pub async fn start(
         caught_up,
         peers,
         admissions,
+        probes,
     };
     let mut published = handle.state();
     let own = published.wait_for(|state| {

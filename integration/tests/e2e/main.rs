@@ -51,6 +51,7 @@ mod mesh_partition;
 mod mesh_paths;
 mod metrics;
 mod migration;
+mod mtu;
 mod multicast;
 mod names;
 mod outside;
@@ -100,6 +101,7 @@ fn main() -> ExitCode {
         hostile_names::scenarios(),
         metrics::scenarios(),
         migration::scenarios(),
+        mtu::scenarios(),
         multicast::scenarios(),
         names::scenarios(),
         addresses::scenarios(),

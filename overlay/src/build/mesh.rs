@@ -23,7 +23,7 @@ pub(super) fn host(ns: &mut Namespace, vni: u32, uplink: &Uplink, published: boo
                 let destination = IpNet::V6(Ipv6Net::from(Ipv6Addr::LOCALHOST));
                 // A table has one route for a destination and a metric: each uplink has its own.
                 let key = RouteKey { table: RouteKey::LOCAL, destination, metric: vni };
-                let hop = Hop { device: name.clone(), gateway: None, local: true };
+                let hop = Hop { device: name.clone(), gateway: None, local: true, mtu: None };
                 ns.routes.insert(key, hop);
             }
             IpNet::V6(_) => {}

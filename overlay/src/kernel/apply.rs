@@ -1,5 +1,6 @@
 //! Changes the kernel: executes plans, creates the links that container engines ask for, and tears everything down.
 
 mod engine_links;
+mod engine_mtu;
 pub(super) mod executor;
 mod teardown;

@@ -5,6 +5,7 @@ pub mod current_netns;
 pub mod engine_settings;
 pub(super) mod forwarding;
 pub(super) mod parent_links;
+pub(super) mod path_mtu_cache;
 pub(super) mod port_owners;
 pub(super) mod preflight;
 pub(super) mod routing;

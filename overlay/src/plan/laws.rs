@@ -48,6 +48,11 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
         move |(endpoints, remotes, (internal, uplink, published, encrypted), mtu)| NetworkIntent {
             name: format!("n{which}"),
             mtu,
+            path_limit: (published != encrypted).then_some(PathLimit {
+                unfragmented: mtu - 150,
+                ipv4: 1280,
+                ipv6: 1280,
+            }),
             encrypted,
             gateways: inside(which, 1),
             router_mac: mac(200 + which),
@@ -318,6 +323,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
             NetworkIntent {
                 name: "n".into(),
                 mtu: 1450,
+                path_limit: None,
                 gateways: inside(1, 1),
                 router_mac: self::mac(200),
                 encrypted: false,
@@ -420,7 +426,9 @@ proptest! {
         without.networks.get_mut(&0x10_0000).expect("just inserted").endpoints.remove(first);
         let desired = NodeState::from_intent(&with);
         let plan = diff(&desired, &NodeState::from_intent(&without));
-        let most = 31 + network.routes.len() + 2 * network.floating.len();
+        // A path limit adds two routes per address family, which may replace those of another interface.
+        let limited = network.path_limit.map_or(0, |_| 8);
+        let most = 31 + limited + network.routes.len() + 2 * network.floating.len();
         prop_assert!(plan.steps.len() <= most, "{}", plan);
     }
 }

@@ -442,6 +442,9 @@ impl fmt::Display for RouteText<'_> {
             write!(f, " via {gateway}")?;
         }
         write!(f, " by {}", hop.device)?;
+        if let Some(mtu) = hop.mtu {
+            write!(f, " mtu {mtu}")?;
+        }
         match key.table {
             RouteKey::MAIN => {}
             RouteKey::LOCAL => f.write_str(" in table local")?,

@@ -25,6 +25,9 @@ pub struct Pair {
     pub ipv4: Option<Through>,
     /// The IPv6 result between the test sandboxes; `null` if no packet returned.
     pub ipv6: Option<Through>,
+    /// The MTU of the underlay path in bytes; absent unless it is narrower than the interface, or drops fragments.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path_mtu: Option<u32>,
     /// A description of the failure; `null` if the test passed.
     pub wrong: Option<String>,
 }
@@ -34,7 +37,7 @@ pub struct Pair {
 pub struct Through {
     /// The round-trip time in milliseconds.
     pub ms: f64,
-    /// The size of the largest test packet, in bytes.
+    /// The working MTU, which is the size of the largest test packet, in bytes.
     pub mtu: u32,
     /// Whether a packet of that size made the round trip.
     pub whole: bool,

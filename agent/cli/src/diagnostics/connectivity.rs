@@ -53,5 +53,12 @@ fn render(pairs: &[Pair]) -> String {
     for (pair, wrong) in wrong {
         text.push_str(&format!("  {} to {}: {wrong}\n", pair.from, pair.to));
     }
+    let narrow: String = pairs
+        .iter()
+        .filter_map(|pair| Some(format!("  {} to {}: {}\n", pair.from, pair.to, pair.path_mtu?)))
+        .collect();
+    if !narrow.is_empty() {
+        text.push_str(&format!("\nNarrow underlay paths, with their MTU:\n{narrow}"));
+    }
     text
 }

@@ -121,6 +121,9 @@ fn render(status: &Status) -> String {
         if let Some(names) = &status.names {
             fields.field("host DNS", host_names(names));
         }
+        if let Some(mtu) = &status.mtu {
+            fields.field("mtu", super::mtu::summary(mtu));
+        }
         if let Some(encryption) = &status.encryption {
             fields.field("encryption", tunnels(encryption));
         }

@@ -162,7 +162,7 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 /// How long a program has to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The files that the agent and the keeper create in the run directory.
-const RUN_FILES: [&str; 10] = [
+const RUN_FILES: [&str; 11] = [
     overlay::forwarding::INHERITED_FILE,
     API_SOCKET,
     "keeper.sock",
@@ -171,6 +171,7 @@ const RUN_FILES: [&str; 10] = [
     "keeper.log",
     firewall::FIREWALLD_FILE,
     "own-log",
+    "path-mtus",
     "unreachable",
     "lock",
 ];

@@ -93,6 +93,7 @@ fn status() -> Status {
         data_plane: DataPlane { in_sync: true, ..DataPlane::default() },
         encryption: None,
         names: None,
+        mtu: None,
         problems: Vec::new(),
         notices: Vec::new(),
     }

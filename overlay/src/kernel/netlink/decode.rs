@@ -14,7 +14,7 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteType, RouteVia,
+    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
 use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
 use words::MacAddr;
@@ -189,7 +189,7 @@ pub(crate) fn route(
     let mut destination =
         if v4 { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let (mut table, mut metric) = (u32::from(header.table), 0);
-    let (mut gateway, mut device) = (None, None);
+    let (mut gateway, mut device, mut mtu) = (None, None, None);
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(a) => destination = ip(a)?,
@@ -198,11 +198,17 @@ pub(crate) fn route(
             RouteAttribute::Oif(index) => device = names.get(index).cloned(),
             RouteAttribute::Table(number) => table = *number,
             RouteAttribute::Priority(number) => metric = *number,
+            RouteAttribute::Metrics(metrics) => {
+                mtu = metrics.iter().find_map(|metric| match metric {
+                    RouteMetric::Mtu(mtu) => Some(*mtu),
+                    _ => None,
+                });
+            }
             _ => {}
         }
     }
     let destination = IpNet::new(destination, header.destination_prefix_length).ok()?;
-    let hop = Hop { device: device?, gateway, local: header.kind == RouteType::Local };
+    let hop = Hop { device: device?, gateway, local: header.kind == RouteType::Local, mtu };
     Some((RouteKey { table, destination, metric }, hop))
 }
 

@@ -15,8 +15,8 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
-    RouteVia,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
+    RouteScope, RouteType, RouteVia,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use words::MacAddr;
@@ -281,6 +281,7 @@ pub(crate) fn route(index: u32, key: &RouteKey, hop: &Hop) -> RouteMessage {
     attributes.push(RouteAttribute::Table(key.table));
     attributes.push(RouteAttribute::Priority(key.metric));
     attributes.push(RouteAttribute::Oif(index));
+    attributes.extend(hop.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
     attributes.extend(hop.gateway.map(|gateway| match gateway {
         IpAddr::V6(gateway) if destination.addr().is_ipv4() => {
             RouteAttribute::Via(RouteVia::Inet6(gateway))

@@ -228,6 +228,7 @@ fn intent(host: u8) -> Intent {
         let network = NetworkIntent {
             name: format!("n{}", vni as u8),
             mtu: 1450,
+            path_limit: None,
             gateways: inside(vni, 1),
             router_mac: router(vni, host),
             encrypted: false,

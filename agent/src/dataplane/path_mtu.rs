@@ -1,0 +1,197 @@
+//! Measures the path MTU to every member, and passes it to the reconciler and to the kernel's path MTU cache.
+//!
+//! Members that share no network with this host are measured too, so that the first packet of a new endpoint already fits.
+//! A peer that does not reply keeps its last result. `docs/mtu.md` describes the effects.
+
+mod search;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use desired::path_mtu::{PathMtu, PathMtus};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use gossip::{MemberState, NodeId};
+use overlay::kernel::PathMtuCache;
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
+use tokio::time::{Instant, sleep_until};
+use tracing::{debug, info};
+use words::Backoff;
+
+use super::reconcile;
+use crate::cluster::joined::{Joined, Underlay};
+use crate::storage::data_dir::write_whole;
+use search::Search;
+
+/// Loads the results of the previous agent. Otherwise a restart would lift the limits until each peer has replied again.
+pub(crate) fn recall(run_dir: &Path) -> PathMtus {
+    let saved = fs::read(run_dir.join(FILE)).unwrap_or_default();
+    let peers: Vec<(NodeId, PathMtu)> = serde_json::from_slice(&saved).unwrap_or_default();
+    let small_ipv6_routes =
+        has_small_ipv6_routes(&rustix::system::uname().release().to_string_lossy());
+    PathMtus { peers: peers.into_iter().collect(), small_ipv6_routes }
+}
+
+/// Whether a kernel release sends UDP on an IPv6 route with an MTU below 1,280. Older ones fail with `EINVAL`.
+fn has_small_ipv6_routes(release: &str) -> bool {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse::<u32>().ok());
+    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version >= (5, 18))
+}
+
+/// Runs for the life of a membership.
+pub(crate) async fn run(
+    joined: Arc<Joined>,
+    reconcile: reconcile::Handle,
+    run_dir: PathBuf,
+) -> anyhow::Result<()> {
+    joined.gossip.reply_to_path_probes(joined.underlay.mtu);
+    let mut members = joined.gossip.members();
+    // What the probes last found. The published MTU is lower if the host's own route has a lower one.
+    let mut probed: BTreeMap<NodeId, u32> =
+        joined.path_mtus.borrow().peers.iter().map(|(peer, path)| (*peer, path.mtu)).collect();
+    let mut due: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    let mut failures: BTreeMap<NodeId, u32> = BTreeMap::new();
+    let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+    loop {
+        let (now, all) = (Instant::now(), members.borrow_and_update().clone());
+        let up = all.0.iter().filter(|(_, member)| member.state != MemberState::Down);
+        // A peer that is new, or was down, is due at once.
+        due = up.map(|(peer, _)| (*peer, due.get(peer).copied().unwrap_or(now))).collect();
+        failures.retain(|peer, _| due.contains_key(peer));
+        probed.retain(|peer, _| all.0.contains_key(peer));
+        let mut next = None;
+        while busy.len() < MAX_RUNNING && next.is_none() {
+            let idle = due.iter().filter(|(peer, _)| !busy.contains(*peer));
+            match idle.min_by_key(|(_, at)| **at) {
+                Some((&peer, at)) if *at <= now => {
+                    busy.insert(peer);
+                    let measurement = measure(&joined, peer, probed.get(&peer).copied());
+                    running.push(async move { (peer, measurement.await) });
+                }
+                Some((_, at)) => next = Some(*at),
+                None => break,
+            }
+        }
+        let (peer, found) = tokio::select! {
+            // cancel-safe: a watch
+            changed = members.changed() => { changed?; continue }
+            // cancel-safe: a timer
+            () = sleep_until(next.unwrap_or(now)), if next.is_some() => continue,
+            // cancel-safe: the measurements stay in the set
+            Some(finished) = running.next() => finished,
+        };
+        busy.remove(&peer);
+        let peers = u32::try_from(due.len()).unwrap_or(u32::MAX);
+        // The jitter spreads out peers that were first measured together.
+        let interval = INTERVAL.max(SPACING * peers).mul_f32(0.5 + rand::random::<f32>() / 2.0);
+        let Some(found) = found else {
+            // A new member has no known address for a moment, and its endpoints may start soon.
+            let failures = failures.entry(peer).or_default();
+            let delay = Backoff { first: FIRST_RETRY, max: interval }.delay(*failures);
+            *failures = failures.saturating_add(1);
+            due.insert(peer, Instant::now() + delay);
+            continue;
+        };
+        failures.remove(&peer);
+        due.insert(peer, Instant::now() + interval);
+        if found.flushed_cache {
+            due.extend(joined.path_mtus.borrow().peers.keys().map(|peer| (*peer, now)));
+        }
+        probed.insert(peer, found.probed);
+        if publish(&joined, &run_dir, peer, found.path) {
+            reconcile.change();
+        }
+    }
+}
+
+/// The result of measuring one path.
+struct Measurement {
+    /// The largest probe that passed.
+    probed: u32,
+    path: PathMtu,
+    /// Whether other peers may have lost their entries in the kernel's cache.
+    flushed_cache: bool,
+}
+
+async fn measure(joined: &Joined, peer: NodeId, previous: Option<u32>) -> Option<Measurement> {
+    let probe = joined.gossip.probe_path(peer, rand::random())?;
+    let to = probe.peer();
+    let mut search = Search::new(probe);
+    let probed = search.path_mtu(joined.underlay.mtu, previous).await?;
+    let log = |error: &io::Error| debug!(%to, %error, "cannot use the kernel's path MTU cache");
+    let socket = connect(joined.underlay, to).inspect_err(log).ok()?;
+    let cache = PathMtuCache(&socket);
+    let has_grown = previous.is_some_and(|previous| previous < probed);
+    let flushed_cache = has_grown
+        && cache.get().is_ok_and(|cached| cached < probed)
+        && cache.forget().inspect_err(log).is_ok();
+    let mtu = cache.get().map_or(probed, |cached| cached.min(probed));
+    if probed < joined.underlay.mtu {
+        let _ = cache.lower(probed).inspect_err(log);
+    }
+    // A peer behind NAT receives nothing from another port, and checks the path from its side.
+    let drops_fragments = mtu < LONGEST_FRAGMENTED
+        && search.transport.send_from(socket).is_ok()
+        && search.passes(LONGEST_FRAGMENTED).await == Some(false);
+    Some(Measurement { probed, path: PathMtu { mtu, drops_fragments }, flushed_cache })
+}
+
+/// A socket that is routed like the tunnels, and fragments like them.
+fn connect(underlay: Underlay, to: SocketAddr) -> io::Result<UdpSocket> {
+    let source: IpAddr = match to {
+        _ if !underlay.by_route && underlay.address.is_ipv4() == to.is_ipv4() => underlay.address,
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind(SocketAddr::new(source, 0))?;
+    if to.is_ipv4() {
+        set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::DONT)?;
+    }
+    socket.connect(to)?;
+    Ok(socket)
+}
+
+/// Publishes and saves a result, and returns whether anything changed. An ordinary path has no entry.
+fn publish(joined: &Joined, run_dir: &Path, peer: NodeId, path: PathMtu) -> bool {
+    let (state, before) = (joined.state(), joined.path_mtus.borrow().clone());
+    let entry = Some(path).filter(|path| path.mtu < joined.underlay.mtu || path.drops_fragments);
+    if before.peers.get(&peer) == entry.as_ref() {
+        return false;
+    }
+    info!(peer = %state.node_name(peer), mtu = path.mtu, path.drops_fragments, "path MTU changed");
+    let mut now = PathMtus::clone(&before);
+    now.peers.retain(|other, _| *other != peer && state.nodes.contains_key(other));
+    now.peers.extend(entry.map(|path| (peer, path)));
+    let saved = serde_json::to_vec(&Vec::from_iter(&now.peers)).expect("a list of plain values");
+    if let Err(error) = write_whole(&run_dir.join(FILE), &saved) {
+        debug!(%error, "cannot save the path MTUs");
+    }
+    joined.path_mtus.send_replace(Arc::new(now));
+    true
+}
+
+/// The file in the run directory that passes the results to the next agent.
+const FILE: &str = "path-mtus";
+/// The longest time between two measurements of a path, in a small cluster.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// In a large cluster the interval is this much per peer, so a host's probe rate has a fixed bound.
+const SPACING: Duration = Duration::from_millis(100);
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+const MAX_RUNNING: usize = 16;
+/// The longest outer packet that is ever fragmented on purpose: 1,280 bytes, encrypted, on an IPv6 underlay.
+const LONGEST_FRAGMENTED: u32 = 1280 + 150;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_recent_kernels_get_small_ipv6_routes() {
+        let releases = ["6.1.0-18-amd64", "5.18-rc1", "5.14.0-427.el9", "4.19.0", "6", ""];
+        assert_eq!(releases.map(has_small_ipv6_routes), [true, true, false, false, false, false]);
+    }
+}
