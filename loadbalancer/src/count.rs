@@ -11,6 +11,8 @@
 
 use nft::Rules;
 
+use crate::pick::SLOT;
+
 /// A kind of traffic counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TrafficCounter {
@@ -100,7 +102,10 @@ fn declare(
     let new = format!("{prefix}_count_new");
     let mut sent = update(TrafficCounter::Sent, "daddr");
     sent.push(format!("ct state new jump {new}"));
-    table.chain(&new, None, update(TrafficCounter::Connections, "daddr"));
+    let mut first = update(TrafficCounter::Connections, "daddr");
+    // Every packet that was given a slot passes here. A qdisc must not take the slot for its priority.
+    first.push(format!("{SLOT} set 0"));
+    table.chain(&new, None, first);
     table.chain(&format!("{prefix}_count_sent"), None, sent);
     table.chain(
         &format!("{prefix}_count_received"),

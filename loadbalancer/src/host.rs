@@ -47,17 +47,19 @@ pub fn host(host: &Host<'_>) -> Rules {
     for (d, name) in [("4", "ip"), ("6", "ip6")] {
         let to = format!("ipv{d}_addr . inet_service");
         table.map(format!("mesh_pub{d}"), format!("type inet_proto . inet_service : {to}"));
-        let at = format!("type ipv{d}_addr . inet_proto . inet_service : {to}");
-        table.map(format!("mesh_at{d}"), at);
+        // Two maps, because `nft` 0.9.8 rejects that value for a key with three parts.
+        let at = format!("type ipv{d}_addr . inet_proto . inet_service");
+        table.map(format!("mesh_at{d}"), format!("{at} : ipv{d}_addr"));
+        table.map(format!("mesh_at_port{d}"), format!("{at} : inet_service"));
         table
             .set(format!("mesh_snat{d}"), format!("typeof {name} daddr . meta l4proto . th dport"));
         table.set(format!("mesh_inside{d}"), format!("type ifname . ipv{d}_addr; flags interval"));
     }
     let publish = [
-        "dnat ip to ip daddr . meta l4proto . th dport map @mesh_at4",
-        "dnat ip6 to ip6 daddr . meta l4proto . th dport map @mesh_at6",
-        "dnat ip to meta l4proto . th dport map @mesh_pub4",
-        "dnat ip6 to meta l4proto . th dport map @mesh_pub6",
+        "dnat ip to ip daddr . meta l4proto . th dport map @mesh_at4 : ip daddr . meta l4proto . th dport map @mesh_at_port4",
+        "dnat ip6 to ip6 daddr . meta l4proto . th dport map @mesh_at6 : ip6 daddr . meta l4proto . th dport map @mesh_at_port6",
+        "dnat ip addr . port to meta l4proto . th dport map @mesh_pub4",
+        "dnat ip6 addr . port to meta l4proto . th dport map @mesh_pub6",
     ]
     .map(|rule| format!("fib daddr type local meta l4proto {{ tcp, udp }} {rule}"));
     table.chain("mesh_publish", None, publish);
@@ -108,11 +110,12 @@ fn elements(table: &mut Rules, network: &HostNetwork<'_>) {
             let Some(inner) = network.inner.iter().find(|a| Ip::of(**a) == ip) else { continue };
             let (d, inner, alias) = (ip.digit(), *inner, port.alias);
             let PortMapping { protocol, port, host_ip, source, .. } = *port.published;
-            let (map, element) = match host_ip.filter(|address| !address.is_unspecified()) {
-                Some(at) => ("mesh_at", element![at, protocol, port => inner, alias]),
-                None => ("mesh_pub", element![protocol, port => inner, alias]),
-            };
-            table.element(format!("{map}{d}"), element);
+            if let Some(at) = host_ip.filter(|address| !address.is_unspecified()) {
+                table.element(format!("mesh_at{d}"), element![at, protocol, port => inner]);
+                table.element(format!("mesh_at_port{d}"), element![at, protocol, port => alias]);
+            } else {
+                table.element(format!("mesh_pub{d}"), element![protocol, port => inner, alias]);
+            }
             if source == SourceIp::Snat {
                 table.element(format!("mesh_snat{d}"), element![inner, protocol, alias]);
             }

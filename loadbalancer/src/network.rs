@@ -49,7 +49,8 @@ pub const PLACEHOLDER_MAC: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0xfe]);
 pub fn network(network: &Network<'_>) -> Rules {
     let mut table = Rules::default();
     publish::declare(&mut table, "mesh", KeyKind::Any);
-    table.map("mesh_zones", "typeof meta mark : ct zone");
+    // `udp length` stands for any big-endian integer of 16 bits: see `Value::Zone`.
+    table.map("mesh_zones", "typeof meta mark : udp length");
     for mark in marks(&network.routers).values() {
         // Zone 0 is that of everything else. Two routers that share a zone meet in it only by the same client port at both.
         let zone = Value::Zone(1 + (mark % 0xffff) as u16);
@@ -99,7 +100,7 @@ pub fn network(network: &Network<'_>) -> Rules {
         Some("type filter hook input priority filter"),
         [
             r#"iifname "up0" ct direction original meta l4proto tcp reject with tcp reset"#,
-            r#"iifname "up0" ct direction original meta l4proto udp reject with icmpx port-unreachable"#,
+            r#"iifname "up0" ct direction original meta l4proto udp reject with icmpx type port-unreachable"#,
         ],
     );
     // Without rules: with it conntrack resolves a clash of ports by moving the second one's.

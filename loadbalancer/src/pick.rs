@@ -1,37 +1,36 @@
 //! The chains that hash a flow to a slot.
+//!
+//! `nft` 1.0.2 and older reject a hash in a concatenation. The slot therefore passes through the priority field of the
+//! connection's first packet, which has a type that they accept. The packet mark would also do, but it belongs to policy routing.
 
 use nft::Rules;
 
 use crate::service::{Affinity, Ip};
 use crate::slots::CLASSES;
 
-/// One chain per class and affinity, named by [`pick_chain`]: each translates by one lookup of `key . slot` in `<maps>4` or `<maps>6`.
-/// A hash of the flow, not a counter: two first packets of a socket that race never disagree. `ports` is what of it varies besides the
-/// client's address (a key with an IPv6 address and a port leaves no register for the port again).
+/// Declares one chain per class and affinity, named by [`pick_chain`], that computes the slot and continues with the rules that
+/// `dnat` returns. Those read it as [`SLOT`].
+///
+/// The slot is a hash of the flow, not a counter, so that two racing first packets of a socket agree. `ports` is what varies in
+/// a flow besides the client's address.
 pub(crate) fn pick_chains(
     table: &mut Rules,
     prefix: &str,
-    key: impl Fn(Ip) -> String,
     ports: &str,
-    maps: &str,
+    dnat: impl Fn(&str, Ip) -> String,
 ) {
+    let families = [("ip", Ip::V4), ("ip6", Ip::V6)];
+    let next = format!("{prefix}_to_slot");
+    table.chain(&next, None, families.map(|(name, ip)| dnat(name, ip)));
     for affinity in [Affinity::None, Affinity::ClientIp] {
+        let flow = match affinity {
+            Affinity::None => format!(" . {ports}"),
+            Affinity::ClientIp => String::new(),
+        };
         for class in CLASSES {
-            let rules = Ip::BOTH.map(|ip| {
-                    let (family, saddr) = match ip {
-                        Ip::V4 => ("ip", "ip saddr"),
-                        Ip::V6 => ("ip6", "ip6 saddr"),
-                    };
-                    let flow = match affinity {
-                        Affinity::None => format!(" . {ports}"),
-                        Affinity::ClientIp => String::new(),
-                    };
-                    format!(
-                        "dnat {family} to {} . jhash {saddr}{flow} mod {class} seed {SEED} map @{maps}{}",
-                        key(ip),
-                        ip.digit()
-                    )
-                });
+            let rules = families.map(|(name, _)| {
+                format!("{SLOT} set jhash {name} saddr{flow} mod {class} seed {SEED} goto {next}")
+            });
             table.chain(&pick_chain(prefix, affinity, class), None, rules);
         }
     }
@@ -46,8 +45,11 @@ pub(crate) fn pick_chain(prefix: &str, affinity: Affinity, class: u32) -> String
     format!("{prefix}_{by}_{class}")
 }
 
-/// The type of a slot's number in a key. Not `jhash`: listing a map declared with it crashes nft 1.0.6.
-pub(crate) const SLOT: &str = "numgen inc mod 4096";
+/// The field that holds the slot.
+pub(crate) const SLOT: &str = "meta priority";
+
+/// The type of [`SLOT`]. `nft` lists it in hexadecimal, as `0:1f`, and slot 0 as `none`.
+pub(crate) const SLOT_TYPE: &str = "classid";
 
 /// The same everywhere and always, so that affinity survives nodes and restarts.
 const SEED: &str = "0x5eed";

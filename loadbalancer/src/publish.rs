@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use nft::{Element, Elements, Rules, Value, add_element};
 
-use crate::pick::{SLOT, pick_chain, pick_chains};
+use crate::pick::{SLOT, SLOT_TYPE, pick_chain, pick_chains};
 use crate::service::{Ip, PortMapping, Protocol, PublishMode, Service, SlotAssignment};
 
 /// An address of a node.
@@ -27,25 +27,25 @@ pub(crate) enum KeyKind {
 }
 
 /// Sets, maps and chains that pick a backend by published port.
+///
+/// The target port has a map of its own, because `nft` 0.9.8 rejects `ADDRESS . PORT` as the value of a key with more than two
+/// parts.
 pub(crate) fn declare(table: &mut Rules, prefix: &str, place: KeyKind) {
-    for (ip, name) in [(Ip::V4, "ip"), (Ip::V6, "ip6")] {
-        let d = ip.digit();
-        let (address, daddr) = match place {
-            KeyKind::Any => (String::new(), String::new()),
-            KeyKind::Address => (format!("ipv{d}_addr . "), format!("{name} daddr . ")),
-        };
-        let kind = format!("type {address}inet_proto . inet_service : verdict");
-        table.map(format!("{prefix}_pick{d}"), kind);
-        let slots =
-            format!("typeof {daddr}meta l4proto . th dport . {SLOT} : {name} daddr . th dport");
-        table.map(format!("{prefix}_slot{d}"), slots);
+    let by_address = place == KeyKind::Address;
+    for d in Ip::BOTH.map(Ip::digit) {
+        let address = if by_address { format!("ipv{d}_addr . ") } else { String::new() };
+        let key = format!("type {address}inet_proto . inet_service");
+        table.map(format!("{prefix}_pick{d}"), format!("{key} : verdict"));
+        table.map(format!("{prefix}_slot{d}"), format!("{key} . {SLOT_TYPE} : ipv{d}_addr"));
+        table.map(format!("{prefix}_port{d}"), format!("{key} : inet_service"));
     }
-    let key = |ip| match (place, ip) {
-        (KeyKind::Any, _) => "meta l4proto . th dport".to_string(),
-        (KeyKind::Address, Ip::V4) => "ip daddr . meta l4proto . th dport".into(),
-        (KeyKind::Address, Ip::V6) => "ip6 daddr . meta l4proto . th dport".into(),
-    };
-    pick_chains(table, prefix, key, "th sport", &format!("{prefix}_slot"));
+    pick_chains(table, prefix, "th sport", |name, ip| {
+        let address = if by_address { format!("{name} daddr . ") } else { String::new() };
+        let (key, d) = (format!("{address}meta l4proto . th dport"), ip.digit());
+        format!(
+            "meta l4proto {{ tcp, udp }} dnat {name} to {key} . {SLOT} map @{prefix}_slot{d} : {key} map @{prefix}_port{d}"
+        )
+    });
 }
 
 /// A port's elements in a sandbox. What this leaves out goes to the node that was asked, which knows.
@@ -132,11 +132,13 @@ impl Destination<'_> {
         let pick = pick_chain(prefix, self.service.affinity, dealt.class);
         let pick = Element::new(key, &[Value::Goto(pick.into())]);
         add_element(elements, format!("{prefix}_pick{d}"), pick);
+        if let Some(target) = self.target {
+            add_element(elements, format!("{prefix}_port{d}"), Element::new(key, &[target.into()]));
+        }
         let slots = format!("{prefix}_slot{d}");
         for (slot, owner) in (0..).map(Value::Number).zip(&dealt.owners) {
-            let to: Vec<_> =
-                [(*owner).into()].into_iter().chain(self.target.map(Value::Port)).collect();
-            add_element(elements, &slots, Element::new(&[key, &[slot]].concat(), &to));
+            let element = Element::new(&[key, &[slot]].concat(), &[(*owner).into()]);
+            add_element(elements, &slots, element);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use nft::{Elements, Rules, add_element, element};
 
-use crate::pick::{SLOT, pick_chains};
+use crate::pick::{SLOT, SLOT_TYPE, pick_chains};
 use crate::publish::Destination;
 use crate::service::{EndpointMode, Ip, Service};
 
@@ -12,10 +12,11 @@ pub(crate) fn declare(table: &mut Rules) {
         let d = ip.digit();
         table.set(format!("vip_all{d}"), format!("typeof {name} daddr"));
         table.map(format!("vip_pick{d}"), format!("type ipv{d}_addr : verdict"));
-        table.map(format!("vip_slot{d}"), format!("typeof {name} daddr . {SLOT} : {name} daddr"));
+        table.map(format!("vip_slot{d}"), format!("type ipv{d}_addr . {SLOT_TYPE} : ipv{d}_addr"));
     }
-    let daddr = |ip| if ip == Ip::V4 { "ip daddr" } else { "ip6 daddr" }.to_string();
-    pick_chains(table, "vip", daddr, "th sport . th dport", "vip_slot");
+    pick_chains(table, "vip", "th sport . th dport", |name, ip| {
+        format!("dnat {name} to {name} daddr . {SLOT} map @vip_slot{}", ip.digit())
+    });
 }
 
 /// Refuses at a hook what goes to an address without backends, which stays as it is. `matches` comes before each rule.
@@ -28,7 +29,7 @@ pub(crate) fn refuse(table: &mut Rules, hook: &str, matches: &str) {
     };
     let refused = [
         refuse("meta l4proto tcp reject with tcp reset"),
-        refuse("reject with icmpx host-unreachable"),
+        refuse("reject with icmpx type host-unreachable"),
     ];
     let hook = format!("type filter hook {hook} priority filter");
     table.chain("vip_refuse", Some(&hook), refused.concat());

@@ -133,9 +133,7 @@ fn a_port_published_twice_has_one_holder() {
     assert!(
         nft::texts(&table.elements["mesh_pick4"]).contains(&"tcp . 80 : goto mesh_client_1".into())
     );
-    assert!(
-        nft::texts(&table.elements["mesh_slot4"]).contains(&"tcp . 80 . 0 : 10.0.1.13 . 80".into())
-    );
+    assert!(nft::texts(&table.elements["mesh_slot4"]).contains(&"tcp . 80 . 0 : 10.0.1.13".into()));
 }
 
 /// As a script to be read: chains before those that jump to them, and elements last.

@@ -94,7 +94,7 @@ async fn row(host: &mut Host, services: u32) {
 
 fn rules(services: u32) -> Rules {
     let mut rules = Rules::default();
-    let spec = "typeof ip daddr . numgen inc mod 16 : ip daddr";
+    let spec = "type ipv4_addr . classid : ipv4_addr";
     rules.ruleset.sets.insert(MAP.into(), Set::map(spec));
     let slots = (0..services).flat_map(|s| (0..SLOTS).map(move |slot| element(s, slot, 1)));
     rules.elements.insert(MAP.into(), slots.collect());

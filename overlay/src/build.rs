@@ -3,6 +3,7 @@
 mod egress;
 mod host_routes;
 mod floating;
+mod mac_hosts;
 mod mesh;
 mod path_limit;
 pub(crate) mod physical;
@@ -151,7 +152,7 @@ fn host(intent: &Intent) -> Namespace {
 
 fn host_table(intent: &Intent) -> Table {
     // no frame of an encrypted network comes by VXLAN alone
-    let mut elements = speakers(intent, false);
+    let mut elements = mac_hosts::elements(intent, false);
     for member in intent.members.iter().flatten() {
         let set = if member.is_ipv4() { "members4" } else { "members6" };
         add_element(&mut elements, set, element![*member]);
@@ -160,26 +161,6 @@ fn host_table(intent: &Intent) -> Table {
     let has_uplinks = intent.networks.values().any(|network| network.uplink.is_some());
     forwarding::restrict(&mut ruleset, &intent.forwarding, has_uplinks);
     Table { shape: Shape::Rules(ruleset), elements }
-}
-
-/// Which host may speak as which station, in all networks that are encrypted or all that are not.
-fn speakers(intent: &Intent, encrypted: bool) -> Elements {
-    let mut elements = Elements::new();
-    // what a host speaks from, by where it is sent to
-    let others = intent.members.iter().filter_map(|at| Some((*at.first()?, &at[..])));
-    let others: BTreeMap<_, _> = others.collect();
-    for network in intent.networks.values().filter(|network| network.encrypted == encrypted) {
-        let remotes = network.remotes.iter().map(|(mac, r)| (*mac, r.vtep));
-        let routers = network.routers.iter().map(|(mac, r)| (*mac, r.vtep));
-        for (mac, vtep) in remotes.chain(routers) {
-            let itself = [vtep];
-            for from in others.get(&vtep).copied().unwrap_or(&itself) {
-                let set = if from.is_ipv4() { "speaks4" } else { "speaks6" };
-                add_element(&mut elements, set, element![*from, Value::RawMac(mac)]);
-            }
-        }
-    }
-    elements
 }
 
 /// Where VXLAN of encrypted networks is sent from and received: all that there is besides is the WireGuard device.
@@ -195,7 +176,7 @@ fn sealed(intent: &Intent, tunnels: &Tunnels) -> Namespace {
     ns.links.insert(WIREGUARD.into(), link);
     ns.addresses.insert((WIREGUARD.into(), tunnels.address.into()));
     let rules = rules::sealed(&intent.underlay.ports);
-    let table = Table { shape: Shape::Rules(rules), elements: speakers(intent, true) };
+    let table = Table { shape: Shape::Rules(rules), elements: mac_hosts::elements(intent, true) };
     ns.tables.insert(Family::Inet, table);
     ns
 }
@@ -359,16 +340,20 @@ fn guards_table(network: &NetworkIntent) -> Table {
         let mut add = |set, value: Value| add_element(&mut elements, set, element![&*port, value]);
         add("port_mac", endpoint.mac.into());
         let addresses = endpoint.addresses.iter().map(IpNet::addr);
-        for address in addresses.chain([link_local(endpoint.mac).into()]) {
+        let addresses = addresses.chain([link_local(endpoint.mac).into()]);
+        for address in addresses.clone() {
             add(if address.is_ipv4() { "port_ip4" } else { "port_ip6" }, address.into());
-            if let IpAddr::V6(address) = address {
-                add("port_nd", Value::RawAddress(address));
-            }
         }
         let has = |ip: &IpAddr| endpoint.addresses.iter().any(|own| own.addr() == *ip);
         for (range, _) in network.routes.iter().filter(|(_, via)| via.as_ref().is_some_and(has)) {
             let set = if range.addr().is_ipv4() { "port_net4" } else { "port_net6" };
             add(set, (*range).into());
+        }
+        for address in addresses {
+            if let IpAddr::V6(address) = address {
+                let owner = element![Value::Raw(address.octets()) => endpoint.mac];
+                add_element(&mut elements, "nd_macs", owner);
+            }
         }
     }
     Table { shape: Shape::Rules(rules::guards()), elements }

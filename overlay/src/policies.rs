@@ -220,7 +220,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         // Of a message that comes while it still sends the first packet a client takes no notice.
         Chain::jumped_to([
             "meta l4proto tcp reject with tcp reset",
-            "reject with icmpx admin-prohibited",
+            "reject with icmpx type admin-prohibited",
         ]),
     );
     rules

@@ -129,10 +129,10 @@ fn script_of_the_port_guards() {
 /// A VIP of one backend, in the sandbox.
 fn with_a_vip(backend: &str) -> Intent {
     let mut rules = Rules::default();
-    let spec = "typeof ip daddr . numgen inc mod 16 : ip daddr";
+    let spec = "type ipv4_addr . classid : ipv4_addr";
     rules.ruleset.sets.insert("slots4".into(), Set::map(spec));
     let pick =
-        "dnat ip to ip daddr . jhash ip saddr . th sport . th dport mod 16 seed 0x5eed map @slots4";
+        "meta priority set jhash ip saddr mod 2 dnat ip to ip daddr . meta priority map @slots4";
     rules
         .ruleset
         .chains

@@ -256,7 +256,7 @@ fn leads_to(host: &Host, address: &str) -> Result<bool> {
     let networks = hidden.iter().filter(|ns| ns.path().to_string_lossy().contains("net-"));
     for network in networks {
         let map = network.exec(&["nft", "list", "map", "inet", "overlayd", "mesh_slot4"])?;
-        if map.contains(&format!(": {address} . ")) {
+        if map.split([' ', ',']).any(|word| word == address) {
             return Ok(true);
         }
     }

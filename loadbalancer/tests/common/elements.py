@@ -1,6 +1,6 @@
 # Reads "nft -j list table" and prints each element as "<set>\t<element>", numbers above 65,535 in
 # hexadecimal.
-import json, sys
+import json, re, sys
 
 
 def word(x):
@@ -14,12 +14,16 @@ def word(x):
         if "goto" in x:
             return "goto " + x["goto"]["target"]
         raise ValueError(x)
+    if x == "none":
+        return "0"
+    if classid := re.fullmatch("0:([0-9a-f]+)", x):
+        return str(int(classid[1], 16))
     return x
 
 
 for entry in json.load(sys.stdin)["nftables"]:
     for kind in ("set", "map"):
-        if "stmt" in entry.get(kind, {}):
+        if "timeout" in entry.get(kind, {}):
             continue  # packets add the elements, to count
         for e in entry.get(kind, {}).get("elem", []):
             text = " : ".join(word(x) for x in e) if isinstance(e, list) else word(e)

@@ -152,7 +152,7 @@ pub struct Ruleset {
 pub struct Set {
     /// Whether its keys have values.
     pub map: bool,
-    /// The text between the braces, such as `type ipv4_addr` or `typeof ip daddr . numgen inc mod 16 : ip daddr`.
+    /// The text between the braces, such as `type ipv4_addr` or `type ipv4_addr . classid : ipv4_addr`.
     pub spec: String,
 }
 

@@ -1,7 +1,7 @@
 //! The typed parts of keys and values, and their `nft` syntax.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use words::MacAddr;
@@ -22,14 +22,15 @@ pub enum Value {
     Protocol(u8),
     /// `inet_service`.
     Port(u16),
-    /// `mark`, or what `numgen` and `jhash` give.
+    /// `mark` or `classid`, the type of `meta priority`.
     Number(u32),
-    /// `ct zone`.
+    /// A conntrack zone, in a map that declares a big-endian integer of 16 bits for it.
+    ///
+    /// `nft` 0.9.8 stores every integer value of a map as big-endian, even one declared as `ct zone`. The kernel reads zones in
+    /// host byte order, so the text is the number that gives those bytes.
     Zone(u16),
-    /// A MAC in a raw payload match, `@th,OFFSET,48`.
-    RawMac(MacAddr),
-    /// An address in a raw payload match, `@th,OFFSET,128`.
-    RawAddress(Ipv6Addr),
+    /// The bytes of a raw payload match, `@th,OFFSET,128`.
+    Raw([u8; 16]),
     /// The verdict that goes to this chain.
     Goto(Box<str>),
 }
@@ -46,10 +47,10 @@ impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut number = |n: u128| if n <= 0xffff { write!(f, "{n}") } else { write!(f, "{n:#x}") };
         match self {
-            Self::Port(n) | Self::Zone(n) => number((*n).into()),
+            Self::Port(n) => number((*n).into()),
+            Self::Zone(n) => number(u16::from_be_bytes(n.to_ne_bytes()).into()),
             Self::Number(n) => number((*n).into()),
-            Self::RawMac(mac) => number(mac.0.iter().fold(0, |n, b| n << 8 | u128::from(*b))),
-            Self::RawAddress(address) => number(address.to_bits()),
+            Self::Raw(bytes) => number(u128::from_be_bytes(*bytes)),
             Self::Address(address) => address.fmt(f),
             Self::Prefix(net) if net.prefix_len() == net.max_prefix_len() => net.addr().fmt(f),
             Self::Prefix(net) => net.fmt(f),
@@ -116,7 +117,8 @@ mod tests {
         for (value, text) in [
             (Value::Number(65_535), "65535"),
             (Value::Number(65_537), "0x10001"),
-            (Value::RawMac(MacAddr([2, 0x42, 0, 0, 0, 5])), "0x24200000005"),
+            (Value::Raw(0x242_0000_0005_u128.to_be_bytes()), "0x24200000005"),
+            (Value::Zone(u16::from_ne_bytes([1, 0])), "256"),
             (net("10.0.1.7/24"), "10.0.1.0/24"),
             (net("10.0.1.7/32"), "10.0.1.7"),
             (Protocol::Sctp.into(), "sctp"),

@@ -7,11 +7,15 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use nft::{Chain, Ruleset, Set};
 
+use super::mac_hosts;
 use crate::intent::{Ports, Underlay};
 use crate::names::LINK_GROUP;
 
 /// Masquerading uses only ephemeral source ports, so it cannot take the port of a server on the host.
 const FREE_PORTS: &str = "32768-65535";
+
+/// The target address of neighbour discovery. It follows the ICMPv6 header and 4 bytes of flags.
+const ND_TARGET: &str = "@th,64,128";
 
 /// Guards of the VXLAN sockets. Those of the encrypted port go by port: a match on the VNI is evaded by IPv6 fragments. What is sealed comes and
 /// goes by a TAP, so nothing may pass there in either direction.
@@ -19,14 +23,8 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
     let Underlay { gossip_port: gossip, ports: Ports { vxlan, wireguard, encrypted }, .. } =
         underlay;
     let g = LINK_GROUP;
-    ruleset(
-        &[
-            ("members4", "type ipv4_addr"),
-            ("members6", "type ipv6_addr"),
-            // Outer source and inner source MAC: UDP 8, VXLAN 8, inner destination 6 bytes, then the MAC.
-            ("speaks4", "typeof ip saddr . @th,176,48"),
-            ("speaks6", "typeof ip6 saddr . @th,176,48"),
-        ],
+    let mut rules = ruleset(
+        &[("members4", "type ipv4_addr"), ("members6", "type ipv6_addr")],
         &[
             "not_a_member",
             "foreign_mac",
@@ -44,20 +42,19 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                         format!("udp dport {encrypted} counter name encrypted_in_clear drop"),
                         // An endpoint that routes prefixes may use any source address.
                         format!("iifgroup {g} udp dport {vxlan} counter name forged_tunnel drop"),
-                        format!(
-                            "udp dport {vxlan} ip saddr != @members4 counter name not_a_member drop"
-                        ),
-                        format!(
-                            "udp dport {vxlan} ip6 saddr != @members6 counter name not_a_member drop"
-                        ),
-                        format!(
-                            "udp dport {vxlan} ip saddr . @th,176,48 != @speaks4 counter name foreign_mac drop"
-                        ),
-                        format!(
-                            "udp dport {vxlan} ip6 saddr . @th,176,48 != @speaks6 counter name foreign_mac drop"
-                        ),
+                        format!("udp dport {vxlan} jump check_vxlan_source"),
                     ],
                 ),
+            ),
+            (
+                "check_vxlan_source",
+                Chain::jumped_to([
+                    mac_hosts::if_valid(4, "return"),
+                    mac_hosts::if_valid(6, "return"),
+                    "ip saddr != @members4 counter name not_a_member drop".into(),
+                    "ip6 saddr != @members6 counter name not_a_member drop".into(),
+                    "counter name foreign_mac drop".into(),
+                ]),
             ),
             (
                 "output",
@@ -132,7 +129,9 @@ pub(crate) fn host(underlay: &Underlay) -> Ruleset {
                 ),
             ),
         ],
-    )
+    );
+    mac_hosts::declare(&mut rules);
+    rules
 }
 
 /// Anti-spoofing rules for encrypted VXLAN, in the WireGuard namespace. WireGuard ties each source address to a host, and these
@@ -142,11 +141,13 @@ pub(crate) fn sealed(ports: &Ports) -> Ruleset {
     let input = Chain::base(
         "type filter hook input priority -500",
         [
-            format!("udp dport {port} ip6 saddr . @th,176,48 @speaks6 accept"),
+            format!("udp dport {port} {}", mac_hosts::if_valid(6, "accept")),
             "counter name foreign_mac drop".into(),
         ],
     );
-    ruleset(&[("speaks6", "typeof ip6 saddr . @th,176,48")], &["foreign_mac"], [("input", input)])
+    let mut rules = ruleset(&[], &["foreign_mac"], [("input", input)]);
+    mac_hosts::declare(&mut rules);
+    rules
 }
 
 /// Rules of a network's router. Out of an internal network go only answers.
@@ -161,7 +162,7 @@ pub(crate) fn network(internal: bool) -> Ruleset {
             [
                 // What is not tracked has no direction and does not match.
                 r#"oifname "up0" ct direction reply accept"#,
-                r#"oifname "up0" counter name leaves_internal reject with icmpx admin-prohibited"#,
+                r#"oifname "up0" counter name leaves_internal reject with icmpx type admin-prohibited"#,
             ],
         );
         rules.counters.insert("leaves_internal".into());
@@ -189,7 +190,7 @@ pub(crate) fn beyond(routes: &BTreeMap<IpNet, Option<IpAddr>>) -> Ruleset {
 
 /// Anti-spoofing rules: a sandbox may use only its own MAC and IP addresses, also in ARP and neighbour discovery.
 pub(crate) fn guards() -> Ruleset {
-    ruleset(
+    let mut rules = ruleset(
         &[
             ("port_mac", "type ifname . ether_addr"),
             ("port_ip4", "type ifname . ipv4_addr"),
@@ -197,8 +198,6 @@ pub(crate) fn guards() -> Ruleset {
             // The prefixes that an endpoint routes, and may therefore use as sources.
             ("port_net4", "type ifname . ipv4_addr; flags interval"),
             ("port_net6", "type ifname . ipv6_addr; flags interval"),
-            // ND target: ICMPv6 header 4, reserved or flags 4, then 16 bytes.
-            ("port_nd", "typeof iifname . @th,64,128"),
         ],
         &[
             "source_mac",
@@ -266,12 +265,23 @@ pub(crate) fn guards() -> Ruleset {
                     "jump ip6_roles",
                     // For routers, and none asks or answers. Every new interface sends some, and each would be copied to every port.
                     "icmpv6 type { nd-router-solicit, mld-listener-report, mld2-listener-report } drop",
-                    "icmpv6 type nd-neighbor-advert iifname . @th,64,128 != @port_nd counter name nd_target drop",
+                    "icmpv6 type nd-neighbor-advert jump check_nd_target",
                     // Who hears that his new address is looked for gives it up.
-                    "ip6 saddr :: icmpv6 type nd-neighbor-solicit iifname . @th,64,128 != @port_nd counter name nd_target drop",
+                    "ip6 saddr :: icmpv6 type nd-neighbor-solicit jump check_nd_target",
                     "ip6 saddr :: icmpv6 type nd-neighbor-solicit accept",
                     "iifname . ip6 saddr @port_ip6 accept",
                     "iifname . ip6 saddr != @port_net6 counter name ip6_source drop",
+                ]),
+            ),
+            // The target must be an address of the sender. Old versions of `nft` cannot concatenate it with the port, so the
+            // rule writes its owner's MAC into the frame and checks that. For the owner, this changes nothing.
+            (
+                "check_nd_target",
+                Chain::jumped_to([
+                    format!(
+                        "ether saddr set {ND_TARGET} map @nd_macs iifname . ether saddr @port_mac return"
+                    ),
+                    "counter name nd_target drop".into(),
                 ]),
             ),
             (
@@ -288,7 +298,9 @@ pub(crate) fn guards() -> Ruleset {
                 ),
             ),
         ],
-    )
+    );
+    rules.sets.insert("nd_macs".into(), Set::map(format!("typeof {ND_TARGET} : ether saddr")));
+    rules
 }
 
 /// Filters multicast and broadcast to and from other hosts. Each frame is sent once per host, so each sender is rate-limited.

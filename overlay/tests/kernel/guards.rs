@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use crate::common::{APP, Lab, OTHER, eventually, lab, pings, sh, try_sh};
-use overlay::NetnsKey;
 use overlay::kernel::netns::Netns;
+use overlay::{NetnsKey, RemoteEndpoint};
 
 /// Sends a frame with a VLAN tag, from the right MAC.
 const TAGGED: &str = r#"python3 -c '
@@ -147,6 +147,54 @@ async fn vxlan_is_accepted_only_from_members_with_their_own_macs() {
     a.intent.members = members;
     a.settle().await;
     assert!(pings(&e, "10.128.1.5"));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_mac_belongs_to_one_host_in_each_network() {
+    let mut lab = three().await;
+    let [a, b] = &mut lab.hosts;
+    let (e, third) = (b.sandbox("e"), IpAddr::from([192, 0, 2, 3]));
+    let (mac, at_b) = a.network(APP).remotes.get_min().cloned().expect("a remote");
+    let at_third = RemoteEndpoint { vtep: third, ..at_b.clone() };
+    let without_addresses =
+        |remote: &RemoteEndpoint| RemoteEndpoint { addresses: Vec::new(), ..remote.clone() };
+    a.intent.members.insert(vec![third]);
+
+    a.network(OTHER).remotes.insert(mac, without_addresses(&at_third));
+    a.settle().await;
+    assert!(pings(&e, "10.128.1.5"), "another host has the same MAC in another network");
+
+    a.network(OTHER).remotes.insert(mac, without_addresses(&at_b));
+    a.network(APP).remotes.insert(mac, at_third);
+    a.settle().await;
+    let before = a.drops(NetnsKey::Host, "foreign_mac").await;
+    assert!(!pings(&e, "10.128.1.5"));
+    assert!(a.drops(NetnsKey::Host, "foreign_mac").await > before);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn sandbox_can_advertise_only_its_own_addresses() {
+    let lab = three().await;
+    let [a, _] = &lab.hosts;
+    let script = "import socket, sys
+s = socket.socket(17, 3)
+s.bind((\"eth0\", 0))
+s.send(bytes.fromhex(sys.argv[1]))";
+    // Its own two, then a local neighbour's, a remote one's, and an unused one.
+    for (target, drops) in [
+        ("fd00:0:0:1::5", 0),
+        ("fe80::42:ff:fe00:105", 0),
+        ("fd00:0:0:1::6", 1),
+        ("fd00:0:0:1::9", 2),
+        ("fd00:0:0:1::77", 3),
+    ] {
+        let octets = target.parse::<std::net::Ipv6Addr>().expect("an address").octets();
+        let advert = frame(true, 58, &[&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &octets].concat());
+        sh(&a.sandbox("c"), &format!("python3 -c '{script}' {advert}"));
+        assert_eq!(a.drops(NetnsKey::Network(APP), "nd_target").await, drops, "{target}");
+    }
 }
 
 #[tokio::test]

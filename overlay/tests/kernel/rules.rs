@@ -1,11 +1,11 @@
 //! Additional rules in overlayd's tables: every element type, batches, and repair.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use crate::common::{APP, Host, eventually, lab, sh, try_sh};
 use crate::notices::quiet;
-use overlay::Value::{Goto, RawAddress, RawMac, Zone};
+use overlay::Value::{Goto, Raw, Zone};
 use overlay::plan::{ElementsChange, Plan, Step};
 use overlay::{Chain, Element, Elements, Family, MacAddr, NetnsKey, Rules, Set, Value, element};
 use words::spec::Protocol::{Sctp, Tcp, Udp};
@@ -26,12 +26,12 @@ fn cases(n: u8) -> [(&'static str, &'static str, Vec<Element>); 12] {
         ("kind4", "type ipv4_addr : verdict", vec![element![v4 => Goto("by_flow".into())]]),
         (
             "slots4",
-            "typeof ip daddr . numgen inc mod 16 : ip daddr",
+            "type ipv4_addr . classid : ipv4_addr",
             vec![element![vip4, 3_u32 => v4], element![vip4, 3 + number => v4]],
         ),
         (
             "slots6",
-            "typeof ip6 daddr . numgen inc mod 70000 : ip6 daddr",
+            "type ipv6_addr . classid : ipv6_addr",
             vec![element![vip6, 3_u32 => v6], element![vip6, 69_990 + number => v6]],
         ),
         (
@@ -48,7 +48,7 @@ fn cases(n: u8) -> [(&'static str, &'static str, Vec<Element>); 12] {
         ("mac_of", "type mark : ether_addr", vec![element![0x1_0001_u32 => mac]]),
         (
             "zones",
-            "typeof meta mark : ct zone",
+            "typeof meta mark : udp length",
             vec![element![0x1_0001_u32 => Zone(n.into())], element![2 * number => Zone(65_535)]],
         ),
         // Also names that are words or numbers to `nft`.
@@ -58,13 +58,11 @@ fn cases(n: u8) -> [(&'static str, &'static str, Vec<Element>); 12] {
             ["p1", "fifteen-letters", "log", "010"].map(|name| element![name, mac]).into(),
         ),
         (
-            "raw6",
-            "typeof iifname . @th,64,128",
-            [0, 120]
-                .map(|by| element!["p1", RawAddress(Ipv6Addr::from(u128::from(n) << by))])
-                .into(),
+            "raw_mac",
+            "typeof @th,64,128 : ether saddr",
+            [0, 120].map(|by| element![Raw((u128::from(n) << by).to_be_bytes()) => mac]).into(),
         ),
-        ("raw_mac", "typeof ip6 saddr . @th,176,48", vec![element![vip6, RawMac(mac)]]),
+        ("raw_id", "typeof @th,96,128 : meta priority", vec![element![Raw([n; 16]) => number]]),
         (
             "subnets",
             "type ifname . ipv4_addr; flags interval",
@@ -86,7 +84,7 @@ fn rules(changed: bool) -> Rules {
     rules.ruleset.chains.insert("by_flow".into(), Chain::jumped_to(["accept"]));
     let see = "ip daddr 127.0.0.0/8 update @seen { ip saddr }";
     rules.ruleset.chains.insert(
-        "out".into(),
+        "outgoing".into(),
         Chain::base("type filter hook output priority 10", [see, "ip daddr vmap @kind4"]),
     );
     rules
@@ -183,7 +181,7 @@ async fn manual_changes_to_a_map_are_repaired() {
     let plan = host.settle().await.to_string();
     assert!(plan.contains("-slots4 { 10.0.1.100 . 3 : 10.9.9.9, 10.9.9.9 . 1"), "{plan}");
     assert_eq!(host.plan().await.to_string(), "");
-    sh(&web, "nft flush chain inet overlayd out");
+    sh(&web, "nft flush chain inet overlayd outgoing");
     let plan = host.settle().await.to_string();
     assert!(plan.contains("sb-web: write table inet overlayd"), "{plan}");
     assert_eq!(host.plan().await.to_string(), "");
@@ -324,7 +322,7 @@ async fn element_counters_count_matching_packets() {
             "ip daddr . meta mark vmap @to",
         ];
         let out = Chain::base("type filter hook output priority 10", out);
-        rules.ruleset.chains.insert("out".into(), out);
+        rules.ruleset.chains.insert("outgoing".into(), out);
         let set = |elements: &[Element]| elements.iter().cloned().collect();
         rules.chain("on", None, ["accept"]);
         for mark in [0_u32, 1] {

@@ -82,7 +82,7 @@ fn network_is_programmed_for_its_published_port() {
     assert_eq!(held(&desired), ["80/tcp"]);
     assert_eq!(elements(&desired, NetnsKey::Host, "mesh_pub4"), [""; 0], "it is not held yet");
     let inside = NetnsKey::Network(scene.vni(app));
-    let slots = ["tcp . 80 . 0 : 10.0.0.200 . 8080"];
+    let slots = ["tcp . 80 . 0 : 10.0.0.200"];
     assert_eq!(elements(&desired, inside.clone(), "mesh_slot4"), slots);
     assert!(desired.intent.rules[&inside].contains_key(&Family::Bridge));
 
@@ -106,9 +106,10 @@ fn ports_are_held_in_the_families_of_their_network_and_in_their_whole_range() {
     let backend = scene.here(four, "four", "10.0.0.2");
     scene.serves(backend, "four");
     let desired = scene.hold();
-    let slots = ["udp . 53 . 0 : 10.0.0.2 . 5353", "udp . 54 . 0 : 10.0.0.2 . 5354"];
+    let slots = ["udp . 53 . 0 : 10.0.0.2", "udp . 54 . 0 : 10.0.0.2"];
     let inside = NetnsKey::Network(scene.vni(four));
-    assert_eq!(elements(&desired, inside, "mesh_slot4"), slots);
+    assert_eq!(elements(&desired, inside.clone(), "mesh_slot4"), slots);
+    assert_eq!(elements(&desired, inside, "mesh_port4"), ["udp . 53 : 5353", "udp . 54 : 5354"]);
 }
 
 #[test]
@@ -179,7 +180,7 @@ fn endpoint_port_is_forwarded_only_on_its_own_host() {
         ["tcp . 8080 : 169.254.240.1 . 8080"]
     );
     let inside = NetnsKey::Network(scene.vni(app));
-    let slots = ["tcp . 8080 . 0 : 10.0.0.2 . 80", "tcp . 81 . 0 : 10.0.0.2 . 80"];
+    let slots = ["tcp . 8080 . 0 : 10.0.0.2", "tcp . 81 . 0 : 10.0.0.2"];
     assert_eq!(elements(&desired, inside.clone(), "mesh_slot4"), slots);
     for name in ["box-web", "box-beside"] {
         let rules = &desired.intent.rules[&NetnsKey::Sandbox(name.into())][&Family::Inet];
@@ -203,7 +204,7 @@ fn endpoint_port_is_forwarded_only_on_its_own_host() {
     let host = elements(&desired, NetnsKey::Host, "mesh_pub4");
     let [port] = host.as_slice() else { panic!("one is published: {host:?}") };
     let alias = port.rsplit(' ').next().expect("a port");
-    let slot = format!("tcp . {alias} . 0 : 10.0.0.2 . 80");
+    let slot = format!("tcp . {alias} . 0 : 10.0.0.2");
     assert!(elements(&desired, inside.clone(), "mesh_slot4").contains(&slot));
 
     scene.cluster.state.drained.insert(scene.local.id);
@@ -276,9 +277,9 @@ fn sandboxes_reach_ports_on_the_nodes_that_publish_them() {
     let by_host: Vec<_> =
         sandbox("mesh_at_slot4").into_iter().filter(|slot| slot.contains(". 84 .")).collect();
     let near_or_far = [
-        "192.0.2.1 . tcp . 84 . 0 : 10.0.0.2 . 8080",
-        "192.0.2.2 . tcp . 84 . 0 : 10.0.0.200 . 8080",
-        "198.51.100.1 . tcp . 84 . 0 : 10.0.0.2 . 8080",
+        "192.0.2.1 . tcp . 84 . 0 : 10.0.0.2",
+        "192.0.2.2 . tcp . 84 . 0 : 10.0.0.200",
+        "198.51.100.1 . tcp . 84 . 0 : 10.0.0.2",
     ];
     assert_eq!(by_host, near_or_far);
     let nodes = ["192.0.2.1", "192.0.2.2", "192.0.2.3", "198.51.100.1"];
@@ -304,8 +305,7 @@ fn earlier_service_wins_a_shared_host_mode_port() {
     let holders: Vec<_> = desired.ports.values().copied().collect();
     assert_eq!(holders, [Publisher::Service(first)]);
     let sandbox = NetnsKey::Sandbox("box-a".into());
-    let slots =
-        ["192.0.2.1 . tcp . 80 . 0 : 10.0.0.2 . 80", "192.0.2.2 . tcp . 80 . 0 : 10.0.0.200 . 80"];
+    let slots = ["192.0.2.1 . tcp . 80 . 0 : 10.0.0.2", "192.0.2.2 . tcp . 80 . 0 : 10.0.0.200"];
     assert_eq!(elements(&desired, sandbox, "mesh_at_slot4"), slots);
 }
 

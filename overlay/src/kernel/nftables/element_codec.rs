@@ -1,8 +1,8 @@
 //! Encodes and decodes set elements for netlink.
 //!
 //! Each part of a concatenation is padded to 4 bytes. Decoding needs the kernel's description of the set, where key and data
-//! types are `nft`'s type numbers, 6 bits per part. A part of type *integer* takes the remaining bytes, and that length
-//! identifies its `Value` variant.
+//! types are `nft`'s type numbers, 6 bits per part. The type *integer* is never concatenated, and its length identifies its
+//! `Value` variant.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -57,9 +57,9 @@ fn encode(parts: &[Value], end: fn(&IpNet) -> IpAddr) -> Vec<u8> {
         };
         match part {
             Value::Address(one) => address(*one),
-            Value::RawAddress(one) => address((*one).into()),
             Value::Prefix(net) => address(end(net)),
-            Value::Mac(mac) | Value::RawMac(mac) => bytes.extend(mac.0),
+            Value::Mac(mac) => bytes.extend(mac.0),
+            Value::Raw(raw) => bytes.extend(raw),
             Value::Name(name) => {
                 bytes.extend(name.bytes().chain([0; IFNAME_BYTES]).take(IFNAME_BYTES));
             }
@@ -133,23 +133,22 @@ impl Layout {
 /// The parts of a type that is so many bytes long.
 fn parts(kind: u32, length: usize) -> Option<Vec<Part>> {
     let kinds = (0..5).rev().map(|n| kind >> (6 * n) & 0x3f).skip_while(|kind| *kind == 0);
-    let others: usize = kinds.clone().filter_map(|kind| Some(part(kind, 0)?.0)).sum();
-    kinds.map(|kind| part(kind, length.saturating_sub(others))).collect()
+    let integer_bytes = if kind == INTEGER { length } else { 0 };
+    kinds.map(|kind| part(kind, integer_bytes)).collect()
 }
 
-/// By `nft`'s number of a type, and the bytes that are left for an integer.
-fn part(kind: u32, left: usize) -> Option<Part> {
-    Some(match (kind, left) {
+/// By `nft`'s number of a type, and the length of an integer.
+fn part(kind: u32, integer_bytes: usize) -> Option<Part> {
+    Some(match (kind, integer_bytes) {
         (7, _) => (4, |b| Some(Value::Address(Ipv4Addr::from(*b.first_chunk()?).into()))),
         (8, _) => (16, |b| Some(Value::Address(Ipv6Addr::from(*b.first_chunk::<16>()?).into()))),
         (9, _) => (8, |b| Some(Value::Mac(MacAddr(*b.first_chunk()?)))),
         (12, _) => (4, |b| Some(Value::Protocol(*b.first()?))),
         (13, _) => (4, |b| Some(Value::Port(u16::from_be_bytes(*b.first_chunk()?)))),
         (41, _) => (16, |b| Some(Value::Name(text_of(b.get(..IFNAME_BYTES)?).into()))),
-        (19, _) | (INTEGER, 4) => (4, |b| Some(u32::from_ne_bytes(*b.first_chunk()?).into())),
+        (19 | 23, _) => (4, |b| Some(u32::from_ne_bytes(*b.first_chunk()?).into())),
         (INTEGER, 2) => (4, |b| Some(Value::Zone(u16::from_ne_bytes(*b.first_chunk()?)))),
-        (INTEGER, 8) => (8, |b| Some(Value::RawMac(MacAddr(*b.first_chunk()?)))),
-        (INTEGER, 16) => (16, |b| Some(Value::RawAddress((*b.first_chunk::<16>()?).into()))),
+        (INTEGER, 16) => (16, |b| Some(Value::Raw(*b.first_chunk()?))),
         _ => return None,
     })
 }

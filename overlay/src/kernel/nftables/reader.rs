@@ -278,9 +278,9 @@ mod tests {
 
     fn services() -> Rules {
         let mut rules = Rules::default();
-        let slots = Set::map("typeof ip daddr . numgen inc mod 16 : ip daddr");
+        let slots = Set::map("type ipv4_addr . classid : ipv4_addr");
         rules.ruleset.sets.insert("slots".into(), slots);
-        rules.ruleset.sets.insert("kind".into(), Set::map("type ipv4_addr : verdict"));
+        rules.ruleset.sets.insert("kinds".into(), Set::map("type ipv4_addr : verdict"));
         rules.ruleset.sets.insert("seen".into(), Set::of("type ipv4_addr; flags dynamic"));
         rules.ruleset.sets.insert("counted".into(), Set::of("type ipv6_addr; counter"));
         let pick = Chain::jumped_to(["tcp dport { 80, 443 } accept", "counter"]);
@@ -288,7 +288,7 @@ mod tests {
         // More than one answer takes.
         let ip = |n: u32| IpAddr::from(n.to_be_bytes());
         (0..3000).for_each(|n| rules.element("slots", element![ip(n), n % 16 => ip(1)]));
-        rules.element("kind", element![ip(1) => Value::Goto("pick".into())]);
+        rules.element("kinds", element![ip(1) => Value::Goto("pick".into())]);
         rules.element("counted", element![IpAddr::from([0xfd_u8; 16])]);
         rules
     }
@@ -329,7 +329,7 @@ mod tests {
                 || read(&mut socket, None).expect("read")[&family].as_table(Some(&table.shape));
             for (verb, what) in [
                 ("add set", "blocks { type ipv4_addr; flags interval; }"),
-                ("add element", "kind { 10.0.0.2 : drop }"),
+                ("add element", "kinds { 10.0.0.2 : drop }"),
             ] {
                 run(&table_script(family, &table)).await;
                 assert_eq!(seen(), table);

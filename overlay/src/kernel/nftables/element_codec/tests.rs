@@ -29,15 +29,15 @@ const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 1, 100));
 
 #[test]
 fn slots_use_host_byte_order_and_payloads_network_byte_order() {
-    // typeof ip daddr . numgen inc mod 16 : ip daddr
+    // type ipv4_addr . classid : ipv4_addr
     let slot = element![VIP, 3_u32 => VIP];
     assert_eq!(encode(slot.key(), IpNet::network), [[10, 0, 1, 100], 3_u32.to_ne_bytes()].concat());
-    comes_back(layout(MAP, [0x1c4, 8], Some([7, 4])), &slot);
-    // typeof ip saddr . @th,176,48
-    let speaks = element![VIP, Value::RawMac(MacAddr([0, 2, 0x42, 0, 0, 5]))];
-    assert_eq!(encode(speaks.key(), IpNet::network), [10, 0, 1, 100, 0, 2, 0x42, 0, 0, 5, 0, 0]);
-    comes_back(layout(0, [0x1c4, 12], None), &speaks);
-    // typeof meta mark : ct zone
+    comes_back(layout(MAP, [0x1d7, 8], Some([7, 4])), &slot);
+    // typeof @th,96,128 : meta priority
+    let raw = element![Value::Raw(5_u128.to_be_bytes()) => 7_u32];
+    assert_eq!(encode(raw.key(), IpNet::network), 5_u128.to_be_bytes());
+    comes_back(layout(MAP, [4, 16], Some([23, 4])), &raw);
+    // typeof meta mark : udp length
     comes_back(layout(MAP, [19, 4], Some([4, 2])), &element![7_u32 => Value::Zone(9)]);
     let goto = element![VIP => Value::Goto("by_flow".into())];
     comes_back(layout(MAP, [7, 4], Some([VERDICT_TYPE, 16])), &goto);
@@ -58,7 +58,7 @@ fn ranges_have_two_ends() {
 
 #[test]
 fn unsupported_sets_and_elements_are_not_decoded() {
-    // Ranges of one part, an integer of another length, another type.
+    // Ranges of one part, a concatenated integer, another type.
     for (flags, key) in [(INTERVAL, [7, 4]), (0, [0x1c4, 16]), (0, [30, 4])] {
         assert!(layout(flags, key, None).is_none(), "{key:?}");
     }
@@ -72,7 +72,7 @@ proptest! {
     #[test]
     fn whatever_is_read_can_be_written(
         flags in prop::sample::select(&[0, INTERVAL][..]),
-        kinds in prop::collection::vec(prop::sample::select(&[0, 4, 7, 8, 9, 12, 13, 19, 41, 63][..]), 1..3),
+        kinds in prop::collection::vec(prop::sample::select(&[0, 4, 7, 8, 9, 12, 13, 19, 23, 41, 63][..]), 1..3),
         words in prop::collection::vec(prop::sample::select(&[[0; 4], [b'a', 0, 0, 0], [0xff; 4]][..]), 0..6),
     ) {
         let (kind, key) = (kinds.iter().fold(0, |all, kind| all << 6 | kind), words.concat());
