@@ -96,6 +96,11 @@ impl Host {
         self.directory.join("run")
     }
 
+    /// A directory that is first in its `PATH`. A test creates it to replace programs.
+    pub fn programs(&self) -> PathBuf {
+        self.directory.join("programs")
+    }
+
     /// Where its commands' output is kept.
     pub fn jobs(&self) -> PathBuf {
         self.directory.join("jobs")
@@ -125,7 +130,10 @@ impl Host {
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = self.namespace.command(program);
         clean(&mut command, &self.owner);
+        let path = command.get_envs().find(|(name, _)| *name == "PATH").and_then(|(_, path)| path);
+        let path = format!("{}:{}", self.programs().display(), path.unwrap_or_default().display());
         command
+            .env("PATH", path)
             .current_dir(self.home())
             .env("HOME", self.home())
             .env("OVERLAYD_SOCKET", self.run_dir().join("api.sock"))
@@ -501,6 +509,7 @@ pub(crate) fn clean(command: &mut Command, owner: &Owner) {
     command.env(MARK, owner.to_string());
     let system = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"].map(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();
+    let system = std::env::var_os("OVERLAYD_TEST_NFT").map(PathBuf::from).into_iter().chain(system);
     let all = docker_programs().into_iter().chain(system).chain(std::env::split_paths(&path));
     // none has a colon
     command.env("PATH", std::env::join_paths(all).unwrap_or(path));

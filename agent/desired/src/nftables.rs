@@ -3,6 +3,8 @@
 //! No other module calls `loadbalancer`'s renderers. The results are cached per service and per sandbox, and unchanged parts keep
 //! their `Arc`, so that the planner can skip them by pointer comparison.
 
+pub(super) mod sample;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::net::IpAddr;

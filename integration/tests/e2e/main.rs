@@ -54,6 +54,7 @@ mod migration;
 mod mtu;
 mod multicast;
 mod names;
+mod nft_versions;
 mod outside;
 mod own_ports;
 mod package;
@@ -104,6 +105,7 @@ fn main() -> ExitCode {
         mtu::scenarios(),
         multicast::scenarios(),
         names::scenarios(),
+        nft_versions::scenarios(),
         addresses::scenarios(),
         sandboxes::scenarios(),
         services::scenarios(),

@@ -219,14 +219,19 @@ async fn rejected_element_is_named_and_rolls_back_its_transaction() {
     let report = host.kernel.apply(&plan).await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
     let zones = read(host);
-    assert!(["10001 : 1", "02 : 9", "07 : 7"].iter().all(|one| zones.contains(one)), "{zones}");
+    for (mark, zone) in [("10001", 1), ("02", 9), ("07", 7)] {
+        assert!(zones.contains(&format!("{mark} : {}", Zone(zone))), "{zones}");
+    }
 
     // A key that has another value by another hand.
     let plan = change("zones", &[zone(0x10001, 2), zone(8, 8)], &[]);
     let report = host.kernel.apply(&plan).await;
     let said = format!("{:?}", report.failed.first().expect("refused").source);
-    assert!(said.contains("ElementsError") && said.contains("0x10001 : 2"), "{said}");
-    assert!(!read(host).contains("8 : 8"), "all of it or nothing");
+    assert!(
+        said.contains("ElementsError") && said.contains(&zone(0x1_0001, 2).to_string()),
+        "{said}"
+    );
+    assert!(!read(host).contains(&format!("8 : {}", Zone(8))), "all of it or nothing");
 
     let report = host
         .kernel
@@ -282,7 +287,7 @@ async fn recreated_sandbox_is_not_written_through_a_stale_socket() {
     host.settle().await;
     assert_eq!(host.plan().await.to_string(), "");
     let slots = sh(&host.sandbox(WEB), "nft list map inet overlayd slots4");
-    assert!(slots.contains("10.0.1.100 . 4 : 10.0.1.11"), "{slots}");
+    assert!(slots.contains("10.0.1.100 . 0:4 : 10.0.1.11"), "{slots}");
 }
 
 #[tokio::test]

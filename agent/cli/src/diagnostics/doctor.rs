@@ -12,7 +12,11 @@ use api::error::{Chain, Failure};
 use api::types::{Encryption, Status};
 use config::{Config, DEFAULT_RUN_DIR, Flags};
 use firewall::BlockingChain;
-use overlay::kernel::{Kernel, ProbeError, has_wireguard};
+use overlay::forwarding::{ForwardingMode, HostForwarding};
+use overlay::kernel::{
+    Kernel, MINIMUM_VERSIONS, NftError, ProbeError, TablesError, has_wireguard, host_forwarding,
+    installed_versions, try_tables,
+};
 
 use super::status;
 use crate::terminal::output::{Io, count};
@@ -93,7 +97,7 @@ pub(crate) async fn doctor(
     checks.extend(data_plane(&config, root).await);
     checks.extend(encrypted_networks(encryption.as_ref()));
     checks.push(gossip_port(config.ports.gossip, running));
-    checks.push(forwarding(|path| fs::read_to_string(path).ok()));
+    checks.push(forwarding(&host_forwarding()));
     checks.push(firewalls(root).await);
     checks.push(group(&fs::read_to_string("/etc/group").unwrap_or_default()));
     io.answer(&render(&checks))?;
@@ -160,7 +164,8 @@ async fn data_plane(config: &Config, root: bool) -> Vec<Check> {
     let probed = match Kernel::new(&config.run_dir) {
         Ok(kernel) => {
             let port = config.ports.vxlan;
-            kernel_checks(&kernel.probe(port).await, port)
+            let lacks = kernel.probe(port).await;
+            [vec![nftables(&lacks).await], kernel_checks(&lacks, port)].concat()
         }
         Err(_) if !root => {
             vec![Check::new(Outcome::Unknown, "data plane", "this check needs root")]
@@ -178,18 +183,38 @@ async fn data_plane(config: &Config, root: bool) -> Vec<Check> {
     probed
 }
 
+/// Checks that `nft` and the kernel accept the rules that the agent writes.
+async fn nftables(lacks: &[ProbeError]) -> Check {
+    if let Some(lack) = lacks.iter().find(|lack| matches!(lack, ProbeError::NoNft)) {
+        return Check::new(Outcome::Bad, "nft", lack.to_string()).hint("apt install nftables");
+    }
+    if lacks.iter().any(|lack| matches!(lack, ProbeError::NotRoot)) {
+        return Check::new(Outcome::Unknown, "nft", "installed; loading the rules needs root");
+    }
+    loaded_rules(try_tables(&desired::sample_tables()).await, &installed_versions())
+}
+
+fn loaded_rules(result: Result<(), TablesError>, versions: &str) -> Check {
+    match result {
+        Ok(()) => Check::new(Outcome::Good, "nft", format!("the rules load with {versions}")),
+        Err(
+            error @ (TablesError::Namespace(_) | TablesError::Rejected(_, NftError::Timeout(_))),
+        ) => Check::new(Outcome::Unknown, "nft", Chain(&error).to_string()),
+        Err(error) => {
+            let text = format!("the rules do not load with {versions}: {}", Chain(&error));
+            Check::new(Outcome::Bad, "nft", text).hint(format!(
+                "overlayd needs at least {MINIMUM_VERSIONS}; if this host has them, check that the kernel's nftables modules are installed"
+            ))
+        }
+    }
+}
+
 /// Converts probe errors into checks.
 fn kernel_checks(lacks: &[ProbeError], port: u16) -> Vec<Check> {
     let mut checks = Vec::new();
     let not_root = lacks.iter().any(|lack| matches!(lack, ProbeError::NotRoot));
     let find = |wanted: fn(&ProbeError) -> bool| lacks.iter().find(|lack| wanted(lack));
 
-    checks.push(match find(|lack| matches!(lack, ProbeError::NoNft)) {
-        Some(lack) => {
-            Check::new(Outcome::Bad, "nft", lack.to_string()).hint("apt install nftables")
-        }
-        None => Check::new(Outcome::Good, "nft", "installed"),
-    });
     let vxlan = find(|lack| {
         matches!(lack, ProbeError::NoVxlan(_) | ProbeError::Refused(_) | ProbeError::Namespace(_))
     });
@@ -286,15 +311,13 @@ fn gossip_port(port: u16, running: bool) -> Check {
     }
 }
 
-fn forwarding(read: impl Fn(&str) -> Option<String>) -> Check {
-    let versions_at = |wanted: &str| -> Vec<_> {
-        FORWARDING
-            .into_iter()
-            .filter(|(path, _)| read(path).is_some_and(|value| value.trim() == wanted))
-            .map(|(_, name)| name)
-            .collect()
+fn forwarding(settings: &HostForwarding) -> Check {
+    let versions_in = |wanted| -> Vec<_> {
+        let modes = [("IPv4", settings.ipv4.mode), ("IPv6", settings.ipv6.mode)];
+        modes.into_iter().filter(|(_, mode)| *mode == wanted).map(|(name, _)| name).collect()
     };
-    let (off, restricted) = (versions_at("0"), versions_at(overlay::forwarding::OVERLAY_ONLY));
+    let off = versions_in(ForwardingMode::Off);
+    let restricted = versions_in(ForwardingMode::OverlayOnly);
     if !restricted.is_empty() {
         let text = format!(
             "{} for overlay traffic only; set the sysctl to 1 if this host must route other traffic",
@@ -373,23 +396,30 @@ fn render(checks: &[Check]) -> String {
 
 /// The flags of a socket that accepts connections.
 const LISTENING: &str = "00010000";
-const FORWARDING: [(&str, &str); 2] =
-    [("/proc/sys/net/ipv4/ip_forward", "IPv4"), ("/proc/sys/net/ipv6/conf/all/forwarding", "IPv6")];
 
 #[cfg(test)]
 mod tests {
+    use overlay::forwarding::ForwardingMode::{Off, OverlayOnly, Unrestricted};
+
     use super::*;
     use crate::fixtures;
 
-    #[test]
-    fn findings_come_with_what_to_do() {
+    fn modes(ipv4: ForwardingMode, ipv6: ForwardingMode) -> HostForwarding {
+        let mut settings = HostForwarding::default();
+        (settings.ipv4.mode, settings.ipv6.mode) = (ipv4, ipv6);
+        settings
+    }
+
+    #[tokio::test]
+    async fn findings_come_with_what_to_do() {
         let lacks = [
             ProbeError::NoNft,
             ProbeError::PortTaken { port: 7948, owner: "python3 (pid 7)".into() },
         ];
         let mut checks = vec![user(true), agent(Ok(fixtures::troubled()))];
+        checks.push(nftables(&lacks).await);
         checks.extend(kernel_checks(&lacks, 7948));
-        checks.push(forwarding(|path| path.contains("ipv4").then(|| "0\n".to_owned())));
+        checks.push(forwarding(&modes(Off, Unrestricted)));
         checks.push(group("root:x:0:\n"));
         insta::assert_snapshot!("doctor_findings", render(&checks));
     }
@@ -397,15 +427,16 @@ mod tests {
     #[test]
     fn a_healthy_host_passes() {
         let mut checks = vec![user(true), agent(Ok(fixtures::status()))];
+        checks.push(loaded_rules(Ok(()), MINIMUM_VERSIONS));
         checks.extend(kernel_checks(&[], 7948));
-        checks.push(forwarding(|_| Some("1\n".to_owned())));
+        checks.push(forwarding(&modes(Unrestricted, Unrestricted)));
         checks.push(group("root:x:0:\noverlayd:x:999:\n"));
         insta::assert_snapshot!("doctor_good", render(&checks));
     }
 
     #[test]
     fn restricted_forwarding_is_not_reported_as_on() {
-        let text = render(&[forwarding(|_| Some("2\n".to_owned()))]);
+        let text = render(&[forwarding(&modes(OverlayOnly, OverlayOnly))]);
         assert!(text.contains("IPv4 and IPv6 for overlay traffic only"), "{text}");
     }
 
@@ -426,10 +457,11 @@ mod tests {
         assert_eq!(found(Path::new("/r/other"), LISTENING), None);
     }
 
-    #[test]
-    fn root_only_checks_are_unknown_without_root() {
-        let checks = kernel_checks(&[ProbeError::NotRoot], 7948);
-        assert_eq!(checks[1].outcome, Outcome::Unknown);
+    #[tokio::test]
+    async fn root_only_checks_are_unknown_without_root() {
+        let lacks = [ProbeError::NotRoot];
+        let checks = [vec![nftables(&lacks).await], kernel_checks(&lacks, 7948)].concat();
+        assert!(checks.iter().all(|check| check.outcome == Outcome::Unknown), "{checks:?}");
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Checks that the host meets the data plane's requirements, before anything is created.
 
+pub(crate) mod tables;
+
 use std::io;
 use std::process::{Command, Stdio};
 use std::thread;

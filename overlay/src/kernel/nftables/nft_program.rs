@@ -38,11 +38,25 @@ async fn run_command(ns: &Netns, mut command: Command, input: String) -> Result<
     let output = timeout(limit, child.wait_with_output()).await;
     let output = output.map_err(|_| NftError::Timeout(limit))?.map_err(NftError::Run)?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        let lines: Vec<&str> = said.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
-        return Err(NftError::Refused(lines.join(" ")));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let message = first_error(&stderr).unwrap_or_else(|| output.status.to_string());
+        return Err(NftError::Refused(message));
     }
     Ok(())
+}
+
+/// The first error in `nft`'s output, with the start of the line that caused it. Later errors are mostly its consequences, and a
+/// line of elements can have megabytes.
+fn first_error(stderr: &str) -> Option<String> {
+    let is_marker = |line: &str| line.chars().all(|c| "^~ \t".contains(c));
+    let lines: Vec<_> = stderr.lines().map(str::trim).filter(|line| !is_marker(line)).collect();
+    let at = lines.iter().position(|line| line.contains(ERROR)).unwrap_or(0);
+    let line = lines.get(at)?;
+    let message = line.split_once(ERROR).map_or(*line, |(_, message)| message);
+    Some(match lines.get(at + 1).filter(|source| !source.contains(ERROR)) {
+        Some(source) => format!("{message}, in `{source:.200}`"),
+        None => message.into(),
+    })
 }
 
 /// A file in memory, to be read from its beginning.
@@ -52,6 +66,8 @@ fn file_of(text: &str) -> io::Result<File> {
     file.rewind()?;
     Ok(file)
 }
+
+const ERROR: &str = "Error: ";
 
 /// A small script takes 20 ms, one of 180,000 elements (6 MB) some 4 s.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,6 +79,15 @@ mod tests {
     use std::time::Instant;
 
     use super::*;
+
+    #[test]
+    fn only_the_first_error_is_reported() {
+        let stderr = "/dev/stdin:7:21-30: Error: bad type\n\t\ttypeof a . b\n\t\t  ~~~^^\n\
+            /dev/stdin:9:1-3: Error: no such set\n\t\tip saddr @s\n";
+        assert_eq!(first_error(stderr).as_deref(), Some("bad type, in `typeof a . b`"));
+        assert_eq!(first_error("netlink: no socket\n").as_deref(), Some("netlink: no socket"));
+        assert_eq!(first_error(""), None);
+    }
 
     /// A shell stands in for `nft`, because no script makes every version of `nft` hang.
     #[tokio::test]

@@ -1,0 +1,210 @@
+//! The tables of an imaginary host that uses every feature. `overlayd doctor` loads them to check `nft` and the kernel.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use ipnet::{IpNet, Ipv6Net};
+use loadbalancer::{
+    Affinity, Backend, EndpointMode, Host, HostNetwork, Interface, Network, Node, PortMapping,
+    Protocol, PublishMode, Service, SourceIp,
+};
+use overlay::policies::{AllowRule, Policies};
+use overlay::{
+    Family, Intent, LINK_GROUP, LocalEndpoint, MacAddr, Mesh, NetnsKey, NetworkIntent, NodeState,
+    Ports, RemoteEndpoint, RemoteRouter, Rules, Secret, Table, Tunnels, Underlay, Uplink,
+    Wireguard, uplink_name,
+};
+
+use super::{Tables, names, redirect_host_dns};
+
+const VNI: u32 = 1;
+const SANDBOX: &str = "sample";
+/// This host, and another member.
+const HOSTS: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)];
+/// The last byte of the addresses and MACs of the gateway, a local and a remote endpoint, the VIP and the other host's router.
+const GATEWAY: u8 = 1;
+const LOCAL: u8 = 2;
+const REMOTE: u8 = 3;
+const VIP: u8 = 4;
+const ROUTER: u8 = 5;
+
+/// One table of each kind, with a name for messages. Together they have every rule and every type of element.
+pub fn sample_tables() -> Vec<(String, Family, Table)> {
+    let network = network();
+    let intent = Intent {
+        underlay: Underlay {
+            address: HOSTS[0].into(),
+            gossip_port: 7947,
+            ports: Ports { vxlan: 7948, wireguard: 7949, encrypted: 7950 },
+        },
+        members: [vec![HOSTS[1].into()]].into(),
+        tunnels: Some(Tunnels {
+            wireguard: Wireguard { secret: Secret([0; 32]), port: 7949, peers: BTreeMap::new() },
+            address: Ipv6Net::new_assert(v6(9, 1), 64),
+            mtu: 1440,
+        }),
+        rules: service_rules(&network),
+        networks: [(VNI, network)].into(),
+        physical: BTreeMap::new(),
+        vlans: BTreeMap::new(),
+        forwarding: Default::default(),
+        sandboxes: [SANDBOX.to_owned()].into_iter().collect(),
+    };
+    let mut tables = Vec::new();
+    for (key, namespace) in &NodeState::from_intent(&intent).namespaces {
+        let kind = match key {
+            NetnsKey::Host => "host's",
+            NetnsKey::Tunnels => "WireGuard namespace's",
+            NetnsKey::Network(_) => "network's",
+            NetnsKey::Sandbox(_) => "sandbox's",
+        };
+        for (family, table) in &namespace.tables {
+            tables.push((format!("{kind} {}", family.as_str()), *family, table.clone()));
+        }
+    }
+    tables
+}
+
+fn network() -> NetworkIntent {
+    let local = LocalEndpoint {
+        sandbox: SANDBOX.into(),
+        ifname: "eth0".into(),
+        mac: mac(LOCAL),
+        addresses: prefixed(1, LOCAL),
+        default_route: true,
+        fwmark: None,
+        engine: None,
+    };
+    let remote = RemoteEndpoint { vtep: HOSTS[1].into(), addresses: addresses(1, REMOTE) };
+    let port = (Protocol::Tcp, 80);
+    let from_remote = |from| [AllowRule::Host(1, from), AllowRule::Port(1, from, port)];
+    let allowed = addresses(1, REMOTE).into_iter().flat_map(from_remote);
+    let routed = prefixed(3, 0).into_iter().zip(addresses(1, LOCAL).into_iter().map(Some));
+    NetworkIntent {
+        name: "sample".into(),
+        mtu: 1450,
+        encrypted: false,
+        gateways: prefixed(1, GATEWAY),
+        router_mac: mac(GATEWAY),
+        internal: true,
+        multicast: true,
+        uplink: Some(Uplink { host: prefixed(2, 1), inner: prefixed(2, 2) }),
+        routes: routed.collect(),
+        egress: Some(mac(ROUTER)),
+        mesh: Some(Mesh {
+            mark: loadbalancer::MESH_MARK,
+            neighbour: loadbalancer::PLACEHOLDER_NEIGHBOUR,
+            mac: loadbalancer::PLACEHOLDER_MAC,
+        }),
+        policies: Some(Policies {
+            isolated: OrdMap::unit(mac(LOCAL), 1),
+            allowed: allowed.chain([AllowRule::AnySource(1, port)]).collect(),
+            record_connections: true,
+        }),
+        endpoints: OrdMap::unit(SANDBOX.into(), local),
+        remotes: OrdMap::unit(mac(REMOTE), remote),
+        routers: [(mac(ROUTER), RemoteRouter { vtep: HOSTS[1].into() })].into(),
+    }
+}
+
+fn service() -> Service {
+    let backend = |n| Backend {
+        v4: Some(v4(1, n)),
+        v6: Some(v6(1, n)),
+        weight: 1,
+        local: n == LOCAL,
+        healthy: true,
+        reachable: true,
+        draining: false,
+    };
+    let port = |port, host_ip, source| PortMapping {
+        protocol: Protocol::Tcp,
+        port,
+        target: 80,
+        mode: PublishMode::Ingress,
+        host_ip,
+        source,
+        held: true,
+    };
+    Service {
+        name: "sample".into(),
+        mode: EndpointMode::Vip(addresses(1, VIP)),
+        affinity: Affinity::None,
+        local_first: false,
+        backends: [("local".into(), backend(LOCAL)), ("remote".into(), backend(REMOTE))].into(),
+        ports: vec![
+            port(8080, None, SourceIp::Keep),
+            port(8081, Some(HOSTS[0].into()), SourceIp::Snat),
+        ],
+    }
+}
+
+fn service_rules(intent: &NetworkIntent) -> Tables {
+    let service = service();
+    let vips = Arc::new(loadbalancer::virtual_addresses(&service));
+
+    let mut host = loadbalancer::host(&Host {
+        group: LINK_GROUP,
+        v4: Some(HOSTS[0]),
+        v6: Some(v6(8, 1)),
+        uplinks: prefixed(2, 0),
+        networks: vec![HostNetwork {
+            uplink: uplink_name(VNI),
+            inner: addresses(2, 2),
+            subnets: prefixed(1, 0),
+            services: vec![&service],
+        }],
+    });
+    redirect_host_dns(&mut host);
+
+    let network = Network {
+        services: vec![&service],
+        router: intent.router_mac,
+        routers: intent.routers.keys().copied().collect(),
+        beyond: intent.routes.keys().copied().collect(),
+    };
+    let router = Rules { shared: vec![vips.clone()], ..loadbalancer::network(&network) };
+
+    let interface = |index: u8, subnet| Interface {
+        ifname: format!("eth{}", index - 1),
+        index,
+        default: index == 1,
+        addresses: prefixed(subnet, LOCAL),
+    };
+    let ports: Vec<_> = service.ports.iter().map(|port| (&service, port.clone())).collect();
+    let nodes = HOSTS.map(|address| Node { address: address.into(), backends: BTreeSet::new() });
+    let shared = vec![vips, Arc::new(loadbalancer::published_ports(&ports, &nodes))];
+    let mut sandbox =
+        Rules { shared, ..loadbalancer::sandbox(&[interface(1, 1), interface(2, 4)]) };
+    sandbox.ruleset.chains.insert("names".into(), names());
+
+    let inet = |rules| Arc::new(BTreeMap::from([(Family::Inet, rules)]));
+    let both = [(Family::Inet, router), (Family::Bridge, loadbalancer::bridge(&network))];
+    Tables::from_iter([
+        (NetnsKey::Host, inet(host)),
+        (NetnsKey::Network(VNI), Arc::new(both.into())),
+        (NetnsKey::Sandbox(SANDBOX.into()), inet(sandbox)),
+    ])
+}
+
+fn mac(n: u8) -> MacAddr {
+    MacAddr([2, 0, 0, 0, 1, n])
+}
+
+fn v4(subnet: u8, n: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 0, subnet, n)
+}
+
+fn v6(subnet: u8, n: u8) -> Ipv6Addr {
+    Ipv6Addr::new(0xfd00, 0, 0, subnet.into(), 0, 0, 0, n.into())
+}
+
+fn addresses(subnet: u8, n: u8) -> Vec<IpAddr> {
+    vec![v4(subnet, n).into(), v6(subnet, n).into()]
+}
+
+fn prefixed(subnet: u8, n: u8) -> Vec<IpNet> {
+    vec![IpNet::new_assert(v4(subnet, n).into(), 24), IpNet::new_assert(v6(subnet, n).into(), 64)]
+}
