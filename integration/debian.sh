@@ -11,7 +11,7 @@ debian_mirror() {
     } | sed -n 1p
 }
 
-# Usage: unpack_debian SUITE DIRECTORY PACKAGE...
+# Usage: unpack_debian SUITE DIRECTORY [--with-libraries] PACKAGE...
 # The directory appears only when it is complete. Concurrent callers wait for the first.
 unpack_debian() (
     set -euo pipefail
@@ -35,7 +35,14 @@ unpack_debian() (
     apt=(apt-get -qq -o Dir::Etc::SourceList="$work/sources.list" -o Dir::Etc::SourceParts=/dev/null -o Dir::State::Lists="$work/lists"
         -o Dir::Cache="$work/cache" -o APT::Sandbox::User=root -o Acquire::Languages=none -o Acquire::Retries=3)
     "${apt[@]}" update --error-on=any
-    "${apt[@]}" download "$@"
+    if [ "$1" = --with-libraries ]; then
+        shift
+        # With an empty status, apt downloads all dependencies, including the C library.
+        "${apt[@]}" -o Dir::State::status=/dev/null install --download-only --no-install-recommends "$@"
+        for package in "${@/%/_}" lib; do mv cache/archives/"$package"*.deb .; done
+    else
+        "${apt[@]}" download "$@"
+    fi
     for package in ./*.deb; do dpkg-deb -x "$package" root; done
     mv root "$directory"
 )

@@ -1,8 +1,8 @@
 //! Computes the desired [`NodeState`] from an [`Intent`].
 
 mod egress;
-mod host_routes;
 mod floating;
+mod host_routes;
 mod mac_hosts;
 mod mesh;
 mod path_limit;
@@ -58,9 +58,6 @@ impl NodeState {
                         beyond(ns, network, own);
                     }
                     sandbox_routes::add(ns, *vni, network, own);
-                }
-                if is_there && !own.ifname.is_empty() && network.path_limit.is_some() {
-                    let ns = namespaces.entry(NetnsKey::Sandbox(own.sandbox.clone())).or_default();
                     path_limit::sandbox(ns, network, &own.ifname, &own.addresses);
                 }
             }
@@ -141,12 +138,14 @@ fn host(intent: &Intent) -> Namespace {
             }
         }
         mesh::host(&mut ns, *vni, uplink, network.mesh.is_some());
-        path_limit::router(&mut ns, network, &name, &[]);
     }
     let tagged = intent.vlans.iter().map(|(name, tagged)| (name.clone(), Link::tagged(tagged)));
     ns.links.extend(tagged);
     ns.tables.insert(Family::Inet, host_table(intent));
     host_routes::add(&mut ns, intent);
+    for (vni, network) in &intent.networks {
+        path_limit::router(&mut ns, network, &uplink_name(*vni), &[]);
+    }
     ns
 }
 
@@ -416,7 +415,7 @@ fn sandbox(ns: &mut Namespace, vni: u32, gateways: &[IpNet], endpoint: &LocalEnd
 
 /// Adds an on-link default route through a device, for the address family of `like`.
 pub(crate) fn default_by_device(ns: &mut Namespace, device: &str, like: IpAddr) {
-    let hop = Hop { device: device.into(), gateway: None, local: false, mtu: None };
+    let hop = Hop::on_link(device);
     ns.routes.entry(RouteKey::main(default_destination(like))).or_insert(hop);
 }
 

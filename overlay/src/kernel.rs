@@ -34,11 +34,11 @@ pub use host::parent_links::{HostLink, host_links};
 pub use host::path_mtu_cache::PathMtuCache;
 pub use host::port_owners::{PortOwner, Transport, port_owner, port_owners};
 pub use host::preflight::ProbeError;
-pub use host::sysctls::keep_router_advertisements;
-pub use host::routing::{filtered_uplinks, host_routing};
 pub use host::preflight::tables::{
     MINIMUM_VERSIONS, NftFeature, TablesError, installed_versions, try_tables,
 };
+pub use host::routing::{filtered_uplinks, host_routing};
+pub use host::sysctls::keep_router_advertisements;
 pub use monitor::listeners::ChangeNotifications;
 pub use monitor::rulesets::RulesetNotices;
 pub use neighbours::arp_probe::probe_address;

@@ -315,7 +315,7 @@ pub struct Hop {
 impl Hop {
     /// Directly on a device, without a gateway.
     pub(crate) fn on_link(device: impl Into<String>) -> Self {
-        Self { device: device.into(), gateway: None, local: false }
+        Self { device: device.into(), gateway: None, local: false, mtu: None }
     }
 
     /// By a neighbour on a device.

@@ -25,10 +25,10 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::endpoints::{end, own_id};
-use super::{create, gateways, ifname, mirror, networks, sandbox};
 use super::several_networks::{
     redirect_publish, redirect_unpublish, static_routes, waiting_publish,
 };
+use super::{create, gateways, ifname, mirror, networks, sandbox};
 use crate::cluster::joined;
 use crate::docker_engine::DockerState;
 use crate::networks::remove;

@@ -44,7 +44,7 @@ fn limit_routes(
     // The route of a subnet belongs to the kernel. Routes to its two halves take precedence and leave it intact.
     for subnet in subnets.iter().filter(|subnet| mtu(subnet).is_some()) {
         for half in subnet.trunc().subnets(subnet.prefix_len() + 1).into_iter().flatten() {
-            let hop = Hop { device: device.into(), gateway: None, local: false, mtu: None };
+            let hop = Hop::on_link(device);
             ns.routes.entry(RouteKey::main(half)).or_insert(hop);
         }
     }

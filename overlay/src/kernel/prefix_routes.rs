@@ -85,7 +85,7 @@ pub(crate) async fn add_address(
     }
     let metric = if address.addr().is_ipv6() { IPV6_METRIC } else { 0 };
     let key = RouteKey { metric, ..RouteKey::main(address.trunc()) };
-    let hop = Hop { device: device.into(), gateway: None, local: false };
+    let hop = Hop::on_link(device);
     let mut route = encode::route(index, &key, &hop);
     route.header.protocol = RouteProtocol::Kernel;
     if let source @ IpAddr::V4(_) = address.addr() {

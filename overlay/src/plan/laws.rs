@@ -415,6 +415,19 @@ proptest! {
     }
 
     #[test]
+    fn every_host_route_into_a_network_has_its_path_limit(intent in intent()) {
+        let state = NodeState::from_intent(&intent);
+        for (vni, network) in &intent.networks {
+            let limit = network.path_limit.map(|limit| limit.ipv4).filter(|mtu| *mtu < network.mtu);
+            for (key, hop) in &state.namespaces[&NetnsKey::Host].routes {
+                if hop.device == crate::uplink_name(*vni) && key.destination.addr().is_ipv4() {
+                    prop_assert_eq!(hop.mtu, limit, "{:?}", key);
+                }
+            }
+        }
+    }
+
+    #[test]
     fn adding_an_endpoint_takes_a_constant_number_of_steps(
         before in intent(),
         network in network(1),

@@ -10,11 +10,12 @@ use loadbalancer::{
     Affinity, Backend, EndpointMode, Host, HostNetwork, Interface, Network, Node, PortMapping,
     Protocol, PublishMode, Service, SourceIp,
 };
+use overlay::host_routing::{HostRouting, ReplyPath, ReplyRouting};
 use overlay::policies::{AllowRule, Policies};
 use overlay::{
-    Family, Intent, LINK_GROUP, LocalEndpoint, MacAddr, Mesh, NetnsKey, NetworkIntent, NodeState,
-    Ports, RemoteEndpoint, RemoteRouter, Rules, Secret, Table, Tunnels, Underlay, Uplink,
-    Wireguard, uplink_name,
+    EgressRouters, Family, Intent, LINK_GROUP, LocalEndpoint, MacAddr, Mesh, NetnsKey,
+    NetworkIntent, NodeState, PathLimit, Ports, RemoteEndpoint, RemoteRouter, Rules, Secret, Table,
+    Tunnels, Underlay, Uplink, Wireguard, uplink_name,
 };
 
 use super::{Tables, names, redirect_host_dns};
@@ -50,6 +51,7 @@ pub fn sample_tables() -> Vec<(String, Family, Table)> {
         physical: BTreeMap::new(),
         vlans: BTreeMap::new(),
         forwarding: Default::default(),
+        routing: Arc::new(host_routing()),
         sandboxes: [SANDBOX.to_owned()].into_iter().collect(),
     };
     let mut tables = Vec::new();
@@ -74,6 +76,7 @@ fn network() -> NetworkIntent {
         mac: mac(LOCAL),
         addresses: prefixed(1, LOCAL),
         default_route: true,
+        overrides_default: false,
         fwmark: None,
         engine: None,
     };
@@ -85,6 +88,7 @@ fn network() -> NetworkIntent {
     NetworkIntent {
         name: "sample".into(),
         mtu: 1450,
+        path_limit: Some(PathLimit { unfragmented: 1400, ipv4: 1400, ipv6: 1400 }),
         encrypted: false,
         gateways: prefixed(1, GATEWAY),
         router_mac: mac(GATEWAY),
@@ -92,7 +96,8 @@ fn network() -> NetworkIntent {
         multicast: true,
         uplink: Some(Uplink { host: prefixed(2, 1), inner: prefixed(2, 2) }),
         routes: routed.collect(),
-        egress: Some(mac(ROUTER)),
+        egress: Some(EgressRouters { ipv4: Some(mac(ROUTER)), ipv6: Some(mac(ROUTER)) }),
+        floating: BTreeMap::new(),
         mesh: Some(Mesh {
             mark: loadbalancer::MESH_MARK,
             neighbour: loadbalancer::PLACEHOLDER_NEIGHBOUR,
@@ -107,6 +112,25 @@ fn network() -> NetworkIntent {
         remotes: OrdMap::unit(mac(REMOTE), remote),
         routers: [(mac(ROUTER), RemoteRouter { vtep: HOSTS[1].into() })].into(),
     }
+}
+
+/// A host with policy routing, whose replies need marks.
+fn host_routing() -> HostRouting {
+    let replies = prefixed(8, 0).into_iter().map(|subnet| {
+        let subnet = subnet.trunc();
+        let path =
+            ReplyPath { slot: 0, interface: 1, local: Some(subnet), routes: BTreeMap::new() };
+        ReplyRouting {
+            ipv6: subnet.addr().is_ipv6(),
+            priority: 1,
+            paths: vec![path],
+            rejected: vec![subnet],
+            is_outranked: false,
+            is_incomplete: false,
+            routes_by_mark: false,
+        }
+    });
+    HostRouting { replies: replies.collect(), ..HostRouting::default() }
 }
 
 fn service() -> Service {
@@ -171,7 +195,9 @@ fn service_rules(intent: &NetworkIntent) -> Tables {
         ifname: format!("eth{}", index - 1),
         index,
         default: index == 1,
+        marked: true,
         addresses: prefixed(subnet, LOCAL),
+        routes: prefixed(subnet + 1, 0),
     };
     let ports: Vec<_> = service.ports.iter().map(|port| (&service, port.clone())).collect();
     let nodes = HOSTS.map(|address| Node { address: address.into(), backends: BTreeSet::new() });

@@ -6,8 +6,8 @@ use std::{fs, io};
 
 use super::routing::{set_src_valid_mark, src_valid_mark_satisfies};
 use crate::forwarding::{IPV6_SYSCTL, OVERLAY_ONLY, is_global_sysctl};
-use crate::kernel::Kernel;
 use crate::host_routing::SRC_VALID_MARK_SYSCTL;
+use crate::kernel::Kernel;
 use crate::kernel::netlink::client::has_ipv6;
 use crate::plan::is_conntrack;
 use crate::state::NetnsKey;
