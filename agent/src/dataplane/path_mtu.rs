@@ -3,6 +3,7 @@
 //! Members that share no network with this host are measured too, so that the first packet of a new endpoint already fits.
 //! A peer that does not reply keeps its last result. `docs/mtu.md` describes the effects.
 
+mod flush;
 mod search;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ use words::Backoff;
 use super::reconcile;
 use crate::cluster::joined::{Joined, Underlay};
 use crate::storage::data_dir::write_whole;
+use flush::CacheFlusher;
 use search::Search;
 
 /// Loads the results of the previous agent. Otherwise a restart would lift the limits until each peer has replied again.
@@ -55,6 +57,7 @@ pub(crate) async fn run(
         joined.path_mtus.borrow().peers.iter().map(|(peer, path)| (*peer, path.mtu)).collect();
     let mut due: BTreeMap<NodeId, Instant> = BTreeMap::new();
     let mut failures: BTreeMap<NodeId, u32> = BTreeMap::new();
+    let flusher = CacheFlusher::default();
     let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
     loop {
         let (now, all) = (Instant::now(), members.borrow_and_update().clone());
@@ -69,7 +72,7 @@ pub(crate) async fn run(
             match idle.min_by_key(|(_, at)| **at) {
                 Some((&peer, at)) if *at <= now => {
                     busy.insert(peer);
-                    let measurement = measure(&joined, peer, probed.get(&peer).copied());
+                    let measurement = measure(&joined, &flusher, peer, probed.get(&peer).copied());
                     running.push(async move { (peer, measurement.await) });
                 }
                 Some((_, at)) => next = Some(*at),
@@ -117,7 +120,12 @@ struct Measurement {
     flushed_cache: bool,
 }
 
-async fn measure(joined: &Joined, peer: NodeId, previous: Option<u32>) -> Option<Measurement> {
+async fn measure(
+    joined: &Joined,
+    flusher: &CacheFlusher,
+    peer: NodeId,
+    previous: Option<u32>,
+) -> Option<Measurement> {
     let probe = joined.gossip.probe_path(peer, rand::random())?;
     let to = probe.peer();
     let mut search = Search::new(probe);
@@ -125,18 +133,18 @@ async fn measure(joined: &Joined, peer: NodeId, previous: Option<u32>) -> Option
     let log = |error: &io::Error| debug!(%to, %error, "cannot use the kernel's path MTU cache");
     let socket = connect(joined.underlay, to).inspect_err(log).ok()?;
     let cache = PathMtuCache(&socket);
-    let has_grown = previous.is_some_and(|previous| previous < probed);
-    let flushed_cache = has_grown
-        && cache.get().is_ok_and(|cached| cached < probed)
-        && cache.forget().inspect_err(log).is_ok();
+    let flush = || cache.forget().inspect_err(log).is_ok() && to.is_ipv4();
+    let flushed_cache = flusher.flush_if_stale(to, probed, || cache.get().ok(), flush);
     let mtu = cache.get().map_or(probed, |cached| cached.min(probed));
     if probed < joined.underlay.mtu {
+        // Conntrack classifies an ICMP error for an unknown flow as invalid, and many firewalls drop those.
+        let _ = socket.send(&[0]);
         let _ = cache.lower(probed).inspect_err(log);
     }
     // A peer behind NAT receives nothing from another port, and checks the path from its side.
     let drops_fragments = mtu < LONGEST_FRAGMENTED
         && search.transport.send_from(socket).is_ok()
-        && search.passes(LONGEST_FRAGMENTED).await == Some(false);
+        && search.is_dropped(LONGEST_FRAGMENTED).await;
     Some(Measurement { probed, path: PathMtu { mtu, drops_fragments }, flushed_cache })
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use desired::path_mtu::MIN_PATH_MTU;
 use gossip::net::{PathProbe, ProbeReply};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// Sends probes to one peer, and receives the replies.
 pub(super) trait Transport {
@@ -33,15 +33,40 @@ pub(super) struct Search<T> {
     last_tag: u32,
     /// The MTU of the peer's interface, from its last reply.
     peer_link_mtu: u32,
+    /// The time before a bad result is checked again.
+    pause: Duration,
 }
 
 impl<T: Transport> Search<T> {
     pub(super) fn new(transport: T) -> Self {
-        Self { transport, last_tag: 0, peer_link_mtu: u32::MAX }
+        Self { transport, last_tag: 0, peer_link_mtu: u32::MAX, pause: Duration::from_millis(500) }
     }
 
-    /// The largest size that passes and fits both hosts' interfaces. `previous` is the last result, which is tried early.
+    /// The largest size that passes and fits both hosts' interfaces. `previous` is the last result.
+    ///
+    /// A full queue drops long packets and passes short ones, so congestion can look like a narrow path. Its results vary, so a
+    /// worse one is accepted only if it repeats exactly.
     pub(super) async fn path_mtu(&mut self, link_mtu: u32, previous: Option<u32>) -> Option<u32> {
+        let found = self.bisect(link_mtu, previous).await?;
+        if found >= previous.unwrap_or(link_mtu).min(link_mtu).min(self.peer_link_mtu) {
+            return Some(found);
+        }
+        sleep(self.pause).await;
+        // Gossip works, so some longer packet passes.
+        (found > MIN_PATH_MTU && self.bisect(link_mtu, previous).await? == found).then_some(found)
+    }
+
+    /// Whether packets of `size` bytes are lost, also after a pause.
+    pub(super) async fn is_dropped(&mut self, size: u32) -> bool {
+        if self.passes(size).await != Some(false) {
+            return false;
+        }
+        sleep(self.pause).await;
+        self.passes(size).await == Some(false)
+    }
+
+    /// One search. `previous` is tried early.
+    async fn bisect(&mut self, link_mtu: u32, previous: Option<u32>) -> Option<u32> {
         self.passes(0).await?;
         // An interface may accept longer frames than its MTU, but the peer's endpoints do not.
         let widest = link_mtu.min(self.peer_link_mtu).clamp(MIN_PATH_MTU, u16::MAX.into());
@@ -56,7 +81,7 @@ impl<T: Transport> Search<T> {
     }
 
     /// Whether packets of `size` bytes reach the peer.
-    pub(super) async fn passes(&mut self, size: u32) -> Option<bool> {
+    async fn passes(&mut self, size: u32) -> Option<bool> {
         let (probe, mut controls, mut timeouts) = (self.next_tag(), 0, TIMEOUTS.into_iter());
         let mut timeout = timeouts.next()?;
         while controls < CONTROLS {
@@ -86,7 +111,7 @@ impl<T: Transport> Search<T> {
     }
 }
 
-/// How many answered control probes make a size fail. With 10% loss, a good size fails about once in 100 million.
+/// How many answered control probes make a size fail. With 10% random loss, a good size fails about once in 100 million.
 const CONTROLS: u32 = 8;
 /// The successive timeouts of one size. After the last, the peer counts as not replying.
 const TIMEOUTS: [Duration; 4] = [
@@ -128,12 +153,13 @@ mod tests {
     }
 
     fn search(mtu: u32, link_mtu: u32, is_lost: fn(u32) -> bool) -> Search<Path> {
-        Search::new(Path { mtu, link_mtu, is_lost, sent: 0, replies: VecDeque::new() })
+        let path = Path { mtu, link_mtu, is_lost, sent: 0, replies: VecDeque::new() };
+        Search { pause: Duration::ZERO, ..Search::new(path) }
     }
 
     #[tokio::test]
     async fn every_mtu_is_found_whatever_the_previous_one() {
-        for mtu in MIN_PATH_MTU..=1500 {
+        for mtu in MIN_PATH_MTU + 1..=1500 {
             for previous in [None, Some(0), Some(mtu), Some(1400), Some(9000)] {
                 assert_eq!(search(mtu, 1500, |_| false).path_mtu(1500, previous).await, Some(mtu));
             }
@@ -151,6 +177,14 @@ mod tests {
     async fn loss_does_not_lower_the_result() {
         let mut lossy = search(1500, 1500, |sent| sent < 14 && sent % 2 == 1 && sent > 1);
         assert_eq!(lossy.path_mtu(1500, None).await, Some(1500));
+    }
+
+    #[tokio::test]
+    async fn congestion_gives_no_result() {
+        // The eight probes of the widest size are lost, and their control probes pass.
+        let mut brief = search(1500, 1500, |sent| (2..18).contains(&sent) && sent % 2 == 1);
+        assert_eq!(brief.path_mtu(1500, None).await, None);
+        assert_eq!(search(100, 1500, |_| false).path_mtu(1500, None).await, None);
     }
 
     #[tokio::test]
