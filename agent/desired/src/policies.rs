@@ -43,7 +43,12 @@ pub(super) fn of(
         for rule in rules.about(members[0]) {
             let clients =
                 rules.clients(rule).into_iter().filter(|client| serves || is_here(client));
-            allow(group, rule, clients.flat_map(|client| client.body.addresses()), &mut allowed);
+            // The kernel may choose a floating IPv6 address as the source. Anti-spoofing ties it to its holder.
+            let sources = clients.flat_map(|client| {
+                let held = intent.floating.iter().filter(|(_, mac)| **mac == Some(client.body.mac));
+                client.body.addresses().chain(held.map(|(address, _)| *address))
+            });
+            allow(group, rule, sources, &mut allowed);
         }
     }
     Some(Policies { isolated: closed.into(), allowed, record_connections: watched })

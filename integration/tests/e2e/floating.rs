@@ -62,6 +62,14 @@ fn moves(lab: &Lab) -> Result<()> {
     })?;
     is_served_by(&other, h1)?;
 
+    // The holder keeps its rights as a client when the address is its source.
+    h1.overlayd(&["policy", "allow", "--network", "app", "first", "second:80"])?.ok()?;
+    let url = format!("http://[{}]/", second.v6());
+    eventually("only the holder reaches the server", SOON, || {
+        ensure!(other.curl(&url).is_err());
+        first.exec(&["curl", "-sSfm", "2", "--interface", V6, &url])
+    })?;
+
     second.exec(&["ip", "addr", "add", &format!("{}/32", client.v4()), "dev", "eth0"])?;
     reports(
         h2,
