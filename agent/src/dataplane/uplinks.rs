@@ -9,7 +9,7 @@ use desired::addresses::{families, gateway};
 use desired::egress::family;
 use gossip::{Body as _, ClusterState, LostUplinks, Network, NodeId, Reports};
 use tokio::time::sleep;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use crate::cluster::joined::Joined;
 
@@ -31,8 +31,9 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
                 Ok(works) => match (uplink.record(works), works) {
                     (false, _) => {}
                     (true, true) => info!(network = %name, ?family, "the uplink is back"),
+                    // Normal for IPv6 on many sites. `status` reports the cases that matter.
                     (true, false) => {
-                        warn!(network = %name, ?family, "this egress host has no uplink")
+                        info!(network = %name, ?family, "this egress host has no uplink")
                     }
                 },
                 Err(error) => debug!(network = %name, %error, "cannot check the uplink yet"),

@@ -24,7 +24,8 @@ fn of_network(
     let (mut sentences, mut lacks_uplink) = (Vec::new(), false);
     let all = families(network).map(|(_, subnet)| egress::family(subnet.addr()));
     for family in all.filter(|family| is_expected(state, network, *family)) {
-        let (mut causes, mut effect) = (Vec::new(), "has no outbound connectivity".to_owned());
+        let (mut causes, mut effect) =
+            (Vec::new(), "has no egress host with a default route".to_owned());
         for (node, outage) in egress::hosts(state, unreachable, network, family) {
             let node = state.node_name(node);
             lacks_uplink |= outage == Some(Outage::NoUplink);
@@ -98,7 +99,7 @@ mod tests {
         assert_eq!(
             lose(0, Family::V4),
             [
-                "network app has no outbound connectivity for IPv4: host0 has no uplink, host1 has no uplink"
+                "network app has no egress host with a default route for IPv4: host0 has no uplink, host1 has no uplink"
             ]
         );
     }

@@ -45,7 +45,7 @@ pub(super) async fn run(
         let own = state.nodes.get(&joined.id);
         let reported = own.map(|node| node.reports.failed_probes.clone()).unwrap_or_default();
         drop(state);
-        let failed = probe_all(&joined.host.kernel, &wanted, &reported).await;
+        let failed = probe_all(&joined.host.kernel, &wanted).await;
         // A failure is reported when it repeats. The first may be due to a network that is still being programmed.
         let confirmed = failed
             .iter()
@@ -93,18 +93,17 @@ fn targets(state: &ClusterState, resolved: &Unreachable, own: NodeId) -> Targets
     targets
 }
 
-/// Returns the failures. A probe that cannot be started keeps its `reported` result.
+/// Returns the failures. A probe that cannot be started fails: this host cannot forward that traffic either.
 async fn probe_all(
     kernel: &Kernel,
     targets: &Targets,
-    reported: &FailedProbes,
 ) -> BTreeMap<(NetworkId, SocketAddr), ProbeFailure> {
     let probes = targets.clone().into_iter().map(|(key, (vni, source))| async move {
         let failure = match open(kernel, vni, source).await {
             Ok(socket) => connect(socket, key.1).await,
             Err(error) => {
-                debug!(backend = %key.1, %error, "cannot probe from the network's namespace yet");
-                reported.0.get(&key).copied()
+                debug!(backend = %key.1, %error, "cannot probe from the network's namespace");
+                Some(ProbeFailure::Unreachable)
             }
         };
         failure.map(|failure| (key, failure))
