@@ -48,7 +48,7 @@ cores() {
 }
 
 # Without it, its tests are ignored, or fail where OVERLAYD_TEST_EXPECT promises it.
-current_docker() { integration/docker.sh >/dev/null || true; }
+current_docker() { [ "$(id -u)" -ne 0 ] || integration/docker.sh >/dev/null || true; }
 
 stage "packages" install_missing
 stage "current Docker" current_docker

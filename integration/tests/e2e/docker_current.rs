@@ -1,5 +1,7 @@
 //! Features of Docker 28 and later, on the engine that `integration/docker.sh` unpacks.
 
+use std::net::TcpListener;
+
 use anyhow::{Context, Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Scenario, eventually};
 
@@ -56,8 +58,12 @@ fn ports(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     let one = Engine::start_current(host)?;
     lab.form_cluster()?;
-    for (name, flag) in [("app", "--ipv4=true"), ("four", "--ipv6=false"), ("six", "--ipv4=false")]
-    {
+    for (name, flag) in [
+        ("app", "--ipv4=true"),
+        ("four", "--ipv6=false"),
+        ("other", "--ipv6=false"),
+        ("six", "--ipv4=false"),
+    ] {
         host.overlayd(&["network", "create", name, flag])?.ok()?;
         one.has_network(name)?;
     }
@@ -70,18 +76,22 @@ fn ports(lab: &Lab) -> Result<()> {
     serves(lab, host, 8080)?;
     serves(lab, host, 8081)?;
 
-    docker(&one, &format!("run -d --name web --network app -p 8082:80 {SERVER}"))?;
-    for network in ["four", "six", "bridge"] {
-        docker(&one, &format!("network connect --gw-priority 1 {network} web"))?;
-        serves(lab, host, 8082).with_context(|| format!("with {network}"))?;
-        docker(&one, &format!("network disconnect {network} web"))?;
-        serves(lab, host, 8082).with_context(|| format!("after {network}"))?;
+    // Docker moves the IPv4 gateway to `other`, and both gateways to the dual-stack network.
+    let route = || docker(&one, "exec split ip route get 198.51.100.1");
+    for network in ["other", "app"] {
+        let before = route()?;
+        docker(&one, &format!("network connect --gw-priority 1 {network} split"))?;
+        ensure!(route()? != before, "{network} is not the gateway: {before}");
+        serves(lab, host, 8080).with_context(|| format!("with {network}"))?;
+        docker(&one, &format!("network disconnect {network} split"))?;
+        serves(lab, host, 8080).with_context(|| format!("after {network}"))?;
     }
-    docker(&one, "rm --force split web")?;
+    docker(&one, "rm --force split")?;
     no_endpoints(host)?;
     eventually("the ports are free", PATIENCE, || {
-        let bound = host.exec(&["ss", "-Hltn", "sport >= :8080 and sport <= :8082"])?;
-        ensure!(bound.is_empty(), "{bound}");
+        for port in [8080, 8081] {
+            host.namespace().within(|| Ok(TcpListener::bind(("::", port)).map(drop)?))?;
+        }
         host.overlayd(&["verify"])?.ok().map(drop)
     })
 }
