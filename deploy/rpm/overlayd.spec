@@ -11,7 +11,7 @@ Release: 1
 Summary: Multi-host networks for containers, processes and namespaces
 License: Apache-2.0
 AutoReqProv: no
-Requires: nftables
+Requires: nftables >= 0.9.8
 # For /etc/protocols, which nft reads.
 Requires: (setup or netcfg)
 Requires: (iproute or iproute2)

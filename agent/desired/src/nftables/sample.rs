@@ -31,7 +31,7 @@ const REMOTE: u8 = 3;
 const VIP: u8 = 4;
 const ROUTER: u8 = 5;
 
-/// One table of each kind, with a name for messages. Together they have every rule and every type of element.
+/// One table of each kind, with a name for messages. Together they use every nftables feature that the agent needs.
 pub fn sample_tables() -> Vec<(String, Family, Table)> {
     let network = network();
     let intent = Intent {
