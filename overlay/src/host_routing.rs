@@ -5,6 +5,8 @@
 //! - **Replies of published ports.** A reply still has the uplink's source address when the host routes it, so the host's rules
 //!   cannot tell where it belongs. Each interface therefore gets a [`ReplyPath`]: a table with copies of its routes, selected by
 //!   a mark that the connection got when it arrived.
+//! - **Blocked clients.** Both measures bypass the host's rejecting rules. A client that such a rule names as its destination gets
+//!   no reply path, and packets that are forwarded into a network pass a [`ForwardFilter`] for each rule that names their source.
 //!
 //! A host with the default rules and one default route gets no reply paths.
 
@@ -25,6 +27,10 @@ pub(crate) const SET_BY_OVERLAYD: &str = "2";
 pub struct HostRouting {
     /// The destinations of the host's own routes, in all tables.
     pub prefixes: BTreeSet<IpNet>,
+    /// Those of them that the main table lacks.
+    pub outside_main: BTreeSet<IpNet>,
+    /// The host's rejecting rules and their exceptions. The first match decides.
+    pub filters: Vec<ForwardFilter>,
     /// One entry for each IP version in which a reply could take another way than its request.
     pub replies: Vec<ReplyRouting>,
     /// Whether overlayd has enabled [`SRC_VALID_MARK_SYSCTL`].
@@ -41,7 +47,7 @@ pub struct ReplyRouting {
     pub priority: u32,
     /// The paths. A connection takes the first that matches.
     pub paths: Vec<ReplyPath>,
-    /// Clients that the main table rejects. Their replies get no path, so they stay blocked.
+    /// Clients that a rule or the main table rejects. Their replies get no path, so they stay blocked.
     pub rejected: Vec<IpNet>,
     /// Whether a rule of the host leaves no priority before it.
     pub is_outranked: bool,
@@ -65,8 +71,23 @@ pub struct ReplyPath {
     pub routes: BTreeMap<IpNet, Hop>,
 }
 
-/// A policy rule that overlayd did not create.
-#[derive(Clone, Copy, Debug)]
+/// A policy rule of the host, repeated in nftables for packets that are forwarded into a network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForwardFilter {
+    /// Whether it is for IPv6 rather than IPv4.
+    pub ipv6: bool,
+    /// The source prefix that it matches.
+    pub source: Option<IpNet>,
+    /// The destination prefix that it matches.
+    pub destination: Option<IpNet>,
+    /// The input interface that it matches.
+    pub interface: Option<String>,
+    /// Whether it drops the packet, rather than exempting it from later filters.
+    pub rejects: bool,
+}
+
+/// A policy rule that overlayd did not create. An inverted rule has no prefixes and no interface here.
+#[derive(Clone, Debug, Default)]
 pub struct ForeignRule {
     /// Whether the rule is for IPv6 rather than IPv4.
     pub ipv6: bool,
@@ -74,8 +95,16 @@ pub struct ForeignRule {
     pub priority: u32,
     /// The source prefix that it matches.
     pub source: Option<IpNet>,
+    /// The destination prefix that it matches.
+    pub destination: Option<IpNet>,
+    /// The input interface that it matches.
+    pub interface: Option<String>,
     /// Whether it matches only packets with a mark.
     pub needs_mark: bool,
+    /// Whether it has any condition besides the two prefixes and the interface.
+    pub has_other_selectors: bool,
+    /// Whether its action is `prohibit`, `unreachable` or `blackhole`.
+    pub rejects: bool,
     /// The table that it selects; `None` for any other action.
     pub table: Option<u32>,
 }
@@ -94,8 +123,13 @@ impl HostRouting {
     pub fn new(rules: &[ForeignRule], routes: Option<&[ForeignRoute]>) -> Self {
         let unicast = routes.unwrap_or_default().iter().filter(|route| route.via.is_some());
         let replies = [false, true].map(|ipv6| ReplyRouting::new(ipv6, rules, routes));
+        let main = unicast.clone().filter(|route| route.key.table == RouteKey::MAIN);
+        let main: BTreeSet<_> = main.map(|route| route.key.destination).collect();
+        let prefixes: BTreeSet<_> = unicast.map(|route| route.key.destination).collect();
         Self {
-            prefixes: unicast.map(|route| route.key.destination).collect(),
+            outside_main: &prefixes - &main,
+            prefixes,
+            filters: filters(rules, routes.unwrap_or_default()),
             replies: replies.into_iter().flatten().collect(),
             owns_src_valid_mark: false,
         }
@@ -127,7 +161,7 @@ impl ReplyRouting {
             ipv6,
             priority: first.saturating_sub(1).max(lowest),
             paths,
-            rejected: rejected(&routes),
+            rejected: rejected(&rules, &routes),
             is_outranked: first <= lowest,
             is_incomplete: all.is_none() || omitted.iter().any(ReplyPath::is_uplink),
             routes_by_mark: rules.iter().any(|r| r.needs_mark && r.custom_table().is_some()),
@@ -198,21 +232,54 @@ fn merge(routes: &[(RouteKey, &Hop)], preferred: u32) -> BTreeMap<IpNet, Hop> {
     };
     let gateways = merged.iter().filter_map(|(destination, hop)| {
         let gateway = hop.gateway.filter(|gateway| needs_route(destination, gateway))?;
-        Some((IpNet::from(gateway), Hop::on_link(&hop.device)))
+        // The gateway may be a client too. The last prefix that contains it is the longest.
+        let covering = merged.iter().rfind(|(net, _)| net.contains(&gateway));
+        let mtu = covering.and_then(|(_, hop)| hop.mtu);
+        Some((IpNet::from(gateway), Hop { mtu, ..Hop::on_link(&hop.device) }))
     });
     let gateways: Vec<_> = gateways.collect();
     merged.extend(gateways);
     merged
 }
 
-/// The main table's reject routes, except aggregates and fallbacks, which cover real routes.
-fn rejected(routes: &[&ForeignRoute]) -> Vec<IpNet> {
+/// The rejecting rules that select clients by source or interface, and the earlier rules that route such clients before those
+/// apply. Other rules, such as a VPN's kill switch, name no client and are ignored.
+fn filters(rules: &[ForeignRule], routes: &[ForeignRoute]) -> Vec<ForwardFilter> {
+    let defaults = routes.iter().filter(|r| r.via.is_some() && r.key.destination.prefix_len() <= 1);
+    let defaults: BTreeSet<_> =
+        defaults.map(|r| (r.key.destination.addr().is_ipv6(), r.key.table)).collect();
+    let filter = |rule: &ForeignRule| {
+        let names_client = rule.source.is_some() || rule.interface.is_some();
+        // A lookup without a result continues with the next rule.
+        let is_final = |table| table == RouteKey::MAIN || defaults.contains(&(rule.ipv6, table));
+        let applies = rule.priority < MAIN_PRIORITY
+            && !rule.has_other_selectors
+            && names_client
+            && (rule.rejects || rule.table.is_some_and(is_final));
+        applies.then(|| ForwardFilter {
+            ipv6: rule.ipv6,
+            source: rule.source,
+            destination: rule.destination,
+            interface: rule.interface.clone(),
+            rejects: rule.rejects,
+        })
+    };
+    let mut filters: Vec<_> = rules.iter().filter_map(filter).collect();
+    filters.truncate(filters.iter().rposition(|filter| filter.rejects).map_or(0, |last| last + 1));
+    filters
+}
+
+/// The destinations of rejecting rules, whose other selectors the kernel then evaluates, and of the main table's reject routes.
+/// Aggregates and fallbacks among those routes are omitted, because they cover real routes.
+fn rejected(rules: &[&ForeignRule], routes: &[&ForeignRoute]) -> Vec<IpNet> {
     let (unicast, rejects): (Vec<&ForeignRoute>, Vec<_>) =
         routes.iter().copied().partition(|route| route.via.is_some());
     let unicast: BTreeSet<IpAddr> = unicast.iter().map(|r| r.key.destination.network()).collect();
     let rejects = rejects.iter().filter(|route| route.key.table == RouteKey::MAIN);
     let is_ban = |net: &IpNet| unicast.range(net.network()..=net.broadcast()).next().is_none();
-    IpNet::aggregate(&rejects.map(|route| route.key.destination).filter(is_ban).collect())
+    let by_route = rejects.map(|route| route.key.destination).filter(is_ban);
+    let by_rule = rules.iter().filter(|rule| rule.rejects && !rule.needs_mark);
+    IpNet::aggregate(&by_route.chain(by_rule.filter_map(|rule| rule.destination)).collect())
 }
 
 /// Derives each slot from the interface's name, so that open connections keep their mark.
@@ -242,7 +309,11 @@ mod tests {
     use super::*;
 
     fn rule(priority: u32, table: u32) -> ForeignRule {
-        ForeignRule { ipv6: false, priority, source: None, needs_mark: false, table: Some(table) }
+        ForeignRule { priority, table: Some(table), ..ForeignRule::default() }
+    }
+
+    fn prohibit(priority: u32) -> ForeignRule {
+        ForeignRule { priority, rejects: true, ..ForeignRule::default() }
     }
 
     /// A route through `eth<interface>`, or a blackhole for interface 0.
@@ -297,6 +368,47 @@ mod tests {
         let routes = [route(254, "203.0.113.9/32", "", 0), route(254, "192.0.0.0/8", "", 0)];
         let found = replies(&[rule(100, 100)], &routes).expect("needed");
         assert_eq!(found.rejected, [routes[0].key.destination]);
+    }
+
+    #[test]
+    fn a_client_that_a_rule_rejects_gets_no_path() {
+        let destination = "203.0.113.9/32".parse().ok();
+        let found = replies(&[ForeignRule { destination, ..prohibit(100) }, prohibit(101)], &[]);
+        assert_eq!(found.expect("needed").rejected, Vec::from_iter(destination));
+    }
+
+    #[test]
+    fn rejecting_rules_and_their_exceptions_become_filters() {
+        let from =
+            |n: u8, rule| ForeignRule { source: Some(IpAddr::from([10, 0, 0, n]).into()), ..rule };
+        let rules = [
+            from(1, rule(10, 254)),
+            from(2, rule(20, 52)),
+            from(3, rule(30, 53)),
+            rule(40, 52),
+            from(4, prohibit(50)),
+            from(5, ForeignRule { has_other_selectors: true, ..prohibit(60) }),
+            prohibit(70),
+            from(6, rule(80, 254)),
+            from(7, prohibit(40000)),
+        ];
+        let found = filters(&rules, &[route(52, "0.0.0.0/0", "", 2)]);
+        let found: Vec<_> = found.iter().map(|filter| (filter.source, filter.rejects)).collect();
+        assert_eq!(found, [0, 1, 4].map(|at| (rules[at].source, at == 4)));
+    }
+
+    #[test]
+    fn the_route_to_a_gateway_keeps_the_mtu_of_its_subnet() {
+        let routes = [("0.0.0.0/0", "192.0.2.254", 1300), ("192.0.2.0/24", "", 1400)];
+        let routes = routes.map(|(destination, gateway, mtu)| {
+            let ForeignRoute { key, via } = route(254, destination, gateway, 1);
+            (key, Hop { mtu: Some(mtu), ..via.expect("a hop").1 })
+        });
+        let merged = merge(&routes.each_ref().map(|(key, hop)| (*key, hop)), 254);
+        assert_eq!(
+            merged.values().filter_map(|hop| hop.mtu).collect::<Vec<_>>(),
+            [1300, 1400, 1400]
+        );
     }
 
     #[test]

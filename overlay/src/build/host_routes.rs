@@ -6,10 +6,10 @@ use nft::{Family, Rules, Table, element};
 
 use super::same_family;
 use crate::host_routing::{
-    HostRouting, ReplyPath, ReplyRouting, SET_BY_OVERLAYD, SRC_VALID_MARK_SYSCTL,
+    ForwardFilter, HostRouting, ReplyPath, ReplyRouting, SET_BY_OVERLAYD, SRC_VALID_MARK_SYSCTL,
 };
 use crate::intent::{Intent, NetworkIntent, Uplink};
-use crate::names::uplink_name;
+use crate::names::{LINK_GROUP, uplink_name};
 use crate::state::{Hop, Namespace, PolicyRule, RouteKey};
 
 /// Adds them to the host's namespace, which already has its table.
@@ -19,6 +19,10 @@ pub(super) fn add(ns: &mut Namespace, intent: &Intent) {
         let Some(uplink) = &network.uplink else { continue };
         into_network(ns, &uplink_name(*vni), network, uplink, routing);
         published.extend(uplink.inner.iter().filter(|_| network.mesh.is_some()).map(IpNet::addr));
+    }
+    if !routing.filters.is_empty() && intent.networks.values().any(|n| n.uplink.is_some()) {
+        let table = ns.tables.entry(Family::Inet).or_insert_with(Table::empty);
+        table.merge(&filtering(&routing.filters));
     }
     let replies = if published.is_empty() { &[][..] } else { &routing.replies };
     // Strict reverse path filtering must find the request's interface in the reply table.
@@ -67,6 +71,26 @@ fn into_network(
     }
 }
 
+/// Applies the host's rejecting rules to forwarded packets that the local table has routed into a network.
+fn filtering(filters: &[ForwardFilter]) -> Rules {
+    let rule = |ForwardFilter { ipv6, source, destination, interface, rejects }: &ForwardFilter| {
+        let (ip, version) = if *ipv6 { ("ip6", 6) } else { ("ip", 4) };
+        let mut words = Vec::new();
+        words.extend(interface.iter().map(|name| format!("iifname \"{name}\"")));
+        words.extend(source.map(|net| format!("{ip} saddr {net}")));
+        words.extend(destination.map(|net| format!("{ip} daddr {net}")));
+        if source.or(*destination).is_none() {
+            words.push(format!("meta nfproto ipv{version}"));
+        }
+        format!("{} {}", words.join(" "), if *rejects { "drop" } else { "return" })
+    };
+    let mut rules = Rules::default();
+    rules.chain("host_rules", None, filters.iter().map(rule));
+    let jump = [format!("oifgroup {LINK_GROUP} jump host_rules")];
+    rules.chain("host_rules_forward", Some("type filter hook forward priority filter"), jump);
+    rules
+}
+
 /// Records a connection's path in the top byte of its conntrack mark. Packets have that byte only while they are routed, because
 /// a tunnel device would route its outer packets by it, and other firewalls may compare the whole mark.
 fn marking(replies: &[ReplyRouting]) -> Rules {
@@ -80,7 +104,10 @@ fn marking(replies: &[ReplyRouting]) -> Rules {
         let rejected: Vec<_> = rejected.iter().map(IpNet::to_string).collect();
         let mut record = Vec::new();
         if !rejected.is_empty() {
-            record.push(format!("{ip} saddr {{ {} }} return", rejected.join(", ")));
+            let rejected = rejected.join(", ");
+            record.push(format!("{ip} saddr {{ {rejected} }} return"));
+            // A connection that was open before the ban already has its mark.
+            restore.push(format!("ct direction reply {ip} daddr {{ {rejected} }} return"));
         }
         for path in paths {
             let (interface, mark) = (path.interface, mark(path));

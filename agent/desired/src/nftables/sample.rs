@@ -10,7 +10,7 @@ use loadbalancer::{
     Affinity, Backend, EndpointMode, Host, HostNetwork, Interface, Network, Node, PortMapping,
     Protocol, PublishMode, Service, SourceIp,
 };
-use overlay::host_routing::{HostRouting, ReplyPath, ReplyRouting};
+use overlay::host_routing::{ForwardFilter, HostRouting, ReplyPath, ReplyRouting};
 use overlay::policies::{AllowRule, Policies};
 use overlay::{
     EgressRouters, Family, Intent, LINK_GROUP, LocalEndpoint, MacAddr, Mesh, NetnsKey,
@@ -114,9 +114,9 @@ fn network() -> NetworkIntent {
     }
 }
 
-/// A host with policy routing, whose replies need marks.
+/// A host with policy routing, whose replies need marks and whose rules reject some clients.
 fn host_routing() -> HostRouting {
-    let replies = prefixed(8, 0).into_iter().map(|subnet| {
+    let replies = prefixed(8, 0).into_iter().zip(prefixed(10, 0)).map(|(subnet, other)| {
         let subnet = subnet.trunc();
         let path =
             ReplyPath { slot: 0, interface: 1, local: Some(subnet), routes: BTreeMap::new() };
@@ -124,13 +124,24 @@ fn host_routing() -> HostRouting {
             ipv6: subnet.addr().is_ipv6(),
             priority: 1,
             paths: vec![path],
-            rejected: vec![subnet],
+            // Newer versions of `nft` compile a set with one element to a comparison.
+            rejected: vec![subnet, other.trunc()],
             is_outranked: false,
             is_incomplete: false,
             routes_by_mark: false,
         }
     });
-    HostRouting { replies: replies.collect(), ..HostRouting::default() }
+    let filters = prefixed(8, 0).into_iter().flat_map(|subnet| {
+        let (ipv6, net) = (subnet.addr().is_ipv6(), Some(subnet.trunc()));
+        let any =
+            ForwardFilter { ipv6, source: None, destination: None, interface: None, rejects: true };
+        [
+            ForwardFilter { source: net, rejects: false, ..any.clone() },
+            ForwardFilter { source: net, destination: net, ..any.clone() },
+            ForwardFilter { interface: Some("eth0".into()), ..any },
+        ]
+    });
+    HostRouting { replies: replies.collect(), filters: filters.collect(), ..HostRouting::default() }
 }
 
 fn service() -> Service {

@@ -82,21 +82,37 @@ fn rule(message: &RouteNetlinkMessage) -> Option<ForeignRule> {
         return None;
     }
     let (mut priority, mut table, mut source, mut mark) = (0, u32::from(header.table), None, 0);
+    let is_inverted = header.flags.contains(RuleFlags::Invert);
+    let (mut destination, mut interface) = (None, None);
+    let mut has_other_selectors = is_inverted || header.tos != 0;
+    // The name goes into an nftables rule.
+    let is_plain =
+        |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     for attribute in &message.attributes {
         match attribute {
             RuleAttribute::Priority(number) => priority = *number,
             RuleAttribute::Table(number) => table = *number,
             RuleAttribute::Source(address) => source = IpNet::new(*address, header.src_len).ok(),
-            RuleAttribute::FwMark(number) => mark = *number,
-            _ => {}
+            RuleAttribute::Destination(address) => {
+                destination = IpNet::new(*address, header.dst_len).ok();
+            }
+            RuleAttribute::Iifname(name) if is_plain(name) => interface = Some(name.clone()),
+            RuleAttribute::FwMark(number) => (mark, has_other_selectors) = (*number, true),
+            // The kernel lists these for every rule.
+            RuleAttribute::Protocol(_) | RuleAttribute::SuppressPrefixLen(u32::MAX) => {}
+            _ => has_other_selectors = true,
         }
     }
-    let is_inverted = header.flags.contains(RuleFlags::Invert);
+    let rejecting = [RuleAction::Prohibit, RuleAction::Unreachable, RuleAction::Blackhole];
     Some(ForeignRule {
         ipv6: header.family == AddressFamily::Inet6,
         priority,
         source: source.filter(|_| !is_inverted).map(|net| net.trunc()),
+        destination: destination.filter(|_| !is_inverted).map(|net| net.trunc()),
+        interface: interface.filter(|_| !is_inverted),
         needs_mark: mark != 0 && !is_inverted,
+        has_other_selectors,
+        rejects: rejecting.contains(&header.action),
         table: (header.action == RuleAction::ToTable).then_some(table),
     })
 }
@@ -137,7 +153,7 @@ fn routes() -> io::Result<Option<Vec<ForeignRoute>>> {
                 else {
                     continue;
                 };
-                let hop = Hop { gateway, ..Hop::on_link(name) };
+                let hop = Hop { gateway, mtu: decode::route_mtu(&message), ..Hop::on_link(name) };
                 routes.push(ForeignRoute { key, via: Some((index, hop)) });
             }
         }

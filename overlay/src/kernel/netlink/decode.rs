@@ -189,7 +189,7 @@ pub(crate) fn route(
     let mut destination =
         if v4 { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let (mut table, mut metric) = (u32::from(header.table), 0);
-    let (mut gateway, mut device, mut mtu) = (None, None, None);
+    let (mut gateway, mut device, mtu) = (None, None, route_mtu(message));
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(a) => destination = ip(a)?,
@@ -198,18 +198,23 @@ pub(crate) fn route(
             RouteAttribute::Oif(index) => device = names.get(index).cloned(),
             RouteAttribute::Table(number) => table = *number,
             RouteAttribute::Priority(number) => metric = *number,
-            RouteAttribute::Metrics(metrics) => {
-                mtu = metrics.iter().find_map(|metric| match metric {
-                    RouteMetric::Mtu(mtu) => Some(*mtu),
-                    _ => None,
-                });
-            }
             _ => {}
         }
     }
     let destination = IpNet::new(destination, header.destination_prefix_length).ok()?;
     let hop = Hop { device: device?, gateway, local: header.kind == RouteType::Local, mtu };
     Some((RouteKey { table, destination, metric }, hop))
+}
+
+/// The `mtu` metric of any route.
+pub(crate) fn route_mtu(message: &RouteMessage) -> Option<u32> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Metrics(metrics) => metrics.iter().find_map(|metric| match metric {
+            RouteMetric::Mtu(mtu) => Some(*mtu),
+            _ => None,
+        }),
+        _ => None,
+    })
 }
 
 /// A policy rule of ours.
