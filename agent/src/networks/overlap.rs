@@ -32,8 +32,8 @@ use crate::cluster::joined::Joined;
 pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
     let mut notices = joined.host.kernel.notices().await;
     loop {
-        let here = here(&joined.host.dns_upstreams);
         let state = joined.state();
+        let here = here(&state, &joined.host.dns_upstreams);
         let said = state.nodes.get(&joined.id).map(|node| &node.surroundings);
         if said.is_some_and(|said| *said != here)
             && let Err(error) = joined.write(vec![here.draft()]).await
@@ -51,11 +51,12 @@ pub(crate) async fn run(joined: Arc<Joined>) -> anyhow::Result<()> {
 }
 
 /// This host's routes and DNS servers. Private ranges come first, because the record's size is limited.
-fn here(upstreams: &[SocketAddr]) -> HostNetworks {
+fn here(state: &ClusterState, upstreams: &[SocketAddr]) -> HostNetworks {
     let mut routes: BTreeSet<_> = foreign_routes().map(|r| r.destination).collect();
     // VPNs keep their routes in other tables. The largest prefixes there are pieces of a default route.
-    let all_tables = host_routing().unwrap_or_default().prefixes;
-    routes.extend(all_tables.into_iter().filter(|net| net.prefix_len() >= 8));
+    let routing = host_routing().unwrap_or_default();
+    routes.extend(routing.prefixes.iter().filter(|net| net.prefix_len() >= 8));
+    routes.retain(|net| !(routing.outside_main.contains(net) && is_aggregate(state, *net)));
     let mut routes: Vec<_> = routes.into_iter().collect();
     if routes.len() > HostNetworks::MAX_ROUTES {
         routes = IpNet::aggregate(&routes);
@@ -70,6 +71,16 @@ fn here(upstreams: &[SocketAddr]) -> HostNetworks {
     let mut seen = BTreeSet::new();
     resolvers.retain(|ip| !ip.is_loopback() && !ip.is_unspecified() && seen.insert(*ip));
     HostNetworks { routes, resolvers }.cut()
+}
+
+/// Whether a prefix contains a whole subnet pool, or an overlay subnet and more. In a VPN's table, such a route is no conflict:
+/// overlayd's routes in the local table take precedence. A route to exactly the subnet is one, because it suppresses them.
+fn is_aggregate(state: &ClusterState, prefix: IpNet) -> bool {
+    let pools = [IpNet::from(state.genesis.pool4), IpNet::from(state.genesis.ula)];
+    let overlays = state.networks.values().filter(|network| !network.body.is_physical());
+    let mut subnets = overlays.flat_map(|network| families(network).map(|(_, subnet)| subnet));
+    pools.iter().any(|pool| prefix.contains(pool))
+        || subnets.any(|subnet| prefix != subnet && prefix.contains(&subnet))
 }
 
 fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
@@ -114,7 +125,7 @@ enum PrefixKind {
 impl<'a> UnderlayMap<'a> {
     /// The map as this node sees it now.
     pub(crate) fn of(joined: &Joined, state: &'a ClusterState) -> Self {
-        Self::new(state, joined.id, &here(&joined.host.dns_upstreams))
+        Self::new(state, joined.id, &here(state, &joined.host.dns_upstreams))
     }
 
     fn new(state: &'a ClusterState, own: NodeId, here: &HostNetworks) -> Self {
@@ -276,6 +287,15 @@ mod tests {
             hidden: "host1's route to 10.9.0.0/25, host1's DNS server 10.9.0.53".into(),
         };
         assert_eq!(site.overlaps(), [overlap]);
+    }
+
+    #[test]
+    fn only_prefixes_around_a_pool_or_subnet_are_aggregates() {
+        let mut cluster = Cluster::new(1);
+        cluster.network(0, "app", "172.20.1.0/24");
+        let check = |net: &str| is_aggregate(&cluster.state, net.parse().expect("a prefix"));
+        assert_eq!(["10.0.0.0/8", "fc00::/7", "172.16.0.0/12"].map(check), [true; 3]);
+        assert_eq!(["10.128.0.0/16", "172.20.1.0/24", "172.20.1.0/25"].map(check), [false; 3]);
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
         Scenario::new("host_routing::replies_bypass_a_full_tunnel_vpn", 1, vpn),
         Scenario::new("host_routing::replies_use_the_uplink_of_their_request", 1, two_uplinks),
+        Scenario::new("host_routing::rejecting_rules_block_clients", 1, rejecting_rules),
     ]
 }
 
@@ -44,6 +45,12 @@ fn vpn(lab: &Lab) -> Result<()> {
     both(host, "rule add not fwmark 51820 table 51820")?;
     both(host, "rule add table main suppress_prefixlength 0")?;
     direct()?;
+
+    // An aggregate around the whole pool is no conflict.
+    sh(host.namespace(), "ip route add 10.0.0.0/8 dev eth1 table 52")?;
+    sh(host.namespace(), "ip route add fc00::/7 dev eth1 table 52")?;
+    host.overlayd(&["network", "create", "automatic"])?.ok()?;
+    ensure!(problem(host, "subnet_overlaps")?.is_none());
 
     // A subnet behind the VPN is in use.
     sh(host.namespace(), "ip route add 10.77.0.0/16 dev eth1 table 52")?;
@@ -81,8 +88,13 @@ fn two_uplinks(lab: &Lab) -> Result<()> {
 
     // No rules, but a second default route.
     both(host, "rule del pref 100; ip $V route flush table 100")?;
-    both(host, "route add default via $FAR dev eth1 metric 2000")?;
+    both(host, "route add default via $FAR dev eth1 metric 2000 mtu 1300")?;
     is_served_on_both()?;
+    eventually("both copies have the MTU", PATIENCE, || {
+        let copies = host.exec(&["ip", "route", "show", "table", "all", "proto", "111"])?;
+        ensure!(copies.matches("mtu 1300").count() == 2, "{copies}");
+        Ok(())
+    })?;
     eventually("the host is in sync", PATIENCE, || host.overlayd(&["verify"])?.ok())?;
     ensure!(problem(host, "reply_routing")?.is_none());
 
@@ -96,6 +108,44 @@ fn two_uplinks(lab: &Lab) -> Result<()> {
         ensure!(!left.contains("fwmark") && left.ends_with("= 0\n"), "{left}");
         Ok(())
     })
+}
+
+fn rejecting_rules(lab: &Lab) -> Result<()> {
+    let host = lab.host(1);
+    let (far, _server) = start(lab)?;
+    both(host, "route add $BEYOND via $FAR")?;
+    let published = NEAR.map(String::from);
+    // The neighbour shows that the port works, and that only one client is blocked.
+    let is_blocked = || {
+        is_served(&far, FAR, &published)?;
+        BEYOND.into_iter().zip(NEAR).try_for_each(|(source, at)| {
+            eventually(&format!("{source} is blocked"), PATIENCE, || {
+                ensure!(far.exec(&["python3", "-c", CONNECT, source, at, "7000"]).is_err());
+                Ok(())
+            })
+        })
+    };
+    // A rule is in force at once, and only the agent's reaction could bypass it.
+    let add = |rule: &str| {
+        both(host, &format!("rule add {rule}"))?;
+        eventually("the host is in sync", PATIENCE, || host.overlayd(&["verify"])?.ok())
+    };
+    BEYOND.into_iter().zip(NEAR).try_for_each(|(source, at)| {
+        eventually("the client connects", PATIENCE, || {
+            far.exec(&["python3", "-c", CONNECT, source, at, "7000"]).map(drop)
+        })
+    })?;
+
+    add("pref 100 to $BEYOND blackhole")?;
+    is_blocked()?;
+    both(host, "rule del pref 100")?;
+    is_served(&far, BEYOND, &published)?;
+
+    add("pref 100 from $BEYOND prohibit")?;
+    is_blocked()?;
+
+    add("pref 50 iif eth1 lookup main")?;
+    is_served(&far, BEYOND, &published)
 }
 
 /// Publishes an echo server, and connects the host's `eth1` to a router that has the [`BEYOND`] addresses.
@@ -145,7 +195,8 @@ pub(crate) fn own(host: &Host) -> [String; 2] {
 fn both(host: &Host, command: &str) -> Result<()> {
     for (n, (version, lan)) in [("-4", "192.0.2.0/24"), ("-6", "2001:db8::/64")].iter().enumerate()
     {
-        let variables = format!("V={version} LAN={lan} NEAR={} FAR={}", NEAR[n], FAR[n]);
+        let variables =
+            format!("V={version} LAN={lan} NEAR={} FAR={} BEYOND={}", NEAR[n], FAR[n], BEYOND[n]);
         sh(host.namespace(), &format!("{variables}; ip $V {command}"))?;
     }
     Ok(())
@@ -155,6 +206,8 @@ fn sh(namespace: &Namespace, script: &str) -> Result<()> {
     namespace.exec(&["sh", "-ec", script]).map(drop)
 }
 
+/// Opens a TCP connection from a source address to an address and port.
+const CONNECT: &str = "import socket, sys; _, source, to, port = sys.argv; socket.create_connection((to, port), 0.5, (source, 0))";
 /// The host's addresses on `eth1`.
 const NEAR: [&str; 2] = ["203.0.113.1", "2001:db8:7::1"];
 /// The router's addresses on that link.
