@@ -153,6 +153,7 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
             return Err(ObserveError::Netlink { ns: key.to_string(), what, source });
         }
         assume_taken(&mut seen, desired, &all);
+        assume_disabled_ipv6(&mut seen, desired, sysctls::is_ipv6_disabled_here);
     }
     let neighbours = match key {
         NetnsKey::Sandbox(_) if all.values().any(|name| name != "lo") => learnt(),
@@ -192,13 +193,29 @@ fn assume_taken(seen: &mut Namespace, desired: &Namespace, all: &BTreeMap<u32, S
     seen.sysctls.extend(switches.map(|(path, value)| (path.clone(), value.clone())));
 }
 
+/// Treats IPv6 routes as present if they use an engine's interface that has IPv6 disabled. The kernel would reject them, and the
+/// setting belongs to the container.
+fn assume_disabled_ipv6(
+    seen: &mut Namespace,
+    desired: &Namespace,
+    is_disabled: impl Fn(&str) -> bool,
+) {
+    for (key, hop) in desired.routes.iter().filter(|(key, hop)| is_ipv6(key, hop)) {
+        let is_missing = seen.routes.get(key) != Some(hop);
+        if is_missing && !desired.links.contains_key(&hop.device) && is_disabled(&hop.device) {
+            seen.routes.insert(*key, hop.clone());
+        }
+    }
+}
+
+fn is_ipv6(key: &RouteKey, hop: &Hop) -> bool {
+    key.destination.addr().is_ipv6() || hop.gateway.is_some_and(|via| via.is_ipv6())
+}
+
 /// Where the kernel has no IPv6 there is nothing to do about it: IPv4 goes on.
 fn assume_ipv6(seen: &mut Namespace, desired: &Namespace) {
     let addresses = desired.addresses.iter().filter(|(_, address)| address.addr().is_ipv6());
     seen.addresses.extend(addresses.cloned());
-    let is_ipv6 = |key: &RouteKey, hop: &Hop| {
-        key.destination.addr().is_ipv6() || hop.gateway.is_some_and(|via| via.is_ipv6())
-    };
     let routes = desired.routes.iter().filter(|(key, hop)| is_ipv6(key, hop));
     seen.routes.extend(routes.map(|(key, hop)| (*key, hop.clone())));
     seen.rules.extend(desired.rules.iter().filter(|rule| rule.ipv6));
@@ -432,6 +449,20 @@ mod tests {
         assert!(seen.addresses.iter().all(|(_, net)| net.addr().is_ipv6()));
         let found = (seen.addresses.len(), seen.routes.len(), seen.neighbours.len());
         assert_eq!(found, (1, 1, 1));
+    }
+
+    #[test]
+    fn ipv6_routes_are_not_added_to_an_engines_link_without_ipv6() {
+        let mut desired = Namespace::default();
+        desired.links.insert("ours".into(), Link::loopback());
+        let routes = [("::/0", "off"), ("0.0.0.0/0", "off"), ("::/0", "on"), ("::/0", "ours")];
+        for (table, (to, device)) in (1..).zip(routes) {
+            let key = RouteKey::new(table, to.parse().expect("a prefix"));
+            desired.routes.insert(key, Hop::on_link(device));
+        }
+        let mut seen = Namespace::default();
+        assume_disabled_ipv6(&mut seen, &desired, |device| device != "on");
+        assert_eq!(seen.routes.keys().map(|key| key.table).collect::<Vec<_>>(), [1]);
     }
 
     #[test]
