@@ -84,9 +84,15 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
     let state = joined.state();
     let network = find_network(&state, &request.network)?.clone();
     levels::require_not_suspended(&state, &network)?;
-    if network.body.is_physical() && Attachment::of(&request.labels).is_some() {
+    let is_engines = Attachment::of(&request.labels).is_some();
+    if network.body.is_physical() && is_engines && !request.ports.is_empty() {
         // An engine requests a container's ports on each of its networks, and a later one may be an overlay.
         request.ports.clear();
+        warn!(
+            network = network.settings.name,
+            endpoint = request.name,
+            "a physical network cannot publish ports; they work only if the container is also on an overlay network"
+        );
     }
 
     let id = EndpointId::of(joined.id, rand::random());

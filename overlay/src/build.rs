@@ -44,6 +44,7 @@ impl NodeState {
         if let Some(tunnels) = &intent.tunnels {
             namespaces.insert(NetnsKey::Tunnels, sealed(intent, tunnels));
         }
+        let physical_defaults = sandbox_routes::with_physical_default(intent);
         for (vni, network) in &intent.networks {
             namespaces.insert(NetnsKey::Network(*vni), hidden(intent, *vni, network));
             for own in network.endpoints.values() {
@@ -56,6 +57,9 @@ impl NodeState {
                     let ns = namespaces.entry(NetnsKey::Sandbox(own.sandbox.clone())).or_default();
                     if !own.default_route || own.fwmark.is_some() {
                         beyond(ns, network, own);
+                    }
+                    if network.multicast && !physical_defaults.contains(own.sandbox.as_str()) {
+                        sandbox_routes::multicast(ns, own);
                     }
                     sandbox_routes::add(ns, *vni, network, own);
                     path_limit::sandbox(ns, network, &own.ifname, &own.addresses);

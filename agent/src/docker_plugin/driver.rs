@@ -26,7 +26,7 @@ use tracing::{info, warn};
 
 use super::endpoints::{end, own_id};
 use super::several_networks::{
-    redirect_publish, redirect_unpublish, static_routes, waiting_publish,
+    moved_publish, redirect_publish, redirect_unpublish, static_routes, waiting_publish,
 };
 use super::{create, gateways, ifname, mirror, networks, sandbox};
 use crate::cluster::joined;
@@ -65,7 +65,7 @@ pub(crate) async fn answer(agent: &Arc<Agent>, method: &str, body: &[u8]) -> Val
         Call::Publish(request) => publish(agent, &request).await,
         Call::Unpublish(request) => unpublish(agent, &request, false).await,
         // After a live restore, Docker 29 does not unpublish first. The endpoint is deleted next.
-        Call::Leave(request) => unpublish(agent, &request, true).await,
+        Call::Leave(request) => leave(agent, &request).await,
         Call::DeleteEndpoint(request) => delete_endpoint(agent, &request).await,
         Call::RequestPool(request) => request_pool(agent, &request),
         Call::ReleasePool(request) => release_pool(&agent.docker, &request),
@@ -371,6 +371,18 @@ async fn unpublish(agent: &Agent, request: &EndpointRef, leaves: bool) -> Result
         reduce_ports(agent, &joined, &endpoint.body, remaining).await?;
     }
     Ok(json!({}))
+}
+
+/// Unpublishes a leaving endpoint's ports. Those of a physical gateway move to another overlay endpoint of the container.
+async fn leave(agent: &Agent, request: &EndpointRef) -> Result<Value, Failure> {
+    let moved = moved_publish(agent, request.endpoint);
+    let answer = unpublish(agent, request, true).await?;
+    if let Some(ports) = moved
+        && let Err(error) = publish(agent, &ports).await
+    {
+        warn!(%error, "cannot move a container's published ports to its remaining network");
+    }
+    Ok(answer)
 }
 
 /// Leaves an endpoint with only the `remaining` ports, and waits until the others are free. The caller holds `changing`.

@@ -50,17 +50,33 @@ pub(super) fn waiting_publish(
     (publisher(state, &siblings) == Some(id)).then_some(request)
 }
 
+/// The request that moves redirected ports from an endpoint that is about to leave to another overlay endpoint, if any.
+pub(super) fn moved_publish(agent: &Agent, leaving: EndpointId) -> Option<Publish> {
+    let state = agent.joined().ok()?.state();
+    state.endpoints.get(&leaving).filter(|endpoint| !endpoint.body.ports.is_empty())?;
+    let mut siblings = siblings(agent, &state, leaving);
+    siblings.remove(&leaving);
+    let mut request = siblings.keys().find_map(|of| requests(agent).get(of).cloned())?;
+    request.at.endpoint = publisher(&state, &siblings)?;
+    Some(request)
+}
+
 /// The routes that Docker adds with the interface, because a program may join a multicast group before overlayd has seen that
-/// interface. Docker fails on a duplicate route, so only the container's first multicast network gets one.
+/// interface. Docker fails on a duplicate route, so only the container's first multicast network gets one. A physical
+/// network that may become the gateway counts as a multicast network.
 pub(super) fn static_routes(
     agent: &Agent,
     state: &ClusterState,
     id: EndpointId,
 ) -> Vec<StaticRoute> {
     let siblings = siblings(agent, state, id);
-    let multicast = siblings.iter().filter(|(_, network)| network.settings.multicast);
+    let multicast = siblings.iter().filter(|(_, network)| {
+        network.settings.multicast || network.body.is_physical() && !network.body.internal
+    });
     match multicast.collect::<Vec<_>>()[..] {
-        [(only, network)] if *only == id && network.body.subnet4.is_some() => {
+        [(only, network)]
+            if *only == id && network.settings.multicast && network.body.subnet4.is_some() =>
+        {
             vec![StaticRoute::connected(IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4))]
         }
         _ => Vec::new(),

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Sandbox, Scenario, ask, echo, eventually};
 
 use crate::host_routing::{is_served, own};
+use crate::restored::problem;
 use crate::servers::knows;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -22,14 +23,18 @@ fn macvlan(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     lab.form_cluster()?;
     create_lan(lab)?;
-    create(host, "app")?;
+    create(host, "app --multicast")?;
     let (near, far) = ([lab.router(), lab.router_v6()], [lab.outside(), lab.outside_v6()]);
     for (first, second, name) in [("app", "lan", "one"), ("lan", "app", "two")] {
         let flags = ["--network", second, "-p", "7000:7000", "-p", "7000:7000/udp"];
-        let _server = host.run_with(first, name, &flags, &echo("echo", &["7000"]))?;
+        let server = host.run_with(first, name, &flags, &echo("echo", &["7000"]))?;
         for sources in [near, far] {
             is_served(lab.fabric(), sources, &own(host))?;
             is_served(lab.fabric(), sources, &addresses(host, &format!("lan/{name}"))?)?;
+        }
+        let routes = server.exec(&["ip", "route", "show", "table", "all", "proto", "111"])?;
+        for to in ["224.0.0.0/4", "255.255.255.255", "ff00::/8"] {
+            ensure!(routes.contains(to) == (first == "app"), "{routes}");
         }
         let [on_overlay, _] = addresses(host, &format!("app/{name}"))?;
         host.exec(&["ping", "-c1", "-W5", &on_overlay])?;
@@ -110,6 +115,8 @@ fn docker(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     create_lan(lab)?;
     create(host, "web --multicast")?;
+    create(host, "www")?;
+    engine.has_network("www")?;
     engine.has_network("lan")?;
     engine.has_network("web")?;
     let create = "create --name both --network lan -p 8080:80 image httpd -f -h /www";
@@ -117,7 +124,7 @@ fn docker(lab: &Lab) -> Result<()> {
     engine.docker(&["network", "connect", "web", "both"])?;
     engine.docker(&["start", "both"])?;
     let routes = engine.docker(&["exec", "both", "ip", "route"])?;
-    ensure!(routes.contains("224.0.0.0/4"), "{routes}");
+    ensure!(!routes.contains("224.0.0.0/4"), "{routes}");
     let is_served = || {
         for source in [lab.router(), lab.outside()] {
             eventually(&format!("the port answers {source}"), PATIENCE, || {
@@ -131,8 +138,26 @@ fn docker(lab: &Lab) -> Result<()> {
     engine.docker(&["network", "disconnect", "web", "both"])?;
     engine.docker(&["network", "connect", "web", "both"])?;
     is_served()?;
+    engine.docker(&["network", "connect", "www", "both"])?;
+    engine.docker(&["network", "disconnect", "web", "both"])?;
+    is_served()?;
     engine.docker(&["network", "disconnect", "lan", "both"])?;
-    is_served()
+    is_served()?;
+
+    // Two dual-stack networks, without IPv6 in the container.
+    let create = "create --name four --network web --sysctl net.ipv6.conf.all.disable_ipv6=1 image sleep 600";
+    engine.docker(&create.split(' ').collect::<Vec<_>>())?;
+    engine.docker(&["network", "connect", "www", "four"])?;
+    engine.docker(&["start", "four"])?;
+    let routes = engine.docker(&["exec", "four", "ip", "route"])?;
+    ensure!(routes.contains("224.0.0.0/4"), "{routes}");
+    eventually("its policy routing is programmed", PATIENCE, || {
+        let rules = engine.docker(&["exec", "four", "ip", "rule"])?;
+        ensure!(rules.contains("fwmark"), "{rules}");
+        host.overlayd(&["verify"])?.ok()
+    })?;
+    ensure!(problem(host, "sandbox_left_alone")?.is_none());
+    Ok(())
 }
 
 /// Waits until an echo server sees the sandbox's TCP and UDP come from `source`.

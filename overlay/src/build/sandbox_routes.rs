@@ -1,19 +1,17 @@
 //! Routes that give a sandbox a network's features although its default route may use another network.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
 use super::{LAST, default_destination, same_family};
-use crate::intent::{LocalEndpoint, NetworkIntent};
+use crate::intent::{Intent, LocalEndpoint, NetworkIntent};
 use crate::state::{Hop, Namespace, RouteKey};
 
-/// Adds the routes of an endpoint on an overlay network.
+/// Adds the default routes of an endpoint on an overlay network.
 pub(super) fn add(ns: &mut Namespace, vni: u32, network: &NetworkIntent, own: &LocalEndpoint) {
     for address in own.addresses.iter().map(IpNet::addr) {
-        if network.multicast {
-            multicast(ns, own, address);
-        }
         let Some(gateway) = same_family(&network.gateways, address) else { continue };
         let hop = Hop::via(&own.ifname, gateway);
         if own.overrides_default {
@@ -42,10 +40,16 @@ pub(super) fn fallback(
     }
 }
 
+/// The sandboxes whose default route uses a physical network. Their multicast and broadcast stay on that network.
+pub(super) fn with_physical_default(intent: &Intent) -> BTreeSet<&str> {
+    let endpoints = intent.physical.values().flat_map(|network| network.endpoints.values());
+    endpoints.filter(|own| own.default_route).map(|own| own.sandbox.as_str()).collect()
+}
+
 /// Routes multicast and broadcast of programs that name no interface. Among several multicast networks, the one with the default
 /// route wins, and otherwise the first.
-fn multicast(ns: &mut Namespace, own: &LocalEndpoint, like: IpAddr) {
-    let keys = match like {
+pub(super) fn multicast(ns: &mut Namespace, own: &LocalEndpoint) {
+    let keys = own.addresses.iter().flat_map(|address| match address.addr() {
         IpAddr::V4(_) => {
             let groups = IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4);
             let all = [groups, IpAddr::from(Ipv4Addr::BROADCAST).into()];
@@ -57,7 +61,7 @@ fn multicast(ns: &mut Namespace, own: &LocalEndpoint, like: IpAddr) {
                 IpNet::new_assert(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
             vec![RouteKey { table: RouteKey::LOCAL, destination, metric: 255 }]
         }
-    };
+    });
     for key in keys {
         if own.default_route || !ns.routes.contains_key(&key) {
             ns.routes.insert(key, Hop::on_link(&own.ifname));

@@ -130,8 +130,10 @@ async fn requests(
     }
     let overlay = found.iter().position(|n| n.as_ref().is_some_and(|n| n.driver == "overlay"));
     requests[overlay.unwrap_or(0)].ports = all.ports;
-    let multicast: Vec<_> =
-        found.iter().flatten().filter(|n| n.multicast).map(|n| &*n.name).collect();
+    // A physical network with the default route carries multicast too.
+    let physical = found.iter().flatten().find(|n| !n.internal).filter(|n| n.driver != "overlay");
+    let multicast = physical.into_iter().chain(found.iter().flatten().filter(|n| n.multicast));
+    let multicast: Vec<_> = multicast.map(|n| &*n.name).collect();
     if multicast.len() > 1 {
         io.explain(&format!(
             "warning: networks {} all have multicast; a program that names no interface uses only one of them\n",
