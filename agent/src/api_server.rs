@@ -30,8 +30,8 @@ use crate::ports::{held, not_held};
 use crate::services::traffic;
 use crate::state::Agent;
 use crate::{
-    backup, connectivity, docker_engine, docker_plugin, endpoints, membership, metrics, networks,
-    policies, services, status,
+    backup, connectivity, docker_plugin, endpoints, membership, metrics, networks, policies,
+    services, status,
 };
 
 /// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory is private until then.
@@ -161,7 +161,7 @@ fn of_networks(api: &mut Api) {
     api.on(routes::create_network, |agent, (request,)| async move {
         let joined = agent.joined()?;
         let network = networks::create(joined.caller(), request).await?;
-        docker_engine::wait_for_networks(&agent, &joined).await;
+        docker_plugin::wait_for_networks(&agent, &joined).await;
         Ok(network)
     });
     api.on(routes::remove_network, |agent, (name,)| async move {
@@ -266,7 +266,7 @@ async fn apply(agent: Arc<Agent>, request: ApplyRequest) -> Result<ApplyAnswer, 
     let answer = services::apply(joined.caller(), request).await?;
     if answer.applied && !answer.changes.is_empty() {
         held::settled(&agent, &joined, PUBLISHED).await;
-        docker_engine::wait_for_networks(&agent, &joined).await;
+        docker_plugin::wait_for_networks(&agent, &joined).await;
     }
     Ok(answer)
 }

@@ -3,7 +3,6 @@
 
 mod containers;
 mod exec;
-mod ready;
 mod requester;
 mod state;
 mod withdraw;
@@ -16,7 +15,6 @@ use keeper::process::{Process, ProcessExt};
 
 pub(crate) use containers::{HAS_CONTAINERS, has_containers, name_projects, nowhere_else};
 pub(crate) use exec::Container;
-pub(crate) use ready::wait_for_networks;
 pub(crate) use requester::Requesters;
 pub(crate) use state::{ContainerInfo, Containers, DockerState, DockerStatus};
 pub use withdraw::withdraw;

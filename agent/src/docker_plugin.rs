@@ -20,6 +20,7 @@ mod last_addresses;
 mod mirror;
 mod names;
 mod networks;
+mod ready;
 mod restart;
 mod sandbox;
 mod several_networks;
@@ -27,4 +28,5 @@ mod stopping;
 mod sync;
 
 pub(crate) use driver::answer;
+pub(crate) use ready::wait_for_networks;
 pub(crate) use sync::run;

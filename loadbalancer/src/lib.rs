@@ -44,12 +44,13 @@ mod vip;
 
 pub use count::TrafficCounter;
 pub use host::{Host, HostNetwork, host};
+pub use multihoming::Interface;
 pub use network::{
     MESH_MARK, Network, PLACEHOLDER_MAC, PLACEHOLDER_NEIGHBOUR, bridge, marks, network,
 };
 pub use nft::{Elements, Rules};
 pub use publish::Node;
-pub use sandbox::{Interface, published_ports, sandbox};
+pub use sandbox::{published_ports, sandbox};
 pub use service::{
     Affinity, Backend, EndpointMode, PortMapping, Protocol, PublishMode, Service, SourceIp, select,
 };

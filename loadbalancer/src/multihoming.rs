@@ -7,8 +7,38 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use nft::{Rules, element};
 
-use crate::sandbox::Interface;
 use crate::service::Ip;
+
+/// An interface of a sandbox on several networks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interface {
+    /// Its name in the sandbox.
+    pub ifname: String,
+    /// 1 to 255, fixed while the interface exists. Answers are routed by `fwmark` [`Interface::mark`] under [`Interface::MASK`].
+    pub index: u8,
+    /// Whether the sandbox's default routes use this interface. If no interface is the default, otherwise unrouted traffic
+    /// uses the first.
+    pub default: bool,
+    /// Whether a policy rule routes its mark. Without one, its packets are not marked.
+    pub marked: bool,
+    /// Its addresses with their subnets.
+    pub addresses: Vec<IpNet>,
+    /// Further prefixes that the sandbox routes through it.
+    pub routes: Vec<IpNet>,
+}
+
+impl Interface {
+    /// The bits of a mark that say by which interface an answer leaves.
+    pub const MASK: u32 = 0x2ff;
+    const MARKED: u32 = 0x200;
+    /// The answer's source has to be turned back to this interface's address.
+    const WILDCARD: u32 = 0x100;
+
+    /// The mark of packets that leave by this interface's gateway.
+    pub fn mark(&self) -> u32 {
+        Self::MARKED | u32::from(self.index)
+    }
+}
 
 /// Adds the rules, if any interface has policy routing.
 pub(crate) fn add(table: &mut Rules, interfaces: &[Interface]) {

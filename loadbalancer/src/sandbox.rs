@@ -4,45 +4,13 @@
 //! A network's elements are the same in all its sandboxes, so [`virtual_addresses`](crate::virtual_addresses) and
 //! [`published_ports`] render them once for the maps and sets of [`sandbox`].
 
-use ipnet::IpNet;
 use nft::{Elements, Rules, add_element, element};
 
 use crate::count;
-use crate::multihoming;
+use crate::multihoming::{self, Interface};
 use crate::publish::{self, KeyKind, Node, SlotCache};
 use crate::service::{Ip, PortMapping, Service};
 use crate::vip;
-
-/// An interface of a sandbox on several networks.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Interface {
-    /// Its name in the sandbox.
-    pub ifname: String,
-    /// 1 to 255, fixed while the interface exists. Answers are routed by `fwmark` [`Interface::mark`] under [`Interface::MASK`].
-    pub index: u8,
-    /// Whether the sandbox's default routes use this interface. If no interface is the default, otherwise unrouted traffic
-    /// uses the first.
-    pub default: bool,
-    /// Whether a policy rule routes its mark. Without one, its packets are not marked.
-    pub marked: bool,
-    /// Its addresses with their subnets.
-    pub addresses: Vec<IpNet>,
-    /// Further prefixes that the sandbox routes through it.
-    pub routes: Vec<IpNet>,
-}
-
-impl Interface {
-    /// The bits of a mark that say by which interface an answer leaves.
-    pub const MASK: u32 = 0x2ff;
-    pub(crate) const MARKED: u32 = 0x200;
-    /// The answer's source has to be turned back to this interface's address.
-    pub(crate) const WILDCARD: u32 = 0x100;
-
-    /// The mark of packets that leave by this interface's gateway.
-    pub fn mark(&self) -> u32 {
-        Self::MARKED | u32::from(self.index)
-    }
-}
 
 /// The table of a sandbox (`inet`), with the elements of its own `interfaces`. Those of its networks go beside them.
 pub fn sandbox(interfaces: &[Interface]) -> Rules {

@@ -1,6 +1,7 @@
 //! State that only this host has: its sandboxes, its interfaces, and the host-local numbers that it has allocated.
 
 mod as_map;
+mod paths;
 mod places;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use overlay::HostLink;
 use overlay::Secret;
 use serde::{Deserialize, Serialize};
 
+pub use paths::{PathMtu, PathMtus};
 pub use places::{LocalEndpoint, Places};
 
 /// The host-local inputs of the desired state.
@@ -35,7 +37,7 @@ pub struct LocalNode {
     /// Bytes of MTU of the underlay link that it goes by.
     pub underlay_mtu: u32,
     /// The measured paths to other hosts.
-    pub paths: Arc<crate::path_mtu::PathMtus>,
+    pub paths: Arc<PathMtus>,
     /// The host-local state that persists across restarts.
     pub kept: Arc<PersistentState>,
     /// Addresses of the host's interfaces, but for link-local ones.

@@ -1,31 +1,10 @@
 //! Turns the measured path MTUs into the largest packets that this host sends into each network.
 
-use std::collections::BTreeMap;
-
-use gossip::{ClusterState, Network, NodeId};
+use gossip::{ClusterState, Network};
 use overlay::{IPV6_MIN_MTU, PathLimit};
-use serde::{Deserialize, Serialize};
 
-use crate::local::LocalNode;
+use crate::local::{LocalNode, PathMtu};
 use crate::{VXLAN, mtu, tunnels};
-
-/// What this host has measured of its paths.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PathMtus {
-    /// The paths that are narrower than this host's underlay interface, or that drop fragments.
-    pub peers: BTreeMap<NodeId, PathMtu>,
-    /// Whether the kernel sends on an IPv6 route whose MTU is below 1,280.
-    pub small_ipv6_routes: bool,
-}
-
-/// The underlay path to one peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PathMtu {
-    /// The largest unfragmented IP packet, in bytes. It is at most the MTU of either host's interface.
-    pub mtu: u32,
-    /// Whether fragmented packets are lost.
-    pub drops_fragments: bool,
-}
 
 /// The lowest path MTU that is considered. Gossip itself needs more.
 pub const MIN_PATH_MTU: u32 = 1200;

@@ -44,7 +44,7 @@ pub(crate) struct Joined {
     pub(crate) other_addresses: Vec<SocketAddr>,
     pub(crate) underlay: Underlay,
     /// The measured path MTUs.
-    pub(crate) path_mtus: watch::Sender<Arc<desired::path_mtu::PathMtus>>,
+    pub(crate) path_mtus: watch::Sender<Arc<desired::local::PathMtus>>,
     /// This node's WireGuard private key.
     pub(crate) tunnel_key: watch::Sender<SealKey>,
     /// The probe results for each tunnel.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use desired::path_mtu::{PathMtu, PathMtus};
+use desired::local::{PathMtu, PathMtus};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use gossip::{MemberState, NodeId};

@@ -22,7 +22,7 @@ use crate::cluster::{nodes, reconnect};
 use crate::host::advertise;
 use crate::host::resolve::resolve;
 use crate::state::Agent;
-use crate::{docker_engine, status};
+use crate::{docker_plugin, status};
 
 /// Joins a cluster and reports each step, ending with `joined` or `failed`. It gives up if the client disconnects before the
 /// host is admitted.
@@ -42,7 +42,7 @@ pub(crate) async fn join_reporting(
     let last = match outcome {
         Ok(joined) => {
             has_caught_up(&joined).await;
-            docker_engine::wait_for_networks(&agent, &joined).await;
+            docker_plugin::wait_for_networks(&agent, &joined).await;
             let (state, members) = (joined.state(), joined.members());
             let node = nodes::shown(&joined, joined.id, &state, &members);
             JoinProgress::Joined { cluster: status::cluster(&state), node }

@@ -3,7 +3,7 @@
 use overlay::{NetnsKey, NodeState, PathLimit};
 
 use super::*;
-use crate::path_mtu::PathMtu;
+use crate::local::PathMtu;
 
 /// Hosts 0 and 1 have an endpoint on the network. Host 2 has none.
 fn scene(encrypted: bool) -> (Scene, u32) {

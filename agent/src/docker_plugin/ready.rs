@@ -7,8 +7,8 @@ use gossip::NetworkId;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::is_up;
 use crate::cluster::joined::Joined;
+use crate::docker_engine::is_up;
 use crate::state::Agent;
 
 /// Waits until the cluster's current networks have been synchronized to this host's Docker, if it runs and the plugin is enabled.
