@@ -118,8 +118,9 @@ async fn outside_host_cannot_route_into_a_network() {
     assert!(pings(&a.sandbox("c"), "192.0.2.2"), "the way out");
     for (address, via) in [("10.128.1.5", "192.0.2.1"), ("fd00:0:0:1::5", "fd99::1")] {
         a.sh("ip addr replace fd99::1/64 dev eth0 nodad");
+        // `b` has its own route to the subnet in the local table.
         b.sh(&format!(
-            "ip addr replace fd99::2/64 dev eth0 nodad; ip route add {address} via {via}"
+            "ip addr replace fd99::2/64 dev eth0 nodad; ip route add {address} via {via} table local"
         ));
         let before = a.drops(NetnsKey::Host, "from_outside").await;
         assert!(!pings(&b.ns, address));
