@@ -19,9 +19,10 @@ pub(super) fn redirect_publish(agent: &Agent, mut request: Publish) -> Publish {
     let id = request.at.endpoint;
     let siblings = siblings(agent, &state, id);
     let mut requests = requests(agent);
-    // The container's gateway has changed, or the container is gone.
-    requests.retain(|of, _| !siblings.contains_key(of) && state.endpoints.get(of).is_some());
+    requests.retain(|of, _| state.endpoints.get(of).is_some());
+    // An overlay endpoint's request replaces nothing: it may be for the other IP family.
     if siblings.get(&id).is_some_and(|network| network.body.is_physical()) {
+        requests.retain(|of, _| !siblings.contains_key(of));
         requests.insert(id, request.clone());
         request.at.endpoint = publisher(&state, &siblings).unwrap_or(id);
     }
