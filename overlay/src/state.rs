@@ -324,7 +324,8 @@ impl Hop {
     }
 }
 
-/// A policy routing rule that selects a table by firewall mark.
+/// A policy routing rule that selects a table by firewall mark. With mask 0, it matches all packets. A rule that selects the main
+/// table ignores that table's default routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyRule {
     /// Whether the rule is for IPv6 rather than IPv4.

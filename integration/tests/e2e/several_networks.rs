@@ -144,6 +144,21 @@ fn docker(lab: &Lab) -> Result<()> {
     engine.docker(&["network", "disconnect", "lan", "both"])?;
     is_served()?;
 
+    // An egress network takes over outbound traffic but not the LAN's multicast, and Docker can still add interfaces.
+    // Docker keeps `lan` as the gateway, because its name sorts first.
+    self::create(host, "zone --egress h1")?;
+    engine.has_network("zone")?;
+    engine.docker(&["run", "-d", "--name", "out", "--network", "lan", "image", "sleep", "600"])?;
+    engine.docker(&["network", "connect", "zone", "out"])?;
+    eventually("only unicast leaves through the egress network", PATIENCE, || {
+        for (to, device) in [(lab.outside(), "dev eth1"), ("239.1.1.1", "dev eth0")] {
+            let route = engine.docker(&["exec", "out", "ip", "route", "get", to])?;
+            ensure!(route.contains(device), "{route}");
+        }
+        host.overlayd(&["verify"])?.ok()
+    })?;
+    engine.docker(&["network", "connect", "www", "out"])?;
+
     // Two dual-stack networks, without IPv6 in the container.
     let create = "create --name four --network web --sysctl net.ipv6.conf.all.disable_ipv6=1 image sleep 600";
     engine.docker(&create.split(' ').collect::<Vec<_>>())?;

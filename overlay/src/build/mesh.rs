@@ -54,7 +54,7 @@ pub(super) fn answers(ns: &mut Namespace, vni: u32, fwmark: Fwmark, like: IpAddr
 }
 
 /// The table of a network's marked packets; VNIs have 24 bits.
-fn table(vni: u32) -> u32 {
+pub(super) fn table(vni: u32) -> u32 {
     0x6f00_0000 | vni
 }
 

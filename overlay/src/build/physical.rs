@@ -97,6 +97,10 @@ pub(crate) fn endpoint(
 /// Adds the fallback default routes of an endpoint with policy routing. A routed ipvlan has no gateway, so its marked packets
 /// get their on-link route here too.
 fn policy_routes(ns: &mut Namespace, network: &PhysicalIntent, endpoint: &LocalEndpoint) {
+    if endpoint.default_route && sandbox_routes::is_overridden(ns) {
+        // Multicast and broadcast stay on the LAN.
+        sandbox_routes::multicast(ns, endpoint);
+    }
     let Some(fwmark) = endpoint.fwmark else { return };
     for address in endpoint.addresses.iter().map(IpNet::addr) {
         let hop = if network.sharing.is_routed() {

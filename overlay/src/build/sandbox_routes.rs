@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use super::{LAST, default_destination, same_family};
+use super::{LAST, default_destination, mesh, same_family};
 use crate::intent::{Intent, LocalEndpoint, NetworkIntent};
-use crate::state::{Hop, Namespace, RouteKey};
+use crate::state::{Hop, Namespace, PolicyRule, RouteKey};
 
 /// Adds the default routes of an endpoint on an overlay network.
 pub(super) fn add(ns: &mut Namespace, vni: u32, network: &NetworkIntent, own: &LocalEndpoint) {
@@ -15,13 +15,20 @@ pub(super) fn add(ns: &mut Namespace, vni: u32, network: &NetworkIntent, own: &L
         let Some(gateway) = same_family(&network.gateways, address) else { continue };
         let hop = Hop::via(&own.ifname, gateway);
         if own.overrides_default {
-            // The default route may be an engine's. Its two halves win without touching it.
-            for half in default_destination(address).subnets(1).into_iter().flatten() {
-                ns.routes.insert(RouteKey { metric: LAST, ..RouteKey::main(half) }, hop.clone());
+            // The default route may be an engine's, so it stays. More specific routes in the main table would not do: Docker
+            // refuses a new interface whose address lies inside one.
+            for (after, table) in [(1, RouteKey::MAIN), (2, mesh::table(vni))] {
+                let (ipv6, priority) = (address.is_ipv6(), PolicyRule::PRIORITY + after);
+                ns.rules.insert(PolicyRule { ipv6, priority, mark: 0, mask: 0, table });
             }
         }
         fallback(ns, vni, network.internal, own, address, hop);
     }
+}
+
+/// Whether [`add`] has overridden the sandbox's default route.
+pub(super) fn is_overridden(ns: &Namespace) -> bool {
+    ns.rules.iter().any(|rule| rule.table == RouteKey::MAIN)
 }
 
 /// Adds a default route of last resort through an interface with policy routing. The kernel needs some route before it looks at

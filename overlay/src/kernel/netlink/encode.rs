@@ -303,6 +303,9 @@ pub(crate) fn rule(rule: &PolicyRule) -> RuleMessage {
         RuleAttribute::Table(rule.table),
         RuleAttribute::Protocol(RouteProtocol::from(ROUTE_PROTOCOL)),
     ];
+    if rule.table == RouteKey::MAIN {
+        message.attributes.push(RuleAttribute::SuppressPrefixLen(0));
+    }
     message
 }
 
