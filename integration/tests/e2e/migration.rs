@@ -10,6 +10,7 @@ use integration::{Engine, Feature, Host, Lab, Namespace, Release, Scenario, even
 use serde_json::Value;
 
 use crate::names::SERVER;
+use crate::restored::problem;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
@@ -103,6 +104,13 @@ impl ReleasedCluster {
         cluster.compare(h1)?;
         h2.start_agent(&[])?;
         lab.all_alive()?;
+        for host in [h1, h2] {
+            eventually(&format!("{} may write again", host.name()), PATIENCE, || {
+                let waiting = problem(host, "waiting_for_peer")?;
+                ensure!(waiting.is_none(), "{waiting:?}");
+                Ok(())
+            })?;
+        }
 
         let mut server = cluster.namespace("web1")?.command(SERVER[0]);
         server.args(&SERVER[1..]).current_dir(h1.home());
