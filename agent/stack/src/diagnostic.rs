@@ -1,13 +1,17 @@
 //! Errors and notices with source locations. They are collected, so that one run reports all of them.
 
+pub(super) mod secrets;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use api::error::harmless;
 
+use super::limits::{Budget, MAX_ERRORS, MAX_NOTICES};
+
 /// A location in a file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     /// The file, as the caller names it.
     pub file: Arc<str>,
@@ -84,9 +88,24 @@ impl fmt::Display for Diagnostic {
     }
 }
 
+/// Variables without a value.
+#[derive(Debug, Default)]
+pub(super) struct UnsetVariables {
+    /// Those that an invalid `.env` line was meant to define, with the line.
+    pub(super) invalid: BTreeMap<String, Place>,
+    /// Those that have a notice.
+    pub(super) reported: BTreeSet<String>,
+}
+
 /// Collects findings while files are read.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
+    pub(super) budget: Budget,
+    pub(super) secrets: secrets::Secrets,
+    pub(super) unset: UnsetVariables,
+    /// The numbers of errors and notices, and the last one beyond their limits.
+    counts: [usize; 2],
+    discarded: Option<Diagnostic>,
     found: Vec<Diagnostic>,
     unused: BTreeMap<Arc<str>, (Place, BTreeSet<&'static str>)>,
 }
@@ -130,6 +149,7 @@ impl Findings {
             let keys: Vec<_> = keys.into_iter().collect();
             self.notice(&place, format!("left to the container engine: {}", keys.join(", ")));
         }
+        self.secrets.redact(&mut self.found);
         self.found.sort_by_key(|d| {
             d.place.as_ref().map(|p| {
                 (files.iter().position(|f| **f == *p.file), p.line, p.column, d.severity as u8)
@@ -152,7 +172,20 @@ impl Findings {
         message: String,
     ) -> &mut Diagnostic {
         let place = place.cloned();
-        self.found.push(Diagnostic { severity, place, message, related: None, hint: None });
+        let mut diagnostic = Diagnostic { severity, place, message, related: None, hint: None };
+        let (count, limit, what) = match severity {
+            Severity::Error => (&mut self.counts[0], MAX_ERRORS, "errors"),
+            Severity::Notice => (&mut self.counts[1], MAX_NOTICES, "notices"),
+        };
+        *count += 1;
+        if *count > limit {
+            if *count == limit + 1 {
+                diagnostic.message = format!("too many {what}: the limit is {limit}");
+                self.found.push(diagnostic.clone());
+            }
+            return self.discarded.insert(diagnostic);
+        }
+        self.found.push(diagnostic);
         self.found.last_mut().expect("just pushed")
     }
 }
@@ -162,6 +195,9 @@ pub(super) fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) 
     let folded = word.to_lowercase().replace('-', "_");
     known
         .into_iter()
+        // Both bounds keep the time linear in the input: the distance is quadratic, and so is a search for each of many words.
+        .take(500)
+        .filter(|candidate| word.len() <= 64 && candidate.len().abs_diff(word.len()) <= 3)
         .map(|candidate| {
             (strsim::osa_distance(&folded, &candidate.to_lowercase().replace('-', "_")), candidate)
         })

@@ -1,9 +1,14 @@
-//! Parses `.env` files: one `NAME=value` per line, with comments and quotes. Values are interpolated unless single-quoted.
+//! Parses `.env` files with Compose's grammar: `[export] NAME=value` or `NAME: value`, with comments and quotes. Values are
+//! interpolated unless single-quoted.
+//!
+//! An invalid line is a notice, and becomes an error where overlayd needs its variable. No message quotes any part of the file.
 
 use std::sync::Arc;
 
 use super::diagnostic::{Findings, Place};
-use super::interpolate::{self, Variables};
+use super::interpolate::Variables;
+use super::limits::{Limit, MAX_FILE_BYTES, Size};
+use super::template::{self, Problem};
 
 /// Adds the variables of a file to those before it; `environment` wins inside its values.
 pub(super) fn read(
@@ -13,139 +18,249 @@ pub(super) fn read(
     variables: &mut Variables,
     findings: &mut Findings,
 ) {
-    let mut lines = text.lines().zip(1_u32..);
-    while let Some((line, number)) = lines.next() {
-        let content = line.trim_start();
-        if content.is_empty() || content.starts_with('#') {
-            continue;
-        }
-        let column = |rest: &str| {
-            let bytes = line.len() - rest.len();
-            u32::try_from(line[..bytes].chars().count() + 1).unwrap_or(u32::MAX)
-        };
-        let at = |rest: &str| Place { file: file.clone(), line: number, column: column(rest) };
-        let assignment = content.strip_prefix("export ").map_or(content, str::trim_start);
-        let Some((name, value)) = assignment.split_once(['=', ':']) else {
-            // A name alone hands on what the environment has.
-            if !is_name(assignment.trim_end()) {
-                findings.error(&at(assignment), "expected `NAME=value`");
+    let place = Place { file: file.clone(), line: 1, column: 1 };
+    let rest = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let mut reader = Reader { rest, place, environment, variables, findings };
+    let result = if text.len() > MAX_FILE_BYTES { Err(Limit::FileBytes) } else { reader.all() };
+    if let Err(limit) = result {
+        reader.findings.error(&reader.place, limit.to_string());
+    }
+}
+
+struct Reader<'a> {
+    /// The text that has not been read, and its place.
+    rest: &'a str,
+    place: Place,
+    environment: &'a Variables,
+    variables: &'a mut Variables,
+    findings: &'a mut Findings,
+}
+
+impl<'a> Reader<'a> {
+    fn all(&mut self) -> Result<(), Limit> {
+        loop {
+            self.advance_to(self.rest.trim_start());
+            match self.rest.chars().next() {
+                None => return Ok(()),
+                Some('#') => self.skip_line(),
+                Some(_) => self.statement()?,
             }
-            continue;
-        };
-        let name = name.trim_end();
-        if !is_name(name) {
-            findings.error(&at(assignment), format!("`{name}` is not a valid variable name"));
-            continue;
         }
-        let value = value.trim_start();
-        let value_at = at(value);
-        let Some((raw, literal)) = unquoted(value, &mut lines) else {
-            findings.error(&value_at, "unterminated quoted value");
-            continue;
-        };
-        let resolved = if literal {
-            raw
+    }
+
+    fn statement(&mut self) -> Result<(), Limit> {
+        self.findings.budget.charge(Size { values: 1, bytes: 0 })?;
+        if let Some(rest) = self.rest.strip_prefix("export").filter(|r| r.starts_with(is_blank)) {
+            self.advance_to(rest.trim_start_matches(is_blank));
+        }
+        let in_name = |c: char| c.is_alphanumeric() || "_.-[]".contains(c) || is_blank(c);
+        let after_name = self.rest.trim_start_matches(in_name);
+        let name = self.rest[..self.rest.len() - after_name.len()].trim_end();
+        let is_bare = after_name.is_empty() || after_name.starts_with('\n');
+        if name.contains(' ') || !(is_bare || after_name.starts_with(['=', ':'])) {
+            // Any of the first words may be the variable that was meant, as in `set PORT=80`.
+            let left = self.rest.split(['=', '\n']).next().unwrap_or_default();
+            let words = left.split(|c: char| !c.is_alphanumeric() && c != '_');
+            let names: Vec<_> = words.filter(|word| !word.is_empty()).take(3).collect();
+            self.reject(
+                &names,
+                "expected `NAME=value`, with letters, digits and `_.-[]` in the name",
+            );
+            self.skip_line();
+        } else if is_bare {
+            // A name alone takes the environment's value, which wins in any case.
+            self.advance_to(after_name);
         } else {
-            let mut seen = variables.clone();
-            seen.extend(environment.iter().map(|(name, value)| (name.clone(), value.clone())));
-            match interpolate::substitute(&raw, &seen, &mut Vec::new()) {
-                Ok(resolved) => resolved,
-                Err(problem) => {
-                    let (message, hint) = interpolate::describe(&problem, &raw);
-                    findings.error(&value_at, message).maybe_hint(hint);
-                    continue;
+            self.advance_to(after_name[1..].trim_start_matches(is_blank));
+            self.value(name)?;
+        }
+        Ok(())
+    }
+
+    fn value(&mut self, name: &str) -> Result<(), Limit> {
+        let (text, rest) = match self.rest.chars().next() {
+            Some(quote @ ('\'' | '"')) => {
+                let Some(quoted) = quoted(&self.rest[1..], quote) else {
+                    self.reject(&[name], "unterminated quoted value");
+                    self.skip_line();
+                    return Ok(());
+                };
+                quoted
+            }
+            _ => {
+                let (line, rest) = self.rest.split_once('\n').unwrap_or((self.rest, ""));
+                let value = line.split_once(" #").map_or(line, |(value, _)| value);
+                (value.trim_end().to_owned(), rest)
+            }
+        };
+        if self.rest.starts_with('\'') || !text.contains('$') {
+            self.variables.insert(name.to_owned(), text);
+        } else {
+            self.interpolate(name, &text)?;
+        }
+        self.advance_to(rest);
+        Ok(())
+    }
+
+    fn interpolate(&mut self, name: &str, text: &str) -> Result<(), Limit> {
+        let (environment, variables) = (self.environment, &*self.variables);
+        let lookup =
+            |name: &str| environment.get(name).or_else(|| variables.get(name)).map(String::as_str);
+        match template::expand(text, &lookup, &mut self.findings.budget) {
+            Ok(expansion) => {
+                let invalid = &self.findings.unset.invalid;
+                match expansion.missing.iter().find_map(|name| invalid.get(*name)).cloned() {
+                    Some(origin) => self.invalidate(name, origin),
+                    None => _ = self.variables.insert(name.to_owned(), expansion.text),
                 }
             }
-        };
-        variables.insert(name.to_owned(), resolved);
-    }
-}
-
-/// Returns the value without quotes and comment, and whether it is literal. A quoted value may span lines.
-fn unquoted<'a>(
-    value: &'a str,
-    lines: &mut impl Iterator<Item = (&'a str, u32)>,
-) -> Option<(String, bool)> {
-    let quote = match value.chars().next() {
-        Some(quote @ ('\'' | '"')) => quote,
-        _ => {
-            let end = value.find(" #").unwrap_or(value.len());
-            let value = if value.starts_with('#') { "" } else { &value[..end] };
-            return Some((value.trim_end().to_owned(), false));
-        }
-    };
-    let mut text = String::new();
-    let mut part = &value[1..];
-    loop {
-        let mut characters = part.chars();
-        while let Some(character) = characters.next() {
-            match character {
-                '\\' if quote == '"' => unescape(characters.next(), &mut text),
-                _ if character == quote => return Some((text, quote == '\'')),
-                _ => text.push(character),
+            Err(Problem::TooLarge(limit)) => return Err(limit),
+            Err(Problem::Required { .. }) => {
+                self.reject(&[name], "the value requires a variable that is not set");
+            }
+            Err(Problem::Unclosed | Problem::Malformed(_)) => {
+                self.reject(&[name], "invalid `${`; put a literal value in single quotes");
             }
         }
-        part = lines.next()?.0;
-        text.push('\n');
+        Ok(())
+    }
+
+    /// Reports an invalid line that was meant to define one of `names`.
+    fn reject(&mut self, names: &[&str], reason: &str) {
+        self.findings
+            .notice(&self.place, format!("invalid line: {reason}"))
+            .hint("overlayd skips the line, but Docker Compose will refuse the file");
+        names.iter().for_each(|name| self.invalidate(name, self.place.clone()));
+    }
+
+    fn invalidate(&mut self, name: &str, origin: Place) {
+        // These are read without a reference in a Compose file.
+        let is_setting = ["COMPOSE_FILE", "COMPOSE_PROFILES", "COMPOSE_PROJECT_NAME"];
+        if is_setting.contains(&name) && !self.environment.contains_key(name) {
+            self.findings.error(&origin, format!("variable `{name}` has no valid definition"));
+        }
+        self.variables.remove(name);
+        self.findings.unset.invalid.insert(name.to_owned(), origin);
+    }
+
+    fn skip_line(&mut self) {
+        self.advance_to(self.rest.split_once('\n').map_or("", |(_, rest)| rest));
+    }
+
+    /// Moves to `rest`, a suffix of the unread text.
+    fn advance_to(&mut self, rest: &'a str) {
+        for character in self.rest[..self.rest.len() - rest.len()].chars() {
+            match character {
+                '\n' => (self.place.line, self.place.column) = (self.place.line + 1, 1),
+                _ => self.place.column += 1,
+            }
+        }
+        self.rest = rest;
     }
 }
 
-fn unescape(escaped: Option<char>, text: &mut String) {
+/// Reads up to the closing quote, which may be on a later line. Returns the value and the text after the quote.
+fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
+    let mut value = String::new();
+    let mut characters = text.chars();
+    loop {
+        match characters.next()? {
+            character if character == quote => return Some((value, characters.as_str())),
+            '\\' => match characters.next()? {
+                escaped if escaped == quote => value.push(quote),
+                escaped if quote == '\'' => value.extend(['\\', escaped]),
+                '0' => characters = octal(characters.as_str(), &mut value).chars(),
+                escaped => unescape(escaped, &mut value),
+            },
+            character => value.push(character),
+        }
+    }
+}
+
+fn unescape(escaped: char, value: &mut String) {
     match escaped {
-        Some('n') => text.push('\n'),
-        Some('r') => text.push('\r'),
-        Some('t') => text.push('\t'),
-        Some('"') => text.push('"'),
-        Some('\\') | None => text.push('\\'),
-        // Doubled, it stays a dollar when variables are replaced.
-        Some('$') => text.push_str("$$"),
-        Some(other) => text.extend(['\\', other]),
+        'a' => value.push('\x07'),
+        'b' => value.push('\x08'),
+        'f' => value.push('\x0c'),
+        'n' => value.push('\n'),
+        'r' => value.push('\r'),
+        't' => value.push('\t'),
+        'v' => value.push('\x0b'),
+        '\\' => value.push('\\'),
+        // Interpolation turns it back into one `$`.
+        '$' => value.push_str("$$"),
+        other => value.extend(['\\', other]),
     }
 }
 
-fn is_name(name: &str) -> bool {
-    !name.is_empty()
-        && !name.starts_with(|c: char| c.is_ascii_digit())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+/// Reads the three octal digits after `\0`, and returns the remaining text. Without them, Compose drops only the `0`.
+fn octal<'a>(text: &'a str, value: &mut String) -> &'a str {
+    let digits = text.get(..3).filter(|digits| !digits.starts_with('+'));
+    let code = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
+    value.push(code.map_or('\\', char::from));
+    if code.is_some() { &text[3..] } else { text }
+}
+
+/// White space within a line.
+fn is_blank(character: char) -> bool {
+    matches!(character, ' ' | '\t' | '\x0b' | '\x0c' | '\r' | '\u{85}' | '\u{a0}')
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn variables(text: &str) -> (Variables, Vec<String>) {
+    fn parse(text: &str) -> (Variables, Vec<String>) {
         let environment = [("OUT".to_owned(), "side".to_owned())].into();
         let mut variables = Variables::new();
         let mut findings = Findings::default();
         read(&".env".into(), text, &environment, &mut variables, &mut findings);
-        let problems = findings.into_sorted(&[".env"]).iter().map(ToString::to_string).collect();
-        (variables, problems)
+        let found = findings.into_sorted(&[".env"]).into_iter();
+        let show = |place: Option<Place>, message| format!("{}: {message}", place.expect("placed"));
+        (variables, found.map(|d| show(d.place, d.message)).collect())
+    }
+
+    /// The results are those of Compose 5.5.1.
+    #[test]
+    fn every_form_gives_the_value_that_compose_reads() {
+        let cases = [
+            ("# c\n\n  export\tA = two words # note", "two words"),
+            ("\u{feff}A: 1\r\n", "1"),
+            ("2FA=x\nGRÖSSE=x\na.b-c[0]=x\n=x\nBARE\nexport\nexport \nA=1\nA\nBARE", "1"),
+            ("export=1\nA=$export", "1"),
+            ("A=a#b\t#c", "a#b\t#c"),
+            ("A= #c", "#c"),
+            ("A=a\\nb\\$OUT", "a\\nb\\side"),
+            ("A=$2y$10$.x$", "$2y$10$.x$"),
+            ("OUT=inside\nA=$A$OUT", "side"),
+            ("B=1\nA=\"$B-${B}\\$B$$B\\\\$B\"#c", "1-1$B$B\\1"),
+            ("A='$OUT # \\n\\\\' # c", "$OUT # \\n\\\\"),
+            ("A='it\\'s\nB=1\n'", "it's\nB=1\n"),
+            ("A=\"a\r\nb\"\r\n", "a\r\nb"),
+            ("A=\"\\\"\\a\\t\\c\\x41\\'\"", "\"\x07\t\\c\\x41\\'"),
+            ("A=\"\\0101\\0377\\012\\0400\\0\"", "Aÿ\\12\\400\\"),
+            ("B=\"x\"A=2", "2"),
+        ];
+        for (text, expected) in cases {
+            let (variables, problems) = parse(text);
+            assert_eq!(variables.get("A").map(String::as_str), Some(expected), "{text}");
+            assert!(problems.is_empty(), "{text}: {problems:?}");
+        }
     }
 
     #[test]
-    fn values_come_out_of_quotes_comments_and_variables() {
-        let (variables, problems) = variables(
-            "# a comment\n\nA=1\nexport B = two words # note\nC='$A # kept'\nD=\"$A-${B}\\n\"\n\
-             E=${OUT}\nF=\nG=\"two\nlines\"\nH=a#b\nI=\"\\$A\"\nJ\n",
-        );
-        let get = |name: &str| variables[name].as_str();
-        assert_eq!((get("A"), get("B"), get("C")), ("1", "two words", "$A # kept"));
-        assert_eq!((get("D"), get("E"), get("F")), ("1-two words\n", "side", ""));
-        assert_eq!((get("G"), get("H"), get("I")), ("two\nlines", "a#b", "$A"));
-        assert!(problems.is_empty(), "{problems:?}");
-    }
-
-    #[test]
-    fn bad_lines_are_all_named() {
-        let (_, problems) = variables("no assignment\n  1A=x\nB=${\nC='open\n");
+    fn invalid_lines_are_located_but_not_quoted_and_later_lines_are_read() {
+        let (variables, problems) =
+            parse("hunter 2\nB=${hunter2\nC=${hunter2:?hunter2}\n  D='hunter2\nE=1\n");
         assert_eq!(
             problems,
             [
-                ".env:1:1: error: expected `NAME=value`",
-                ".env:2:3: error: `1A` is not a valid variable name",
-                ".env:3:3: error: missing closing `}` in `${`",
-                ".env:4:3: error: unterminated quoted value",
+                ".env:1:1: invalid line: expected `NAME=value`, with letters, digits and `_.-[]` in the name",
+                ".env:2:3: invalid line: invalid `${`; put a literal value in single quotes",
+                ".env:3:3: invalid line: the value requires a variable that is not set",
+                ".env:4:5: invalid line: unterminated quoted value",
             ]
         );
+        assert_eq!(variables, [("E".to_owned(), "1".to_owned())].into());
     }
 }

@@ -8,6 +8,7 @@ use api::names::check_name;
 
 use super::diagnostic::{Findings, Place};
 use super::duration;
+use super::limits::{Limit, MAX_LABEL_BYTES};
 use super::node::{Kind, Node, Value};
 
 /// A string. An unquoted number or boolean is rejected.
@@ -202,6 +203,11 @@ pub(super) fn labels(what: &str, node: &Node, findings: &mut Findings) -> BTreeM
     let mut labels = BTreeMap::new();
     for entry in &map.entries {
         let value = match entry.node.kind() {
+            _ if entry.node.scalar().is_some_and(|text| text.len() > MAX_LABEL_BYTES) => {
+                let message = format!("entry `{}` in {what}: {}", entry.key, Limit::LabelBytes);
+                findings.error(&entry.node.place, message);
+                None
+            }
             Kind::Null => Some(String::new()),
             Kind::Boolean | Kind::Number | Kind::Text => entry.node.scalar().map(str::to_owned),
             kind => {

@@ -1,264 +1,182 @@
-//! Compose variable interpolation: `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR-default}`, `${VAR:?message}`, `${VAR:+value}`
-//! and `$$`.
+//! Interpolates every value of a document, and reports the problems in those that overlayd reads.
 //!
-//! Only values that overlayd reads are interpolated. The container engine checks a `${PASSWORD:?}` under `environment`.
+//! The container engine checks the others, such as a `${PASSWORD:?}` under `environment`: only hosts that run the container need it.
 
 use std::collections::BTreeMap;
 
-use super::diagnostic::{Findings, suggest};
+use super::diagnostic::secrets::Substitution;
+use super::diagnostic::{Findings, Place, suggest};
 use super::keys;
 use super::node::{Mark, Node, Value};
+use super::template::{self, Expansion, Problem};
 
 /// Variables by name.
 pub(super) type Variables = BTreeMap<String, String>;
 
-/// Interpolates what overlayd reads of a document.
+/// Interpolates a document, except its `name`, which [`value`] does before the project name becomes a variable.
 pub(super) fn document(root: &mut Node, variables: &Variables, findings: &mut Findings) {
     let Some(map) = root.map_mut() else { return };
-    for entry in &mut map.entries {
-        match entry.key.as_str() {
-            "networks" => value(&mut entry.node, variables, findings),
-            "services" => {
-                for service in children(&mut entry.node) {
-                    service_values(service, variables, findings);
-                }
-            }
-            _ => {}
-        }
+    let mut walk = Walk { variables, findings };
+    for entry in map.entries.iter_mut().filter(|entry| entry.key != "name") {
+        walk.node(&mut entry.node, &mut vec![&entry.key]);
     }
 }
 
-/// An interpolation error.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Problem {
-    /// A `$` without a variable name.
-    Stray,
-    /// `${` without `}`.
-    Open,
-    /// Invalid syntax between the braces.
-    Malformed(String),
-    /// `${VAR:?message}` of a variable that is not set.
-    Required(String, String),
-}
-
-/// Replaces the variables of `template`; those that are not set, and have no default, go to `unset`.
-pub(super) fn substitute(
-    template: &str,
-    variables: &Variables,
-    unset: &mut Vec<String>,
-) -> Result<String, Problem> {
-    let mut result = String::new();
-    let mut rest = template;
-    while let Some(at) = rest.find('$') {
-        result += &rest[..at];
-        rest = &rest[at + 1..];
-        if let Some(tail) = rest.strip_prefix('$') {
-            result.push('$');
-            rest = tail;
-        } else if let Some(tail) = rest.strip_prefix('{') {
-            let end = closing(tail).ok_or(Problem::Open)?;
-            result += &braced(&tail[..end], variables, unset)?;
-            rest = &tail[end + 1..];
-        } else {
-            let (name, tail) = split_name(rest);
-            if name.is_empty() {
-                return Err(Problem::Stray);
-            }
-            result += plain(name, variables, unset);
-            rest = tail;
-        }
-    }
-    result += rest;
-    Ok(result)
-}
-
-fn service_values(service: &mut Node, variables: &Variables, findings: &mut Findings) {
-    let Some(map) = service.map_mut() else { return };
-    for entry in &mut map.entries {
-        if entry.key == "deploy" {
-            for (key, node) in entries(&mut entry.node) {
-                if keys::DEPLOY.used.contains(&key) {
-                    value(node, variables, findings);
-                }
-            }
-        } else if keys::SERVICE.used.contains(&entry.key.as_str()) {
-            value(&mut entry.node, variables, findings);
-        }
-    }
-}
-
-/// Interpolates a value and all below it.
+/// Interpolates a value that overlayd reads, and all below it.
 pub(super) fn value(target: &mut Node, variables: &Variables, findings: &mut Findings) {
-    match &mut target.value {
-        Value::List(items) => items.iter_mut().for_each(|n| value(n, variables, findings)),
-        Value::Map(map) => {
-            map.entries.iter_mut().for_each(|e| value(&mut e.node, variables, findings));
+    Walk { variables, findings }.node(target, &mut Vec::new());
+}
+
+/// What overlayd does with a value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// It goes into the model. A problem is an error.
+    Setting,
+    /// It only helps to infer the number of replicas. A problem is a notice.
+    Inference,
+    /// Only the container engine reads it. A problem is not reported.
+    Unread,
+}
+
+impl Role {
+    fn of(path: &[&str]) -> Self {
+        let setting_if = |is_read| if is_read { Self::Setting } else { Self::Unread };
+        match path {
+            ["services", _, "volumes" | "scale", ..]
+            | ["services", _, "deploy", "mode" | "replicas", ..]
+            | ["volumes", _, "driver", ..] => Self::Inference,
+            ["services", _, "deploy", key, ..] => setting_if(keys::DEPLOY.used.contains(key)),
+            ["services", _, key, ..] => setting_if(keys::SERVICE.used.contains(key)),
+            [] | ["services" | "networks" | "include", ..] => Self::Setting,
+            _ => Self::Unread,
         }
-        Value::Scalar(scalar) if scalar.text.contains('$') => {
-            let mut unset = Vec::new();
-            match substitute(&scalar.text, variables, &mut unset) {
-                Ok(text) => {
-                    // Empty, it is an empty text and not nothing.
-                    scalar.plain &= !text.is_empty();
-                    scalar.text = text;
-                }
-                Err(problem) => {
-                    let (message, hint) = describe(&problem, &scalar.text);
-                    findings.error(&target.place, message).maybe_hint(hint);
-                    // Left out, so that it is not found wrong a second time.
-                    target.mark = Mark::Reset;
+    }
+}
+
+/// Whether the value is free text that goes into a record as it is: a label, a health-check command or a probe's path.
+fn is_free_text(path: &[&str]) -> bool {
+    let mut below_service = path.iter().skip(2);
+    below_service.any(|key| matches!(*key, "labels" | "test" | "path"))
+}
+
+struct Walk<'a> {
+    variables: &'a Variables,
+    findings: &'a mut Findings,
+}
+
+impl Walk<'_> {
+    fn node<'n>(&mut self, node: &'n mut Node, path: &mut Vec<&'n str>) {
+        let first = self.findings.secrets.count();
+        let place = &node.place;
+        match &mut node.value {
+            Value::List(items) => items.iter_mut().for_each(|item| self.node(item, path)),
+            Value::Map(map) => {
+                for entry in &mut map.entries {
+                    if let ["services" | "networks"] = path[..] {
+                        self.findings.secrets.names.insert(entry.key.clone());
+                    }
+                    let first = self.findings.secrets.count();
+                    path.push(&entry.key);
+                    self.node(&mut entry.node, path);
+                    path.pop();
+                    self.findings.secrets.locate(first, &entry.place);
                 }
             }
-            for name in unset {
-                findings
-                    .notice(
-                        &target.place,
-                        format!("variable `{name}` is not set; using an empty string"),
-                    )
-                    .maybe_hint(suggest(&name, variables.keys().map(String::as_str)));
+            Value::Scalar(scalar) if scalar.text.contains('$') => {
+                match self.scalar(&scalar.text, place, path) {
+                    // As in Compose, the result is a string, even if it looks like a number or null.
+                    Some(text) => (scalar.text, scalar.plain) = (text, false),
+                    // The value is dropped, so that it is not reported again.
+                    None if Role::of(path) == Role::Setting => node.mark = Mark::Reset,
+                    None => {}
+                }
+            }
+            Value::Scalar(_) => {}
+        }
+        // A section starts at the place of its first entry, whose diagnostics are not about the other entries.
+        if path.len() != 1 {
+            self.findings.secrets.locate(first, place);
+        }
+    }
+
+    fn scalar(&mut self, template: &str, place: &Place, path: &[&str]) -> Option<String> {
+        // An exhausted budget has been reported.
+        self.findings.budget.check().ok()?;
+        let (role, variables) = (Role::of(path), self.variables);
+        let lookup = |name: &str| variables.get(name).map(String::as_str);
+        let expansion = match template::expand(template, &lookup, &mut self.findings.budget) {
+            Ok(expansion) => expansion,
+            Err(problem) => {
+                let is_exhausted = self.findings.budget.check().is_err();
+                let role = if is_exhausted { Role::Setting } else { role };
+                self.report(role, place, &problem, template);
+                return None;
+            }
+        };
+        if role == Role::Unread {
+            return Some(expansion.text);
+        }
+        self.check_missing(&expansion, place)?;
+        let Expansion { text, mut values, .. } = expansion;
+        // The project name is in every line of output.
+        values.retain(|(name, _)| *name != "COMPOSE_PROJECT_NAME");
+        if !values.is_empty() {
+            self.findings.secrets.add(Substitution {
+                place: Some(place.clone()),
+                template: template.to_owned(),
+                text: text.clone(),
+                values: values.into_iter().map(|(name, range)| (name.to_owned(), range)).collect(),
+                is_free_text: is_free_text(path),
+            });
+        }
+        Some(text)
+    }
+
+    /// Reports variables that are not set. `None` if one was meant to be set by an invalid `.env` line.
+    fn check_missing(&mut self, expansion: &Expansion<'_>, place: &Place) -> Option<()> {
+        for name in &expansion.missing {
+            if let Some(line) = self.findings.unset.invalid.get(*name).cloned() {
+                self.findings
+                    .error(place, format!("variable `{name}` has no valid definition"))
+                    .related(&line, "correct this line");
+                return None;
             }
         }
-        Value::Scalar(_) => {}
-    }
-}
-
-pub(super) fn describe(problem: &Problem, template: &str) -> (String, Option<String>) {
-    match problem {
-        Problem::Stray => (
-            format!("`{template}` has a `$` without a variable name"),
-            Some("write `$$` for a literal `$`".into()),
-        ),
-        Problem::Open => (format!("missing closing `}}` in `{template}`"), None),
-        Problem::Malformed(inner) => (
-            format!("invalid interpolation `${{{inner}}}`"),
-            Some(
-                "use `${NAME}`, `${NAME:-default}`, `${NAME:?message}` or `${NAME:+value}`".into(),
-            ),
-        ),
-        Problem::Required(name, reason) if reason.is_empty() => {
-            (format!("required variable `{name}` is not set"), None)
+        for name in &expansion.blank {
+            if self.findings.unset.reported.insert((*name).to_owned()) {
+                self.findings.secrets.names.insert((*name).to_owned());
+                let is_among_first = self.findings.unset.reported.len() <= MAX_SUGGESTIONS;
+                let known = self.variables.keys().map(String::as_str);
+                self.findings
+                    .notice(place, format!("variable `{name}` is not set; using an empty string"))
+                    .maybe_hint(is_among_first.then(|| suggest(name, known)).flatten());
+            }
         }
-        Problem::Required(name, reason) => {
-            (format!("required variable `{name}` is not set: {reason}"), None)
-        }
-    }
-}
-
-fn braced(inner: &str, variables: &Variables, unset: &mut Vec<String>) -> Result<String, Problem> {
-    let (name, tail) = split_name(inner);
-    let malformed = || Problem::Malformed(inner.to_owned());
-    if name.is_empty() {
-        return Err(malformed());
-    }
-    if tail.is_empty() {
-        return Ok(plain(name, variables, unset).to_owned());
-    }
-    let (or_empty, operation) = match tail.strip_prefix(':') {
-        Some(tail) => (true, tail),
-        None => (false, tail),
-    };
-    let mut characters = operation.chars();
-    let operator = characters.next().ok_or_else(malformed)?;
-    let argument = characters.as_str();
-    let value = variables.get(name).filter(|value| !(or_empty && value.is_empty()));
-    match (operator, value) {
-        ('-' | '?', Some(value)) => Ok(value.clone()),
-        ('-', None) | ('+', Some(_)) => substitute(argument, variables, unset),
-        ('+', None) => Ok(String::new()),
-        ('?', None) => {
-            let reason = substitute(argument, variables, unset)?;
-            Err(Problem::Required(name.to_owned(), reason))
-        }
-        _ => Err(malformed()),
-    }
-}
-
-fn plain<'a>(name: &str, variables: &'a Variables, unset: &mut Vec<String>) -> &'a str {
-    variables.get(name).map_or_else(
-        || {
-            unset.push(name.to_owned());
-            ""
-        },
-        String::as_str,
-    )
-}
-
-fn split_name(text: &str) -> (&str, &str) {
-    let end = text
-        .char_indices()
-        .find(|(at, c)| !(c.is_ascii_alphabetic() || *c == '_' || *at > 0 && c.is_ascii_digit()))
-        .map_or(text.len(), |(at, _)| at);
-    text.split_at(end)
-}
-
-/// Where the brace closes that opened before `text`; defaults may hold variables in their turn.
-fn closing(text: &str) -> Option<usize> {
-    let mut depth = 0_usize;
-    let bytes = text.as_bytes();
-    for (at, byte) in bytes.iter().enumerate() {
-        match byte {
-            b'{' if at > 0 && bytes[at - 1] == b'$' => depth += 1,
-            b'}' if depth == 0 => return Some(at),
-            b'}' => depth -= 1,
-            _ => {}
-        }
-    }
-    None
-}
-
-fn children(node: &mut Node) -> impl Iterator<Item = &mut Node> {
-    entries(node).map(|(_, node)| node)
-}
-
-fn entries(node: &mut Node) -> impl Iterator<Item = (&str, &mut Node)> {
-    let map = node.map_mut();
-    map.into_iter().flat_map(|m| &mut m.entries).map(|e| (e.key.as_str(), &mut e.node))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn resolve(template: &str) -> Result<String, Problem> {
-        let variables = [("SET", "value"), ("EMPTY", ""), ("N1", "one")]
-            .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .into();
-        substitute(template, &variables, &mut Vec::new())
+        Some(())
     }
 
-    #[test]
-    fn every_form_of_compose_is_replaced() {
-        let cases = [
-            ("$SET/${SET}", "value/value"),
-            ("$$SET $${SET}", "$SET ${SET}"),
-            ("${EMPTY:-d}|${EMPTY-d}|${NONE:-d}|${NONE-d}", "d||d|d"),
-            ("${SET:+r}|${EMPTY:+r}|${EMPTY+r}|${NONE+r}", "r||r|"),
-            ("${NONE:-${EMPTY:-${SET}}}!", "value!"),
-            ("${SET:?message}${EMPTY?message}", "value"),
-            ("$N1-", "one-"),
-            ("[$NONE]", "[]"),
-            ("${NONE:-a:b}", "a:b"),
-        ];
-        for (template, expected) in cases {
-            assert_eq!(resolve(template).as_deref(), Ok(expected), "{template}");
-        }
-    }
-
-    #[test]
-    fn invalid_interpolation_is_rejected_with_its_reason() {
-        assert_eq!(resolve("$(pwd)"), Err(Problem::Stray));
-        assert_eq!(resolve("5$"), Err(Problem::Stray));
-        assert_eq!(resolve("${SET"), Err(Problem::Open));
-        assert_eq!(resolve("${1}"), Err(Problem::Malformed("1".into())));
-        assert_eq!(resolve("${SET!x}"), Err(Problem::Malformed("SET!x".into())));
-        let required = Problem::Required("NONE".into(), "say value".into());
-        assert_eq!(resolve("${NONE:?say $SET}"), Err(required));
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn interpolation_never_panics(template in "[$a-zA-Z_{}:?+0-9 é-]{0,24}") {
-            let _ = resolve(&template);
+    fn report(&mut self, role: Role, place: &Place, problem: &Problem<'_>, template: &str) {
+        let message = match problem {
+            Problem::Unclosed => format!("missing closing `}}` in `{template}`"),
+            Problem::Malformed(inner) => format!("invalid interpolation `${{{inner}}}`"),
+            Problem::Required { name, reason: "" } => {
+                format!("required variable `{name}` is not set")
+            }
+            Problem::Required { name, reason } => {
+                format!("required variable `{name}` is not set: {reason}")
+            }
+            Problem::TooLarge(limit) => limit.to_string(),
+        };
+        let diagnostic = match role {
+            Role::Setting => self.findings.error(place, message),
+            Role::Inference => self.findings.notice(place, message),
+            Role::Unread => return,
+        };
+        if let Problem::Malformed(_) = problem {
+            diagnostic.hint("use `${NAME}`, `${NAME:-default}`, `${NAME:?message}` or `${NAME:+value}`; write `$$` for a literal `$`");
         }
     }
 }
+
+/// The number of unset variables that get a "did you mean". The search is slow.
+const MAX_SUGGESTIONS: usize = 20;

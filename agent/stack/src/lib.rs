@@ -4,12 +4,17 @@ mod addresses;
 mod attachments;
 mod checks;
 mod diagnostic;
+mod disclosure;
 mod dotenv;
 mod duration;
 mod fields;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod health;
 mod interpolate;
 mod keys;
+mod lenient;
+mod limits;
 mod merge;
 mod model;
 mod network;
@@ -20,10 +25,12 @@ mod project;
 #[cfg(test)]
 mod reference;
 mod replicas;
+mod scalars;
 #[cfg(test)]
 mod schema;
 mod select;
 mod service;
+mod template;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -31,6 +38,7 @@ use std::sync::Arc;
 
 pub use diagnostic::{Diagnostic, Place, Severity};
 pub use duration::parse_argument as parse_duration;
+pub use limits::MAX_FILE_BYTES;
 pub use model::{Network, Stack};
 pub use ports::parse_port;
 
@@ -98,6 +106,7 @@ impl std::error::Error for Problems {}
 pub fn read(request: &Request) -> Result<ParsedStack, Problems> {
     let mut findings = Findings::default();
     let stack = read_stack(request, &mut findings);
+    stack.iter().for_each(|stack| disclosure::warn(stack, &mut findings));
     let failed = findings.has_errors();
     let order: Vec<&str> =
         request.env_files.iter().chain(&request.files).map(|source| &*source.name).collect();

@@ -3,88 +3,131 @@
 //! It reads the events of serde-saphyr's parser directly, because serde stops at the first error and hides quoting and tags
 //! such as `!reset`.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 
 use serde_saphyr::granit_parser::{
-    Event, Options, Parser, ScalarStyle, ScanError, Span, StrInput, Tag,
+    ErrorKind, Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag,
 };
 
 use super::diagnostic::{Findings, Place};
+use super::lenient;
+use super::limits::{Limit, MAX_DEPTH, MAX_DOCUMENTS, MAX_FILE_BYTES, MAX_KEY_BYTES, Size};
 use super::node::{Entry, Map, Mark, Node, Scalar, Value};
+use super::scalars;
 
-/// The documents of a file; a syntax error ends it.
+/// The documents of a file; none if it has a syntax error or exceeds a limit.
 pub(super) fn parse(file: &Arc<str>, text: &str, findings: &mut Findings) -> Vec<Node> {
-    let mut options = Options::default();
-    options.emit_unresolved_aliases = true;
-    options.set_emit_comments(false);
-    let parser = Parser::new_from_str_with_options(text, options);
-    let anchors = BTreeMap::new();
-    let mut reader = Reader { file, parser, anchors, nodes: 0, findings };
-    let mut documents = Vec::new();
-    loop {
-        match reader.next() {
-            Ok((Event::StreamEnd, _)) => return documents,
-            Ok((Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _)) => {}
-            Ok((event, span)) => match reader.node(event, span) {
-                Ok(node) => documents.push(node),
-                Err(stop) => return reader.stopped(stop),
-            },
-            Err(stop) => return reader.stopped(stop),
-        }
+    if text.len() > MAX_FILE_BYTES {
+        findings.error(&place(file, 1, 0), Limit::FileBytes.to_string());
+        return Vec::new();
     }
+    let text = lenient::repaired(text);
+    let (anchors, anchor_ids) = (BTreeMap::new(), BTreeMap::new());
+    let mut reader =
+        Reader { file, parser: lenient::parser(&text), anchors, anchor_ids, depth: 0, findings };
+    let (place, message) = match reader.documents() {
+        Ok(documents) => return documents,
+        Err(Stop::TooLarge(place, limit)) => (place, limit.to_string()),
+        Err(Stop::Syntax(error)) => {
+            let message = match error.kind() {
+                ErrorKind::RecursionLimitExceeded => Limit::Depth.to_string(),
+                _ => format!("invalid YAML: {}", error.info()),
+            };
+            (place(file, error.marker().line(), error.marker().col()), message)
+        }
+    };
+    findings.error(&place, message);
+    Vec::new()
 }
 
 struct Reader<'a, 'text> {
     file: &'a Arc<str>,
     parser: Parser<'text, StrInput<'text>>,
-    anchors: BTreeMap<usize, (Node, usize)>,
-    nodes: usize,
+    anchors: BTreeMap<usize, (Node, Extent)>,
+    /// The parser forgets anchors at the end of a document, but Compose does not.
+    anchor_ids: BTreeMap<Cow<'text, str>, usize>,
+    /// The number of lists and mappings around the current node.
+    depth: usize,
     findings: &'a mut Findings,
 }
 
 enum Stop {
     Syntax(ScanError),
-    TooLarge(Place),
+    TooLarge(Place, Limit),
+}
+
+/// What a copy of a node costs.
+#[derive(Clone, Copy, Default)]
+struct Extent {
+    size: Size,
+    depth: usize,
+}
+
+impl Extent {
+    fn of(node: &Node) -> Self {
+        let mut extent = Self { size: Size { values: 1, bytes: 0 }, depth: 0 };
+        let mut add = |key: Option<&str>, child: &Node| {
+            let child = Self::of(child);
+            extent.size.values += usize::from(key.is_some()) + child.size.values;
+            extent.size.bytes += key.map_or(0, str::len) + child.size.bytes;
+            extent.depth = extent.depth.max(child.depth + 1);
+        };
+        match &node.value {
+            Value::List(items) => items.iter().for_each(|item| add(None, item)),
+            Value::Map(map) => map.entries.iter().for_each(|e| add(Some(&e.key), &e.node)),
+            Value::Scalar(scalar) => extent.size.bytes = scalar.text.len(),
+        }
+        extent
+    }
 }
 
 impl<'text> Reader<'_, 'text> {
-    fn next(&mut self) -> Result<(Event<'text>, Span), Stop> {
-        self.parser
-            .next_event()
-            .unwrap_or(Ok((Event::StreamEnd, Span::default())))
-            .map_err(Stop::Syntax)
-    }
-
-    fn stopped(self, stop: Stop) -> Vec<Node> {
-        match stop {
-            Stop::Syntax(error) => {
-                let marker = error.marker();
-                let place = place(self.file, marker.line(), marker.col());
-                self.findings.error(&place, format!("invalid YAML: {}", error.info()));
-            }
-            Stop::TooLarge(place) => {
-                self.findings
-                    .error(&place, format!("the file expands to more than {MOST_NODES} values"));
+    fn documents(&mut self) -> Result<Vec<Node>, Stop> {
+        let mut documents = Vec::new();
+        loop {
+            match self.next()? {
+                (Event::StreamEnd, _) => return Ok(documents),
+                (Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd, _) => {}
+                (event, span) => {
+                    let mut root = self.node(event, span)?;
+                    if documents.len() == MAX_DOCUMENTS {
+                        return Err(Stop::TooLarge(root.place, Limit::Documents));
+                    }
+                    scalars::resolve(&mut root);
+                    documents.push(root);
+                }
             }
         }
-        Vec::new()
+    }
+
+    fn next(&mut self) -> Result<(Event<'text>, Span), Stop> {
+        loop {
+            let next = self.parser.next_event().unwrap_or(Ok((Event::StreamEnd, Span::default())));
+            match next.map_err(Stop::Syntax)? {
+                (Event::Anchor(id, name), _) => _ = self.anchor_ids.insert(name, id),
+                next => return Ok(next),
+            }
+        }
     }
 
     fn node(&mut self, event: Event<'text>, span: Span) -> Result<Node, Stop> {
         let place = place(self.file, span.start.line(), span.start.col());
-        let before = self.nodes;
-        self.count(1, &place)?;
+        let bytes = event.scalar().map_or(0, |(text, _)| text.len());
+        self.charge(Extent { size: Size { values: 1, bytes }, depth: 0 }, &place)?;
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let as_text = tag.as_ref().is_some_and(|t| t.is_yaml_core_schema_tag("str"));
-                let plain = style == ScalarStyle::Plain && !as_text;
-                (Value::Scalar(Scalar { text: text.into_owned(), plain }), anchor, tag)
+                let plain = may_be_typed(&text, style, tag.as_deref());
+                (Value::Scalar(Scalar { text: lenient::restored(text), plain }), anchor, tag)
             }
-            Event::SequenceStart(_, anchor, tag) => (self.list()?, anchor, tag),
-            Event::MappingStart(_, anchor, tag) => (self.mapping()?, anchor, tag),
+            Event::SequenceStart(_, anchor, tag) => (self.nested(Self::list)?, anchor, tag),
+            Event::MappingStart(_, anchor, tag) => (self.nested(Self::mapping)?, anchor, tag),
             Event::Alias(anchor) => return self.alias(anchor, &place),
             Event::UnresolvedAlias(name) => {
+                if let Some(anchor) = self.anchor_ids.get(&name) {
+                    return self.alias(*anchor, &place);
+                }
                 self.findings
                     .error(&place, format!("anchor `&{name}` is not defined before this alias"));
                 return Ok(Node::null(place));
@@ -94,18 +137,27 @@ impl<'text> Reader<'_, 'text> {
         let mark = self.mark(tag.as_deref(), &place);
         let node = Node { place, value, mark };
         if anchor != 0 {
-            self.anchors.insert(anchor, (node.clone(), self.nodes - before));
+            let extent = Extent::of(&node);
+            self.charge(extent, &node.place)?;
+            self.anchors.insert(anchor, (node.clone(), extent));
         }
         Ok(node)
     }
 
     fn alias(&mut self, anchor: usize, place: &Place) -> Result<Node, Stop> {
-        let Some((node, size)) = self.anchors.get(&anchor).cloned() else {
+        let Some((_, extent)) = self.anchors.get(&anchor) else {
             self.findings.error(place, "an alias cannot refer to a value that contains it");
             return Ok(Node::null(place.clone()));
         };
-        self.count(size, place)?;
-        Ok(node)
+        self.charge(*extent, place)?;
+        Ok(self.anchors[&anchor].0.clone())
+    }
+
+    fn nested(&mut self, read: fn(&mut Self) -> Result<Value, Stop>) -> Result<Value, Stop> {
+        self.depth += 1;
+        let value = read(self);
+        self.depth -= 1;
+        value
     }
 
     fn list(&mut self) -> Result<Value, Stop> {
@@ -131,6 +183,9 @@ impl<'text> Reader<'_, 'text> {
             match key.value {
                 Value::Scalar(Scalar { text, plain: true }) if text == "<<" => {
                     self.merge_source(node, &mut merged);
+                }
+                Value::Scalar(Scalar { text, .. }) if text.len() > MAX_KEY_BYTES => {
+                    return Err(Stop::TooLarge(key.place, Limit::KeyBytes));
                 }
                 Value::Scalar(Scalar { text, .. }) => match known.entry(text.clone()) {
                     btree_map::Entry::Vacant(new) => {
@@ -162,7 +217,7 @@ impl<'text> Reader<'_, 'text> {
             Value::List(items) => items,
             value => vec![Node { value, ..node }],
         };
-        for source in sources {
+        for source in sources.into_iter().filter(|source| source.mark != Mark::Reset) {
             match source.value {
                 Value::Map(map) => merged.extend(map.entries),
                 _ => {
@@ -179,29 +234,42 @@ impl<'text> Reader<'_, 'text> {
         match tag.original().as_str() {
             "!reset" => Mark::Reset,
             "!override" => Mark::Override,
-            _ if tag.is_yaml_core_schema() => Mark::None,
+            other if other == "!" || other.starts_with("!!") || tag.is_yaml_core_schema() => {
+                Mark::None
+            }
             other => {
                 self.findings
-                    .error(place, format!("unsupported tag `{other}`"))
+                    .notice(place, format!("tag `{other}` has no effect"))
                     .hint("Compose supports `!reset` and `!override`");
                 Mark::None
             }
         }
     }
 
-    fn count(&mut self, nodes: usize, place: &Place) -> Result<(), Stop> {
-        self.nodes += nodes;
-        if self.nodes > MOST_NODES { Err(Stop::TooLarge(place.clone())) } else { Ok(()) }
+    fn charge(&mut self, extent: Extent, place: &Place) -> Result<(), Stop> {
+        let result = if self.depth + extent.depth > MAX_DEPTH {
+            Err(Limit::Depth)
+        } else {
+            self.findings.budget.charge(extent.size)
+        };
+        result.map_err(|limit| Stop::TooLarge(place.clone(), limit))
     }
+}
+
+/// Whether a scalar may be a number, a boolean or null. A tag overrides the quoting.
+fn may_be_typed(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> bool {
+    let Some(tag) = tag else { return style == ScalarStyle::Plain };
+    let is_typed = ["int", "float", "bool", "null"].iter().any(|t| tag.is_yaml_core_schema_tag(t));
+    let is_special = matches!(tag.original().as_str(), "!!merge" | "!!timestamp");
+    // `!override null` and `!override` alone empty a list or a mapping.
+    let is_null = style == ScalarStyle::Plain && matches!(text, "" | "~" | "null");
+    is_typed || is_special || is_null && !tag.is_yaml_core_schema()
 }
 
 fn place(file: &Arc<str>, line: usize, column: usize) -> Place {
     let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     Place { file: file.clone(), line: number(line), column: number(column).saturating_add(1) }
 }
-
-/// So that a few aliases of aliases cannot fill the memory.
-const MOST_NODES: usize = 200_000;
 
 #[cfg(test)]
 mod tests {
@@ -234,17 +302,5 @@ mod tests {
                 "f:3:11: error: duplicate key `c`\n  f:3:5: first defined here",
             ]
         );
-    }
-
-    #[test]
-    fn aliases_of_aliases_stop_at_a_limit() {
-        let mut text = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
-        for n in 1..10 {
-            let alias = format!("*a{}", n - 1);
-            text += &format!("a{n}: &a{n} [{}]\n", vec![alias; 10].join(", "));
-        }
-        let (documents, problems) = read(&text);
-        assert!(documents.is_empty());
-        assert!(problems[0].contains("more than 200000 values"), "{problems:?}");
     }
 }

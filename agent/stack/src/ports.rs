@@ -11,6 +11,7 @@ use words::spec::check::port_name_errors;
 use super::diagnostic::{Findings, Place};
 use super::fields;
 use super::keys;
+use super::limits::Size;
 use super::node::{Kind, Node};
 
 /// The service's defaults for its ports.
@@ -61,6 +62,12 @@ pub(super) fn read(
     let what = format!("`ports` of {what}");
     let mut ports = Vec::new();
     for item in fields::list(&what, node, findings) {
+        // Each port gets a copy of the service's node names.
+        let nodes = defaults.ingress.iter().chain(defaults.nodes);
+        if let Err(limit) = findings.budget.charge(Size::of_strings(nodes)) {
+            findings.error(&item.place, limit.to_string());
+            break;
+        }
         let port = match item.kind() {
             Kind::Map => long(item, defaults, findings),
             Kind::Text | Kind::Number => short(item, defaults, findings),

@@ -31,6 +31,9 @@ pub(super) fn name(
         if is_good(name) {
             return Some(name.clone());
         }
+        if origin != "-p" {
+            findings.secrets.add_variable(origin, name);
+        }
         findings
             .error_anywhere(format!("{origin}: `{name}` is not a valid project name"))
             .hint(hint(name));

@@ -1,0 +1,72 @@
+//! Rewrites what Compose's YAML parser accepts and YAML 1.2 does not: a comment without a space before it, tabs that indent the
+//! lines of a `[…]` or `{…}`, and the control characters that a wrong encoding leaves behind. Every value keeps its line and column.
+
+use std::borrow::Cow;
+
+use serde_saphyr::granit_parser::{ErrorKind, Options, Parser, ScanError, StrInput};
+
+/// A parser with the options that are closest to Compose.
+pub(super) fn parser(text: &str) -> Parser<'_, StrInput<'_>> {
+    let mut options = Options::default();
+    options.emit_unresolved_aliases = true;
+    options.emit_anchor_events = true;
+    options.block_scalar_eof_without_line_feed = true;
+    options.set_emit_comments(false);
+    Parser::new_from_str_with_options(text, options)
+}
+
+/// The text to give to [`parser`].
+///
+/// Only the parser can tell a comment or an indentation from text, and it stops at its first error. So each repair costs a pass,
+/// and their number is bounded.
+pub(super) fn repaired(text: &str) -> Cow<'_, str> {
+    let mut text = Cow::Borrowed(text);
+    if text.contains(is_forbidden) {
+        let shift = |c| char::from_u32(u32::from(c) + PRIVATE_USE).filter(|_| is_forbidden(c));
+        text = text.chars().map(|c| shift(c).unwrap_or(c)).collect();
+    }
+    let may_precede_comment = |(at, _)| text[..at].ends_with(|c| "\"'[]{},|>+-".contains(c));
+    if !text.contains('\t') && !text.match_indices('#').any(may_precede_comment) {
+        return text;
+    }
+    for _ in 0..MAX_RESCANNED_BYTES / text.len() {
+        let Some(error) = first_error(&text) else { break };
+        let Some((at, found)) = text.char_indices().nth(error.marker().index()) else { break };
+        let line = text[..at].rfind('\n').map_or(0, |end| end + 1);
+        let indent = text[line..].bytes().take_while(|byte| b" \t".contains(byte)).count();
+        if found == '#' && !text[..at].ends_with(char::is_whitespace) {
+            text.to_mut().insert(at, ' ');
+        } else if text[line..line + indent].contains('\t') && ends_in_flow(&text[..line]) {
+            text.to_mut().replace_range(line..line + indent, &" ".repeat(indent));
+        } else {
+            break;
+        }
+    }
+    text
+}
+
+/// A scalar of the [`repaired`] text, with its control characters restored.
+pub(super) fn restored(scalar: Cow<'_, str>) -> String {
+    if scalar.is_ascii() {
+        return scalar.into_owned();
+    }
+    let unshift = |c: char| char::from_u32(u32::from(c).checked_sub(PRIVATE_USE)?);
+    scalar.chars().map(|c| unshift(c).filter(|c| is_forbidden(*c)).unwrap_or(c)).collect()
+}
+
+fn first_error(text: &str) -> Option<ScanError> {
+    parser(text).find_map(Result::err)
+}
+
+fn ends_in_flow(text: &str) -> bool {
+    first_error(text).is_some_and(|e| matches!(e.kind(), ErrorKind::UnclosedFlowCollection { .. }))
+}
+
+fn is_forbidden(character: char) -> bool {
+    matches!(character, '\x7f'..='\u{84}' | '\u{86}'..='\u{9f}')
+}
+
+/// Control characters pass the parser as these private-use characters.
+const PRIVATE_USE: u32 = 0x10_ff00;
+/// The size of a file times the number of its repairs.
+const MAX_RESCANNED_BYTES: usize = 4 << 20;
