@@ -17,7 +17,7 @@ pub(super) fn document(root: &mut Node, variables: &Variables, findings: &mut Fi
     let Some(map) = root.map_mut() else { return };
     for entry in &mut map.entries {
         match entry.key.as_str() {
-            "networks" => value(&mut entry.node, variables, findings),
+            "include" | "networks" => value(&mut entry.node, variables, findings),
             "services" => {
                 for service in children(&mut entry.node) {
                     service_values(service, variables, findings);

@@ -84,7 +84,6 @@ fn leave(key: &'static str, place: &Place, findings: &mut Findings) {
         "gw_priority" | "priority" | "interface_name" => {
             "interfaces are named and ordered as they are attached"
         }
-        "include" => "pass each included file with `-f`",
         _ => {
             findings.unused(place, key);
             return;
@@ -95,8 +94,8 @@ fn leave(key: &'static str, place: &Place, findings: &mut Findings) {
 
 /// The file itself.
 pub(super) const FILE: Keys = Keys {
-    used: &["name", "networks", "services"],
-    unused: &["configs", "include", "models", "secrets", "version", "volumes"],
+    used: &["include", "name", "networks", "services"],
+    unused: &["configs", "models", "secrets", "version", "volumes"],
     extensions: true,
 };
 
@@ -109,6 +108,7 @@ pub(super) const SERVICE: Keys = Keys {
         "extends",
         "healthcheck",
         "hostname",
+        "label_file",
         "labels",
         "links",
         "network_mode",
@@ -158,7 +158,6 @@ pub(super) const SERVICE: Keys = Keys {
         "init",
         "ipc",
         "isolation",
-        "label_file",
         "logging",
         "mac_address",
         "mem_limit",
@@ -223,6 +222,10 @@ pub(super) const HEALTHCHECK: Keys = Keys {
     unused: &[],
     extensions: true,
 };
+
+/// An entry of `include`.
+pub(super) const INCLUDE: Keys =
+    Keys { used: &["env_file", "path", "project_directory"], unused: &[], extensions: true };
 
 /// `extends`.
 pub(super) const EXTENDS: Keys =

@@ -6,10 +6,14 @@ mod checks;
 mod diagnostic;
 mod dotenv;
 mod duration;
+mod extends;
 mod fields;
+mod files;
 mod health;
+mod include;
 mod interpolate;
 mod keys;
+mod label_file;
 mod merge;
 mod model;
 mod network;
@@ -27,19 +31,21 @@ mod service;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Arc;
+use std::path::Path;
 
 pub use diagnostic::{Diagnostic, Place, Severity};
 pub use duration::parse_argument as parse_duration;
+pub use files::{FileKind, Loader, clean_path};
 pub use model::{Network, Stack};
 pub use ports::parse_port;
 
 use checks::Claims;
 use diagnostic::Findings;
+use files::{Files, NoFiles};
+use include::Project;
 use interpolate::Variables;
-use merge::Failure;
 use network::NetworkDeclaration;
-use node::{Map, Node, Value};
+use node::{Map, Node};
 
 /// The inputs of [`read`]. Later files override earlier ones.
 #[derive(Clone, Debug, Default)]
@@ -48,14 +54,44 @@ pub struct Request {
     pub files: Vec<Source>,
     /// `.env` files; later ones win.
     pub env_files: Vec<Source>,
+    /// The project directory's `.env`, if another `.env` was read first to find the project. `env_files` win over it.
+    pub project_env_file: Option<Source>,
     /// The environment; it wins over `.env` files.
     pub environment: BTreeMap<String, String>,
     /// `-p`: the project's name.
     pub project: Option<String>,
-    /// Name of the directory of the first file: the project's name, if nothing else gives one.
+    /// Name of the project directory: the project's name, if nothing else gives one.
     pub directory: Option<String>,
-    /// Active profiles, besides those of `COMPOSE_PROFILES`.
+    /// `--profile`: the active profiles. If it is empty, `COMPOSE_PROFILES` lists them.
     pub profiles: Vec<String>,
+}
+
+impl Request {
+    /// The value of each variable in the environment and the `.env` files. Invalid lines are skipped; [`read`] reports them.
+    pub fn variables(&self) -> BTreeMap<String, String> {
+        self.read_variables(&mut Findings::default())
+    }
+
+    /// The project name, if it is valid.
+    pub fn project_name(&self) -> Option<String> {
+        let findings = &mut Findings::default();
+        let variables = self.read_variables(findings);
+        project::name(self, &mut self.documents(findings), &variables, findings)
+    }
+
+    /// The profiles that are enabled.
+    pub fn active_profiles(&self) -> Vec<String> {
+        profiles(&self.read_variables(&mut Findings::default()), self)
+    }
+
+    fn read_variables(&self, findings: &mut Findings) -> Variables {
+        let variables = files::variables(&self.env_files, &self.environment, findings);
+        files::variables(self.project_env_file.as_slice(), &variables, findings)
+    }
+
+    fn documents(&self, findings: &mut Findings) -> Vec<Node> {
+        self.files.iter().flat_map(|source| files::documents(source, findings)).collect()
+    }
 }
 
 /// An input file.
@@ -91,16 +127,26 @@ impl fmt::Display for Problems {
 
 impl std::error::Error for Problems {}
 
-/// Parses, merges and validates the files of a stack.
+/// Like [`read_with`], for a stack that refers to no other files.
 ///
 /// # Errors
 /// The stack is invalid. Every diagnostic is returned.
 pub fn read(request: &Request) -> Result<ParsedStack, Problems> {
+    read_with(request, &mut NoFiles)
+}
+
+/// Parses, merges and validates the files of a stack. `loader` reads the files that they refer to.
+///
+/// # Errors
+/// The stack is invalid. Every diagnostic is returned.
+pub fn read_with(request: &Request, loader: &mut dyn Loader) -> Result<ParsedStack, Problems> {
     let mut findings = Findings::default();
-    let stack = read_stack(request, &mut findings);
+    let mut files = Files::new(loader, &mut findings);
+    let stack = read_stack(request, &mut files);
+    let loaded = files.names;
     let failed = findings.has_errors();
-    let order: Vec<&str> =
-        request.env_files.iter().chain(&request.files).map(|source| &*source.name).collect();
+    let given = request.env_files.iter().chain(&request.project_env_file).chain(&request.files);
+    let order: Vec<&str> = given.map(|source| &source.name).chain(&loaded).map(|n| &**n).collect();
     let found = findings.into_sorted(&order);
     match stack {
         Some(stack) if !failed => Ok(ParsedStack { stack, notices: found }),
@@ -108,69 +154,27 @@ pub fn read(request: &Request) -> Result<ParsedStack, Problems> {
     }
 }
 
-fn read_stack(request: &Request, findings: &mut Findings) -> Option<Stack> {
-    let mut variables = Variables::new();
-    for source in &request.env_files {
-        let file: Arc<str> = source.name.as_str().into();
-        dotenv::read(&file, &source.text, &request.environment, &mut variables, findings);
-    }
-    variables.extend(request.environment.clone());
-
-    let mut documents = Vec::new();
-    for source in &request.files {
-        let file: Arc<str> = source.name.as_str().into();
-        documents.extend(parse::parse(&file, &source.text, findings));
-    }
-    documents.retain(|root| is_compose(root, findings));
-    let project = project::name(request, &mut documents, &variables, findings);
+fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
+    let mut variables = request.read_variables(files.findings);
+    let mut documents = request.documents(files.findings);
+    let project = project::name(request, &mut documents, &variables, files.findings);
     if let Some(project) = &project {
         variables.insert("COMPOSE_PROJECT_NAME".into(), project.clone());
     }
-    let root = lay_over(documents, &variables, findings)?;
-    // What follows is checked all the same when the name is bad.
-    let project = project.unwrap_or_else(|| "project".into());
-    model(project, &root, &variables, request, findings)
-}
-
-/// One tree of all documents, with its lists of labels and networks turned into mappings.
-fn lay_over(documents: Vec<Node>, variables: &Variables, findings: &mut Findings) -> Option<Map> {
-    let mut whole: Option<Node> = None;
-    for mut document in documents {
-        interpolate::document(&mut document, variables, findings);
-        normalise(&mut document, findings);
-        match &mut whole {
-            None => whole = Some(document),
-            Some(whole) => merge::lay(whole, document, &mut Vec::new()),
-        }
-    }
-    let Some(mut whole) = whole else {
-        if !findings.has_errors() {
-            findings.error_anywhere("no Compose file was given, or all files are empty");
+    let root = Project { directory: Path::new(""), variables: &variables, parents: &[] };
+    let Some(mut root) = root.load(documents, files) else {
+        if !files.findings.has_errors() {
+            files.findings.error_anywhere("no Compose file was given, or all files are empty");
         }
         return None;
     };
-    merge::settle(&mut whole);
-    if let Some(services) =
-        whole.map_mut().and_then(|m| m.get_mut("services")).and_then(Node::map_mut)
-    {
-        for (node, failure) in merge::extend(services) {
-            match failure {
-                Failure::Circle(name) => {
-                    findings.error(
-                        &node.place,
-                        format!("`extends` forms a cycle through service `{name}`"),
-                    );
-                }
-                Failure::Unknown(name) => {
-                    let known = services.entries.iter().map(|entry| entry.key.as_str());
-                    findings
-                        .error(&node.place, format!("`extends` refers to unknown service `{name}`"))
-                        .maybe_hint(diagnostic::suggest(&name, known));
-                }
-            }
-        }
+    label_file::read(&mut root, &profiles(&variables, request), files);
+    if files.is_incomplete() {
+        return None;
     }
-    keys::FILE.check("the Compose file", &whole, findings).cloned()
+    // What follows is checked all the same when the name is bad.
+    let project = project.unwrap_or_else(|| "project".into());
+    model(project, root.map()?, &variables, request, files.findings)
 }
 
 fn model(
@@ -252,43 +256,9 @@ fn section<'a>(root: &'a Map, key: &str, findings: &mut Findings) -> &'a [node::
 }
 
 fn profiles(variables: &Variables, request: &Request) -> Vec<String> {
-    let listed = variables.get("COMPOSE_PROFILES").map(String::as_str).unwrap_or_default();
-    let listed = listed.split(',').map(str::trim).filter(|p| !p.is_empty()).map(str::to_owned);
-    request.profiles.iter().cloned().chain(listed).collect()
-}
-
-fn is_compose(root: &Node, findings: &mut Findings) -> bool {
-    match root.value {
-        Value::Map(_) => true,
-        _ if root.is_null() => false,
-        _ => {
-            let message = format!("a Compose file must be a mapping, not {}", root.kind().name());
-            findings.error(&root.place, message);
-            false
-        }
+    if !request.profiles.is_empty() {
+        return request.profiles.clone();
     }
-}
-
-fn normalise(root: &mut Node, findings: &mut Findings) {
-    let Some(root) = root.map_mut() else { return };
-    let labels = |owner: &mut Node, findings: &mut Findings| {
-        if let Some(labels) = owner.map_mut().and_then(|m| m.get_mut("labels")) {
-            merge::list_to_map(labels, "a label", findings, select::split_label);
-        }
-    };
-    let mut children = |key: &str, each: &mut dyn FnMut(&mut Node)| {
-        let entries = root.get_mut(key).and_then(Node::map_mut).map(|m| &mut m.entries);
-        entries.into_iter().flatten().for_each(|entry| each(&mut entry.node));
-    };
-    children("networks", &mut |network| labels(network, findings));
-    children("services", &mut |service| {
-        labels(service, findings);
-        let Some(map) = service.map_mut() else { return };
-        if let Some(deploy) = map.get_mut("deploy") {
-            labels(deploy, findings);
-        }
-        if let Some(networks) = map.get_mut("networks") {
-            merge::list_to_map(networks, "a network", findings, |name| (name, None));
-        }
-    });
+    let listed = variables.get("COMPOSE_PROFILES").map(String::as_str).unwrap_or_default();
+    listed.split(',').map(str::trim).filter(|p| !p.is_empty()).map(str::to_owned).collect()
 }

@@ -123,23 +123,6 @@ impl Node {
             _ => None,
         }
     }
-
-    /// Whether both hold the same, wherever they stand.
-    pub(super) fn same(&self, other: &Self) -> bool {
-        match (&self.value, &other.value) {
-            (Value::Scalar(a), Value::Scalar(b)) => a.text == b.text,
-            (Value::List(a), Value::List(b)) => {
-                a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.same(b))
-            }
-            (Value::Map(a), Value::Map(b)) => {
-                a.entries.len() == b.entries.len()
-                    && a.entries
-                        .iter()
-                        .all(|e| b.get(&e.key).is_some_and(|other| e.node.same(other)))
-            }
-            _ => false,
-        }
-    }
 }
 
 impl Map {

@@ -28,7 +28,7 @@ pub(super) fn name(
     ];
     for (origin, name) in given {
         let Some(name) = name.filter(|name| !name.is_empty()) else { continue };
-        if is_good(name) {
+        if normalised(name) == *name {
             return Some(name.clone());
         }
         findings
@@ -37,10 +37,11 @@ pub(super) fn name(
         return None;
     }
     if let Some(node) = named {
-        let name = fields::word("`name`", &node, findings)?;
-        if !is_good(&name) {
-            let message = format!("`{name}` is not a valid project name");
-            findings.error(&node.place, message).hint(hint(&name));
+        let written = fields::word("`name`", &node, findings)?;
+        let name = normalised(&written);
+        if name.is_empty() {
+            let message = format!("`{written}` is not a valid project name");
+            findings.error(&node.place, message).hint(hint(&written));
             return None;
         }
         return Some(name);
@@ -55,15 +56,10 @@ pub(super) fn name(
     Some(name)
 }
 
-fn is_good(name: &str) -> bool {
-    normalised(name) == name && name.len() <= 63
-}
-
 fn hint(name: &str) -> String {
     let near = normalised(name);
-    if near.is_empty() || near.len() > 63 {
-        "use at most 63 lower-case letters, digits, `-` and `_`, starting with a letter or digit"
-            .into()
+    if near.is_empty() {
+        "use lower-case letters, digits, `-` and `_`, starting with a letter or digit".into()
     } else {
         format!("use `{near}`")
     }
@@ -101,6 +97,7 @@ mod tests {
         };
         assert_eq!(project("", |_| ()), "myshop2");
         assert_eq!(project("name: file", |_| ()), "file");
+        assert_eq!(project("name: _My.Shop-", |_| ()), "myshop-");
         assert_eq!(project("name: file", environment), "env");
         let flag = |request: &mut Request| {
             environment(request);
@@ -126,6 +123,7 @@ mod tests {
     fn invalid_project_name_is_rejected_with_a_suggestion() {
         let flag = project("", |request| request.project = Some("My_App".into()));
         assert_eq!(flag, "error: -p: `My_App` is not a valid project name\n  hint: use `my_app`");
+        assert!(project("name: '?'", |_| ()).contains("`?` is not a valid project name"));
         let nothing = project("", |request| request.directory = Some("/".into()));
         assert!(nothing.starts_with("error: the project has no name"), "{nothing}");
     }

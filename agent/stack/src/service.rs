@@ -15,7 +15,7 @@ use super::fields;
 use super::health;
 use super::keys;
 use super::model::Network;
-use super::node::{Entry, Kind, Map, Node};
+use super::node::{Entry, Map, Node};
 use super::ports::{self, Defaults};
 use super::replicas;
 use super::select;
@@ -40,7 +40,6 @@ impl Reader<'_> {
         let key = &entry.key;
         let what = format!("service `{key}`");
         let map = keys::SERVICE.check(&what, &entry.node, self.findings)?;
-        self.check_extends(map);
         if !self.is_active(map, entry) || self.has_own_network_mode(map, &what) {
             return None;
         }
@@ -182,20 +181,6 @@ impl Reader<'_> {
         Some(name)
     }
 
-    fn check_extends(&mut self, map: &Map) {
-        let Some(node) = map.get("extends").filter(|node| node.kind() != Kind::Text) else {
-            return;
-        };
-        let Some(extends) = keys::EXTENDS.check("`extends`", node, self.findings) else { return };
-        if let Some(file) = extends.get("file") {
-            self.findings
-                .notice(&file.place, "`extends` with `file` is ignored by overlayd")
-                .hint("pass that file with `-f` as well");
-        } else if extends.get("service").is_none() {
-            self.findings.error(&node.place, "`extends` requires `service`");
-        }
-    }
-
     fn is_active(&mut self, map: &Map, entry: &Entry) -> bool {
         let Some(node) = map.get("profiles") else { return true };
         let items = fields::list("`profiles`", node, self.findings);
@@ -273,10 +258,8 @@ impl Reader<'_> {
         }
         let mut kept: Vec<(PortRequest, Place)> = Vec::with_capacity(ports.len());
         for (port, place) in ports {
-            // As in Compose, a later file may say more of a port that an earlier one has.
-            let known = kept
-                .iter_mut()
-                .find(|(other, first)| first.file != place.file && is_same_port(other, &port));
+            // As in Compose, a later entry replaces an earlier one for the same port.
+            let known = kept.iter_mut().find(|(other, _)| is_same_port(other, &port));
             match known {
                 Some(known) => *known = (port, place),
                 None => kept.push((port, place)),

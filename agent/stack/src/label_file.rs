@@ -1,0 +1,65 @@
+//! Adds the labels of `label_file` to services. The files have the syntax of `.env` files.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+
+use super::files::{self, FileKind, Files, Reference};
+use super::interpolate::Variables;
+use super::node::{Entry, Map, Mark, Node, Value};
+use super::{fields, merge};
+
+/// Rewrites each `label_file` as a list of paths from the root project's directory, which stay valid after merging.
+pub(super) fn resolve_paths(document: &mut Node, directory: &Path, files: &mut Files<'_>) {
+    for service in merge::values(merge::child(document, "services")) {
+        let Some(node) = merge::child(service, "label_file") else { continue };
+        let items = fields::one_or_list("`label_file`", node, files.findings).iter();
+        let paths = items.filter(|item| item.mark != Mark::Reset).filter_map(|item| {
+            let file = files.reference("`label_file`", item, directory)?;
+            Some(Node::text(file.place, file.path.to_string_lossy().into_owned()))
+        });
+        node.value = Value::List(paths.collect());
+    }
+}
+
+/// Reads the label files of the services that `profiles` enable. Later files win, and `labels` wins over all.
+pub(super) fn read(root: &mut Node, profiles: &[String], files: &mut Files<'_>) {
+    let mut cache: HashMap<PathBuf, Option<Node>> = HashMap::new();
+    for service in merge::values(merge::child(root, "services")) {
+        let Some(Node { value: Value::List(paths), place, .. }) =
+            merge::take(service, "label_file")
+        else {
+            continue;
+        };
+        if !is_enabled(service, profiles) {
+            continue;
+        }
+        let mut layers = Vec::new();
+        for item in paths {
+            let path = PathBuf::from(item.scalar().unwrap_or_default());
+            let file = Reference { path: path.clone(), place: item.place };
+            let labels = cache.entry(path).or_insert_with(|| labels(&file, files)).as_ref();
+            layers.extend(labels.filter(|labels| files.reserve(labels, &file.place)).cloned());
+        }
+        layers.extend(merge::take(service, "labels"));
+        let node = merge::merge(layers, &["services", "", "labels"]);
+        if let (Some(node), Some(service)) = (node, service.map_mut()) {
+            service.entries.push(Entry { key: "labels".into(), place, node });
+        }
+    }
+}
+
+fn labels(file: &Reference, files: &mut Files<'_>) -> Option<Node> {
+    let source = files.load(file, FileKind::Env)?;
+    let labels = files::variables(&[source], &Variables::new(), files.findings);
+    let place = || file.place.clone();
+    let entry = |(key, value)| Entry { key, place: place(), node: Node::text(place(), value) };
+    Some(Node::new(place(), Value::Map(Map { entries: labels.into_iter().map(entry).collect() })))
+}
+
+/// Compose does not require the label files of a disabled service.
+fn is_enabled(service: &Node, active: &[String]) -> bool {
+    let profiles = service.map().and_then(|map| map.get("profiles"));
+    let Some(Node { value: Value::List(profiles), .. }) = profiles else { return true };
+    let has = |name: &str| profiles.iter().any(|profile| profile.scalar() == Some(name));
+    profiles.is_empty() || active.iter().any(|name| name == "*" || has(name))
+}
