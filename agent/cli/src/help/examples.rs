@@ -22,6 +22,7 @@ pub(super) fn apply(command: Command, path: &str) -> Command {
 const EXAMPLES: &[&str] = &[
     "agent --advertise eth1",
     "agent --join 192.0.2.1 --token-file /etc/overlayd/token",
+    "apply",
     "apply -f compose.yaml -p shop",
     "apply -f compose.yaml -f production.yaml --prune --dry-run",
     "attach --network app --container web",

@@ -53,8 +53,12 @@ pub struct RmArgs {
     format: ListFormat,
 }
 
-pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let Some(stack) = stack(&args.files, io)? else { return Ok(1) };
+pub(crate) async fn apply(
+    client: &Client,
+    mut args: ApplyArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
     let (prune, ports_later) = (args.prune, args.ports_later);
     let request = ApplyRequest { prune, ports_later, ..request::of(&stack) };
     let planned = client.apply(&ApplyRequest { dry_run: true, ..request.clone() }).await;
@@ -76,16 +80,20 @@ pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
     Ok(0)
 }
 
-pub(crate) async fn diff(client: &Client, args: DiffArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let Some(stack) = stack(&args.files, io)? else { return Ok(2) };
+pub(crate) async fn diff(
+    client: &Client,
+    mut args: DiffArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<u8> {
+    let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(2) };
     let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::of(&stack) };
     let planned = client.apply(&request).await?;
     print(&planned, args.format, io)?;
     Ok((!planned.changes.is_empty()).into())
 }
 
-pub(crate) async fn rm(client: &Client, args: RmArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let Some(stack) = stack(&args.files, io)? else { return Ok(1) };
+pub(crate) async fn rm(client: &Client, mut args: RmArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
+    let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
     let mut request = request::removal(&stack);
     request.dry_run = true;
     let planned = client.remove(&request).await?;
@@ -104,8 +112,12 @@ pub(crate) async fn rm(client: &Client, args: RmArgs, io: &mut Io<'_>) -> anyhow
 }
 
 /// Reads the files. Returns `None` if they are invalid, after printing the errors.
-fn stack(files: &FileArgs, io: &mut Io<'_>) -> anyhow::Result<Option<stack::Stack>> {
-    match files.read()? {
+async fn stack(
+    client: &Client,
+    files: &mut FileArgs,
+    io: &mut Io<'_>,
+) -> anyhow::Result<Option<stack::Stack>> {
+    match files.read(client).await? {
         ParsedFiles::Stack { stack, notices } => {
             io.explain(&notices)?;
             Ok(Some(stack))

@@ -1,26 +1,38 @@
 //! Reads the Compose files, env files and environment that the flags select.
 
-use std::fs;
-use std::io::Read as _;
+mod discovery;
+mod disk;
+mod encoding;
+mod former;
+#[cfg(test)]
+mod tests;
+
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
-use api::error::Hint as _;
-use stack::{self, Diagnostic, Request, Source, Stack};
+use api::client::Client;
+use api::error::harmless;
+use stack::{self, Diagnostic, Stack};
+
+use discovery::Selection;
+use disk::Disk;
 
 /// The files of a stack; shared by `apply`, `diff` and `rm`.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(super) struct FileArgs {
-    /// Compose file, or `-` for standard input; later files override earlier ones
-    #[arg(short, long = "file", required = true, value_name = "FILE")]
+    /// Compose file, or `-` for standard input; later files override earlier ones [default: `COMPOSE_FILE`, or the nearest
+    /// `compose.yaml` and its override file]
+    #[arg(short, long = "file", value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Project name [default: the `name` key, or the directory of the first file]
+    /// Project name [default: the `name` key, or the name of the project directory]
     #[arg(short, long, value_name = "NAME")]
     project: Option<String>,
-    /// File of environment variables [default: `.env` beside the first file]
+    /// Base of relative paths in the files [default: the directory of the first file]
+    #[arg(long, value_name = "DIR")]
+    project_directory: Option<PathBuf>,
+    /// File of environment variables [default: `.env` in the project directory]
     #[arg(long = "env-file", value_name = "FILE")]
     env_files: Vec<PathBuf>,
-    /// Compose profile to enable
+    /// Compose profile to enable [default: `COMPOSE_PROFILES`]
     #[arg(long = "profile", value_name = "NAME")]
     profiles: Vec<String>,
 }
@@ -39,64 +51,52 @@ pub(super) enum ParsedFiles {
 }
 
 impl FileArgs {
-    /// The flags that make Docker Compose read the same files.
+    /// The flags that make Docker Compose, in the same directory, read the same files and enable the same profiles.
     pub(super) fn for_compose(&self) -> String {
-        let files = self.files.iter().filter(|file| !is_stdin(file)).map(|file| (" -f ", file));
-        let all = files.chain(self.env_files.iter().map(|file| (" --env-file ", file)));
-        all.map(|(option, file)| format!("{option}{}", quoted(file))).collect()
+        let files = self.files.iter().map(|file| ("-f", file.as_path()));
+        let directory = self.project_directory.iter().map(|path| ("--project-directory", &**path));
+        let env_files = self.env_files.iter().map(|file| ("--env-file", file.as_path()));
+        let profiles = self.profiles.iter().map(|name| ("--profile", Path::new(name)));
+        let all = files.chain(directory).chain(env_files).chain(profiles);
+        all.map(|(flag, value)| format!(" {flag} {}", quoted(value))).collect()
     }
 
-    /// Reads the files, standard input, and the environment.
+    /// Reads the files, standard input, and the environment. `COMPOSE_…` variables become flags, for [`Self::for_compose`].
     ///
     /// # Errors
-    /// A file cannot be read.
-    pub(super) fn read(&self) -> anyhow::Result<ParsedFiles> {
-        let first = self.files.iter().find(|file| !is_stdin(file));
-        let directory = match first {
-            Some(file) => std::path::absolute(file)?.parent().map(Path::to_path_buf),
-            None => std::env::current_dir().ok(),
-        };
-        let files = self.files.iter().map(|file| source(file)).collect::<anyhow::Result<_>>()?;
-        let beside = directory.as_ref().map(|directory| directory.join(".env"));
-        let beside = beside.filter(|file| self.env_files.is_empty() && file.is_file());
-        let env_files = self.env_files.iter().chain(&beside);
-        let env_files = env_files.map(|file| source(file)).collect::<anyhow::Result<_>>()?;
-        let name = directory.as_ref().and_then(|directory| directory.file_name());
+    /// A file cannot be found or read, or the agent does not respond.
+    pub(super) async fn read(&mut self, client: &Client) -> anyhow::Result<ParsedFiles> {
         let environment = std::env::vars_os()
             .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
-        let request = Request {
-            files,
-            env_files,
-            environment: environment.collect(),
-            project: self.project.clone(),
-            directory: name.map(|name| name.to_string_lossy().into_owned()),
-            profiles: self.profiles.clone(),
-        };
-        Ok(match stack::read(&request) {
-            Ok(read) => ParsedFiles::Stack { stack: read.stack, notices: lines(&read.notices) },
-            Err(problems) => ParsedFiles::Invalid(lines(&problems.0)),
-        })
+        let mut selection = self.select(disk::working_directory()?, environment.collect())?;
+        if let Some(rename) = selection.rename.take() {
+            rename.undo_if_applied(&former::projects(client).await?, &mut selection);
+        }
+        Ok(parse(selection))
     }
 }
 
-fn source(file: &Path) -> anyhow::Result<Source> {
-    let name = file.display().to_string();
-    if is_stdin(file) {
-        let mut text = String::new();
-        std::io::stdin().read_to_string(&mut text).context("cannot read standard input")?;
-        return Ok(Source { name, text });
+fn parse(Selection { request, mut disk, .. }: Selection) -> ParsedFiles {
+    let parsed = stack::read_with(&request, &mut disk);
+    let Disk { notices, .. } = disk;
+    match parsed {
+        Ok(read) => {
+            ParsedFiles::Stack { stack: read.stack, notices: notices + &lines(&read.notices) }
+        }
+        Err(problems) => ParsedFiles::Invalid(notices + &lines(&problems.0)),
     }
-    let text = fs::read_to_string(file)
-        .with_context(|| format!("cannot read {name}"))
-        .hint("pass the path of a Compose file to -f")?;
-    Ok(Source { name, text })
+}
+
+/// Formats a notice like those of the parser.
+fn notice(message: &str, hint: &str) -> String {
+    format!("notice: {}\n  hint: {}\n", harmless(message, &[]), harmless(hint, &[]))
 }
 
 /// A file's name as a shell takes it.
 fn quoted(file: &Path) -> String {
     let name = file.display().to_string();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%".contains(c);
-    match name.chars().all(is_plain) {
+    match !name.is_empty() && name.chars().all(is_plain) {
         true => name,
         false => format!("'{}'", name.replace('\'', r"'\''")),
     }

@@ -1,0 +1,91 @@
+//! Keeps the project name that version 0.1.0 derived, for stacks that it applied.
+//!
+//! That version resolved symbolic links in the working directory. Without `--env-file` it read only the `.env` beside the first
+//! file, whatever `COMPOSE_ENV_FILES` and `COMPOSE_DISABLE_ENV_FILE` said. Both can change the name.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use api::client::Client;
+use stack::{FileKind, Request, Source};
+
+use super::discovery::Selection;
+use super::disk::Disk;
+use super::{FileArgs, is_stdin, notice};
+
+/// Two names of one project.
+pub(super) struct Rename {
+    former: String,
+    /// The name that Docker Compose derives, if it is valid.
+    current: Option<String>,
+}
+
+impl Rename {
+    /// Derives the former name, if it differs. `typed` holds the flags as given, and `paths` the files of `request`.
+    pub(super) fn find(
+        typed: &FileArgs,
+        paths: &[PathBuf],
+        request: &Request,
+        disk: &Disk,
+    ) -> Option<Self> {
+        if typed.project.is_some() || typed.project_directory.is_some() {
+            return None;
+        }
+        let first = typed.files.iter().chain(paths).find(|file| !is_stdin(file));
+        let directory = match first {
+            // A file in a parent directory had to be applied from there.
+            Some(file) if typed.files.is_empty() && disk.working.starts_with(file.parent()?) => {
+                disk.project.canonicalize().ok()?
+            }
+            Some(file) => disk.working.canonicalize().ok()?.join(file).parent()?.to_owned(),
+            None => disk.working.canonicalize().ok()?,
+        };
+        let former = Request {
+            directory: directory.file_name().map(|name| name.to_string_lossy().into_owned()),
+            env_files: match typed.env_files.is_empty() {
+                true => env_file(&directory).into_iter().collect(),
+                false => request.env_files.clone(),
+            },
+            project_env_file: None,
+            ..request.clone()
+        };
+        // This check saves parsing the files again.
+        if former.directory == request.directory && env_texts(&former).eq(env_texts(request)) {
+            return None;
+        }
+        let (former, current) = (former.project_name()?, request.project_name());
+        (current.as_ref() != Some(&former)).then_some(Self { former, current })
+    }
+
+    /// Selects the former name if `projects` has it, and does not have the current one.
+    pub(super) fn undo_if_applied(self, projects: &BTreeSet<String>, selection: &mut Selection) {
+        let Self { former, current } = self;
+        if !projects.contains(&former) || current.as_ref().is_some_and(|it| projects.contains(it)) {
+            return;
+        }
+        let mut message = format!("using the existing project `{former}`");
+        let mut hint = format!("pass `-p {former}` to `docker compose`");
+        if let Some(current) = current {
+            message += &format!(", although Docker Compose names it `{current}` here");
+            hint += &format!(", or `-p {current}` to overlayd for a separate project");
+        }
+        selection.disk.notices += &notice(&message, &hint);
+        selection.request.project = Some(former);
+    }
+}
+
+/// The projects that have a service or a network in the cluster.
+pub(super) async fn projects(client: &Client) -> anyhow::Result<BTreeSet<String>> {
+    let of_services = client.services().await?.into_iter().map(|service| service.project);
+    let networks = client.networks().await?.into_iter();
+    let of_networks = networks.map(|mut network| network.labels.remove(api::compose::PROJECT));
+    Ok(of_services.chain(of_networks).flatten().collect())
+}
+
+fn env_file(directory: &Path) -> Option<Source> {
+    Disk::new(directory.to_owned()).read_regular(&directory.join(".env"), FileKind::Env).ok()
+}
+
+fn env_texts(request: &Request) -> impl Iterator<Item = &str> {
+    request.env_files.iter().chain(&request.project_env_file).map(|source| source.text.as_str())
+}
