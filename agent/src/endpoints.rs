@@ -94,6 +94,7 @@ async fn program(agent: &Agent, mut request: AttachRequest) -> Result<Endpoint, 
             "a physical network cannot publish ports; they work only if the container is also on an overlay network"
         );
     }
+    requests::host_binding::bind(&state, &network, &mut request.ports);
 
     let id = EndpointId::of(joined.id, rand::random());
     let (sandbox, pinned) = pin(agent, &netns, id)?;

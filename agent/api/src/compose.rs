@@ -1,6 +1,24 @@
-//! The labels that Docker Compose puts on its containers and networks.
+//! The labels and conventions of Docker Compose.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use words::spec::Selector;
+
+/// The names of the networks that Docker always has.
+pub const ENGINE_NETWORKS: [&str; 3] = ["bridge", "host", "none"];
+/// The network label that holds Docker's option `host_binding_ipv4`: the host address of published ports that name none.
+pub const HOST_BINDING: &str = "overlayd.host_binding";
+
+/// The default host address for published ports, from a network's labels.
+pub fn host_binding(labels: &BTreeMap<String, String>) -> Option<IpAddr> {
+    labels.get(HOST_BINDING)?.parse().ok()
+}
+
+/// The sort key by which Docker picks a container's gateway network, which publishes its ports. The lowest wins.
+pub fn gateway_order(is_internal: bool, name: &str) -> (bool, &str) {
+    (is_internal, name)
+}
 
 /// The label with the project of a container or network.
 pub const PROJECT: &str = "com.docker.compose.project";

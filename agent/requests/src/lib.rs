@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod allowed;
+pub mod host_binding;
 pub mod names;
 pub mod networks;
 pub mod plan;

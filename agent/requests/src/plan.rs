@@ -3,6 +3,8 @@
 
 mod facts;
 mod network;
+mod normalise;
+mod notices;
 mod planned_service;
 mod ports;
 mod quota;
@@ -57,7 +59,7 @@ pub struct Plan {
 impl Plan {
     /// Converts the plan to an API response.
     pub fn answer(self, applied: bool) -> ApplyAnswer {
-        let mut notices = self.notices;
+        let mut notices = notices::grouped(&self.notices);
         if applied {
             notices.extend(self.outcomes);
         }
@@ -87,7 +89,10 @@ pub fn of_apply_avoiding(
     asker: Requester,
     avoid: &BTreeSet<(Protocol, u16)>,
 ) -> Result<Plan, Failure> {
+    let (request, notices) = normalise::request(state, request);
+    let request = &request;
     let mut planner = Planner::new(state, &request.project, asker);
+    planner.plan.notices = notices;
     let mut names = BTreeSet::new();
     for network in &request.networks {
         if names.insert(&network.name) {

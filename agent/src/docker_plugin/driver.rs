@@ -318,13 +318,18 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
 /// Publishes a container's ports on an endpoint. Docker picks one endpoint per container and IP family, and moves the ports when
 /// its choice changes.
 async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
-    let wanted = request.ports().map_err(|error| {
+    let mut wanted = request.ports().map_err(|error| {
         Failure::bad_request(ErrorCode::BadRequest, "invalid port bindings").because(&error)
     })?;
     if wanted.is_empty() {
         return Ok(json!({}));
     }
     let joined = agent.joined()?;
+    let state = joined.state();
+    let endpoint = state.endpoints.get(&request.at.endpoint);
+    if let Some(network) = endpoint.and_then(|e| state.networks.get(&e.body.network)) {
+        requests::host_binding::bind(&state, network, &mut wanted);
+    }
     let wanted = gateways::bindings(agent, &joined, request.at.endpoint, wanted).await;
     let _changing = agent.changing.lock().await;
     let state = joined.state();

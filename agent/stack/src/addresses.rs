@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::diagnostic::{Findings, Place};
-use super::node::{Entry, Node};
+use super::node::{Map, Node};
 use super::{fields, keys};
 
 /// The address settings of one network.
@@ -22,8 +22,8 @@ pub(super) struct Plan {
     pub(super) aux_addresses: BTreeMap<String, IpAddr>,
 }
 
-/// Reads `ipam`; `enabled` says which families the network has, IPv4 and IPv6.
-pub(super) fn read(node: &Node, enabled: [Option<bool>; 2], findings: &mut Findings) -> Plan {
+/// Reads `ipam`.
+pub(super) fn read(node: &Node, findings: &mut Findings) -> Plan {
     let mut plan = Plan::default();
     let Some(map) = keys::IPAM.check("`ipam`", node, findings) else { return plan };
     if let Some(node) = map.get("driver")
@@ -34,101 +34,106 @@ pub(super) fn read(node: &Node, enabled: [Option<bool>; 2], findings: &mut Findi
             .hint("overlayd allocates addresses itself");
     }
     let Some(config) = map.get("config") else { return plan };
-    for block in fields::list("`config`", config, findings) {
-        let Some(map) = keys::IPAM_CONFIG.check("`config`", block, findings) else { continue };
-        let planned = |entry: &&Entry| keys::IPAM_CONFIG.used.contains(&entry.key.as_str());
-        if let (None, Some(entry)) = (map.get("subnet"), map.entries.iter().find(planned)) {
-            let message = format!("`{}` requires `subnet` in the same block", entry.key);
-            findings.error(&entry.place, message);
+    let blocks = fields::list("`config`", config, findings).iter();
+    let blocks: Vec<_> =
+        blocks.filter_map(|block| keys::IPAM_CONFIG.check("`config`", block, findings)).collect();
+    let has_subnet = |block: &&Map| fields::given(block, "subnet").is_some();
+    for block in blocks.iter().copied().filter(has_subnet) {
+        let subnet = block.get("subnet").and_then(|node| plan.add_subnet(node, findings));
+        if let Some(subnet) = subnet {
+            plan.add_settings(block, Some(subnet), findings);
         }
-        let subnet = map.get("subnet").and_then(|node| subnet(node, enabled, findings));
-        let Some((subnet, place)) = subnet else { continue };
-        let is_v4 = |net: &IpNet| matches!(net, IpNet::V4(_));
-        if let Some((other, first)) =
-            plan.subnets.iter().find(|(other, _)| is_v4(other) == is_v4(&subnet))
-        {
-            findings
-                .error(
-                    &place,
-                    format!(
-                        "cannot add `{subnet}`: a network has at most one subnet per IP family"
-                    ),
-                )
-                .related(first, format!("{other} is defined here"));
-            continue;
-        }
-        let within = |what: &str, address: IpAddr, node: &Node, findings: &mut Findings| {
-            let is_in_it = subnet.contains(&address);
-            if !is_in_it {
-                findings.error(&node.place, format!("{what} `{address}` is not in {subnet}"));
-            }
-            is_in_it
-        };
-        let given = |key: &str| map.get(key).filter(|node| !node.is_null());
-        if let Some(node) = given("gateway")
-            && let Some(ip) = fields::parsed("`gateway`", "an IP address", node, findings)
-            && within("the gateway", ip, node, findings)
-        {
-            plan.gateways.push(ip);
-        }
-        if let Some(node) = given("ip_range")
-            && let Some(range) = fields::parsed::<IpNet>(
-                "`ip_range`",
-                "a range such as 10.5.0.64/26",
-                node,
-                findings,
-            )
-            && within("the range", range.network(), node, findings)
-            && within("the range", range.broadcast(), node, findings)
-        {
-            plan.ip_ranges.push(range);
-        }
-        let aux = given("aux_addresses");
-        if let Some(node) = aux.filter(|node| node.map().is_none()) {
-            let kind = node.kind().name();
-            let message = format!("`aux_addresses` must be a mapping, not {kind}");
-            findings.error(&node.place, message);
-        }
-        for entry in aux.and_then(Node::map).iter().flat_map(|map| &map.entries) {
-            let what = format!("`{}`", entry.key);
-            if let Some(ip) = fields::parsed(&what, "an IP address", &entry.node, findings)
-                && within(&what, ip, &entry.node, findings)
-            {
-                plan.aux_addresses.insert(entry.key.clone(), ip);
-            }
-        }
-        plan.subnets.push((subnet, place));
+    }
+    // Many files put `gateway` in a list item of its own.
+    for block in blocks.iter().copied().filter(|block| !has_subnet(block)) {
+        plan.add_settings(block, None, findings);
     }
     plan
 }
 
-fn subnet(
-    node: &Node,
-    enabled: [Option<bool>; 2],
-    findings: &mut Findings,
-) -> Option<(IpNet, Place)> {
-    let subnet: IpNet = fields::parsed("`subnet`", "a subnet such as 10.5.0.0/24", node, findings)?;
-    let (family, enabled, longest) = match subnet {
-        IpNet::V4(_) => ("4", enabled[0], 30),
-        IpNet::V6(_) => ("6", enabled[1], 126),
-    };
-    let address = subnet.addr();
-    if subnet.network() != address {
-        findings
-            .error(&node.place, format!("subnet `{subnet}` has host bits set"))
-            .hint(format!("did you mean `{}`?", subnet.trunc()));
-    } else if subnet.prefix_len() > longest {
-        findings
-            .error(&node.place, format!("subnet `{subnet}` is too small for any endpoint"))
-            .hint(format!("use a prefix length of {longest} or less"));
-    } else if let Err(error) = ipam::subnet::check(subnet) {
-        findings.error(&node.place, error.to_string());
-    } else if enabled == Some(false) {
-        let message =
-            format!("`{subnet}` is an IPv{family} subnet, but `enable_ipv{family}` is false");
-        findings.error(&node.place, message);
-    } else {
-        return Some((subnet, node.place.clone()));
+impl Plan {
+    /// Adds a subnet, unless it is repeated. It may have host bits, which the agent clears.
+    fn add_subnet(&mut self, node: &Node, findings: &mut Findings) -> Option<IpNet> {
+        let subnet: IpNet =
+            fields::parsed("`subnet`", "a subnet such as 10.5.0.0/24", node, findings)?;
+        if let Err(error) = ipam::subnet::check(subnet.trunc()) {
+            findings.error(&node.place, error.to_string());
+            return None;
+        }
+        match self.subnet_like(subnet.addr()) {
+            None => self.subnets.push((subnet, node.place.clone())),
+            Some((known, _)) if known.trunc() == subnet.trunc() => {}
+            Some((other, first)) => {
+                let message = format!(
+                    "cannot add `{subnet}`: a network has at most one subnet per IP family"
+                );
+                findings
+                    .error(&node.place, message)
+                    .related(first, format!("{other} is defined here"))
+                    .hint("use one larger subnet, or two networks");
+                return None;
+            }
+        }
+        Some(subnet)
     }
-    None
+
+    /// Adds the other keys of a block. If it has no `subnet`, they belong to the subnet of their family.
+    fn add_settings(&mut self, block: &Map, subnet: Option<IpNet>, findings: &mut Findings) {
+        if let Some(node) = fields::given(block, "gateway")
+            && let Some(ip) = fields::parsed::<IpAddr>("`gateway`", "an IP address", node, findings)
+            && self.contains(subnet, "the gateway", ip.into(), node, findings)
+        {
+            self.gateways.retain(|known| known.is_ipv4() != ip.is_ipv4());
+            self.gateways.push(ip);
+        }
+        let a_range = "a range such as 10.5.0.64/26";
+        if let Some(node) = fields::given(block, "ip_range")
+            && let Some(range) = fields::parsed::<IpNet>("`ip_range`", a_range, node, findings)
+            && self.contains(subnet, "the range", range, node, findings)
+        {
+            self.ip_ranges.retain(|known| known.addr().is_ipv4() != range.addr().is_ipv4());
+            self.ip_ranges.push(range);
+        }
+        let Some(aux) = fields::given(block, "aux_addresses") else { return };
+        let Some(aux) = aux.map() else {
+            let message = format!("`aux_addresses` must be a mapping, not {}", aux.kind().name());
+            findings.error(&aux.place, message);
+            return;
+        };
+        for entry in aux.entries.iter().filter(|entry| entry.node.scalar() != Some("")) {
+            let (what, node) = (format!("`{}`", entry.key), &entry.node);
+            if let Some(ip) = fields::parsed::<IpAddr>(&what, "an IP address", node, findings)
+                && self.contains(subnet, &what, ip.into(), node, findings)
+            {
+                self.aux_addresses.insert(entry.key.clone(), ip);
+            }
+        }
+    }
+
+    /// Whether `range` is in its subnet. Reports it otherwise.
+    fn contains(
+        &self,
+        subnet: Option<IpNet>,
+        what: &str,
+        range: IpNet,
+        node: &Node,
+        findings: &mut Findings,
+    ) -> bool {
+        let Some(subnet) = subnet.or_else(|| Some(self.subnet_like(range.addr())?.0)) else {
+            findings
+                .notice(&node.place, format!("{what} is ignored, because it has no subnet"))
+                .hint("set `subnet` beside it");
+            return false;
+        };
+        if !subnet.contains(&range) {
+            findings
+                .error(&node.place, format!("{what} {} is not in {subnet}", fields::shown(node)));
+        }
+        subnet.contains(&range)
+    }
+
+    /// The subnet of the same IP family as `address`.
+    fn subnet_like(&self, address: IpAddr) -> Option<&(IpNet, Place)> {
+        self.subnets.iter().find(|(subnet, _)| subnet.addr().is_ipv4() == address.is_ipv4())
+    }
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use api::types::{PortRequest, Published, ServiceRequest, run};
+use api::compose;
+use api::types::{NetworkRequest, PortRequest, Published, ServiceRequest, run};
 use ipnet::IpNet;
 use words::spec::PublishedPort;
 
@@ -15,7 +16,8 @@ use words::spec::PortsByNumber;
 /// The names, addresses, subnets and ports in use, with their locations, in file order.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    networks: Vec<(String, Place)>,
+    /// The networks that the stack creates, by name.
+    networks: BTreeMap<String, (NetworkRequest, Place)>,
     subnets: Vec<(IpNet, String, Place)>,
     /// By name in DNS, with their keys.
     services: BTreeMap<String, (String, Place)>,
@@ -61,20 +63,29 @@ struct Link {
 }
 
 impl Claims {
+    /// Several keys may name one network. The first creates it, and the others become external.
     pub(super) fn network(
         &mut self,
         key: &str,
-        name: &str,
+        network: &mut Network,
         place: &Place,
         subnets: Vec<(IpNet, Place)>,
     ) {
-        match self.networks.iter().find(|(other, _)| other == name) {
-            Some((_, first)) => {
-                let message = format!("two networks are named `{name}`");
+        if network.external {
+            return;
+        }
+        let mut settings = network.request.clone();
+        settings.labels.remove(compose::NETWORK);
+        if let Some((known, first)) = self.networks.get(&settings.name) {
+            if *known != settings {
+                let message =
+                    format!("two networks with different settings are named `{}`", known.name);
                 self.twice.push((place.clone(), message, first.clone()));
             }
-            None => self.networks.push((name.to_owned(), place.clone())),
+            network.external = true;
+            return;
         }
+        self.networks.insert(settings.name.clone(), (settings, place.clone()));
         self.subnets
             .extend(subnets.into_iter().map(|(subnet, place)| (subnet, key.to_owned(), place)));
     }
@@ -132,29 +143,6 @@ impl Claims {
         self.check_subnets(findings);
         self.check_addresses(networks, findings);
         self.check_ports(findings);
-        self.check_physical_ports(networks, services, findings);
-    }
-
-    /// Drops the published ports of services that are only on physical networks, where backends are reached directly.
-    fn check_physical_ports(
-        &self,
-        networks: &BTreeMap<String, Network>,
-        services: &mut BTreeMap<String, ServiceRequest>,
-        findings: &mut Findings,
-    ) {
-        for (key, service) in services {
-            let is_physical = |on: &String| networks[on].request.driver.is_some();
-            let is_out = service.networks.is_empty() || !service.networks.keys().all(is_physical);
-            if is_out || service.ports.is_empty() {
-                continue;
-            }
-            service.ports.clear();
-            if let Some(claim) = self.ports.iter().find(|claim| claim.service == *key) {
-                findings
-                    .notice(&claim.place, format!("the ports of service `{key}` are not published"))
-                    .hint("the service is only on physical networks; connect to its containers' addresses directly");
-            }
-        }
     }
 
     fn check_allowed(&self, findings: &mut Findings) {

@@ -1,13 +1,14 @@
 //! Errors and notices with source locations. They are collected, so that one run reports all of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
 use api::error::harmless;
 
 /// A location in a file.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Place {
     /// The file, as the caller names it.
     pub file: Arc<str>,
@@ -19,12 +20,12 @@ pub struct Place {
 
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.file, self.line, self.column)
+        write!(f, "{}:{}:{}", harmless(&self.file, &[]), self.line, self.column)
     }
 }
 
 /// The severity of a diagnostic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Severity {
     /// The stack is invalid.
     Error,
@@ -33,7 +34,7 @@ pub enum Severity {
 }
 
 /// An error or notice. Prints as `FILE:LINE:COLUMN: error: MESSAGE`, then the related location and the hint.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Diagnostic {
     /// Whether this is an error or a notice.
     pub severity: Severity,
@@ -45,6 +46,8 @@ pub struct Diagnostic {
     pub related: Option<(Place, String)>,
     /// How to fix the problem.
     pub hint: Option<String>,
+    /// The further locations of the same notice.
+    pub repeats: Vec<Place>,
 }
 
 impl Diagnostic {
@@ -74,6 +77,12 @@ impl fmt::Display for Diagnostic {
             Severity::Notice => "notice",
         };
         write!(f, "{severity}: {}", harmless(&self.message, &[]))?;
+        if !self.repeats.is_empty() {
+            let first = self.repeats.iter().take(SHOWN_REPEATS);
+            let first: Vec<_> = first.map(Place::to_string).collect();
+            let more = if self.repeats.len() > SHOWN_REPEATS { ", ..." } else { "" };
+            write!(f, " ({} times; also {}{more})", self.repeats.len() + 1, first.join(", "))?;
+        }
         if let Some((place, what)) = &self.related {
             write!(f, "\n  {place}: {}", harmless(what, &[]))?;
         }
@@ -88,7 +97,6 @@ impl fmt::Display for Diagnostic {
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     found: Vec<Diagnostic>,
-    unused: BTreeMap<Arc<str>, (Place, BTreeSet<&'static str>)>,
 }
 
 impl Findings {
@@ -107,40 +115,32 @@ impl Findings {
         self.add(Severity::Notice, Some(place), message.into())
     }
 
-    /// Records a key that only the container engine uses. One notice per file lists them all.
-    pub(super) fn unused(&mut self, place: &Place, key: &'static str) {
-        let (first, keys) = self
-            .unused
-            .entry(place.file.clone())
-            .or_insert_with(|| (place.clone(), BTreeSet::new()));
-        if (place.line, place.column) < (first.line, first.column) {
-            *first = place.clone();
-        }
-        keys.insert(key);
-    }
-
     /// Whether any error was found.
     pub(super) fn has_errors(&self) -> bool {
         self.found.iter().any(|d| d.severity == Severity::Error)
     }
 
-    /// All findings by place; `files` gives the order of the files. Repeats (through an alias or a merge) are left out.
+    /// All findings by place; `files` gives the order of the files. Repeats (through an alias or a merge) are left out,
+    /// and equal notices become one.
     pub(super) fn into_sorted(mut self, files: &[&str]) -> Vec<Diagnostic> {
-        for (place, keys) in std::mem::take(&mut self.unused).into_values() {
-            let keys: Vec<_> = keys.into_iter().collect();
-            self.notice(&place, format!("left to the container engine: {}", keys.join(", ")));
-        }
         self.found.sort_by_key(|d| {
             d.place.as_ref().map(|p| {
                 (files.iter().position(|f| **f == *p.file), p.line, p.column, d.severity as u8)
             })
         });
         let mut sorted: Vec<Diagnostic> = Vec::with_capacity(self.found.len());
-        for diagnostic in self.found {
-            let mut same_place = sorted.iter().rev().take_while(|d| d.place == diagnostic.place);
-            if !same_place.any(|known| *known == diagnostic) {
-                sorted.push(diagnostic);
+        let (mut seen, mut notices) = (HashSet::new(), HashMap::<_, usize>::new());
+        for diagnostic in self.found.iter().filter(|diagnostic| seen.insert(*diagnostic)) {
+            if diagnostic.severity == Severity::Notice {
+                match notices.entry((&diagnostic.message, &diagnostic.hint)) {
+                    Entry::Occupied(first) => {
+                        sorted[*first.get()].repeats.extend(diagnostic.place.clone());
+                        continue;
+                    }
+                    Entry::Vacant(first) => _ = first.insert(sorted.len()),
+                }
             }
+            sorted.push(diagnostic.clone());
         }
         sorted
     }
@@ -152,23 +152,33 @@ impl Findings {
         message: String,
     ) -> &mut Diagnostic {
         let place = place.cloned();
-        self.found.push(Diagnostic { severity, place, message, related: None, hint: None });
+        let (related, hint, repeats) = (None, None, Vec::new());
+        self.found.push(Diagnostic { severity, place, message, related, hint, repeats });
         self.found.last_mut().expect("just pushed")
     }
 }
 
 /// Returns a "did you mean" hint with the closest known word, if one is close enough.
 pub(super) fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
-    let folded = word.to_lowercase().replace('-', "_");
-    known
-        .into_iter()
-        .map(|candidate| {
-            (strsim::osa_distance(&folded, &candidate.to_lowercase().replace('-', "_")), candidate)
-        })
+    nearest(word, known)
         .filter(|(distance, candidate)| *distance <= ((candidate.chars().count() + 1) / 3).min(3))
-        .min()
         .map(|(_, candidate)| format!("did you mean `{candidate}`?"))
 }
+
+/// The closest known word and its edit distance, ignoring case and the difference between `-` and `_`.
+pub(super) fn nearest<'a>(
+    word: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> Option<(usize, &'a str)> {
+    let fold = |word: &str| word.to_lowercase().replace('-', "_");
+    let folded = fold(word);
+    // No caller accepts a distance above 3, and the distance of a long word is expensive.
+    let near = known.into_iter().filter(|candidate| candidate.len().abs_diff(word.len()) <= 3);
+    near.map(|candidate| (strsim::osa_distance(&folded, &fold(candidate)), candidate)).min()
+}
+
+/// How many further locations a repeated notice lists.
+const SHOWN_REPEATS: usize = 2;
 
 #[cfg(test)]
 mod tests {

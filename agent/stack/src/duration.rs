@@ -1,12 +1,13 @@
 //! Parses and formats durations as Compose writes them: `1h30m`, `10s`, `1.5s`, `500ms`, `20us`.
 //!
-//! The grammar is Go's without a sign, plus `d` and `w`. `humantime` has a different one. It rejects `.5s` and `1.s`, which are
+//! The grammar is Go's without a minus sign, plus `d` and `w`. `humantime` has a different one. It rejects `.5s` and `1.s`, which are
 //! valid in Compose, and accepts `1h 30m`, `5min` and `1M`, which Compose rejects.
 
 use std::time::Duration;
 
 /// Parses a duration. Only `0` needs no unit.
 pub(super) fn parse(text: &str) -> Option<Duration> {
+    let text = text.strip_prefix('+').unwrap_or(text);
     if text == "0" {
         return Some(Duration::ZERO);
     }
@@ -56,9 +57,9 @@ pub(super) fn shown(duration: Duration) -> String {
     if text.is_empty() { "0s".into() } else { text }
 }
 
-/// Converts to milliseconds, the API's unit.
+/// Rounds to milliseconds, the API's unit.
 pub(super) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from((duration.as_micros() + 500) / 1_000).unwrap_or(u64::MAX)
 }
 
 const UNITS: [(&str, u128); 6] = [
@@ -70,8 +71,8 @@ const UNITS: [(&str, u128); 6] = [
     ("ns", 1),
 ];
 
-/// Ten years; far below what overflows elsewhere.
-const MOST: Duration = Duration::from_secs(10 * 366 * 86_400);
+/// Go's limit, about 292 years.
+const MOST: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
 #[cfg(test)]
 mod tests {

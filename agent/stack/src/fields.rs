@@ -8,7 +8,13 @@ use api::names::check_name;
 
 use super::diagnostic::{Findings, Place};
 use super::duration;
-use super::node::{Kind, Node, Value};
+use super::node::{Kind, Map, Node, Value};
+use super::number;
+
+/// The value of `key`, unless it is null or empty, as `${VARIABLE:-}` leaves it.
+pub(super) fn given<'a>(map: &'a Map, key: &str) -> Option<&'a Node> {
+    map.get(key).filter(|node| !node.is_null() && node.scalar() != Some(""))
+}
 
 /// A string. An unquoted number or boolean is rejected.
 pub(super) fn text(what: &str, node: &Node, findings: &mut Findings) -> Option<String> {
@@ -80,7 +86,7 @@ pub(super) fn integer(
     node: &Node,
     findings: &mut Findings,
 ) -> Option<u32> {
-    let number = node.scalar().and_then(|text| text.parse::<u32>().ok());
+    let number = number::canonical(node).and_then(|text| text.parse::<u32>().ok());
     let found = number.filter(|number| range.contains(number));
     if found.is_none() {
         let (first, last, shown) = (range.start(), range.end(), shown(node));
@@ -137,7 +143,7 @@ pub(super) fn parsed<T: std::str::FromStr>(
     found
 }
 
-/// One of a few words.
+/// One of a few words, in any letter case.
 pub(super) fn choice<T: Copy>(
     what: &str,
     choices: &[(&str, T)],
@@ -145,7 +151,8 @@ pub(super) fn choice<T: Copy>(
     findings: &mut Findings,
 ) -> Option<T> {
     let text = node.scalar();
-    let found = choices.iter().find(|(word, _)| Some(*word) == text).map(|(_, choice)| *choice);
+    let is_it = |word: &str| text.is_some_and(|text| text.eq_ignore_ascii_case(word));
+    let found = choices.iter().find(|(word, _)| is_it(word)).map(|(_, choice)| *choice);
     if found.is_none() {
         let words: Vec<_> = choices.iter().map(|(word, _)| format!("`{word}`")).collect();
         let nearest = text.and_then(|text| {
@@ -203,7 +210,7 @@ pub(super) fn labels(what: &str, node: &Node, findings: &mut Findings) -> BTreeM
     for entry in &map.entries {
         let value = match entry.node.kind() {
             Kind::Null => Some(String::new()),
-            Kind::Boolean | Kind::Number | Kind::Text => entry.node.scalar().map(str::to_owned),
+            Kind::Boolean | Kind::Number | Kind::Text => number::canonical(&entry.node),
             kind => {
                 let message = format!(
                     "entry `{}` in {what} must be a string, not {}",

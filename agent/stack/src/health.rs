@@ -1,14 +1,13 @@
 //! Parses Compose's `healthcheck` and `x-overlayd.healthcheck`, which adds TCP and HTTP probes.
 
-use std::time::Duration;
-
 use api::types::{HealthCheck, HealthGate, Probe};
 
 use super::diagnostic::Findings;
 use super::duration;
 use super::fields;
 use super::keys;
-use super::node::{Kind, Map, Node, Value};
+use super::node::{Map, Node, Value};
+use super::number;
 use super::ports;
 
 /// Combines both health checks. The probe and timings of `x-overlayd` override Compose's.
@@ -21,7 +20,10 @@ pub(super) fn read(
         ours.and_then(|node| keys::X_HEALTHCHECK.check("`x-overlayd.healthcheck`", node, findings));
     let map = compose.and_then(|node| keys::HEALTHCHECK.check("`healthcheck`", node, findings));
     let times = times(x, map, findings);
-    let test = map.and_then(|map| map.get("test")).and_then(|node| exec(node, findings));
+    let test = map
+        .and_then(|map| map.get("test"))
+        .filter(|node| !node.is_null())
+        .and_then(|node| exec(node, findings));
     let disabled = map
         .and_then(|map| map.get("disable"))
         .is_some_and(|node| fields::boolean("`disable`", node, findings) == Some(true));
@@ -61,40 +63,31 @@ enum Test {
 }
 
 fn exec(node: &Node, findings: &mut Findings) -> Option<Test> {
-    let shell = |command: String| Test::Exec(vec!["/bin/sh".into(), "-c".into(), command]);
-    if node.kind() != Kind::List {
-        return fields::word("`test`", node, findings).map(shell);
-    }
-    let Value::List(items) = &node.value else { return None };
+    let shell = |words: &[String]| Test::Exec([&["/bin/sh".into(), "-c".into()], words].concat());
+    let Value::List(items) = &node.value else {
+        return fields::text("`test`", node, findings).map(|command| shell(&[command]));
+    };
     let words: Option<Vec<_>> =
         items.iter().map(|item| fields::scalar("an item of `test`", item, findings)).collect();
-    let mut words = words?.into_iter();
-    let first = words.next();
-    let rest: Vec<_> = words.collect();
-    match (first.as_deref(), rest.len()) {
-        (Some("NONE"), 0) => Some(Test::None),
-        (Some("CMD"), 1..) => Some(Test::Exec(rest)),
-        (Some("CMD-SHELL"), 1) => rest.into_iter().next().map(shell),
-        (Some("NONE"), _) => {
-            findings.error(&node.place, "`test` takes no command after NONE");
-            None
+    let words = words?;
+    // An empty list keeps the image's check.
+    let (first, rest) = words.split_first()?;
+    match first.as_str() {
+        "NONE" => Some(Test::None),
+        "CMD" => Some(Test::Exec(rest.to_vec())),
+        "CMD-SHELL" => {
+            if rest.len() > 1 {
+                findings
+                    .notice(&node.place, "the shell runs only the first string after CMD-SHELL")
+                    .hint("write the command as one string, or begin the list with CMD");
+            }
+            Some(shell(rest))
         }
-        (Some("CMD" | "CMD-SHELL"), 0) => {
-            findings.error(&node.place, "`test` has no command");
-            None
-        }
-        (Some("CMD-SHELL"), _) => {
-            findings
-                .error(&node.place, "`test` takes exactly one string after CMD-SHELL")
-                .hint("write the command as one string, or begin the list with CMD");
-            None
-        }
-        (first, _) => {
-            let first = first.map_or("an empty list".into(), |first| format!("`{first}`"));
+        _ => {
             findings
                 .error(
                     &node.place,
-                    format!("`test` must begin with NONE, CMD or CMD-SHELL; found {first}"),
+                    format!("`test` must begin with NONE, CMD or CMD-SHELL; found `{first}`"),
                 )
                 .hint("to run the command in a shell, write `test` as a string");
             None
@@ -122,35 +115,42 @@ fn http(node: &Node, findings: &mut Findings) -> Option<Probe> {
 }
 
 /// The timings, with Compose's defaults. The caller replaces the placeholder probe.
+///
+/// Compose's keys take any value, and 0 means the default. The agent clamps them to what a record can hold.
 fn times(ours: Option<&Map>, compose: Option<&Map>, findings: &mut Findings) -> HealthCheck {
-    let mut read = |key: &str, default: u64| {
-        let node = ours.and_then(|m| m.get(key)).or_else(|| compose.and_then(|m| m.get(key)));
-        node.and_then(|node| fields::duration(&format!("`{key}`"), node, findings))
-            .unwrap_or(Duration::from_secs(default))
-    };
-    let (interval, timeout) = (read("interval", 30), read("timeout", 30));
-    let (start_period, start_interval) = (read("start_period", 0), read("start_interval", 5));
-    let retries =
-        ours.and_then(|m| m.get("retries")).or_else(|| compose.and_then(|m| m.get("retries")));
-    let retries = retries
-        .and_then(|node| fields::integer("`retries`", 1..=1_000, node, findings))
-        .unwrap_or(3);
-    let mut within = |key: &str, value: Duration, least_ms: u64| {
-        let node = [ours, compose].into_iter().flatten().find_map(|m| m.get(key));
-        if let Some(node) = node {
-            fields::within(&format!("`{key}`"), value, least_ms, node, findings);
+    let ours = |key: &str| ours.and_then(|map| map.get(key));
+    let compose = |key: &str| compose.and_then(|map| fields::given(map, key));
+    let mut read = |key: &str, least_ms: u64, default_ms: u64| {
+        let what = format!("`{key}`");
+        let value = ours(key).or_else(|| compose(key));
+        let value = value.and_then(|node| fields::duration(&what, node, findings));
+        if let (Some(value), Some(node)) = (value, ours(key)) {
+            fields::within(&what, value, least_ms, node, findings);
         }
+        value.map(duration::millis).filter(|ms| *ms > 0).unwrap_or(default_ms)
     };
-    within("interval", interval, 100);
-    within("timeout", timeout, 1);
-    within("start_period", start_period, 0);
-    within("start_interval", start_interval, 100);
+    let (interval_ms, timeout_ms) = (read("interval", 100, 30_000), read("timeout", 1, 30_000));
+    let start_period_ms = read("start_period", 0, 0);
+    let start_interval_ms = read("start_interval", 100, 5_000);
+    let retries = match ours("retries") {
+        Some(node) => fields::integer("`retries`", 1..=1_000, node, findings),
+        None => compose("retries").and_then(|node| retries(node, findings)),
+    };
     HealthCheck {
         probe: Probe::Exec { command: Vec::new() },
-        interval_ms: duration::millis(interval),
-        timeout_ms: duration::millis(timeout),
-        retries,
-        start_period_ms: duration::millis(start_period),
-        start_interval_ms: duration::millis(start_interval),
+        interval_ms,
+        timeout_ms,
+        retries: retries.filter(|retries| *retries > 0).unwrap_or(3),
+        start_period_ms,
+        start_interval_ms,
+    }
+}
+
+/// Compose drops a fraction, and has no upper limit.
+fn retries(node: &Node, findings: &mut Findings) -> Option<u32> {
+    let number = number::canonical(node).and_then(|text| text.parse::<f64>().ok());
+    match number.filter(|number| *number >= 0.0) {
+        Some(number) => format!("{}", number.trunc().min(u32::MAX.into())).parse().ok(),
+        None => fields::integer("`retries`", 0..=u32::MAX, node, findings),
     }
 }

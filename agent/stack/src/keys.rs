@@ -1,7 +1,7 @@
 //! The keys of the Compose specification and of `x-overlayd`, and which of them overlayd uses.
 
-use super::diagnostic::{Findings, Place, suggest};
-use super::node::{Map, Node};
+use super::diagnostic::{Findings, nearest, suggest};
+use super::node::{Entry, Map, Node};
 
 /// The keys of one kind of mapping.
 #[derive(Debug)]
@@ -10,7 +10,7 @@ pub(super) struct Keys {
     pub(super) used: &'static [&'static str],
     /// Keys that only the container engine uses.
     pub(super) unused: &'static [&'static str],
-    /// Whether `x-…` is allowed.
+    /// Whether `x-…` and keys of a newer Compose are allowed.
     pub(super) extensions: bool,
 }
 
@@ -35,62 +35,73 @@ impl Keys {
         };
         for entry in &map.entries {
             let key = entry.key.as_str();
-            if let Some(unused) = self.unused.iter().find(|unused| **unused == key) {
-                leave(unused, &entry.place, findings);
-            } else if !self.has(key) {
-                findings
-                    .error(&entry.place, format!("unknown key `{key}` in {what}"))
-                    .maybe_hint(self.hint(key));
+            if self.unused.contains(&key) {
+                report_ignored(entry, findings);
+            } else if !self.used.contains(&key) {
+                self.report_unknown(what, entry, findings);
             }
         }
         Some(map)
     }
 
-    fn has(&self, key: &str) -> bool {
-        self.used.contains(&key) || self.extensions && is_foreign_extension(key)
-    }
-
-    fn hint(&self, key: &str) -> Option<String> {
-        if key.starts_with("x-") {
-            let ours = self.used.contains(&"x-overlayd");
-            let elsewhere =
-                "`x-overlayd` is only allowed in a service, a network or a long-syntax port";
-            return if ours { suggest(key, ["x-overlayd"]) } else { Some(elsewhere.into()) };
-        }
-        let all = self.used.iter().chain(self.unused).copied();
-        let nearest = suggest(key, all);
-        let exact = |keys: &Keys, parent: &str| {
-            let here = self.used.contains(&parent) && keys.used.contains(&key);
-            here.then(|| format!("move it under `{parent}`"))
-        };
-        exact(&X_SERVICE, "x-overlayd").or_else(|| exact(&DEPLOY, "deploy")).or(nearest)
-    }
-}
-
-/// Whether `key` is another program's extension. A key that resembles `x-overlayd` is treated as a typo.
-fn is_foreign_extension(key: &str) -> bool {
-    key.starts_with("x-") && (key.len() < 8 || suggest(key, ["x-overlayd"]).is_none())
-}
-
-/// Reports an ignored key. Network-related keys get their own notice with a reason; the others share one.
-fn leave(key: &'static str, place: &Place, findings: &mut Findings) {
-    let reason = match key {
-        "dns" | "dns_opt" | "dns_search" | "domainname" => {
-            "overlayd forwards queries for external names to the host's DNS servers"
-        }
-        "extra_hosts" => "the container engine writes it into the container's hosts file",
-        "external_links" => "overlayd only resolves containers on its own networks",
-        "mac_address" | "link_local_ips" => "overlayd assigns each endpoint's MAC address itself",
-        "gw_priority" | "priority" | "interface_name" => {
-            "interfaces are named and ordered as they are attached"
-        }
-        "include" => "pass each included file with `-f`",
-        _ => {
-            findings.unused(place, key);
+    /// An unknown key may come from a newer Compose. It is an error only if it was probably meant for overlayd.
+    fn report_unknown(&self, what: &str, entry: &Entry, findings: &mut Findings) {
+        let Entry { key, place, .. } = entry;
+        let all = || self.used.iter().chain(self.unused).copied();
+        let hint = if !self.extensions {
+            suggest(key, all())
+        } else if key == "x-overlayd" {
+            Some(
+                "`x-overlayd` is only allowed in a service, a network or a long-syntax port".into(),
+            )
+        } else if key.starts_with("x-") {
+            if self.used.contains(&"x-overlayd") && misspelt(key, ["x-overlayd"]).is_some() {
+                findings
+                    .notice(place, format!("`{key}` is ignored by overlayd"))
+                    .hint("did you mean `x-overlayd`?");
+            }
             return;
-        }
-    };
-    findings.notice(place, format!("`{key}` is ignored by overlayd")).hint(reason);
+        } else if let Some(parent) = self.parent_of(key) {
+            Some(format!("move it under `{parent}`"))
+        } else if let Some(meant) = misspelt(key, all()).filter(|key| self.used.contains(key)) {
+            Some(format!("did you mean `{meant}`?"))
+        } else {
+            findings
+                .notice(place, format!("unknown key `{key}` is ignored by overlayd"))
+                .maybe_hint(suggest(key, all()));
+            return;
+        };
+        findings.error(place, format!("unknown key `{key}` in {what}")).maybe_hint(hint);
+    }
+
+    /// The mapping below this one in which overlayd reads `key`.
+    fn parent_of(&self, key: &str) -> Option<&'static str> {
+        let nested = [
+            (SERVICE, "x-overlayd", X_SERVICE),
+            (SERVICE, "deploy", DEPLOY),
+            (NETWORK, "x-overlayd", X_NETWORK),
+            (PORT, "x-overlayd", X_PORT),
+        ];
+        let mut nested = nested.into_iter();
+        let found =
+            nested.find(|(outer, _, inner)| outer.used == self.used && inner.used.contains(&key));
+        found.map(|(_, parent, _)| parent)
+    }
+}
+
+/// The known key that `key` is a likely misspelling of. Two edits turn a short key into another word, as `ports` into `hosts`.
+fn misspelt<'a>(key: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let (distance, meant) = nearest(key, known)?;
+    (distance <= if meant.len() < 7 { 1 } else { 2 }).then_some(meant)
+}
+
+/// Reports a key of the container engine that does not work on overlayd's networks.
+fn report_ignored(entry: &Entry, findings: &mut Findings) {
+    if matches!(entry.key.as_str(), "mac_address" | "link_local_ips") {
+        findings
+            .notice(&entry.place, format!("`{}` is ignored by overlayd", entry.key))
+            .hint("overlayd assigns each endpoint's MAC address itself");
+    }
 }
 
 /// The file itself.
@@ -115,6 +126,7 @@ pub(super) const SERVICE: Keys = Keys {
         "networks",
         "ports",
         "profiles",
+        "provider",
         "stop_grace_period",
         "x-overlayd",
     ],
@@ -172,9 +184,9 @@ pub(super) const SERVICE: Keys = Keys {
         "pids_limit",
         "platform",
         "post_start",
+        "pre_start",
         "pre_stop",
         "privileged",
-        "provider",
         "pull_policy",
         "pull_refresh_after",
         "read_only",

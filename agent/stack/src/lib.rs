@@ -5,7 +5,9 @@ mod attachments;
 mod checks;
 mod diagnostic;
 mod dotenv;
+mod driver_options;
 mod duration;
+mod exposure;
 mod fields;
 mod health;
 mod interpolate;
@@ -14,9 +16,11 @@ mod merge;
 mod model;
 mod network;
 mod node;
+mod number;
 mod parse;
 mod ports;
 mod project;
+mod published;
 #[cfg(test)]
 mod reference;
 mod replicas;
@@ -185,8 +189,8 @@ fn model(
     let mut foreign = Vec::new();
     for entry in section(root, "networks", findings) {
         match network::read(&project, entry, findings) {
-            Some(NetworkDeclaration::Ours(network, subnets)) => {
-                claims.network(&entry.key, &network.request.name, &entry.place, subnets);
+            Some(NetworkDeclaration::Ours(mut network, subnets)) => {
+                claims.network(&entry.key, &mut network, &entry.place, subnets);
                 networks.insert(entry.key.clone(), *network);
             }
             Some(NetworkDeclaration::Foreign) => foreign.push(entry.key.clone()),

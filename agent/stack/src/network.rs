@@ -9,6 +9,7 @@ use ipnet::IpNet;
 
 use super::addresses::{self, Plan};
 use super::diagnostic::{Findings, Place};
+use super::driver_options::{Options, read_mtu};
 use super::fields;
 use super::keys;
 use super::model::Network;
@@ -34,43 +35,40 @@ pub(super) fn read(
     let driver = match driver(map, &what, findings) {
         Driver::Overlay => None,
         Driver::Physical(driver) => Some(driver),
-        Driver::Foreign => return Some(NetworkDeclaration::Foreign),
+        Driver::Foreign => {
+            refuse_restrictions(map, &what, findings);
+            return Some(NetworkDeclaration::Foreign);
+        }
     };
     let name = name(project, entry, map, external.as_ref(), findings);
-    let external = external.is_some();
-    if external {
-        for entry in &map.entries {
-            if matches!(entry.key.as_str(), "external" | "name") || entry.key.starts_with("x-") {
-                continue;
-            }
-            if keys::NETWORK.used.contains(&entry.key.as_str()) {
-                let message = format!("{what} is external, so `{}` cannot be set", entry.key);
-                findings
-                    .error(&entry.place, message)
-                    .hint("an external network keeps its existing settings");
-            }
-        }
+    if external.is_some() {
+        return Some(existing(name?, entry, map, findings));
+    }
+    let plan = map.get("ipam").map(|node| addresses::read(node, findings));
+    let Plan { subnets, gateways, ip_ranges, aux_addresses } = plan.unwrap_or_default();
+    if let Some(driver) = &driver
+        && (subnets.is_empty() || !names_parent(map))
+    {
+        findings.notice(&entry.place, format!("{what} is left to the container engine")).hint(
+            format!(
+                "to make it a cluster-wide {driver} network, set a subnet and `driver_opts.parent`"
+            ),
+        );
+        refuse_restrictions(map, &what, findings);
+        return Some(NetworkDeclaration::Foreign);
     }
     let mut flag = |key: &str| {
         map.get(key).and_then(|node| fields::boolean(&format!("`{key}`"), node, findings))
     };
     let (ipv4, ipv6) = (flag("enable_ipv4"), flag("enable_ipv6"));
     let internal = flag("internal").unwrap_or(false);
-    let attachable = flag("attachable");
-    if let (Some(false), Some(node)) = (attachable, map.get("attachable")) {
-        findings
-            .notice(&node.place, "`attachable: false` is ignored by overlayd")
-            .hint("any user with access to a node's overlayd can attach to every network");
-    }
     if ipv4 == Some(false) && ipv6 == Some(false) {
         findings.error(&entry.place, format!("{what} disables both IPv4 and IPv6"));
     }
-    let plan = map.get("ipam").map(|node| addresses::read(node, [ipv4, ipv6], findings));
-    let Plan { subnets, gateways, ip_ranges, aux_addresses } = plan.unwrap_or_default();
-    let options = Options::read(map.get("driver_opts"), driver.as_deref(), findings);
-    let Options { mut encrypted, mut mtu, parent, mode } = options;
+    let options = Options::read(map, driver.as_deref(), internal, findings);
+    let Options { mut encrypted, mut mtu, parent, mode, mut isolated, host_binding } = options;
     let (mut parents, mut routes, mut egress) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
-    let (mut isolated, mut multicast, mut hosts) = (false, false, false);
+    let (mut multicast, mut hosts) = (false, false);
     if let Some(node) = map.get("x-overlayd")
         && let Some(x) = keys::X_NETWORK.check("`x-overlayd` of a network", node, findings)
     {
@@ -108,21 +106,12 @@ pub(super) fn read(
             parents = fields::labels("`parents`", node, findings);
         }
     }
-    if let (Some(driver), false) = (&driver, external)
-        && (subnets.is_empty() || parent.is_none() && parents.is_empty())
-    {
-        findings.notice(&entry.place, format!("{what} is left to the container engine")).hint(
-            format!(
-                "to make it a cluster-wide {driver} network, set a subnet and `driver_opts.parent`"
-            ),
-        );
-        return Some(NetworkDeclaration::Foreign);
-    }
     let mut labels = map
         .get("labels")
         .map(|node| fields::labels(&format!("`labels` of {what}"), node, findings))
         .unwrap_or_default();
     labels.insert(compose::NETWORK.into(), entry.key.clone());
+    labels.extend(host_binding.map(|ip| (compose::HOST_BINDING.into(), ip.to_string())));
     let request = NetworkRequest {
         name: name?,
         driver,
@@ -145,8 +134,37 @@ pub(super) fn read(
         mtu,
         labels,
     };
-    let network = Network { external, request };
-    Some(NetworkDeclaration::Ours(Box::new(network), subnets))
+    // Docker ignores the subnet of a disabled family, and so does the agent.
+    let mut subnets = subnets;
+    subnets.retain(|(net, _)| (if net.addr().is_ipv4() { ipv4 } else { ipv6 }) != Some(false));
+    Some(NetworkDeclaration::Ours(Box::new(Network { external: false, request }), subnets))
+}
+
+/// An external network. As in Compose, it keeps its settings, whatever the file says.
+fn existing(name: String, entry: &Entry, map: &Map, findings: &mut Findings) -> NetworkDeclaration {
+    if compose::ENGINE_NETWORKS.contains(&name.as_str()) {
+        let message = format!(
+            "network `{}` is left to the container engine: it is Docker's built-in `{name}` network",
+            entry.key
+        );
+        findings
+            .notice(&entry.place, message)
+            .hint("a service that is on no other network gets no VIP and no routing mesh ports");
+        return NetworkDeclaration::Foreign;
+    }
+    for setting in
+        ["internal", "driver_opts", "x-overlayd"].map(|key| map.entry(key)).into_iter().flatten()
+    {
+        findings
+            .notice(
+                &setting.place,
+                format!("`{}` has no effect on an external network", setting.key),
+            )
+            .hint("set it where the network is created");
+    }
+    let labels = [(compose::NETWORK.into(), entry.key.clone())].into();
+    let request = NetworkRequest { name, labels, ..NetworkRequest::default() };
+    NetworkDeclaration::Ours(Box::new(Network { external: true, request }), Vec::new())
 }
 
 /// The network of services that name none, as if it were in a file without settings.
@@ -164,7 +182,7 @@ fn external(map: &Map, what: &str, findings: &mut Findings) -> Option<Option<Nod
     let node = map.get("external")?;
     if node.map().is_some() {
         let old = keys::EXTERNAL.check(&format!("`external` of {what}"), node, findings)?;
-        return Some(old.get("name").cloned());
+        return Some(fields::given(old, "name").cloned());
     }
     (fields::boolean("`external`", node, findings)?).then_some(None)
 }
@@ -176,7 +194,7 @@ fn name(
     external: Option<&Option<Node>>,
     findings: &mut Findings,
 ) -> Option<String> {
-    let given = map.get("name").or_else(|| external.and_then(Option::as_ref));
+    let given = fields::given(map, "name").or_else(|| external.and_then(Option::as_ref));
     let (name, place) = match given {
         Some(node) => (fields::word("`name`", node, findings)?, &node.place),
         None if external.is_some() => (entry.key.clone(), &entry.place),
@@ -215,17 +233,7 @@ fn driver(map: &Map, what: &str, findings: &mut Findings) -> Driver {
         "" | "default" | "overlay" | "overlayd" => Driver::Overlay,
         "macvlan" | "ipvlan" => Driver::Physical(driver),
         "bridge" if names_parent(map) => Driver::Physical(driver),
-        "bridge" => {
-            findings
-                .notice(
-                    &node.place,
-                    format!(
-                        "{what} has driver `bridge`, but becomes an overlay network on every node"
-                    ),
-                )
-                .hint("set `driver: overlayd` to make this explicit");
-            Driver::Overlay
-        }
+        "bridge" => Driver::Overlay,
         _ => {
             findings.notice(
                 &node.place,
@@ -236,61 +244,26 @@ fn driver(map: &Map, what: &str, findings: &mut Findings) -> Driver {
     }
 }
 
-/// Whether the network names an existing host bridge. Docker's own bridge driver creates one instead.
+/// Whether the network names a host interface. Without one, Docker's own drivers create it.
 fn names_parent(map: &Map) -> bool {
-    let has = |key, inner| map.get(key).and_then(Node::map).is_some_and(|m| m.get(inner).is_some());
+    let has = |key, inner| {
+        map.get(key).and_then(Node::map).is_some_and(|map| fields::given(map, inner).is_some())
+    };
     has("driver_opts", "parent") || has("x-overlayd", "parents")
 }
 
-/// Docker's options that overlayd has too.
-#[derive(Default)]
-struct Options {
-    encrypted: Option<bool>,
-    mtu: Option<u16>,
-    parent: Option<String>,
-    mode: Option<String>,
-}
-
-impl Options {
-    /// Of a `physical` network's driver, or of an overlay.
-    fn read(node: Option<&Node>, physical: Option<&str>, findings: &mut Findings) -> Self {
-        let mut options = Self::default();
-        let Some(node) = node.filter(|node| !node.is_null()) else { return options };
-        let Some(map) = node.map() else {
-            let message = format!("`driver_opts` must be a mapping, not {}", node.kind().name());
-            findings.error(&node.place, message);
-            return options;
-        };
-        for entry in &map.entries {
-            let what = format!("`{}`", entry.key);
-            match (entry.key.as_str(), physical) {
-                ("encrypted", None) if entry.node.scalar() == Some("") => {
-                    options.encrypted = Some(true);
-                }
-                ("encrypted", None) => {
-                    options.encrypted = fields::boolean(&what, &entry.node, findings);
-                }
-                ("com.docker.network.driver.mtu", _) => {
-                    options.mtu = read_mtu(&what, &entry.node, findings);
-                }
-                ("parent", Some(_)) => options.parent = fields::word(&what, &entry.node, findings),
-                ("macvlan_mode", Some("macvlan")) | ("ipvlan_mode", Some("ipvlan")) => {
-                    options.mode = fields::word(&what, &entry.node, findings);
-                }
-                _ => {
-                    findings
-                        .notice(
-                            &entry.place,
-                            format!("driver option {what} is ignored by overlayd"),
-                        )
-                        .hint("the option belongs to another driver");
-                }
-            }
+/// Refuses the restrictions of a network that overlayd does not manage, because they would have no effect.
+fn refuse_restrictions(map: &Map, what: &str, findings: &mut Findings) {
+    let Some(x) = map.get("x-overlayd").and_then(Node::map) else { return };
+    for entry in ["encrypted", "isolated"].map(|key| x.entry(key)).into_iter().flatten() {
+        let key = format!("`{}`", entry.key);
+        if fields::boolean(&key, &entry.node, findings) == Some(true) {
+            findings
+                .error(
+                    &entry.place,
+                    format!("{key} cannot protect {what}, which is left to the container engine"),
+                )
+                .hint("remove the key, or set `driver: overlayd`");
         }
-        options
     }
-}
-
-fn read_mtu(what: &str, node: &Node, findings: &mut Findings) -> Option<u16> {
-    fields::integer(what, 1_280..=65_000, node, findings).and_then(|mtu| u16::try_from(mtu).ok())
 }

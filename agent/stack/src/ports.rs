@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
+use api::names::resolvable;
 use api::types::{Exposed, PortRequest, Protocol, PublishMode, Published, SourceIp, run};
 use words::spec::PortNames;
 use words::spec::check::port_name_errors;
@@ -11,7 +12,8 @@ use words::spec::check::port_name_errors;
 use super::diagnostic::{Findings, Place};
 use super::fields;
 use super::keys;
-use super::node::{Kind, Node};
+use super::node::{Kind, Map, Node};
+use super::number;
 
 /// The service's defaults for its ports.
 #[derive(Clone, Debug)]
@@ -83,10 +85,22 @@ pub(super) fn read(
     ports
 }
 
-/// The exposed ports.
+/// The exposed ports. Compose passes any text on, and they only feed SRV records, so an invalid one is skipped.
 pub(super) fn expose(what: &str, node: &Node, findings: &mut Findings) -> BTreeSet<Exposed> {
-    let what = format!("`expose` of {what}");
-    exposed(fields::list(&what, node, findings), findings)
+    let mut exposed = BTreeSet::new();
+    for item in fields::list(&format!("`expose` of {what}"), node, findings) {
+        let Some(text) = port_text("an exposed port", item, findings) else { continue };
+        match parse_exposed(text.trim()) {
+            Ok(ports) => _ = exposed.insert(ports),
+            Err(_) if text.is_empty() => {}
+            Err(_) => {
+                findings
+                    .notice(&item.place, "an invalid entry of `expose` is ignored by overlayd")
+                    .hint(EXPOSED_FORM);
+            }
+        }
+    }
+    exposed
 }
 
 /// Reads `port_names`: a mapping from SRV service name to one port or a list of ports.
@@ -121,23 +135,31 @@ fn exposed(items: &[Node], findings: &mut Findings) -> BTreeSet<Exposed> {
     let mut exposed = BTreeSet::new();
     for item in items {
         let Some(text) = fields::scalar("an exposed port", item, findings) else { continue };
-        match with_protocol(&text).and_then(|(ports, protocol)| Ok((span(ports)?, protocol))) {
-            Ok((Span { first, last }, protocol)) => {
-                exposed.insert(Exposed { first, last, protocol });
-            }
+        match parse_exposed(&text) {
+            Ok(ports) => _ = exposed.insert(ports),
             Err(reason) => {
                 findings
                     .error(&item.place, format!("invalid exposed port `{text}`: {reason}"))
-                    .hint("use `PORT[-PORT][/PROTOCOL]`, such as 80 or 53/udp");
+                    .hint(EXPOSED_FORM);
             }
         }
     }
     exposed
 }
 
+fn parse_exposed(text: &str) -> Result<Exposed, String> {
+    let (ports, protocol) = with_protocol(text)?;
+    span(ports).map(|Span { first, last }| Exposed { first, last, protocol })
+}
+
+/// A string, or a number in decimal.
+fn port_text(what: &str, node: &Node, findings: &mut Findings) -> Option<String> {
+    fields::scalar(what, node, findings).and_then(|_| number::canonical(node))
+}
+
 fn short(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option<PortRequest> {
-    let text = item.scalar()?;
-    match parse_port(text) {
+    let text = number::canonical(item)?;
+    match parse_port(&text) {
         Ok(port) => Some(PortRequest {
             interface: defaults.interface(port.host_ip),
             source_ip: defaults.source_ip,
@@ -161,21 +183,22 @@ fn short(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Optio
 pub fn parse_port(text: &str) -> Result<PortRequest, String> {
     let (rest, protocol) = with_protocol(text)?;
     let (host, target) = rest.rsplit_once(':').map_or((None, rest), |(h, t)| (Some(h), t));
+    if protocol == Protocol::Sctp {
+        return Err(NO_SCTP.into());
+    }
     let target = span(target)?;
     let port = PortRequest { count: target.count(), protocol, ..PortRequest::to(target.first) };
     let Some(host) = host else { return Ok(port) };
     let (ip, published) = host.rsplit_once(':').map_or((None, host), |(ip, p)| (Some(ip), p));
     // Without brackets, an IPv6 address cannot be told from ports, but Compose takes it.
+    let ip = ip.map(|ip| ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip));
     let host_ip = ip
-        .map(|ip| {
-            let bare = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip);
-            bare.parse::<IpAddr>().map_err(|_| format!("`{bare}` is not an IP address"))
-        })
+        .filter(|ip| !ip.is_empty())
+        .map(|ip| ip.parse::<IpAddr>().map_err(|_| format!("`{ip}` is not an IP address")))
         .transpose()?;
-    let published = if published.is_empty() && host_ip.is_some() {
-        Published::Dynamic
-    } else {
-        paired(span(published)?, target)?
+    let published = match is_any(published) {
+        true => Published::Dynamic,
+        false => paired(span(published)?, target)?,
     };
     Ok(PortRequest { host_ip, published, ..port })
 }
@@ -185,11 +208,16 @@ fn long(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option
     let x = map
         .get("x-overlayd")
         .and_then(|node| keys::X_PORT.check("`x-overlayd` of a port", node, findings));
-    let name = map.get("name").and_then(|node| port_name(node, findings));
-    let protocol = map.get("protocol").map_or(Some(Protocol::Tcp), |node| {
-        fields::choice("`protocol`", &PROTOCOLS, node, findings)
+    check_stray_address(map, findings);
+    let name = fields::given(map, "name").and_then(|node| port_name(node, findings));
+    let protocol = fields::given(map, "protocol").map_or(Some(Protocol::Tcp), |node| {
+        let protocol = fields::choice("`protocol`", &PROTOCOLS, node, findings)?;
+        if protocol == Protocol::Sctp {
+            findings.error(&node.place, NO_SCTP);
+        }
+        Some(protocol)
     });
-    let mode = map.get("mode").map_or(Some(PublishMode::Ingress), |node| {
+    let mode = fields::given(map, "mode").map_or(Some(PublishMode::Ingress), |node| {
         let modes = [("ingress", PublishMode::Ingress), ("host", PublishMode::Host)];
         fields::choice("`mode`", &modes, node, findings)
     });
@@ -233,9 +261,31 @@ fn long(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option
     })
 }
 
+/// Refuses an address under an unknown key, such as `ip`. Ignoring it would publish the port on all addresses.
+fn check_stray_address(map: &Map, findings: &mut Findings) {
+    let known = [keys::PORT.used, keys::PORT.unused].concat();
+    for entry in &map.entries {
+        let is_address = entry.node.scalar().is_some_and(|text| text.parse::<IpAddr>().is_ok());
+        if is_address && !known.contains(&entry.key.as_str()) && !entry.key.starts_with("x-") {
+            findings
+                .error(&entry.place, "this port would be published on all addresses")
+                .hint("give its address as `host_ip`");
+        }
+    }
+}
+
+/// Whether a published port asks for any free one: it is empty, 0, or a range from 0.
+fn is_any(published: &str) -> bool {
+    let (first, last) = published.split_once('-').unwrap_or((published, published));
+    published.is_empty() || first.parse::<u16>() == Ok(0) && last.parse::<u16>().is_ok()
+}
+
 fn published(node: Option<&Node>, findings: &mut Findings) -> Option<Published> {
     let Some(node) = node.filter(|node| !node.is_null()) else { return Some(Published::Dynamic) };
-    let text = fields::scalar("`published`", node, findings)?;
+    let text = port_text("`published`", node, findings)?;
+    if is_any(&text) {
+        return Some(Published::Dynamic);
+    }
     match span(&text) {
         Ok(Span { first, last }) if first == last => Some(Published::Fixed(first)),
         Ok(Span { first, last }) => Some(Published::OneOf(first, last)),
@@ -252,13 +302,10 @@ pub(super) fn one(what: &str, node: &Node, findings: &mut Findings) -> Option<u1
     u16::try_from(port).ok()
 }
 
+/// Compose allows any text as a port's name. Only a DNS label gets an SRV record.
 fn port_name(node: &Node, findings: &mut Findings) -> Option<String> {
-    let name = fields::word("`name` of a port", node, findings)?;
-    let good = !name.contains('.') && fields::is_dns_name(&name, &node.place, findings);
-    if name.contains('.') {
-        findings.error(&node.place, format!("port name `{name}` must not contain a dot"));
-    }
-    good.then_some(name)
+    let name = fields::scalar("`name` of a port", node, findings)?;
+    resolvable(&name).filter(|name| !name.contains('.'))
 }
 
 /// `interface`: a name as the kernel takes it (`dev_valid_name`), of less than IFNAMSIZ bytes (`linux/if.h`).
@@ -279,12 +326,15 @@ fn is_of_no_host(ip: &IpAddr) -> bool {
 }
 
 fn with_protocol(text: &str) -> Result<(&str, Protocol), String> {
-    let Some((ports, protocol)) = text.split_once('/') else { return Ok((text, Protocol::Tcp)) };
+    let (ports, protocol) = text.split_once('/').unwrap_or((text, ""));
+    if protocol.is_empty() {
+        return Ok((ports, Protocol::Tcp));
+    }
     PROTOCOLS
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(protocol))
         .map(|(_, protocol)| (ports, *protocol))
-        .ok_or_else(|| format!("only tcp and udp are supported, not `{protocol}`"))
+        .ok_or_else(|| format!("unknown protocol `{protocol}`"))
 }
 
 fn span(text: &str) -> Result<Span, String> {
@@ -292,10 +342,9 @@ fn span(text: &str) -> Result<Span, String> {
         if text.is_empty() {
             return Err("a port number is missing".to_owned());
         }
-        let digits = text.bytes().all(|b| b.is_ascii_digit());
         text.parse::<u16>()
             .ok()
-            .filter(|port| digits && *port > 0)
+            .filter(|port| *port > 0)
             .ok_or_else(|| format!("`{text}` is not a port number from 1 to 65535"))
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
@@ -325,7 +374,10 @@ fn paired(published: Span, target: Span) -> Result<Published, String> {
     }
 }
 
-const PROTOCOLS: [(&str, Protocol); 2] = [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)];
+const PROTOCOLS: [(&str, Protocol); 3] =
+    [("tcp", Protocol::Tcp), ("udp", Protocol::Udp), ("sctp", Protocol::Sctp)];
+const NO_SCTP: &str = "only tcp and udp can be published; for sctp, use `network_mode: host`";
+const EXPOSED_FORM: &str = "use `PORT[-PORT][/PROTOCOL]`, such as 80 or 53/udp";
 
 /// What `source_ip` may be.
 pub(super) const SOURCE_IPS: [(&str, SourceIp); 2] =
@@ -360,6 +412,13 @@ mod tests {
             ("[::1]:6060:6060/udp", "::1 6060 -> 6060/udp"),
             ("2001:db8::1:53:53/UDP", "2001:db8::1 53 -> 53/udp"),
             ("6060:6060/udp", "* 6060 -> 6060/udp"),
+            (":80", "* any -> 80/tcp"),
+            ("::80/", "* any -> 80/tcp"),
+            (":8080:80", "* 8080 -> 80/tcp"),
+            ("[]:+8080:080", "* 8080 -> 80/tcp"),
+            (":::8080:80", ":: 8080 -> 80/tcp"),
+            ("0:80", "* any -> 80/tcp"),
+            ("127.0.0.1:0-9:80", "127.0.0.1 any -> 80/tcp"),
         ];
         for (text, expected) in cases {
             assert_eq!(read(text).as_deref(), Ok(expected), "{text}");
@@ -372,14 +431,13 @@ mod tests {
             "",
             "0",
             "65536",
-            ":80",
             "80:",
             "a:80",
             "80/sctp",
-            "80/",
+            "80/icmp",
             "90-80",
             "1-2:1-3",
-            "+80",
+            "0-x:80",
             "1-2-3",
             "300.0.0.1:80:80",
             "80:80:80",

@@ -4,19 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::compose::default_select;
-use api::types::{Affinity, EndpointMode, PortRequest, PublishMode, ServiceRequest, SourceIp};
+use api::names::resolvable;
+use api::types::{
+    Affinity, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceRequest,
+};
 use words::spec::Party;
 use words::spec::{External, SpecError};
 
 use super::checks::Claims;
-use super::diagnostic::{Findings, Place};
+use super::diagnostic::Findings;
 use super::duration;
 use super::fields;
 use super::health;
 use super::keys;
 use super::model::Network;
 use super::node::{Entry, Kind, Map, Node};
-use super::ports::{self, Defaults};
+use super::ports;
 use super::replicas;
 use super::select;
 
@@ -41,10 +44,16 @@ impl Reader<'_> {
         let what = format!("service `{key}`");
         let map = keys::SERVICE.check(&what, &entry.node, self.findings)?;
         self.check_extends(map);
-        if !self.is_active(map, entry) || self.has_own_network_mode(map, &what) {
+        // A provider starts no containers, so only `x-overlayd` can give its service backends.
+        let has_no_backends = map.get("provider").is_some() && map.get("x-overlayd").is_none();
+        if !self.is_active(map, entry) || has_no_backends {
             return None;
         }
-        let name = self.name(entry)?;
+        let is_ours = !self.has_own_network_mode(map, &what);
+        let Some(name) = is_ours.then(|| self.name(entry)).flatten() else {
+            self.refuse_restrictions(map, &what);
+            return None;
+        };
         let deploy =
             map.get("deploy").and_then(|node| keys::DEPLOY.check("`deploy`", node, self.findings));
         let x = map
@@ -52,7 +61,7 @@ impl Reader<'_> {
             .and_then(|node| keys::X_SERVICE.check("`x-overlayd`", node, self.findings));
         let get_x = |key: &str| x.and_then(|x| x.get(key));
 
-        let endpoint_mode = deploy.and_then(|deploy| deploy.get("endpoint_mode"));
+        let endpoint_mode = deploy.and_then(|deploy| fields::given(deploy, "endpoint_mode"));
         let endpoint_mode = endpoint_mode.and_then(|node| {
             let modes = [("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::Dnsrr)];
             fields::choice("`endpoint_mode`", &modes, node, self.findings)
@@ -62,10 +71,7 @@ impl Reader<'_> {
         if networks.is_empty() {
             // Else an unknown network was reported.
             if !self.foreign.is_empty() {
-                let message = format!(
-                    "{what} is left to the container engine: it is not on any overlayd network"
-                );
-                self.findings.notice(&entry.place, message);
+                self.refuse_restrictions(map, &what);
             }
             return None;
         }
@@ -84,10 +90,12 @@ impl Reader<'_> {
             get_x(key).map(read).unwrap_or_default()
         };
         let (nodes, ingress) = (nodes("nodes"), nodes("ingress"));
-        let ports = self.ports(key, map, x, mode, (&nodes, &ingress));
+        let on: Vec<_> = networks.keys().map(String::as_str).collect();
+        let ports = self.ports(key, map, x, (&on, mode), (&nodes, &ingress));
         let expose = map.get("expose").map(|node| ports::expose(&what, node, self.findings));
         let port_names = get_x("port_names").map(|node| ports::names(node, self.findings));
         let health = health::read(map.get("healthcheck"), get_x("healthcheck"), self.findings);
+        self.check_probe(&health, map);
         let allow_from = get_x("allow_from").map(|node| self.allow_from(node));
         let external =
             get_x("external").map(|node| self.external(node, &ports, allow_from.is_some()));
@@ -122,8 +130,12 @@ impl Reader<'_> {
             local_first: get_x("local_first")
                 .and_then(|node| fields::boolean("`local_first`", node, findings))
                 .unwrap_or(false),
-            drain_grace_ms: drain(get_x("drain"), map.get("stop_grace_period"), findings)
-                .map(duration::millis),
+            drain_grace_ms: drain(
+                get_x("drain"),
+                fields::given(map, "stop_grace_period"),
+                findings,
+            )
+            .map(duration::millis),
             labels: labels(&what, map, deploy, findings),
             allow_from,
             one_replica: replicas::is_one(map, deploy, self.volumes),
@@ -166,18 +178,37 @@ impl Reader<'_> {
         allowed
     }
 
+    /// A command needs a container or `overlayd run`, and a service without an image may have neither.
+    fn check_probe(&mut self, health: &HealthGate, map: &Map) {
+        if let HealthGate::Check(HealthCheck { probe: Probe::Exec { .. }, .. }) = health
+            && map.get("image").or(map.get("build")).is_none()
+            && let Some(entry) = map.entry("healthcheck")
+        {
+            self.findings
+                .notice(&entry.place, "a health-check command runs only in Docker containers and under `overlayd run`")
+                .hint("any other backend needs `x-overlayd: {healthcheck: {tcp: PORT}}`, or `http`");
+        }
+    }
+
+    /// The service's name in DNS. Compose also allows names that DNS does not, such as `web-`.
     fn name(&mut self, entry: &Entry) -> Option<String> {
-        let name = entry.key.to_lowercase();
-        if !fields::is_dns_name(&name, &entry.place, self.findings) {
+        let key = &entry.key;
+        if key.is_empty() || !key.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+        {
+            self.findings
+                .error(&entry.place, format!("`{key}` is not a valid service name"))
+                .hint("use letters, digits, `.`, `-` and `_`");
             return None;
         }
-        if name.starts_with("tasks.") {
+        let Some(name) = resolvable(key).filter(|name| !name.starts_with("tasks.")) else {
             let message = format!(
-                "`{name}` is not a valid service name: the prefix `tasks.` is reserved for the DNS records of backends"
+                "service `{key}` is left to the container engine: it gets no VIP and no routing mesh ports"
             );
-            self.findings.error(&entry.place, message);
+            self.findings.notice(&entry.place, message).hint(
+                "rename it: at most 63 characters between dots, no `-` or `.` at either end, and no prefix `tasks.`",
+            );
             return None;
-        }
+        };
         self.claims.service(&name, &entry.key, &entry.place);
         Some(name)
     }
@@ -201,19 +232,19 @@ impl Reader<'_> {
         let items = fields::list("`profiles`", node, self.findings);
         let profiles: Vec<_> = items
             .iter()
-            .filter_map(|item| fields::word("a profile", item, self.findings))
+            .filter_map(|item| fields::text("a profile", item, self.findings))
             .collect();
+        // Without any active profile, Compose activates the one with the empty name.
         let active = profiles.is_empty()
+            || self.profiles.is_empty() && profiles.iter().any(String::is_empty)
             || self.profiles.iter().any(|active| active == "*" || profiles.contains(active));
         if !active {
-            self.findings.notice(
-                &entry.place,
-                format!(
-                    "service `{}` is skipped: none of its profiles is active ({})",
-                    entry.key,
-                    profiles.join(", ")
-                ),
-            );
+            self.findings
+                .notice(
+                    &entry.place,
+                    "a service is skipped, because none of its profiles is active",
+                )
+                .hint("pass the same `--profile` as to Compose");
         }
         active
     }
@@ -228,7 +259,9 @@ impl Reader<'_> {
         if mode.is_empty() {
             return false;
         }
-        if let Some(networks) = map.entry("networks") {
+        if let Some(networks) = map.entry("networks")
+            && networks.node.map().is_some_and(|networks| !networks.entries.is_empty())
+        {
             self.findings
                 .error(
                     &entry.place,
@@ -236,81 +269,33 @@ impl Reader<'_> {
                 )
                 .related(&networks.place, "`networks` is set here");
         }
-        self.findings.notice(
-            &entry.place,
-            format!("{what} is left to the container engine: its `network_mode` is `{mode}`"),
-        );
+        // The other modes use the ports of the host or of another container.
+        if matches!(mode.as_str(), "bridge" | "default") && map.get("ports").is_some() {
+            self.findings
+                .notice(
+                    &entry.place,
+                    "with this `network_mode`, only the container's own host publishes its ports",
+                )
+                .hint("remove `network_mode` to use the routing mesh");
+        }
         true
     }
-
-    fn ports(
-        &mut self,
-        key: &str,
-        map: &Map,
-        x: Option<&Map>,
-        endpoint_mode: EndpointMode,
-        (nodes, ingress): (&BTreeSet<String>, &BTreeSet<String>),
-    ) -> Vec<PortRequest> {
-        let source_ip = x.and_then(|x| x.get("source_ip")).and_then(|node| {
-            fields::choice("`source_ip`", &ports::SOURCE_IPS, node, self.findings)
-        });
-        let interface = x
-            .and_then(|x| x.get("interface"))
-            .and_then(|node| ports::interface_name(node, self.findings));
-        let source_ip = source_ip.unwrap_or(SourceIp::Keep);
-        let defaults = Defaults { interface, source_ip, ingress, nodes };
-        let Some(node) = map.get("ports") else { return Vec::new() };
-        let ports = ports::read(&format!("service `{key}`"), node, &defaults, self.findings);
-        for (port, place) in &ports {
-            if endpoint_mode == EndpointMode::Dnsrr && port.mode == PublishMode::Ingress {
-                let message = format!(
-                    "service `{key}` cannot publish an ingress port with `endpoint_mode: dnsrr`"
-                );
-                self.findings.error(place, message).hint(
-                    "set `mode: host` to publish the port on the backends' hosts, or use `endpoint_mode: vip`",
-                );
-            }
-        }
-        let mut kept: Vec<(PortRequest, Place)> = Vec::with_capacity(ports.len());
-        for (port, place) in ports {
-            // As in Compose, a later file may say more of a port that an earlier one has.
-            let known = kept
-                .iter_mut()
-                .find(|(other, first)| first.file != place.file && is_same_port(other, &port));
-            match known {
-                Some(known) => *known = (port, place),
-                None => kept.push((port, place)),
-            }
-        }
-        let sum: u32 = kept.iter().map(|(port, _)| u32::from(port.count)).sum();
-        if kept.len() > MOST_ENTRIES || sum > MOST_PORTS {
-            let message =
-                format!("service `{key}` publishes {sum} ports in {} entries", kept.len());
-            let most = format!("the limit is {MOST_PORTS} ports in {MOST_ENTRIES} entries");
-            self.findings.error(&node.place, message).hint(most);
-        }
-        for (port, place) in &kept {
-            self.claims.port(key, port, place);
-        }
-        kept.into_iter().map(|(port, _)| port).collect()
-    }
-}
-
-/// Whether two entries describe the same published port.
-fn is_same_port(a: &PortRequest, b: &PortRequest) -> bool {
-    let place = |p: &PortRequest| (p.host_ip, p.target, p.count, p.published, p.protocol);
-    place(a) == place(b)
 }
 
 fn drain(ours: Option<&Node>, grace: Option<&Node>, findings: &mut Findings) -> Option<Duration> {
-    let mut read = |what: &str, node: Option<&Node>| {
-        let node = node?;
-        let value = fields::duration(what, node, findings)?;
-        fields::within(what, value, 0, node, findings);
-        Some(value)
-    };
-    let grace = read("`stop_grace_period`", grace);
-    read("`drain`", ours).or(grace)
+    let grace = grace.and_then(|node| {
+        // Docker waits forever after a negative period. The agent clamps a long one.
+        let negated = node.scalar().and_then(|text| duration::parse(text.strip_prefix('-')?));
+        match negated {
+            Some(period) if period.is_zero() => Some(period),
+            Some(_) => Some(Duration::MAX),
+            None => fields::duration("`stop_grace_period`", node, findings),
+        }
+    });
+    let Some(node) = ours else { return grace };
+    let value = fields::duration("`drain`", node, findings)?;
+    fields::within("`drain`", value, 0, node, findings);
+    Some(value)
 }
 
 fn labels(
@@ -323,7 +308,3 @@ fn labels(
     let nodes = [map.get("labels"), deploy.and_then(|deploy| deploy.get("labels"))];
     nodes.into_iter().flatten().flat_map(|node| fields::labels(&what, node, findings)).collect()
 }
-
-/// Most entries under `ports`, and ports in them; records hold no more.
-const MOST_ENTRIES: usize = 256;
-const MOST_PORTS: u32 = 4_096;

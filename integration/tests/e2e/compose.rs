@@ -149,6 +149,25 @@ fn either_first(lab: &Lab) -> Result<()> {
         serves("late_web", 2)?;
     }
 
+    // `host_binding_ipv4` restricts the service's port, and the `-p` of any container on the network.
+    let option = "com.docker.network.bridge.host_binding_ipv4: 127.0.0.1";
+    let networks = format!("networks: {{default: {{driver_opts: {{{option}}}}}}}\n");
+    let bound = project("bound", 8089, &networks)?;
+    apply(&bound)?;
+    engines[1].has_network("bound_default")?;
+    up(&engines[1], 2, &bound, &[])?;
+    serves("bound_web", 1)?;
+    let own =
+        "run -d --stop-timeout 0 --name own --network bound_default -p 8090:80 image sleep 600";
+    engines[1].docker(&own.split(' ').collect::<Vec<_>>())?;
+    for command in [["service", "inspect", "bound_web"], ["endpoint", "inspect", "own"]] {
+        eventually("the port is on loopback", PATIENCE, || {
+            let shown = h2.json(&command)?;
+            ensure!(shown["ports"][0]["host_ip"] == "127.0.0.1", "{shown}");
+            Ok(())
+        })?;
+    }
+
     // Of a file that says nothing Compose makes a network of its host alone, if it comes first.
     let plain = project("plain", 8088, "")?;
     up(&engines[0], 2, &plain, &[])?;

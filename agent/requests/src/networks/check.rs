@@ -28,6 +28,12 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
     if labels > MAX_BYTES {
         return Err(bad(format!("the labels take {labels} bytes, but the limit is {MAX_BYTES}")));
     }
+    if let Some(value) = request.labels.get(api::compose::HOST_BINDING)
+        && value.parse::<IpAddr>().is_err()
+    {
+        let label = api::compose::HOST_BINDING;
+        return Err(bad(format!("label {label} must be an IP address, not {value:?}")));
+    }
     if request.internal && request.hosts {
         return Err(bad("an internal network cannot be reachable from hosts".into())
             .hint("remove one of the two options"));
@@ -62,7 +68,7 @@ pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
 
 /// Whether Docker has a built-in network of this name. Only the first release could create a network with such a name.
 pub fn is_reserved(name: &str) -> bool {
-    RESERVED.contains(&name)
+    api::compose::ENGINE_NETWORKS.contains(&name)
 }
 
 /// The address plan to store in the record, without the values that equal the defaults.
@@ -291,8 +297,6 @@ fn bad(message: String) -> Failure {
 pub const WHICH_SUBNET: &str = "--subnet CIDR";
 /// The maximum number of egress nodes of a network.
 const MAX_EGRESS_NODES: usize = 8;
-/// What Docker calls the networks that it always has.
-const RESERVED: [&str; 3] = ["bridge", "host", "none"];
 /// The size limit for each of a network's labels, parents, routes and auxiliary addresses.
 const MAX_BYTES: usize = 4 * 1024;
 const DRIVERS: &str = "use -d overlay for a tunnelled network, or -d bridge, -d macvlan or -d ipvlan for a physical network that the hosts are attached to";

@@ -9,7 +9,7 @@ use api::types::{NetworkRequest, ServiceOnNetwork, ServiceRequest, run};
 use codes::ErrorCode;
 use desired::addresses::families;
 use gossip::service::{
-    EndpointMode, External, HealthGate, Probe, PublishedPort, Service, ServiceNetwork, ServiceSpec,
+    EndpointMode, External, HealthGate, PublishedPort, Service, ServiceNetwork, ServiceSpec,
 };
 use gossip::{Endpoint, Network, NetworkId, NodeId, Party};
 
@@ -60,9 +60,7 @@ impl Planner<'_> {
             NetworkRef::New(new) => created.iter().any(|n| n.name == *new && check::is_physical(n)),
         };
         if !spec.ports.is_empty() && networks.keys().all(is_physical) {
-            self.plan.notices.push(format!(
-                "service {name}: its ports are not published, because it is only on physical networks, where clients reach its endpoints directly"
-            ));
+            self.plan.notices.push(super::normalise::unpublished(&name));
         }
         let has_routes = |network: &NetworkRef| match network {
             NetworkRef::Known(id) => !self.state.networks[id].settings.routes.is_empty(),
@@ -119,15 +117,9 @@ impl Planner<'_> {
 
     /// Where the health check of a service cannot run.
     fn notices_on_check(&self, spec: &ServiceSpec, existing: Option<&Service>) -> Vec<String> {
-        let HealthGate::Check(check) = &spec.health else { return Vec::new() };
+        let HealthGate::Check(_) = &spec.health else { return Vec::new() };
         let name = spec.full_name();
         let mut notices = Vec::new();
-        if let Probe::Exec { .. } = check.probe {
-            notices.push(format!(
-                "service {name}: its health check is a command, which runs only in Docker containers and in processes that `overlayd run` \
-                 started; any other endpoint needs `x-overlayd: {{healthcheck: {{tcp: PORT}}}}`, or `http`"
-            ));
-        }
         if !existing.map_or(self.asker.may_all, |service| service.by_manager) {
             let by = existing.map_or(self.asker.node, |service| service.body.requested_by);
             notices.push(format!(

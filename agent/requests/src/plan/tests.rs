@@ -1,3 +1,4 @@
+mod compose;
 mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -397,8 +398,7 @@ fn a_check_that_does_not_run_everywhere_says_where_it_does() {
         let asker = asker(&cluster.state, cluster.node(node));
         of_apply(&cluster.state, &request, asker).expect("nothing in the way").notices
     };
-    let of_manager = notices(0);
-    assert!(of_manager.len() == 1 && of_manager[0].contains("tcp: PORT"), "{of_manager:?}");
+    assert_eq!(notices(0), [""; 0]);
     let of_worker = notices(2);
-    assert!(of_worker.len() == 2 && of_worker[1].contains("of host2 only"), "{of_worker:?}");
+    assert!(of_worker.len() == 1 && of_worker[0].contains("of host2 only"), "{of_worker:?}");
 }

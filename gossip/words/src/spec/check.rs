@@ -235,6 +235,16 @@ impl SpecError {
 }
 
 impl ServiceSpec {
+    /// The shortest time between two health checks.
+    pub const MIN_INTERVAL_MS: u64 = MIN_INTERVAL_MS;
+    /// The limit of every time in a specification.
+    pub const MAX_TIME_MS: u64 = DAY_MS;
+
+    /// Whether `key` can be the key of a label.
+    pub fn is_label_key(key: &str) -> bool {
+        (1..=MAX_LABEL).contains(&key.len())
+    }
+
     /// Checks everything that can be known without the cluster.
     ///
     /// # Errors
@@ -408,7 +418,7 @@ pub fn name_error(field: &str, what: &'static str, name: &str) -> Option<SpecErr
 }
 
 fn label_error(field: &str, labels: &BTreeMap<String, String>) -> Option<SpecError> {
-    let bad = labels.keys().any(|key| key.is_empty() || key.len() > MAX_LABEL);
+    let bad = labels.keys().any(|key| !ServiceSpec::is_label_key(key));
     bad.then(|| SpecError::Label { field: field.into() })
 }
 

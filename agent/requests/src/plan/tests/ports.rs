@@ -107,7 +107,7 @@ fn port_quota_applies_to_workers_only() {
 fn port_errors_include_the_file_position() {
     let cluster = Cluster::new(1);
     let at = |place: &str, port: PortRequest| PortRequest { place: Some(place.into()), ..port };
-    let mut request = web(&[
+    let request = web(&[
         at("shop.yaml:5:9", fixed(80)),
         at("shop.yaml:6:9", PortRequest { protocol: Protocol::Sctp, ..fixed(81) }),
         at("shop.yaml:7:9", PortRequest { nodes: ["nobody".into()].into(), ..fixed(82) }),
@@ -117,17 +117,13 @@ fn port_errors_include_the_file_position() {
             PortRequest { count: 2, published: Published::OneOf(90, 90), ..fixed(0) },
         ),
     ]);
-    request.services[0].mode = EndpointMode::Dnsrr;
     let mut told = refused(&cluster, &request).causes;
     told.sort();
     assert_eq!(
         told,
         [
-            "shop.yaml:5:9: service shop_web: endpoint mode dnsrr cannot publish 80/tcp on every node: use mode host, or endpoint mode vip",
             "shop.yaml:6:9: service shop_web: 81/sctp: published ports support only tcp and udp",
-            "shop.yaml:6:9: service shop_web: endpoint mode dnsrr cannot publish 81/sctp on every node: use mode host, or endpoint mode vip",
             "shop.yaml:7:9: service shop_web names node nobody, which is not a cluster member",
-            "shop.yaml:7:9: service shop_web: endpoint mode dnsrr cannot publish 82/tcp on every node: use mode host, or endpoint mode vip",
             "shop.yaml:8:9: service shop_web: invalid port range (published 65530, target 80, count 9): ports are 1 to 65535",
             "shop.yaml:9:9: service shop_web: 2 ports do not fit in the range 90-90",
         ]

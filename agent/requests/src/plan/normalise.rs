@@ -1,0 +1,84 @@
+//! Rewrites what a Compose file may say, but a record cannot hold, to the nearest value that every agent accepts.
+
+use std::net::IpAddr;
+
+use api::types::{ApplyRequest, NetworkRequest, ServiceRequest};
+use gossip::ClusterState;
+use gossip::service::{EndpointMode, HealthGate, Probe, PublishMode, ServiceSpec};
+
+use crate::host_binding;
+use crate::networks::check::is_physical;
+
+/// The request as it is planned, with notices about changes that alter its behaviour.
+pub(super) fn request(state: &ClusterState, asked: &ApplyRequest) -> (ApplyRequest, Vec<String>) {
+    let (mut request, mut notices) = (asked.clone(), Vec::new());
+    request.networks.iter_mut().for_each(network);
+    for service in &mut request.services {
+        let name = format!("{}_{}", asked.project, service.name);
+        let is_on_physical =
+            |name: &String| asked.networks.iter().any(|n| n.name == *name && is_physical(n));
+        if !service.ports.is_empty() && service.networks.keys().all(is_on_physical) {
+            service.ports.clear();
+            notices.push(unpublished(&name));
+        }
+        let binding = host_binding::of_service(state, asked, service);
+        for port in &mut service.ports {
+            port.host_ip = port.host_ip.or(binding);
+            // The routing mesh needs a VIP. Without one, ports are published as Docker alone does it.
+            if service.mode == EndpointMode::Dnsrr {
+                port.mode = PublishMode::Host;
+            }
+        }
+        service.labels.retain(|key, _| ServiceSpec::is_label_key(key));
+        // A check without a program cannot run, so Docker's own verdict on it applies.
+        if let HealthGate::Check(check) = &service.health
+            && let Probe::Exec { command } = &check.probe
+            && command.first().is_none_or(String::is_empty)
+        {
+            service.health = HealthGate::Engine;
+        }
+        if clamp_times(service) {
+            notices.push(format!(
+                "service {name}: a health-check or drain time is out of range, and the nearest limit applies (100 ms between checks, 24 h at most)"
+            ));
+        }
+    }
+    (request, notices)
+}
+
+/// The notice for a service with ports that is only on physical networks.
+pub(super) fn unpublished(service: &str) -> String {
+    format!(
+        "service {service}: its ports are not published, because it is only on physical networks, where clients reach its endpoints directly"
+    )
+}
+
+/// Clears the host bits of subnets, and drops the addresses of a disabled IP family.
+fn network(network: &mut NetworkRequest) {
+    let (ipv4, ipv6) = (network.ipv4, network.ipv6);
+    let is_enabled = |ip: IpAddr| (if ip.is_ipv4() { ipv4 } else { ipv6 }) != Some(false);
+    network.subnets.retain(|subnet| is_enabled(subnet.addr()));
+    network.subnets.iter_mut().for_each(|subnet| *subnet = subnet.trunc());
+    network.gateways.retain(|ip| is_enabled(*ip));
+    network.ip_ranges.retain(|range| is_enabled(range.addr()));
+    network.aux_addresses.retain(|_, ip| is_enabled(*ip));
+}
+
+/// Returns whether a time changed.
+fn clamp_times(service: &mut ServiceRequest) -> bool {
+    let mut changed = false;
+    let mut clamp = |ms: &mut u64, least_ms: u64| {
+        let nearest = (*ms).clamp(least_ms, ServiceSpec::MAX_TIME_MS);
+        changed |= std::mem::replace(ms, nearest) != nearest;
+    };
+    if let Some(ms) = &mut service.drain_grace_ms {
+        clamp(ms, 0);
+    }
+    if let HealthGate::Check(check) = &mut service.health {
+        clamp(&mut check.interval_ms, ServiceSpec::MIN_INTERVAL_MS);
+        clamp(&mut check.start_interval_ms, ServiceSpec::MIN_INTERVAL_MS);
+        clamp(&mut check.timeout_ms, 0);
+        clamp(&mut check.start_period_ms, 0);
+    }
+    changed
+}
