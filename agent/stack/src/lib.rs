@@ -6,7 +6,9 @@ mod checks;
 mod diagnostic;
 mod disclosure;
 mod dotenv;
+mod driver_options;
 mod duration;
+mod exposure;
 mod extends;
 mod fields;
 mod files;
@@ -23,9 +25,11 @@ mod merge;
 mod model;
 mod network;
 mod node;
+mod number;
 mod parse;
 mod ports;
 mod project;
+mod published;
 #[cfg(test)]
 mod reference;
 mod replicas;
@@ -198,8 +202,8 @@ fn model(
     let mut foreign = Vec::new();
     for entry in section(root, "networks", findings) {
         match network::read(&project, entry, findings) {
-            Some(NetworkDeclaration::Ours(network, subnets)) => {
-                claims.network(&entry.key, &network.request.name, &entry.place, subnets);
+            Some(NetworkDeclaration::Ours(mut network, subnets)) => {
+                claims.network(&entry.key, &mut network, &entry.place, subnets);
                 networks.insert(entry.key.clone(), *network);
             }
             Some(NetworkDeclaration::Foreign) => foreign.push(entry.key.clone()),
