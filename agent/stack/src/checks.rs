@@ -242,9 +242,11 @@ impl Claims {
     }
 
     fn check_subnets(&self, findings: &mut Findings) {
-        for (at, (subnet, network, place)) in self.subnets.iter().enumerate() {
-            let overlaps = |other: &IpNet| other.contains(subnet) || subnet.contains(other);
-            let other = self.subnets[..at].iter().find(|(other, ..)| overlaps(other));
+        // These are disjoint, so only the last one that starts before a subnet's end can overlap it.
+        let mut by_start: BTreeMap<IpAddr, &(IpNet, String, Place)> = BTreeMap::new();
+        for claim @ (subnet, network, place) in &self.subnets {
+            let last = by_start.range(..=subnet.broadcast()).next_back().map(|(_, other)| *other);
+            let other = last.filter(|(other, ..)| other.broadcast() >= subnet.network());
             if let Some((other, owner, first)) = other {
                 findings
                     .error(
@@ -252,6 +254,8 @@ impl Claims {
                         format!("`{subnet}` of network `{network}` overlaps {other} of network `{owner}`"),
                     )
                     .related(first, "the other subnet is defined here");
+            } else {
+                by_start.insert(subnet.network(), claim);
             }
         }
     }

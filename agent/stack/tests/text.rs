@@ -106,10 +106,9 @@ fn no_message_has_a_value_from_a_variable() {
     for value in values {
         let env = format!("S='{value}'");
         let project = messages(&format!("COMPOSE_PROJECT_NAME='{value}!'"), &web(""));
-        for shown in settings.iter().map(|s| messages(&env, &web(s))).chain([project]) {
-            assert!(!shown.is_empty(), "{value}");
-            assert!(!shown.to_lowercase().replace('.', "").contains("hunter"), "{shown}");
-        }
+        let shown = project + &settings.map(|s| messages(&env, &web(s))).join("\n");
+        assert!(shown.matches("error: ").count() >= settings.len(), "{shown}");
+        assert!(!shown.to_lowercase().replace('.', "").contains("hunter"), "{shown}");
     }
 }
 
