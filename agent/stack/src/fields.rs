@@ -10,7 +10,6 @@ use super::diagnostic::{Findings, Place};
 use super::duration;
 use super::limits::{Limit, MAX_LABEL_BYTES};
 use super::node::{Kind, Map, Node, Value};
-use super::number;
 
 /// The value of `key`, unless it is null or empty, as `${VARIABLE:-}` leaves it.
 pub(super) fn given<'a>(map: &'a Map, key: &str) -> Option<&'a Node> {
@@ -87,7 +86,7 @@ pub(super) fn integer(
     node: &Node,
     findings: &mut Findings,
 ) -> Option<u32> {
-    let number = number::canonical(node).and_then(|text| text.parse::<u32>().ok());
+    let number = node.scalar().and_then(|text| text.parse::<u32>().ok());
     let found = number.filter(|number| range.contains(number));
     if found.is_none() {
         let (first, last, shown) = (range.start(), range.end(), shown(node));
@@ -216,7 +215,7 @@ pub(super) fn labels(what: &str, node: &Node, findings: &mut Findings) -> BTreeM
                 None
             }
             Kind::Null => Some(String::new()),
-            Kind::Boolean | Kind::Number | Kind::Text => number::canonical(&entry.node),
+            Kind::Boolean | Kind::Number | Kind::Text => entry.node.scalar().map(str::to_owned),
             kind => {
                 let message = format!(
                     "entry `{}` in {what} must be a string, not {}",

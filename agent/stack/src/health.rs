@@ -7,7 +7,6 @@ use super::duration;
 use super::fields;
 use super::keys;
 use super::node::{Map, Node, Value};
-use super::number;
 use super::ports;
 
 /// Combines both health checks. The probe and timings of `x-overlayd` override Compose's.
@@ -148,7 +147,7 @@ fn times(ours: Option<&Map>, compose: Option<&Map>, findings: &mut Findings) -> 
 
 /// Compose drops a fraction, and has no upper limit.
 fn retries(node: &Node, findings: &mut Findings) -> Option<u32> {
-    let number = number::canonical(node).and_then(|text| text.parse::<f64>().ok());
+    let number = node.scalar().and_then(|text| text.parse::<f64>().ok());
     match number.filter(|number| *number >= 0.0) {
         Some(number) => format!("{}", number.trunc().min(u32::MAX.into())).parse().ok(),
         None => fields::integer("`retries`", 0..=u32::MAX, node, findings),

@@ -25,7 +25,6 @@ mod merge;
 mod model;
 mod network;
 mod node;
-mod number;
 mod parse;
 mod ports;
 mod project;

@@ -14,7 +14,6 @@ use super::fields;
 use super::keys;
 use super::limits::Size;
 use super::node::{Kind, Map, Node};
-use super::number;
 
 /// The service's defaults for its ports.
 #[derive(Clone, Debug)]
@@ -96,7 +95,7 @@ pub(super) fn read(
 pub(super) fn expose(what: &str, node: &Node, findings: &mut Findings) -> BTreeSet<Exposed> {
     let mut exposed = BTreeSet::new();
     for item in fields::list(&format!("`expose` of {what}"), node, findings) {
-        let Some(text) = port_text("an exposed port", item, findings) else { continue };
+        let Some(text) = fields::scalar("an exposed port", item, findings) else { continue };
         match parse_exposed(text.trim()) {
             Ok(ports) => _ = exposed.insert(ports),
             Err(_) if text.is_empty() => {}
@@ -159,14 +158,9 @@ fn parse_exposed(text: &str) -> Result<Exposed, String> {
     span(ports).map(|Span { first, last }| Exposed { first, last, protocol })
 }
 
-/// A string, or a number in decimal.
-fn port_text(what: &str, node: &Node, findings: &mut Findings) -> Option<String> {
-    fields::scalar(what, node, findings).and_then(|_| number::canonical(node))
-}
-
 fn short(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option<PortRequest> {
-    let text = number::canonical(item)?;
-    match parse_port(&text) {
+    let text = item.scalar()?;
+    match parse_port(text) {
         Ok(port) => Some(PortRequest {
             interface: defaults.interface(port.host_ip),
             source_ip: defaults.source_ip,
@@ -289,7 +283,7 @@ fn is_any(published: &str) -> bool {
 
 fn published(node: Option<&Node>, findings: &mut Findings) -> Option<Published> {
     let Some(node) = node.filter(|node| !node.is_null()) else { return Some(Published::Dynamic) };
-    let text = port_text("`published`", node, findings)?;
+    let text = fields::scalar("`published`", node, findings)?;
     if is_any(&text) {
         return Some(Published::Dynamic);
     }

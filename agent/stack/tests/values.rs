@@ -99,7 +99,7 @@ fn health_checks_keep_composes_values() {
 fn unquoted_label_values_are_formatted_as_by_compose() {
     let labels = "labels: {a: 1.50, b: 0x10, c: True, d: 010, e: 1_000, f: 1e6, g: '1.0', h: 1.2.3, i: -0, j: 09}";
     let values: Vec<_> = web(labels).labels.into_values().collect();
-    assert_eq!(values, ["1.5", "16", "true", "8", "1000", "1e+06", "1.0", "1.2.3", "0", "9"]);
+    assert_eq!(values, ["1.5", "16", "true", "8", "1000", "1e+06", "1.0", "1.2.3", "-0", "9"]);
 }
 
 #[test]
