@@ -130,10 +130,10 @@ impl Findings {
             let keys: Vec<_> = keys.into_iter().collect();
             self.notice(&place, format!("left to the container engine: {}", keys.join(", ")));
         }
-        self.found.sort_by_key(|d| {
-            d.place.as_ref().map(|p| {
-                (files.iter().position(|f| **f == *p.file), p.line, p.column, d.severity as u8)
-            })
+        let rank: std::collections::HashMap<_, _> =
+            files.iter().copied().zip(0..files.len()).rev().collect();
+        self.found.sort_by_cached_key(|d| {
+            d.place.as_ref().map(|p| (rank.get(&*p.file), p.line, p.column, d.severity as u8))
         });
         let mut sorted: Vec<Diagnostic> = Vec::with_capacity(self.found.len());
         for diagnostic in self.found {

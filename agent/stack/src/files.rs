@@ -1,6 +1,6 @@
 //! Reads the files that Compose files refer to through the caller's [`Loader`], and limits what they may expand to.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ const MAX_FILES: usize = 10_000;
 /// The most text in all of these files.
 const MAX_TEXT_BYTES: usize = 64 << 20;
 /// The most memory for copies: of base services, of label files, and of the variables of included projects.
-const MAX_EXPANSION_BYTES: usize = 256 << 20;
+const MAX_EXPANSION_BYTES: usize = 128 << 20;
 /// The approximate memory of one value, without its text.
 const VALUE_BYTES: usize = 128;
 
@@ -41,7 +41,7 @@ pub(super) struct NoFiles;
 
 impl Loader for NoFiles {
     fn load(&mut self, _: &Path, _: FileKind) -> io::Result<Source> {
-        Err(io::ErrorKind::NotFound.into())
+        Err(ErrorKind::NotFound.into())
     }
 }
 
@@ -152,28 +152,14 @@ impl<'a> Files<'a> {
         if self.is_stopped {
             return None;
         }
-        let loaded = self.loader.load(&file.path, kind);
-        let is_absent = |error: &io::Error| {
-            matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory)
+        let source = match self.loader.load(&file.path, kind) {
+            Ok(source) => source,
+            Err(error) if is_optional && is_absent(&error) => return None,
+            Err(error) => {
+                self.report_unreadable(file, &error);
+                return None;
+            }
         };
-        let source =
-            match loaded {
-                Ok(source) => source,
-                Err(error) if is_optional && is_absent(&error) => return None,
-                Err(error) => {
-                    let message = format!("cannot read `{}`: {error}", file.path.display());
-                    self.findings.error(&file.place, message).maybe_hint(is_absent(&error).then(
-                        || "name a file; the path shown starts at the project directory".into(),
-                    ));
-                    self.is_missing = true;
-                    // Such a file costs time to read, but does not count towards the limits.
-                    self.is_stopped = matches!(
-                        error.kind(),
-                        io::ErrorKind::FileTooLarge | io::ErrorKind::InvalidData
-                    );
-                    return None;
-                }
-            };
         self.names.push(source.name.clone());
         self.text_bytes += source.text.len();
         if self.names.len() > MAX_FILES {
@@ -186,6 +172,19 @@ impl<'a> Files<'a> {
         }
         (!self.is_stopped).then_some(source)
     }
+
+    fn report_unreadable(&mut self, file: &Reference, error: &io::Error) {
+        let message = format!("cannot read `{}`: {error}", file.path.display());
+        let hint = "name an existing file; the path shown starts at the project directory";
+        self.findings.error(&file.place, message).maybe_hint(is_absent(error).then(|| hint.into()));
+        self.is_missing = true;
+        // Such a file takes time to read, and no limit would bound its repeats.
+        self.is_stopped = matches!(error.kind(), ErrorKind::FileTooLarge | ErrorKind::InvalidData);
+    }
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory)
 }
 
 /// The non-empty documents of a Compose file.

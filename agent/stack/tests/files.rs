@@ -1,4 +1,4 @@
-//! Stacks of several files: `include`, `extends`, `label_file`, merging, and their limits. Docker Compose 5.5.1 gives the same results.
+//! Stacks of several files: `include`, `extends`, `label_file`, merging, and their limits.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -283,7 +283,7 @@ fn limits_end_the_loading_with_one_error() {
         (nested(64, 1), "nested deeper than the limit of 64"),
         (nested(40, 2), "limit of 10000 files"),
         (large, "limit of 64 MiB"),
-        (chain(300, |n| format!("labels: [l{n}={text}]")), "limit of 256 MiB"),
+        (chain(300, |n| format!("labels: [l{n}={text}]")), "limit of 128 MiB"),
     ] {
         let error = folder.read().expect_err(limit);
         assert!(error.contains(limit) && error.matches("error:").count() == 1, "{error}");

@@ -150,8 +150,10 @@ impl FileArgs {
             let files = [file].into_iter().chain(choose(directory, &OVERRIDE_NAMES, disk));
             return Ok((files.collect(), hint));
         }
+        let shown =
+            self.project_directory.as_ref().map_or("this directory", |_| "the project directory");
         let failure = Failure::new("no Compose file found")
-            .because_of(format!("this directory and its parents have none of {}", NAMES.join(", ")))
+            .because_of(format!("{shown} and its parents have none of {}", NAMES.join(", ")))
             .hint(hint);
         Err(failure.into())
     }

@@ -39,7 +39,7 @@ impl Disk {
         path.strip_prefix(&self.working).unwrap_or(path).to_owned()
     }
 
-    /// After a symbolic link, `..` leads to the link's parent in Compose and to its target's parent in the kernel. If only the
+    /// After a symbolic link, `..` is the link's parent in Compose, and its target's parent in the kernel. If only the
     /// kernel finds the file, this rewrites `path` so that Compose finds it too.
     pub(super) fn make_reachable(&self, path: &mut PathBuf) {
         let unresolved = self.working.join(&*path);
