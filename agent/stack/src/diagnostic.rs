@@ -143,10 +143,9 @@ impl Findings {
     /// and equal notices become one.
     pub(super) fn into_sorted(mut self, files: &[&str]) -> Vec<Diagnostic> {
         self.secrets.redact(&mut self.found);
-        self.found.sort_by_key(|d| {
-            d.place.as_ref().map(|p| {
-                (files.iter().position(|f| **f == *p.file), p.line, p.column, d.severity as u8)
-            })
+        let rank: HashMap<_, _> = files.iter().copied().zip(0..files.len()).rev().collect();
+        self.found.sort_by_cached_key(|d| {
+            d.place.as_ref().map(|p| (rank.get(&*p.file), p.line, p.column, d.severity as u8))
         });
         let mut sorted: Vec<Diagnostic> = Vec::with_capacity(self.found.len());
         let (mut seen, mut notices) = (HashSet::new(), HashMap::<_, usize>::new());
