@@ -2,7 +2,7 @@
 # Flags of `overlayd agent` and OVERLAYD_* variables override this file.
 # Run `systemctl restart overlayd` after a change. Traffic and DNS are not interrupted.
 
-# Up to four addresses or interfaces to advertise to peers, comma-separated, in order of preference.
+# Up to four addresses or interfaces to advertise to peers, as a list or comma-separated, in order of preference.
 # By default the address is taken from the routing table.
 #advertise: eth0
 # Listen address for gossip. The default is all addresses.

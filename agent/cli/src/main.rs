@@ -49,13 +49,13 @@ fn dispatch(cli: Cli) -> anyhow::Result<u8> {
         Command::SandboxTry(args) => Ok(pairs::probe::run(&args).map(|()| 0)?),
         Command::Agent(flags) => {
             let config = Config::load(*flags)?;
-            logging::start(&config.log)?;
+            logging::start(&config.log);
             runtime(Builder::new_multi_thread())?.block_on(daemon::run(config))?;
             Ok(0)
         }
         Command::Keeper(args) => {
             let config = Config::of_keeper(&args.run_dir);
-            logging::start(&config.log)?;
+            logging::start(&config.log);
             let plugin = args.docker_plugin.or(config.docker_plugin());
             let keeper = keeper::server::run(&args.run_dir, plugin);
             // One thread: DNS queries are answered immediately, so a second thread would wake for each and find no work.

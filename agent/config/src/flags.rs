@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::{Advertise, Config, Firewall, Listen, LogFormat, Wireguard};
+use crate::values::{peers, socket_address};
+use crate::{Advertise, Config, ConfigError, Firewall, Listen, LogFormat, Wireguard};
 
 /// Settings from the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -25,7 +26,7 @@ pub struct Flags {
     #[arg(long, value_name = "IP[:PORT]")]
     pub listen: Option<Listen>,
     /// Also serve Prometheus metrics on this address, without authentication [default: only on the API socket]
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", value_parser = socket_address)]
     pub metrics_listen: Option<SocketAddr>,
     /// Name of this node [default: the host name]
     #[arg(long)]
@@ -45,6 +46,7 @@ pub struct Flags {
         default_missing_value = "true",
         hide_possible_values = true,
         value_name = "BOOL",
+        value_parser = clap::builder::BoolishValueParser::new(),
         conflicts_with = "join"
     )]
     pub init_if_alone: Option<bool>,
@@ -52,19 +54,19 @@ pub struct Flags {
     #[arg(long, value_name = "FILTER")]
     pub log_level: Option<String>,
     /// Log format [default: text]
-    #[arg(long, value_name = "FORMAT")]
+    #[arg(long, value_name = "FORMAT", ignore_case = true)]
     pub log_format: Option<LogFormat>,
     /// Whether to add accept rules to host firewalls that drop overlayd's traffic [default: integrate]
-    #[arg(long, value_name = "MODE")]
+    #[arg(long, value_name = "MODE", ignore_case = true)]
     pub firewall: Option<Firewall>,
     /// WireGuard implementation for encrypted networks [default: auto]
-    #[arg(long, value_name = "BACKEND")]
+    #[arg(long, value_name = "BACKEND", ignore_case = true)]
     pub wireguard: Option<Wireguard>,
 }
 
 impl Flags {
     /// Overrides the settings whose flags are present.
-    pub(crate) fn set(self, config: &mut Config) {
+    pub(crate) fn set(self, config: &mut Config) -> Result<(), ConfigError> {
         fn set<T>(setting: &mut T, flag: Option<impl Into<T>>) {
             if let Some(flag) = flag {
                 *setting = flag.into();
@@ -76,12 +78,16 @@ impl Flags {
         set(&mut config.listen, self.listen);
         set(&mut config.metrics_listen, self.metrics_listen);
         set(&mut config.name, self.name);
-        set(&mut config.join, self.join);
+        let join = self.join.map(|list| peers(&list.join(","))).transpose();
+        let invalid =
+            |error| ConfigError::Value { name: "--join".into(), reason: format!("{error}") };
+        set(&mut config.join, join.map_err(invalid)?);
         set(&mut config.token_file, self.token_file);
         set(&mut config.init_if_alone, self.init_if_alone);
         set(&mut config.log.level, self.log_level);
         set(&mut config.log.format, self.log_format);
         set(&mut config.firewall, self.firewall);
         set(&mut config.wireguard, self.wireguard);
+        Ok(())
     }
 }

@@ -5,7 +5,11 @@ mod environment;
 mod file;
 mod flags;
 pub mod logging;
+pub mod secret;
+mod settings;
+pub mod text;
 mod values;
+mod yaml;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +17,6 @@ use std::path::{Path, PathBuf};
 
 use dns::TransferKey;
 use dns::server::HOST_ADDRESS;
-use serde::Deserialize;
 
 use environment::Environment;
 pub use flags::Flags;
@@ -23,17 +26,13 @@ pub use values::{
 };
 
 /// The agent's settings, read at startup.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// The configuration file that was read, if there was one.
-    #[serde(skip)]
     pub config: Option<PathBuf>,
     /// Directory for state that must survive a reboot: keys, records and the local store.
-    #[serde(deserialize_with = "file::data_dir")]
     pub data_dir: PathBuf,
     /// Directory for sockets, mounted network namespaces and the keeper's log.
-    #[serde(deserialize_with = "file::run_dir")]
     pub run_dir: PathBuf,
     /// Listen address for gossip. The default is the wildcard address of the underlay's IP family.
     pub listen: Option<Listen>,
@@ -44,15 +43,12 @@ pub struct Config {
     /// This node's name, a DNS label. The default is the host name.
     pub name: Option<String>,
     /// Members to join, `IP[:port]` or `name[:port]`; empty if the agent waits for `overlayd init` or `join`.
-    #[serde(deserialize_with = "file::join")]
     pub join: Vec<String>,
     /// The token to join with (`OVERLAYD_TOKEN`).
-    #[serde(skip)]
     pub token: Option<Token>,
     /// A file that holds the token to join with.
     pub token_file: Option<PathBuf>,
     /// Whether to create a cluster if this node is not in one and `join` is empty.
-    #[serde(deserialize_with = "file::init_if_alone")]
     pub init_if_alone: bool,
     /// UDP ports.
     pub ports: Ports,
@@ -61,72 +57,55 @@ pub struct Config {
     /// Log settings.
     pub log: Log,
     /// Whether to add accept rules to host firewalls.
-    #[serde(deserialize_with = "file::firewall")]
     pub firewall: Firewall,
     /// The WireGuard implementation.
-    #[serde(deserialize_with = "file::wireguard")]
     pub wireguard: Wireguard,
     /// Docker integration.
     pub docker: Docker,
 }
 
 /// UDP ports. The gossip port is per node. The others apply to the cluster and are only read by `init`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, default = "ports")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
     /// Gossip, sync and RPC.
-    #[serde(deserialize_with = "file::ports_gossip")]
     pub gossip: u16,
     /// Plain VXLAN.
-    #[serde(deserialize_with = "file::ports_vxlan")]
     pub vxlan: u16,
     /// WireGuard.
-    #[serde(deserialize_with = "file::ports_wireguard")]
     pub wireguard: u16,
     /// VXLAN inside WireGuard.
-    #[serde(deserialize_with = "file::ports_encrypted")]
     pub encrypted: u16,
 }
 
 /// DNS settings.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, default = "dns")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dns {
     /// DNS servers for external names. If empty, the host's servers are used.
-    #[serde(deserialize_with = "file::dns_upstreams")]
     pub upstreams: Vec<SocketAddr>,
     /// TTL of overlayd's records, in seconds.
-    #[serde(deserialize_with = "file::dns_ttl")]
     pub ttl: u32,
     /// Address of the host's DNS server; `None` disables it.
-    #[serde(deserialize_with = "file::dns_listen")]
     pub listen: Option<SocketAddr>,
     /// TSIG keys that authorize zone transfers from that server.
-    #[serde(deserialize_with = "file::dns_transfer_keys")]
     pub transfer_keys: Vec<TransferKey>,
 }
 
 /// Settings for Docker.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, default = "docker")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Docker {
     // both are read by `Config::docker_plugin`
     enabled: Option<bool>,
     plugin_socket: Option<PathBuf>,
     /// Docker's API socket.
-    #[serde(deserialize_with = "file::docker_socket")]
     pub socket: PathBuf,
 }
 
 /// Log settings.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, default = "log")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Log {
     /// `error`, `warn`, `info`, `debug`, `trace`, or a filter such as `info,gossip=debug`.
-    #[serde(deserialize_with = "file::log_level")]
     pub level: String,
     /// Text or JSON.
-    #[serde(deserialize_with = "file::log_format")]
     pub format: LogFormat,
 }
 
@@ -156,20 +135,18 @@ pub enum ConfigError {
     File {
         /// The file.
         path: PathBuf,
-        /// From 1; 0 if unknown.
-        line: u64,
-        /// From 1; 0 if unknown.
-        column: u64,
-        /// The parser's message.
+        /// From 1.
+        line: usize,
+        /// From 1.
+        column: usize,
+        /// What is wrong, and the right form.
         reason: String,
     },
-    /// An environment variable has an invalid value.
-    #[error("{variable}={value:?}: {reason}")]
-    Environment {
-        /// The variable.
-        variable: String,
-        /// Its value, or a placeholder if that is secret.
-        value: String,
+    /// An environment variable or a flag has an invalid value.
+    #[error("{name}: {reason}")]
+    Value {
+        /// The variable or flag.
+        name: String,
         /// What is wrong with it.
         reason: String,
     },
@@ -180,6 +157,17 @@ pub enum ConfigError {
         path: PathBuf,
         /// The I/O error.
         source: std::io::Error,
+    },
+    /// A token was given where the name of its file belongs.
+    #[error("the token file's name is itself a token; name a file, or use OVERLAYD_TOKEN")]
+    TokenAsFile,
+    /// A file or value holds more than one token.
+    #[error("cannot use the token in {origin}")]
+    Tokens {
+        /// The file, flag or variable.
+        origin: String,
+        /// Where the tokens are.
+        source: secret::AmbiguousSecret,
     },
 }
 
@@ -206,9 +194,12 @@ impl Config {
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Self, ConfigError> {
         let environment = Environment(&variable);
-        let given = flags.config.clone().or(environment.get("CONFIG").map(PathBuf::from));
+        let given = flags
+            .config
+            .clone()
+            .or(environment.get("OVERLAYD_CONFIG").map(|text| settings::path(&text)));
         let path = given.clone().unwrap_or_else(|| DEFAULT_CONFIG.into());
-        let mut config = match std::fs::read_to_string(&path) {
+        let mut config = match text::read(&path) {
             Ok(text) => Self { config: Some(path.clone()), ..Self::from_yaml(&text, &path)? },
             Err(error) if error.kind() == std::io::ErrorKind::NotFound && given.is_none() => {
                 Self::default()
@@ -216,7 +207,7 @@ impl Config {
             Err(source) => return Err(ConfigError::Read { path, source }),
         };
         environment.set(&mut config)?;
-        flags.set(&mut config);
+        flags.set(&mut config)?;
         Ok(config)
     }
 
@@ -247,24 +238,13 @@ impl Config {
     /// The join token: `OVERLAYD_TOKEN`, or else the token file, which is read on every call.
     ///
     /// # Errors
-    /// The token file cannot be read.
+    /// The token file cannot be read, or there are two different tokens.
     pub fn read_token(&self) -> Result<Option<String>, ConfigError> {
         match (&self.token, &self.token_file) {
-            (Some(Token(token)), _) => Ok(Some(token.clone())),
-            (None, Some(path)) => read_token_file(path).map(Some),
+            (Some(Token(token)), _) => secret::token(token, "OVERLAYD_TOKEN").map(Some),
+            (None, Some(path)) => secret::read_token_file(path).map(Some),
             (None, None) => Ok(None),
         }
-    }
-}
-
-/// Reads a token from a file, without the white space around it.
-///
-/// # Errors
-/// The file cannot be read.
-pub fn read_token_file(path: &Path) -> Result<String, ConfigError> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => Ok(text.trim().to_owned()),
-        Err(source) => Err(ConfigError::TokenFile { path: path.to_owned(), source }),
     }
 }
 
@@ -282,31 +262,23 @@ impl Default for Config {
             token: None,
             token_file: None,
             init_if_alone: false,
-            ports: ports(),
-            dns: dns(),
-            log: log(),
+            ports: Ports { gossip: 7947, vxlan: 7948, wireguard: 7949, encrypted: 7950 },
+            dns: Dns {
+                upstreams: Vec::new(),
+                ttl: 5,
+                listen: Some(SocketAddr::new(HOST_ADDRESS, 53)),
+                transfer_keys: Vec::new(),
+            },
+            log: Log { level: "info".into(), format: LogFormat::default() },
             firewall: Firewall::default(),
             wireguard: Wireguard::default(),
-            docker: docker(),
+            docker: Docker {
+                enabled: None,
+                plugin_socket: None,
+                socket: DEFAULT_DOCKER_SOCKET.into(),
+            },
         }
     }
-}
-
-fn ports() -> Ports {
-    Ports { gossip: 7947, vxlan: 7948, wireguard: 7949, encrypted: 7950 }
-}
-
-fn dns() -> Dns {
-    let listen = Some(SocketAddr::new(HOST_ADDRESS, 53));
-    Dns { upstreams: Vec::new(), ttl: 5, listen, transfer_keys: Vec::new() }
-}
-
-fn log() -> Log {
-    Log { level: "info".into(), format: LogFormat::default() }
-}
-
-fn docker() -> Docker {
-    Docker { enabled: None, plugin_socket: None, socket: DEFAULT_DOCKER_SOCKET.into() }
 }
 
 /// The default configuration file.

@@ -1,30 +1,22 @@
 //! Sets up logging to stderr, as text or JSON, for the agent and the keeper.
 
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::filter::{Directive, LevelFilter};
 
+use crate::secret::redact;
 use crate::{Log, LogFormat};
-
-/// An error in the log settings.
-#[derive(Debug, thiserror::Error)]
-pub enum LogError {
-    /// `log.level` is neither a level nor a filter.
-    #[error("invalid log level or filter {level:?}")]
-    Level {
-        /// The configured level.
-        level: String,
-        /// The parser's error.
-        source: ParseError,
-    },
-}
 
 /// Installs the global log subscriber. A second call has no effect.
 ///
-/// # Errors
-/// The level or filter is invalid.
-pub fn start(log: &Log) -> Result<(), LogError> {
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter(&log.level)?).with_writer(std::io::stderr);
+/// A mistake in the level is logged as a warning. It is no reason to leave a host without its network.
+pub fn start(log: &Log) {
+    let Filter { directives, warnings } = Filter::parse(&log.level);
+    // boringtun logs an error for every failed handshake, which `overlayd status` reports instead. hickory-server logs every
+    // query. This module's warnings are shown at every level.
+    let (own, directives) = (module_path!(), directives.join(","));
+    let filter =
+        EnvFilter::new(format!("boringtun=off,hickory_server=off,{own}=warn,{directives}"));
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     // Under systemd each line already has a time.
     let timed = std::env::var_os("JOURNAL_STREAM").is_none();
     let started = match (log.format, timed) {
@@ -34,25 +26,110 @@ pub fn start(log: &Log) -> Result<(), LogError> {
     };
     // Fails only if the process has a log already.
     let _ = started;
-    Ok(())
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
 }
 
-fn filter(level: &str) -> Result<EnvFilter, LogError> {
-    let malformed = |source| LogError::Level { level: level.to_owned(), source };
-    // boringtun logs an error for every failed handshake, which `overlayd status` reports instead. hickory-server logs every
-    // query.
-    EnvFilter::try_new(format!("boringtun=off,hickory_server=off,{level}")).map_err(malformed)
+/// The mistakes in the level, as [`start`] logs them.
+pub fn warnings(log: &Log) -> Vec<String> {
+    Filter::parse(&log.level).warnings
+}
+
+/// `log.level` as valid directives. One of them sets the level of all other modules, which tracing would otherwise turn off.
+struct Filter {
+    directives: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl Filter {
+    fn parse(text: &str) -> Self {
+        let (mut directives, mut warnings) = (Vec::new(), Vec::new());
+        let mut default = LevelFilter::INFO;
+        let text = text.split('=').map(str::trim).collect::<Vec<_>>().join("=");
+        // Span names and field values, in brackets, may contain spaces.
+        let has_spans = text.contains('[');
+        let parts =
+            text.split(|c: char| c == ',' || (!has_spans && (c == ';' || c.is_whitespace())));
+        for part in parts.map(str::trim).filter(|part| !part.is_empty()) {
+            if let Some(level) = level(part) {
+                default = level;
+                continue;
+            }
+            let with_level = part
+                .rsplit_once('=')
+                .and_then(|(target, name)| Some(format!("{target}={}", level(name)?)));
+            let directive = with_level.unwrap_or_else(|| part.to_owned());
+            let is_valid = directive.parse::<Directive>().is_ok();
+            // A bare word enables all messages of the module with that name, but is more often a misspelled level.
+            if !is_valid || !part.contains(['=', '[', ':']) {
+                warnings.push(format!(
+                    "log.level: {:?} is not a level; use off, error, warn, info, debug, trace or MODULE=LEVEL",
+                    redact(part)
+                ));
+            }
+            directives.extend(is_valid.then_some(directive));
+        }
+        directives.insert(0, default.to_string());
+        Self { directives, warnings }
+    }
+}
+
+/// A level by tracing's name or number, or by its name in syslog and other common loggers.
+fn level(name: &str) -> Option<LevelFilter> {
+    match name.to_ascii_lowercase().as_str() {
+        "err" | "errors" | "fatal" | "panic" | "crit" | "critical" | "alert" | "emerg" => {
+            Some(LevelFilter::ERROR)
+        }
+        "warning" | "warnings" => Some(LevelFilter::WARN),
+        "notice" | "information" | "informational" => Some(LevelFilter::INFO),
+        "verbose" => Some(LevelFilter::DEBUG),
+        "all" => Some(LevelFilter::TRACE),
+        "" => None,
+        name => name.parse().ok(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> (String, usize) {
+        let filter = Filter::parse(text);
+        (filter.directives.join(","), filter.warnings.len())
+    }
+
     #[test]
-    fn levels_and_filters_are_understood() {
-        for level in ["error", "info", "info,gossip=debug"] {
-            assert!(filter(level).is_ok(), "{level}");
+    fn levels_and_filters_are_accepted_in_common_spellings() {
+        for (text, directives) in [
+            ("warning", "warn"),
+            ("WARN", "warn"),
+            ("Err", "error"),
+            ("critical", "error"),
+            ("off", "off"),
+            ("4", "debug"),
+            ("", "info"),
+            ("info,gossip=debug", "info,gossip=debug"),
+            (" Warning , gossip = DEBUG, ", "warn,gossip=debug"),
+            ("error gossip=warning", "error,gossip=warn"),
+            ("off,agent::dataplane", "off,agent::dataplane"),
+            ("warn,[a b{peer=x}]=trace", "warn,[a b{peer=x}]=trace"),
+            ("gossip=debug", "info,gossip=debug"),
+        ] {
+            assert_eq!(parse(text), (directives.to_owned(), 0), "{text}");
         }
-        assert!(filter("info,gossip=loud").is_err());
+    }
+
+    #[test]
+    fn an_unknown_word_warns_and_keeps_logging_on() {
+        for (text, directives) in [
+            ("inof", "info,inof"),
+            ("false", "info,false"),
+            ("error,gossip", "error,gossip"),
+            ("debug,gossip=loud", "debug"),
+            ("${LEVEL}", "info"),
+        ] {
+            assert_eq!(parse(text), (directives.to_owned(), 1), "{text}");
+        }
     }
 }

@@ -1,6 +1,8 @@
 //! Tests of the configuration sources and their precedence.
 
+mod forms;
 mod reference;
+mod secrets;
 
 use super::*;
 
@@ -8,7 +10,7 @@ fn none(_: &str) -> Option<String> {
     None
 }
 
-fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
+fn file(text: impl AsRef<[u8]>) -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("config.yaml");
     std::fs::write(&path, text).expect("a file in it");
@@ -154,7 +156,10 @@ fn a_value_of_the_wrong_kind_is_an_error_with_its_place() {
     let error = read("name: n\nports:\n  gossip: many\n").expect_err("not a port");
     assert!(error.starts_with("c.yaml:3:11: "), "{error}");
     let error = read("listen: nowhere\n").expect_err("not an address");
-    assert_eq!(error, "c.yaml:1:9: \"nowhere\" is not IP[:port]");
+    assert_eq!(
+        error,
+        "c.yaml:1:9: `listen`: \"nowhere\" is not IP[:port], such as 192.0.2.1 or 0.0.0.0:7947"
+    );
 }
 
 #[test]
@@ -165,7 +170,7 @@ fn a_variable_that_cannot_be_read_names_itself() {
     .expect_err("not a number");
     assert_eq!(
         error.to_string(),
-        "OVERLAYD_DNS_TTL=\"soon\": \"soon\" is not a whole number of seconds below 2^32, such as 30, 30s or 1h30m"
+        "OVERLAYD_DNS_TTL: \"soon\" is not a whole number of seconds below 2^32, such as 30, 30s or 1h30m"
     );
 }
 
@@ -192,7 +197,8 @@ fn ttl_is_a_number_of_seconds_or_a_duration() {
     ] {
         assert_eq!(ttl(text), [Some(seconds); 2], "{text}");
     }
-    for text in ["-1", "-1s", "1.5", "500ms", "1h30", "5M", "4294967296", "200y", "true", "[5]"] {
+    for text in ["-1", "-1s", "1.5", "500ms", "1h30", "5M", "4294967296", "200y", "true", "[5, 6]"]
+    {
         assert_eq!(ttl(text), [None; 2], "{text}");
     }
     let error = read("dns:\n  ttl: 500ms").expect_err("not whole seconds");

@@ -5,11 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use gossip::NodeFacts;
-use serde::{Deserialize, Deserializer, de};
+
+use crate::secret::{has_token, redact};
+use crate::text::unquote;
 
 /// A value that does not have the expected syntax.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not {expected}")]
+#[error("{:?} is not {expected}", redact(text))]
 pub struct ParseValueError {
     text: String,
     expected: &'static str,
@@ -28,8 +30,10 @@ impl FromStr for Listen {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
-        let (ip, port) = ip_and_port(text)
-            .ok_or(ParseValueError { text: text.to_owned(), expected: "IP[:port]" })?;
+        let (ip, port) = ip_and_port(text).ok_or(ParseValueError {
+            text: text.to_owned(),
+            expected: "IP[:port], such as 192.0.2.1 or 0.0.0.0:7947",
+        })?;
         Ok(Self { ip, port })
     }
 }
@@ -48,7 +52,7 @@ impl FromStr for DnsListen {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
-        if text == "none" {
+        if is_none(text) {
             return Ok(Self(None));
         }
         let expected = "an address of this host, IP[:port], or none";
@@ -110,8 +114,10 @@ impl FromStr for AdvertisedPlace {
         if let Some((ip, port)) = ip_and_port(text) {
             return Ok(Self { host: AdvertiseHost::Ip(ip), port });
         }
-        let malformed =
-            || ParseValueError { text: text.to_owned(), expected: "IP[:port] or INTERFACE[:port]" };
+        let malformed = || ParseValueError {
+            text: text.to_owned(),
+            expected: "IP[:port] or INTERFACE[:port], such as 192.0.2.1 or eth0",
+        };
         let (name, port) = match text.split_once(':') {
             Some((name, port)) => (name, Some(port.parse().map_err(|_| malformed())?)),
             None => (text, None),
@@ -138,8 +144,7 @@ impl fmt::Display for AdvertisedPlace {
 }
 
 /// The log format.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     /// Human-readable text.
     #[default]
@@ -149,8 +154,7 @@ pub enum LogFormat {
 }
 
 /// How to treat host firewalls that drop overlayd's traffic.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Firewall {
     /// Add marked accept rules at the extension points that each firewall documents.
     #[default]
@@ -160,8 +164,7 @@ pub enum Firewall {
 }
 
 /// The WireGuard implementation. Both are compatible on the wire.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Wireguard {
     /// Use the kernel's WireGuard if it is available, otherwise the userspace one.
     #[default]
@@ -178,7 +181,7 @@ macro_rules! choices_from_str {
             type Err = ParseValueError;
 
             fn from_str(text: &str) -> Result<Self, ParseValueError> {
-                <Self as clap::ValueEnum>::from_str(text, false)
+                <Self as clap::ValueEnum>::from_str(text, true)
                     .map_err(|_| ParseValueError { text: text.to_owned(), expected: $expected })
             }
         }
@@ -198,8 +201,10 @@ impl FromStr for Upstream {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
-        let (ip, port) = ip_and_port(text)
-            .ok_or(ParseValueError { text: text.to_owned(), expected: "IP[:port]" })?;
+        let (ip, port) = ip_and_port(text).ok_or(ParseValueError {
+            text: text.to_owned(),
+            expected: "IP[:port], such as 192.0.2.53",
+        })?;
         Ok(Self(SocketAddr::new(ip, port.unwrap_or(53))))
     }
 }
@@ -207,69 +212,89 @@ impl FromStr for Upstream {
 /// A duration in whole seconds, written as a number of seconds or with units, such as `90s` or `1h30m`.
 pub(super) struct Seconds(pub(super) u32);
 
-impl Seconds {
-    const EXPECTED: &str = "a whole number of seconds below 2^32, such as 30, 30s or 1h30m";
-}
-
 impl FromStr for Seconds {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
         let with_units = || {
             // humantime reads `M` as months, which is more likely a mistyped `m`.
-            let duration = humantime::parse_duration(text).ok().filter(|_| !text.contains('M'))?;
+            let duration = humantime::parse_duration(&text.to_lowercase())
+                .ok()
+                .filter(|_| !text.contains('M'))?;
             u32::try_from(duration.as_secs()).ok().filter(|_| duration.subsec_nanos() == 0)
         };
-        let seconds = text.parse().ok().or_else(with_units);
-        seconds.map(Self).ok_or(ParseValueError { text: text.to_owned(), expected: Self::EXPECTED })
+        let seconds = integer(text).or_else(with_units);
+        let expected = "a whole number of seconds below 2^32, such as 30, 30s or 1h30m";
+        seconds.map(Self).ok_or(ParseValueError { text: text.to_owned(), expected })
     }
 }
 
-impl<'de> Deserialize<'de> for Seconds {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor;
+/// A UDP port.
+pub(crate) fn port(text: &str) -> Result<u16, ParseValueError> {
+    let number = integer(text.to_ascii_lowercase().trim_end_matches("/udp"));
+    let port = number.and_then(|number| number.try_into().ok());
+    port.ok_or(ParseValueError { text: text.to_owned(), expected: "a UDP port number up to 65535" })
+}
 
-        impl de::Visitor<'_> for Visitor {
-            type Value = Seconds;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(Seconds::EXPECTED)
-            }
-
-            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Seconds, E> {
-                self.visit_str(&number.to_string())
-            }
-
-            fn visit_i64<E: de::Error>(self, number: i64) -> Result<Seconds, E> {
-                self.visit_str(&number.to_string())
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Seconds, E> {
-                // Like every integer in the file, it may be quoted and use any YAML notation, such as "0x10".
-                let integer = serde_saphyr::from_str(text).map(Seconds);
-                integer.or_else(|_| text.parse()).map_err(E::custom)
-            }
-        }
-
-        deserializer.deserialize_any(Visitor)
+/// A boolean, as YAML 1.1 or a shell script writes it.
+pub(crate) fn boolean(text: &str) -> Result<bool, ParseValueError> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "y" | "on" | "1" | "enabled" => Ok(true),
+        "false" | "no" | "n" | "off" | "0" | "disabled" => Ok(false),
+        _ => Err(ParseValueError { text: text.to_owned(), expected: "true or false" }),
     }
 }
 
-macro_rules! deserialize_from_str {
-    ($($name:ty),*) => {$(
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
-            }
-        }
-    )*};
+/// Whether a value turns its setting off.
+pub(crate) fn is_none(text: &str) -> bool {
+    text.eq_ignore_ascii_case("none") || boolean(text) == Ok(false)
 }
 
-deserialize_from_str!(Listen, DnsListen, Advertise, Upstream);
+/// Where to serve metrics, if anywhere.
+pub(crate) fn metrics_listen(text: &str) -> Result<Option<SocketAddr>, ParseValueError> {
+    if is_none(text) { Ok(None) } else { socket_address(text).map(Some) }
+}
 
-/// `IP`, `IPv4:port` or `[IPv6]:port`.
+/// `IP:PORT`, `localhost:PORT`, or `:PORT` for all addresses, as in Prometheus exporters.
+pub(crate) fn socket_address(text: &str) -> Result<SocketAddr, ParseValueError> {
+    let address = match text.rsplit_once(':') {
+        Some(("", port)) => format!("0.0.0.0:{port}").parse(),
+        Some(("localhost", port)) => format!("127.0.0.1:{port}").parse(),
+        _ => text.parse(),
+    };
+    let expected = "IP:PORT, such as 127.0.0.1:9947 or 0.0.0.0:9947";
+    address.map_err(|_| ParseValueError { text: text.to_owned(), expected })
+}
+
+/// The members to join through. A token is rejected, because peers are logged and looked up in DNS.
+pub(crate) fn peers(text: &str) -> Result<Vec<String>, ParseValueError> {
+    if has_token(text) {
+        let expected = "a list of HOST[:PORT]; a token belongs in the token file or OVERLAYD_TOKEN";
+        return Err(ParseValueError { text: text.to_owned(), expected });
+    }
+    Ok(items(text).filter(|peer| !peer.eq_ignore_ascii_case("none")).map(str::to_owned).collect())
+}
+
+/// The items of a list that is separated by commas or white space, or is written as in JSON.
+pub(crate) fn items(text: &str) -> impl Iterator<Item = &str> {
+    let text = unquote(text);
+    let inside = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    // In `[::1]:53,[::2]` the brackets belong to the addresses.
+    let inside = inside.filter(|inside| inside.find('[') <= inside.find(']'));
+    let inside = inside.filter(|inside| inside.contains('[') == inside.contains(']'));
+    let items = inside.unwrap_or(text).split(|c: char| c == ',' || c == ';' || c.is_whitespace());
+    items.map(unquote).filter(|item| !item.is_empty())
+}
+
+/// A decimal integer, or one in any YAML notation, such as `0x10`.
+fn integer(text: &str) -> Option<u32> {
+    text.parse().ok().or_else(|| serde_saphyr::from_str(text).ok())
+}
+
+/// `IP`, `[IPv6]`, `IPv4:port` or `[IPv6]:port`.
 fn ip_and_port(text: &str) -> Option<(IpAddr, Option<u16>)> {
-    if let Ok(ip) = text.parse() {
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    if let Ok(ip) = bare.unwrap_or(text).parse() {
         return Some((ip, None));
     }
     let address: SocketAddr = text.parse().ok()?;

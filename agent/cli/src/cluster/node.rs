@@ -1,9 +1,8 @@
 //! `overlayd node`: lists members, approves joins, changes roles and removes nodes.
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use agent::recovery;
 use api::client::Client;
 use api::error::Failure;
 use api::types::{ApproveRequest, DrainRequest, Node, PendingJoin, PromoteRequest, RemovedNode};
@@ -159,16 +158,17 @@ pub(crate) async fn run(
     }
 }
 
-/// Reads a recovery key file, up to [`MAX_KEY_FILE_BYTES`].
+/// Reads the recovery key from a file.
 fn read_key(path: &Path) -> Result<String, Failure> {
-    let read = || {
-        let mut text = String::new();
-        File::open(path)?.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text).map(|_| text)
+    let is_key = |word: &str| recovery::decode_public(word).is_some();
+    let name = path.display().to_string();
+    let failure = || match is_key(&name) {
+        true => Failure::new("--recovery-key takes the name of the key's file, not the key"),
+        false => Failure::new(format!("cannot read the recovery key in {name}")),
     };
-    read().map_err(|error| {
-        Failure::new(format!("cannot read the recovery key in {}", path.display()))
-            .because_of(error)
-    })
+    let text = config::text::read(path).map_err(|error| failure().because_of(error))?;
+    let key = config::secret::find(&text, is_key).map_err(|error| failure().because_of(error))?;
+    Ok(key.to_owned())
 }
 
 /// The member with this name, this id, or the only one whose id starts so.
@@ -300,9 +300,6 @@ fn last_contact(node: &Node) -> String {
     }
 }
 
-/// Larger than any valid key file.
-const MAX_KEY_FILE_BYTES: u64 = 1024;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -313,6 +310,18 @@ mod tests {
         let nodes = fixtures::nodes();
         assert_eq!(find(&nodes, "h2").expect("by name").name, "h2");
         assert_eq!(find(&nodes, "ccc").expect("by id").name, "h3");
+    }
+
+    #[test]
+    fn the_recovery_key_is_found_in_a_file_saved_on_windows() {
+        let key = "a".repeat(52);
+        let text = format!("\u{feff}# production\r\nKEY=\"{key}\"\r\n");
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        std::fs::write(&file, bytes).expect("writable");
+        assert_eq!(read_key(file.path()).expect("one key"), key);
+        let error = read_key(key.as_ref()).expect_err("no such file");
+        assert!(!error.message.contains(&key), "{}", error.message);
     }
 
     #[test]

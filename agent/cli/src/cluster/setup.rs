@@ -9,7 +9,8 @@ use api::error::{Failure, Hint};
 use api::types::{
     InitAnswer, InitRequest, JoinProgress, JoinRequest, RaisedLevel, SettingsRequest,
 };
-use config::{Advertise, read_token_file};
+use config::Advertise;
+use config::secret::{has_token, read_token_file, token};
 use gossip::{ParseWorkerPermissionsError, WorkerPermissions};
 use ipam::subnet::Pool;
 
@@ -196,10 +197,15 @@ pub(crate) async fn init(client: &Client, args: InitArgs, io: &mut Io<'_>) -> an
 }
 
 pub(crate) async fn join(client: &Client, args: JoinArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
-    let token = match (args.token, &args.token_file) {
-        (Some(token), _) if token == FROM_STDIN => Some(secret::read("token", io).await?),
-        (Some(token), _) => Some(token),
-        (None, Some(file)) => Some(read_token_file(file)?),
+    // Peers are printed, logged and looked up in DNS.
+    if args.peers.iter().any(|peer| has_token(peer)) {
+        let failure = Failure::new("a join token was given as the address of a member");
+        return Err(failure.hint("use `overlayd join ADDRESS --token TOKEN`").into());
+    }
+    let token = match (args.token.as_deref(), &args.token_file) {
+        (Some(FROM_STDIN), _) => Some(token(&secret::read("token", io).await?, "standard input")?),
+        (None | Some(""), Some(file)) => Some(read_token_file(file)?),
+        (Some(text), _) => Some(token(text, "--token or OVERLAYD_TOKEN")?),
         (None, None) => None,
     };
     let request = JoinRequest {

@@ -81,6 +81,8 @@ pub(crate) async fn doctor(
     let config = match Config::load(flags) {
         Ok(config) => {
             checks.push(Check::new(Outcome::Good, "settings", settings(&config)));
+            let warnings = config::logging::warnings(&config.log).into_iter();
+            checks.extend(warnings.map(|text| Check::new(Outcome::Note, "settings", text)));
             config
         }
         Err(error) => {

@@ -1,7 +1,9 @@
 //! Reads a secret from standard input. A secret passed as an argument is visible to every user of the host in `/proc`.
 
-use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use std::io::{self, BufRead, IsTerminal as _};
 
+use config::secret::is_blank_or_comment;
+use config::text::decode;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::sync::oneshot;
 
@@ -13,13 +15,12 @@ pub(crate) async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> 
     if hidden.is_some() {
         io.explain(&format!("{what}: "))?;
     }
+    let is_typed = hidden.is_some();
     let (sender, line) = oneshot::channel();
     // It waits for the line until the process ends.
     std::thread::spawn(move || {
-        let mut line = String::new();
-        let read = io::stdin().lock().take(MAX_LEN).read_line(&mut line);
         // The caller may have been interrupted.
-        let _ = sender.send(read.map(|_| line));
+        let _ = sender.send(first_line(io::stdin().lock(), is_typed));
     });
     let line = tokio::select! {
         line = line => line??,
@@ -31,6 +32,19 @@ pub(crate) async fn read(what: &str, io: &mut Io<'_>) -> anyhow::Result<String> 
     let secret = line.trim();
     anyhow::ensure!(!secret.is_empty(), "no {what} on standard input");
     Ok(secret.to_owned())
+}
+
+/// Reads up to the first line with content. It does not wait for the end of the input, which the writer may keep open.
+fn first_line(input: impl BufRead, is_typed: bool) -> io::Result<String> {
+    let (mut input, mut bytes) = (input.take(MAX_LEN), Vec::new());
+    loop {
+        let is_last = input.read_until(b'\n', &mut bytes)? == 0 || is_typed;
+        let text = decode(&bytes);
+        match text.lines().find(|line| !is_blank_or_comment(line)) {
+            None if !is_last => {}
+            line => return Ok(line.unwrap_or_default().to_owned()),
+        }
+    }
 }
 
 /// Keeps terminal echo off until dropped.
@@ -55,3 +69,18 @@ impl Drop for EchoGuard {
 
 /// Longest secret, in bytes.
 const MAX_LEN: u64 = 4 * 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn piped_input_may_be_utf16_and_start_with_comments() {
+        let text = "\u{feff}# worker\r\n\r\nsecret\r\nmore\r\n";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes(), &utf16] {
+            assert_eq!(first_line(bytes, false).expect("in memory").trim(), "secret");
+        }
+        assert_eq!(first_line(&b"\nsecret\n"[..], true).expect("in memory"), "");
+    }
+}

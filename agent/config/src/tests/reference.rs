@@ -1,4 +1,4 @@
-//! Checks `docs/configuration.md` against the code. Keys come from serde, flags from clap, and variables from the loader.
+//! Checks `docs/configuration.md` against the code. Keys come from the table of settings, flags from clap, and variables from the loader.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -7,6 +7,7 @@ use clap::builder::Resettable;
 use clap::{Args as _, Command, FromArgMatches as _};
 
 use super::{file, none, read};
+use crate::settings::SETTINGS;
 use crate::{Config, Flags};
 
 const PAGE: &str = include_str!("../../../../docs/configuration.md");
@@ -38,15 +39,6 @@ fn read_key(key: &str, value: &str) -> Result<Config, String> {
     read(&key.rsplit('.').fold(value.to_owned(), |inner, key| format!("{{{key}: {inner}}}")))
 }
 
-/// The dotted keys that serde accepts below `prefix`. It lists them when it rejects an unknown key.
-fn keys_below(prefix: &str) -> Vec<String> {
-    let error = read_key(&format!("{prefix}unknown"), "0").expect_err("an unknown key");
-    let Some((_, expected)) = error.split_once("unknown field `unknown`, expected one of ") else {
-        return vec![prefix.trim_end_matches('.').to_owned()];
-    };
-    expected.split(", ").flat_map(|key| keys_below(&format!("{prefix}{key}."))).collect()
-}
-
 fn command() -> Command {
     Flags::augment_args(Command::new("agent")).mut_args(|arg| arg.requires(Resettable::Reset))
 }
@@ -61,7 +53,7 @@ fn load(flags: Flags, variable: impl Fn(&str) -> Option<String>) -> Config {
 #[test]
 fn page_lists_every_key_and_no_other() {
     let mut documented: Vec<_> = rows().map(|row| row.key).collect();
-    let mut keys = keys_below("");
+    let mut keys: Vec<_> = SETTINGS.iter().map(|setting| setting.key).collect();
     documented.sort_unstable();
     keys.sort_unstable();
     assert_eq!(documented, keys);
