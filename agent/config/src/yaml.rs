@@ -98,6 +98,9 @@ impl<'text> Reader<'text> {
                 let is_null = is_plain && matches!(&*text, "~" | "null" | "Null" | "NULL");
                 match is_null || is_tagged("null") || text.trim().is_empty() {
                     true => (Value::Null, anchor),
+                    false if tag.is_some_and(|tag| tag.original() == "!!binary") => {
+                        (Value::Text(binary(&text, at)?), anchor)
+                    }
                     false => (Value::Text(text.into_owned()), anchor),
                 }
             }
@@ -173,13 +176,24 @@ impl<'text> Reader<'text> {
     }
 }
 
+/// The text in a `!!binary` scalar, which is how Python's YAML library writes a byte string.
+fn binary(base64: &str, at: Location) -> Result<String, Problem> {
+    let base64: String = base64.split_whitespace().collect();
+    let text = serde_saphyr::from_str(&format!("!!binary {base64}"));
+    text.map_err(|_| Problem(at, "a `!!binary` value must be UTF-8 text in base64".into()))
+}
+
 /// Explains a syntax error by the usual causes. The line itself is not shown, because it may hold a secret.
 fn syntax(text: &str, error: &ScanError) -> Problem {
     let at = Location { line: error.marker().line(), column: error.marker().col() + 1 };
     let line = text.lines().nth(at.line.saturating_sub(1)).unwrap_or_default();
     let indentation = &line[..line.len() - line.trim_start().len()];
-    let advice = if indentation.contains(|c| c != ' ') {
-        "indent with spaces, not with tabs or non-breaking spaces"
+    let advice = if line.contains('\u{a0}') {
+        "replace the non-breaking spaces in this line with ordinary ones"
+    } else if indentation.contains('\t') {
+        "indent with spaces, not with tabs"
+    } else if line.starts_with("```") {
+        "remove the Markdown code fence"
     } else if line.contains("]:") || line.contains("{{") || line.contains("${") {
         QUOTE
     } else {

@@ -44,11 +44,12 @@ fn other_spellings_in_the_file_equal_the_documented_one() {
             &["dns: {listen: off}", "dns: {listen: None}", "dns: {listen: false}"],
         ),
         ("dns: {upstreams: [192.0.2.53]}", &["dns: {upstreams: 192.0.2.53}"]),
+        ("firewall: leave", &["firewall: LEAVE", "firewall:\n  leave:"]),
         ("docker: {socket: /s}", &["docker: {socket: 'unix:///s'}"]),
         ("log: {format: json}", &["log: {format: JSON}", "---\n---\nlog_format: json\n---\n"]),
         ("log: {level: 'warn,dns=debug'}", &["log: {level: [warn, dns=debug]}"]),
         ("{listen: 192.0.2.1, advertise: 192.0.2.1}", &["listen: &ip 192.0.2.1\nadvertise: *ip"]),
-        ("name: '007'", &["name: 007", "{<<: {name: other}, name: 007}"]),
+        ("name: '007'", &["name: 007", "name: !!binary MDA3", "{<<: {name: other}, name: 007}"]),
     ] {
         let expected = read(documented).expect(documented);
         assert_ne!(expected, Config::default(), "{documented}");
@@ -178,6 +179,7 @@ fn errors_name_the_line_the_key_and_the_right_form() {
         ("dns:\n\tttl: 5", 2, "indent with spaces"),
         ("dns:\n\u{a0}\u{a0}listen: 192.0.2.1", 2, "non-breaking spaces"),
         ("listen: [::1]:7947", 1, "put quotes around"),
+        ("name: n\njoin:\u{a0}a\nlog:", 2, "non-breaking spaces"),
         ("name=n", 1, "expected lines of `key: value`"),
         ("name: n\n---\njoin: a", 3, "a second YAML document"),
     ] {
