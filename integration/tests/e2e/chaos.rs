@@ -14,6 +14,7 @@ use integration::{Lab, Scenario, eventually};
 use rustix::process::Signal;
 
 use self::world::{NETWORK, World};
+use crate::dice::Dice;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let hosts = given("OVERLAYD_CHAOS_HOSTS").map_or(HOSTS, |hosts| hosts.clamp(3, 7) as usize);
@@ -92,20 +93,6 @@ fn is_found(world: &mut World<'_>, what: &str, said: &str) -> Result<()> {
         ensure!(format!("{found:#}").contains(said), "only this is: {found:#}");
         Ok(())
     })
-}
-
-/// Numbers that follow from a seed (SplitMix64, Steele et al. 2014).
-struct Dice(u64);
-
-impl Dice {
-    /// One of the numbers below `sides`.
-    fn roll(&mut self, sides: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        usize::try_from((z ^ (z >> 31)) % sides as u64).unwrap_or_default()
-    }
 }
 
 const HOSTS: usize = 4;

@@ -11,6 +11,8 @@ mod connections;
 mod dead_hosts;
 mod demo;
 mod demoted;
+mod dice;
+mod differential;
 mod docker;
 mod docker_churn;
 mod docker_current;
@@ -134,6 +136,7 @@ fn main() -> ExitCode {
         docker_current::scenarios(),
         docker_protocol::scenarios(),
         compose::scenarios(),
+        differential::scenarios(),
         stacks::scenarios(),
         package::scenarios(),
         keeper_upgrade::scenarios(),
