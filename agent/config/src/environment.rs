@@ -17,7 +17,7 @@ impl Environment<'_> {
     pub(crate) fn set(&self, config: &mut Config) -> Result<(), ConfigError> {
         config.token = self.get("OVERLAYD_TOKEN").map(Token);
         for setting in SETTINGS {
-            let variable = format!("OVERLAYD_{}", setting.key.replace('.', "_").to_uppercase());
+            let variable = setting.variable();
             let Some(value) = self.get(&variable) else { continue };
             (setting.set)(config, &value).map_err(|error| ConfigError::Value {
                 name: variable,

@@ -20,6 +20,7 @@ use dns::server::HOST_ADDRESS;
 
 use environment::Environment;
 pub use flags::Flags;
+pub use settings::keys_and_variables;
 pub use values::{
     Advertise, AdvertiseHost, AdvertisedPlace, Firewall, Listen, LogFormat, ParseValueError,
     Wireguard,

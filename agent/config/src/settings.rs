@@ -21,6 +21,17 @@ pub(crate) struct Setting {
     pub(crate) set: Setter,
 }
 
+impl Setting {
+    pub(crate) fn variable(&self) -> String {
+        format!("OVERLAYD_{}", self.key.replace('.', "_").to_uppercase())
+    }
+}
+
+/// The dotted key and the environment variable of each setting.
+pub fn keys_and_variables() -> impl Iterator<Item = (&'static str, String)> {
+    SETTINGS.iter().map(|setting| (setting.key, setting.variable()))
+}
+
 type Setter = fn(&mut Config, &str) -> Result<(), Box<dyn Error>>;
 
 /// Each line is `key, example, is_list, |text| field = value`.

@@ -8,6 +8,7 @@
 mod catalogue;
 mod commands;
 mod compose;
+mod configuration;
 mod literals;
 mod metrics;
 mod openapi;
@@ -52,9 +53,8 @@ fn current() -> Interface {
     let mut interface = Interface::default();
     commands::add(&mut interface, cli::Cli::command());
     types::add_routes(&mut interface, &[named("agent/api"), named("gossip/words")]);
-    types::add_config(&mut interface, named("agent/config"));
+    configuration::add(&mut interface, named("agent/config"));
     compose::add(&mut interface, include_str!("../../../../deploy/overlayd.schema.json"));
-    literals::add_variables(&mut interface, named("agent/config"));
     literals::add_plain_routes(&mut interface, named("agent"));
     metrics::add(&mut interface, named("agent"));
     catalogue::add(&mut interface, &crates);

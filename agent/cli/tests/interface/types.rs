@@ -1,4 +1,4 @@
-//! API routes, their JSON types and the configuration keys, from the Rust definitions and their serde attributes.
+//! API routes and their JSON types, from the Rust definitions and their serde attributes.
 //!
 //! A type or attribute that this file does not know fails the test, so that no field goes unlisted.
 
@@ -39,10 +39,6 @@ fn add_route(interface: &mut Interface, crates: &[&Crate], route: &Route) {
     }
     let response = Walk::new(interface, crates, "response").describe(&route.response, "");
     interface.add(format!("{line}: response {response}"));
-}
-
-pub(crate) fn add_config(interface: &mut Interface, config: &Crate) {
-    Walk::new(interface, &[config], CONFIG).describe(&parse_quote!(Config), "");
 }
 
 /// Adds a type and all types that it contains.
@@ -89,22 +85,17 @@ impl<'a> Walk<'a> {
             }
             return "string".into();
         }
-        // The names of API types are public in the `api` crate. Those of the configuration are not, so its keys are listed by path.
-        let (owner, notation) = match self.section {
-            CONFIG => (if place.is_empty() { "file" } else { place }, "object"),
-            _ => (name, name),
-        };
-        if self.visited.insert(owner.to_owned()) {
-            self.interface.add(format!("{} {owner}", self.section));
+        if self.visited.insert(name.to_owned()) {
+            self.interface.add(format!("{} {name}", self.section));
             let outer = std::mem::replace(&mut self.crates, crates);
             match item {
-                Item::Struct(item) => self.add_fields(owner, &item.attrs, &item.fields),
-                Item::Enum(item) => self.add_variants(owner, item),
+                Item::Struct(item) => self.add_fields(name, &item.attrs, &item.fields),
+                Item::Enum(item) => self.add_variants(name, item),
                 _ => unreachable!("resolve returns structs and enums"),
             }
             self.crates = outer;
         }
-        notation.to_owned()
+        name.to_owned()
     }
 
     fn add_fields(&mut self, owner: &str, attributes: &[Attribute], fields: &Fields) {
@@ -112,10 +103,7 @@ impl<'a> Walk<'a> {
         assert!(!container.contains_key("rename_all"), "{owner}: rename_all is not supported");
         let parent = format!("{} {owner}", self.section);
         let is_strict = container.contains_key("deny_unknown_fields");
-        assert!(
-            !is_strict || self.section == CONFIG,
-            "{owner} must ignore a newer release's fields"
-        );
+        assert!(!is_strict, "{owner} must ignore a newer release's fields");
         for field in fields {
             let options = serde(&field.attrs);
             let (type_name, _) = name_and_arguments(&field.ty);
@@ -245,7 +233,6 @@ pub(crate) fn name_and_arguments(ty: &Type) -> (String, Vec<&Type>) {
     (last.ident.to_string(), types)
 }
 
-const CONFIG: &str = "config";
 /// Numbers, booleans, and strings with a fixed syntax.
 const SCALARS: &[&str] = &[
     "bool",
@@ -257,12 +244,9 @@ const SCALARS: &[&str] = &[
     "u32",
     "u64",
     "usize",
-    "Advertise",
     "IpAddr",
     "IpNet",
-    "Listen",
     "SocketAddr",
-    "TransferKey",
 ];
 const OPTIONS: &[&str] = &[
     "default",
