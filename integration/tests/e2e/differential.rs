@@ -36,7 +36,7 @@ fn compare_all(lab: &Lab) -> Result<()> {
         env::var(name).map_or(Ok(default), |text| text.parse()).with_context(|| name.to_owned())
     };
     let first = number("OVERLAYD_COMPOSE_SEED", 1)?;
-    let count = number("OVERLAYD_COMPOSE_PROJECTS", 12)?;
+    let count = number("OVERLAYD_COMPOSE_PROJECTS", 40)?;
     let compose = env::var("OVERLAYD_COMPOSE_BINARY").unwrap_or_else(|_| COMPOSE.to_owned());
     // The first call may download Compose, which the lab's hosts cannot do.
     let version = Command::new(&compose).arg("version").output().context(compose.clone())?;
