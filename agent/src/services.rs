@@ -16,10 +16,9 @@ mod write;
 use std::time::Duration;
 
 use api::error::Failure;
-use api::names::check_name;
+use api::names::check_project_name;
 use api::routes;
 use api::types::{ApplyAnswer, ApplyRequest, RemoveRequest};
-use codes::ErrorCode;
 use gossip::{ClusterState, Level};
 use requests::allowed;
 use requests::names::find_one_service;
@@ -43,7 +42,7 @@ pub(crate) async fn apply(
     caller: Caller<'_>,
     request: ApplyRequest,
 ) -> Result<ApplyAnswer, Failure> {
-    check_project(&request.project)?;
+    check_project_name(&request.project)?;
     let Caller { joined, from, .. } = caller;
     // An older manager would ignore the field.
     if request.services.iter().any(|service| !service.port_names.is_empty()) {
@@ -80,7 +79,7 @@ pub(crate) async fn remove(
     caller: Caller<'_>,
     request: RemoveRequest,
 ) -> Result<ApplyAnswer, Failure> {
-    check_project(&request.project)?;
+    check_project_name(&request.project)?;
     let plan =
         |state: &ClusterState| plan::of_removal(state, &request, plan::asker(state, caller.from));
     if caller.relays() && !request.dry_run {
@@ -107,17 +106,6 @@ pub(crate) async fn remove_one(caller: Caller<'_>, name: &str) -> Result<(), Fai
     let plan =
         plan::of_end(find_one_service(&state, name)?, &state, plan::asker(&state, caller.from))?;
     write::carry_out(caller, plan, false).await.map(drop)
-}
-
-fn check_project(project: &str) -> Result<(), Failure> {
-    if project.contains('.') {
-        return Err(Failure::bad_request(
-            ErrorCode::BadName,
-            format!("{project:?} is not a valid project name"),
-        )
-        .hint("use at most 63 lower-case letters, digits, - and _"));
-    }
-    check_name("a project", project)
 }
 
 /// The timeout for a relayed apply. It is long, because the manager queries many nodes for ports and addresses, and a retry on

@@ -160,6 +160,20 @@ pub struct Network {
     pub removing: bool,
 }
 
+impl Network {
+    /// The name that qualifies its DNS records, as in `web.NAME`. It is the id if another network holds the name, or if DNS
+    /// cannot express the name, so that PTR and SRV records always have a target.
+    pub fn dns_name(&self) -> String {
+        let name = &self.settings.name;
+        let is_label = |label: &str| (1..=63).contains(&label.len()) && !label.starts_with('-');
+        if self.conflict.is_none() && name.len() <= 200 && name.split('.').all(is_label) {
+            name.to_ascii_lowercase()
+        } else {
+            self.id.to_string()
+        }
+    }
+}
+
 /// An endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {

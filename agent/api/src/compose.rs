@@ -2,6 +2,8 @@
 
 use words::spec::Selector;
 
+use crate::types::NetworkRequest;
+
 /// The label with the project of a container or network.
 pub const PROJECT: &str = "com.docker.compose.project";
 /// The label with a container's service.
@@ -23,4 +25,9 @@ pub fn default_select(project: &str, key: &str, name: &str) -> Vec<Selector> {
         Selector::service(format!("{project}_{name}")),
         Selector::labels(labels.into()),
     ]
+}
+
+/// The name that Compose gives a network whose file sets no `name`: `PROJECT_KEY`. `None` if the network has no Compose key.
+pub fn network_name(project: &str, network: &NetworkRequest) -> Option<String> {
+    network.labels.get(NETWORK).map(|key| format!("{project}_{key}"))
 }

@@ -1,11 +1,12 @@
-//! Validates the names of networks, services and endpoints, which must be usable in DNS.
+//! Validates names. An endpoint's name must be a DNS name; networks, projects and services take the names that Compose gives them.
 
 use codes::ErrorCode;
+use words::spec::check::{self, MAX_NAME};
 
 use crate::failure::Failure;
 
 /// Checks that `name` has at most 200 characters, in dot-separated labels of 1 to 63 lower-case letters, digits, `-` and `_`.
-/// A label may not start or end with `-`. `what` names the object in the message, as in "a network".
+/// A label may not start or end with `-`. `what` names the object in the message, as in "an endpoint".
 ///
 /// # Errors
 /// `bad_name` if the name is invalid.
@@ -18,14 +19,52 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Failure> {
                 .bytes()
                 .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_".contains(&b))
     };
-    if name.len() <= 200 && !name.is_empty() && name.split('.').all(good_label) {
+    let is_valid = name.len() <= 200 && name.split('.').all(good_label);
+    let rule = "lower-case letters, digits, - and _, with at most 63 characters between dots";
+    require(is_valid, what, name, || format!("use {rule}"))
+}
+
+/// Checks a network's name. It keeps its case, because Docker matches names exactly; overlayd and DNS match them in any case.
+///
+/// # Errors
+/// `bad_name` if the name is invalid.
+pub fn check_network_name(name: &str) -> Result<(), Failure> {
+    require(check::check_name(&name.to_ascii_lowercase()), "a network", name, || {
+        format!("use at most {MAX_NAME} letters, digits, dots, - and _")
+    })
+}
+
+/// Checks a project's name.
+///
+/// # Errors
+/// `bad_name` if the name is invalid.
+pub fn check_project_name(name: &str) -> Result<(), Failure> {
+    require(check::is_project_name(name), "a project", name, || {
+        format!("use at most {MAX_NAME} lower-case letters, digits, - and _")
+    })
+}
+
+/// Checks a service's name.
+///
+/// # Errors
+/// `bad_name` if the name is invalid.
+pub fn check_service_name(name: &str) -> Result<(), Failure> {
+    require(check::check_name(name), "a service", name, || {
+        format!("use at most {MAX_NAME} lower-case letters, digits, dots, - and _")
+    })
+}
+
+fn require(
+    is_valid: bool,
+    what: &str,
+    name: &str,
+    hint: impl FnOnce() -> String,
+) -> Result<(), Failure> {
+    if is_valid {
         return Ok(());
     }
-    Err(Failure::bad_request(
-        ErrorCode::BadName,
-        format!("{name:?} is not a valid name for {what}"),
-    )
-    .hint("use lower-case letters, digits, - and _, with at most 63 characters between dots"))
+    let message = format!("{name:?} is not a valid name for {what}");
+    Err(Failure::bad_request(ErrorCode::BadName, message).hint(hint()))
 }
 
 /// Converts a container's name to an endpoint name by lower-casing it. Returns `None` if the result is not a valid name.
@@ -39,12 +78,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_dns_names() {
+    fn endpoint_names_are_dns_names() {
         for good in ["app", "a_b-c", "1", "web.app"] {
-            assert!(check_name("a network", good).is_ok(), "{good}");
+            assert!(check_name("an endpoint", good).is_ok(), "{good}");
         }
         for bad in ["", "App", "-a", "a-", "a..b", ".", "a b", "ä", "a/b"] {
-            assert!(check_name("a network", bad).is_err(), "{bad}");
+            assert!(check_name("an endpoint", bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn network_names_are_as_docker_spells_them() {
+        for good in ["Proxy", "shop_BackEnd", "-net", "net-", "a..b", ".a", &"a".repeat(MAX_NAME)] {
+            assert_eq!(check_network_name(good), Ok(()));
+        }
+        // The Kelvin sign lower-cases to an ASCII `k`.
+        for bad in ["", "a b", "a/b", "$(a)", "\u{212a}", &"a".repeat(MAX_NAME + 1)] {
+            assert_eq!(check_network_name(bad).expect_err(bad).code, "bad_name");
         }
     }
 }

@@ -49,8 +49,8 @@ catalogue! {
         "Use the file that `overlayd init` wrote, `overlayd-recovery-CLUSTER.key`.";
     BadName = "bad_name", Caller,
         "A name is invalid",
-        "Use lower-case letters, digits, `-` and `_`, with at most 63 characters between dots. A project name has no dots. An \
-         interface name has at most 15 characters.";
+        "Use lower-case letters, digits, dots, `-` and `_`. A network name may have capitals, and a project name has no dots. An \
+         endpoint name has at most 63 characters between dots, and an interface name at most 15 in all.";
     BadPool = "bad_pool", Caller,
         "The address pool is invalid",
         "Give `overlayd init --pool` an IPv4 range and an optional subnet prefix length, as `CIDR[,PREFIX]`.";

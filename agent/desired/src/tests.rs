@@ -328,6 +328,24 @@ fn names_are_lower_case_and_override_shared_aliases() {
 }
 
 #[test]
+fn zone_is_named_in_lower_case_or_by_id_if_dns_cannot_express_the_name() {
+    let long = "a".repeat(64);
+    for (name, zone) in [
+        ("shop_BackEnd", Some("shop_backend")),
+        ("net-", Some("net-")),
+        ("-net", None),
+        ("a..b", None),
+        (long.as_str(), None),
+    ] {
+        let mut scene = Scene::new(1);
+        let network = scene.network(name, "10.0.0.0/24");
+        scene.here(network, "web", "10.0.0.2");
+        let id = network.to_string();
+        assert_eq!(scene.compute().zones.networks[&id].name, zone.unwrap_or(&id));
+    }
+}
+
+#[test]
 fn dotted_worker_names_resolve_only_on_that_worker() {
     let mut scene = Scene::new(3);
     let app = scene.network("app", "10.0.0.0/24");

@@ -72,11 +72,7 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
             *named = addresses;
         }
     }
-    // a network that lost its name works by id
-    let name = match network.conflict {
-        None => network.settings.name.to_lowercase(),
-        Some(_) => network.id.to_string(),
-    };
+    let name = network.dns_name();
     Zone { name, names: names.into(), pointers: pointers.into(), services: OrdMap::new() }
 }
 

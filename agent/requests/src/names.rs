@@ -27,7 +27,7 @@ pub fn place(endpoint: &gossip::Endpoint, state: &ClusterState) -> String {
 pub fn is_meant(endpoint: &gossip::Endpoint, state: &ClusterState, text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     own_name(endpoint) == text
-        || full_name(endpoint, state) == text
+        || full_name(endpoint, state).eq_ignore_ascii_case(&text)
         || (text.len() >= 4 && endpoint.body.id.to_string().starts_with(&text))
 }
 
@@ -187,7 +187,7 @@ mod tests {
     fn an_endpoint_is_found_by_what_people_see_of_it() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.128.0.0/24");
-        let db = cluster.network(0, "db", "10.128.1.0/24");
+        let db = cluster.network(0, "Db", "10.128.1.0/24");
         let web = cluster.endpoint(0, app, "web", "10.128.0.2");
         let other = cluster.endpoint(1, db, "web", "10.128.1.2");
         let state = &cluster.state;
@@ -201,7 +201,7 @@ mod tests {
         let ids = [web, other].map(|id| id.short());
         let [web_id, other_id] = ids;
         let expected = format!(
-            "web is ambiguous: it matches app/web on host0 ({web_id}), db/web on host1 ({other_id})"
+            "web is ambiguous: it matches Db/web on host1 ({other_id}), app/web on host0 ({web_id})"
         );
         assert_eq!(ambiguous, expected);
         assert_eq!(found("App/WEB").expect("as DNS has it"), web);

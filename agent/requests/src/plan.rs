@@ -90,7 +90,7 @@ pub fn of_apply_avoiding(
     let mut planner = Planner::new(state, &request.project, asker);
     let mut names = BTreeSet::new();
     for network in &request.networks {
-        if names.insert(&network.name) {
+        if names.insert(network.name.to_ascii_lowercase()) {
             planner.network(network);
         } else {
             planner.problem(twice("network", &network.name));
@@ -106,6 +106,7 @@ pub fn of_apply_avoiding(
             planner.problem(twice("service", &service.name));
         }
     }
+    planner.notice_spellings(request);
     planner.leftovers(request);
     planner.check_quota();
     planner.done()
@@ -127,7 +128,7 @@ pub fn of_removal(
         }
     }
     for network in planner.networks_of_project() {
-        if request.networks.contains(&network.settings.name) {
+        if request.networks.iter().any(|name| name.eq_ignore_ascii_case(&network.settings.name)) {
             planner.end_network(network);
         }
     }
@@ -261,12 +262,15 @@ impl<'a> Planner<'a> {
                 self.left_alone("service", &service.name());
             }
         }
-        let kept: BTreeSet<_> = request.networks.iter().map(|network| &network.name).collect();
+        let kept: BTreeSet<_> =
+            request.networks.iter().map(|network| network.name.to_ascii_lowercase()).collect();
         let used: BTreeSet<_> =
             self.plan.services.iter().flat_map(|s| s.networks.keys()).cloned().collect();
         for network in self.networks_of_project() {
             let name = &network.settings.name;
-            if kept.contains(name) || used.contains(&NetworkRef::Known(network.id)) {
+            if kept.contains(&name.to_ascii_lowercase())
+                || used.contains(&NetworkRef::Known(network.id))
+            {
                 continue;
             }
             if request.prune {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use api::error::Failure;
-use api::names::check_name;
+use api::names::{check_name, check_service_name};
 use api::types::AttachRequest;
 use codes::ErrorCode;
 use desired::local::Places;
@@ -44,7 +44,7 @@ pub(super) fn check(request: &AttachRequest) -> Result<(), Failure> {
         check_name("an endpoint", name)?;
     }
     if let Some(service) = &request.service {
-        check_name("a service", service)?;
+        check_service_name(service)?;
     }
     if let Some(ifname) = &request.ifname {
         let good = (1..=15).contains(&ifname.len())

@@ -15,7 +15,8 @@ use words::spec::PortsByNumber;
 /// The names, addresses, subnets and ports in use, with their locations, in file order.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    networks: Vec<(String, Place)>,
+    /// The key and the name of each network.
+    networks: Vec<(String, String, Place)>,
     subnets: Vec<(IpNet, String, Place)>,
     /// By name in DNS, with their keys.
     services: BTreeMap<String, (String, Place)>,
@@ -68,13 +69,7 @@ impl Claims {
         place: &Place,
         subnets: Vec<(IpNet, Place)>,
     ) {
-        match self.networks.iter().find(|(other, _)| other == name) {
-            Some((_, first)) => {
-                let message = format!("two networks are named `{name}`");
-                self.twice.push((place.clone(), message, first.clone()));
-            }
-            None => self.networks.push((name.to_owned(), place.clone())),
-        }
+        self.networks.push((key.to_owned(), name.to_owned(), place.clone()));
         self.subnets
             .extend(subnets.into_iter().map(|(subnet, place)| (subnet, key.to_owned(), place)));
     }
@@ -126,6 +121,7 @@ impl Claims {
         for (place, message, first) in std::mem::take(&mut self.twice) {
             findings.error(&place, message).related(&first, "first defined here");
         }
+        self.check_network_names(networks, findings);
         self.check_links(known, services, findings);
         self.check_allowed(findings);
         self.check_names(findings);
@@ -133,6 +129,23 @@ impl Claims {
         self.check_addresses(networks, findings);
         self.check_ports(findings);
         self.check_physical_ports(networks, services, findings);
+    }
+
+    /// A file may create each network once, and refer to it any number of times as external.
+    fn check_network_names(&self, networks: &BTreeMap<String, Network>, findings: &mut Findings) {
+        let mut created = BTreeMap::new();
+        for (_, name, place) in self.networks.iter().filter(|(key, ..)| !networks[key].external) {
+            let Some((other, first)) = created.insert(name.to_ascii_lowercase(), (name, place))
+            else {
+                continue;
+            };
+            let message = if other == name {
+                format!("two networks are named `{name}`")
+            } else {
+                format!("networks `{other}` and `{name}` have the same DNS name")
+            };
+            findings.error(place, message).related(first, "first defined here");
+        }
     }
 
     /// Drops the published ports of services that are only on physical networks, where backends are reached directly.

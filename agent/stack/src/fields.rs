@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use api::names::check_name;
+use api::names::check_service_name;
 
 use super::diagnostic::{Findings, Place};
 use super::duration;
@@ -35,15 +35,11 @@ pub(super) fn word(what: &str, node: &Node, findings: &mut Findings) -> Option<S
     Some(text)
 }
 
-/// Checks that `name` is a valid DNS name. The rules are those for network names.
+/// Checks a name or an alias of a service.
 pub(super) fn is_dns_name(name: &str, place: &Place, findings: &mut Findings) -> bool {
-    let good = check_name("a service", name).is_ok();
-    if !good {
-        findings
-            .error(place, format!("`{name}` is not a valid DNS name"))
-            .hint("use dot-separated labels of at most 63 lower-case letters, digits, `-` and `_`");
-    }
-    good
+    let Err(refusal) = check_service_name(name) else { return true };
+    findings.error(place, format!("`{name}` is not a valid DNS name")).maybe_hint(refusal.hint);
+    false
 }
 
 /// Text or number, as text.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use api::compose;
-use api::names::check_name;
+use api::names::check_network_name;
 use api::types::NetworkRequest;
 use ipnet::IpNet;
 
@@ -180,18 +180,10 @@ fn name(
     let (name, place) = match given {
         Some(node) => (fields::word("`name`", node, findings)?, &node.place),
         None if external.is_some() => (entry.key.clone(), &entry.place),
-        None => (format!("{project}_{}", entry.key.to_lowercase()), &entry.place),
+        None => (format!("{project}_{}", entry.key), &entry.place),
     };
-    if let Err(refusal) = check_name("a network", &name) {
-        let error = findings.error(place, refusal.to_string());
-        let lower = name.to_lowercase();
-        if check_name("a network", &lower).is_ok() {
-            error.hint(format!("use `{lower}`"));
-        } else {
-            error.hint(
-                "use dot-separated labels of at most 63 lower-case letters, digits, `-` and `_`",
-            );
-        }
+    if let Err(refusal) = check_network_name(&name) {
+        findings.error(place, refusal.to_string()).maybe_hint(refusal.hint);
         return None;
     }
     Some(name)

@@ -62,12 +62,14 @@ pub(super) fn apply_removals(
         |id: &NetworkId| of_services.contains(id) || endpoints.on(*id).next().is_some();
     networks.retain(|id, _| !removals.contains(id) || is_inhabited(id));
     let mut claims = Claims::new();
+    // Look-ups and DNS ignore case, so names that differ only in case conflict.
+    let folded = |network: &Network| network.settings.name.to_ascii_lowercase();
     for network in networks.values() {
-        claims.claim(network.settings.name.clone(), network.claimed, network.id);
+        claims.claim(folded(network), network.claimed, network.id);
     }
     for network in networks.values_mut() {
         network.removing = removals.contains(&network.id);
-        network.conflict = claims.conflict(&network.settings.name, network.id);
+        network.conflict = claims.conflict(&folded(network), network.id);
     }
 }
 

@@ -238,6 +238,17 @@ fn the_first_to_claim_a_name_holds_it_and_the_other_works_by_id() {
 }
 
 #[test]
+fn network_names_that_differ_only_in_case_conflict() {
+    let (mut founder, mut manager, worker) = three();
+    let (later, earlier) = (network(&founder, 1), network(&manager, 2));
+    founder.network(30, &later, "proxy");
+    manager.network(20, &earlier, "Proxy");
+    let state = derive(&store_of(&[&founder, &manager, &worker]));
+    assert_eq!(state.networks[&later.id()].conflict, Some(earlier.id()));
+    assert_eq!(state.find_network("proxy").map(|n| &*n.settings.name), Some("Proxy"));
+}
+
+#[test]
 fn no_node_is_shown_by_the_name_of_a_manager_or_of_one_that_was_there_before() {
     for seed in 10..20 {
         let (mut founder, mut manager, mut worker) = three();

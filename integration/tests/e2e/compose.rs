@@ -124,14 +124,12 @@ fn either_first(lab: &Lab) -> Result<()> {
     let early = project(
         "early",
         8086,
-        "networks: {default: {driver: overlayd, ipam: {driver: overlayd}}}\n",
+        "networks: {default: {name: EarlyNet, driver: overlayd, ipam: {driver: overlayd}}}\n",
     )?;
     up(&engines[0], 2, &early, &[])?;
-    eventually("the cluster has it", PATIENCE, || {
-        h1.json(&["network", "inspect", "early_default"])
-    })?;
+    eventually("the cluster has it", PATIENCE, || h1.json(&["network", "inspect", "EarlyNet"]))?;
     apply(&early)?;
-    engines[1].has_network("early_default")?;
+    engines[1].has_network("EarlyNet")?;
     up(&engines[1], 2, &early, &[])?;
     serves("early_web", 2)?;
 
@@ -147,6 +145,28 @@ fn either_first(lab: &Lab) -> Result<()> {
         run(&engines[1], 2, &late, &["down"])?;
         up(&engines[1], 2, &late, &[])?;
         serves("late_web", 2)?;
+    }
+
+    // Docker matches network names by case, whichever program creates the network. `cased-` is not a DNS label.
+    h1.overlayd(&["network", "create", "Proxy"])?.ok()?;
+    let driver = ["-d", "overlayd", "--ipam-driver", "overlayd"];
+    engines[1].docker(&[&["network", "create"], &driver[..], &["Edge"]].concat())?;
+    let cased = h1.home().join("cased-");
+    std::fs::create_dir_all(&cased)?;
+    std::fs::write(cased.join("compose.yaml"), CASED)?;
+    engines[0].has_network("Edge")?;
+    apply(&cased)?;
+    for (engine, service) in engines.iter().zip(["client", "Web-"]) {
+        for network in ["cased-_BackEnd", "MyNet", "Proxy"] {
+            engine.has_network(network)?;
+        }
+        up(engine, 2, &cased, &["--no-deps", service])?;
+    }
+    for name in ["web-", "Web-.cased-_BackEnd", "tasks.web-.MyNet"] {
+        eventually(&format!("{name} responds"), PATIENCE, || {
+            let url = format!("http://{name}/");
+            engines[0].docker(&["exec", "client", "curl", "-sSf", "-m", "5", &url])
+        })?;
     }
 
     // Of a file that says nothing Compose makes a network of its host alone, if it comes first.
@@ -207,3 +227,9 @@ fn example() -> PathBuf {
 
 pub(crate) const COMPOSE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/compose.sh");
 const NETWORK: &str = "guestbook_default";
+const CASED: &str = "x-common: &common {image: image, stop_grace_period: 0s}
+services:
+  Web-: {<<: *common, command: [httpd, -f, -h, /www], networks: [BackEnd, named, Edge]}
+  client: {<<: *common, container_name: client, command: [sleep, '600'], networks: [BackEnd, named, Proxy]}
+networks: {BackEnd: {}, named: {name: MyNet}, Proxy: {external: true}, Edge: {external: true}}
+";

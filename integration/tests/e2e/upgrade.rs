@@ -17,6 +17,9 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             .needs_release(Release::Previous),
         Scenario::new("upgrade::the_first_release_never_gets_an_encrypted_network", 3, first)
             .needs_release(Release::First),
+        Scenario::new("upgrade::a_released_stack_applies_again_unchanged", 1, reapplied)
+            .needs(Feature::SERVICES)
+            .needs_release(Release::Previous),
         Scenario::new("upgrade::a_new_cluster_starts_at_the_highest_level", 3, new_cluster),
     ]
 }
@@ -208,6 +211,53 @@ fn first(lab: &Lab) -> Result<()> {
     ensure!(h3.list(&["network", "ls"])?.is_empty());
     h3.switch_to(None)?;
     eventually("h3 catches up", SOON, || ok(h3, "network inspect secret")).map(drop)
+}
+
+/// The released version named the network of the key `BackEnd` `shop_backend`.
+fn reapplied(lab: &Lab) -> Result<()> {
+    let h1 = lab.host(1);
+    h1.install(Some(Release::Previous));
+    lab.form_cluster()?;
+    fs::write(h1.home().join("compose.yaml"), include_str!("upgrade/compose.yaml"))?;
+    ok(h1, "network create proxy")?;
+    let is_unchanged = |networks: &[&str]| {
+        for command in ["diff", "diff --prune", "apply", "apply --prune"] {
+            let shown = ok(h1, &format!("{command} -f compose.yaml"))?;
+            ensure!(shown.contains("Nothing to change"), "{command}: {shown}");
+        }
+        has_networks(h1, networks)
+    };
+    let remove = || ok(h1, "rm -f compose.yaml").and_then(|_| has_networks(h1, &["proxy"]));
+    let released = ["proxy", "shop-edge", "shop_backend", "shop_default", "shop_unused"];
+
+    ok(h1, "apply -f compose.yaml")?;
+    // The new CLI with the released agent.
+    h1.install(None);
+    is_unchanged(&released)?;
+    remove()?;
+    h1.install(Some(Release::Previous));
+    ok(h1, "apply -f compose.yaml")?;
+
+    h1.switch_to(None)?;
+    eventually("the upgraded agent writes", SOON, || ok(h1, "network create probe"))?;
+    ok(h1, "network rm probe")?;
+    is_unchanged(&released)?;
+    let notices = h1.overlayd(&["diff", "-f", "compose.yaml"])?.stderr;
+    ensure!(notices.contains("set `name: shop_backend`"), "{notices}");
+    remove()?;
+
+    // The released CLI with the new agent and the new spelling.
+    ok(h1, "apply -f compose.yaml")?;
+    h1.install(Some(Release::Previous));
+    is_unchanged(&["proxy", "shop-edge", "shop_BackEnd", "shop_Unused", "shop_default"])?;
+    remove()
+}
+
+fn has_networks(host: &Host, names: &[&str]) -> Result<()> {
+    let networks = host.list(&["network", "ls"])?;
+    let listed: Vec<_> = networks.iter().filter_map(|network| network["name"].as_str()).collect();
+    ensure!(listed == names, "{listed:?}");
+    Ok(())
 }
 
 fn new_cluster(lab: &Lab) -> Result<()> {

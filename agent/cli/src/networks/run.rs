@@ -74,6 +74,10 @@ async fn check_unambiguous(client: &Client, name: &str) -> Result<(), Failure> {
         }
     };
     let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await else { return Ok(()) };
+    // `Host` is an ordinary name, and only that spelling selects the network.
+    if found.network.name != name {
+        return Ok(());
+    }
     let id = found.network.id;
     let (mode, instead) = match name {
         HOST => ("the host's own network", "run the command without overlayd"),

@@ -3,6 +3,7 @@
 mod difference;
 mod files;
 mod next;
+mod older_agents;
 mod request;
 
 use api::client::Client;
@@ -57,7 +58,8 @@ pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
     let Some(stack) = stack(&args.files, io)? else { return Ok(1) };
     let (prune, ports_later) = (args.prune, args.ports_later);
     let request = ApplyRequest { prune, ports_later, ..request::of(&stack) };
-    let planned = client.apply(&ApplyRequest { dry_run: true, ..request.clone() }).await;
+    let planned =
+        older_agents::apply(client, &ApplyRequest { dry_run: true, ..request.clone() }).await;
     let planned = planned?;
     if args.dry_run {
         return print(&planned, args.format, io);
@@ -66,7 +68,7 @@ pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
         show(&planned, io)?;
     }
     if !planned.changes.is_empty() || args.format.json {
-        let done = client.apply(&request).await?;
+        let done = older_agents::apply(client, &request).await?;
         finish(&planned, &done, args.format, io)?;
     }
     if !args.format.json && !args.format.quiet {
@@ -79,7 +81,7 @@ pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
 pub(crate) async fn diff(client: &Client, args: DiffArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let Some(stack) = stack(&args.files, io)? else { return Ok(2) };
     let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::of(&stack) };
-    let planned = client.apply(&request).await?;
+    let planned = older_agents::apply(client, &request).await?;
     print(&planned, args.format, io)?;
     Ok((!planned.changes.is_empty()).into())
 }
@@ -87,6 +89,7 @@ pub(crate) async fn diff(client: &Client, args: DiffArgs, io: &mut Io<'_>) -> an
 pub(crate) async fn rm(client: &Client, args: RmArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let Some(stack) = stack(&args.files, io)? else { return Ok(1) };
     let mut request = request::removal(&stack);
+    older_agents::add_lower_case(&mut request);
     request.dry_run = true;
     let planned = client.remove(&request).await?;
     if args.dry_run {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use api::error::Failure;
-use api::names::check_name;
+use api::names::{check_name, check_network_name};
 use api::types::NetworkRequest;
 use codes::ErrorCode;
 use gossip::{AddressPlan, NetworkBody, Parents};
@@ -16,7 +16,7 @@ use overlay::{BRIDGE, Sharing};
 /// # Errors
 /// The first invalid setting.
 pub fn check(request: &NetworkRequest) -> Result<(), Failure> {
-    check_name("a network", &request.name)?;
+    check_network_name(&request.name)?;
     if is_reserved(&request.name) {
         return Err(bad(format!("the network name {} is reserved", request.name))
             .hint("choose another name: Docker and overlayd run reserve bridge, host and none. \

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::compose;
 use api::error::Failure;
-use api::types::NetworkRequest;
+use api::types::{ApplyRequest, NetworkRequest};
 use codes::ErrorCode;
 use gossip::{Network, NetworkSettings};
 use ipnet::IpNet;
@@ -15,7 +15,7 @@ use crate::allowed;
 use crate::names;
 use crate::networks::{self, check};
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
     /// Plans one network of the request.
     pub(super) fn network(&mut self, wanted: &NetworkRequest) {
         let mut wanted = wanted.clone();
@@ -23,12 +23,39 @@ impl Planner<'_> {
         if let Err(refusal) = check(&wanted) {
             return self.problem(refusal.within(format!("network {:?}", wanted.name)));
         }
-        let mut networks = self.state.networks.values();
-        let named = networks.find(|n| n.settings.name == wanted.name && n.conflict.is_none());
-        match named {
+        match self.network_named(&wanted.name) {
             None => self.create_network(wanted),
             Some(network) => self.update_network(network, &wanted),
         }
+    }
+
+    /// Warns of networks that exist in another case than the request has. They are not renamed: Docker cannot rename a network,
+    /// and containers, scripts and other projects may use the present name.
+    pub(super) fn notice_spellings(&mut self, request: &ApplyRequest) {
+        let own: BTreeMap<_, _> = request.networks.iter().map(|n| (&n.name, n)).collect();
+        let used = request.services.iter().flat_map(|service| service.networks.keys());
+        for wanted in used.chain(own.keys().copied()).collect::<BTreeSet<_>>() {
+            let Some(network) = self.network_named(wanted) else { continue };
+            let name = &network.settings.name;
+            // The CLI of 0.1.0 sends the key in lower case, while Compose uses it as it is.
+            let derived = own.get(wanted).and_then(|own| compose::network_name(self.project, own));
+            if name == wanted || derived.as_ref() == Some(name) {
+                continue;
+            }
+            let mut notice = format!(
+                "network {wanted} exists as {name}, so Docker Compose will not find it; set `name: {name}` on the network"
+            );
+            if own.contains_key(wanted) {
+                notice += ", or remove the stack with `overlayd rm` and apply it again";
+            }
+            self.plan.notices.push(notice);
+        }
+    }
+
+    /// The network that holds a name, in any case.
+    fn network_named(&self, name: &str) -> Option<&'a Network> {
+        let mut holders = self.state.networks.values().filter(|n| n.conflict.is_none());
+        holders.find(|network| network.settings.name.eq_ignore_ascii_case(name))
     }
 
     /// Plans the end of a network, unless something stays on it.
@@ -76,7 +103,7 @@ impl Planner<'_> {
     }
 
     fn update_network(&mut self, network: &Network, wanted: &NetworkRequest) {
-        let name = &wanted.name;
+        let name = &network.settings.name;
         if network.removing {
             return self.problem(removing(name));
         }

@@ -222,7 +222,8 @@ impl Planner<'_> {
         service: &str,
         created: &[NetworkRequest],
     ) -> Option<NetworkRef> {
-        let requested = created.iter().any(|network| network.name == key);
+        let requested = created.iter().find(|network| network.name.eq_ignore_ascii_case(key));
+        let (key, requested) = requested.map_or((key, false), |network| (&network.name, true));
         match self.state.find_network(key) {
             // one that is asked for and cannot be had is a problem already
             Some(network) if network.removing && requested => None,
@@ -230,7 +231,7 @@ impl Planner<'_> {
                 self.problem(network::removing(&network.settings.name));
                 None
             }
-            Some(network) if !requested || network.settings.name == key => {
+            Some(network) if !requested || network.settings.name.eq_ignore_ascii_case(key) => {
                 Some(NetworkRef::Known(network.id))
             }
             _ if requested => Some(NetworkRef::New(key.to_owned())),

@@ -1,3 +1,4 @@
+mod names;
 mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -88,7 +88,7 @@ impl ResolvedConfig {
 
 /// A network's routing domains. The `~` prefix keeps them out of the search list.
 fn domains(network: &Network) -> Vec<String> {
-    let own = format!("~{}.{DOMAIN}", network.settings.name.to_lowercase());
+    let own = format!("~{}.{DOMAIN}", network.dns_name());
     // the reverse zone of less would be others' too
     let whole = families(network).filter(|(_, net)| net.addr().is_ipv6() || net.prefix_len() <= 24);
     let reverse = whole.flat_map(|(_, subnet)| reverse_zones(subnet)).take(REVERSE);

@@ -10,9 +10,9 @@ use super::{
 /// A validation error in a service specification. [`field`](Self::field) gives its location.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// No DNS name.
+    /// An invalid name.
     #[error(
-        "{name:?} is not a valid name for {what}: use lower-case letters, digits, - and _, in dot-separated labels of at most 63 characters"
+        "{name:?} is not a valid name for {what}: use at most {MAX_NAME} lower-case letters, digits, - and _, and dots except in a project"
     )]
     Name {
         /// The field that holds the value.
@@ -252,10 +252,15 @@ pub fn check_ports(ports: &[PublishedPort]) -> Result<(), Vec<SpecError>> {
     result(port_errors(EndpointMode::Vip, ports))
 }
 
-/// Whether `name` is a DNS name that people can type: labels of lower-case letters, digits, `-` and `_`, 63 bytes at most each,
-/// 200 in all.
+/// Whether `name` can name a service or an alias: lower-case letters, digits, `-`, `_` and dots, in any order, as in Compose.
+/// A name that DNS cannot express, such as `a..b`, does not resolve.
 pub fn check_name(name: &str) -> bool {
-    (1..=MAX_NAME).contains(&name.len()) && name.split('.').all(is_label)
+    (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(|b| b == b'.' || is_label_byte(b))
+}
+
+/// Whether `name` can name a project: as [`check_name`], without dots.
+pub fn is_project_name(name: &str) -> bool {
+    check_name(name) && !name.contains('.')
 }
 
 /// Whether the view can take a service that someone wrote without checking it.
@@ -292,7 +297,7 @@ pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
     if spec.name.starts_with("tasks.") {
         errors.push(SpecError::Tasks { name: spec.name.clone() });
     }
-    if let Some(project) = spec.project.as_ref().filter(|project| !is_label(project)) {
+    if let Some(project) = spec.project.as_ref().filter(|project| !is_project_name(project)) {
         let (field, what) = ("project".into(), "a project");
         errors.push(SpecError::Name { field, what, name: project.clone() });
     }
@@ -421,7 +426,11 @@ fn is_label(label: &str) -> bool {
     (1..=63).contains(&label.len())
         && !label.starts_with('-')
         && !label.ends_with('-')
-        && label.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_".contains(&b))
+        && label.bytes().all(is_label_byte)
+}
+
+fn is_label_byte(byte: u8) -> bool {
+    byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte)
 }
 
 fn is_broadcast(ip: &std::net::IpAddr) -> bool {
@@ -438,8 +447,8 @@ fn is_interface(name: &str) -> bool {
 const MAX_ENTRIES: usize = 256;
 /// Most published ports of one service.
 const MAX_PORTS: usize = 4_096;
-/// Longest name: `tasks.` and a network's name still fit in a DNS name of 253.
-const MAX_NAME: usize = 200;
+/// Longest name of a project, a service or a network. A network's name must fit in the alias of its interfaces.
+pub const MAX_NAME: usize = 240;
 /// Longest key of a label, in bytes.
 const MAX_LABEL: usize = 256;
 /// Longest encoded service: leaves room in its record for claims carried over and a tail.
@@ -595,12 +604,14 @@ mod tests {
     }
 
     #[test]
-    fn names_leave_room_for_dns_prefixes_and_suffixes() {
-        assert!(check_name("web") && check_name("a_b-c.d1"));
-        for bad in ["", "Web", "-a", "a-", "a..b", ".", "a b", "ä", &"a".repeat(64)] {
-            assert!(!check_name(bad), "{bad}");
+    fn services_and_projects_take_the_names_that_compose_allows() {
+        for good in ["web", "a_b-c.d1", "-a", "a-", "a..b", ".a", &"a".repeat(MAX_NAME)] {
+            let project = Some(good.replace('.', "_"));
+            assert_eq!(ServiceSpec { project, ..ServiceSpec::new(good) }.check(), Ok(()));
         }
-        assert!(!check_name(&["abc"; 51].join(".")));
+        for bad in ["", "Web", "a b", "a/b", "ä", &"a".repeat(MAX_NAME + 1)] {
+            assert!(!check_name(bad) && !is_project_name(bad), "{bad}");
+        }
         assert_eq!(fields(&ServiceSpec::new("tasks.web")), ["name"]);
     }
 }

@@ -70,6 +70,7 @@ mod tests {
         for (text, party) in [
             ("*", Party::Everyone),
             ("shop_web", Party::Named("shop_web".into())),
+            ("web-", Party::Named("web-".into())),
             ("tier=front", label("tier", "front")),
             ("image=nginx:1.25=x", label("image", "nginx:1.25=x")),
             ("empty=", label("empty", "")),
@@ -78,7 +79,7 @@ mod tests {
             assert_eq!(party.to_string(), text);
         }
         assert_eq!("Web".parse(), Ok(Party::Named("web".into())));
-        for bad in ["", "=x", "a b", "**", "web:80", "-a", "10.0.0.2"] {
+        for bad in ["", "=x", "a b", "**", "web:80", "10.0.0.2"] {
             assert!(bad.parse::<Party>().is_err(), "{bad:?}");
         }
     }
