@@ -12,6 +12,8 @@ use gossip::NetworkId;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use super::data_dir::write_whole;
+
 /// The last container of each address, oldest entry first. A container has at most one address per network and IP family.
 #[derive(Debug)]
 pub(crate) struct LastAddresses {
@@ -75,7 +77,7 @@ impl LastAddresses {
             }
         }
         let encoded = || serde_json::to_vec(&*entries).unwrap_or_default();
-        if changed && let Err(error) = std::fs::write(&self.path, encoded()) {
+        if changed && let Err(error) = write_whole(&self.path, &encoded()) {
             warn!(path = %self.path.display(), %error, "cannot save the last addresses of containers");
         }
     }
