@@ -1,7 +1,7 @@
 //! Reads what a container engine has configured in the calling thread's network namespace, and does not tell its plugins.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::{fs, io};
 
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -54,6 +54,5 @@ pub fn is_ipv6_disabled(ifname: &str, mac: MacAddr) -> io::Result<bool> {
     if !found.is_some_and(|raw| raw.link.up && raw.link.mac == Some(mac)) {
         return Ok(false);
     }
-    let setting = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{ifname}/disable_ipv6"))?;
-    Ok(setting.trim() != "0")
+    super::sysctls::is_ipv6_disabled_here(ifname)
 }

@@ -50,9 +50,9 @@ pub(crate) fn read_here(wanted: &BTreeMap<String, String>) -> BTreeMap<String, S
 }
 
 /// Whether an interface has IPv6 disabled.
-pub(crate) fn is_ipv6_disabled_here(device: &str) -> bool {
-    let setting = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"));
-    setting.is_ok_and(|setting| setting.trim() != "0")
+pub(crate) fn is_ipv6_disabled_here(device: &str) -> io::Result<bool> {
+    let setting = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"))?;
+    Ok(setting.trim() != "0")
 }
 
 /// Sets one on the calling thread, so in its namespace.

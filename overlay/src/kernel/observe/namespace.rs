@@ -153,7 +153,9 @@ fn lists(key: &NetnsKey, desired: Option<&Namespace>) -> Result<NamespaceDump, O
             return Err(ObserveError::Netlink { ns: key.to_string(), what, source });
         }
         assume_taken(&mut seen, desired, &all);
-        assume_disabled_ipv6(&mut seen, desired, sysctls::is_ipv6_disabled_here);
+        assume_disabled_ipv6(&mut seen, desired, |device| {
+            sysctls::is_ipv6_disabled_here(device).unwrap_or(false)
+        });
     }
     let neighbours = match key {
         NetnsKey::Sandbox(_) if all.values().any(|name| name != "lo") => learnt(),
