@@ -18,8 +18,9 @@ use overlay::kernel::netns::Netns;
 use tokio::time::timeout;
 use tracing::warn;
 
+use super::last_addresses::client;
 use crate::cluster::joined::Joined;
-use crate::docker_engine::connect;
+use crate::docker_engine::DockerState;
 use crate::state::Agent;
 
 /// The part of a container's port bindings that an endpoint publishes.
@@ -37,7 +38,7 @@ pub(super) async fn bindings(
     let is_unrouted =
         |port: &PortRequest| port.host_ip.is_some_and(|ip| roles.of(ip) == Role::Unrouted);
     if let Some(port) = all.iter().find(|port| is_unrouted(port)) {
-        if !may_join_another(&agent.config.docker.socket, &network).await {
+        if !may_join_another(&agent.docker, &network).await {
             // Publishing reports that the network lacks the family.
             return all;
         }
@@ -151,11 +152,10 @@ impl Roles {
 
 /// Whether a container on this network may also be on another. Docker joins a starting container's networks one by one, and
 /// does not say which container it is. Listing containers does not wait for that container.
-async fn may_join_another(socket: &Path, network: &str) -> bool {
-    let listed = async {
-        let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };
-        connect(socket).await?.list_containers(Some(all)).await
-    };
+async fn may_join_another(docker: &DockerState, network: &str) -> bool {
+    let Some(docker) = client(docker).await else { return true };
+    let all = ListContainersOptions { all: true, ..ListContainersOptions::default() };
+    let listed = docker.list_containers(Some(all));
     let Ok(Ok(containers)) = timeout(LIST_TIMEOUT, listed).await else { return true };
     let mut networks = containers.into_iter().filter_map(|one| one.network_settings?.networks);
     networks.any(|networks| networks.len() > 1 && networks.contains_key(network))

@@ -104,7 +104,7 @@ fn docker_id(agent: &Agent, network: NetworkId) -> Option<String> {
 
 /// The sync task's client, while Docker responds. A starting daemon serves no API until its containers have their addresses, so
 /// only the agent's first calls wait for the connection.
-async fn client(docker: &DockerState) -> Option<Docker> {
+pub(super) async fn client(docker: &DockerState) -> Option<Docker> {
     let deadline = *docker.connect_deadline.get_or_init(|| Instant::now() + FIRST_CONNECTION);
     let mut clients = docker.client.subscribe();
     timeout_at(deadline, clients.wait_for(Option::is_some)).await.ok()?.ok()?.clone()
