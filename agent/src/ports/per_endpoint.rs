@@ -462,7 +462,7 @@ mod tests {
             [PortInUse { port, by: "endpoint app/web".into(), project: None }]
         );
         assert_eq!(said(1, &asked, app), []);
-        // both may publish it where both lead to the same port inside
+        // both may publish it where both forward to the same container port
         let same = PublishedPort { count: 5, ..PublishedPort::new(8080, 80) };
         assert_eq!(said(0, &same, app), []);
         assert_eq!(said(0, &same, NetworkId::from_bytes([9; 16])).len(), 3);

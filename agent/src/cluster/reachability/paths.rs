@@ -24,8 +24,8 @@ pub(super) fn here(state: &ClusterState, uplinks: &BTreeMap<u32, u16>) -> BTreeM
     networks.filter(|(_, vni)| uplinks.contains_key(vni)).collect()
 }
 
-/// The tunnels of the networks in `here`. A tunnel is in use if it leads to a named endpoint, a possible backend or an egress
-/// node.
+/// The tunnels of the networks in `here`. A tunnel is in use if its peer has a named endpoint or a possible backend, or is an
+/// egress node.
 pub(super) fn tunnels(
     state: &ClusterState,
     this: NodeId,
