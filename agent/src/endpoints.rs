@@ -56,7 +56,7 @@ use validate::{check, check_network, sandbox_source};
 pub(crate) use describe::{inspect, list};
 pub(crate) use ready::wait_until_ready;
 pub(crate) use validate::wanted_mac;
-pub(crate) use verdicts::wait_for_probes;
+pub(crate) use verdicts::{probed_networks, wait_for_probes};
 
 /// Attaches a sandbox on this host to a network, and returns when it can send and receive. A repeated request returns the
 /// existing endpoint.
@@ -65,9 +65,10 @@ pub(crate) use verdicts::wait_for_probes;
 /// The request is invalid, the network is unknown, a name or port is taken, no address is free, or the data plane fails.
 /// Nothing is left behind.
 pub(crate) async fn attach(agent: &Agent, request: AttachRequest) -> Result<Endpoint, Failure> {
+    let probed = probed_networks(agent);
     let endpoint = program(agent, request).await?;
     if let Ok(id) = endpoint.id.parse() {
-        wait_for_probes(agent, id).await;
+        wait_for_probes(agent, id, &probed).await;
     }
     Ok(endpoint)
 }

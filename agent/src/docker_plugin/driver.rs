@@ -295,9 +295,10 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         }
     };
     let source = made.map_err(|error| Failure::internal(ErrorCode::DataPlane, &error))?;
+    let probed = endpoints::probed_networks(agent);
     agent.dataplane.reconcile.looked(SETTLE).await;
     endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
-    endpoints::wait_for_probes(agent, id).await;
+    endpoints::wait_for_probes(agent, id, &probed).await;
     tokio::spawn(sandbox::mount_when_there(agent.clone(), id));
     if let Some(ports) = waiting_publish(agent, &state, id) {
         publish(agent, &ports).await?;
