@@ -56,9 +56,7 @@ pub(super) fn remember<'a>(agent: &Agent, endpoints: impl Iterator<Item = &'a En
         Some((body, name.map(ContainerKey::docker).or_else(|| plugin_key(&body.labels))?))
     });
     // An endpoint's name is in lower case, so an existing entry is more exact.
-    let is_new = |used: &AddressUse| {
-        agent.last_addresses.on(used.network).iter().all(|(_, address)| *address != used.address)
-    };
+    let is_new = |used: &AddressUse| !agent.last_addresses.has(used.network, used.address);
     let new: Vec<_> = known.flat_map(|(body, key)| uses(body, key)).filter(is_new).collect();
     agent.last_addresses.record(new);
 }

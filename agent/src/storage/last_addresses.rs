@@ -61,6 +61,11 @@ impl LastAddresses {
         on_it.filter_map(|entry| Some((entry.container.clone()?, entry.address))).collect()
     }
 
+    /// Whether a container is recorded for an address.
+    pub(crate) fn has(&self, network: NetworkId, address: IpAddr) -> bool {
+        self.lock().iter().any(|entry| entry.address == address && entry.network == network)
+    }
+
     /// Records uses. Each replaces the address's previous container, and the container's previous address.
     pub(crate) fn record(&self, uses: impl IntoIterator<Item = AddressUse>) {
         let mut entries = self.lock();
@@ -127,6 +132,8 @@ mod tests {
         assert_eq!(of(&last, "web"), ["fd00::2", "10.0.0.3"]);
         last.record([used("10.0.0.3", Some("db")), used("fd00::2", None)]);
         assert!(of(&last, "web").is_empty());
+        let has = |address| last.has(network(), used(address, None).address);
+        assert!(has("10.0.0.3") && !has("fd00::2"));
         assert_eq!(of(&last, "db"), ["10.0.0.3"]);
         assert_eq!(of(&last, "Web"), ["10.0.0.9"]);
         assert!(last.on(NetworkId::from_bytes([2; 16])).is_empty());
