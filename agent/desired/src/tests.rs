@@ -337,7 +337,7 @@ fn zone_is_named_in_lower_case_or_by_id_if_dns_cannot_express_the_name() {
         ("a..b", None),
         (long.as_str(), None),
     ] {
-        let mut scene = Scene::new(1);
+        let mut scene = Scene::new(2);
         let network = scene.network(name, "10.0.0.0/24");
         scene.here(network, "web", "10.0.0.2");
         let id = network.to_string();

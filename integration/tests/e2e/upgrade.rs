@@ -33,6 +33,11 @@ services:
 networks:
   front: {}
 ";
+const ODD_NAMES: &str = "name: odd-
+services:
+  web-: {networks: [BackEnd, dots]}
+networks: {BackEnd: {}, dots: {name: a..b}}
+";
 
 fn rolling(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
@@ -235,6 +240,11 @@ fn reapplied(lab: &Lab) -> Result<()> {
     h1.install(None);
     is_unchanged(&released)?;
     remove()?;
+    ok(h1, "apply -f compose.yaml")?;
+    has_networks(h1, &released)?;
+    fs::write(h1.home().join("odd.yaml"), ODD_NAMES)?;
+    h1.overlayd(&["apply", "-f", "odd.yaml"])?.explains(1, &["upgrade this host"])?;
+    remove()?;
     h1.install(Some(Release::Previous));
     ok(h1, "apply -f compose.yaml")?;
 
@@ -250,7 +260,17 @@ fn reapplied(lab: &Lab) -> Result<()> {
     ok(h1, "apply -f compose.yaml")?;
     h1.install(Some(Release::Previous));
     is_unchanged(&["proxy", "shop-edge", "shop_BackEnd", "shop_Unused", "shop_default"])?;
-    remove()
+    remove()?;
+
+    // The released agent serves names that it would not create.
+    h1.install(None);
+    ok(h1, "apply -f odd.yaml")?;
+    h1.switch_to(Some(Release::Previous))?;
+    for (network, name) in [("odd-_BackEnd", "web-.odd-_BackEnd"), ("a..b", "web-")] {
+        let lookup = format!("run --network {network} -- getent hosts {name}");
+        eventually(&format!("{name} resolves"), SOON, || ok(h1, &lookup))?;
+    }
+    Ok(())
 }
 
 fn has_networks(host: &Host, names: &[&str]) -> Result<()> {
