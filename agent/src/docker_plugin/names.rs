@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::compose;
-use api::names::resolvable;
+use api::names::{check_service_name, resolvable};
 use bollard::models::ContainerInspectResponse;
 use gossip::service::Health;
 use gossip::{Body as _, ClusterState, Draft, EndpointBody, EndpointId, NodeId};
@@ -78,7 +78,9 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
             .take(LABELS)
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect(),
-        service: label("overlayd.service").or(compose).and_then(|service| resolvable(&service)),
+        service: label("overlayd.service")
+            .or(compose)
+            .filter(|name| check_service_name(name).is_ok()),
         name,
         ..body.clone()
     }
@@ -181,8 +183,8 @@ mod tests {
         let mut cluster = Cluster::new(1);
         let app = cluster.network(0, "app", "10.0.0.0/24");
         let id = cluster.endpoint(0, app, "x", "10.0.0.2");
-        let odd = container(id, "web-", &[("overlayd.service", "front")]);
+        let odd = container(id, "web-", &[("overlayd.service", "Front-")]);
         let body = named(&cluster.state.endpoints[&id].body, &odd, &odd.endpoints[&id]);
-        assert_eq!((body.name, body.service.as_deref()), (None, Some("front")));
+        assert_eq!((body.name, body.service.as_deref()), (None, Some("front-")));
     }
 }
