@@ -5,6 +5,8 @@ use std::net::IpAddr;
 
 use words::spec::Selector;
 
+use crate::types::NetworkRequest;
+
 /// The names of the networks that Docker always has.
 pub const ENGINE_NETWORKS: [&str; 3] = ["bridge", "host", "none"];
 /// The network label that holds Docker's option `host_binding_ipv4`: the host address of published ports that name none.
@@ -41,4 +43,9 @@ pub fn default_select(project: &str, key: &str, name: &str) -> Vec<Selector> {
         Selector::service(format!("{project}_{name}")),
         Selector::labels(labels.into()),
     ]
+}
+
+/// The name that Compose gives a network whose file sets no `name`: `PROJECT_KEY`. `None` if the network has no Compose key.
+pub fn network_name(project: &str, network: &NetworkRequest) -> Option<String> {
+    network.labels.get(NETWORK).map(|key| format!("{project}_{key}"))
 }

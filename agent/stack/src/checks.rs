@@ -16,7 +16,7 @@ use words::spec::PortsByNumber;
 /// The names, addresses, subnets and ports in use, with their locations, in file order.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    /// The networks that the stack creates, by name.
+    /// The networks that the stack creates, by name in lower case.
     networks: BTreeMap<String, (NetworkRequest, Place)>,
     subnets: Vec<(IpNet, String, Place)>,
     /// By name in DNS, with their keys.
@@ -76,8 +76,13 @@ impl Claims {
         }
         let mut settings = network.request.clone();
         settings.labels.remove(compose::NETWORK);
-        if let Some((known, first)) = self.networks.get(&settings.name) {
-            if *known != settings {
+        let folded = settings.name.to_ascii_lowercase();
+        if let Some((known, first)) = self.networks.get(&folded) {
+            if known.name != settings.name {
+                let (other, name) = (&known.name, &settings.name);
+                let message = format!("networks `{other}` and `{name}` have the same DNS name");
+                self.twice.push((place.clone(), message, first.clone()));
+            } else if *known != settings {
                 let message =
                     format!("two networks with different settings are named `{}`", known.name);
                 self.twice.push((place.clone(), message, first.clone()));
@@ -85,7 +90,7 @@ impl Claims {
             network.external = true;
             return;
         }
-        self.networks.insert(settings.name.clone(), (settings, place.clone()));
+        self.networks.insert(folded, (settings, place.clone()));
         self.subnets
             .extend(subnets.into_iter().map(|(subnet, place)| (subnet, key.to_owned(), place)));
     }
@@ -137,6 +142,7 @@ impl Claims {
         for (place, message, first) in std::mem::take(&mut self.twice) {
             findings.error(&place, message).related(&first, "first defined here");
         }
+        self.check_network_names(networks, findings);
         self.check_links(known, services, findings);
         self.check_allowed(findings);
         self.check_names(findings);

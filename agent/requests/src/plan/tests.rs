@@ -1,4 +1,5 @@
 mod compose;
+mod names;
 mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};
