@@ -41,8 +41,15 @@ pub(crate) use pinning::{move_to, run as pin_services};
 /// The plan has conflicts, all of which are listed, or no manager responds. Nothing is changed.
 pub(crate) async fn apply(
     caller: Caller<'_>,
-    request: ApplyRequest,
+    mut request: ApplyRequest,
 ) -> Result<ApplyAnswer, Failure> {
+    let notice = requests::aliases::prepare(&mut request, caller.joined.state().level());
+    let mut answer = apply_prepared(caller, request).await?;
+    answer.notices.extend(notice);
+    Ok(answer)
+}
+
+async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<ApplyAnswer, Failure> {
     check_project(&request.project)?;
     let Caller { joined, from, .. } = caller;
     // An older manager would ignore the field.

@@ -7,13 +7,16 @@ use hickory_proto::rr::rdata::{A, AAAA, HINFO, PTR, SRV};
 use hickory_proto::rr::{Name, RData, RecordType};
 
 use crate::domain::DOMAIN;
-use crate::zone::{SandboxView, ServiceRecords, Zone, Zones};
+use crate::lookup::{Entry, Lookup, in_domain};
+use crate::zone::{ServiceRecords, Zone, Zones};
 
 /// The result of resolving one question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolution {
     /// The name is a cluster name. The list is empty (NOERROR) if it has no records of the requested type.
     Found(Vec<RData>),
+    /// Like `Found`, but the first record is the sandbox's own address and must stay first.
+    OwnFirst(Vec<RData>),
     /// NXDOMAIN: an unknown name in the cluster's domain, an unknown SRV port, or an external name that may not be forwarded.
     Missing,
     /// An external name, to be forwarded to the container engine's DNS server or upstream.
@@ -29,11 +32,12 @@ pub enum Resolution {
 /// Names are case-insensitive. A name is first looked up whole on each of the sandbox's networks, in order. It is then tried as
 /// `<name>.<network>`, where both parts may contain dots. `<name>.<network>.overlay.internal` also resolves. A service has SRV
 /// records at `_<port>._<protocol>.<name>`, by port name or number (RFC 2782). ANY for a cluster name returns a single HINFO
-/// record (RFC 8482, section 4.2).
+/// record (RFC 8482, section 4.2). The sandbox's [scopes](Zone::scopes) override the shared names.
 pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Resolution {
-    let Some(view) = zones.sandboxes.get(sandbox) else {
+    let Some(lookup) = Lookup::new(zones, sandbox) else {
         return Resolution::Unavailable;
     };
+    let view = lookup.view;
     if matches!(
         kind,
         RecordType::AXFR | RecordType::IXFR | RecordType::OPT | RecordType::TSIG | RecordType::ZERO
@@ -41,9 +45,18 @@ pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Re
         return Resolution::Refused;
     }
     let key = key(name);
-    let found = if let Some(addresses) = key.as_deref().and_then(|key| find(zones, view, key)) {
-        addresses_of(addresses, kind)
-    } else if let Some((zone, below)) = key.as_deref().and_then(|key| below(zones, view, key)) {
+    let found = if key.as_deref().is_some_and(|key| HOST_NAMES.contains(&key)) {
+        addresses_of(&view.host, kind).collect()
+    } else if let Some(entry) = key.as_deref().and_then(|key| lookup.find(key)) {
+        let mut records: Vec<_> = addresses_of(entry.own, kind).collect();
+        let has_own = !records.is_empty();
+        let others = entry.others.iter().filter(|address| !entry.own.contains(address));
+        records.extend(addresses_of(others, kind));
+        if has_own {
+            return Resolution::OwnFirst(records);
+        }
+        records
+    } else if let Some((zone, below)) = key.as_deref().and_then(|key| below(lookup, key)) {
         match zone.services.get(below.name).and_then(|served| records(zone, served, &below)) {
             Some(records) if kind == RecordType::SRV => records,
             Some(_) => Vec::new(),
@@ -51,12 +64,12 @@ pub fn answer(zones: &Zones, sandbox: &str, name: &Name, kind: RecordType) -> Re
         }
     } else if let Some(above) = key.as_deref().and_then(in_domain) {
         // only names below it
-        if !above.is_empty() && !networks(zones, view).any(|zone| zone.name == above) {
+        if !above.is_empty() && !lookup.networks().any(|zone| zone.name == above) {
             return Resolution::Missing;
         }
         Vec::new()
     } else {
-        match pointer(zones, view, name) {
+        match pointer(lookup, name) {
             Some(target) if kind == RecordType::PTR => vec![RData::PTR(PTR(target))],
             Some(_) => Vec::new(),
             None if !view.forward && !view.engine => return Resolution::Missing,
@@ -85,7 +98,7 @@ pub fn additional(zones: &Zones, sandbox: &str, found: &[RData]) -> Vec<(Name, R
         let target = (*target).clone();
         let both = [RecordType::A, RecordType::AAAA].map(|kind| {
             match answer(zones, sandbox, &target, kind) {
-                Resolution::Found(addresses) => addresses,
+                Resolution::Found(addresses) | Resolution::OwnFirst(addresses) => addresses,
                 _ => Vec::new(),
             }
         });
@@ -94,37 +107,10 @@ pub fn additional(zones: &Zones, sandbox: &str, found: &[RData]) -> Vec<(Name, R
     targets.iter().flat_map(addresses).collect()
 }
 
-/// Finds the addresses of a name of ours.
-fn find<'a>(zones: &'a Zones, view: &'a SandboxView, key: &str) -> Option<&'a [IpAddr]> {
-    if HOST_NAMES.contains(&key) {
-        return Some(&view.host);
-    }
-    let (zone, name) = owner(zones, view, key)?;
-    zone.names.get(name).map(Vec::as_slice)
-}
-
-/// Finds the zone that a name belongs to, and the name in it.
-fn owner<'a, 'k>(
-    zones: &'a Zones,
-    view: &'a SandboxView,
-    key: &'k str,
-) -> Option<(&'a Zone, &'k str)> {
-    let (key, is_full) = in_domain(key).map_or((key, false), |rest| (rest, true));
-    let known = || networks(zones, view).find(|zone| zone.names.contains_key(key));
-    let whole = || known().filter(|_| !is_full);
-    let split = || {
-        networks(zones, view).find_map(|zone| {
-            let name = strip_suffix_ignoring_case(key, &zone.name)?.strip_suffix('.')?;
-            zone.names.contains_key(name).then_some((zone, name))
-        })
-    };
-    whole().map(|zone| (zone, key)).or_else(split)
-}
-
-/// What stands before the domain that hosts have our names in, which mean the same here: `web.app` of `web.app.overlay.internal`.
-fn in_domain(key: &str) -> Option<&str> {
-    let rest = strip_suffix_ignoring_case(key, DOMAIN)?;
-    if rest.is_empty() { Some(rest) } else { rest.strip_suffix('.') }
+/// Whether the answer for `name` may change once `sandbox` is identified. See [`SandboxView::unidentified`](crate::SandboxView).
+pub fn depends_on_identity(zones: &Zones, sandbox: &str, name: &Name) -> bool {
+    let Some(lookup) = Lookup::new(zones, sandbox) else { return false };
+    lookup.view.unidentified && key(name).is_some_and(|key| lookup.may_be_scoped(&key))
 }
 
 /// A parsed SRV owner name (RFC 2782).
@@ -138,17 +124,13 @@ struct SrvName<'k> {
 }
 
 /// Reads `_<port>._<protocol>.<name>` and `_<protocol>.<name>`, if the name is ours.
-fn below<'a, 'k>(
-    zones: &'a Zones,
-    view: &'a SandboxView,
-    key: &'k str,
-) -> Option<(&'a Zone, SrvName<'k>)> {
+fn below<'a>(lookup: Lookup<'a>, key: &'a str) -> Option<(&'a Zone, SrvName<'a>)> {
     let (first, rest) = key.strip_prefix('_')?.split_once('.')?;
     let (port, protocol, name) = match rest.strip_prefix('_').and_then(|r| r.split_once('.')) {
         Some((protocol, name)) => (Some(first), protocol, name),
         None => (None, first, rest),
     };
-    let (zone, name) = owner(zones, view, name)?;
+    let Entry { zone, name, .. } = lookup.find(name)?;
     Some((zone, SrvName { port, protocol, name, is_qualified: in_domain(key).is_some() }))
 }
 
@@ -188,32 +170,31 @@ fn records(zone: &Zone, served: &ServiceRecords, below: &SrvName<'_>) -> Option<
 }
 
 /// Finds what an `in-addr.arpa` or `ip6.arpa` name is called; `None` if it is no address of ours.
-fn pointer(zones: &Zones, view: &SandboxView, name: &Name) -> Option<Name> {
+fn pointer(lookup: Lookup<'_>, name: &Name) -> Option<Name> {
     let network = name.parse_arpa_name().ok()?;
     if network.prefix_len() != network.max_prefix_len() {
         return None;
     }
     let address = network.addr();
-    if view.host.contains(&address) {
+    if lookup.view.host.contains(&address) {
         return Name::from_ascii(format!("{}.", HOST_NAMES[0])).ok();
     }
-    networks(zones, view).find_map(|zone| {
+    lookup.networks().find_map(|zone| {
         let owner = zone.pointers.get(&address)?;
         Name::from_ascii(format!("{owner}.{}.", zone.name)).ok()
     })
 }
 
-fn networks<'a>(zones: &'a Zones, view: &'a SandboxView) -> impl Iterator<Item = &'a Zone> {
-    view.networks.iter().filter_map(|key| zones.networks.get(key))
-}
-
-fn addresses_of(addresses: &[IpAddr], kind: RecordType) -> Vec<RData> {
-    let record = |address: &IpAddr| match (address, kind) {
+fn addresses_of<'a>(
+    addresses: impl IntoIterator<Item = &'a IpAddr>,
+    kind: RecordType,
+) -> impl Iterator<Item = RData> {
+    let record = move |address: &IpAddr| match (address, kind) {
         (IpAddr::V4(v4), RecordType::A) => Some(RData::A(A(*v4))),
         (IpAddr::V6(v6), RecordType::AAAA) => Some(RData::AAAA(AAAA(*v6))),
         _ => None,
     };
-    addresses.iter().filter_map(record).collect()
+    addresses.into_iter().filter_map(record)
 }
 
 /// A name as the zones spell it: lower case, labels joined by dots. `None` for a name that none of ours can equal: the
@@ -232,12 +213,6 @@ fn key(name: &Name) -> Option<String> {
     (!key.is_empty()).then_some(key)
 }
 
-fn strip_suffix_ignoring_case<'a>(text: &'a str, suffix: &str) -> Option<&'a str> {
-    let at = text.len().checked_sub(suffix.len())?;
-    let (head, tail) = (text.get(..at)?, text.get(at..)?);
-    tail.eq_ignore_ascii_case(suffix).then_some(head)
-}
-
 /// The SRV priority. It is the same for all targets, because ineligible ones are omitted.
 const PRIORITY: u16 = 0;
 /// The host's names in every sandbox. All but the first are Docker's.
@@ -251,7 +226,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::zone::{SrvPortRange, Target};
+    use crate::zone::{SandboxView, SrvPortRange, Target};
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use imbl::OrdMap;
+use imbl::ordset::DiffItem;
 use serde::{Deserialize, Serialize};
 use words::Diff;
 
-use crate::zone::{SandboxView, ServiceRecords, Upstreams, Zone, Zones};
+use crate::zone::{SandboxView, Scope, ServiceRecords, Upstreams, Zone, Zones};
 
 /// The difference between two states of the zones. In each map, `None` removes the entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +38,10 @@ pub struct ZoneChange {
     pub pointers: BTreeMap<IpAddr, Option<String>>,
     /// Services that changed.
     pub services: BTreeMap<String, Option<ServiceRecords>>,
+    /// Scopes that changed.
+    pub scopes: BTreeMap<String, Option<Scope>>,
+    /// Scoped names that were added (`true`) or removed.
+    pub scoped_names: BTreeMap<String, bool>,
 }
 
 impl ZonesChange {
@@ -86,6 +91,13 @@ impl ZonesChange {
             put(&mut zone.names, change.names);
             put(&mut zone.pointers, change.pointers);
             put(&mut zone.services, change.services);
+            put(&mut zone.scopes, change.scopes);
+            for (name, is_added) in change.scoped_names {
+                match is_added {
+                    true => zone.scoped_names.insert(name),
+                    false => zone.scoped_names.remove(&name),
+                };
+            }
         }
         put(&mut zones.sandboxes, self.sandboxes);
         if let Some(ttl) = self.ttl {
@@ -98,11 +110,17 @@ impl ZonesChange {
 }
 
 fn between(old: &Zone, new: &Zone) -> ZoneChange {
+    let scoped_names = old.scoped_names.diff(&new.scoped_names).map(|item| match item {
+        DiffItem::Add(name) => (name.clone(), true),
+        DiffItem::Remove(name) => (name.clone(), false),
+    });
     ZoneChange {
         name: (old.name != new.name).then(|| new.name.clone()),
         names: changed(&old.names, &new.names, |_, new| new.clone()),
         pointers: changed(&old.pointers, &new.pointers, |_, new| new.clone()),
         services: changed(&old.services, &new.services, |_, new| new.clone()),
+        scopes: changed(&old.scopes, &new.scopes, |_, new| new.clone()),
+        scoped_names: scoped_names.collect(),
     }
 }
 
@@ -133,7 +151,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::zone::{SrvPortRange, Target};
+    use crate::zone::{ScopedName, SrvPortRange, Target};
 
     fn address() -> impl Strategy<Value = IpAddr> {
         prop_oneof![
@@ -156,13 +174,33 @@ mod tests {
     }
 
     prop_compose! {
+        fn scope()(
+            addresses in prop::collection::vec(address(), 0..2),
+            names in prop::collection::btree_map("[a-d]", prop_oneof![
+                Just(ScopedName::Own), Just(ScopedName::OwnFirst), "[a-d]".prop_map(ScopedName::Link)
+            ], 0..3),
+        ) -> Scope {
+            Scope { addresses, names }
+        }
+    }
+
+    prop_compose! {
         fn zone()(
             name in "[a-c]",
             names in prop::collection::btree_map("[a-d]", prop::collection::vec(address(), 0..3), 0..4),
             pointers in prop::collection::btree_map((0u8..4).prop_map(|n| IpAddr::from([10, 0, 0, n])), "[a-d]", 0..4),
             services in prop::collection::btree_map("[a-d]", served(), 0..3),
+            scopes in prop::collection::btree_map("[a-c]", scope(), 0..3),
+            scoped_names in prop::collection::btree_set("[a-d]", 0..3),
         ) -> Zone {
-            Zone { name, names: names.into(), pointers: pointers.into(), services: services.into() }
+            Zone {
+                name,
+                names: names.into(),
+                pointers: pointers.into(),
+                services: services.into(),
+                scopes: scopes.into(),
+                scoped_names: scoped_names.into_iter().collect(),
+            }
         }
     }
 

@@ -27,14 +27,17 @@ mod answer;
 mod change;
 mod domain;
 mod key;
+mod lookup;
 mod packet;
 #[cfg(feature = "server")]
 pub mod server;
 mod zone;
 
-pub use answer::{HOST_NAMES, Resolution, additional, answer};
+pub use answer::{HOST_NAMES, Resolution, additional, answer, depends_on_identity};
 pub use change::{ZoneChange, ZonesChange};
 pub use domain::{DOMAIN, Domain, reverse_zones};
 pub use key::{Hmac, ParseKeyError, TransferKey};
 pub use packet::{Outcome, Reaction, Request, Transport, react};
-pub use zone::{SandboxView, ServiceRecords, SrvPortRange, Target, Upstreams, Zone, Zones};
+pub use zone::{
+    SandboxView, Scope, ScopedName, ServiceRecords, SrvPortRange, Target, Upstreams, Zone, Zones,
+};

@@ -48,20 +48,22 @@ pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) 
     if request.question.query_class() != DNSClass::IN {
         return Reaction::Reply(request.reply(Outcome::code(ResponseCode::Refused)));
     }
-    let outcome =
-        match answer(zones, sandbox, request.question.name(), request.question.query_type()) {
-            Resolution::Found(mut found) => {
-                // Clients prefer the first address, so rotate the records.
-                let turn = usize::from(request.id).checked_rem(found.len()).unwrap_or(0);
-                found.rotate_left(turn);
-                let beside = additional(zones, sandbox, &found);
-                request.ours(found, beside, zones.ttl)
-            }
-            Resolution::Missing => Outcome::code(ResponseCode::NXDomain),
-            Resolution::Refused => Outcome::code(ResponseCode::Refused),
-            Resolution::Unavailable => Outcome::code(ResponseCode::ServFail),
-            Resolution::Elsewhere => return Reaction::Forward(request),
-        };
+    let resolution = answer(zones, sandbox, request.question.name(), request.question.query_type());
+    let fixed = usize::from(matches!(resolution, Resolution::OwnFirst(_)));
+    let outcome = match resolution {
+        Resolution::Found(mut found) | Resolution::OwnFirst(mut found) => {
+            // Clients prefer the first address, so rotate the records.
+            let rotating = &mut found[fixed..];
+            let turn = usize::from(request.id).checked_rem(rotating.len()).unwrap_or(0);
+            rotating.rotate_left(turn);
+            let beside = additional(zones, sandbox, &found);
+            request.ours(found, beside, zones.ttl)
+        }
+        Resolution::Missing => Outcome::code(ResponseCode::NXDomain),
+        Resolution::Refused => Outcome::code(ResponseCode::Refused),
+        Resolution::Unavailable => Outcome::code(ResponseCode::ServFail),
+        Resolution::Elsewhere => return Reaction::Forward(request),
+    };
     Reaction::Reply(request.reply(outcome))
 }
 

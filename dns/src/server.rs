@@ -12,7 +12,7 @@ use std::time::Duration;
 use hickory_proto::op::ResponseCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +29,7 @@ mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod handler;
+mod hold;
 mod notify;
 mod shared;
 mod signature;
@@ -40,21 +41,26 @@ use engine::Engine;
 pub use engine::{EngineResolver, SocketFuture, SocketOpener};
 use forward::DEADLINE;
 pub use forward::Forwarder;
+use hold::Hold;
 pub use shared::{DomainSettings, SharedDomain};
 
 /// The zones that all servers of a process answer from. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct SharedZones(Arc<RwLock<Zones>>);
+pub struct SharedZones {
+    zones: Arc<RwLock<Zones>>,
+    changed: Arc<Notify>,
+}
 
 impl SharedZones {
     /// Applies a change. All later answers use the new state.
     pub fn apply(&self, change: ZonesChange) {
-        change.apply(&mut self.0.write().unwrap_or_else(PoisonError::into_inner));
+        change.apply(&mut self.zones.write().unwrap_or_else(PoisonError::into_inner));
+        self.changed.notify_waiters();
     }
 
     /// Locks the zones for reading. The guard blocks [`Self::apply`], so hold it briefly and never across an await.
     pub fn read(&self) -> RwLockReadGuard<'_, Zones> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.zones.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -81,6 +87,7 @@ pub struct Server {
 struct Responder {
     sandbox: Arc<str>,
     zones: SharedZones,
+    hold: Arc<Hold>,
     forwarder: Arc<Forwarder>,
     forwards: Arc<Semaphore>,
     engine: Arc<Engine>,
@@ -107,6 +114,7 @@ impl Server {
         sockets.tcp.set_nonblocking(true)?;
         let responder = Responder {
             sandbox: sandbox.as_str().into(),
+            hold: Arc::new(Hold::new(sandbox.clone(), zones.clone())),
             zones,
             forwarder,
             forwards: Arc::new(Semaphore::new(FORWARDS_PER_SANDBOX)),
@@ -144,6 +152,17 @@ async fn serve_udp(socket: Arc<UdpSocket>, responder: Responder) {
                 continue;
             }
         };
+        if let Some(held) = responder.hold.admit(&buffer[..len]) {
+            let (socket, responder) = (socket.clone(), responder.clone());
+            let packet = buffer[..len].to_vec();
+            tasks.spawn(async move {
+                responder.hold.wait(&held).await;
+                if let Some(reply) = responder.reply(packet, Transport::Udp).await {
+                    send(&socket, &reply, from).await;
+                }
+            });
+            continue;
+        }
         match responder.react(&buffer[..len], Transport::Udp) {
             Reaction::Ignore => {}
             Reaction::Reply(reply) => send(&socket, &reply, from).await,
@@ -198,14 +217,10 @@ async fn serve_tcp(listener: TcpListener, responder: Responder) {
 async fn serve_stream(mut stream: TcpStream, responder: &Responder) -> io::Result<()> {
     loop {
         let packet = read_message(&mut stream).await?;
-        let reply = match responder.react(&packet, Transport::Tcp) {
-            Reaction::Ignore => return Ok(()),
-            Reaction::Reply(reply) => reply,
-            Reaction::Forward(request) => match responder.room(&request) {
-                Ok(_permit) => responder.forward(request, packet, Transport::Tcp).await,
-                Err(_) => request.reply(Outcome::code(ResponseCode::ServFail)),
-            },
-        };
+        if let Some(held) = responder.hold.admit(&packet) {
+            responder.hold.wait(&held).await;
+        }
+        let Some(reply) = responder.reply(packet, Transport::Tcp).await else { return Ok(()) };
         write_message(&mut stream, &reply).await?;
     }
 }
@@ -229,6 +244,18 @@ async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()>
 impl Responder {
     fn react(&self, packet: &[u8], transport: Transport) -> Reaction {
         react(&self.zones.read(), &self.sandbox, packet, transport)
+    }
+
+    /// Answers or forwards a message. `None` if it is not a query.
+    async fn reply(&self, packet: Vec<u8>, transport: Transport) -> Option<Vec<u8>> {
+        match self.react(&packet, transport) {
+            Reaction::Ignore => None,
+            Reaction::Reply(reply) => Some(reply),
+            Reaction::Forward(request) => Some(match self.room(&request) {
+                Ok(_permit) => self.forward(request, packet, transport).await,
+                Err(_) => request.reply(Outcome::code(ResponseCode::ServFail)),
+            }),
+        }
     }
 
     /// A place among the questions in flight.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 /// All data that this host's DNS servers answer from. It is transmitted as [`ZonesChange`](crate::ZonesChange)s.
@@ -31,6 +31,32 @@ pub struct Zone {
     pub pointers: OrdMap<IpAddr, String>,
     /// SRV data for the entries of [`names`](Self::names) that are services.
     pub services: OrdMap<String, ServiceRecords>,
+    /// The names that resolve differently in a local sandbox, by sandbox ID. They are not part of the views, so that views stay
+    /// shared.
+    pub scopes: OrdMap<String, Scope>,
+    /// The names that a scope can have, whether or not one has them now. See [`SandboxView::unidentified`].
+    pub scoped_names: OrdSet<String>,
+}
+
+/// The names of one network that have a different answer in one sandbox.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scope {
+    /// The sandbox's own addresses on the network.
+    pub addresses: Vec<IpAddr>,
+    /// The names, in lower case.
+    pub names: BTreeMap<String, ScopedName>,
+}
+
+/// What a name resolves to in a [`Scope`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ScopedName {
+    /// The sandbox's own addresses, and no others.
+    Own,
+    /// The sandbox's own addresses, then the name's other addresses in the zone.
+    OwnFirst,
+    /// The records of another name in the zone. The link has no effect while the zone lacks that name.
+    Link(String),
 }
 
 /// The SRV data of a service. There is one record for each port and target (RFC 2782).
@@ -79,6 +105,9 @@ pub struct SandboxView {
     /// The sandbox's own upstream servers. If not empty, they replace [`Zones::upstreams`].
     #[serde(default)]
     pub upstreams: Upstreams,
+    /// Whether the sandbox's services, and so its scopes, are not known yet. Queries for [`Zone::scoped_names`] then wait.
+    #[serde(default)]
+    pub unidentified: bool,
 }
 
 /// The DNS servers for external names.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use dns::server::{EngineResolver, Forwarder, Server, SharedZones, Sockets};
-use dns::{SandboxView, Transport, Upstreams, Zone, Zones, ZonesChange};
+use dns::{SandboxView, Scope, ScopedName, Transport, Upstreams, Zone, Zones, ZonesChange};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, SOA};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -105,6 +105,60 @@ async fn ask_on(stream: &mut TcpStream, message: &Message) -> Message {
 
 fn addresses(message: &Message) -> Vec<IpAddr> {
     message.answers.iter().filter_map(|record| record.data.ip_addr()).collect()
+}
+
+/// The zones of a container whose services are not known yet. `web` may turn out to be its own name.
+fn unidentified() -> Zones {
+    let mut zones = zones(None);
+    zones.networks.get_mut("n").unwrap().scoped_names.insert("web".into());
+    Arc::make_mut(zones.sandboxes.get_mut("s").unwrap()).unidentified = true;
+    zones
+}
+
+#[tokio::test]
+async fn query_for_a_service_waits_until_the_sandbox_is_identified() {
+    let server = serve(&unidentified(), Forwarder::new());
+    let web = query("web.app.", RecordType::A);
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    for message in [&web, &query("many.", RecordType::AAAA)] {
+        socket.send_to(&message.to_vec().unwrap(), server.at).await.unwrap();
+    }
+    let receive = async || {
+        let mut buffer = [0; 4096];
+        let len = socket.recv(&mut buffer).await.unwrap();
+        Message::from_vec(&buffer[..len]).unwrap()
+    };
+    assert_eq!(receive().await.queries[0].name().to_ascii(), "many.", "other names do not wait");
+
+    let (mut identified, own) = (zones(None), IpAddr::from([10, 128, 0, 7]));
+    let scope = Scope { addresses: vec![own], names: [("web".into(), ScopedName::Own)].into() };
+    identified.networks.get_mut("n").unwrap().scopes.insert("s".into(), scope);
+    server.zones.apply(ZonesChange::whole(&identified));
+    assert_eq!(addresses(&receive().await), [own]);
+}
+
+#[tokio::test]
+async fn sandbox_that_is_never_identified_gets_the_shared_answer() {
+    let server = serve(&unidentified(), Forwarder::new());
+    let mut stream = TcpStream::connect(server.at).await.unwrap();
+    let reply = ask_on(&mut stream, &query("web.", RecordType::A)).await;
+    assert_eq!(addresses(&reply), [IpAddr::from([10, 128, 0, 2])]);
+}
+
+#[tokio::test]
+async fn own_address_stays_first_while_the_others_rotate() {
+    let (mut zones, own) = (zones(None), IpAddr::from([10, 128, 1, 50]));
+    let names = [("many".into(), ScopedName::OwnFirst)].into();
+    let scope = Scope { addresses: vec![own], names };
+    zones.networks.get_mut("n").unwrap().scopes.insert("s".into(), scope);
+    let server = serve(&zones, Forwarder::new());
+    let mut stream = TcpStream::connect(server.at).await.unwrap();
+    for id in 0..3 {
+        let mut message = query("many.", RecordType::A);
+        message.metadata.id = id.into();
+        let found = addresses(&ask_on(&mut stream, &message).await);
+        assert_eq!((&found[..2], found.len()), (&[own, [10, 128, 1, id].into()][..], 100));
+    }
 }
 
 /// What an upstream says to a question; `None` is silence.

@@ -34,6 +34,11 @@ pub fn resolvable(name: &str) -> Option<String> {
     check_name("an endpoint", &name).is_ok().then_some(name)
 }
 
+/// Like [`resolvable`], for an alias or host name, which may end with a dot.
+pub fn resolvable_alias(alias: &str) -> Option<String> {
+    resolvable(alias.strip_suffix('.').unwrap_or(alias))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -345,6 +345,7 @@ pub(super) fn services() -> Vec<Service> {
         allow_from: Some(vec!["web".into(), "tier=back".into()]),
         one_replica: false,
         port_names: Default::default(),
+        links: Default::default(),
         home: None,
         external: Default::default(),
         labels: BTreeMap::new(),
@@ -381,6 +382,7 @@ pub(super) fn services() -> Vec<Service> {
         ],
         expose: Default::default(),
         port_names: Default::default(),
+        links: Default::default(),
         affinity: Affinity::ClientIp,
         local_first: true,
         health: HealthGate::Check(HealthCheck {

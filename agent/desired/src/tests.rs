@@ -7,6 +7,7 @@ mod floating;
 mod mesh;
 mod path_mtu;
 mod policies;
+mod scopes;
 mod services;
 
 use std::net::IpAddr;

@@ -77,7 +77,7 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
         None => network.settings.name.to_lowercase(),
         Some(_) => network.id.to_string(),
     };
-    Zone { name, names: names.into(), pointers: pointers.into(), services: OrdMap::new() }
+    Zone { name, names: names.into(), pointers: pointers.into(), ..Zone::default() }
 }
 
 /// What the sandboxes of these endpoints see.
@@ -87,7 +87,7 @@ pub(super) fn sandboxes(
     placed: &[PlacedEndpoint<'_>],
     sites: &[Site<'_>],
 ) -> OrdMap<String, Arc<SandboxView>> {
-    let view = |(on, servers): &(Vec<usize>, &[IpAddr])| {
+    let view = |(on, servers, unidentified): &(Vec<usize>, &[IpAddr], bool)| {
         let networks = || on.iter().map(|at| sites[*at].network);
         let mut ways_out = networks().filter_map(|network| {
             let slot = local.kept.uplinks.get(&network.body.vni)?;
@@ -103,18 +103,24 @@ pub(super) fn sandboxes(
             // Any container that was attached may have one: who asks it sees whether it is there.
             engine: true,
             upstreams: Upstreams { servers },
+            unidentified: *unidentified,
         })
     };
     let site = |(endpoint, _): &PlacedEndpoint<'_>| {
         let is_there = local.kept.engines.get(&endpoint.body.id).is_none_or(|e| e.mounted);
         sites.iter().position(|site| site.network.id == endpoint.body.network).filter(|_| is_there)
     };
+    // A Docker endpoint gets its labels together with its names, and those always include the container's ID.
+    let is_unidentified = |(Endpoint { body, .. }, _): &PlacedEndpoint<'_>| {
+        body.name.is_none() && body.aliases.is_empty() && local.kept.engines.contains_key(&body.id)
+    };
     let mut alike = BTreeMap::new();
     let views = by_sandbox(placed).filter_map(|(sandbox, its)| {
         let on: Vec<_> = its.iter().filter_map(site).collect();
         let servers = local.kept.name_servers.get(sandbox).map_or(&[][..], Vec::as_slice);
-        (!on.is_empty())
-            .then(|| (sandbox.clone(), alike.entry((on, servers)).or_insert_with_key(view).clone()))
+        let key = (on, servers, its.iter().any(is_unidentified));
+        (!key.0.is_empty())
+            .then(|| (sandbox.clone(), alike.entry(key).or_insert_with_key(view).clone()))
     });
     views.collect()
 }

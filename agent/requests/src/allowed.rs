@@ -145,7 +145,7 @@ pub fn check_apply(
     let publishes = services.clone().any(|service| !service.ports.is_empty());
     let outside = services.find_map(|service| {
         let aliases = service.networks.values().flat_map(|on| &on.aliases);
-        aliases.chain([&service.name]).find(|name| name.contains('.'))
+        aliases.chain(service.links.keys()).chain([&service.name]).find(|name| name.contains('.'))
     });
     let what = match outside {
         _ if !may.services => "apply services".to_owned(),

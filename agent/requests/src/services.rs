@@ -201,6 +201,7 @@ impl<'a> View<'a> {
             ports,
             expose: spec.expose,
             port_names: spec.port_names,
+            links: spec.links,
             allow_from: spec.allow_from.map(|from| from.iter().map(ToString::to_string).collect()),
             one_replica: spec.one_replica,
             home: service

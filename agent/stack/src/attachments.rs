@@ -1,9 +1,12 @@
-//! Parses a service's network attachments: aliases, static addresses, VIPs and links.
+//! Parses a service's network attachments: aliases, static addresses and VIPs.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
 
+use api::names::resolvable_alias;
 use api::types::ServiceOnNetwork;
+use words::spec::check_name;
 
 use super::checks::AddressOf;
 use super::diagnostic::{Findings, Place, suggest};
@@ -43,17 +46,11 @@ impl Reader<'_> {
             None => {}
         }
         let own = [("`container_name`", "container_name"), ("`hostname`", "hostname")];
-        let mut further = Vec::new();
-        for (what, key) in own {
-            let Some(node) = map.get(key) else { continue };
-            if node.scalar().is_some_and(|text| text.contains("{{")) {
-                self.findings
-                    .notice(&node.place, format!("{what} is a template, so it gets no DNS record"))
-                    .hint("Swarm expands it differently for each container");
-                continue;
-            }
-            further.extend(dns_name(what, node, self.findings).map(|name| (name, &node.place)));
-        }
+        let further = own.into_iter().filter_map(|(what, key)| {
+            let node = map.get(key)?;
+            Some((alias(what, node, self.findings)?, &node.place))
+        });
+        let further: Vec<_> = further.collect();
         for (network, attachment) in &mut attachments {
             self.claims.name(network, name, &entry.key, &entry.place);
             for (alias, place) in &further {
@@ -63,19 +60,6 @@ impl Reader<'_> {
             attachment.aliases.remove(name);
         }
         attachments
-    }
-
-    /// Records `links` as aliases of the linked services.
-    pub(super) fn links(&mut self, key: &str, map: &Map) {
-        let Some(node) = map.get("links") else { return };
-        for item in fields::list("`links`", node, self.findings) {
-            let Some(text) = fields::word("a link", item, self.findings) else { continue };
-            let (target, alias) = text.split_once(':').unwrap_or((&text, &text));
-            let alias = alias.to_lowercase();
-            if fields::is_dns_name(&alias, &item.place, self.findings) {
-                self.claims.link(key, target, alias, &item.place);
-            }
-        }
     }
 
     /// `vip`: addresses, or addresses by network.
@@ -169,33 +153,17 @@ impl Reader<'_> {
         };
         if let Some(node) = map.get("aliases") {
             for item in fields::list("`aliases`", node, self.findings) {
-                if let Some(alias) = dns_name("an alias", item, self.findings) {
+                if let Some(alias) = alias("an alias", item, self.findings) {
                     self.claims.name(&network.key, &alias, service, &item.place);
                     attachment.aliases.insert(alias);
                 }
             }
         }
-        let v4 = map.get("ipv4_address").filter(|node| !node.is_null()).and_then(|node| {
-            let address = fields::parsed::<Ipv4Addr>(
-                "`ipv4_address`",
-                "an IPv4 address",
-                node,
-                self.findings,
-            )?;
-            Some((IpAddr::V4(address), node))
-        });
-        let v6 = map.get("ipv6_address").filter(|node| !node.is_null()).and_then(|node| {
-            let address = fields::parsed::<Ipv6Addr>(
-                "`ipv6_address`",
-                "an IPv6 address",
-                node,
-                self.findings,
-            )?;
-            Some((IpAddr::V6(address), node))
-        });
-        for (address, node) in v4.into_iter().chain(v6) {
+        let v4 = static_address::<Ipv4Addr>(map, "ipv4_address", "IPv4", self.findings);
+        let v6 = static_address::<Ipv6Addr>(map, "ipv6_address", "IPv6", self.findings);
+        for (address, place) in v4.into_iter().chain(v6) {
             let of = AddressOf::Container(service.to_owned());
-            self.claims.address(&network.key, address, of, &node.place);
+            self.claims.address(&network.key, address, of, place);
         }
         attachment
     }
@@ -212,7 +180,47 @@ fn addresses<'a>(node: &'a Node, findings: &mut Findings) -> Vec<(IpAddr, &'a Pl
         .collect()
 }
 
-fn dns_name(what: &str, node: &Node, findings: &mut Findings) -> Option<String> {
-    let name = fields::word(what, node, findings)?.to_lowercase();
-    fields::is_dns_name(&name, &node.place, findings).then_some(name)
+/// A container's static address. An invalid one is not an error, because Docker still starts the file's other services.
+fn static_address<'a, A: FromStr + Into<IpAddr>>(
+    attachment: &'a Map,
+    key: &str,
+    family: &str,
+    findings: &mut Findings,
+) -> Option<(IpAddr, &'a Place)> {
+    let node = attachment.get(key).filter(|node| !node.is_null())?;
+    let text = fields::text(&format!("`{key}`"), node, findings).filter(|text| !text.is_empty())?;
+    let address = text.parse::<A>().ok();
+    if address.is_none() {
+        findings
+            .notice(&node.place, format!("`{key}` is not an {family} address"))
+            .hint("the container engine may refuse to start this service");
+    }
+    Some((address?.into(), &node.place))
+}
+
+/// An alias or host name, in lower case. Docker accepts any text, so an invalid DNS name is kept for the agent to ignore.
+fn alias(what: &str, node: &Node, findings: &mut Findings) -> Option<String> {
+    let name = fields::text(what, node, findings).filter(|name| !name.is_empty())?;
+    if name.contains("{{") {
+        findings
+            .notice(&node.place, format!("{what} is a template, so it gets no DNS record"))
+            .hint("Swarm expands it differently for each container");
+        return None;
+    }
+    if resolvable_alias(&name).is_none() {
+        not_resolvable(what, &node.place, findings);
+    }
+    Some(name.to_lowercase())
+}
+
+/// Reports a name that DNS cannot serve.
+pub(super) fn not_resolvable(what: &str, place: &Place, findings: &mut Findings) {
+    findings
+        .notice(place, format!("{what} is not a valid DNS name, so it gets no DNS record"))
+        .hint("use dot-separated labels of at most 63 letters, digits, `-` and `_`");
+}
+
+/// Whether the agent has to rewrite or ignore one of the aliases.
+pub(super) fn has_invalid_alias(attachments: &BTreeMap<String, ServiceOnNetwork>) -> bool {
+    !attachments.values().flat_map(|on| &on.aliases).all(|alias| check_name(alias))
 }

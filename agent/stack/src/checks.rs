@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use words::spec::PublishedPort;
 
 use super::diagnostic::{Findings, Place, suggest};
+use super::links::Links;
 use super::model::Network;
 use ipam::subnet::gateway as usual_gateway;
 use words::spec::PortsByNumber;
@@ -15,14 +16,14 @@ use words::spec::PortsByNumber;
 /// The names, addresses, subnets and ports in use, with their locations, in file order.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    networks: Vec<(String, Place)>,
+    networks: BTreeMap<String, Place>,
     subnets: Vec<(IpNet, String, Place)>,
     /// By name in DNS, with their keys.
     services: BTreeMap<String, (String, Place)>,
     names: Vec<NameClaim>,
     addresses: Vec<(String, IpAddr, AddressOf, Place)>,
     ports: Vec<PortClaim>,
-    links: Vec<Link>,
+    pub(super) links: Links,
     /// Service names in `allow_from` lists.
     allowed: Vec<(String, Place)>,
     twice: Vec<(Place, String, Place)>,
@@ -52,12 +53,21 @@ struct PortClaim {
     place: Place,
 }
 
-#[derive(Debug)]
-struct Link {
-    from: String,
-    to: String,
-    alias: String,
-    place: Place,
+/// Spelling suggestions for the first few unknown names. Each one compares the name with all known ones.
+#[derive(Default)]
+pub(super) struct Suggestions(usize);
+
+impl Suggestions {
+    const MOST: usize = 20;
+
+    pub(super) fn nearest<'a>(
+        &mut self,
+        word: &str,
+        known: impl IntoIterator<Item = &'a str>,
+    ) -> Option<String> {
+        self.0 += 1;
+        (self.0 <= Self::MOST).then(|| suggest(word, known))?
+    }
 }
 
 impl Claims {
@@ -68,12 +78,12 @@ impl Claims {
         place: &Place,
         subnets: Vec<(IpNet, Place)>,
     ) {
-        match self.networks.iter().find(|(other, _)| other == name) {
-            Some((_, first)) => {
+        match self.networks.get(name) {
+            Some(first) => {
                 let message = format!("two networks are named `{name}`");
                 self.twice.push((place.clone(), message, first.clone()));
             }
-            None => self.networks.push((name.to_owned(), place.clone())),
+            None => _ = self.networks.insert(name.to_owned(), place.clone()),
         }
         self.subnets
             .extend(subnets.into_iter().map(|(subnet, place)| (subnet, key.to_owned(), place)));
@@ -101,11 +111,6 @@ impl Claims {
         self.addresses.push((network.to_owned(), address, of, place.clone()));
     }
 
-    pub(super) fn link(&mut self, from: &str, to: &str, alias: String, place: &Place) {
-        let (from, to, place) = (from.to_owned(), to.to_owned(), place.clone());
-        self.links.push(Link { from, to, alias, place });
-    }
-
     pub(super) fn allowed(&mut self, name: &str, place: &Place) {
         self.allowed.push((name.to_owned(), place.clone()));
     }
@@ -115,7 +120,7 @@ impl Claims {
         self.ports.push(PortClaim { service, port, place: place.clone() });
     }
 
-    /// Checks all claims, after adding the names that links make; `known` are all services of the files.
+    /// Checks all claims, and adds the links to their services; `known` are all services of the files.
     pub(super) fn check(
         mut self,
         networks: &BTreeMap<String, Network>,
@@ -126,7 +131,7 @@ impl Claims {
         for (place, message, first) in std::mem::take(&mut self.twice) {
             findings.error(&place, message).related(&first, "first defined here");
         }
-        self.check_links(known, services, findings);
+        std::mem::take(&mut self.links).resolve(known, services, findings);
         self.check_allowed(findings);
         self.check_names(findings);
         self.check_subnets(findings);
@@ -158,9 +163,10 @@ impl Claims {
     }
 
     fn check_allowed(&self, findings: &mut Findings) {
+        let mut suggestions = Suggestions::default();
         for (name, place) in &self.allowed {
             if !self.services.contains_key(name) {
-                let nearest = suggest(name, self.services.keys().map(String::as_str));
+                let nearest = suggestions.nearest(name, self.services.keys().map(String::as_str));
                 let message =
                     format!("`allow_from` lists `{name}`, which is not a service in this project");
                 findings.notice(place, message).hint(
@@ -170,54 +176,8 @@ impl Claims {
         }
     }
 
-    fn check_links(
-        &mut self,
-        known: &[&str],
-        services: &mut BTreeMap<String, ServiceRequest>,
-        findings: &mut Findings,
-    ) {
-        for link in std::mem::take(&mut self.links) {
-            let Some(from) = services.get(&link.from).map(|s| s.networks.clone()) else {
-                continue;
-            };
-            let Some(target) = services.get_mut(&link.to) else {
-                if !known.contains(&link.to.as_str()) {
-                    findings
-                        .error(
-                            &link.place,
-                            format!("`links` refers to unknown service `{}`", link.to),
-                        )
-                        .maybe_hint(suggest(&link.to, known.iter().copied()));
-                }
-                continue;
-            };
-            let mut shared = false;
-            for (network, attachment) in &mut target.networks {
-                if !from.contains_key(network) {
-                    continue;
-                }
-                shared = true;
-                if link.alias != target.name {
-                    attachment.aliases.insert(link.alias.clone());
-                    self.names.push(NameClaim {
-                        network: network.clone(),
-                        name: link.alias.clone(),
-                        service: link.to.clone(),
-                        place: link.place.clone(),
-                    });
-                }
-            }
-            if !shared {
-                let message =
-                    format!("services `{}` and `{}` share no network", link.from, link.to);
-                findings
-                    .notice(&link.place, message)
-                    .hint("the link has no effect; attach both services to one network");
-            }
-        }
-    }
-
-    /// Services may share an alias, as in Compose, but an alias must not be the name of another service.
+    /// Reports aliases that are another service's name. Docker returns both services for such a name, but a `hostname` is rarely
+    /// meant to take half of another service's connections.
     fn check_names(&self, findings: &mut Findings) {
         let mut owners: BTreeMap<(&str, &str), &NameClaim> = BTreeMap::new();
         for claim in &self.names {
@@ -229,14 +189,13 @@ impl Claims {
             let NameClaim { network, name, service, place } = claim;
             let Some(owner) = owners.get(&(network.as_str(), name.as_str())) else { continue };
             if owner.service != *service && service.to_lowercase() != *name {
+                let message = format!(
+                    "`{name}` resolves only to service `{}`, not also to service `{service}`",
+                    owner.service
+                );
                 findings
-                    .error(
-                        place,
-                        format!(
-                            "`{name}` cannot be an alias of service `{service}` on network `{network}`: a service has that name"
-                        ),
-                    )
-                    .related(&owner.place, "that service is defined here");
+                    .notice(place, message)
+                    .hint("to share a name, give both services an alias that is no service's name");
             }
         }
     }
@@ -256,20 +215,27 @@ impl Claims {
         }
     }
 
+    /// A bad VIP is an error. A container's bad address is a notice, because Docker still starts the file's other services.
     fn check_addresses(&self, networks: &BTreeMap<String, Network>, findings: &mut Findings) {
         let mut taken: BTreeMap<(&str, IpAddr), (&AddressOf, &Place)> = BTreeMap::new();
         for (key, address, of, place) in &self.addresses {
-            if let Some(network) = networks.get(key) {
-                check_address(key, network, *address, place, findings);
+            let is_vip = matches!(of, AddressOf::Vip(_));
+            let report = |is_error| if is_error { Findings::error } else { Findings::notice };
+            let problem = networks.get(key).and_then(|on| address_problem(key, on, *address));
+            if let Some((message, hint)) = problem {
+                report(is_vip)(findings, place, message).maybe_hint(hint.map(Into::into));
             }
             if let Some((owner, first)) = taken.get(&(key.as_str(), *address)) {
-                let owner = match owner {
-                    AddressOf::Container(service) => format!("service `{service}`"),
-                    AddressOf::Vip(service) => format!("the VIP of service `{service}`"),
+                let (owner, is_error) = match owner {
+                    AddressOf::Container(service) => (format!("service `{service}`"), is_vip),
+                    AddressOf::Vip(service) => (format!("the VIP of service `{service}`"), true),
                 };
-                findings
-                    .error(place, format!("`{address}` is already used by {owner}"))
-                    .related(first, "first used here");
+                report(is_error)(
+                    findings,
+                    place,
+                    format!("`{address}` is already used by {owner}"),
+                )
+                .related(first, "first used here");
             } else {
                 taken.insert((key, *address), (of, place));
             }
@@ -302,38 +268,34 @@ impl Claims {
     }
 }
 
-fn check_address(
+/// Why `address` cannot be used on a network, and a hint.
+fn address_problem(
     key: &str,
     network: &Network,
     address: IpAddr,
-    place: &Place,
-    findings: &mut Findings,
-) {
+) -> Option<(String, Option<&'static str>)> {
     let same_family = |subnet: &&IpNet| subnet.addr().is_ipv4() == address.is_ipv4();
     let Some(subnet) = network.request.subnets.iter().find(same_family) else {
-        if !network.external {
-            let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
-            findings
-                .error(place, format!("`{address}` needs an {family} subnet on network `{key}`"))
-                .hint("add a subnet that contains the address under the network's `ipam.config`");
-        }
-        return;
+        let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
+        let message = format!("`{address}` needs an {family} subnet on network `{key}`");
+        let hint = "add a subnet that contains the address under the network's `ipam.config`";
+        return (!network.external).then_some((message, Some(hint)));
     };
     let mut gateways = network.request.gateways.iter().copied();
     let gateway = gateways.find(|gateway| gateway.is_ipv4() == address.is_ipv4());
     let mut others = network.request.aux_addresses.iter();
-    if !subnet.contains(&address) {
-        findings.error(place, format!("`{address}` is not in {subnet} of network `{key}`"));
+    let message = if !subnet.contains(&address) {
+        format!("`{address}` is not in {subnet} of network `{key}`")
     } else if let Some((other, _)) = others.find(|(_, has)| **has == address) {
-        findings.error(
-            place,
-            format!("`{address}` is reserved for `{other}` in `aux_addresses` of network `{key}`"),
-        );
+        format!("`{address}` is reserved for `{other}` in `aux_addresses` of network `{key}`")
     } else if address == gateway.unwrap_or(usual_gateway(*subnet)) {
-        findings.error(place, format!("`{address}` is the gateway of network `{key}`"));
+        format!("`{address}` is the gateway of network `{key}`")
     } else if address == subnet.network() || address == subnet.broadcast() && address.is_ipv4() {
-        findings.error(place, format!("`{address}` is not a usable host address in {subnet}"));
-    }
+        format!("`{address}` is not a usable host address in {subnet}")
+    } else {
+        return None;
+    };
+    Some((message, None))
 }
 
 fn clash(one: &PortClaim, other: &PortClaim) -> bool {

@@ -79,7 +79,6 @@ fn leave(key: &'static str, place: &Place, findings: &mut Findings) {
             "overlayd forwards queries for external names to the host's DNS servers"
         }
         "extra_hosts" => "the container engine writes it into the container's hosts file",
-        "external_links" => "overlayd only resolves containers on its own networks",
         "mac_address" | "link_local_ips" => "overlayd assigns each endpoint's MAC address itself",
         "gw_priority" | "priority" | "interface_name" => {
             "interfaces are named and ordered as they are attached"
@@ -107,6 +106,7 @@ pub(super) const SERVICE: Keys = Keys {
         "deploy",
         "expose",
         "extends",
+        "external_links",
         "healthcheck",
         "hostname",
         "labels",
@@ -150,7 +150,6 @@ pub(super) const SERVICE: Keys = Keys {
         "entrypoint",
         "env_file",
         "environment",
-        "external_links",
         "extra_hosts",
         "gpus",
         "group_add",

@@ -10,6 +10,7 @@ mod fields;
 mod health;
 mod interpolate;
 mod keys;
+mod links;
 mod merge;
 mod model;
 mod network;

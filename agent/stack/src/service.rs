@@ -8,6 +8,7 @@ use api::types::{Affinity, EndpointMode, PortRequest, PublishMode, ServiceReques
 use words::spec::Party;
 use words::spec::{External, SpecError};
 
+use super::attachments::has_invalid_alias;
 use super::checks::Claims;
 use super::diagnostic::{Findings, Place};
 use super::duration;
@@ -69,7 +70,7 @@ impl Reader<'_> {
             }
             return None;
         }
-        self.links(key, map);
+        self.claims.links.read(key, map, self.findings);
         if let Some(node) = get_x("vip") {
             if mode == EndpointMode::Dnsrr {
                 self.findings.error(
@@ -108,6 +109,9 @@ impl Reader<'_> {
                 default_select(self.project, key, &name).iter().map(Into::into).collect()
             }),
             name,
+            lenient_aliases: has_invalid_alias(&networks),
+            // `Links::resolve` adds them, once all services are known.
+            links: BTreeMap::new(),
             networks,
             nodes,
             mode,

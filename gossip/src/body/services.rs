@@ -149,7 +149,8 @@ impl ServiceBody {
         if !self.wants_vips() && self.vips().next().is_some() {
             errors.push(SpecError::DnsrrVip);
         }
-        let len = wire::encode(self).len();
+        let links = self.spec.links.iter().map(|link| wire::encode(&link).len());
+        let len = wire::encode(self).len() + links.sum::<usize>();
         if len > MAX_LEN {
             errors.push(SpecError::TooLong { len });
         }
@@ -173,7 +174,10 @@ extension!(
         since.knew as present, since.checked as plain,
         spec.allow_from as plain, spec.one_replica as plain, spec.external as optional
     ],
-    tagged: [2 => spec.port_names since Level::EXTENSIONS]
+    tagged: [
+        2 => spec.port_names since Level::EXTENSIONS,
+        4 => spec.links since Level::EXTENSIONS
+    ]
 );
 
 impl Body for ServiceBody {

@@ -208,6 +208,9 @@ fn services(samples: &mut Samples) {
     let port = Exposed { first: 27_017, last: 27_017, protocol: Protocol::Tcp };
     service.spec.port_names = [("mongodb".into(), [port].into())].into();
     samples.body("service.port-names", &service);
+    let mut linking = service.clone();
+    linking.spec.links = [("db".into(), "db1".into())].into();
+    samples.body("service.links", &linking);
     samples.body("service-removal", &ServiceRemoval { service: SERVICE });
     samples.body("drain", &Drain { node: NODE, revision: 3, draining: true, requested_by: NODE });
     let others = [NodeId::from_bytes([0x66; 16])].into();

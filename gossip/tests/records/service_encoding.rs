@@ -59,6 +59,7 @@ fn service() -> ServiceBody {
             allow_from: None,
             one_replica: false,
             port_names: Default::default(),
+            links: Default::default(),
             external: Default::default(),
         },
         networks: [(network, on)].into(),

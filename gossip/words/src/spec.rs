@@ -58,6 +58,9 @@ pub struct ServiceSpec {
     /// SRV service names for ports that need not be published.
     #[serde(skip)]
     pub port_names: PortNames,
+    /// DNS names that exist only in its own containers, each with the name that it stands for.
+    #[serde(skip)]
+    pub links: BTreeMap<String, String>,
 }
 
 /// Single ports by their SRV service name, without the underscore.
@@ -277,6 +280,7 @@ impl ServiceSpec {
             one_replica: false,
             external: BTreeSet::new(),
             port_names: PortNames::new(),
+            links: BTreeMap::new(),
         }
     }
 

@@ -99,9 +99,12 @@ fn every_backend(lab: &Lab) -> Result<()> {
         ensure!(client.resolve("tasks.web", family)?.len() == 3, "not all tasks are named");
         client.ping(&vip[0])?;
     }
-    // A backend that asks its own service may be its own server.
+    // A backend's own service name is its own address. Through the VIP, it may be its own server too.
+    let vip = client.resolve("web", 4)?.remove(0);
     for backend in &backends {
-        ask(backend, "http://web/", 10)?;
+        ensure!(backend.resolve("web", 4)? == [backend.v4()], "not its own IPv4 address");
+        ensure!(backend.resolve("web", 6)? == [backend.v6()], "not its own IPv6 address");
+        ask(backend, &format!("http://{vip}/"), 10)?;
     }
 
     // Drained, it gets nothing new; undone, it does.

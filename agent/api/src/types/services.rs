@@ -60,6 +60,12 @@ pub struct ServiceRequest {
     /// Ports by SRV service name: `mongodb` gives records at `_mongodb._tcp.NAME`. Each range must be a single port.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub port_names: BTreeMap<String, BTreeSet<Exposed>>,
+    /// DNS names that resolve only in this service's containers, each to the service or endpoint that it maps to.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<String, String>,
+    /// Accept aliases that are not valid DNS names, as Docker does. A trailing dot is removed, and other such aliases are ignored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lenient_aliases: bool,
     /// Backend weights. The first matching rule applies, and the default weight is 1.
     #[serde(default)]
     pub weights: Vec<Weight>,
@@ -210,6 +216,9 @@ pub struct Service {
     /// Ports by SRV service name: `mongodb` gives records at `_mongodb._tcp.NAME`. Each range must be a single port.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub port_names: BTreeMap<String, BTreeSet<Exposed>>,
+    /// DNS names that resolve only in this service's containers, each to the service or endpoint that it maps to.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<String, String>,
     /// Backend weights. The first matching rule applies, and the default weight is 1.
     pub weights: Vec<Weight>,
     /// Session affinity.

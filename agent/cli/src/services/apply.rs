@@ -57,6 +57,7 @@ pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
     let Some(stack) = stack(&args.files, io)? else { return Ok(1) };
     let (prune, ports_later) = (args.prune, args.ports_later);
     let request = ApplyRequest { prune, ports_later, ..request::of(&stack) };
+    let request = request::for_agent(client, request).await?;
     let planned = client.apply(&ApplyRequest { dry_run: true, ..request.clone() }).await;
     let planned = planned?;
     if args.dry_run {
@@ -79,7 +80,7 @@ pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
 pub(crate) async fn diff(client: &Client, args: DiffArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let Some(stack) = stack(&args.files, io)? else { return Ok(2) };
     let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::of(&stack) };
-    let planned = client.apply(&request).await?;
+    let planned = client.apply(&request::for_agent(client, request).await?).await?;
     print(&planned, args.format, io)?;
     Ok((!planned.changes.is_empty()).into())
 }

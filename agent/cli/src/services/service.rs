@@ -190,6 +190,9 @@ fn details(detail: &ServiceDetail) -> String {
     for PortNotHeld { port, reason } in &detail.not_held {
         fields.field("  not bound here", format!("{port}: {reason}"));
     }
+    for (alias, target) in &service.links {
+        fields.field("link", format!("{alias} -> {target}"));
+    }
     for (name, ports) in &service.port_names {
         fields.field("named port", format!("{name}: {}", list(ports)));
     }

@@ -157,6 +157,9 @@ fn of_spec(spec: &ServiceSpec) -> Facts {
     for (name, ports) in &spec.port_names {
         fact(&format!("SRV name {name}"), joined(ports));
     }
+    for (alias, target) in &spec.links {
+        fact(&format!("link {alias}"), target.clone());
+    }
     if !spec.weights.is_empty() {
         fact("weights", joined(spec.weights.iter().map(Weight::from)));
     }

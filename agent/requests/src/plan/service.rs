@@ -390,6 +390,7 @@ fn spec(request: &ServiceRequest, project: &str, ports: &Ports) -> ServiceSpec {
         ports: ports.ports.clone(),
         expose: request.expose.clone(),
         port_names: request.port_names.clone(),
+        links: request.links.clone(),
         weights: request.weights.iter().map(Into::into).collect(),
         affinity: request.affinity,
         local_first: request.local_first,

@@ -161,6 +161,9 @@ pub enum SpecError {
     /// Too many entries in `port_names`.
     #[error("a service can have at most {MAX_ENTRIES} named ports")]
     TooManyNamedPorts,
+    /// Too many entries in `links`.
+    #[error("a service can have at most {MAX_ENTRIES} links")]
+    TooManyLinks,
     /// A time that cannot be meant.
     #[error("{value_ms} ms is out of range: use {least_ms} ms to 24 h")]
     Time {
@@ -210,6 +213,7 @@ impl SpecError {
             Self::DnsrrVip | Self::NoNetwork => "networks".into(),
             Self::Expose => "expose".into(),
             Self::NamedPort { .. } | Self::TooManyNamedPorts => "port_names".into(),
+            Self::TooManyLinks => "links".into(),
             Self::External | Self::ExternalPorts | Self::ExternalPolicy => "external".into(),
             Self::Weight { .. } => "weights".into(),
             Self::Time { field, .. } => (*field).into(),
@@ -260,7 +264,9 @@ pub fn check_name(name: &str) -> bool {
 
 /// Whether the view can take a service that someone wrote without checking it.
 pub fn is_bounded(spec: &ServiceSpec) -> bool {
-    too_many_ports(&spec.ports).is_none() && !has_too_many(&spec.port_names)
+    too_many_ports(&spec.ports).is_none()
+        && !has_too_many(&spec.port_names)
+        && spec.links.len() <= MAX_ENTRIES
 }
 
 /// All that is wrong with a service's named ports.
@@ -321,6 +327,11 @@ pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
         errors.push(SpecError::Expose);
     }
     errors.extend(port_name_errors(&spec.port_names));
+    if spec.links.len() > MAX_ENTRIES {
+        errors.push(SpecError::TooManyLinks);
+    }
+    let linked = spec.links.iter().flat_map(|(alias, target)| [alias, target]);
+    errors.extend(linked.filter_map(|name| name_error("links", "a link", name)));
     errors.extend(port_errors(spec.mode, &spec.ports));
     errors.extend(time_error("drain", spec.drain_grace_ms, 0));
     if let HealthGate::Check(check) = &spec.health {
@@ -457,6 +468,17 @@ mod tests {
 
     fn fields(spec: &ServiceSpec) -> Vec<String> {
         spec.check().err().unwrap_or_default().iter().map(SpecError::field).collect()
+    }
+
+    #[test]
+    fn links_are_dns_names_and_bounded() {
+        let mut spec = ServiceSpec::new("web");
+        spec.links = [("a b".into(), "db".into()), ("db".into(), String::new())].into();
+        assert_eq!(fields(&spec), ["links", "links"]);
+        spec.links = (0..MAX_ENTRIES).map(|n| (format!("db{n}"), "db".into())).collect();
+        assert_eq!((spec.check(), is_bounded(&spec)), (Ok(()), true));
+        spec.links.insert("more".into(), "db".into());
+        assert_eq!((spec.check(), is_bounded(&spec)), (Err(vec![SpecError::TooManyLinks]), false));
     }
 
     fn health(probe: Probe) -> HealthCheck {

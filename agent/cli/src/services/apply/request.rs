@@ -1,5 +1,7 @@
 //! Converts a parsed stack into API requests.
 
+use api::client::Client;
+use api::links::links_to_aliases;
 use api::types::{ApplyRequest, RemoveRequest};
 use stack::Stack;
 
@@ -14,6 +16,19 @@ pub(super) fn of(stack: &Stack) -> ApplyRequest {
         ports_later: false,
         dry_run: false,
     }
+}
+
+/// Adapts a request to the local agent. One that predates protocol levels would ignore links, so it gets them as aliases.
+pub(super) async fn for_agent(
+    client: &Client,
+    mut request: ApplyRequest,
+) -> anyhow::Result<ApplyRequest> {
+    if request.services.iter().any(|service| !service.links.is_empty())
+        && client.status().await?.cluster.is_some_and(|cluster| cluster.level.is_none())
+    {
+        links_to_aliases(&mut request.services);
+    }
+    Ok(request)
 }
 
 /// The request that removes what the stack holds.

@@ -1,0 +1,174 @@
+//! The DNS names that resolve differently inside a service's own containers: its names and its links.
+//!
+//! Inside a backend, a name of its service resolves to the backend alone. A server can then bind to the name, and a health check
+//! tests the backend itself: clients try the next address when one refuses, and would reach a sibling. A name that lists several
+//! peers (`dnsrr`, or an alias of several services) still lists them after the backend, because clusters use it for discovery.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::compose;
+use dns::{Scope, ScopedName, Zone, Zones};
+use gossip::service::{self, EndpointMode, HealthGate, Probe, ServiceSpec};
+use gossip::{ClusterState, Endpoint, NetworkId, ServiceId, Tag};
+
+use crate::Inputs;
+use crate::services::{Service, ServiceTable, names_of};
+
+/// Adds the scopes of local sandboxes to zones that have their services' records.
+pub(super) fn add(inputs: &Inputs, table: &ServiceTable, zones: &mut Zones) {
+    for (network, services) in &table.services {
+        let key = network.to_string();
+        let Some(zone) = zones.networks.get(&key) else { continue };
+        let owners = Owners::new(&inputs.state, *network, services);
+        let mut scopes = Scopes { inputs, zones, zone, network: *network, all: BTreeMap::new() };
+        let mut scoped_names: Vec<_> = owners.0.keys().cloned().collect();
+        for (id, entry) in services {
+            let Some(service) = inputs.state.services.get(id) else { continue };
+            scoped_names.extend(service.body.spec.links.keys().cloned());
+            scopes.add_service(service, entry, &owners);
+        }
+        let all = scopes.all;
+        if let Some(zone) = zones.networks.get_mut(&key) {
+            zone.scopes = all.into();
+            zone.scoped_names = scoped_names.into_iter().collect();
+        }
+    }
+}
+
+/// What each service name and alias of a network belongs to.
+struct Owners(BTreeMap<String, Owner>);
+
+#[derive(Clone, Copy, PartialEq)]
+enum Owner {
+    /// It is the name of a service. The same alias on another service has no effect.
+    Service,
+    /// It is an alias of one service.
+    Alias,
+    /// It is an alias of several services.
+    SharedAlias,
+}
+
+impl Owners {
+    fn new(
+        state: &ClusterState,
+        network: NetworkId,
+        services: &BTreeMap<ServiceId, Arc<Service>>,
+    ) -> Self {
+        let services = || services.keys().filter_map(|id| state.services.get(id));
+        let mut owners = BTreeMap::new();
+        for alias in services().flat_map(|service| aliases(service, network)) {
+            owners.entry(alias).and_modify(|of| *of = Owner::SharedAlias).or_insert(Owner::Alias);
+        }
+        let names = services().flat_map(|service| names_of(service, network));
+        owners.extend(names.map(|name| (name, Owner::Service)));
+        Self(owners)
+    }
+
+    /// The names of a service, and what they resolve to in its backends.
+    fn own_names(
+        &self,
+        service: &service::Service,
+        network: NetworkId,
+    ) -> Vec<(String, ScopedName)> {
+        let spec = &service.body.spec;
+        let aliases = aliases(service, network).filter(|alias| self.0[alias] != Owner::Service);
+        let names = names_of(service, network).into_iter().chain(aliases);
+        let scoped = |name: String| {
+            let has_peers = spec.mode == EndpointMode::Dnsrr || self.0[&name] == Owner::SharedAlias;
+            let lists_peers = has_peers && !is_probed(spec, &name);
+            (name, if lists_peers { ScopedName::OwnFirst } else { ScopedName::Own })
+        };
+        names.filter(|name| !spec.links.contains_key(name)).map(scoped).collect()
+    }
+}
+
+/// The scopes of one network, while they are built.
+struct Scopes<'a> {
+    inputs: &'a Inputs,
+    zones: &'a Zones,
+    zone: &'a Zone,
+    network: NetworkId,
+    all: BTreeMap<String, Scope>,
+}
+
+impl Scopes<'_> {
+    fn add_service(&mut self, service: &service::Service, entry: &Service, owners: &Owners) {
+        let state = &self.inputs.state;
+        let local = entry.backends.values().filter(|backend| backend.local);
+        let backends: Vec<_> =
+            local.filter_map(|backend| state.endpoints.get(&backend.endpoint?.0)).collect();
+        if !backends.is_empty() {
+            let own = owners.own_names(service, self.network);
+            backends.iter().for_each(|backend| self.extend(backend, &own));
+        }
+        let links = self.links(service);
+        if !links.is_empty() {
+            let containers = compose_containers(state, &service.body.spec, self.network);
+            backends.into_iter().chain(containers).for_each(|one| self.extend(one, &links));
+        }
+    }
+
+    /// The links of a service that apply on this host.
+    fn links(&self, service: &service::Service) -> Vec<(String, ScopedName)> {
+        let (Inputs { state, local, .. }, body) = (self.inputs, &service.body);
+        // A worker's service can select any endpoint, so on other nodes its links must not shadow a name.
+        let may_use = |alias: &str| {
+            service.may_check(local.id)
+                || state.may_name(body.requested_by, alias) && !self.zone.names.contains_key(alias)
+        };
+        // On a shared network, the short name may belong to another project's service.
+        let in_project = |target: &str| {
+            let name = format!("{}_{target}", body.spec.project.as_ref()?);
+            let zone = |network: &NetworkId| self.zones.networks.get(&network.to_string());
+            let mut zones = body.networks.keys().filter_map(zone);
+            zones.any(|zone| zone.names.contains_key(&name)).then_some(name)
+        };
+        let link = |(alias, target): (&String, &String)| {
+            (alias.clone(), ScopedName::Link(in_project(target).unwrap_or_else(|| target.clone())))
+        };
+        body.spec.links.iter().filter(|(alias, _)| may_use(alias)).map(link).collect()
+    }
+
+    /// Adds names to the scope of an endpoint's sandbox, if that is local.
+    fn extend(&mut self, endpoint: &Endpoint, names: &[(String, ScopedName)]) {
+        let Some(place) = self.inputs.local.place(endpoint) else { return };
+        let scope = self.all.entry(place.sandbox.clone()).or_insert_with(|| Scope {
+            addresses: endpoint.body.addresses().collect(),
+            names: BTreeMap::new(),
+        });
+        scope.names.extend(names.iter().cloned());
+    }
+}
+
+fn aliases(service: &service::Service, network: NetworkId) -> impl Iterator<Item = String> {
+    let on = service.body.networks.get(&network).into_iter();
+    on.flat_map(|on| &on.aliases).map(|alias| alias.to_lowercase())
+}
+
+/// The endpoints with a service's Compose labels. They include `docker compose run` containers, which are not backends.
+fn compose_containers<'a>(
+    state: &'a ClusterState,
+    spec: &'a ServiceSpec,
+    network: NetworkId,
+) -> impl Iterator<Item = &'a Endpoint> {
+    spec.select.iter().flat_map(move |selector| {
+        let key = selector.labels.get(compose::SERVICE).into_iter();
+        let tags = key.map(move |key| Tag::Label(network, compose::SERVICE, key));
+        tags.flat_map(|tag| state.endpoints.with(tag)).filter(|endpoint| {
+            selector.labels.iter().all(|(key, value)| endpoint.body.labels.get(key) == Some(value))
+        })
+    })
+}
+
+/// Whether the service's health check command contains `name` as a host name, alone or with a domain.
+fn is_probed(spec: &ServiceSpec, name: &str) -> bool {
+    let HealthGate::Check(check) = &spec.health else { return false };
+    let Probe::Exec { command } = &check.probe else { return false };
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c);
+    command.iter().flat_map(|argument| argument.split(is_separator)).any(|word| {
+        word.split_at_checked(name.len()).is_some_and(|(host, rest)| {
+            host.eq_ignore_ascii_case(name) && (rest.is_empty() || rest.starts_with('.'))
+        })
+    })
+}
