@@ -4,5 +4,6 @@ pub(crate) mod advertise;
 pub(crate) mod interfaces;
 pub(crate) mod netns;
 pub mod nss;
+pub(crate) mod own_ports;
 pub(crate) mod resolve;
 pub(crate) mod routing;

@@ -32,6 +32,7 @@ pub(crate) async fn in_use_here(
     let asked: Vec<_> = ports.iter().flat_map(|p| host_ports(p, None, &interfaces)).collect();
     let held = joined.host.local.borrow().held.clone();
     let mut in_use = in_use::by_others(asked, &held).await;
+    joined.host.own_ports.explain(&joined.state().genesis, &mut in_use);
     docker_engine::name_projects(joined, &mut in_use).await;
     Ok(in_use)
 }

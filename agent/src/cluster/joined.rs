@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use super::locks::MemberLocks;
 use super::tunnels::ProbeReport;
 pub(crate) use super::tunnels::TunnelStatus;
+use crate::host::own_ports::OwnPorts;
 use crate::runtime::lifetime::MemberLifetime;
 
 /// The underlay interface through which this host reaches its peers.
@@ -70,6 +71,7 @@ pub(crate) struct HostAccess {
     pub(crate) dns_upstreams: Vec<SocketAddr>,
     pub(crate) docker_socket: PathBuf,
     pub(crate) api_socket: PathBuf,
+    pub(crate) own_ports: OwnPorts,
 }
 
 impl Joined {

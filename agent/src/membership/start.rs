@@ -18,6 +18,7 @@ use super::underlay::{self, AdvertisedAddresses, identity};
 use crate::cluster::joined::{HostAccess, Joined, Underlay};
 use crate::cluster::locks::MemberLocks;
 use crate::dataplane::path_mtu;
+use crate::host::own_ports::OwnPorts;
 use crate::runtime::lifetime::MemberLifetime;
 use crate::state::{Agent, Phase};
 use crate::storage::data_dir::DISK_HINT;
@@ -125,6 +126,7 @@ async fn start(
             dns_upstreams: agent.config.dns.upstreams.clone(),
             docker_socket: agent.config.docker.socket.clone(),
             api_socket: agent.config.api_socket(),
+            own_ports: OwnPorts::new(&agent.config),
         },
         locks: MemberLocks::default(),
         lifetime,

@@ -58,7 +58,8 @@ pub(crate) async fn allocate(
         if is_reserved {
             return Ok(ports);
         }
-        let in_use = in_use::by_others(asked, &held).await;
+        let mut in_use = in_use::by_others(asked, &held).await;
+        joined.host.own_ports.explain(&state.genesis, &mut in_use);
         if in_use.is_empty() {
             return Ok(ports);
         }

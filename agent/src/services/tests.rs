@@ -118,6 +118,7 @@ impl Member {
                 dns_upstreams: Vec::new(),
                 docker_socket: dir.path().join("docker.sock"),
                 api_socket: dir.path().join("api.sock"),
+                own_ports: Default::default(),
             },
             locks: MemberLocks::default(),
             lifetime,

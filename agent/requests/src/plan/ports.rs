@@ -225,12 +225,12 @@ impl<'a> Planner<'a> {
         let genesis = &self.state.genesis;
         let on = self.state.nodes.values().filter(|n| nodes.is_empty() || nodes.contains(&n.id));
         let facts = on.filter_map(|node| node.facts.as_ref());
-        let gossip = facts.map(|facts| (facts.advertise.port(), "gossip"));
+        let gossip = facts.map(|facts| (facts.advertise.port(), "gossip (`ports.gossip`)"));
         gossip
             .chain([
-                (genesis.vxlan_port, "VXLAN"),
-                (genesis.wireguard_port, "WireGuard"),
-                (genesis.encrypted_port, "encrypted networks"),
+                (genesis.vxlan_port, "VXLAN (`ports.vxlan`)"),
+                (genesis.wireguard_port, "WireGuard (`ports.wireguard`)"),
+                (genesis.encrypted_port, "encrypted networks (`ports.encrypted`)"),
             ])
             .collect()
     }

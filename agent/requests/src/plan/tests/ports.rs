@@ -195,8 +195,12 @@ fn the_clusters_own_ports_are_not_published() {
     assert_eq!(
         refused_ports(&cluster, &web(&[udp(gossip), udp(vxlan)])),
         [
-            format!("service shop_web: port {gossip}/udp is reserved by the cluster for gossip"),
-            format!("service shop_web: port {vxlan}/udp is reserved by the cluster for VXLAN"),
+            format!(
+                "service shop_web: port {gossip}/udp is reserved by the cluster for gossip (`ports.gossip`)"
+            ),
+            format!(
+                "service shop_web: port {vxlan}/udp is reserved by the cluster for VXLAN (`ports.vxlan`)"
+            ),
         ]
     );
 }
