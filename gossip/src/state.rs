@@ -3,6 +3,7 @@
 mod backends;
 mod endpoints;
 mod levels;
+mod one_offs;
 mod services;
 mod tags;
 

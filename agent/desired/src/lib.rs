@@ -13,6 +13,7 @@ pub mod macs;
 mod nftables;
 pub mod participation;
 pub mod path_mtu;
+mod peer_zones;
 mod physical;
 mod placement;
 mod policies;
@@ -128,11 +129,12 @@ impl DesiredCache {
         let in_kernel = tunnels.as_ref().filter(|_| local.wireguard_in_kernel);
         let in_kernel = in_kernel.map(|tunnels| tunnels::in_kernel(tunnels, local));
         let asked = sites.iter().filter(|site| site.need.endpoint).map(|site| site.network.id);
-        let zones = Zones {
+        let mut zones = Zones {
             sandboxes: roster.views.clone(),
             upstreams: Upstreams { servers: local.dns_upstreams.clone() },
             ..zones::with_services(inputs, asked.map(|id| (id, &roster.networks[&id].1)), &services)
         };
+        peer_zones::add(inputs, &services, |id| Some(&roster.networks.get(&id)?.1), &mut zones);
         let (served, before) = &mut self.served;
         for (sandbox, [_, view]) in
             mem::replace(before, roster.views.clone()).changed(&roster.views)

@@ -60,7 +60,10 @@ struct LoweredServices(BTreeMap<NetworkId, BTreeMap<ServiceId, LoweredService>>)
 #[derive(Debug)]
 struct LoweredService {
     source: Arc<Service>,
+    /// The service as its published ports see it.
     balancer: loadbalancer::Service,
+    /// The service as its VIPs see it, while they use starting backends.
+    fallback: Option<loadbalancer::Service>,
     vips: Arc<Elements>,
 }
 
@@ -86,14 +89,16 @@ impl Renderer {
     }
 }
 
-fn lower(service: &Service) -> loadbalancer::Service {
+fn lower(service: &Service, with_starting: bool) -> loadbalancer::Service {
     let backends = service.backends.iter();
     loadbalancer::Service {
         name: service.key.clone(),
         mode: service.mode.clone(),
         affinity: service.affinity,
         local_first: service.local_first,
-        backends: backends.filter_map(|(key, b)| Some((key.clone(), b.candidate()?))).collect(),
+        backends: backends
+            .filter_map(|(key, b)| Some((key.clone(), b.candidate_with(with_starting)?)))
+            .collect(),
         ports: service.ports.clone(),
     }
 }
@@ -104,13 +109,16 @@ impl LoweredService {
             Some(previous) if previous.source == *source => return previous,
             other => other,
         };
-        let balancer = lower(source);
+        let balancer = lower(source, false);
+        let fallback = source.uses_starting().then(|| lower(source, true));
         // A new reason alone, such as from starting to unhealthy, changes no element.
         let vips = match previous {
-            Some(previous) if previous.balancer == balancer => previous.vips,
-            _ => Arc::new(loadbalancer::virtual_addresses(&balancer)),
+            Some(previous) if previous.balancer == balancer && previous.fallback == fallback => {
+                previous.vips
+            }
+            _ => Arc::new(loadbalancer::virtual_addresses(fallback.as_ref().unwrap_or(&balancer))),
         };
-        Self { source: source.clone(), balancer, vips }
+        Self { source: source.clone(), balancer, fallback, vips }
     }
 }
 
@@ -204,7 +212,7 @@ fn mesh(
     networks: &BTreeMap<u32, NetworkIntent>,
     lowered: &LoweredServices,
 ) -> Tables {
-    let lower_all = |of: &BTreeMap<_, Arc<Service>>| of.values().map(|s| lower(s)).collect();
+    let lower_all = |of: &BTreeMap<_, Arc<Service>>| of.values().map(|s| lower(s, false)).collect();
     let endpoints: BTreeMap<NetworkId, Vec<_>> =
         table.endpoints.iter().map(|(network, of)| (*network, lower_all(of))).collect();
     let mut tables = Tables::new();

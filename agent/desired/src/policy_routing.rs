@@ -36,7 +36,8 @@ impl PolicyRouting {
                 }
                 let id = endpoint.body.id;
                 let engine = local.kept.engines.get(&id);
-                let serves = !endpoint.body.ports.is_empty() || endpoint.body.service.is_some();
+                let serves =
+                    !endpoint.body.ports.is_empty() || endpoint.body.own_service().is_some();
                 sandboxes.entry(&place.sandbox).or_default().push(SandboxEndpoint {
                     endpoint,
                     network: site.network,

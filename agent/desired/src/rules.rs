@@ -231,7 +231,7 @@ impl<'n, 'a> NameIndex<'n, 'a> {
             Party::Everyone => self.endpoints.keys().copied().collect(),
             Party::Named(name) => self.named.get(name).cloned().unwrap_or_default(),
             Party::Labelled(key, value) => {
-                let has = |endpoint: &&&Endpoint| endpoint.body.labels.get(key) == Some(value);
+                let has = |endpoint: &&&Endpoint| endpoint.body.label(key) == Some(value);
                 self.endpoints.values().filter(has).map(|endpoint| endpoint.body.id).collect()
             }
         }
@@ -248,21 +248,22 @@ pub fn members(state: &ClusterState, network: &Network, party: &Party) -> BTreeS
 /// What an endpoint says that it is called, or that it serves.
 pub fn claims(endpoint: &Endpoint) -> impl Iterator<Item = String> {
     let body = &endpoint.body;
-    let compose = body.labels.get(compose::SERVICE);
-    let own = body.name.iter().chain(&body.aliases).chain(&body.service).chain(compose);
+    let compose = body.label(compose::SERVICE);
+    let own = body.name.iter().chain(&body.aliases).chain(body.own_service()).chain(compose);
     // a service's full name has its project before its own
-    let short = body.service.as_ref().and_then(|service| service.split_once('_'));
+    let short = body.own_service().and_then(|service| service.split_once('_'));
     own.map(String::as_str).chain(short.map(|(_, name)| name)).map(str::to_lowercase)
 }
 
-/// Who serves a service there, whether it gets new connections now or not.
+/// The endpoints that policies treat as a service: its backends, eligible or not, and its one-off containers.
 fn backends(state: &ClusterState, service: &Service, network: &Network) -> BTreeSet<EndpointId> {
     let serves = |backend: &Backend<'_>| {
         backend.endpoint.body.network == network.id
             && backend.ineligible != Some(Ineligibility::NodeNotAllowed)
     };
     let backends = state.backends_of(service).into_iter().filter(serves);
-    backends.map(|backend| backend.endpoint.body.id).collect()
+    let endpoints = backends.map(|backend| backend.endpoint);
+    endpoints.chain(state.one_offs(service, network.id)).map(|endpoint| endpoint.body.id).collect()
 }
 
 /// The ports that published ones lead to. What is for the host alone is not for everybody.

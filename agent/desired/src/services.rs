@@ -5,6 +5,9 @@
 //!
 //! The decision has two steps. [`Backend::ineligible`] judges one backend in isolation. [`Service::backend_states`] then selects
 //! among the backends of one frontend, because the address family, the publish mode and the other backends matter too.
+//!
+//! While no backend is eligible, VIPs and DNS fall back to the starting ones, because a health check may depend on a setup container,
+//! on peers or on the service's own name. Published ports never do.
 
 mod build;
 mod eligibility;
@@ -16,7 +19,7 @@ use std::sync::Arc;
 
 use gossip::{EndpointId, Family, NetworkId, NodeId, ServiceId};
 
-pub use eligibility::Ineligible;
+pub use eligibility::{Ineligible, is_starting};
 pub use loadbalancer::{Affinity, EndpointMode, Node, PortMapping, PublishMode};
 pub(crate) use records::add_records;
 pub use records::names_of;
@@ -80,6 +83,8 @@ pub struct Backend {
     pub local: bool,
     /// Why the backend should get no new connections, whatever the frontend. `None` if it is eligible.
     pub ineligible: Option<Ineligible>,
+    /// Whether it is ineligible only because its health check has never passed.
+    pub starting: bool,
 }
 
 /// Whether a backend gets new connections through one frontend.
@@ -87,8 +92,8 @@ pub struct Backend {
 pub enum BackendState {
     /// It gets new connections.
     Active,
-    /// It is unreachable but gets new connections, because no eligible backend is reachable. The fault is then more likely in
-    /// this host or in the probe.
+    /// It gets new connections only because no backend is eligible. Either it is starting and the frontend is a VIP, or it is
+    /// unreachable like all others, and the fault is more likely in this host or in the probe.
     LastResort(Ineligible),
     /// It gets no new connections, for a reason of its own.
     Ineligible(Ineligible),
@@ -120,7 +125,8 @@ impl Service {
 
     /// The state of every backend for one frontend, by the keys of [`Service::backends`].
     pub fn backend_states(&self, frontend: Frontend<'_>) -> BTreeMap<&str, BackendState> {
-        let selected = self.select(|backend| frontend.excludes(backend).is_none());
+        let with_starting = matches!(frontend, Frontend::Vip(_)) && self.uses_starting();
+        let selected = self.select(with_starting, |backend| frontend.excludes(backend).is_none());
         let selected: BTreeSet<&str> = selected.into_iter().map(|(key, _)| key).collect();
         let state = |key: &str, backend: &Backend| match backend.ineligible {
             None if selected.contains(key) => BackendState::Active,
@@ -131,15 +137,26 @@ impl Service {
         self.backends.iter().map(|(key, backend)| (key.as_str(), state(key, backend))).collect()
     }
 
-    /// The backends that get new connections, regardless of the frontend. DNS returns these.
+    /// The backends that get new connections from inside the network, in any address family. DNS returns these.
     pub fn selected(&self) -> Vec<(&str, &Backend)> {
-        self.select(|_| true)
+        self.select(self.uses_starting(), |_| true)
     }
 
-    fn select(&self, filter: impl Fn(&Backend) -> bool) -> Vec<(&str, &Backend)> {
+    /// Whether clients inside the network are sent to the starting backends, because none is eligible.
+    pub(crate) fn uses_starting(&self) -> bool {
+        self.backends.values().all(|backend| backend.ineligible.is_some())
+            && self.backends.values().any(|backend| backend.starting)
+    }
+
+    fn select(
+        &self,
+        with_starting: bool,
+        filter: impl Fn(&Backend) -> bool,
+    ) -> Vec<(&str, &Backend)> {
         let backends = self.backends.iter().filter(|(_, backend)| filter(backend));
-        let candidates = backends
-            .filter_map(|(key, backend)| Some(((key.as_str(), backend), backend.candidate()?)));
+        let candidates = backends.filter_map(|(key, backend)| {
+            Some(((key.as_str(), backend), backend.candidate_with(with_starting)?))
+        });
         loadbalancer::select(candidates, self.local_first).into_iter().map(|(of, _)| of).collect()
     }
 }
@@ -188,6 +205,13 @@ impl Backend {
         }
         let Self { v4, v6, weight, local, .. } = *self;
         Some(loadbalancer::Backend { v4, v6, weight, local, healthy, reachable, draining })
+    }
+
+    /// As [`candidate`](Self::candidate). With `starting`, a starting backend is selected like a healthy one.
+    pub(crate) fn candidate_with(&self, starting: bool) -> Option<loadbalancer::Backend> {
+        let mut candidate = self.candidate()?;
+        candidate.healthy |= starting && self.starting;
+        Some(candidate)
     }
 }
 

@@ -134,6 +134,7 @@ mod tests {
                 local: true,
                 endpoint: Some((self.endpoints[n], self.cluster.node(0))),
                 ineligible: None,
+                starting: false,
             };
             let backends = self.endpoints.iter().enumerate();
             let entry = Service {

@@ -5,9 +5,11 @@ mod egress;
 mod external;
 mod floating;
 mod mesh;
+mod one_offs;
 mod path_mtu;
 mod policies;
 mod services;
+mod starting;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -77,7 +79,14 @@ impl Scene {
 
     fn set_health(&mut self, endpoint: EndpointId, health: Health, draining: bool) {
         let output = "exit 1".into();
-        let record = EndpointHealth { endpoint, health, draining, since_unix_ms: 1, output };
+        let record = EndpointHealth {
+            endpoint,
+            health,
+            draining,
+            since_unix_ms: 1,
+            output,
+            never_passed: false,
+        };
         self.cluster.state.health.insert(endpoint, record);
     }
 

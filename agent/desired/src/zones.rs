@@ -56,7 +56,7 @@ pub(super) fn zone(inputs: &Inputs, network: &Network, endpoints: &[&Endpoint]) 
     }
     let mut aliases: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     for endpoint in endpoints {
-        let aliased = endpoint.body.aliases.iter().map(|alias| alias.to_lowercase());
+        let aliased = endpoint.body.dns_aliases().map(|alias| alias.to_lowercase());
         for alias in aliased.filter(|alias| may_name(endpoint, alias)) {
             let shared = aliases.entry(alias).or_default();
             for address in in_reach(endpoint) {

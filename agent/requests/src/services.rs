@@ -7,6 +7,7 @@ use api::error::Failure;
 use api::types::{Backend, Port, PortConflict, Service, ServiceDetail, ServiceNetwork};
 use desired::Unreachable;
 use desired::addresses::{ClaimState, Rings, claim_states, vips_on};
+use desired::services::{Ineligible, is_starting};
 use gossip::service::{
     Backend as SelectedBackend, External, Health, HealthGate, Ineligibility, PublishMode,
     PublishedPort, Service as ServiceRecord,
@@ -92,8 +93,10 @@ impl<'a> View<'a> {
 
     fn backends(&self, service: &ServiceRecord) -> Vec<Backend> {
         let selected = self.state.backends_of(service);
+        let eligible = selected.iter().filter(|backend| self.ineligible(backend).is_none());
+        let served: BTreeSet<_> = eligible.map(|backend| backend.endpoint.body.network).collect();
         let mut backends: Vec<_> =
-            selected.iter().map(|selected| self.backend(service, selected)).collect();
+            selected.iter().map(|selected| self.backend(service, selected, &served)).collect();
         // An external backend has several rows only if its health differs between the service's networks.
         let on = |network: &NetworkId| {
             desired::external::backends(self.state, self.unreachable, service, *network)
@@ -112,12 +115,36 @@ impl<'a> View<'a> {
         backends
     }
 
-    fn backend(&self, service: &ServiceRecord, selected: &SelectedBackend<'_>) -> Backend {
+    fn claim(&self, backend: &SelectedBackend<'_>) -> ClaimState {
+        self.claims.get(&backend.endpoint.body.id).copied().unwrap_or(ClaimState::Unaddressed)
+    }
+
+    fn ineligible(&self, backend: &SelectedBackend<'_>) -> Option<Ineligible> {
+        Ineligible::of(backend, self.claim(backend), self.unreachable)
+    }
+
+    /// `served` are the networks on which the service has an eligible endpoint.
+    fn backend(
+        &self,
+        service: &ServiceRecord,
+        selected: &SelectedBackend<'_>,
+        served: &BTreeSet<NetworkId>,
+    ) -> Backend {
         let endpoint = selected.endpoint;
         let id = endpoint.body.id;
-        let claim = self.claims.get(&id).copied().unwrap_or(ClaimState::Unaddressed);
-        let reason = desired::services::Ineligible::of(selected, claim, self.unreachable);
-        let reason = reason.map(|reason| reason.describe(self.state, id));
+        let external = || {
+            desired::external::backends(
+                self.state,
+                self.unreachable,
+                service,
+                endpoint.body.network,
+            )
+        };
+        let is_fallback = is_starting(selected, self.claim(selected), self.unreachable)
+            && !served.contains(&endpoint.body.network)
+            && external().all(|(_, _, failure)| failure.is_some());
+        let note = if is_fallback { FALLBACK } else { "" };
+        let reason = self.ineligible(selected).map(|reason| reason.describe(self.state, id) + note);
         let network = self.state.networks.get(&endpoint.body.network);
         Backend {
             id: id.to_string(),
@@ -274,6 +301,9 @@ fn count<'a>(backends: impl Iterator<Item = &'a Backend>) -> usize {
     backends.map(|backend| (&backend.node, &backend.name)).collect::<BTreeSet<_>>().len()
 }
 
+/// Follows the reason of a starting backend that clients inside the network use.
+const FALLBACK: &str = " (clients inside the network reach it while no backend is healthy)";
+
 #[cfg(test)]
 mod tests {
     use gossip::Hlc;
@@ -348,6 +378,30 @@ mod tests {
             );
             assert_eq!(backend.ready, entry.ineligible.is_none());
         }
+    }
+
+    #[test]
+    fn starting_backend_is_not_ready_and_says_when_it_is_reachable() {
+        let (mut cluster, app, _) = two(PublishMode::Ingress);
+        let endpoint = cluster.endpoint(0, app, "a-1", "10.0.0.2");
+        cluster.body(endpoint).service = Some("a".into());
+        let record = gossip::service::EndpointHealth {
+            endpoint,
+            health: Health::Starting,
+            draining: false,
+            since_unix_ms: 1,
+            output: String::new(),
+            never_passed: false,
+        };
+        cluster.state.health.insert(endpoint, record);
+        let shown = |cluster: &Cluster| {
+            let all = backends(&cluster.state, &Unreachable::default(), "a").expect("it exists");
+            let starting = all.into_iter().find(|b| b.health == "starting").expect("it is listed");
+            (starting.ready, starting.reason.is_some_and(|reason| reason.ends_with(FALLBACK)))
+        };
+        assert_eq!(shown(&cluster), (false, true));
+        serve(&mut cluster, 0, app, "a", "10.0.0.3");
+        assert_eq!(shown(&cluster), (false, false));
     }
 
     #[test]

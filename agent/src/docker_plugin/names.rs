@@ -69,7 +69,7 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
     let ours = |name: &str| {
         name.starts_with("overlayd.") || [compose::PROJECT, compose::SERVICE].contains(&name)
     };
-    EndpointBody {
+    let body = EndpointBody {
         aliases: aliases.filter(|alias| Some(alias) != name.as_ref()).take(ALIASES).collect(),
         labels: container
             .labels
@@ -81,6 +81,10 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
         service: label("overlayd.service").or(compose).and_then(|service| resolvable(&service)),
         name,
         ..body.clone()
+    };
+    match label(EndpointBody::ONE_OFF).as_deref() {
+        Some("true") => body.into_one_off(),
+        _ => body,
     }
 }
 
@@ -136,6 +140,25 @@ mod tests {
         assert_eq!(drafts(&cluster.state, node, &all).len(), 1);
         cluster.edit(id).body = body.into();
         assert!(drafts(&cluster.state, node, &all).is_empty());
+    }
+
+    #[test]
+    fn only_a_container_of_compose_run_is_a_one_off() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.endpoint(0, app, "x", "10.0.0.2");
+        for (value, service) in [("False", Some("shop_web")), ("True", None)] {
+            let labels = [
+                (compose::PROJECT, "shop"),
+                (compose::SERVICE, "web"),
+                ("com.docker.compose.oneoff", value),
+            ];
+            let web = container(id, "web", &labels);
+            let body = named(&cluster.state.endpoints[&id].body, &web, &web.endpoints[&id]);
+            assert_eq!((body.is_one_off(), body.service.as_deref()), (service.is_none(), service));
+            cluster.edit(id).body = body.into();
+            assert!(drafts(&cluster.state, cluster.node(0), &[web]).is_empty());
+        }
     }
 
     #[test]

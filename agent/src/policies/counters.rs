@@ -143,7 +143,7 @@ impl Names {
         let called = |endpoint: &Endpoint| {
             let body = &endpoint.body;
             // Compose gives each container of a service that name as an alias
-            let compose = body.labels.get(compose::SERVICE).map(|name| name.to_lowercase());
+            let compose = body.label(compose::SERVICE).map(|name| name.to_lowercase());
             let compose = compose.filter(|name| body.aliases.contains(name));
             let served = serve.get(&body.id).cloned();
             served.or(compose).unwrap_or_else(|| own_name(endpoint))

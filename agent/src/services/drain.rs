@@ -178,6 +178,7 @@ fn drained(
         draining,
         since_unix_ms: now_unix_ms,
         output: String::new(),
+        never_passed: false,
     }
 }
 

@@ -98,8 +98,14 @@ mod tests {
         });
         let mut failing_with = |output: &str| {
             let (health, output) = (Health::Unhealthy, output.into());
-            let record =
-                EndpointHealth { endpoint, health, draining: false, since_unix_ms: 0, output };
+            let record = EndpointHealth {
+                endpoint,
+                health,
+                draining: false,
+                since_unix_ms: 0,
+                output,
+                never_passed: false,
+            };
             cluster.state.health.insert(endpoint, record);
             notices(&cluster.state).concat()
         };

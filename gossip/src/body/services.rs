@@ -119,6 +119,9 @@ pub struct EndpointHealth {
     pub since_unix_ms: u64,
     /// What the last probe said; see [`cut`](Self::cut).
     pub output: String,
+    /// Whether it is unhealthy and has never been healthy. It may still be waiting for a setup step or for its peers.
+    #[serde(skip)]
+    pub never_passed: bool,
 }
 
 /// Whether an endpoint's check passes.
@@ -223,7 +226,16 @@ impl EndpointHealth {
 
 const _: () = assert!(MAX_LEN + 16 * 1024 <= Record::MAX_VALUE);
 
-body!(EndpointHealth, EndpointHealth, |this| this.endpoint.as_bytes().to_vec());
+extension!(EndpointHealth, tagged: [2 => never_passed since Level::EXTENSIONS]);
+
+impl Body for EndpointHealth {
+    const KIND: Kind = Kind::EndpointHealth;
+
+    fn key(&self) -> Vec<u8> {
+        self.endpoint.as_bytes().to_vec()
+    }
+}
+
 body!(ServiceRemoval, ServiceRemoval, |it| it.service.as_bytes().to_vec(), on_unsupported!(Apply););
 body!(Drain, Drain, |this| this.node.as_bytes().to_vec(), revision!(););
 body!(PinnedNode, PinnedNode, |this| this.service.clone().into_bytes(), revision!(););

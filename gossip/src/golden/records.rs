@@ -118,8 +118,10 @@ fn own(samples: &mut Samples) {
         draining: true,
         since_unix_ms: 1_700_000_000_000,
         output: "refused".into(),
+        never_passed: false,
     };
     samples.body("health", &health);
+    samples.body("health.never-passed", &EndpointHealth { never_passed: true, ..health });
     let (routes, resolvers) = (vec!["10.9.0.0/16".parse().unwrap()], vec![[10, 9, 0, 53].into()]);
     samples.body("surroundings", &HostNetworks { routes, resolvers });
     samples.body("promise", &ReclaimPromise { removed: HASH, heir: NODE });

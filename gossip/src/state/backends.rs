@@ -19,6 +19,9 @@ pub struct Backend<'a> {
     pub weight: u16,
     /// Why no new flows go to it.
     pub ineligible: Option<Ineligibility<'a>>,
+    /// Whether its only obstacle is a health check that has never passed. Clients inside the network use such backends while no
+    /// backend is eligible.
+    pub starting: bool,
 }
 
 /// Why a backend gets no new flows, according to the records.
@@ -62,12 +65,22 @@ impl ClusterState {
     /// The endpoints that `service` selects on its networks, in order of id.
     pub fn backends_of<'a>(&'a self, service: &Service) -> Vec<Backend<'a>> {
         let spec = &service.body.spec;
-        let found = self.selected(spec, service.body.networks.keys().copied());
+        let mut found = self.selected(spec, service.body.networks.keys().copied());
+        if found.is_empty() {
+            found = self.substitutes(service);
+        }
         let backend = |endpoint: &'a Endpoint| {
             let weight = weight(spec, endpoint);
             let ineligible = self.ineligible(service, endpoint);
             let ineligible = ineligible.or((weight == 0).then_some(Ineligibility::NoWeight));
-            Backend { endpoint, weight, ineligible }
+            let starting = match ineligible {
+                Some(Ineligibility::Starting) => true,
+                Some(Ineligibility::Unhealthy { .. }) => {
+                    self.health.get(&endpoint.body.id).is_some_and(|known| known.never_passed)
+                }
+                _ => false,
+            };
+            Backend { endpoint, weight, ineligible, starting: starting && weight > 0 }
         };
         let mut backends: Vec<_> = found.into_iter().map(backend).collect();
         if spec.one_replica {
@@ -81,6 +94,7 @@ impl ClusterState {
         if service.external().next().is_some() {
             for backend in backends {
                 backend.ineligible.get_or_insert(Ineligibility::Outside);
+                backend.starting = false;
             }
             return;
         }
@@ -96,6 +110,7 @@ impl ClusterState {
             let first = first.get(&backend.endpoint.body.network).copied();
             if first.is_none_or(|first| first.body.id != backend.endpoint.body.id) {
                 backend.ineligible.get_or_insert(Ineligibility::Second { home, first });
+                backend.starting = false;
             }
         }
     }
@@ -110,7 +125,7 @@ impl ClusterState {
         self.nodes.get(&home.or_else(|| first().map(|endpoint| endpoint.node))?)
     }
 
-    /// The endpoints that a service of this specification would select on these networks, in order of id.
+    /// The endpoints that a service of this specification would select on these networks, in order of id. One-off containers are omitted.
     pub fn selected<'a>(
         &'a self,
         spec: &ServiceSpec,
@@ -120,14 +135,14 @@ impl ClusterState {
         for network in networks {
             for tag in spec.select.iter().filter_map(|selector| candidates(selector, network)) {
                 let endpoints = self.endpoints.with(tag);
-                let selected = endpoints.filter(|endpoint| selects(spec, endpoint));
+                let selected = endpoints.filter(|e| !e.body.is_one_off() && selects(spec, e));
                 found.extend(selected.map(|endpoint| (endpoint.body.id, endpoint)));
             }
         }
         found.into_values().collect()
     }
 
-    fn is_allowed(&self, service: &Service, node: NodeId) -> bool {
+    pub(super) fn is_allowed(&self, service: &Service, node: NodeId) -> bool {
         let nodes = &service.body.nodes;
         match nodes.is_empty() {
             true => self.may_serve(node, service.body.requested_by),
@@ -223,7 +238,7 @@ fn candidates(selector: &Selector, network: NetworkId) -> Option<Tag<'_>> {
 }
 
 /// Whether a candidate is selected.
-fn selects(spec: &ServiceSpec, endpoint: &Endpoint) -> bool {
+pub(super) fn selects(spec: &ServiceSpec, endpoint: &Endpoint) -> bool {
     let mut given =
         spec.select.iter().filter(|selector| candidates(selector, endpoint.body.network).is_some());
     given.any(|selector| matches(selector, endpoint))
@@ -232,9 +247,9 @@ fn selects(spec: &ServiceSpec, endpoint: &Endpoint) -> bool {
 fn matches(selector: &Selector, endpoint: &Endpoint) -> bool {
     let body = &endpoint.body;
     let holds_name = || endpoint.conflict.is_none() && body.name == selector.name;
-    (selector.service.is_none() || body.service == selector.service)
+    (selector.service.is_none() || body.own_service() == selector.service.as_ref())
         && (selector.name.is_none() || holds_name())
-        && selector.labels.iter().all(|(key, value)| body.labels.get(key) == Some(value))
+        && selector.labels.iter().all(|(key, value)| body.label(key) == Some(value))
 }
 
 fn weight(spec: &ServiceSpec, endpoint: &Endpoint) -> u16 {

@@ -156,6 +156,7 @@ fn a_removal_a_drain_and_a_health_stay() {
         draining: false,
         since_unix_ms: 1_700_000_000_000,
         output: "refused".into(),
+        never_passed: false,
     };
     let hex = "555555555555555555555555555555550200fd0068e5cf8b0100000772656675736564";
     stays(&health, 19, &[0x55; 16], hex);

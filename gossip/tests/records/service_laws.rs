@@ -149,6 +149,7 @@ fn records_of(history: &[(u8, u64, Act)]) -> Vec<Record> {
                     draining: *draining,
                     since_unix_ms: hlc,
                     output: String::new(),
+                    never_passed: false,
                 };
                 body.draft()
             }

@@ -185,7 +185,7 @@ fn up(engine: &Engine<'_>, version: u8, directory: &Path, what: &[&str]) -> Resu
 }
 
 /// Runs Compose of a generation beside its file.
-fn run(engine: &Engine<'_>, version: u8, directory: &Path, args: &[&str]) -> Result<()> {
+pub(crate) fn run(engine: &Engine<'_>, version: u8, directory: &Path, args: &[&str]) -> Result<()> {
     let program = if version == 1 { "docker-compose" } else { COMPOSE };
     let mut command: Command = engine.host.command(program);
     command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));

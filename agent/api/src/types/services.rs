@@ -293,7 +293,7 @@ pub struct Backend {
     pub health: String,
     /// Its relative load-balancing weight.
     pub weight: u16,
-    /// Whether it gets new connections.
+    /// Whether it is eligible for new connections. While no backend is, starting ones get those from inside the network.
     pub ready: bool,
     /// Why it gets no new connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -213,7 +213,7 @@ fn details(detail: &ServiceDetail) -> String {
         .field("labels", labels(&service.labels))
         .field("requested by", &service.requested_by)
         .field("revision", service.revision)
-        .field("backends", format!("{}, {} with traffic", service.backends, service.ready));
+        .field("backends", format!("{}, {} ready", service.backends, service.ready));
     let mut text = fields.render();
     if !detail.serving.is_empty() {
         text.push('\n');

@@ -168,9 +168,12 @@ impl Evaluation<'_> {
             let mut of = ServiceRules { others, ..ServiceRules::default() };
             let gets = |b: &&&Backend<'_>| b.ineligible.is_none();
             let in_reach = |b: &&Backend<'_>| !self.unreachable.has(b.endpoint);
-            let another = here.iter().filter(gets).any(in_reach);
+            let eligible = here.iter().filter(gets).any(in_reach);
+            let another = eligible || here.iter().filter(|b| b.starting).any(in_reach);
             for backend in &here {
-                let fails = matches!(backend.ineligible, Some(Ineligibility::Unhealthy { .. }));
+                let is_fallback = backend.starting && !eligible;
+                let fails = !is_fallback
+                    && matches!(backend.ineligible, Some(Ineligibility::Unhealthy { .. }));
                 // out of reach with all others: then it is more likely this node's fault
                 let lost = another && !in_reach(backend);
                 let ends = if fails || lost { Eviction::Datagrams } else { Eviction::Nothing };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, service};
 use imbl::OrdMap;
 
-use super::{Affinity, Backend, EndpointMode, Ineligible, Service, ServiceTable};
+use super::{Affinity, Backend, EndpointMode, Ineligible, Service, ServiceTable, is_starting};
 use crate::Inputs;
 use crate::addresses::{ClaimState, Rings, vips_on};
 use crate::ports::Publisher;
@@ -115,6 +115,7 @@ fn backends(
             weight: selected.weight,
             local: *node == local.id,
             ineligible: Ineligible::of(&selected, claim, unreachable),
+            starting: is_starting(&selected, claim, unreachable),
         };
         backends.insert(body.id.to_string(), backend);
     }
@@ -126,6 +127,7 @@ fn backends(
             weight: 1,
             local: false,
             ineligible: Some(Ineligible::Unhealthy),
+            starting: false,
         });
         // The service may list an address with several ports. It is healthy if any of them responds.
         if failure.is_none() {
@@ -146,6 +148,7 @@ fn of_endpoint(state: &ClusterState, endpoint: &Endpoint, ports: &[super::PortMa
         weight: 1,
         local: true,
         ineligible: node_draining.or(state.is_draining(body.id).then_some(Ineligible::Draining)),
+        starting: false,
     };
     Service {
         key: body.id.to_string(),

@@ -101,3 +101,13 @@ impl Ineligible {
         recorded.to_string()
     }
 }
+
+/// Whether a backend is ineligible only because its health check has never passed. An unreachable one is not.
+pub fn is_starting(
+    backend: &service::Backend<'_>,
+    claim: ClaimState,
+    unreachable: &Unreachable,
+) -> bool {
+    let once_healthy = service::Backend { ineligible: None, ..*backend };
+    backend.starting && Ineligible::of(&once_healthy, claim, unreachable).is_none()
+}

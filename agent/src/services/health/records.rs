@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gossip::service::{EndpointHealth, Health};
-use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, NodeId};
+use gossip::{Body as _, ClusterState, Draft, EndpointId, Endpoints, Level, NodeId};
 
+use super::exec::NO_EXECUTOR;
 use super::state::Verdict;
 
 /// The verdict for each checked endpoint. `None` means that there is none yet, and the record stays as it is.
@@ -66,6 +67,7 @@ pub(super) fn changes(
                 draining: known.is_some_and(|known| known.draining),
                 since_unix_ms: now_unix_ms,
                 output: EndpointHealth::cut(&verdict.output),
+                never_passed: never_passed(state, *id, verdict),
             }))
         })
         .collect();
@@ -77,6 +79,7 @@ pub(super) fn changes(
             health: Health::Healthy,
             since_unix_ms: now_unix_ms,
             output: String::new(),
+            never_passed: false,
             ..known.clone()
         })),
     }));
@@ -93,6 +96,25 @@ pub(super) fn changes(
         left.is_zero()
     });
     (changes, wait)
+}
+
+/// Whether a new verdict makes an endpoint unhealthy that was never healthy. A check that cannot run will never pass, so its
+/// endpoint is not waiting for anything.
+fn never_passed(state: &ClusterState, id: EndpointId, verdict: &Verdict) -> bool {
+    if verdict.health != Health::Unhealthy
+        || verdict.output == NO_EXECUTOR
+        || state.require_level(Level::EXTENSIONS).is_err()
+    {
+        return false;
+    }
+    match state.health.get(&id) {
+        Some(known) => known.health == Health::Starting,
+        // A container without a check has no record until it is paused.
+        None => {
+            let mut backends = state.services.values().flat_map(|s| state.backends_of(s));
+            !backends.any(|b| b.endpoint.body.id == id && b.ineligible.is_none())
+        }
+    }
 }
 
 /// The shortest time between two writes of one record.
@@ -115,6 +137,7 @@ mod tests {
             draining,
             since_unix_ms: 1,
             output: "before".into(),
+            never_passed: false,
         };
         if let Some((health, draining)) = known {
             cluster.state.health.insert(web, record(web, health, draining));
@@ -155,6 +178,35 @@ mod tests {
         let written = changed(Some((Health::Healthy, true)), Some(says(Health::Unhealthy)));
         let [Change::Write(record)] = written.as_slice() else { panic!("{written:?}") };
         assert_eq!((record.health, record.draining), (Health::Unhealthy, true));
+    }
+
+    #[test]
+    fn only_an_endpoint_that_never_served_is_recorded_as_never_passed() {
+        let recorded = |known: Option<Health>, output: &str, edit: &dyn Fn(&mut Cluster, _)| {
+            let (mut cluster, web, _) = cluster(known.map(|health| (health, false)));
+            cluster.state.compatibility.level = Level::EXTENSIONS;
+            edit(&mut cluster, web);
+            let verdict = Verdict { health: Health::Unhealthy, output: output.into() };
+            let verdicts = [(web, Some(verdict))].into();
+            let (written, _) = changes(&cluster.state, cluster.node(0), &verdicts, 5_000);
+            let [Change::Write(record)] = written.as_slice() else { panic!("{written:?}") };
+            record.never_passed
+        };
+        let (starting, unedited) = (Some(Health::Starting), |_: &mut Cluster, _: EndpointId| {});
+        assert!(recorded(starting, "exit 1", &unedited));
+        assert!(recorded(None, "exit 1", &unedited));
+        assert!(!recorded(Some(Health::Healthy), "exit 1", &unedited));
+        assert!(!recorded(starting, NO_EXECUTOR, &unedited));
+        let serving = |cluster: &mut Cluster, web: EndpointId| {
+            let network = cluster.state.endpoints[&web].body.network;
+            cluster.service(0, network, "pool", "10.1.0.100");
+            cluster.body(web).service = Some("pool".into());
+        };
+        assert!(!recorded(None, "paused", &serving));
+        let mixed = |cluster: &mut Cluster, _: EndpointId| {
+            cluster.state.compatibility.level = Level::ENCRYPTION;
+        };
+        assert!(!recorded(starting, "exit 1", &mixed), "the write would be refused");
     }
 
     #[test]

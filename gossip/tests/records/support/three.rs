@@ -67,5 +67,6 @@ pub(crate) fn health(endpoint: &EndpointBody, health: Health) -> EndpointHealth 
         draining: false,
         since_unix_ms: 1,
         output: "connection refused".into(),
+        never_passed: false,
     }
 }

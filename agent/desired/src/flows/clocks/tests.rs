@@ -86,8 +86,14 @@ impl Scene {
 
     fn drain(&mut self, backend: usize, draining: bool, health: Health) {
         let endpoint = self.backends[backend];
-        let record =
-            EndpointHealth { endpoint, health, draining, since_unix_ms: 1, output: String::new() };
+        let record = EndpointHealth {
+            endpoint,
+            health,
+            draining,
+            since_unix_ms: 1,
+            output: String::new(),
+            never_passed: false,
+        };
         self.cluster.state.health.insert(endpoint, record);
     }
 }
@@ -186,6 +192,24 @@ fn removed_backend_loses_all_flows_and_unhealthy_one_keeps_connections() {
     // with nobody else in reach flows stay where they are
     third.drain(0, true, Health::Healthy);
     assert_eq!(third.ended_after(GRACE * 9), "u");
+}
+
+#[test]
+fn starting_backends_keep_their_flows() {
+    let mut scene = scene();
+    scene.drain(0, false, Health::Starting);
+    scene.drain(1, false, Health::Unhealthy);
+    scene.cluster.state.health.entry(scene.backends[1]).and_modify(|it| it.never_passed = true);
+    assert_eq!(scene.ended_after(GRACE * 9), "");
+    scene.drain(0, false, Health::Healthy);
+    assert_eq!(scene.ended_after(GRACE * 9), "U", "datagrams move from a failing backend");
+    scene.drain(1, false, Health::Starting);
+    assert_eq!(scene.ended_after(GRACE * 9), "");
+
+    scene.drain(0, false, Health::Starting);
+    scene.drain(1, false, Health::Healthy);
+    scene.unreachable.nodes.insert(scene.cluster.node(1));
+    assert_eq!(scene.ended_after(GRACE * 9), "U", "and from an unreachable one");
 }
 
 #[test]
