@@ -13,6 +13,7 @@ pub mod macs;
 mod nftables;
 pub mod participation;
 pub mod path_mtu;
+mod peer_zones;
 mod physical;
 mod placement;
 mod policies;
@@ -135,6 +136,8 @@ impl DesiredCache {
             ..zones::with_services(inputs, asked.map(|id| (id, &roster.networks[&id].1)), &services)
         };
         scopes::add(inputs, &services, &mut zones);
+        // Peer zones copy the scopes.
+        peer_zones::add(inputs, &services, |id| Some(&roster.networks.get(&id)?.1), &mut zones);
         let (served, before) = &mut self.served;
         for (sandbox, [_, view]) in
             mem::replace(before, roster.views.clone()).changed(&roster.views)

@@ -7,10 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::compose;
 use dns::{Scope, ScopedName, Zone, Zones};
 use gossip::service::{self, EndpointMode, HealthGate, Probe, ServiceSpec};
-use gossip::{ClusterState, Endpoint, NetworkId, ServiceId, Tag};
+use gossip::{ClusterState, Endpoint, NetworkId, ServiceId};
 
 use crate::Inputs;
 use crate::services::{Service, ServiceTable, names_of};
@@ -104,8 +103,8 @@ impl Scopes<'_> {
         }
         let links = self.links(service);
         if !links.is_empty() {
-            let containers = compose_containers(state, &service.body.spec, self.network);
-            backends.into_iter().chain(containers).for_each(|one| self.extend(one, &links));
+            let one_offs = state.one_offs(service, self.network);
+            backends.into_iter().chain(one_offs).for_each(|one| self.extend(one, &links));
         }
     }
 
@@ -144,21 +143,6 @@ impl Scopes<'_> {
 fn aliases(service: &service::Service, network: NetworkId) -> impl Iterator<Item = String> {
     let on = service.body.networks.get(&network).into_iter();
     on.flat_map(|on| &on.aliases).map(|alias| alias.to_lowercase())
-}
-
-/// The endpoints with a service's Compose labels. They include `docker compose run` containers, which are not backends.
-fn compose_containers<'a>(
-    state: &'a ClusterState,
-    spec: &'a ServiceSpec,
-    network: NetworkId,
-) -> impl Iterator<Item = &'a Endpoint> {
-    spec.select.iter().flat_map(move |selector| {
-        let key = selector.labels.get(compose::SERVICE).into_iter();
-        let tags = key.map(move |key| Tag::Label(network, compose::SERVICE, key));
-        tags.flat_map(|tag| state.endpoints.with(tag)).filter(|endpoint| {
-            selector.labels.iter().all(|(key, value)| endpoint.body.labels.get(key) == Some(value))
-        })
-    })
 }
 
 /// Whether the service's health check command contains `name` as a host name, alone or with a domain.

@@ -8,6 +8,7 @@ mod cni;
 mod command;
 mod compose;
 mod compose_dns;
+mod compose_startup;
 mod connections;
 mod dead_hosts;
 mod demo;
@@ -136,6 +137,7 @@ fn main() -> ExitCode {
         docker_protocol::scenarios(),
         compose::scenarios(),
         compose_dns::scenarios(),
+        compose_startup::scenarios(),
         stacks::scenarios(),
         package::scenarios(),
         keeper_upgrade::scenarios(),

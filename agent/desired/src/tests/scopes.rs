@@ -75,11 +75,13 @@ fn service(scene: &mut Scene, network: NetworkId, name: &str, vips: &str) -> Ser
 fn every_name_of_a_service_is_the_backend_itself_whatever_its_health() {
     let mut shop = Shop::new();
     shop.alias(shop.web, "www");
-    shop.scene.set_health(shop.w1, Health::Unhealthy, false);
-    for name in ["web", "shop_web", "www", "Web.app", "www.app.overlay.internal"] {
-        assert_eq!(shop.resolve("w1", name), ips(&["10.0.0.11", "fd00::11"]), "{name}");
-        assert_eq!(shop.resolve("w2", name), ips(&["10.0.0.12"]), "{name}");
-        assert_eq!(shop.resolve("d1", name), ips(&["10.0.0.10", "fd00::10"]), "{name}");
+    for health in [Health::Starting, Health::Unhealthy] {
+        shop.scene.set_health(shop.w1, health, false);
+        for name in ["web", "shop_web", "www", "Web.app", "www.app.overlay.internal"] {
+            assert_eq!(shop.resolve("w1", name), ips(&["10.0.0.11", "fd00::11"]), "{name}");
+            assert_eq!(shop.resolve("w2", name), ips(&["10.0.0.12"]), "{name}");
+            assert_eq!(shop.resolve("d1", name), ips(&["10.0.0.10", "fd00::10"]), "{name}");
+        }
     }
     assert_eq!(shop.resolve("w1", "tasks.web"), ips(&["10.0.0.12"]));
 }
@@ -138,6 +140,8 @@ fn a_link_overrides_a_name_only_in_the_linking_service() {
     let one_off = shop.scene.here(shop.app, "run", "10.0.0.40");
     let labels = [(compose::PROJECT, "shop"), (compose::SERVICE, "web")];
     shop.scene.body(one_off).labels = labels.map(|(k, v)| (k.into(), v.into())).into();
+    let body = shop.scene.body(one_off).clone().into_one_off();
+    *shop.scene.body(one_off) = body;
     shop.scene.here(shop.app, "other", "10.0.0.41");
     for (alias, target) in [("db", "pg"), ("old", "d1"), ("w2", "gone")] {
         shop.link(alias, target);
@@ -147,6 +151,7 @@ fn a_link_overrides_a_name_only_in_the_linking_service() {
         assert_eq!(shop.resolve(linking, "old.app"), ips(&["10.0.0.21"]));
         assert_eq!(shop.resolve(linking, "w2"), ips(&["10.0.0.12"]));
     }
+    assert_eq!(shop.resolve("run", "web"), ips(&["10.0.0.10", "fd00::10"]), "it is no backend");
     assert_eq!(shop.resolve("other", "db"), ips(&["10.0.0.20"]));
     assert_eq!(shop.resolve("other", "old"), ips(&[]));
 }
