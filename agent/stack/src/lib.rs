@@ -21,6 +21,7 @@ mod keys;
 mod label_file;
 mod lenient;
 mod limits;
+mod links;
 mod merge;
 mod model;
 mod network;

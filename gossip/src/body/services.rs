@@ -119,6 +119,9 @@ pub struct EndpointHealth {
     pub since_unix_ms: u64,
     /// What the last probe said; see [`cut`](Self::cut).
     pub output: String,
+    /// Whether it is unhealthy and has never been healthy. It may still be waiting for a setup step or for its peers.
+    #[serde(skip)]
+    pub never_passed: bool,
 }
 
 /// Whether an endpoint's check passes.
@@ -149,7 +152,8 @@ impl ServiceBody {
         if !self.wants_vips() && self.vips().next().is_some() {
             errors.push(SpecError::DnsrrVip);
         }
-        let len = wire::encode(self).len();
+        let links = self.spec.links.iter().map(|link| wire::encode(&link).len());
+        let len = wire::encode(self).len() + links.sum::<usize>();
         if len > MAX_LEN {
             errors.push(SpecError::TooLong { len });
         }
@@ -173,7 +177,10 @@ extension!(
         since.knew as present, since.checked as plain,
         spec.allow_from as plain, spec.one_replica as plain, spec.external as optional
     ],
-    tagged: [2 => spec.port_names since Level::EXTENSIONS]
+    tagged: [
+        2 => spec.port_names since Level::EXTENSIONS,
+        4 => spec.links since Level::EXTENSIONS
+    ]
 );
 
 impl Body for ServiceBody {
@@ -223,7 +230,16 @@ impl EndpointHealth {
 
 const _: () = assert!(MAX_LEN + 16 * 1024 <= Record::MAX_VALUE);
 
-body!(EndpointHealth, EndpointHealth, |this| this.endpoint.as_bytes().to_vec());
+extension!(EndpointHealth, tagged: [2 => never_passed since Level::EXTENSIONS]);
+
+impl Body for EndpointHealth {
+    const KIND: Kind = Kind::EndpointHealth;
+
+    fn key(&self) -> Vec<u8> {
+        self.endpoint.as_bytes().to_vec()
+    }
+}
+
 body!(ServiceRemoval, ServiceRemoval, |it| it.service.as_bytes().to_vec(), on_unsupported!(Apply););
 body!(Drain, Drain, |this| this.node.as_bytes().to_vec(), revision!(););
 body!(PinnedNode, PinnedNode, |this| this.service.clone().into_bytes(), revision!(););

@@ -118,8 +118,10 @@ fn own(samples: &mut Samples) {
         draining: true,
         since_unix_ms: 1_700_000_000_000,
         output: "refused".into(),
+        never_passed: false,
     };
     samples.body("health", &health);
+    samples.body("health.never-passed", &EndpointHealth { never_passed: true, ..health });
     let (routes, resolvers) = (vec!["10.9.0.0/16".parse().unwrap()], vec![[10, 9, 0, 53].into()]);
     samples.body("surroundings", &HostNetworks { routes, resolvers });
     samples.body("promise", &ReclaimPromise { removed: HASH, heir: NODE });
@@ -208,6 +210,9 @@ fn services(samples: &mut Samples) {
     let port = Exposed { first: 27_017, last: 27_017, protocol: Protocol::Tcp };
     service.spec.port_names = [("mongodb".into(), [port].into())].into();
     samples.body("service.port-names", &service);
+    let mut linking = service.clone();
+    linking.spec.links = [("db".into(), "db1".into())].into();
+    samples.body("service.links", &linking);
     samples.body("service-removal", &ServiceRemoval { service: SERVICE });
     samples.body("drain", &Drain { node: NODE, revision: 3, draining: true, requested_by: NODE });
     let others = [NodeId::from_bytes([0x66; 16])].into();

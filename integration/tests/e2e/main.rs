@@ -7,6 +7,8 @@ mod chaos;
 mod cni;
 mod command;
 mod compose;
+mod compose_dns;
+mod compose_startup;
 mod connections;
 mod dead_hosts;
 mod demo;
@@ -136,6 +138,8 @@ fn main() -> ExitCode {
         docker_current::scenarios(),
         docker_protocol::scenarios(),
         compose::scenarios(),
+        compose_dns::scenarios(),
+        compose_startup::scenarios(),
         differential::scenarios(),
         stacks::scenarios(),
         package::scenarios(),

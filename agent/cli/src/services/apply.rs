@@ -62,6 +62,7 @@ pub(crate) async fn apply(
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
     let (prune, ports_later) = (args.prune, args.ports_later);
     let request = ApplyRequest { prune, ports_later, ..request::of(&stack) };
+    let request = request::for_agent(client, request).await?;
     let planned =
         older_agents::apply(client, &ApplyRequest { dry_run: true, ..request.clone() }).await;
     let planned = planned?;
@@ -89,7 +90,7 @@ pub(crate) async fn diff(
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(2) };
     let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::of(&stack) };
-    let planned = older_agents::apply(client, &request).await?;
+    let planned = older_agents::apply(client, &request::for_agent(client, request).await?).await?;
     print(&planned, args.format, io)?;
     Ok((!planned.changes.is_empty()).into())
 }

@@ -190,6 +190,9 @@ fn details(detail: &ServiceDetail) -> String {
     for PortNotHeld { port, reason } in &detail.not_held {
         fields.field("  not bound here", format!("{port}: {reason}"));
     }
+    for (alias, target) in &service.links {
+        fields.field("link", format!("{alias} -> {target}"));
+    }
     for (name, ports) in &service.port_names {
         fields.field("named port", format!("{name}: {}", list(ports)));
     }
@@ -213,7 +216,7 @@ fn details(detail: &ServiceDetail) -> String {
         .field("labels", labels(&service.labels))
         .field("requested by", &service.requested_by)
         .field("revision", service.revision)
-        .field("backends", format!("{}, {} with traffic", service.backends, service.ready));
+        .field("backends", format!("{}, {} ready", service.backends, service.ready));
     let mut text = fields.render();
     if !detail.serving.is_empty() {
         text.push('\n');
