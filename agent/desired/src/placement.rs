@@ -201,7 +201,8 @@ pub(super) fn route_gateway<'a>(
         |endpoint: &&&Endpoint| endpoint.body.aliases.iter().any(|alias| alias == name);
     let named = state.endpoints.with(Tag::Name(network.id, name));
     let mut named: Vec<_> = named.filter(|endpoint| counts(&endpoint.body.id)).collect();
-    named.sort_by_key(|endpoint| endpoint.claimed);
+    // A one-off container has that alias too, and must not keep the route from a restarted replica.
+    named.sort_by_key(|endpoint| (endpoint.body.is_one_off(), endpoint.claimed));
     named.iter().find(is_called).or(named.iter().find(is_known_as)).copied()
 }
 

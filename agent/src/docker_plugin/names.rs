@@ -62,6 +62,7 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
     let (project, service) = (label(compose::PROJECT), label(compose::SERVICE));
     let name = resolvable(&container.name);
     let short = container.id.get(..SHORT).map(str::to_owned);
+    let uses_aliases = aliases.iter().any(|alias| Some(alias.to_lowercase()) == service);
     let aliases: BTreeSet<_> =
         aliases.iter().cloned().chain(short).chain(service.clone()).collect();
     let aliases = aliases.iter().filter_map(|alias| resolvable(alias));
@@ -83,7 +84,7 @@ fn named(body: &EndpointBody, container: &Container, aliases: &BTreeSet<String>)
         ..body.clone()
     };
     match label(EndpointBody::ONE_OFF).as_deref() {
-        Some("true") => body.into_one_off(),
+        Some("true") => body.into_one_off(uses_aliases),
         _ => body,
     }
 }
@@ -158,6 +159,19 @@ mod tests {
             assert_eq!((body.is_one_off(), body.service.as_deref()), (service.is_none(), service));
             cluster.edit(id).body = body.into();
             assert!(drafts(&cluster.state, cluster.node(0), &[web]).is_empty());
+        }
+    }
+
+    #[test]
+    fn one_off_resolves_by_its_services_name_only_if_docker_has_that_alias() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let id = cluster.endpoint(0, app, "x", "10.0.0.2");
+        for (service, resolves) in [("web", false), ("db", true)] {
+            let labels = [(compose::SERVICE, service), (EndpointBody::ONE_OFF, "True")];
+            let run = container(id, "run", &labels);
+            let body = named(&cluster.state.endpoints[&id].body, &run, &run.endpoints[&id]);
+            assert_eq!(body.dns_aliases().any(|alias| alias == service), resolves);
         }
     }
 

@@ -15,9 +15,10 @@ impl EndpointBody {
     /// The label that is `True` on a one-off container, in Docker and in its record.
     pub const ONE_OFF: &str = "com.docker.compose.oneoff";
 
-    /// Turns the record of a replica into that of a one-off container of the same service.
+    /// Turns the record of a replica into that of a one-off container of the same service. `uses_aliases` says whether the
+    /// container has its service's name as an alias in Docker, as with `docker compose run --use-aliases`.
     #[must_use]
-    pub fn into_one_off(mut self) -> Self {
+    pub fn into_one_off(mut self, uses_aliases: bool) -> Self {
         let alias = self.service.clone().filter(|service| !self.aliases.contains(service));
         self.aliases.extend(alias);
         let compose = self.labels.remove(COMPOSE_SERVICE);
@@ -25,6 +26,7 @@ impl EndpointBody {
             self.labels.extend(value.map(|value| (key.to_owned(), value)));
         }
         self.labels.insert(Self::ONE_OFF.into(), TRUE.into());
+        self.labels.extend(uses_aliases.then(|| (USES_ALIASES.into(), TRUE.into())));
         self
     }
 
@@ -44,12 +46,18 @@ impl EndpointBody {
         self.labels.get(if is_moved { MOVED_COMPOSE_SERVICE } else { key })
     }
 
-    /// The aliases that resolve to it. A one-off container has its service's names as aliases for policies only.
+    /// The aliases that resolve to it. A one-off container has its service's names as aliases for policies only, unless it
+    /// asked for them.
     pub fn dns_aliases(&self) -> impl Iterator<Item = &String> {
         let hidden = [SERVICE, MOVED_COMPOSE_SERVICE].map(|key| self.labels.get(key));
+        let hidden = if self.uses_aliases() { [None; 2] } else { hidden };
         self.aliases.iter().filter(move |alias| {
             !hidden.iter().flatten().any(|name| name.eq_ignore_ascii_case(alias))
         })
+    }
+
+    fn uses_aliases(&self) -> bool {
+        self.labels.contains_key(USES_ALIASES)
     }
 }
 
@@ -61,8 +69,8 @@ impl ClusterState {
             .collect()
     }
 
-    /// The one-off containers that serve a service without backends, in order of id: those that publish one of its ports, as
-    /// `docker compose run --service-ports` does. The service owns that port, so nothing else could respond on it.
+    /// The one-off containers that serve a service without backends, in order of id: those that asked for its name
+    /// (`--use-aliases`) or for one of its ports (`--service-ports`). The service owns both, so nothing else could respond there.
     pub(super) fn substitutes<'a>(&'a self, service: &Service) -> Vec<&'a Endpoint> {
         let spec = &service.body.spec;
         let pinned = service.home.as_ref().and_then(|home| home.node).filter(|_| spec.one_replica);
@@ -77,7 +85,7 @@ impl ClusterState {
         let publishing: BTreeSet<_> =
             found.iter().copied().filter(publishes).map(container).collect();
         found.retain(|endpoint| {
-            publishing.contains(&container(endpoint))
+            (endpoint.body.uses_aliases() || publishing.contains(&container(endpoint)))
                 && pinned.is_none_or(|node| node == endpoint.node)
         });
         found.sort_by_key(|endpoint| endpoint.body.id);
@@ -91,3 +99,5 @@ const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const SERVICE: &str = "overlayd.oneoff.service";
 /// The label with a one-off container's [`COMPOSE_SERVICE`].
 const MOVED_COMPOSE_SERVICE: &str = "overlayd.oneoff.compose-service";
+/// The label that marks a one-off container with its service's name as an alias in Docker.
+const USES_ALIASES: &str = "overlayd.oneoff.use-aliases";

@@ -16,6 +16,10 @@ struct Shop {
 
 impl Shop {
     fn new() -> Self {
+        Self::with_aliases(false)
+    }
+
+    fn with_aliases(uses_aliases: bool) -> Self {
         let mut scene = Scene::new(2);
         let app = scene.network("app", "10.0.0.0/24");
         let web = scene.cluster.service(0, app, "web", "10.0.0.3");
@@ -27,7 +31,7 @@ impl Shop {
         body.aliases = vec!["web".into(), "0123456789ab".into()];
         body.labels.insert(compose::PROJECT.into(), "shop".into());
         body.labels.insert(compose::SERVICE.into(), "web".into());
-        *scene.body(one_off) = body.into_one_off();
+        *scene.body(one_off) = body.into_one_off(uses_aliases);
         let mut shop = Self { scene, app, web, one_off };
         let service = shop.service();
         service.body.spec.project = Some("shop".into());
@@ -61,6 +65,26 @@ fn one_off_is_no_backend_and_publishes_no_port_of_its_service() {
     shop.scene.body(shop.one_off).labels.remove(gossip::EndpointBody::ONE_OFF);
     assert_eq!(shop.backends(), []);
     assert!(shop.is_party("web") && shop.is_party("shop_web"));
+}
+
+#[test]
+fn one_off_with_the_services_aliases_serves_it_only_without_a_replica() {
+    let mut shop = Shop::with_aliases(true);
+    assert_eq!(shop.backends(), [shop.one_off]);
+    let replica = shop.scene.cluster.endpoint(1, shop.app, "shop-web-1", "10.0.0.200");
+    shop.scene.body(replica).service = Some("shop_web".into());
+    assert_eq!(shop.backends(), [replica]);
+}
+
+#[test]
+fn route_prefers_a_replica_to_an_older_one_off() {
+    let mut shop = Shop::new();
+    let replica = shop.scene.cluster.endpoint(1, shop.app, "shop-web-1", "10.0.0.200");
+    shop.scene.body(replica).aliases = vec!["web".into()];
+    let state = &shop.scene.cluster.state;
+    assert!(state.endpoints[&shop.one_off].claimed < state.endpoints[&replica].claimed);
+    let gateway = placement::route_gateway(state, &state.networks[&shop.app], "web", |_| true);
+    assert_eq!(gateway.map(|endpoint| endpoint.body.id), Some(replica));
 }
 
 #[test]
