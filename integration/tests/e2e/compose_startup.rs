@@ -22,6 +22,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 }
 
 /// `db` and `late` are healthy once they have served a request. `late` uses up its retries before it gets one.
+///
+/// Each container costs seconds on a busy machine, so `db` also publishes port 53.
 const STACK: &str = "\
 name: boot
 x-server: &server
@@ -32,6 +34,7 @@ services:
   db:
     <<: *server
     healthcheck: {test: test -s /tmp/log, interval: 500ms, retries: 100}
+    ports: ['53:53/udp', '53:53/tcp']
   setup:
     image: image
     command: [curl, -f, --retry, '20', --retry-delay, '1', --retry-all-errors, 'http://db/']
@@ -44,9 +47,6 @@ services:
     <<: *server
     healthcheck: {test: test -s /tmp/log, interval: 500ms, retries: 1}
     x-overlayd: {allow_from: [web]}
-  hole:
-    <<: *server
-    ports: ['53:53/udp', '53:53/tcp']
 ";
 
 fn stack(lab: &Lab) -> Result<()> {
@@ -61,23 +61,27 @@ fn stack(lab: &Lab) -> Result<()> {
     let compose = |args: &str| run(&engine, 2, directory, &args.split(' ').collect::<Vec<_>>());
     compose("up -d")?;
 
-    has_health(host, "boot_late", &["unhealthy"])?;
-    compose("run --rm --no-deps -T web curl -f --retry 9 --retry-all-errors http://late/")?;
-    has_health(host, "boot_late", &["healthy"])?;
-
-    let get = |port: u16| {
-        let url = format!("http://{}:{port}/", host.address());
-        lab.fabric().exec(&["curl", "-sSf", "-m", "5", &url])
+    // The server closes the connection after each response.
+    let get = |port: u16, times: usize| {
+        let url = format!("http://{}:{port}/?[1-{times}]", host.address());
+        lab.fabric().exec(&["curl", "-sSf", "--fail-early", "-m", "5", &url])
     };
     compose("run -d --no-deps --name shell -p 8081:81 web httpd -f -p 81 -h /www")?;
     named(host, "boot_default/shell")?;
     has_health(host, "boot_web", &["unchecked"])?;
-    (0..20).try_for_each(|_| get(8080).map(drop))?;
-    get(8081)?;
-    compose("kill web")?;
+    get(8080, 20)?;
+    get(8081, 1)?;
+
+    has_health(host, "boot_late", &["unhealthy"])?;
+    eventually("the one-off container is admitted as `web`", SOON, || {
+        engine.docker(&["exec", "shell", "curl", "-sSf", "-m", "2", "http://late/"])
+    })?;
+    has_health(host, "boot_late", &["healthy"])?;
+
+    engine.docker(&["kill", "boot-web-1", "boot-late-1"])?;
     has_health(host, "boot_web", &[])?;
     compose("run -d --no-deps --service-ports web")?;
-    eventually("the one-off container has the service's port", SOON, || get(8080))?;
+    eventually("the one-off container has the service's port", SOON, || get(8080, 1))?;
 
     port_53(lab, &engine)
 }
@@ -94,20 +98,19 @@ fn port_53(lab: &Lab, engine: &Engine<'_>) -> Result<()> {
             ensure!(replies.matches(&format!(" {container} ")).count() == 2, "{replies}");
             Ok(())
         })?;
-        let name = "db.boot_default.overlay.internal";
+        let name = "web.boot_default.overlay.internal";
         let found = host.exec(&["dig", "+short", "@127.0.0.79", name])?;
         ensure!(found.trim().parse::<std::net::Ipv4Addr>().is_ok(), "{found}");
         Ok(())
     };
-    serves("boot-hole-1")?;
+    serves("boot-db-1")?;
 
-    engine.docker(&["rm", "--force", "boot-hole-1"])?;
-    host.overlayd(&["service", "rm", "boot_hole"])?.ok()?;
+    engine.docker(&["kill", "boot-db-1"])?;
+    host.overlayd(&["service", "rm", "boot_db"])?.ok()?;
+    let create = "create --name bridged -p 53:53/udp -p 53:53 image sleep 600";
+    engine.docker(&create.split(' ').collect::<Vec<_>>())?;
     eventually("Docker publishes port 53 on its own bridge", SOON, || {
-        let ports = ["-p", "53:53/udp", "-p", "53:53"];
-        let id =
-            engine.docker(&[&["run", "-d"], &ports[..], &["image", "sleep", "600"]].concat())?;
-        engine.docker(&["rename", &id, "bridged"])
+        engine.docker(&["start", "bridged"])
     })?;
     serves("bridged")?;
 
