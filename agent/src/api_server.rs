@@ -80,7 +80,7 @@ fn router(agent: Arc<Agent>) -> Router {
         .merge(api.into_router())
         .fallback(unknown)
         .method_not_allowed_fallback(unknown)
-        .layer(DefaultBodyLimit::max(MAX_BODY))
+        .layer(DefaultBodyLimit::max(api::types::MAX_REQUEST_BYTES))
 }
 
 type Api = Handlers<Arc<Agent>>;
@@ -321,7 +321,5 @@ async fn run_to_completion<T: Send + 'static>(
     tokio::spawn(command).await.map_err(|error| Failure::internal(ErrorCode::Internal, &error))?
 }
 
-/// Longest request, in bytes.
-const MAX_BODY: usize = 1 << 20;
 /// How long `apply` waits for its ports to be published on this host.
 const PUBLISHED: Duration = Duration::from_secs(3);

@@ -192,7 +192,14 @@ fn choose_addresses(
     wants: impl Fn(&Space) -> bool,
     now_ms: u64,
 ) -> Result<Addresses, AllocationFailure> {
-    let chosen = choose_all(state, reservations, std::slice::from_ref(claim), wants, now_ms);
+    let chosen = choose_all(
+        state,
+        reservations,
+        std::slice::from_ref(claim),
+        &BTreeSet::new(),
+        wants,
+        now_ms,
+    );
     let mut chosen = chosen.map_err(|failed| failed.1)?;
     Ok(chosen.pop().expect("one for each claim"))
 }
@@ -202,6 +209,7 @@ pub(super) fn choose_all(
     state: &ClusterState,
     reservations: &Reservations,
     claims: &[Claim<'_>],
+    avoid: &BTreeSet<IpAddr>,
     wants: impl Fn(&Space) -> bool,
     now_ms: u64,
 ) -> Result<Vec<Addresses>, Box<(usize, AllocationFailure)>> {
@@ -226,7 +234,7 @@ pub(super) fn choose_all(
             wishes.push(IndexRequest { index, name: claim.name, ..IndexRequest::default() });
         }
         let picked =
-            reservations.pick_all(state, space, &wishes, now_ms).map_err(|(n, error)| {
+            reservations.pick_all(state, space, &wishes, avoid, now_ms).map_err(|(n, error)| {
                 failed(n, explain(state, network, space, wishes[n].index, error))
             })?;
         chosen.push((space, picked));

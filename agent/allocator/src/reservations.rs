@@ -155,7 +155,8 @@ impl Reservations {
         stock.pick(wish.index, wish.name, wish.start)
     }
 
-    /// Picks one index for each request, without reserving them.
+    /// Picks one index for each request, without reserving them. Only a request for a specific index gets one of `avoid`, or a
+    /// container's static address.
     ///
     /// # Errors
     /// The position of the first request that fails, and the reason.
@@ -164,12 +165,32 @@ impl Reservations {
         state: &ClusterState,
         space: &Space,
         wishes: &[IndexRequest<'_>],
+        avoid: &BTreeSet<IpAddr>,
         now_ms: u64,
     ) -> Result<Vec<u128>, (usize, AllocateError)> {
-        let (used, none) = (self.used(state, space), History::new(QUARANTINE_MS));
+        let (mut used, none) = (self.used(state, space), History::new(QUARANTINE_MS));
         let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
-        let stock = space.stock(to_holder(self.node), &used, history, now_ms);
-        stock.pick_all(wishes.iter().map(|wish| (wish.index, wish.name)))
+        let mut picked = vec![0; wishes.len()];
+        let mut pick = |positions: &[usize], used: &BTreeSet<u128>| {
+            let stock = space.stock(to_holder(self.node), used, history, now_ms);
+            let indices =
+                stock.pick_all(positions.iter().map(|n| (wishes[*n].index, wishes[*n].name)));
+            let indices = indices.map_err(|(at, error)| (positions[at], error))?;
+            positions.iter().zip(indices).for_each(|(n, index)| picked[*n] = index);
+            Ok::<_, (usize, AllocateError)>(())
+        };
+        let (specific, any): (Vec<_>, Vec<_>) =
+            (0..wishes.len()).partition(|n| wishes[*n].index.is_some());
+        if !specific.is_empty() {
+            pick(&specific, &used)?;
+        }
+        if !any.is_empty() {
+            used.extend(wishes.iter().filter_map(|wish| wish.index));
+            used.extend(avoid.iter().filter_map(|address| space.index(*address)));
+            used.extend(space.static_addresses(state));
+            pick(&any, &used)?;
+        }
+        Ok(picked)
     }
 
     /// What to give of a ring to someone who asks.
@@ -180,7 +201,11 @@ impl Reservations {
         want: Option<Span>,
         now_ms: u64,
     ) -> Vec<(RingId, Piece)> {
-        let used = self.used(state, space);
+        let mut used = self.used(state, space);
+        if want.is_none() {
+            // A range of static addresses would be of no use to the requester.
+            used.extend(space.static_addresses(state));
+        }
         let none = History::new(QUARANTINE_MS);
         let history = self.rings.get(&space.id).map_or(&none, |usage| &usage.history);
         let pieces = space.stock(to_holder(self.node), &used, history, now_ms).give(want);

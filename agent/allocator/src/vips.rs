@@ -1,6 +1,7 @@
 //! Allocates the virtual IPs of services. The manager that writes a service takes them from the same ring as endpoint
 //! addresses.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -13,7 +14,7 @@ use super::{AddressError, Addresses, Allocator, Claim};
 impl Allocator {
     /// Allocates VIPs in each IP family of a network, for services that this manager is about to write. Requests ranges from
     /// other owners if necessary. Each entry is a service's full name and the addresses that it requires. A service gets its
-    /// previous VIPs back while they are free.
+    /// previous VIPs back while they are free. No service gets an address of `avoid` unless it requires it.
     ///
     /// # Errors
     /// The position of the first service that fails, and the reason.
@@ -21,6 +22,7 @@ impl Allocator {
         &self,
         network: NetworkId,
         services: &[(&str, &[IpAddr])],
+        avoid: &BTreeSet<IpAddr>,
     ) -> Result<Vec<Addresses>, (usize, AddressError)> {
         let names: Vec<_> = services.iter().map(|(name, _)| vip_label(name)).collect();
         let mut claims = Vec::new();
@@ -29,7 +31,7 @@ impl Allocator {
         }
         let short = AtomicUsize::new(0);
         let taken = self.take(|state, reservations, now_ms| {
-            choose_all(state, reservations, &claims, |_| true, now_ms).map_err(|failed| {
+            choose_all(state, reservations, &claims, avoid, |_| true, now_ms).map_err(|failed| {
                 short.store(failed.0, Ordering::Relaxed);
                 failed.1
             })

@@ -203,7 +203,7 @@ impl Node {
         name: &str,
         wanted: &[IpAddr],
     ) -> Result<(ServiceId, Ipv4Addr), AddressError> {
-        let taken = self.addresses.take_vips(network, &[(name, wanted)]).await;
+        let taken = self.addresses.take_vips(network, &[(name, wanted)], &Default::default()).await;
         let taken = taken.map_err(|(_, error)| error)?.remove(0);
         let vips = ServiceNetwork { vip4: taken.ipv4, ..ServiceNetwork::default() };
         let body = ServiceBody {

@@ -65,10 +65,7 @@ pub fn report(error: &anyhow::Error) -> String {
 /// Escapes control and bidirectional formatting characters in Rust syntax, except those in `allowed`. Names come from other
 /// nodes, and could otherwise inject terminal escape sequences.
 pub fn harmless<'a>(text: &'a str, allowed: &[char]) -> Cow<'a, str> {
-    let needs_escape = |c: char| {
-        let is_bidi = matches!(c, '\u{200e}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        (c.is_control() || is_bidi) && !allowed.contains(&c)
-    };
+    let needs_escape = |c: char| is_terminal_control(c) && !allowed.contains(&c);
     if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
@@ -77,6 +74,12 @@ pub fn harmless<'a>(text: &'a str, allowed: &[char]) -> Cow<'a, str> {
         if needs_escape(c) { shown.extend(c.escape_default()) } else { shown.push(c) }
     }
     Cow::Owned(shown)
+}
+
+/// Whether `c` is a control character, a line separator or a bidirectional formatting character.
+pub fn is_terminal_control(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Prepares untrusted text for use within a line: escapes it with [`harmless`], and truncates it to 500 characters.

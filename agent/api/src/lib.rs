@@ -6,6 +6,7 @@ pub mod client;
 pub mod compose;
 pub mod error;
 mod failure;
+pub mod mask;
 pub mod names;
 #[cfg(feature = "io")]
 pub mod route;

@@ -2,7 +2,7 @@
 
 use words::spec::{HealthGate, Probe};
 
-/// Describes a service's health check in one line.
+/// Describes a service's health check in one line. Pass it through [`mask::health`](crate::mask::health) before printing it.
 pub fn health_text(health: &HealthGate) -> String {
     let health = match health {
         HealthGate::Engine => return "reported by the container engine".into(),
@@ -38,5 +38,14 @@ pub fn millis(ms: u64) -> String {
         _ if ms.is_multiple_of(60_000) => format!("{}m", ms / 60_000),
         _ if ms.is_multiple_of(1_000) => format!("{}s", ms / 1_000),
         _ => format!("{ms}ms"),
+    }
+}
+
+/// Lists the first ten names, and counts the rest: `a, b and 3 more`.
+pub fn some_of(names: &[impl AsRef<str>]) -> String {
+    let shown: Vec<_> = names.iter().take(10).map(AsRef::as_ref).collect();
+    match names.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
     }
 }

@@ -29,9 +29,9 @@ pub use ports::{Port, PortConflict, PortNotHeld, PortRequest, Published};
 pub use problems::Problem;
 pub use services::{
     Affinity, ApplyAnswer, ApplyRequest, Backend, Change, DrainEndpointRequest, DrainRequest,
-    Drained, EndpointMode, Exposed, FieldChange, HealthCheck, HealthGate, MoveRequest, Probe,
-    Protocol, PublishMode, RemoveRequest, Selector, Service, ServiceDetail, ServiceNetwork,
-    ServiceOnNetwork, ServiceRequest, SourceIp, Weight,
+    Drained, EndpointMode, Exposed, FieldChange, HealthCheck, HealthGate, MAX_REQUEST_BYTES,
+    MoveRequest, Probe, Protocol, PublishMode, RemoveRequest, Selector, Service, ServiceDetail,
+    ServiceNetwork, ServiceOnNetwork, ServiceRequest, SourceIp, Weight,
 };
 pub use traffic::{Traffic, TrafficOfBackend};
 

@@ -175,6 +175,10 @@ catalogue! {
         "A single-replica service has an extra backend, which gets no traffic",
         "Stop the backend whose data you do not want, or switch to it with `overlayd service move SERVICE NODE`. If the \
          service supports several replicas, raise `deploy.replicas` and run `overlayd apply`.";
+    ServiceSplitData = "service_split_data", Warning,
+        "A service with a writable bind mount is load-balanced across hosts, each with its own data",
+        "Stop the backends whose data you do not want, and set `deploy.replicas` to 1. If the hosts share or do not need the \
+         data, set a higher count or `deploy.mode: global`. Then run `overlayd apply`.";
     ShareExceeded = "share_exceeded", Error,
         "A node wrote more records than its quota allows, so its endpoints and further records are rejected",
         "An unmodified overlayd never does this, so find out who controls that machine. `overlayd node rm NODE` drops its \

@@ -1,8 +1,10 @@
 //! Plans `apply` and removal requests as a pure function of the cluster state and the request. A request that changes nothing
 //! gives an empty plan.
 
+mod addresses;
 mod facts;
 mod network;
+mod notices;
 mod planned_service;
 mod ports;
 mod quota;
@@ -15,7 +17,7 @@ use api::error::Failure;
 use api::types::{ApplyAnswer, ApplyRequest, Change, FieldChange, NetworkRequest, RemoveRequest};
 use codes::ErrorCode;
 use desired::addresses::{ClaimState, Rings, vips_on};
-use gossip::service::{Protocol, Service};
+use gossip::service::{Protocol, Service, ServiceBody};
 use gossip::{ClusterState, NetworkId, NetworkSettings, NodeId, ServiceId};
 
 use crate::policies;
@@ -46,6 +48,10 @@ pub struct Plan {
     pub settings: Vec<NetworkSettings>,
     /// Services to create or to update.
     pub services: Vec<PlannedService>,
+    /// Records that differ only in `host_data` or `static_addresses`. These describe containers, and are not shown as changes.
+    pub refreshed: Vec<ServiceBody>,
+    /// The static addresses of containers, which no new VIP may take.
+    pub static_addresses: BTreeSet<IpAddr>,
     /// The same changes in their API form.
     pub changes: Vec<Change>,
     /// Warnings to show with the plan.
@@ -88,6 +94,7 @@ pub fn of_apply_avoiding(
     avoid: &BTreeSet<(Protocol, u16)>,
 ) -> Result<Plan, Failure> {
     let mut planner = Planner::new(state, &request.project, asker);
+    planner.plan.static_addresses = addresses::reserved(state, request);
     let mut names = BTreeSet::new();
     for network in &request.networks {
         if names.insert(&network.name) {
@@ -107,6 +114,7 @@ pub fn of_apply_avoiding(
         }
     }
     planner.leftovers(request);
+    planner.check_addresses(request);
     planner.check_quota();
     planner.done()
 }
@@ -150,6 +158,7 @@ struct Planner<'a> {
     asker: Requester,
     plan: Plan,
     problems: Vec<Failure>,
+    notices: notices::ServiceNotices,
     /// Made when first asked for; it takes all deeds.
     rings: Option<Rings<'a>>,
     vips: BTreeMap<NetworkId, BTreeMap<(ServiceId, IpAddr), ClaimState>>,
@@ -180,6 +189,7 @@ impl<'a> Planner<'a> {
             asker,
             plan: Plan::default(),
             problems: Vec::new(),
+            notices: notices::ServiceNotices::default(),
             rings: None,
             vips: BTreeMap::new(),
             named,
@@ -195,7 +205,8 @@ impl<'a> Planner<'a> {
         claims.get(&(service, vip)).is_some_and(ClaimState::is_valid)
     }
 
-    fn done(self) -> Result<Plan, Failure> {
+    fn done(mut self) -> Result<Plan, Failure> {
+        self.plan.notices.extend(self.notices.lines());
         match Failure::several(self.problems) {
             Some(refusal) => Err(refusal),
             None => Ok(self.plan),
@@ -251,6 +262,7 @@ impl<'a> Planner<'a> {
     /// What else the project has: removed if asked for, otherwise named.
     fn leftovers(&mut self, request: &ApplyRequest) {
         let kept: BTreeSet<_> = request.services.iter().map(|service| &service.name).collect();
+        let (mut services, mut networks) = (Vec::new(), Vec::new());
         for service in self.services_of_project() {
             if kept.contains(&service.body.spec.name) {
                 continue;
@@ -258,7 +270,7 @@ impl<'a> Planner<'a> {
             if request.prune {
                 self.end_service(service);
             } else {
-                self.left_alone("service", &service.name());
+                services.push(service.name());
             }
         }
         let kept: BTreeSet<_> = request.networks.iter().map(|network| &network.name).collect();
@@ -272,15 +284,23 @@ impl<'a> Planner<'a> {
             if request.prune {
                 self.end_network(network);
             } else {
-                self.left_alone("network", name);
+                networks.push(name.clone());
             }
         }
+        self.report_undefined("service", services);
+        self.report_undefined("network", networks);
     }
 
-    fn left_alone(&mut self, subject: &str, name: &str) {
-        let project = self.project;
+    fn report_undefined(&mut self, noun: &str, mut names: Vec<String>) {
+        let (is, it) = match names.len() {
+            0 => return,
+            1 => ("is", "it"),
+            _ => ("are", "them"),
+        };
+        names.sort();
+        let (subject, project) = (notices::subject(noun, &names), self.project);
         self.plan.notices.push(format!(
-            "{subject} {name} is no longer defined in project {project}; --prune removes it"
+            "{subject} {is} no longer defined in project {project}; --prune removes {it}"
         ));
     }
 

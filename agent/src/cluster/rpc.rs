@@ -131,10 +131,24 @@ impl Caller<'_> {
     ) -> Result<Out, Failure> {
         let call = route.into();
         let request = call.request(&with, self.nonce);
+        if let Request::Command(bytes) = &request {
+            check_size("request", bytes)?;
+        }
         let answer = decode(&ask_a_manager(self.joined, &request, call.deadline).await?)?;
         until_seen(self.joined, |state| seen(state, &answer)).await;
         Ok(answer)
     }
+}
+
+/// Refuses a request or a response that the other node would not read.
+fn check_size(what: &str, bytes: &[u8]) -> Result<(), Failure> {
+    // The margin is for the envelope.
+    if bytes.len() + 16 <= rpc::MAX_LEN {
+        return Ok(());
+    }
+    let (len, limit) = (bytes.len(), rpc::MAX_LEN >> 20);
+    let message = format!("the {what} has {len} bytes, and the limit between nodes is {limit} MiB");
+    Err(Failure::bad_request(ErrorCode::BadRequest, message).hint("run it on a manager"))
 }
 
 /// Tries the managers in turn, live ones first. A manager that goes down during the call is skipped.
@@ -166,7 +180,11 @@ async fn ask_a_manager(
 
 /// Encodes a result for the calling node.
 pub(crate) fn encode(answer: Result<Value, Failure>) -> Vec<u8> {
-    serde_json::to_vec(&answer.map_err(|failure| (failure.status, failure))).unwrap_or_default()
+    let json = |answer: Result<Value, Failure>| {
+        serde_json::to_vec(&answer.map_err(|failure| (failure.status, failure))).unwrap_or_default()
+    };
+    let bytes = json(answer);
+    check_size("response", &bytes).map_or_else(|failure| json(Err(failure)), |()| bytes)
 }
 
 fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Failure> {

@@ -1,5 +1,6 @@
 //! Tests with several members that gossip over loopback.
 
+mod static_addresses;
 mod taken;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -363,3 +364,22 @@ async fn the_first_holder_keeps_its_name_when_its_record_gets_a_later_timestamp(
 }
 
 const PATIENCE: Duration = Duration::from_secs(20);
+
+#[tokio::test]
+async fn a_request_or_plan_that_is_too_large_to_relay_says_what_to_do() {
+    let manager = Member::first().await;
+    let worker = manager.admit(1, Role::Worker).await;
+    manager.lets_workers("networks=1,services").await;
+    for (services, what) in [(100, "request"), (40, "response")] {
+        let mut request = ApplyRequest { dry_run: true, ..shop("203.0.113.0/24", &["web"]) };
+        let labels = (0..1_000).map(|n| (format!("label{n}"), "x".into())).collect();
+        let web = ServiceRequest { labels, ..request.services.remove(0) };
+        let named = |n| ServiceRequest { name: format!("web{n}"), ..web.clone() };
+        request.services = (0..services).map(named).collect();
+        let error = refusal(apply(worker.joined.caller(), request).await);
+        assert!(error.message.starts_with(&format!("the {what} has ")), "{error:?}");
+        assert_eq!(error.hint.as_deref(), Some("run it on a manager"));
+    }
+    worker.stop().await;
+    manager.stop().await;
+}

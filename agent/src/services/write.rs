@@ -25,6 +25,13 @@ pub(super) async fn carry_out(
     dry_run: bool,
 ) -> Result<ApplyAnswer, Failure> {
     if dry_run || plan.changes.is_empty() {
+        // The user asked for no change, so a failed write is not an error.
+        if !dry_run && !plan.refreshed.is_empty() {
+            let drafts = plan.refreshed.iter().map(ServiceBody::draft).collect();
+            if let Err(error) = caller.joined.write(drafts).await {
+                warn!(%error, "cannot record the static addresses and bind mounts of services");
+            }
+        }
         return Ok(plan.answer(!dry_run));
     }
     // virtual addresses are kept until the records that use them are written
@@ -59,7 +66,8 @@ async fn write(
     drafts.extend(plan.end_services.iter().map(|id| ServiceRemoval { service: *id }.draft()));
     drafts.extend(plan.end_networks.iter().map(|id| NetworkRemoval { network: *id }.draft()));
     drafts.extend(plan.settings.iter().map(|settings| settings.draft()));
-    take_vips(joined, &state, &plan.services, promised).await?;
+    drafts.extend(plan.refreshed.iter().map(ServiceBody::draft));
+    take_vips(joined, &state, plan, promised).await?;
     for (n, wanted) in plan.services.iter().enumerate() {
         let body = body(&state, wanted, nonce, from, |network| promised.get(&(n, network)))?;
         if let Some(wrong) = body.check().err().and_then(|errors| errors.into_iter().next()) {
@@ -84,11 +92,11 @@ type Vips = BTreeMap<(usize, NetworkId), Addresses>;
 async fn take_vips(
     joined: &Joined,
     state: &ClusterState,
-    services: &[PlannedService],
+    plan: &Plan,
     taken: &mut Vips,
 ) -> Result<(), Failure> {
     let mut lacking: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for (n, wanted) in services.iter().enumerate() {
+    for (n, wanted) in plan.services.iter().enumerate() {
         for (network, on) in wanted.networks.iter().filter(|(_, on)| on.lacks_vip) {
             let lacking = lacking.entry(resolve(state, network)?).or_default();
             lacking.push((n, wanted.spec.full_name(), on.take.as_slice()));
@@ -96,7 +104,7 @@ async fn take_vips(
     }
     for (network, lacking) in lacking {
         let wanted: Vec<_> = lacking.iter().map(|(_, name, take)| (name.as_str(), *take)).collect();
-        let addresses = joined.allocator.take_vips(network, &wanted).await;
+        let addresses = joined.allocator.take_vips(network, &wanted, &plan.static_addresses).await;
         let addresses = addresses.map_err(|(n, error)| {
             let name = state.networks.get(&network).map(|network| network.settings.name.clone());
             let (service, name) = (wanted[n].0, name.unwrap_or_else(|| network.short()));

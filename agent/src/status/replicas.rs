@@ -1,5 +1,8 @@
-//! Single-replica services that have more than one backend, each with its own data.
+//! Services that have more than one backend, each with its own data.
 
+use std::collections::BTreeSet;
+
+use api::text::some_of;
 use api::types::Problem;
 use codes::ProblemCode;
 use desired::Unreachable;
@@ -49,7 +52,54 @@ pub(super) fn problems(state: &ClusterState, unreachable: &Unreachable) -> Vec<P
                 .subject(format!("service/{name}")),
         );
     }
+    problems.extend(split_data(state));
     problems
 }
 
+/// Services that balance connections across the bind mounts of several hosts.
+fn split_data(state: &ClusterState) -> impl Iterator<Item = Problem> {
+    state.services.values().filter(|service| service.body.spec.host_data).filter_map(|service| {
+        // A backend that is not healthy gets traffic as soon as it is.
+        let serving = state.backends_of(service).into_iter().filter(|backend| {
+            use Ineligibility::{Starting, Unhealthy};
+            matches!(backend.ineligible, None | Some(Starting | Unhealthy { .. }))
+        });
+        let nodes: BTreeSet<_> = serving.map(|backend| backend.endpoint.node).collect();
+        if nodes.len() < 2 {
+            return None;
+        }
+        let (name, hosts) = (service.name(), some_of(&state.node_names(nodes)));
+        let what = format!(
+            "service {name} has a writable bind mount and is load-balanced across {hosts}, each with its own data"
+        );
+        let hint = format!("keep it on one host, and set `deploy: {{replicas: 1}}`; or, {SEVERAL}");
+        Some(problem(ProblemCode::ServiceSplitData, what, &hint).subject(format!("service/{name}")))
+    })
+}
+
 const SEVERAL: &str = "if the service supports several replicas, set `deploy: {replicas: 2}` in its file and run overlayd apply";
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+    use gossip::service::Selector;
+
+    use super::*;
+
+    #[test]
+    fn host_data_is_reported_only_while_several_hosts_serve_it() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let db = cluster.service(0, app, "db", "10.0.0.100");
+        let spec = &mut cluster.state.services.get_mut(&db).expect("created").body.spec;
+        spec.select = ["db1", "db2", "db3"].map(Selector::name).into();
+        spec.host_data = true;
+        cluster.endpoint(0, app, "db1", "10.0.0.2");
+        cluster.endpoint(0, app, "db2", "10.0.0.3");
+        assert_eq!(split_data(&cluster.state).count(), 0);
+        cluster.endpoint(1, app, "db3", "10.0.0.4");
+        assert_eq!(split_data(&cluster.state).count(), 1);
+        cluster.state.drained.insert(cluster.node(1));
+        assert_eq!(split_data(&cluster.state).count(), 0);
+    }
+}

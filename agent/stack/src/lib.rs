@@ -1,8 +1,10 @@
 #![doc = include_str!("../README.md")]
 
+mod address_space;
 mod addresses;
 mod attachments;
 mod checks;
+mod containers;
 mod diagnostic;
 mod dotenv;
 mod duration;
@@ -12,6 +14,7 @@ mod interpolate;
 mod keys;
 mod merge;
 mod model;
+mod mounts;
 mod network;
 mod node;
 mod parse;
@@ -29,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+pub use containers::Startup;
 pub use diagnostic::{Diagnostic, Place, Severity};
 pub use duration::parse_argument as parse_duration;
 pub use model::{Network, Stack};
@@ -207,7 +211,6 @@ fn model(
         networks: &networks,
         foreign: &foreign,
         profiles: &profiles,
-        volumes: root.get("volumes").and_then(Node::map),
         claims: &mut claims,
         findings,
     };
@@ -238,7 +241,9 @@ fn model(
     if is_empty && !findings.has_errors() {
         findings.error_anywhere("the Compose files define no services and no networks");
     }
-    Some(Stack { project, networks, services, containers })
+    let mut stack = Stack { project, networks, services, containers, startup: Startup::default() };
+    containers::complete(&mut stack, root, &profiles, findings);
+    Some(stack)
 }
 
 fn section<'a>(root: &'a Map, key: &str, findings: &mut Findings) -> &'a [node::Entry] {

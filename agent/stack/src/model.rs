@@ -16,6 +16,9 @@ pub struct Stack {
     pub services: BTreeMap<String, ServiceRequest>,
     /// Keys of services that Compose can start, since they have an image.
     pub containers: BTreeSet<String>,
+    /// What else Compose must start.
+    #[serde(skip)]
+    pub startup: crate::Startup,
 }
 
 /// A network that the stack creates or, if external, expects to exist.

@@ -1,45 +1,33 @@
 //! Decides whether a service has a single replica. If so, a second backend that another host starts by mistake gets no traffic.
 
-use super::node::{Map, Node, Value};
+use super::mounts::{self, Source, Storage, word};
+use super::node::{Map, Node};
 
-/// Whether `service` declares one replica, or writes to a host-local volume. `volumes` is the file's top-level mapping.
-pub(super) fn is_one(service: &Map, deploy: Option<&Map>, volumes: Option<&Map>) -> bool {
-    let deployed = |key: &str| deploy.and_then(|deploy| given(deploy, key));
-    if deployed("mode").is_some_and(|mode| mode.scalar() != Some("replicated")) {
-        return false;
-    }
-    if let Some(count) = deployed("replicas").or_else(|| given(service, "scale")) {
-        return count.scalar() == Some("1");
-    }
-    let Some(Value::List(mounts)) = service.get("volumes").map(|node| &node.value) else {
-        return false;
-    };
-    mounts.iter().filter_map(written_to).any(|name| is_of_host(name, volumes))
+/// What a service says about its number of containers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stated {
+    /// `deploy.replicas` or `scale`.
+    Count(u32),
+    /// A `deploy.mode` such as `global`, or a count that is not a number.
+    Other,
 }
 
-/// The named volume that a service writes to by an entry of its `volumes`.
-fn written_to(mount: &Node) -> Option<&str> {
-    if let Some(mount) = mount.map() {
-        let word = |key: &str| mount.get(key).and_then(Node::scalar);
-        let writes = word("type") == Some("volume") && word("read_only") != Some("true");
-        return word("source").filter(|_| writes);
+/// Whether `service` declares one replica, or writes to a host-local volume. `storage` classifies a volume by name.
+pub(super) fn is_one(service: &Map, storage: impl Fn(&str) -> Storage) -> bool {
+    if let Some(stated) = stated(service) {
+        return stated == Stated::Count(1);
     }
-    let mut parts = mount.scalar()?.split(':');
-    let (source, _, mode) = (parts.next()?, parts.next()?, parts.next());
-    let is_path = source.starts_with(['.', '/', '~']);
-    let reads = mode.is_some_and(|mode| mode.split(',').any(|option| option == "ro"));
-    (!is_path && !reads).then_some(source)
+    mounts::written(service)
+        .any(|source| matches!(source, Source::Volume(name) if storage(name) == Storage::Engine))
 }
 
-/// Whether a volume is a directory of the host that runs the container, as far as the file says.
-fn is_of_host(name: &str, volumes: Option<&Map>) -> bool {
-    let Some(volume) = volumes.and_then(|all| all.get(name)).and_then(Node::map) else {
-        return true;
-    };
-    let is_local = given(volume, "driver").is_none_or(|driver| driver.scalar() == Some("local"));
-    is_local && given(volume, "driver_opts").is_none()
-}
-
-fn given<'a>(map: &'a Map, key: &str) -> Option<&'a Node> {
-    map.get(key).filter(|node| !node.is_null())
+/// `None` if the service states neither a count nor a mode that replaces one.
+pub(super) fn stated(service: &Map) -> Option<Stated> {
+    let deploy = service.get("deploy").and_then(Node::map);
+    let deployed = |key| deploy.and_then(|deploy| word(deploy, key));
+    if deployed("mode").is_some_and(|mode| mode != "replicated") {
+        return Some(Stated::Other);
+    }
+    let count = deployed("replicas").or_else(|| word(service, "scale"))?;
+    Some(count.parse().map_or(Stated::Other, Stated::Count))
 }

@@ -17,7 +17,6 @@ use super::keys;
 use super::model::Network;
 use super::node::{Entry, Kind, Map, Node};
 use super::ports::{self, Defaults};
-use super::replicas;
 use super::select;
 
 /// The context that all services of a stack are parsed in.
@@ -28,8 +27,6 @@ pub(super) struct Reader<'a> {
     pub(super) foreign: &'a [String],
     /// Active profiles.
     pub(super) profiles: &'a [String],
-    /// The file's volumes.
-    pub(super) volumes: Option<&'a Map>,
     pub(super) claims: &'a mut Claims,
     pub(super) findings: &'a mut Findings,
 }
@@ -126,7 +123,10 @@ impl Reader<'_> {
                 .map(duration::millis),
             labels: labels(&what, map, deploy, findings),
             allow_from,
-            one_replica: replicas::is_one(map, deploy, self.volumes),
+            // `containers::complete` sets these three, which depend on the rest of the file.
+            host_data: false,
+            static_addresses: BTreeSet::new(),
+            one_replica: false,
             external: external.unwrap_or_default(),
         })
     }

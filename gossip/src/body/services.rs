@@ -173,7 +173,11 @@ extension!(
         since.knew as present, since.checked as plain,
         spec.allow_from as plain, spec.one_replica as plain, spec.external as optional
     ],
-    tagged: [2 => spec.port_names since Level::EXTENSIONS]
+    tagged: [
+        2 => spec.port_names since Level::EXTENSIONS,
+        6 => spec.host_data since Level::EXTENSIONS,
+        8 => spec.static_addresses since Level::EXTENSIONS
+    ]
 );
 
 impl Body for ServiceBody {

@@ -208,6 +208,9 @@ fn services(samples: &mut Samples) {
     let port = Exposed { first: 27_017, last: 27_017, protocol: Protocol::Tcp };
     service.spec.port_names = [("mongodb".into(), [port].into())].into();
     samples.body("service.port-names", &service);
+    let mut spec = ServiceSpec { host_data: true, ..ServiceSpec::new("db") };
+    spec.static_addresses.insert([10, 0, 0, 2].into());
+    samples.body("service.containers", &ServiceBody { spec, ..service });
     samples.body("service-removal", &ServiceRemoval { service: SERVICE });
     samples.body("drain", &Drain { node: NODE, revision: 3, draining: true, requested_by: NODE });
     let others = [NodeId::from_bytes([0x66; 16])].into();

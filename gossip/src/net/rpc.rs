@@ -109,7 +109,7 @@ impl Response {
 }
 
 /// Longest request or answer, in bytes.
-const MAX_LEN: usize = 1024 * 1024;
+pub const MAX_LEN: usize = 1024 * 1024;
 
 #[cfg(test)]
 mod tests {

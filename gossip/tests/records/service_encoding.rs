@@ -57,6 +57,8 @@ fn service() -> ServiceBody {
             drain_grace_ms: 10_000,
             health: HealthGate::Check(health),
             allow_from: None,
+            host_data: false,
+            static_addresses: Default::default(),
             one_replica: false,
             port_names: Default::default(),
             external: Default::default(),

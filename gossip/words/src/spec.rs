@@ -58,6 +58,12 @@ pub struct ServiceSpec {
     /// SRV service names for ports that need not be published.
     #[serde(skip)]
     pub port_names: PortNames,
+    /// Whether each backend keeps data on its own host. It only causes a warning.
+    #[serde(skip)]
+    pub host_data: bool,
+    /// Addresses on its networks that containers request explicitly. Automatic allocation skips them.
+    #[serde(skip)]
+    pub static_addresses: BTreeSet<IpAddr>,
 }
 
 /// Single ports by their SRV service name, without the underscore.
@@ -275,6 +281,8 @@ impl ServiceSpec {
             health: HealthGate::default(),
             allow_from: None,
             one_replica: false,
+            host_data: false,
+            static_addresses: BTreeSet::new(),
             external: BTreeSet::new(),
             port_names: PortNames::new(),
         }

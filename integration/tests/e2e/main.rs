@@ -7,6 +7,7 @@ mod chaos;
 mod cni;
 mod command;
 mod compose;
+mod compose_apply;
 mod connections;
 mod dead_hosts;
 mod demo;
@@ -134,6 +135,7 @@ fn main() -> ExitCode {
         docker_current::scenarios(),
         docker_protocol::scenarios(),
         compose::scenarios(),
+        compose_apply::scenarios(),
         stacks::scenarios(),
         package::scenarios(),
         keeper_upgrade::scenarios(),

@@ -14,6 +14,9 @@ pub use words::spec::{
 use super::NetworkRequest;
 use super::ports::{Port, PortNotHeld, PortRequest};
 
+/// The longest request body that the agent reads. It leaves 16 KiB for each of a thousand services.
+pub const MAX_REQUEST_BYTES: usize = 16 << 20;
+
 /// A request to create or update the networks and services of a project. It is idempotent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyRequest {
@@ -88,6 +91,12 @@ pub struct ServiceRequest {
     /// Whether the service has a single replica. If several backends run, only the first gets traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_replica: bool,
+    /// Whether each backend keeps data on its own host. `status` then warns if backends run on several hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub host_data: bool,
+    /// Up to 256 addresses on its networks that containers request explicitly. Automatic allocation skips them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub static_addresses: BTreeSet<IpAddr>,
     /// Backends outside the cluster, as `ADDRESS:PORT` or `NAME:PORT`. A TCP connection to the port is the health check.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub external: BTreeSet<String>,

@@ -2,10 +2,14 @@
 
 mod difference;
 mod files;
+mod limit;
 mod next;
 mod request;
 
-use api::client::Client;
+use std::collections::BTreeSet;
+
+use api::client::{Client, ClientError};
+use api::error::harmless;
 use api::types::{ApplyAnswer, ApplyRequest};
 
 use crate::terminal::output::{Io, ListFormat, count};
@@ -57,16 +61,19 @@ pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
     let Some(stack) = stack(&args.files, io)? else { return Ok(1) };
     let (prune, ports_later) = (args.prune, args.ports_later);
     let request = ApplyRequest { prune, ports_later, ..request::of(&stack) };
+    limit::check(&request)?;
     let planned = client.apply(&ApplyRequest { dry_run: true, ..request.clone() }).await;
-    let planned = planned?;
+    let planned = planned.map_err(escaped)?;
+    io.explain(&next::host_data_warning(&stack))?;
     if args.dry_run {
         return print(&planned, args.format, io);
     }
     if !args.format.json && !args.format.quiet {
         show(&planned, io)?;
     }
-    if !planned.changes.is_empty() || args.format.json {
-        let done = client.apply(&request).await?;
+    // Sent even if the plan is empty: the agent records static addresses and bind mounts without listing them as changes.
+    let done = client.apply(&request).await.map_err(escaped)?;
+    if !planned.changes.is_empty() || !done.changes.is_empty() || args.format.json {
         finish(&planned, &done, args.format, io)?;
     }
     if !args.format.json && !args.format.quiet {
@@ -79,7 +86,8 @@ pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
 pub(crate) async fn diff(client: &Client, args: DiffArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let Some(stack) = stack(&args.files, io)? else { return Ok(2) };
     let request = ApplyRequest { prune: args.prune, dry_run: true, ..request::of(&stack) };
-    let planned = client.apply(&request).await?;
+    limit::check(&request)?;
+    let planned = client.apply(&request).await.map_err(escaped)?;
     print(&planned, args.format, io)?;
     Ok((!planned.changes.is_empty()).into())
 }
@@ -88,7 +96,7 @@ pub(crate) async fn rm(client: &Client, args: RmArgs, io: &mut Io<'_>) -> anyhow
     let Some(stack) = stack(&args.files, io)? else { return Ok(1) };
     let mut request = request::removal(&stack);
     request.dry_run = true;
-    let planned = client.remove(&request).await?;
+    let planned = client.remove(&request).await.map_err(escaped)?;
     if args.dry_run {
         return print(&planned, args.format, io);
     }
@@ -99,7 +107,7 @@ pub(crate) async fn rm(client: &Client, args: RmArgs, io: &mut Io<'_>) -> anyhow
         return Ok(0);
     }
     request.dry_run = false;
-    let done = client.remove(&request).await?;
+    let done = client.remove(&request).await.map_err(escaped)?;
     finish(&planned, &done, args.format, io)
 }
 
@@ -115,6 +123,17 @@ fn stack(files: &FileArgs, io: &mut Io<'_>) -> anyhow::Result<Option<stack::Stac
             Ok(None)
         }
     }
+}
+
+/// Escapes the agent's error, newlines included, because it quotes the files.
+fn escaped(mut error: ClientError) -> ClientError {
+    if let ClientError::Refused(failure) = &mut error {
+        let texts = failure.causes.iter_mut().chain(&mut failure.hint);
+        for text in texts.chain([&mut failure.message]) {
+            *text = harmless(text, &[]).into_owned();
+        }
+    }
+    error
 }
 
 fn print(answer: &ApplyAnswer, format: ListFormat, io: &mut Io<'_>) -> anyhow::Result<u8> {
@@ -134,7 +153,11 @@ fn show(answer: &ApplyAnswer, io: &mut Io<'_>) -> anyhow::Result<()> {
 }
 
 fn notices(answer: &ApplyAnswer, io: &mut Io<'_>) -> anyhow::Result<()> {
-    let lines: String = answer.notices.iter().map(|notice| format!("notice: {notice}\n")).collect();
+    let lines: String = answer
+        .notices
+        .iter()
+        .map(|notice| difference::line(&format!("notice: {notice}")))
+        .collect();
     io.explain(&lines)
 }
 
@@ -157,10 +180,28 @@ fn finish(
         show(done, io)?;
     } else {
         // what only shows once it is done
-        let is_new = |notice: &String| !planned.notices.contains(notice);
+        let shown: BTreeSet<_> = planned.notices.iter().collect();
+        let is_new = |notice: &String| !shown.contains(notice);
         let news = done.notices.iter().filter(|notice| is_new(notice)).cloned().collect();
         notices(&ApplyAnswer { notices: news, ..ApplyAnswer::default() }, io)?;
     }
     io.answer(&format!("\n{} made.\n", count(done.changes.len(), "change")))?;
     Ok(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use api::error::{Failure, report};
+
+    use super::*;
+
+    #[test]
+    fn notices_and_errors_of_the_agent_stay_on_one_line() {
+        let answer = ApplyAnswer { notices: vec!["a\nerror: b".into()], ..ApplyAnswer::default() };
+        let mut err = Vec::new();
+        notices(&answer, &mut Io { out: &mut std::io::sink(), err: &mut err }).expect("memory");
+        assert_eq!(err, b"notice: a\\nerror: b\n");
+        let refused = ClientError::Refused(Failure::new("a\nb").because_of("c\nd").hint("e\nf"));
+        assert_eq!(report(&escaped(refused).into()), "error: a\\nb\n  why: c\\nd\n  try: e\\nf\n");
+    }
 }

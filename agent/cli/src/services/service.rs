@@ -199,7 +199,7 @@ fn details(detail: &ServiceDetail) -> String {
         .field("affinity", affinity(service.affinity))
         .field("local first", service.local_first)
         .field("drain", millis(service.drain_grace_ms))
-        .field("health", health_text(&service.health))
+        .field("health", api::mask::health(&health_text(&service.health)))
         .field("allow from", service.allow_from.as_ref().map_or_else(|| "all".into(), list))
         .field("external", list(&service.external))
         .field(

@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::io::Write;
 
-use api::error::harmless;
+use api::error::{harmless, is_terminal_control};
 use serde::Serialize;
 
 /// The output streams of a command.
@@ -24,12 +24,12 @@ impl Io<'_> {
 
     /// Writes an API response to stdout as indented JSON.
     pub(crate) fn json(&mut self, answer: &impl Serialize) -> anyhow::Result<()> {
-        self.answer(&format!("{}\n", serde_json::to_string_pretty(answer)?))
+        self.answer(&json_text(&serde_json::to_string_pretty(answer)?))
     }
 
     /// Writes an API response to stdout as one line of JSON.
     pub(crate) fn json_line(&mut self, answer: &impl Serialize) -> anyhow::Result<()> {
-        self.answer(&format!("{}\n", serde_json::to_string(answer)?))
+        self.answer(&json_text(&serde_json::to_string(answer)?))
     }
 
     /// Writes to stderr.
@@ -37,6 +37,18 @@ impl Io<'_> {
         self.err.write_all(harmless(text, &LAYOUT).as_bytes())?;
         Ok(self.err.flush()?)
     }
+}
+
+/// Ends the line, and escapes in JSON's own syntax the control characters that JSON allows in strings.
+fn json_text(json: &str) -> String {
+    let mut text = String::with_capacity(json.len() + 1);
+    for c in json.chars() {
+        match is_terminal_control(c) && c != '\n' {
+            true => text.push_str(&format!("\\u{:04x}", u32::from(c))),
+            false => text.push(c),
+        }
+    }
+    text + "\n"
 }
 
 /// How to print a list.
@@ -158,12 +170,14 @@ fn columns(rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max()
     };
+    let widths: Vec<_> = (0..).map_while(width).collect();
     let mut text = String::new();
     for row in rows {
         let mut line = String::new();
-        for (column, cell) in row.iter().enumerate() {
-            let fill = width(column).unwrap_or(0) + GAP;
-            line.push_str(&format!("{cell:<fill$}"));
+        for (cell, width) in row.iter().zip(&widths) {
+            // `format!` panics on a width above 65,535, which escaped labels can reach.
+            line.push_str(cell);
+            line.push_str(&" ".repeat(width + GAP - cell.chars().count()));
         }
         text.push_str(line.trim_end());
         text.push('\n');
@@ -250,6 +264,20 @@ mod tests {
         let mut io = Io { out: &mut out, err: &mut std::io::sink() };
         io.answer("one\ttwo \u{9b}2J\n").expect("memory");
         assert_eq!(String::from_utf8(out).expect("text"), "one\ttwo \\u{9b}2J\n");
+    }
+
+    #[test]
+    fn json_stays_valid_when_control_characters_are_escaped() {
+        let (label, mut out) = ("a\u{202e}\u{9b}\u{7f}\n", Vec::new());
+        Io { out: &mut out, err: &mut std::io::sink() }.json(&label).expect("memory");
+        assert!(out.is_ascii());
+        assert_eq!(serde_json::from_slice::<String>(&out).expect("JSON"), label);
+    }
+
+    #[test]
+    fn a_very_wide_field_is_printed() {
+        let text = Fields::default().field("labels", "x".repeat(70_000)).render();
+        assert_eq!(text.len(), 70_010);
     }
 
     #[test]

@@ -137,6 +137,15 @@ impl Space {
         covered.flat_map(|span| span.first()..=span.last()).collect()
     }
 
+    /// The indices that services reserve for containers with a static address. Automatic allocation skips them.
+    pub fn static_addresses(&self, state: &ClusterState) -> Vec<u128> {
+        let (RingId::Addresses4(network) | RingId::Addresses6(network)) = self.id else {
+            return Vec::new();
+        };
+        let reserved = state.services_on(network).flat_map(|s| &s.body.spec.static_addresses);
+        reserved.filter_map(|address| self.index(*address)).collect()
+    }
+
     /// The index of an address; `None` outside the ring, and in rings of numbers.
     pub fn index(&self, address: IpAddr) -> Option<u128> {
         subnet::index(self.subnet?, address)

@@ -130,7 +130,7 @@ pub(super) fn of_wanted(wanted: &PlannedService, state: &ClusterState) -> Facts 
     for (network, on) in &wanted.networks {
         let kept = on.vip4.map(IpAddr::from).into_iter().chain(on.vip6.map(IpAddr::from));
         let vips = kept.chain(on.take.iter().copied());
-        let text = on_network(vips, on.lacks_vip, &on.aliases);
+        let text = on_network(vips, on.lacks_vip && on.take.is_empty(), &on.aliases);
         let name = match network {
             NetworkRef::New(name) => name.clone(),
             NetworkRef::Known(id) => state.networks[id].settings.name.clone(),
@@ -229,7 +229,7 @@ fn on_network<A: AsRef<str>>(
     aliases: impl IntoIterator<Item = A>,
 ) -> String {
     let mut parts: Vec<_> = vips.map(|vip| format!("vip {vip}")).collect();
-    if takes && parts.is_empty() {
+    if takes {
         parts.push("a new vip".into());
     }
     parts.extend(aliases.into_iter().map(|alias| format!("alias {}", alias.as_ref())));

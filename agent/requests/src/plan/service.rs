@@ -11,7 +11,7 @@ use desired::addresses::families;
 use gossip::service::{
     EndpointMode, External, HealthGate, Probe, PublishedPort, Service, ServiceNetwork, ServiceSpec,
 };
-use gossip::{Endpoint, Network, NetworkId, NodeId, Party};
+use gossip::{Endpoint, Level, Network, NetworkId, NodeId, Party};
 
 use super::planned_service::{NetworkRef, PlannedAttachment, PlannedService};
 use super::ports::Ports;
@@ -27,10 +27,14 @@ impl Planner<'_> {
         ports: Ports,
         created: &[NetworkRequest],
     ) {
-        let spec = spec(request, self.project, &ports);
+        let mut spec = spec(request, self.project, &ports);
         let name = spec.full_name();
         let before = self.problems.len();
         self.check(request, &spec, &ports);
+        // The service works without these fields, so a cluster with older members omits them.
+        if self.state.level() < Level::EXTENSIONS {
+            (spec.host_data, spec.static_addresses) = Default::default();
+        }
         let existing = self.existing(&name);
         if let Some(other) = self.named(&name).filter(|_| existing.is_none()) {
             let project = other.body.spec.project.as_deref().unwrap_or("none");
@@ -60,9 +64,10 @@ impl Planner<'_> {
             NetworkRef::New(new) => created.iter().any(|n| n.name == *new && check::is_physical(n)),
         };
         if !spec.ports.is_empty() && networks.keys().all(is_physical) {
-            self.plan.notices.push(format!(
-                "service {name}: its ports are not published, because it is only on physical networks, where clients reach its endpoints directly"
-            ));
+            self.notices.add(
+                &name,
+                "ports are not published without an overlay network; on physical networks, clients reach the endpoints directly",
+            );
         }
         let has_routes = |network: &NetworkRef| match network {
             NetworkRef::Known(id) => !self.state.networks[id].settings.routes.is_empty(),
@@ -78,9 +83,10 @@ impl Planner<'_> {
             );
         }
         if spec.allow_from.is_some() && networks.keys().any(is_physical) {
-            self.plan.notices.push(format!(
-                "service {name}: allow_from applies only on overlay networks; on a physical network, any client can reach it"
-            ));
+            self.notices.add(
+                &name,
+                "allow_from applies only on overlay networks; on a physical network, any client can connect",
+            );
         }
         let nodes = self.nodes(&request.nodes, &format!("service {name}"));
         if self.problems.len() > before {
@@ -92,17 +98,23 @@ impl Planner<'_> {
             let outcome = format!("service {name}: {target}/{protocol} is published as {port}");
             self.plan.outcomes.push(outcome);
         }
-        let checks = self.notices_on_check(&spec, existing);
         let (existing_id, chosen) = (existing.map(|s| s.id), ports.chosen);
         let wanted = PlannedService { existing: existing_id, spec, networks, nodes, chosen };
         match existing {
             None => {
                 let fields = facts::created(&facts::of_wanted(&wanted, self.state));
                 self.change("create", "service", (name, None), fields);
+                self.notices_on_check(&wanted.spec, existing);
                 self.plan.services.push(wanted);
-                self.plan.notices.extend(checks);
             }
-            Some(service) if is_so(service, &wanted) => {}
+            Some(service) if is_so(service, &wanted) => {
+                let may_write = self.asker.may_all || service.body.requested_by == self.asker.node;
+                if may_write && service.body.spec != wanted.spec {
+                    self.plan
+                        .refreshed
+                        .push(service.next(wanted.spec, service.body.networks.clone()));
+                }
+            }
             Some(service) => {
                 if self.may_change("service", &name, service.body.requested_by) {
                     let before = facts::of_service(service, self.state);
@@ -110,33 +122,33 @@ impl Planner<'_> {
                         facts::changed(&before, &facts::of_wanted(&wanted, self.state));
                     fields.extend(facts::decided(service, self.state));
                     self.change("update", "service", (name, Some(service.id.to_string())), fields);
+                    self.notices_on_check(&wanted.spec, existing);
                     self.plan.services.push(wanted);
-                    self.plan.notices.extend(checks);
                 }
             }
         }
     }
 
     /// Where the health check of a service cannot run.
-    fn notices_on_check(&self, spec: &ServiceSpec, existing: Option<&Service>) -> Vec<String> {
-        let HealthGate::Check(check) = &spec.health else { return Vec::new() };
+    fn notices_on_check(&mut self, spec: &ServiceSpec, existing: Option<&Service>) {
+        let HealthGate::Check(check) = &spec.health else { return };
         let name = spec.full_name();
-        let mut notices = Vec::new();
         if let Probe::Exec { .. } = check.probe {
-            notices.push(format!(
-                "service {name}: its health check is a command, which runs only in Docker containers and in processes that `overlayd run` \
-                 started; any other endpoint needs `x-overlayd: {{healthcheck: {{tcp: PORT}}}}`, or `http`"
-            ));
+            self.notices.add(
+                &name,
+                "a health check command runs only in Docker containers and under `overlayd run`; \
+                 any other endpoint needs `x-overlayd: {healthcheck: {tcp: PORT}}`, or `http`",
+            );
         }
         if !existing.map_or(self.asker.may_all, |service| service.by_manager) {
             let by = existing.map_or(self.asker.node, |service| service.body.requested_by);
-            notices.push(format!(
-                "service {name}: a worker created it, so its health check runs on endpoints of {} only, and other endpoints get no traffic; \
-                 apply it on a manager to check endpoints on all nodes",
+            let text = format!(
+                "a health check that a worker created runs on endpoints of {} only, and other endpoints get no traffic; \
+                 apply on a manager to check endpoints on all nodes",
                 self.state.node_name(by)
-            ));
+            );
+            self.notices.add(&name, text);
         }
-        notices
     }
 
     fn check(&mut self, request: &ServiceRequest, spec: &ServiceSpec, ports: &Ports) {
@@ -292,15 +304,26 @@ impl Planner<'_> {
         let has = existing.and_then(|service| service.body.networks.get(&id));
         let (has4, has6) = has.map_or((None, None), |has| (has.vip4, has.vip6));
         let wants = |v4: bool| on.vips.iter().copied().find(|vip| vip.is_ipv4() == v4);
-        let keeps = |has: Option<IpAddr>, v4| match wants(v4) {
-            Some(wanted) => has == Some(wanted),
-            None => has.is_some(),
+        let in_the_way: Vec<_> = (has.into_iter().flat_map(ServiceNetwork::vips))
+            .filter(|vip| {
+                wants(vip.is_ipv4()).is_none() && self.plan.static_addresses.contains(vip)
+            })
+            .collect();
+        if !in_the_way.is_empty() {
+            let text = format!(
+                "the VIP on network {network_name} moves, because it is a container's static address"
+            );
+            self.notices.add(name, text);
+        }
+        let keeps = |has: IpAddr| match wants(has.is_ipv4()) {
+            Some(wanted) => has == wanted,
+            None => !in_the_way.contains(&has),
         };
         // one that the service does not hold is taken anew: to state it again would claim what may be another's
         let mut held =
             |vip| existing.is_some_and(|service| self.holds_vip(service.id, network, vip));
-        let vip4 = has4.filter(|has| keeps(Some((*has).into()), true) && held((*has).into()));
-        let vip6 = has6.filter(|has| keeps(Some((*has).into()), false) && held((*has).into()));
+        let vip4 = has4.filter(|has| keeps((*has).into()) && held((*has).into()));
+        let vip6 = has6.filter(|has| keeps((*has).into()) && held((*has).into()));
         let kept = [vip4.map(IpAddr::from), vip6.map(IpAddr::from)];
         let take = on.vips.iter().copied().filter(|vip| !kept.contains(&Some(*vip))).collect();
         let (want4, want6) = (network.body.subnet4.is_some(), network.body.subnet6.is_some());
@@ -316,6 +339,9 @@ impl Planner<'_> {
         aliases: &BTreeSet<String>,
         service: &str,
     ) {
+        if self.asker.may_all {
+            return;
+        }
         let is_called = |endpoint: &Endpoint, name: &str| {
             let body = &endpoint.body;
             body.name.as_deref() == Some(name) || body.aliases.iter().any(|alias| alias == name)
@@ -324,7 +350,7 @@ impl Planner<'_> {
         let mut others = self.state.endpoints.on(network.id).filter(|e| e.node != self.asker.node);
         let shadowed =
             others.find_map(|e| names().find(|name| is_called(e, name)).map(|name| (name, e)));
-        let Some((name, endpoint)) = shadowed.filter(|_| !self.asker.may_all) else { return };
+        let Some((name, endpoint)) = shadowed else { return };
         let message = format!(
             "service {service}: on network {} the name {name} is already used by endpoint {}",
             network.settings.name,
@@ -362,7 +388,7 @@ impl Planner<'_> {
     }
 }
 
-/// Whether a service is as wanted.
+/// Whether a service is as wanted, apart from the fields that only describe its containers.
 fn is_so(service: &Service, wanted: &PlannedService) -> bool {
     let body = &service.body;
     let same = |network: &NetworkRef, on: &PlannedAttachment| {
@@ -370,8 +396,9 @@ fn is_so(service: &Service, wanted: &PlannedService) -> bool {
         let wanted = ServiceNetwork { vip4: on.vip4, vip6: on.vip6, aliases: on.aliases.clone() };
         !on.lacks_vip && body.networks.get(id) == Some(&wanted)
     };
+    let (host_data, static_addresses) = (body.spec.host_data, body.spec.static_addresses.clone());
     service.overruled.is_empty()
-        && body.spec == wanted.spec
+        && body.spec == ServiceSpec { host_data, static_addresses, ..wanted.spec.clone() }
         && body.nodes == wanted.nodes
         && body.networks.len() == wanted.networks.len()
         && wanted.networks.iter().all(|(network, on)| same(network, on))
@@ -401,6 +428,8 @@ fn spec(request: &ServiceRequest, project: &str, ports: &Ports) -> ServiceSpec {
             .as_ref()
             .map(|from| from.iter().filter_map(|party| party.parse().ok()).collect()),
         one_replica: request.one_replica,
+        host_data: request.host_data,
+        static_addresses: request.static_addresses.clone(),
         external: request.external.iter().filter_map(|text| text.parse().ok()).collect(),
     }
 }

@@ -1,3 +1,4 @@
+mod containers;
 mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use api::mask;
 use gossip::EndpointId;
 use keeper::process::Process;
 use sandbox::CheckResult;
@@ -86,9 +87,11 @@ impl Executor {
         }
     }
 
-    /// Runs a command to completion. Dropping the future kills the command.
+    /// Runs a command to completion. Dropping the future kills the command. The outcome is replicated and printed, so it
+    /// omits the command's arguments.
     pub(super) async fn run(&self, command: &[String]) -> Outcome {
-        let program = command.first().map_or("", String::as_str);
+        let line = command.join(" ");
+        let program = mask::program(&line);
         let done = match self {
             Self::Docker(container) => container.run(command).await,
             Self::Run(socket) => ask(socket, command).await.unwrap_or_else(|error| {
@@ -98,8 +101,8 @@ impl Executor {
             }),
         };
         let CheckResult { status, output } =
-            done.map_err(|why| format!("cannot run {program}: {why}"))?;
-        let output = String::from_utf8_lossy(&output).trim().to_owned();
+            done.map_err(|why| format!("cannot run {program}: {}", mask::output(&why, command)))?;
+        let output = mask::output(String::from_utf8_lossy(&output).trim(), command);
         match status {
             Some(0) => Ok(output),
             Some(status) if output.is_empty() => {

@@ -81,7 +81,8 @@ async fn connect(target: &Target, address: SocketAddr) -> Result<TcpStream, Stri
 
 /// The status of the answer decides; its body is not read.
 async fn get(stream: TcpStream, path: &str, host: &str) -> Outcome {
-    let request = Request::get(path)
+    let (target, path) = (path, api::mask::path(path));
+    let request = Request::get(target)
         .header(header::HOST, host)
         .header(header::USER_AGENT, concat!("overlayd/", env!("CARGO_PKG_VERSION")))
         .header(header::CONNECTION, "close")

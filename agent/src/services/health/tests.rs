@@ -128,6 +128,8 @@ async fn an_http_probe_goes_by_the_status_and_names_the_host() {
     for path in ["/400", "/503", "/nonsense"] {
         get(path, None, PATIENCE).await.expect_err(path);
     }
+    let output = get("/503?token=x", None, PATIENCE).await.expect_err("not a pass");
+    assert!(output.starts_with("GET /503?***: "), "{output}");
     let output = get("/503", None, PATIENCE).await.expect_err("not a pass");
     assert_eq!(output, "GET /503: 503 Service Unavailable");
     let late = get("/silent", None, Duration::from_millis(200)).await.expect_err("no answer");

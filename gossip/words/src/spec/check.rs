@@ -161,6 +161,9 @@ pub enum SpecError {
     /// Too many entries in `port_names`.
     #[error("a service can have at most {MAX_ENTRIES} named ports")]
     TooManyNamedPorts,
+    /// Too many entries in `static_addresses`.
+    #[error("a service can reserve at most {MAX_STATIC_ADDRESSES} static addresses")]
+    TooManyStaticAddresses,
     /// A time that cannot be meant.
     #[error("{value_ms} ms is out of range: use {least_ms} ms to 24 h")]
     Time {
@@ -211,6 +214,7 @@ impl SpecError {
             Self::Expose => "expose".into(),
             Self::NamedPort { .. } | Self::TooManyNamedPorts => "port_names".into(),
             Self::External | Self::ExternalPorts | Self::ExternalPolicy => "external".into(),
+            Self::TooManyStaticAddresses => "static_addresses".into(),
             Self::Weight { .. } => "weights".into(),
             Self::Time { field, .. } => (*field).into(),
             Self::Retries => "health.retries".into(),
@@ -322,6 +326,9 @@ pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
     }
     errors.extend(port_name_errors(&spec.port_names));
     errors.extend(port_errors(spec.mode, &spec.ports));
+    if spec.static_addresses.len() > MAX_STATIC_ADDRESSES {
+        errors.push(SpecError::TooManyStaticAddresses);
+    }
     errors.extend(time_error("drain", spec.drain_grace_ms, 0));
     if let HealthGate::Check(check) = &spec.health {
         errors.extend(health_errors(check));
@@ -444,6 +451,8 @@ const MAX_NAME: usize = 200;
 const MAX_LABEL: usize = 256;
 /// Longest encoded service: leaves room in its record for claims carried over and a tail.
 pub const MAX_LEN: usize = 48 * 1024;
+/// Most static addresses that one service reserves.
+pub const MAX_STATIC_ADDRESSES: usize = 256;
 /// Most slots that one backend may be dealt for each of another's.
 const MAX_WEIGHT: u16 = 1_000;
 const MIN_INTERVAL_MS: u64 = 100;

@@ -1,6 +1,8 @@
 //! Formats the changes of `apply`, `diff` and `rm`.
 
-use api::types::{ApplyAnswer, Change};
+use api::error::harmless;
+use api::mask;
+use api::types::{ApplyAnswer, Change, FieldChange};
 
 /// `+` creates, `~` updates, `-` removes; the settings below.
 pub(super) fn text(answer: &ApplyAnswer) -> String {
@@ -13,7 +15,7 @@ pub(super) fn text(answer: &ApplyAnswer) -> String {
 /// The id of each thing that changes, or the name of one that has none yet.
 pub(super) fn names(answer: &ApplyAnswer) -> String {
     let name = |change: &Change| change.id.clone().unwrap_or_else(|| change.name.clone());
-    answer.changes.iter().map(|change| format!("{}\n", name(change))).collect()
+    answer.changes.iter().map(|change| line(&name(change))).collect()
 }
 
 fn change(change: &Change) -> String {
@@ -22,20 +24,32 @@ fn change(change: &Change) -> String {
         "update" => '~',
         _ => '-',
     };
-    let mut text = format!("{sign} {} {}\n", change.subject, change.name);
-    let width = change.fields.iter().map(|field| field.field.chars().count()).max().unwrap_or(0);
-    for field in &change.fields {
-        let value = match (&field.before, &field.after) {
-            (None, Some(after)) => after.clone(),
-            (Some(before), Some(after)) => format!("{before} -> {after}"),
-            (Some(before), None) => format!("{before} -> -"),
-            (None, None) => continue,
-        };
-        let line = format!("    {:<width$}   {value}", field.field);
-        text.push_str(line.trim_end());
-        text.push('\n');
+    let mut text = line(&format!("{sign} {} {}", change.subject, change.name));
+    let names: Vec<_> = change.fields.iter().map(|field| harmless(&field.field, &[])).collect();
+    let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0);
+    for (name, field) in names.iter().zip(&change.fields) {
+        let Some(value) = value(field) else { continue };
+        text += &line(format!("    {name:<width$}   {value}").trim_end_matches(' '));
     }
     text
+}
+
+fn value(field: &FieldChange) -> Option<String> {
+    let shown =
+        |text: &String| if field.field == "health" { mask::health(text) } else { text.clone() };
+    Some(match (field.before.as_ref().map(shown), field.after.as_ref().map(shown)) {
+        (None, after) => after?,
+        (Some(before), Some(after)) if before == after => {
+            format!("{after} (the masked part changes)")
+        }
+        (Some(before), Some(after)) => format!("{before} -> {after}"),
+        (Some(before), None) => format!("{before} -> -"),
+    })
+}
+
+/// Escapes `text` and ends the line. A newline in a label could otherwise forge a line of the plan.
+pub(super) fn line(text: &str) -> String {
+    format!("{}\n", harmless(text, &[]))
 }
 
 #[cfg(test)]
@@ -46,5 +60,33 @@ mod tests {
     fn without_changes_there_is_nothing_to_list() {
         assert_eq!(text(&ApplyAnswer::default()), "Nothing to change.\n");
         assert_eq!(names(&ApplyAnswer::default()), "");
+    }
+
+    fn update(field: &str, before: &str, after: &str) -> String {
+        let (before, after) = (Some(before.into()), Some(after.into()));
+        change(&Change {
+            action: "update".into(),
+            subject: "service".into(),
+            name: "shop_db".into(),
+            id: None,
+            fields: vec![FieldChange { field: field.into(), before, after }],
+        })
+    }
+
+    #[test]
+    fn a_label_cannot_forge_a_line() {
+        let text = update("label a\nb", "\u{1b}[2J\t", "x\n- service bank\u{202e}\n");
+        let field = r"    label a\nb   \u{1b}[2J\t -> x\n- service bank\u{202e}\n";
+        assert_eq!(text, format!("~ service shop_db\n{field}\n"));
+    }
+
+    #[test]
+    fn a_changed_password_is_a_masked_change() {
+        let text =
+            update("health", "exec redis-cli -a old every 5s", "exec redis-cli -a new every 5s");
+        assert!(
+            text.ends_with("   exec redis-cli *** every 5s (the masked part changes)\n"),
+            "{text}"
+        );
     }
 }

@@ -93,7 +93,7 @@ fn source(file: &Path) -> anyhow::Result<Source> {
 }
 
 /// A file's name as a shell takes it.
-fn quoted(file: &Path) -> String {
+pub(super) fn quoted(file: &Path) -> String {
     let name = file.display().to_string();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%".contains(c);
     match name.chars().all(is_plain) {

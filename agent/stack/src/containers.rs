@@ -1,0 +1,114 @@
+//! Adds what depends on the containers of the whole file, including services that overlayd does not manage: which start
+//! together, and which keep data on their host.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::address_space;
+use super::diagnostic::Findings;
+use super::model::Stack;
+use super::mounts::{self, Source, Storage, items, word};
+use super::node::{Entry, Map, Node};
+use super::replicas;
+
+/// What `docker compose up` needs besides the services of a [`Stack`]. All names are Compose keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Startup {
+    /// Active services that are left to the container engine, such as those with a `network_mode`.
+    pub engine_only: BTreeSet<String>,
+    /// For each service, the services whose namespaces or volumes it shares. They must run on its host.
+    pub same_host: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// The definitions of a top-level section, by key.
+pub(super) type Section<'a> = BTreeMap<&'a str, &'a Entry>;
+
+/// Completes `stack`, which was read from `root` with these active profiles.
+pub(super) fn complete(
+    stack: &mut Stack,
+    root: &Map,
+    profiles: &[String],
+    findings: &mut Findings,
+) {
+    let services = section(root, "services");
+    let all = services.iter().filter_map(|(key, entry)| Some((*key, entry.node.map()?)));
+    let active: BTreeMap<_, _> = all.filter(|(_, map)| is_active(map, profiles)).collect();
+    for (key, service) in &active {
+        if !stack.services.contains_key(*key) {
+            stack.startup.engine_only.insert((*key).to_owned());
+        }
+        let shared = ["network_mode", "ipc", "pid"].into_iter().filter_map(|at| owner(service, at));
+        let shared = shared.chain(volumes_from(service).map(|(other, _)| other));
+        let shared = shared.filter(|other| other != key && active.contains_key(other));
+        for other in shared {
+            stack.startup.same_host.entry((*key).to_owned()).or_default().insert(other.to_owned());
+        }
+    }
+    let volumes = section(root, "volumes");
+    let storage = |name: &str| mounts::storage(volumes.get(name).map(|volume| &volume.node));
+    let with_host_data = with_host_data(&active, storage);
+    for (key, service) in &mut stack.services {
+        let Some(map) = services.get(key.as_str()).and_then(|entry| entry.node.map()) else {
+            continue;
+        };
+        service.one_replica = replicas::is_one(map, storage);
+        let is_settled =
+            service.one_replica || replicas::stated(map).is_some() || service.nodes.len() == 1;
+        service.host_data = !is_settled && with_host_data.contains(key.as_str());
+    }
+    address_space::plan(stack, &services, &section(root, "networks"), findings);
+}
+
+fn section<'a>(root: &'a Map, key: &str) -> Section<'a> {
+    let entries = root.get(key).and_then(Node::map).into_iter().flat_map(|map| &map.entries);
+    entries.map(|entry| (entry.key.as_str(), entry)).collect()
+}
+
+fn is_active(service: &Map, active: &[String]) -> bool {
+    let profiles = items(service, "profiles");
+    let has = |name: &str| profiles.iter().any(|profile| profile.scalar() == Some(name));
+    profiles.is_empty() || active.iter().any(|name| name == "*" || has(name))
+}
+
+/// The service in a value such as `network_mode: service:vpn`.
+fn owner<'a>(service: &'a Map, namespace: &str) -> Option<&'a str> {
+    word(service, namespace)?.strip_prefix("service:")
+}
+
+/// The services under `volumes_from`, and whether their volumes are writable.
+fn volumes_from(service: &Map) -> impl Iterator<Item = (&str, bool)> {
+    let entries = items(service, "volumes_from").iter().filter_map(Node::scalar);
+    entries.filter(|entry| !entry.starts_with("container:")).map(|entry| {
+        let (other, mode) = entry.split_once(':').unwrap_or((entry, "rw"));
+        (other, mode != "ro")
+    })
+}
+
+/// The services that write to their host's disk: directly, through `volumes_from`, or in a sidecar that serves on their address.
+fn with_host_data<'a>(
+    services: &BTreeMap<&'a str, &'a Map>,
+    storage: impl Fn(&str) -> Storage,
+) -> BTreeSet<&'a str> {
+    let is_on_host = |source| match source {
+        Source::HostPath => true,
+        Source::Volume(name) => storage(name) != Storage::Other,
+    };
+    let mut borrowers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut pending = Vec::new();
+    for (&key, &service) in services {
+        for (other, _) in volumes_from(service).filter(|(_, writes)| *writes) {
+            borrowers.entry(other).or_default().push(key);
+        }
+        if mounts::written(service).any(is_on_host) {
+            pending.push(key);
+        }
+    }
+    let mut found = BTreeSet::new();
+    while let Some(key) = pending.pop() {
+        found.insert(key);
+        pending.extend(borrowers.remove(key).unwrap_or_default());
+    }
+    let owners: Vec<_> =
+        found.iter().filter_map(|key| owner(services[key], "network_mode")).collect();
+    found.extend(owners);
+    found
+}

@@ -1,0 +1,156 @@
+//! A file that works under plain Compose also works after `overlayd apply` and the command that it prints.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Engine, Feature, Lab, Scenario, eventually};
+
+use crate::compose::{COMPOSE, fetch};
+use crate::docker::PATIENCE;
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
+    vec![Scenario::new("compose_apply::the_printed_command_runs_the_file", 2, run).needs(&needs)]
+}
+
+/// `first` has an automatic address and starts before the services with static ones.
+const FILE: &str = r#"
+x-server: &server
+  image: image
+  command: [httpd, -f, -h, /www]
+  stop_grace_period: 0s
+services:
+  first:
+    <<: *server
+    command: [sh, -c, "sleep 1; : >/state/ready; exec httpd -f -h /www"]
+    healthcheck: {test: [CMD, test, -e, /state/ready], interval: 300ms, retries: 100}
+    volumes: ["./state:/state"]
+    deploy: {replicas: 1}
+  db:
+    <<: *server
+    command: [sh, -c, "test -e /state/ready && exec httpd -f -h /www"]
+    volumes: ["./state:/state:ro"]
+    depends_on: {first: {condition: service_healthy}}
+    networks: {default: {ipv4_address: 172.29.6.2}}
+  far:
+    <<: *server
+    profiles: [far]
+    networks: {default: {ipv4_address: 172.29.6.3}}
+  vpn:
+    <<: *server
+    command: [sleep, "600"]
+    ports: ["28081:80"]
+  app: {<<: *server, network_mode: "service:vpn"}
+  offline: {<<: *server, network_mode: none}
+  store: {<<: *server, volumes: ["./data:/data"]}
+  sick:
+    <<: *server
+    healthcheck: {test: [CMD, sh, -c, "echo s3cret; exit 1"], interval: 1s, retries: 1}
+networks:
+  default: {ipam: {config: [{subnet: 172.29.6.0/24}]}}
+"#;
+
+/// The applied project, running on the first engine.
+struct Project<'a> {
+    lab: &'a Lab,
+    engines: [Engine<'a>; 2],
+    directory: PathBuf,
+    /// The standard output and standard error of `apply`.
+    printed: String,
+}
+
+fn run(lab: &Lab) -> Result<()> {
+    let project = Project::start(lab)?;
+    static_addresses(&project)?;
+    sidecars(&project)?;
+    bind_mounts(&project)?;
+    masked_health_check(&project)
+}
+
+impl<'a> Project<'a> {
+    fn start(lab: &'a Lab) -> Result<Self> {
+        let engines = [Engine::start(lab.host(1))?, Engine::start(lab.host(2))?];
+        lab.form_cluster()?;
+        fetch(lab)?;
+        // The space tests the quoting of the printed command.
+        let directory = lab.host(1).home().join("my shop");
+        std::fs::create_dir_all(&directory)?;
+        let file = directory.join("compose.yaml");
+        std::fs::write(&file, FILE)?;
+        let applied =
+            lab.host(1).overlayd(&["apply", "-p", "shop", "-f", &file.to_string_lossy()])?;
+        ensure!(applied.code == 0, "{applied:?}");
+        let project = Self { lab, engines, directory, printed: applied.stdout + &applied.stderr };
+        for engine in &project.engines {
+            engine.has_network("shop_default")?;
+        }
+        let command = project.printed.lines().find(|line| line.starts_with("    docker compose "));
+        project.shell(0, command.with_context(|| format!("no command: {}", project.printed))?)?;
+        Ok(project)
+    }
+
+    /// Runs a `docker compose` command line in the project's directory.
+    fn shell(&self, engine: usize, line: &str) -> Result<()> {
+        let engine = &self.engines[engine];
+        let mut command = engine.host.command("sh");
+        command.args(["-c", &format!("docker() {{ shift; \"$0\" \"$@\"; }}; {line}"), COMPOSE]);
+        command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
+        command.current_dir(&self.directory);
+        engine.host.spawn_command(command)?.wait(PATIENCE)?.ok().map(drop)
+    }
+
+    fn inspect(&self, engine: usize, service: &str, field: &str) -> Result<String> {
+        let (container, format) = (format!("shop-{service}-1"), format!("{{{{{field}}}}}"));
+        self.engines[engine].docker(&["inspect", "--format", &format, &container])
+    }
+
+    fn problems(&self) -> Result<String> {
+        Ok(self.lab.host(1).json(&["status"])?["problems"].to_string())
+    }
+}
+
+/// No VIP and no earlier container has taken them, and another host gets one out of the first host's range.
+fn static_addresses(project: &Project<'_>) -> Result<()> {
+    project.shell(1, "docker compose -p shop up -d --no-deps far")?;
+    for (engine, service, expected) in [(0, "db", "172.29.6.2"), (1, "far", "172.29.6.3")] {
+        let field = ".NetworkSettings.Networks.shop_default.IPAddress";
+        let address = project.inspect(engine, service, field)?;
+        ensure!(address == expected, "{service} has {address}");
+    }
+    Ok(())
+}
+
+fn sidecars(project: &Project<'_>) -> Result<()> {
+    ensure!(project.inspect(0, "offline", ".State.Running")? == "true");
+    // `depends_on` holds among the listed services: `db` exits if it starts before `first` is healthy.
+    ensure!(project.inspect(0, "db", ".State.Running")? == "true", "db did not wait");
+    let url = format!("http://{}:28081/", project.lab.host(1).address());
+    eventually("the sidecar responds on its owner's port", PATIENCE, || {
+        project.lab.fabric().exec(&["curl", "-sSf", "-m", "2", &url]).map(drop)
+    })
+}
+
+fn bind_mounts(project: &Project<'_>) -> Result<()> {
+    ensure!(project.printed.contains("writable bind mount in store:"), "{}", project.printed);
+    ensure!(!project.problems()?.contains("service_split_data"));
+    project.shell(1, "docker compose -p shop up -d --no-deps store")?;
+    eventually("status reports the two data sets", PATIENCE, || {
+        let problems = project.problems()?;
+        ensure!(
+            problems.contains("service_split_data") && problems.contains("shop_store"),
+            "{problems}"
+        );
+        Ok(())
+    })
+}
+
+/// The command and the output that repeats it are masked on other hosts too.
+fn masked_health_check(project: &Project<'_>) -> Result<()> {
+    ensure!(!project.printed.contains("s3cret"), "{}", project.printed);
+    let inspect = || project.lab.host(2).overlayd(&["service", "inspect", "shop_sick"])?.ok();
+    eventually("the check's output is shown", PATIENCE, || {
+        let text = inspect()?;
+        ensure!(text.contains("status 1: ***") && !text.contains("s3cret"), "{text}");
+        Ok(())
+    })
+}
