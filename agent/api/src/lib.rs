@@ -7,6 +7,7 @@ pub mod compose;
 pub mod error;
 mod failure;
 pub mod links;
+pub mod mask;
 pub mod names;
 #[cfg(feature = "io")]
 pub mod route;

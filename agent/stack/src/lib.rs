@@ -1,8 +1,10 @@
 #![doc = include_str!("../README.md")]
 
+mod address_space;
 mod addresses;
 mod attachments;
 mod checks;
+mod containers;
 mod diagnostic;
 mod disclosure;
 mod dotenv;
@@ -24,6 +26,7 @@ mod limits;
 mod links;
 mod merge;
 mod model;
+mod mounts;
 mod network;
 mod node;
 mod parse;
@@ -44,6 +47,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 
+pub use containers::Startup;
 pub use diagnostic::{Diagnostic, Place, Severity};
 pub use duration::parse_argument as parse_duration;
 pub use files::{FileKind, Loader, clean_path};
@@ -224,7 +228,6 @@ fn model(
         networks: &networks,
         foreign: &foreign,
         profiles: &profiles,
-        volumes: root.get("volumes").and_then(Node::map),
         claims: &mut claims,
         findings,
     };
@@ -255,7 +258,9 @@ fn model(
     if is_empty && !findings.has_errors() {
         findings.error_anywhere("the Compose files define no services and no networks");
     }
-    Some(Stack { project, networks, services, containers })
+    let mut stack = Stack { project, networks, services, containers, startup: Startup::default() };
+    containers::complete(&mut stack, root, &profiles, findings);
+    Some(stack)
 }
 
 fn section<'a>(root: &'a Map, key: &str, findings: &mut Findings) -> &'a [node::Entry] {

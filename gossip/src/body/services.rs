@@ -179,7 +179,9 @@ extension!(
     ],
     tagged: [
         2 => spec.port_names since Level::EXTENSIONS,
-        4 => spec.links since Level::EXTENSIONS
+        4 => spec.links since Level::EXTENSIONS,
+        6 => spec.host_data since Level::EXTENSIONS,
+        8 => spec.static_addresses since Level::EXTENSIONS
     ]
 );
 

@@ -213,6 +213,9 @@ fn services(samples: &mut Samples) {
     let mut linking = service.clone();
     linking.spec.links = [("db".into(), "db1".into())].into();
     samples.body("service.links", &linking);
+    let mut spec = ServiceSpec { host_data: true, ..ServiceSpec::new("db") };
+    spec.static_addresses.insert([10, 0, 0, 2].into());
+    samples.body("service.containers", &ServiceBody { spec, ..service });
     samples.body("service-removal", &ServiceRemoval { service: SERVICE });
     samples.body("drain", &Drain { node: NODE, revision: 3, draining: true, requested_by: NODE });
     let others = [NodeId::from_bytes([0x66; 16])].into();

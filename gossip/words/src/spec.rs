@@ -61,6 +61,12 @@ pub struct ServiceSpec {
     /// DNS names that exist only in its own containers, each with the name that it stands for.
     #[serde(skip)]
     pub links: BTreeMap<String, String>,
+    /// Whether each backend keeps data on its own host. It only causes a warning.
+    #[serde(skip)]
+    pub host_data: bool,
+    /// Addresses on its networks that containers request explicitly. Automatic allocation skips them.
+    #[serde(skip)]
+    pub static_addresses: BTreeSet<IpAddr>,
 }
 
 /// Single ports by their SRV service name, without the underscore.
@@ -278,6 +284,8 @@ impl ServiceSpec {
             health: HealthGate::default(),
             allow_from: None,
             one_replica: false,
+            host_data: false,
+            static_addresses: BTreeSet::new(),
             external: BTreeSet::new(),
             port_names: PortNames::new(),
             links: BTreeMap::new(),

@@ -7,6 +7,7 @@ mod chaos;
 mod cni;
 mod command;
 mod compose;
+mod compose_apply;
 mod compose_dns;
 mod compose_startup;
 mod connections;
@@ -138,6 +139,7 @@ fn main() -> ExitCode {
         docker_current::scenarios(),
         docker_protocol::scenarios(),
         compose::scenarios(),
+        compose_apply::scenarios(),
         compose_dns::scenarios(),
         compose_startup::scenarios(),
         differential::scenarios(),

@@ -6,12 +6,13 @@ use api::types::{ApplyRequest, NetworkRequest, ServiceRequest};
 use gossip::ClusterState;
 use gossip::service::{EndpointMode, HealthGate, Probe, PublishMode, ServiceSpec};
 
+use super::notices::ServiceNotices;
 use crate::host_binding;
 use crate::networks::check::is_physical;
 
 /// The request as it is planned, with notices about changes that alter its behaviour.
-pub(super) fn request(state: &ClusterState, asked: &ApplyRequest) -> (ApplyRequest, Vec<String>) {
-    let (mut request, mut notices) = (asked.clone(), Vec::new());
+pub(super) fn request(state: &ClusterState, asked: &ApplyRequest) -> (ApplyRequest, ServiceNotices) {
+    let (mut request, mut notices) = (asked.clone(), ServiceNotices::default());
     request.networks.iter_mut().for_each(network);
     for service in &mut request.services {
         let name = format!("{}_{}", asked.project, service.name);
@@ -19,7 +20,7 @@ pub(super) fn request(state: &ClusterState, asked: &ApplyRequest) -> (ApplyReque
             |name: &String| asked.networks.iter().any(|n| n.name == *name && is_physical(n));
         if !service.ports.is_empty() && service.networks.keys().all(is_on_physical) {
             service.ports.clear();
-            notices.push(unpublished(&name));
+            notices.add(&name, UNPUBLISHED);
         }
         let binding = host_binding::of_service(state, asked, service);
         for port in &mut service.ports {
@@ -38,20 +39,17 @@ pub(super) fn request(state: &ClusterState, asked: &ApplyRequest) -> (ApplyReque
             service.health = HealthGate::Engine;
         }
         if clamp_times(service) {
-            notices.push(format!(
-                "service {name}: a health-check or drain time is out of range, and the nearest limit applies (100 ms between checks, 24 h at most)"
-            ));
+            notices.add(
+                &name,
+                "a health-check or drain time is out of range, and the nearest limit applies (100 ms between checks, 24 h at most)",
+            );
         }
     }
     (request, notices)
 }
 
 /// The notice for a service with ports that is only on physical networks.
-pub(super) fn unpublished(service: &str) -> String {
-    format!(
-        "service {service}: its ports are not published, because it is only on physical networks, where clients reach its endpoints directly"
-    )
-}
+pub(super) const UNPUBLISHED: &str = "ports are not published without an overlay network; on physical networks, clients reach the endpoints directly";
 
 /// Clears the host bits of subnets, and drops the addresses of a disabled IP family.
 fn network(network: &mut NetworkRequest) {

@@ -1,28 +1,26 @@
-//! Groups the notices that several services of a request share.
+//! Groups the notices that apply to several services of a request.
 
 use std::collections::BTreeMap;
 
-/// Joins the notices `service NAME: TEXT` that have the same text, at the position of the first.
-pub(super) fn grouped(notices: &[String]) -> Vec<String> {
-    fn parts(notice: &str) -> Option<(&str, &str)> {
-        notice.strip_prefix("service ")?.split_once(": ").filter(|(name, _)| !name.contains(' '))
+use api::text::some_of;
+
+/// The services that each notice applies to.
+#[derive(Debug, Default)]
+pub(super) struct ServiceNotices(BTreeMap<String, Vec<String>>);
+
+impl ServiceNotices {
+    /// Adds a notice, whose text must fit one service as well as several.
+    pub(super) fn add(&mut self, service: &str, text: impl Into<String>) {
+        self.0.entry(text.into()).or_default().push(service.to_owned());
     }
-    let mut services: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (name, text) in notices.iter().filter_map(|notice| parts(notice)) {
-        services.entry(text).or_default().push(name);
+
+    /// One line for each distinct notice.
+    pub(super) fn lines(self) -> impl Iterator<Item = String> {
+        self.0.into_iter().map(|(text, names)| format!("{}: {text}", subject("service", &names)))
     }
-    let line = |notice: &String| {
-        let Some((name, text)) = parts(notice) else { return Some(notice.clone()) };
-        let names = services.remove(text)?;
-        if names.len() == 1 {
-            return Some(notice.clone());
-        }
-        let also = names[1..names.len().min(SHOWN)].join(", ");
-        let more = if names.len() > SHOWN { ", ..." } else { "" };
-        Some(format!("service {name}: {text} ({} services; also {also}{more})", names.len()))
-    };
-    notices.iter().filter_map(line).collect()
 }
 
-/// How many services a notice names.
-const SHOWN: usize = 3;
+/// `service a`, or `services a, b`.
+pub(super) fn subject(noun: &str, names: &[String]) -> String {
+    format!("{noun}{} {}", if names.len() == 1 { "" } else { "s" }, some_of(names))
+}

@@ -1,5 +1,6 @@
 mod compose;
 mod names;
+mod containers;
 mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};

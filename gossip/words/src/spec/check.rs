@@ -164,6 +164,9 @@ pub enum SpecError {
     /// Too many entries in `links`.
     #[error("a service can have at most {MAX_ENTRIES} links")]
     TooManyLinks,
+    /// Too many entries in `static_addresses`.
+    #[error("a service can reserve at most {MAX_STATIC_ADDRESSES} static addresses")]
+    TooManyStaticAddresses,
     /// A time that cannot be meant.
     #[error("{value_ms} ms is out of range: use {least_ms} ms to 24 h")]
     Time {
@@ -215,6 +218,7 @@ impl SpecError {
             Self::NamedPort { .. } | Self::TooManyNamedPorts => "port_names".into(),
             Self::TooManyLinks => "links".into(),
             Self::External | Self::ExternalPorts | Self::ExternalPolicy => "external".into(),
+            Self::TooManyStaticAddresses => "static_addresses".into(),
             Self::Weight { .. } => "weights".into(),
             Self::Time { field, .. } => (*field).into(),
             Self::Retries => "health.retries".into(),
@@ -348,6 +352,9 @@ pub fn spec_errors(spec: &ServiceSpec) -> Vec<SpecError> {
     let linked = spec.links.iter().flat_map(|(alias, target)| [alias, target]);
     errors.extend(linked.filter_map(|name| name_error("links", "a link", name)));
     errors.extend(port_errors(spec.mode, &spec.ports));
+    if spec.static_addresses.len() > MAX_STATIC_ADDRESSES {
+        errors.push(SpecError::TooManyStaticAddresses);
+    }
     errors.extend(time_error("drain", spec.drain_grace_ms, 0));
     if let HealthGate::Check(check) = &spec.health {
         errors.extend(health_errors(check));
@@ -474,6 +481,8 @@ pub const MAX_NAME: usize = 240;
 const MAX_LABEL: usize = 256;
 /// Longest encoded service: leaves room in its record for claims carried over and a tail.
 pub const MAX_LEN: usize = 48 * 1024;
+/// Most static addresses that one service reserves.
+pub const MAX_STATIC_ADDRESSES: usize = 256;
 /// Most slots that one backend may be dealt for each of another's.
 const MAX_WEIGHT: u16 = 1_000;
 const MIN_INTERVAL_MS: u64 = 100;

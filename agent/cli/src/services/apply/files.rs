@@ -93,7 +93,7 @@ fn notice(message: &str, hint: &str) -> String {
 }
 
 /// A file's name as a shell takes it.
-fn quoted(file: &Path) -> String {
+pub(super) fn quoted(file: &Path) -> String {
     let name = file.display().to_string();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%".contains(c);
     match !name.is_empty() && name.chars().all(is_plain) {
