@@ -8,6 +8,7 @@ use super::diagnostic::Findings;
 use super::model::Stack;
 use super::mounts::{self, Source, Storage, items, word};
 use super::node::{Entry, Map, Node};
+use super::profiles::is_active;
 use super::replicas;
 
 /// What `docker compose up` needs besides the services of a [`Stack`]. All names are Compose keys.
@@ -61,12 +62,6 @@ pub(super) fn complete(
 fn section<'a>(root: &'a Map, key: &str) -> Section<'a> {
     let entries = root.get(key).and_then(Node::map).into_iter().flat_map(|map| &map.entries);
     entries.map(|entry| (entry.key.as_str(), entry)).collect()
-}
-
-fn is_active(service: &Map, active: &[String]) -> bool {
-    let profiles = items(service, "profiles");
-    let has = |name: &str| profiles.iter().any(|profile| profile.scalar() == Some(name));
-    profiles.is_empty() || active.iter().any(|name| name == "*" || has(name))
 }
 
 /// The service in a value such as `network_mode: service:vpn`.

@@ -30,7 +30,8 @@ pub(super) fn read(root: &mut Node, profiles: &[String], files: &mut Files<'_>) 
         else {
             continue;
         };
-        if !is_enabled(service, profiles) {
+        // Compose does not require the label files of a disabled service.
+        if !service.map().is_some_and(|map| super::profiles::is_active(map, profiles)) {
             continue;
         }
         let mut layers = Vec::new();
@@ -54,12 +55,4 @@ fn labels(file: &Reference, files: &mut Files<'_>) -> Option<Node> {
     let place = || file.place.clone();
     let entry = |(key, value)| Entry { key, place: place(), node: Node::text(place(), value) };
     Some(Node::new(place(), Value::Map(Map { entries: labels.into_iter().map(entry).collect() })))
-}
-
-/// Compose does not require the label files of a disabled service.
-fn is_enabled(service: &Node, active: &[String]) -> bool {
-    let profiles = service.map().and_then(|map| map.get("profiles"));
-    let Some(Node { value: Value::List(profiles), .. }) = profiles else { return true };
-    let has = |name: &str| profiles.iter().any(|profile| profile.scalar() == Some(name));
-    profiles.is_empty() || active.iter().any(|name| name == "*" || has(name))
 }

@@ -31,6 +31,7 @@ mod network;
 mod node;
 mod parse;
 mod ports;
+mod profiles;
 mod project;
 mod published;
 #[cfg(test)]
@@ -97,7 +98,7 @@ impl Request {
 
     /// The profiles that are enabled.
     pub fn active_profiles(&self) -> Vec<String> {
-        profiles(&self.read_variables(&mut Findings::default()), self)
+        profiles::active(&self.profiles, &self.variables())
     }
 
     fn read_variables(&self, findings: &mut Findings) -> Variables {
@@ -185,7 +186,7 @@ fn read_stack(request: &Request, files: &mut Files<'_>) -> Option<Stack> {
         }
         return None;
     };
-    label_file::read(&mut root, &profiles(&variables, request), files);
+    label_file::read(&mut root, &profiles::active(&request.profiles, &variables), files);
     if files.is_incomplete() {
         return None;
     }
@@ -221,7 +222,7 @@ fn model(
     if !declared_default && !foreign.iter().any(|key| key == "default") {
         networks.insert("default".into(), network::undeclared_default(&project));
     }
-    let profiles = profiles(variables, request);
+    let profiles = profiles::active(&request.profiles, variables);
     let (mut services, mut containers) = (BTreeMap::new(), BTreeSet::new());
     let mut reader = service::Reader {
         project: &project,
@@ -271,12 +272,4 @@ fn section<'a>(root: &'a Map, key: &str, findings: &mut Findings) -> &'a [node::
         return &[];
     };
     &map.entries
-}
-
-fn profiles(variables: &Variables, request: &Request) -> Vec<String> {
-    if !request.profiles.is_empty() {
-        return request.profiles.clone();
-    }
-    let listed = variables.get("COMPOSE_PROFILES").map(String::as_str).unwrap_or_default();
-    listed.split(',').map(str::trim).filter(|p| !p.is_empty()).map(str::to_owned).collect()
 }

@@ -7,8 +7,8 @@ use std::collections::{HashMap, HashSet};
 use std::mem::discriminant;
 
 use super::diagnostic::Findings;
+use super::fields;
 use super::node::{Entry, Map, Mark, Node, Value};
-use super::{fields, select};
 
 /// Merges `layers`, of which later ones win. `path` holds the keys from the root of the file to them.
 ///
@@ -67,7 +67,7 @@ pub(super) fn settle(node: &mut Node) {
 pub(super) fn normalise(root: &mut Node, findings: &mut Findings) {
     let labels = |owner: &mut Node, findings: &mut Findings| {
         if let Some(labels) = child(owner, "labels") {
-            list_to_map(labels, "a label", findings, select::split_label);
+            list_to_map(labels, "a label", findings, split_label);
         }
     };
     for network in values(child(root, "networks")) {
@@ -261,4 +261,9 @@ pub(super) fn list_to_map(
         Some(Entry { key: key.to_owned(), place: item.place.clone(), node })
     });
     node.value = Value::Map(Map { entries: last_of_each(entries, |entry| entry.key.clone()) });
+}
+
+/// Splits a label that is written as `KEY=VALUE` or `KEY`.
+pub(super) fn split_label(text: &str) -> (&str, Option<&str>) {
+    text.split_once('=').map_or((text, None), |(key, value)| (key, Some(value)))
 }

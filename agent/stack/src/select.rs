@@ -43,7 +43,7 @@ fn by_names(node: &Node, findings: &mut Findings) -> Option<Vec<Selector>> {
 
 fn by_labels(node: &Node, findings: &mut Findings) -> Option<Vec<Selector>> {
     let mut node = node.clone();
-    merge::list_to_map(&mut node, "a label", findings, split_label);
+    merge::list_to_map(&mut node, "a label", findings, merge::split_label);
     let labels = fields::labels("`select`", &node, findings);
     if labels.is_empty() {
         selects_nothing(&node, findings);
@@ -83,9 +83,4 @@ pub(super) fn weights(node: &Node, findings: &mut Findings) -> Vec<Weight> {
 
 fn named(name: String) -> Selector {
     Selector { name: Some(name), ..Selector::default() }
-}
-
-/// `KEY=VALUE`, or `KEY` alone.
-pub(super) fn split_label(text: &str) -> (&str, Option<&str>) {
-    text.split_once('=').map_or((text, None), |(key, value)| (key, Some(value)))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::compose::default_select;
-use api::names::resolvable;
+use api::names::check_service_name;
 use api::types::{
     Affinity, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceRequest,
 };
@@ -203,15 +203,16 @@ impl Reader<'_> {
                 .hint("use letters, digits, `.`, `-` and `_`");
             return None;
         }
-        let Some(name) = resolvable(key).filter(|name| !name.starts_with("tasks.")) else {
+        let name = key.to_lowercase();
+        if check_service_name(&name).is_err() || name.starts_with("tasks.") {
             let message = format!(
                 "service `{key}` is left to the container engine: it gets no VIP and no routing mesh ports"
             );
-            self.findings.notice(&entry.place, message).hint(
-                "rename it: at most 63 characters between dots, no `-` or `.` at either end, and no prefix `tasks.`",
-            );
+            self.findings
+                .notice(&entry.place, message)
+                .hint("rename it: at most 240 characters, and no prefix `tasks.`");
             return None;
-        };
+        }
         self.claims.service(&name, &entry.key, &entry.place);
         Some(name)
     }
@@ -223,10 +224,7 @@ impl Reader<'_> {
             .iter()
             .filter_map(|item| fields::text("a profile", item, self.findings))
             .collect();
-        // Without any active profile, Compose activates the one with the empty name.
-        let active = profiles.is_empty()
-            || self.profiles.is_empty() && profiles.iter().any(String::is_empty)
-            || self.profiles.iter().any(|active| active == "*" || profiles.contains(active));
+        let active = super::profiles::is_active(map, self.profiles);
         if !active {
             self.findings
                 .notice(

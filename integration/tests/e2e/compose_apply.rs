@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use integration::{Engine, Feature, Lab, Scenario, eventually};
+use integration::{Engine, Feature, Finished, Lab, Scenario, eventually};
 
 use crate::compose::{COMPOSE, fetch};
 use crate::docker::PATIENCE;
@@ -64,7 +64,8 @@ fn run(lab: &Lab) -> Result<()> {
     static_addresses(&project)?;
     sidecars(&project)?;
     bind_mounts(&project)?;
-    masked_health_check(&project)
+    masked_health_check(&project)?;
+    override_file(&project)
 }
 
 impl<'a> Project<'a> {
@@ -97,6 +98,15 @@ impl<'a> Project<'a> {
         command.env("DOCKER_HOST", format!("unix://{}", engine.at("docker.sock")));
         command.current_dir(&self.directory);
         engine.host.spawn_command(command)?.wait(PATIENCE)?.ok().map(drop)
+    }
+
+    /// Runs `overlayd` in the project's directory.
+    fn overlayd(&self, args: &[&str]) -> Result<Finished> {
+        let host = self.lab.host(1);
+        let mut command = host.command(integration::binary()?);
+        command.args(args);
+        command.current_dir(&self.directory);
+        host.spawn_command(command)?.wait(PATIENCE)
     }
 
     fn inspect(&self, engine: usize, service: &str, field: &str) -> Result<String> {
@@ -151,6 +161,24 @@ fn masked_health_check(project: &Project<'_>) -> Result<()> {
     eventually("the check's output is shown", PATIENCE, || {
         let text = inspect()?;
         ensure!(text.contains("status 1: ***") && !text.contains("s3cret"), "{text}");
+        Ok(())
+    })
+}
+
+/// An override file restricts the port to loopback. `-f` reports that it skips the file, and `apply` without `-f` reads it.
+fn override_file(project: &Project<'_>) -> Result<()> {
+    let restricted = "services: {vpn: {ports: !override ['127.0.0.1:28081:80']}}";
+    std::fs::write(project.directory.join("compose.override.yaml"), restricted)?;
+    let skipped = project.overlayd(&["diff", "-p", "shop", "-f", "compose.yaml"])?;
+    ensure!(skipped.code == 0 && skipped.stderr.contains("compose.override.yaml"), "{skipped:?}");
+
+    project.overlayd(&["apply", "-p", "shop"])?.ok()?;
+    eventually("the port responds on loopback only", PATIENCE, || {
+        for host in project.lab.hosts() {
+            let url = format!("http://{}:28081/", host.address());
+            ensure!(project.lab.fabric().exec(&["curl", "-sSf", "-m", "1", &url]).is_err());
+            host.exec(&["curl", "-sSf", "-m", "2", "http://127.0.0.1:28081/"])?;
+        }
         Ok(())
     })
 }

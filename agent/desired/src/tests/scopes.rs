@@ -140,7 +140,7 @@ fn a_link_overrides_a_name_only_in_the_linking_service() {
     let one_off = shop.scene.here(shop.app, "run", "10.0.0.40");
     let labels = [(compose::PROJECT, "shop"), (compose::SERVICE, "web")];
     shop.scene.body(one_off).labels = labels.map(|(k, v)| (k.into(), v.into())).into();
-    let body = shop.scene.body(one_off).clone().into_one_off();
+    let body = shop.scene.body(one_off).clone().into_one_off(false);
     *shop.scene.body(one_off) = body;
     shop.scene.here(shop.app, "other", "10.0.0.41");
     for (alias, target) in [("db", "pg"), ("old", "d1"), ("w2", "gone")] {

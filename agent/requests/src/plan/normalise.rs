@@ -11,7 +11,10 @@ use crate::host_binding;
 use crate::networks::check::is_physical;
 
 /// The request as it is planned, with notices about changes that alter its behaviour.
-pub(super) fn request(state: &ClusterState, asked: &ApplyRequest) -> (ApplyRequest, ServiceNotices) {
+pub(super) fn request(
+    state: &ClusterState,
+    asked: &ApplyRequest,
+) -> (ApplyRequest, ServiceNotices) {
     let (mut request, mut notices) = (asked.clone(), ServiceNotices::default());
     request.networks.iter_mut().for_each(network);
     for service in &mut request.services {

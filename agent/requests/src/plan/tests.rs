@@ -1,6 +1,6 @@
 mod compose;
-mod names;
 mod containers;
+mod names;
 mod ports;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -7,12 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use rustix::fs::{Mode, OFlags};
-use stack::{FileKind, Loader, Source, clean_path};
+use stack::{FileKind, Loader, MAX_FILE_BYTES, Source, clean_path};
 
 use super::{encoding, is_stdin, notice};
-
-/// The largest file, or standard input.
-pub(super) const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The file system, as a project sees it.
 pub(super) struct Disk {
@@ -76,13 +73,13 @@ impl Disk {
 
     fn read(&mut self, reader: impl Read, path: &Path, kind: FileKind) -> io::Result<Source> {
         let mut bytes = Vec::new();
-        reader.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > MAX_FILE_BYTES {
+        reader.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
+        if bytes.len() > MAX_FILE_BYTES {
             let message = format!("it is larger than the limit of {} MiB", MAX_FILE_BYTES >> 20);
             return Err(io::Error::new(ErrorKind::FileTooLarge, message));
         }
         let name = path.display().to_string();
-        if kind == FileKind::Env && encoding::is_utf16(&bytes) {
+        if kind == FileKind::Env && config::text::utf16_unit(&bytes).is_some() {
             let message = format!("{name} is UTF-16, which Docker Compose cannot read");
             self.notices += &notice(&message, "save it as UTF-8");
         }

@@ -1,5 +1,6 @@
 //! Decodes files as editors save them: UTF-8 or UTF-16, with or without a byte order mark.
 
+use config::text::utf16_unit;
 use stack::FileKind;
 
 /// The text of a file, without its byte order mark. An error describes the problem and its fix.
@@ -13,19 +14,6 @@ pub(super) fn decode(bytes: &[u8], kind: FileKind) -> Result<String, String> {
         return Err(invalid(&text[..at], "has a NUL character"));
     }
     Ok(text.trim_start_matches('\u{feff}').to_owned())
-}
-
-pub(super) fn is_utf16(bytes: &[u8]) -> bool {
-    utf16_unit(bytes).is_some()
-}
-
-/// The byte order, from the mark or else from a first character in ASCII, as in YAML 1.2 section 5.2.
-fn utf16_unit(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
-    match bytes {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => Some(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => Some(u16::from_be_bytes),
-        _ => None,
-    }
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
