@@ -150,7 +150,11 @@ pub(super) fn has_enough(
         // numbers are for managers, which may have them all
         return false;
     }
-    let used = space.used(state, asker);
+    let mut used = space.used(state, asker);
+    if want.is_none() {
+        // The requester cannot allocate these automatically, so they are not spare.
+        used.extend(space.static_addresses(state));
+    }
     let idle = |span: Span| span.count() - used.range(span.first()..=span.last()).count() as u128;
     // what is outside the range serves only who wants it in particular
     let within = if want.is_some() { space.ring.space() } else { space.range };
@@ -243,5 +247,21 @@ mod tests {
         let all = span(0, u128::MAX);
         let ends = without(all, &BTreeSet::from([0, u128::MAX]));
         assert_eq!(ends, [span(1, u128::MAX - 1)]);
+    }
+
+    #[test]
+    fn a_node_that_owns_only_static_addresses_gets_another_range() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/26");
+        let db = cluster.service(0, app, "db", "10.0.0.2");
+        cluster.deed(0, 1, app, (10, 62));
+        let is_refused = |cluster: &Cluster| {
+            let space = Rings::new(&cluster.state).space(RingId::Addresses4(app)).expect("a ring");
+            has_enough(&cluster.state, &space, cluster.node(0), cluster.node(1), None)
+        };
+        assert!(is_refused(&cluster));
+        let spec = &mut cluster.state.services.get_mut(&db).expect("created").body.spec;
+        spec.static_addresses = (10..=62).map(|last| [10, 0, 0, last].into()).collect();
+        assert!(!is_refused(&cluster));
     }
 }

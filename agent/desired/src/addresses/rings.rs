@@ -138,11 +138,18 @@ impl Space {
     }
 
     /// The indices that services reserve for containers with a static address. Automatic allocation skips them.
+    ///
+    /// A worker's service reserves addresses only on a network that the same worker created. One such service could otherwise
+    /// exhaust any /24.
     pub fn static_addresses(&self, state: &ClusterState) -> Vec<u128> {
         let (RingId::Addresses4(network) | RingId::Addresses6(network)) = self.id else {
             return Vec::new();
         };
-        let reserved = state.services_on(network).flat_map(|s| &s.body.spec.static_addresses);
+        let creator = state.networks.get(&network).map(|network| network.settings.requested_by);
+        let trusted = state
+            .services_on(network)
+            .filter(|service| service.by_manager || Some(service.body.requested_by) == creator);
+        let reserved = trusted.flat_map(|service| &service.body.spec.static_addresses);
         reserved.filter_map(|address| self.index(*address)).collect()
     }
 
@@ -171,8 +178,10 @@ impl Space {
     /// The nodes that own a part, each with how much of it is free as this view sees it, most first.
     pub fn owners(&self, state: &ClusterState) -> Vec<(NodeId, u128)> {
         let holders: BTreeSet<_> = self.ring.segments().map(|segment| segment.holder).collect();
+        let static_addresses = self.static_addresses(state);
         let free = |holder| {
-            let used = self.used(state, to_node(holder));
+            let mut used = self.used(state, to_node(holder));
+            used.extend(&static_addresses);
             let history = History::new(0);
             self.stock(holder, &used, &history, 0).free()
         };
@@ -284,6 +293,25 @@ mod tests {
         assert_eq!(v4.used(&cluster.state, cluster.node(0)), BTreeSet::new());
         assert_eq!(v6.owner(1 << 63), Some(cluster.node(0)));
         assert_eq!(v6.show(0x10), "fd00::10");
+    }
+
+    #[test]
+    fn a_worker_reserves_static_addresses_only_on_its_own_network() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/29");
+        let db = cluster.service(0, app, "db", "10.0.0.6");
+        let (manager, worker) = (cluster.node(0), cluster.node(1));
+        let mut free = |applier, creator| {
+            let state = &mut cluster.state;
+            state.networks.get_mut(&app).expect("created").settings.requested_by = creator;
+            let service = state.services.get_mut(&db).expect("created");
+            (service.body.requested_by, service.by_manager) = (applier, applier == manager);
+            service.body.spec.static_addresses = [[10, 0, 0, 2].into()].into();
+            let space = Rings::new(state).space(RingId::Addresses4(app)).expect("a ring");
+            space.owners(state)[0].1
+        };
+        assert_eq!(free(worker, manager), 4);
+        assert_eq!([free(worker, worker), free(manager, worker), free(manager, manager)], [3; 3]);
     }
 
     #[test]
