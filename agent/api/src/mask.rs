@@ -45,23 +45,34 @@ pub fn path(target: &str) -> String {
 /// Masks the words of `output` that repeat an argument of `command`. Shells and clients quote their arguments in errors.
 pub fn output(output: &str, command: &[String]) -> String {
     let line = command.join(" ");
-    let words = |text| str::split(text, is_separator);
+    let programs = [program(&line), command.first().map_or("", |first| program(first))];
+    // Whole arguments come first, because punctuation splits a password into words that are too short to mask.
+    let masked = without_words(output, &line, programs, ends_argument);
+    without_words(&masked, &line, programs, ends_word)
+}
+
+/// Masks the words of `text` that occur in `line` but not in `programs`.
+fn without_words(text: &str, line: &str, programs: [&str; 2], ends: fn(char) -> bool) -> String {
     // `-pSECRET` may come back without its option.
-    let attached = words(&line).filter_map(|word| word.strip_prefix('-')?.get(1..));
-    let mut arguments: BTreeSet<_> = words(&line).chain(attached).filter(may_be_secret).collect();
-    for word in words(program(&line)) {
-        arguments.remove(word);
+    let attached = line.split(ends).filter_map(|word| word.strip_prefix('-')?.get(1..));
+    let mut secrets: BTreeSet<_> = line.split(ends).chain(attached).filter(may_be_secret).collect();
+    for word in programs.iter().flat_map(|program| program.split(ends)) {
+        secrets.remove(word);
     }
-    let mut masked = String::with_capacity(output.len());
-    for piece in output.split_inclusive(is_separator) {
-        let word = piece.trim_end_matches(is_separator);
-        masked.push_str(if arguments.contains(word) { MASK } else { word });
+    let mut masked = String::with_capacity(text.len());
+    for piece in text.split_inclusive(ends) {
+        let word = piece.trim_end_matches(ends);
+        masked.push_str(if secrets.contains(word) { MASK } else { word });
         masked.push_str(&piece[word.len()..]);
     }
     masked
 }
 
-fn is_separator(c: char) -> bool {
+fn ends_argument(c: char) -> bool {
+    c.is_whitespace() || "'\"`=".contains(c)
+}
+
+fn ends_word(c: char) -> bool {
     !c.is_alphanumeric() && c != '-' && c != '_'
 }
 
@@ -99,13 +110,16 @@ mod tests {
 
     #[test]
     fn output_loses_the_arguments_that_it_repeats() {
-        let script = "mysql -ps3cret -h localhost || curl http://admin:pa$$word@localhost/";
+        let script =
+            "mysql -ps3cret -h localhost --key=a!b%c1 || curl http://admin:pa$$word@localhost/";
         let command = ["/bin/sh", "-c", script].map(String::from);
         for (said, shown) in [
             ("/bin/sh: 1: mysql: not found", "/bin/sh: 1: mysql: not found"),
             ("unknown option '-ps3cret'", "unknown option '***'"),
             ("password s3cret is wrong.", "password *** is wrong."),
-            ("bad URL http://admin:pa$$word@localhost/", "bad URL http://***:pa$$***@localhost/"),
+            ("bad URL http://admin:pa$$word@localhost/", "bad URL ***"),
+            ("invalid value 'a!b%c1'", "invalid value '***'"),
+            ("exec: \"/bin/sh\": no such file", "exec: \"/bin/sh\": no such file"),
         ] {
             assert_eq!(output(said, &command), shown);
         }
