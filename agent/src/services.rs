@@ -53,7 +53,8 @@ pub(crate) async fn apply(
     if caller.relays() {
         let done = |state: &ClusterState, _: &_| {
             let left = || plan::of_apply(state, &request, plan::asker(state, from));
-            request.dry_run || left().is_ok_and(|plan| plan.changes.is_empty())
+            request.dry_run
+                || left().is_ok_and(|plan| plan.changes.is_empty() && plan.refreshed.is_empty())
         };
         return caller
             .relay(Call::from(routes::apply).within(APPLY), (request.clone(),), done)

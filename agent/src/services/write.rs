@@ -21,7 +21,7 @@ use crate::networks;
 /// one write, and if that fails, the new networks are removed again.
 pub(super) async fn carry_out(
     caller: Caller<'_>,
-    plan: Plan,
+    mut plan: Plan,
     dry_run: bool,
 ) -> Result<ApplyAnswer, Failure> {
     if dry_run || plan.changes.is_empty() {
@@ -29,7 +29,9 @@ pub(super) async fn carry_out(
         if !dry_run && !plan.refreshed.is_empty() {
             let drafts = plan.refreshed.iter().map(ServiceBody::draft).collect();
             if let Err(error) = caller.joined.write(drafts).await {
-                warn!(%error, "cannot record the static addresses and bind mounts of services");
+                plan.notices.push(format!(
+                    "cannot record the static addresses and bind mounts of services: {error}; run overlayd apply again"
+                ));
             }
         }
         return Ok(plan.answer(!dry_run));

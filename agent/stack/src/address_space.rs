@@ -54,7 +54,8 @@ pub(super) fn plan(
                 let message =
                     format!("network `{key}` has too few addresses for its containers and VIPs");
                 findings.notice(&entry.place, message).hint(hint);
-            } else {
+            }
+            if !dropped.is_empty() {
                 let message = format!(
                     "network `{key}` has no room for VIPs, so these services use `endpoint_mode: dnsrr`: {}",
                     some_of(&dropped)

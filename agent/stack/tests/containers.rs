@@ -55,7 +55,7 @@ networks: {{default: {{ipam: {{config: [{{{block}}}]}}}}}}
     assert_eq!(on(&format!("{aux}}}")).0, "");
     assert_eq!(on(&format!("{aux}, w: 10.5.0.11}}")).0, "ab");
     let (_, notices) = on("subnet: 10.5.0.0/24, ip_range: 10.5.0.8/31");
-    assert!(notices.contains("too few addresses"), "{notices}");
+    assert!(notices.contains("too few addresses") && notices.contains("`: a, b"), "{notices}");
 }
 
 #[test]

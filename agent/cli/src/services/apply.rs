@@ -75,6 +75,8 @@ pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> 
     let done = client.apply(&request).await.map_err(escaped)?;
     if !planned.changes.is_empty() || !done.changes.is_empty() || args.format.json {
         finish(&planned, &done, args.format, io)?;
+    } else if !args.format.quiet {
+        new_notices(&planned, &done, io)?;
     }
     if !args.format.json && !args.format.quiet {
         let services = client.services().await?;
@@ -161,6 +163,13 @@ fn notices(answer: &ApplyAnswer, io: &mut Io<'_>) -> anyhow::Result<()> {
     io.explain(&lines)
 }
 
+/// Prints the notices that the plan did not have.
+fn new_notices(planned: &ApplyAnswer, done: &ApplyAnswer, io: &mut Io<'_>) -> anyhow::Result<()> {
+    let shown: BTreeSet<_> = planned.notices.iter().collect();
+    let new = done.notices.iter().filter(|notice| !shown.contains(notice)).cloned().collect();
+    notices(&ApplyAnswer { notices: new, ..ApplyAnswer::default() }, io)
+}
+
 /// Prints the result, and the full list of changes if it differs from the plan.
 fn finish(
     planned: &ApplyAnswer,
@@ -179,11 +188,7 @@ fn finish(
         io.explain("The cluster changed after the plan was shown. These changes were made:\n")?;
         show(done, io)?;
     } else {
-        // what only shows once it is done
-        let shown: BTreeSet<_> = planned.notices.iter().collect();
-        let is_new = |notice: &String| !shown.contains(notice);
-        let news = done.notices.iter().filter(|notice| is_new(notice)).cloned().collect();
-        notices(&ApplyAnswer { notices: news, ..ApplyAnswer::default() }, io)?;
+        new_notices(planned, done, io)?;
     }
     io.answer(&format!("\n{} made.\n", count(done.changes.len(), "change")))?;
     Ok(0)
