@@ -7,6 +7,7 @@ use integration::{Engine, Feature, Lab, Scenario, eventually};
 
 use crate::compose::{COMPOSE, fetch};
 use crate::docker::PATIENCE;
+use crate::stacks::at_once;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let needs = [Feature::SERVICES, &[Feature::Docker]].concat();
@@ -53,7 +54,7 @@ networks:
 /// The applied project, running on the first engine.
 struct Project<'a> {
     lab: &'a Lab,
-    engines: [Engine<'a>; 2],
+    engines: Vec<Engine<'a>>,
     directory: PathBuf,
     /// The standard output and standard error of `apply`.
     printed: String,
@@ -69,7 +70,7 @@ fn run(lab: &Lab) -> Result<()> {
 
 impl<'a> Project<'a> {
     fn start(lab: &'a Lab) -> Result<Self> {
-        let engines = [Engine::start(lab.host(1))?, Engine::start(lab.host(2))?];
+        let engines = at_once(lab.hosts(), Engine::start)?;
         lab.form_cluster()?;
         fetch(lab)?;
         // The space tests the quoting of the printed command.

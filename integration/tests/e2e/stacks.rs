@@ -212,7 +212,7 @@ fn images(lab: &Lab, engines: &[Engine<'_>]) -> Result<()> {
 }
 
 /// Does the same on all hosts, which mostly wait.
-fn at_once<T: Send, R: Send>(
+pub(crate) fn at_once<T: Send, R: Send>(
     all: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R> + Sync,
 ) -> Result<Vec<R>> {
