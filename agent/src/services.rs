@@ -59,7 +59,8 @@ async fn apply_prepared(caller: Caller<'_>, request: ApplyRequest) -> Result<App
     if caller.relays() {
         let done = |state: &ClusterState, _: &_| {
             let left = || plan::of_apply(state, &request, plan::asker(state, from));
-            request.dry_run || left().is_ok_and(|plan| plan.changes.is_empty())
+            request.dry_run
+                || left().is_ok_and(|plan| plan.changes.is_empty() && plan.refreshed.is_empty())
         };
         return caller
             .relay(Call::from(routes::apply).within(APPLY), (request.clone(),), done)
