@@ -162,7 +162,7 @@ fn remove_files(dir: &Path, names: &[&str]) -> anyhow::Result<()> {
 /// How long a program has to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The files that the agent and the keeper create in the run directory.
-const RUN_FILES: [&str; 11] = [
+const RUN_FILES: [&str; 14] = [
     overlay::forwarding::INHERITED_FILE,
     API_SOCKET,
     "keeper.sock",
@@ -173,6 +173,10 @@ const RUN_FILES: [&str; 11] = [
     "own-log",
     "path-mtus",
     "unreachable",
+    // An agent that is killed while it replaces a file leaves these.
+    "last-addresses.new",
+    "path-mtus.new",
+    "unreachable.new",
     "lock",
 ];
 /// The files that the agent creates in the data directory. The recovery key is not listed, because it belongs to the cluster.
@@ -213,7 +217,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let run_dir = dir.path().join("run");
         fs::create_dir(&run_dir).expect("writable");
-        for name in [API_SOCKET, "mine"] {
+        for name in [API_SOCKET, "last-addresses.new", "mine"] {
             fs::write(run_dir.join(name), "").expect("writable");
         }
         remove_files(&run_dir, &RUN_FILES).expect("ours");
