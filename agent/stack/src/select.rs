@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::names::check_name;
 use api::types::{Selector, Weight};
 
 use super::diagnostic::Findings;
@@ -29,7 +30,9 @@ fn by_names(node: &Node, findings: &mut Findings) -> Option<Vec<Selector>> {
     let mut names = BTreeSet::new();
     for item in items {
         let name = fields::word("a name", item, findings)?;
-        if !fields::is_dns_name(&name, &item.place, findings) {
+        // Stricter than a service's name: a name that no endpoint can have would select nothing.
+        if let Err(refusal) = check_name("an endpoint", &name) {
+            findings.error(&item.place, refusal.to_string()).maybe_hint(refusal.hint);
             return None;
         }
         names.insert(name);

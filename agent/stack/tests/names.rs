@@ -33,3 +33,9 @@ fn a_network_is_created_once_and_may_be_external_under_several_keys() {
     let error = stack("networks: {net: {}, Net: {}}").expect_err("one DNS name");
     assert!(error.contains("`shop_net` and `shop_Net` have the same DNS name"), "{error}");
 }
+
+#[test]
+fn select_refuses_a_name_that_no_endpoint_can_have() {
+    let error = stack("services: {web: {x-overlayd: {select: {name: web-}}}}").expect_err("web-");
+    assert!(error.contains("not a valid name for an endpoint"), "{error}");
+}
