@@ -46,8 +46,7 @@ pub fn token(text: &str, origin: &str) -> Result<String, ConfigError> {
     if unwrapped.parse::<JoinToken>().is_ok() {
         return Ok(unwrapped);
     }
-    let found = find(text, |word| word.to_ascii_lowercase().starts_with(TOKEN_PREFIX));
-    found
+    find(text, has_token)
         .map(str::to_owned)
         .map_err(|source| ConfigError::Tokens { origin: redact(origin), source })
 }

@@ -7,6 +7,8 @@ use std::rc::Rc;
 
 use serde_saphyr::granit_parser::{Event, Options, Parser, ScalarStyle, ScanError, Span, StrInput};
 
+use crate::{Firewall, LogFormat, Wireguard};
+
 /// A line and a column, both from 1.
 #[derive(Clone, Copy)]
 pub(crate) struct Location {
@@ -37,6 +39,11 @@ pub(crate) struct Entry {
 
 /// The file's one document that is not empty, if there is one.
 pub(crate) fn parse(text: &str) -> Result<Option<Rc<Node>>, Problem> {
+    // Released versions accept a file without settings even if YAML forbids its characters, such as a form feed.
+    if text.split(['\n', '\r']).map(str::trim).all(|line| line.is_empty() || line.starts_with('#'))
+    {
+        return Ok(None);
+    }
     let mut options = Options::default();
     options.set_emit_comments(false);
     let parser = Parser::new_from_str_with_options(text, options);
@@ -97,7 +104,9 @@ impl<'text> Reader<'text> {
                 let is_plain = style == ScalarStyle::Plain && !is_tagged("str");
                 let is_null = is_plain && matches!(&*text, "~" | "null" | "Null" | "NULL");
                 match is_null || is_tagged("null") || text.trim().is_empty() {
-                    true => (Value::Null, anchor),
+                    true => {
+                        (tag.and_then(|tag| choice(&tag.original())).unwrap_or(Value::Null), anchor)
+                    }
                     false if tag.is_some_and(|tag| tag.original() == "!!binary") => {
                         (Value::Text(binary(&text, at)?), anchor)
                     }
@@ -139,12 +148,9 @@ impl<'text> Reader<'text> {
             };
             let (event, value_at) = self.next()?;
             let node = self.node(event, value_at, depth)?;
-            match (&key.value, &node.value) {
-                (Value::Text(key), Value::List(list)) if key == "<<" => {
-                    sources.extend(list.clone())
-                }
-                (Value::Text(key), _) if key == "<<" => sources.push(node),
-                (Value::Text(key), _) => {
+            match &key.value {
+                Value::Text(key) if key == "<<" => sources.push(node),
+                Value::Text(key) => {
                     if let Some(first) = seen.insert(key.clone(), at) {
                         return Err(given_twice(key, first, at));
                     }
@@ -153,27 +159,46 @@ impl<'text> Reader<'text> {
                 _ => return Err(Problem(at, format!("a key must be a name; {QUOTE}"))),
             }
         }
-        for source in sources {
+        // The first source of a key wins.
+        sources.reverse();
+        while let Some(source) = sources.pop() {
+            self.values += match &source.value {
+                Value::Map(merged) => merged.len(),
+                Value::List(list) => list.len(),
+                Value::Null | Value::Text(_) => 0,
+            };
+            if self.values > MAX_VALUES {
+                return Err(Problem(source.at, format!("`<<` adds more than {MAX_VALUES} values")));
+            }
             let merged = match &source.value {
                 Value::Map(merged) => merged,
+                Value::List(list) => {
+                    sources.extend(list.iter().rev().cloned());
+                    continue;
+                }
                 Value::Null => continue,
-                _ => {
+                Value::Text(_) => {
                     return Err(Problem(
                         source.at,
                         "`<<` takes a mapping, such as `*anchor`".into(),
                     ));
                 }
             };
-            self.values += merged.len();
-            if self.values > MAX_VALUES {
-                return Err(Problem(source.at, format!("`<<` adds more than {MAX_VALUES} values")));
-            }
             let new =
                 merged.iter().filter(|entry| seen.insert(entry.key.clone(), entry.at).is_none());
             entries.extend(new.cloned());
         }
         Ok(Value::Map(entries))
     }
+}
+
+/// The choice that a tag names. Released versions read `firewall: !leave` as `firewall: leave`.
+fn choice(tag: &str) -> Option<Value> {
+    let name = tag.trim_start_matches('!');
+    let is_choice = name.parse::<Firewall>().is_ok()
+        || name.parse::<Wireguard>().is_ok()
+        || name.parse::<LogFormat>().is_ok();
+    is_choice.then(|| Value::Text(name.to_owned()))
 }
 
 /// The text in a `!!binary` scalar, which is how Python's YAML library writes a byte string.

@@ -44,7 +44,12 @@ fn other_spellings_in_the_file_equal_the_documented_one() {
             &["dns: {listen: off}", "dns: {listen: None}", "dns: {listen: false}"],
         ),
         ("dns: {upstreams: [192.0.2.53]}", &["dns: {upstreams: 192.0.2.53}"]),
-        ("firewall: leave", &["firewall: LEAVE", "firewall:\n  leave:"]),
+        ("firewall: leave", &["firewall: LEAVE", "firewall:\n  leave:", "firewall: !leave"]),
+        ("wireguard: kernel", &["wireguard: !kernel ~"]),
+        (
+            "name: a",
+            &["<<: [{name: a}, {name: b}]", "<<: [[{name: a}], {name: b}]", "# c\rname: a"],
+        ),
         ("docker: {socket: /s}", &["docker: {socket: 'unix:///s'}"]),
         ("log: {format: json}", &["log: {format: JSON}", "---\n---\nlog_format: json\n---\n"]),
         ("log: {level: 'warn,dns=debug'}", &["log: {level: [warn, dns=debug]}"]),
@@ -64,6 +69,7 @@ fn empty_documents_sections_and_values_are_the_defaults() {
     for text in [
         "---\n# nothing yet\n",
         "---\n...\n",
+        "\u{a0}# pasted\n\u{c}\n",
         "{}",
         "null",
         "dns: []\nlog: ~\nports: {}\ndocker: ''",
@@ -200,6 +206,9 @@ fn size_and_nesting_are_bounded() {
     ] {
         assert!(read(&text).expect_err("too large").contains("the file has more than"));
     }
+    let lists: String = (0..60).map(|n| format!("l{}: &l{0} [*l{n}, *l{n}]\n", n + 1)).collect();
+    let merges = format!("l0: &l0 []\n{lists}<<: *l60");
+    assert!(read(&merges).expect_err("too large").contains("`<<` adds more than"));
     let aliases = format!("join: [&a {}, {}]", "a".repeat(100_000), "*a,".repeat(1_000));
     assert!(read(&aliases).expect_err("too large").contains("`join` is longer than"));
 }

@@ -20,6 +20,7 @@ fn the_token_is_found_in_whatever_was_saved() {
         format!("{{\"secret\": \"{token}\"}}"),
         format!("# expired: {old}\ntoken: {token} # workers\n"),
         format!("    overlayd join 192.0.2.1 --token {token}\n"),
+        format!("overlayd join ovl1-a --token {token}\n"),
         format!("# overlayd join 192.0.2.1 --token={token}\n"),
         format!("{}\n{}\n", &token[..80], &token[80..]),
         format!("{token}\n{token}\n"),
