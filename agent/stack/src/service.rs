@@ -219,11 +219,9 @@ impl Reader<'_> {
 
     fn is_active(&mut self, map: &Map, entry: &Entry) -> bool {
         let Some(node) = map.get("profiles") else { return true };
-        let items = fields::list("`profiles`", node, self.findings);
-        let profiles: Vec<_> = items
-            .iter()
-            .filter_map(|item| fields::text("a profile", item, self.findings))
-            .collect();
+        for item in fields::list("`profiles`", node, self.findings) {
+            fields::text("a profile", item, self.findings);
+        }
         let active = super::profiles::is_active(map, self.profiles);
         if !active {
             self.findings

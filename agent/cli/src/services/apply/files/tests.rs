@@ -7,7 +7,7 @@ use clap::Parser;
 use rustix::fs::{CWD, Mode};
 use tempfile::TempDir;
 
-use super::{FileArgs, ParsedFiles, disk, parse};
+use super::{FileArgs, ParsedFiles, parse};
 
 #[derive(Parser)]
 struct Command {
