@@ -32,6 +32,13 @@ pub enum Reaction {
     Forward(Request),
 }
 
+/// The name in a query's question. `None` if [`react`] would ignore the message or reject it as malformed.
+#[cfg(feature = "server")]
+pub(crate) fn queried_name(packet: &[u8]) -> Option<Name> {
+    let head = Head::read(packet).filter(|_| reject_compressed_question(packet).is_none())?;
+    Some(Request::read(&head, packet, Transport::Udp).ok()?.question.name().clone())
+}
+
 /// Decides how to handle a message from `sandbox`.
 pub fn react(zones: &Zones, sandbox: &str, packet: &[u8], transport: Transport) -> Reaction {
     let Some(head) = Head::read(packet) else { return Reaction::Ignore };
