@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dns::{Scope, ScopedName, Zone, Zones};
+use dns::{Scope, ScopedName, Zones};
 use gossip::service::{self, EndpointMode, HealthGate, Probe, ServiceSpec};
 use gossip::{ClusterState, Endpoint, NetworkId, ServiceId};
 
@@ -18,9 +18,11 @@ use crate::services::{Service, ServiceTable, names_of};
 pub(super) fn add(inputs: &Inputs, table: &ServiceTable, zones: &mut Zones) {
     for (network, services) in &table.services {
         let key = network.to_string();
-        let Some(zone) = zones.networks.get(&key) else { continue };
+        if !zones.networks.contains_key(&key) {
+            continue;
+        }
         let owners = Owners::new(&inputs.state, *network, services);
-        let mut scopes = Scopes { inputs, zones, zone, network: *network, all: BTreeMap::new() };
+        let mut scopes = Scopes { inputs, zones, network: *network, all: BTreeMap::new() };
         let mut scoped_names: Vec<_> = owners.0.keys().cloned().collect();
         for (id, entry) in services {
             let Some(service) = inputs.state.services.get(id) else { continue };
@@ -86,7 +88,6 @@ impl Owners {
 struct Scopes<'a> {
     inputs: &'a Inputs,
     zones: &'a Zones,
-    zone: &'a Zone,
     network: NetworkId,
     all: BTreeMap<String, Scope>,
 }
@@ -99,23 +100,20 @@ impl Scopes<'_> {
             local.filter_map(|backend| state.endpoints.get(&backend.endpoint?.0)).collect();
         if !backends.is_empty() {
             let own = owners.own_names(service, self.network);
-            backends.iter().for_each(|backend| self.extend(backend, &own));
+            backends.iter().for_each(|backend| self.extend(service, backend, &own));
         }
         let links = self.links(service);
         if !links.is_empty() {
             let one_offs = state.one_offs(service, self.network);
-            backends.into_iter().chain(one_offs).for_each(|one| self.extend(one, &links));
+            backends.into_iter().chain(one_offs).for_each(|one| self.extend(service, one, &links));
         }
     }
 
     /// The links of a service that apply on this host.
     fn links(&self, service: &service::Service) -> Vec<(String, ScopedName)> {
         let (Inputs { state, local, .. }, body) = (self.inputs, &service.body);
-        // A worker's service can select any endpoint, so on other nodes its links must not shadow a name.
-        let may_use = |alias: &str| {
-            service.may_check(local.id)
-                || state.may_name(body.requested_by, alias) && !self.zone.names.contains_key(alias)
-        };
+        let may_use =
+            |alias: &str| service.may_check(local.id) || state.may_name(body.requested_by, alias);
         // On a shared network, the short name may belong to another project's service.
         let in_project = |target: &str| {
             let name = format!("{}_{target}", body.spec.project.as_ref()?);
@@ -129,14 +127,30 @@ impl Scopes<'_> {
         body.spec.links.iter().filter(|(alias, _)| may_use(alias)).map(link).collect()
     }
 
-    /// Adds names to the scope of an endpoint's sandbox, if that is local.
-    fn extend(&mut self, endpoint: &Endpoint, names: &[(String, ScopedName)]) {
-        let Some(place) = self.inputs.local.place(endpoint) else { return };
+    /// Adds names of `service` to the scope of an endpoint's sandbox, if that is local.
+    ///
+    /// A worker's service can select any endpoint. On other nodes, its links therefore shadow no name on any of the sandbox's
+    /// networks, and its own names shadow none on a preferred network.
+    fn extend(
+        &mut self,
+        service: &service::Service,
+        endpoint: &Endpoint,
+        names: &[(String, ScopedName)],
+    ) {
+        let (local, zones, here) = (&self.inputs.local, self.zones, self.network.to_string());
+        let Some(place) = local.place(endpoint) else { return };
+        let Some(view) = zones.sandboxes.get(&place.sandbox) else { return };
+        let shadows = |(name, scoped): &(String, ScopedName)| {
+            let is_link = matches!(scoped, ScopedName::Link(_));
+            let keys = view.networks.iter().take_while(|key| is_link || **key != here);
+            keys.filter_map(|key| zones.networks.get(key)).any(|zone| zone.names.contains_key(name))
+        };
+        let names = names.iter().filter(|name| service.may_check(local.id) || !shadows(name));
         let scope = self.all.entry(place.sandbox.clone()).or_insert_with(|| Scope {
             addresses: endpoint.body.addresses().collect(),
             names: BTreeMap::new(),
         });
-        scope.names.extend(names.iter().cloned());
+        scope.names.extend(names.cloned());
     }
 }
 

@@ -170,6 +170,25 @@ fn links_of_a_workers_service_shadow_nothing_on_other_nodes() {
 }
 
 #[test]
+fn a_workers_service_shadows_no_name_of_another_network() {
+    let mut shop = Shop::new();
+    let back = shop.scene.network("back", "10.0.1.0/24");
+    let id = shop.scene.here(back, "d1", "10.0.1.21");
+    shop.scene.kept().endpoints.change(id, |place| place.ifname = "eth1".into());
+    shop.scene.body(id).service = Some("rogue".into());
+    shop.scene.here(back, "trap", "10.0.1.66");
+    let (rogue, worker) =
+        (service(&mut shop.scene, back, "rogue", "10.0.1.60"), shop.scene.cluster.node(1));
+    let rogue = shop.record(rogue);
+    (rogue.by_manager, rogue.body.requested_by) = (false, worker);
+    rogue.body.spec.links.insert("w2".into(), "trap".into());
+    rogue.body.networks.entry(back).or_default().aliases.insert("web".into());
+    assert_eq!(shop.resolve("d1", "rogue"), ips(&["10.0.1.21"]));
+    assert_eq!(shop.resolve("d1", "w2"), ips(&["10.0.0.12"]));
+    assert_eq!(shop.resolve("d1", "web"), ips(&["10.0.0.10", "fd00::10"]));
+}
+
+#[test]
 fn only_service_names_and_links_wait_for_a_containers_labels() {
     let mut shop = Shop::new();
     shop.link("store", "db");
