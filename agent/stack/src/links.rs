@@ -55,16 +55,17 @@ impl Links {
     ) {
         let known: BTreeSet<&str> = known.iter().copied().collect();
         let mut suggestions = Suggestions::default();
-        for link in self.0 {
+        let mut connected = Connected::new();
+        for link in &self.0 {
             if !link.is_external && !known.contains(link.to.as_str()) {
                 findings
                     .error(&link.place, format!("`links` refers to unknown service `{}`", link.to))
                     .maybe_hint(suggestions.nearest(&link.to, known.iter().copied()));
                 continue;
             }
-            let target = link.target(services, findings);
+            let target = link.target(services, &mut connected, findings);
             if let (Some(alias), Some(target), Some(from)) =
-                (link.alias, target, services.get_mut(&link.from))
+                (link.alias.clone(), target, services.get_mut(&link.from))
                 && alias != target
             {
                 from.links.insert(alias, target);
@@ -73,18 +74,27 @@ impl Links {
     }
 }
 
+/// Whether two services share a network, by their keys. It keeps the cost from growing with links times networks.
+type Connected<'a> = BTreeMap<(&'a str, &'a str), bool>;
+
 impl Link {
     /// The DNS name of the target. `None` if overlayd has no record of it on the linking service's networks.
-    fn target(
-        &self,
+    fn target<'a>(
+        &'a self,
         services: &BTreeMap<String, ServiceRequest>,
+        connected: &mut Connected<'a>,
         findings: &mut Findings,
     ) -> Option<String> {
         if self.is_external {
             return resolvable(&self.to);
         }
         let (from, to) = (services.get(&self.from)?, services.get(&self.to)?);
-        if from.networks.keys().any(|network| to.networks.contains_key(network)) {
+        let share_network = || {
+            let mut both = [&from.networks, &to.networks];
+            both.sort_by_key(|networks| networks.len());
+            both[0].keys().any(|network| both[1].contains_key(network))
+        };
+        if *connected.entry((&self.from, &self.to)).or_insert_with(share_network) {
             return Some(to.name.clone());
         }
         let message = format!("services `{}` and `{}` share no network", self.from, self.to);
