@@ -11,26 +11,29 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![Scenario::new("compose_dns::own_names_and_links", 1, own_names_and_links).needs(&needs)]
 }
 
-/// As soon as they start, `broker` binds a socket to its own name, and `a` and `b` connect to `db`, which is also a service.
-/// curl resolves a name once, however often it retries.
+/// As soon as they start, `broker` binds a socket to its own name, and `job` connects to `db`. Both link `db`, which is also a
+/// service, to different targets. curl resolves a name once, however often it retries.
 const STACK: &str = r#"
 x-base: &base {image: image, stop_grace_period: 0s}
 x-server: &server [sh, -c, "busybox hostname >/www/index.html; exec httpd -f -h /www"]
-x-client: &client [sh, -c, "curl -s --retry 20 --retry-delay 1 --retry-connrefused http://db/ || echo failed"]
 services:
   broker:
     <<: *base
-    command: [sh, -c, "httpd -h /www; curl -sS --interface 'host!broker' http://127.0.0.1/ 2>&1"]
+    command:
+      - sh
+      - -c
+      - httpd -h /www; echo $$(curl -sS --interface 'host!broker' http://127.0.0.1/ 2>&1; curl -s --retry 20 --retry-connrefused http://db/)
+    links: ["one:db"]
+    depends_on: {api: {condition: service_healthy}}
+  job: {<<: *base, links: ["api:db"]}
   api:
     <<: *base
     command: *server
+    hostname: second
     deploy: {replicas: 2}
     healthcheck: {test: [CMD, curl, -sSf, "http://api/"], interval: 300ms, retries: 2, start_period: 30s}
-  a: {<<: *base, command: *client, links: ["one:db"], depends_on: {api: {condition: service_healthy}}}
-  b: {<<: *base, command: *client, links: ["two:db"], depends_on: {api: {condition: service_healthy}}}
   one: {<<: *base, command: *server, hostname: first}
-  two: {<<: *base, command: *server, hostname: second}
-  db: {<<: *base, command: *server, deploy: {replicas: 0}}
+  db: *base
 "#;
 
 fn own_names_and_links(lab: &Lab) -> Result<()> {
@@ -44,24 +47,19 @@ fn own_names_and_links(lab: &Lab) -> Result<()> {
     std::fs::write(&file, STACK)?;
     let applied = host.overlayd(&["apply", "-f", &file.to_string_lossy()])?.ok()?;
     ensure!(applied.contains("link db"), "{applied}");
-    let shown = host.overlayd(&["service", "inspect", "shop_a"])?.ok()?;
+    let shown = host.overlayd(&["service", "inspect", "shop_broker"])?.ok()?;
     ensure!(shown.contains("db -> one"), "{shown}");
     engine.has_network("shop_default")?;
     // This fails unless `api` passes a health check by its own name.
-    run(&engine, 2, &directory, &["up", "-d"])?;
+    run(&engine, 2, &directory, &["up", "-d", "broker"])?;
 
-    let hello = format!("hello from {}", host.name());
-    for (client, expected) in
-        [("shop-broker-1", &*hello), ("shop-a-1", "first"), ("shop-b-1", "second")]
-    {
-        let page = eventually(&format!("{client} has made its request"), PATIENCE, || {
-            let log = engine.docker(&["logs", client])?;
-            (!log.is_empty()).then_some(log).context("no output yet")
-        })?;
-        ensure!(page == expected, "{client} got: {page}");
-    }
+    let pages = eventually("broker has made its requests", PATIENCE, || {
+        let log = engine.docker(&["logs", "shop-broker-1"])?;
+        (!log.is_empty()).then_some(log).context("no output yet")
+    })?;
+    ensure!(pages == format!("hello from {} first", host.name()), "broker got: {pages}");
     let one_off = r#"test "$(curl -sS http://db/)" = second"#;
-    run(&engine, 2, &directory, &["run", "--rm", "--no-deps", "-T", "b", "sh", "-c", one_off])?;
+    run(&engine, 2, &directory, &["run", "--rm", "--no-deps", "-T", "job", "sh", "-c", one_off])?;
 
     // The sibling still serves, so only a check of the container itself can fail.
     engine.docker(&["exec", "shop-api-1", "busybox", "rm", "/www/index.html"])?;
