@@ -9,6 +9,7 @@ mod planned_service;
 mod ports;
 mod quota;
 mod service;
+mod shared_network;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -37,7 +37,7 @@ impl Reader<'_> {
                     }
                 }
             }
-            None if !self.foreign.iter().any(|key| key == "default") => {
+            None if !self.foreign.contains("default") => {
                 attachments.insert("default".to_owned(), ServiceOnNetwork::default());
             }
             None => {}

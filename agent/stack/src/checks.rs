@@ -264,28 +264,22 @@ impl Claims {
         }
     }
 
+    /// Finds host ports that one service publishes twice. Different services may share one, which the agent plans.
     fn check_ports(&self, findings: &mut Findings) {
-        let mut before = PortsByNumber::default();
-        for (at, claim) in self.ports.iter().enumerate() {
-            let PortClaim { service, port, place } = claim;
-            let Some(ours) = fixed(port) else { continue };
-            let mut near = before.near(&ours).into_iter().map(|at| &self.ports[at]);
-            let other = near.find(|other| clash(claim, other));
-            before.add(&ours, at);
-            let Some((other, theirs)) = other.and_then(|o| Some((o, fixed(&o.port)?))) else {
-                continue;
-            };
-            let ours = run(ours.published, ours.count);
-            let theirs = run(theirs.published, theirs.count);
-            let (owner, first, protocol) = (&other.service, &other.place, port.protocol);
-            let message = if service == owner {
-                format!("port {ours}/{protocol} of service `{service}` is published twice")
-            } else {
-                format!(
-                    "port {ours}/{protocol} of service `{service}` is already published by service `{owner}` ({theirs}/{protocol})"
-                )
-            };
-            findings.error(place, message).related(first, "first published here");
+        for claims in self.ports.chunk_by(|a, b| a.service == b.service) {
+            let mut before = PortsByNumber::default();
+            for (at, PortClaim { service, port, place }) in claims.iter().enumerate() {
+                let Some(ours) = fixed(port) else { continue };
+                let mut near = before.near(&ours).into_iter().map(|at| &claims[at]);
+                let other =
+                    near.find(|other| fixed(&other.port).is_some_and(|p| p.overlaps(&ours)));
+                before.add(&ours, at);
+                let Some(other) = other else { continue };
+                let (ours, protocol) = (run(ours.published, ours.count), port.protocol);
+                let message =
+                    format!("port {ours}/{protocol} of service `{service}` is published twice");
+                findings.error(place, message).related(&other.place, "first published here");
+            }
         }
     }
 }
@@ -321,17 +315,6 @@ fn check_address(
         findings.error(place, format!("`{address}` is the gateway of network `{key}`"));
     } else if address == subnet.network() || address == subnet.broadcast() && address.is_ipv4() {
         findings.error(place, format!("`{address}` is not a usable host address in {subnet}"));
-    }
-}
-
-fn clash(one: &PortClaim, other: &PortClaim) -> bool {
-    let (Some(ours), Some(theirs)) = (fixed(&one.port), fixed(&other.port)) else { return false };
-    let (a, b) = (&one.port.nodes, &other.port.nodes);
-    let apart = !a.is_empty() && !b.is_empty() && a.is_disjoint(b);
-    match one.service == other.service {
-        // two entries of one service are one socket wherever they are published
-        true => ours.overlaps(&theirs),
-        false => !apart && ours.collides(&theirs),
     }
 }
 

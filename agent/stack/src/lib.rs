@@ -186,14 +186,14 @@ fn model(
 ) -> Option<Stack> {
     let mut claims = Claims::default();
     let mut networks = BTreeMap::new();
-    let mut foreign = Vec::new();
+    let mut foreign = BTreeSet::new();
     for entry in section(root, "networks", findings) {
         match network::read(&project, entry, findings) {
             Some(NetworkDeclaration::Ours(mut network, subnets)) => {
                 claims.network(&entry.key, &mut network, &entry.place, subnets);
                 networks.insert(entry.key.clone(), *network);
             }
-            Some(NetworkDeclaration::Foreign) => foreign.push(entry.key.clone()),
+            Some(NetworkDeclaration::Foreign) => _ = foreign.insert(entry.key.clone()),
             // Known, so that services on it are not told that it is unknown.
             None => {
                 networks.insert(entry.key.clone(), network::undeclared_default(&project));
@@ -201,7 +201,7 @@ fn model(
         }
     }
     let declared_default = networks.contains_key("default");
-    if !declared_default && !foreign.iter().any(|key| key == "default") {
+    if !declared_default && !foreign.contains("default") {
         networks.insert("default".into(), network::undeclared_default(&project));
     }
     let profiles = profiles(variables, request);

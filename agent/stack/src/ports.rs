@@ -159,7 +159,7 @@ fn port_text(what: &str, node: &Node, findings: &mut Findings) -> Option<String>
 
 fn short(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option<PortRequest> {
     let text = number::canonical(item)?;
-    match parse_port(&text) {
+    match parse_short(&text) {
         Ok(port) => Some(PortRequest {
             interface: defaults.interface(port.host_ip),
             source_ip: defaults.source_ip,
@@ -181,11 +181,17 @@ fn short(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Optio
 /// # Errors
 /// The text is not a valid port. The message says why.
 pub fn parse_port(text: &str) -> Result<PortRequest, String> {
+    let port = parse_short(text)?;
+    match port.protocol {
+        Protocol::Sctp => Err("only tcp and udp are supported, not `sctp`".into()),
+        _ => Ok(port),
+    }
+}
+
+/// As [`parse_port`], but accepts SCTP, which the agent skips with a notice.
+fn parse_short(text: &str) -> Result<PortRequest, String> {
     let (rest, protocol) = with_protocol(text)?;
     let (host, target) = rest.rsplit_once(':').map_or((None, rest), |(h, t)| (Some(h), t));
-    if protocol == Protocol::Sctp {
-        return Err(NO_SCTP.into());
-    }
     let target = span(target)?;
     let port = PortRequest { count: target.count(), protocol, ..PortRequest::to(target.first) };
     let Some(host) = host else { return Ok(port) };
@@ -211,11 +217,7 @@ fn long(item: &Node, defaults: &Defaults<'_>, findings: &mut Findings) -> Option
     check_stray_address(map, findings);
     let name = fields::given(map, "name").and_then(|node| port_name(node, findings));
     let protocol = fields::given(map, "protocol").map_or(Some(Protocol::Tcp), |node| {
-        let protocol = fields::choice("`protocol`", &PROTOCOLS, node, findings)?;
-        if protocol == Protocol::Sctp {
-            findings.error(&node.place, NO_SCTP);
-        }
-        Some(protocol)
+        fields::choice("`protocol`", &PROTOCOLS, node, findings)
     });
     let mode = fields::given(map, "mode").map_or(Some(PublishMode::Ingress), |node| {
         let modes = [("ingress", PublishMode::Ingress), ("host", PublishMode::Host)];
@@ -376,7 +378,6 @@ fn paired(published: Span, target: Span) -> Result<Published, String> {
 
 const PROTOCOLS: [(&str, Protocol); 3] =
     [("tcp", Protocol::Tcp), ("udp", Protocol::Udp), ("sctp", Protocol::Sctp)];
-const NO_SCTP: &str = "only tcp and udp can be published; for sctp, use `network_mode: host`";
 const EXPOSED_FORM: &str = "use `PORT[-PORT][/PROTOCOL]`, such as 80 or 53/udp";
 
 /// What `source_ip` may be.

@@ -55,12 +55,11 @@ impl Reader<'_> {
         if networks.iter().any(|key| self.networks[*key].request.driver.is_none()) {
             let binding = self.bind(map, networks, &mut ports);
             for (port, place) in &ports {
-                let mut claim = PortRequest { host_ip: port.host_ip.or(binding), ..port.clone() };
+                let claim = PortRequest { host_ip: port.host_ip.or(binding), ..port.clone() };
                 if endpoint_mode == EndpointMode::Dnsrr && port.mode == PublishMode::Ingress {
                     self.findings
                         .notice(place, "with `endpoint_mode: dnsrr`, only hosts with a backend publish this port")
                         .hint("set `mode: host` to confirm that, or `endpoint_mode: vip` to publish it on every node");
-                    claim.mode = PublishMode::Host;
                 }
                 self.claims.port(key, &claim, place);
             }

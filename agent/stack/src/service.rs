@@ -28,7 +28,7 @@ pub(super) struct Reader<'a> {
     pub(super) project: &'a str,
     pub(super) networks: &'a BTreeMap<String, Network>,
     /// Keys of networks that are left to the container engine.
-    pub(super) foreign: &'a [String],
+    pub(super) foreign: &'a BTreeSet<String>,
     /// Active profiles.
     pub(super) profiles: &'a [String],
     /// The file's volumes.

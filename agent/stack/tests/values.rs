@@ -73,6 +73,13 @@ fn ports_may_be_empty_repeated_or_in_any_case() {
 }
 
 #[test]
+fn shared_and_sctp_ports_reach_the_agent() {
+    assert_eq!(ports("'1:2/sctp', {target: 3, protocol: SCTP}"), "1:2/sctp any:3/sctp");
+    let stack = parsed("services: {a: {ports: ['80:80']}, b: {ports: ['80:81']}}").stack;
+    assert!(stack.services.values().all(|service| service.ports.len() == 1));
+}
+
+#[test]
 fn health_checks_keep_composes_values() {
     let health = |keys: &str| web(&format!("healthcheck: {{{keys}}}")).health;
     assert_eq!(health("test: x, interval: 0s, timeout: '0', retries: 0"), health("test: x"));

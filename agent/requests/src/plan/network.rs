@@ -81,6 +81,9 @@ impl Planner<'_> {
             return self.problem(removing(name));
         }
         if project_of(network) != Some(self.project) {
+            if self.use_other_projects_network(network, wanted) {
+                return;
+            }
             let whose = match project_of(network) {
                 Some(other) => format!("belongs to project {other}"),
                 None => "belongs to no project".into(),
@@ -142,8 +145,10 @@ impl Planner<'_> {
         if let Err(refusal) = allowed::check_reach(self.state, self.asker.node, name, for_hosts) {
             return self.problem(refusal);
         }
-        // what a manager isolates is not for a worker to open again
-        let is_closed = self.asker.may_all && next.isolated && !settings.isolated;
+        // A manager that restricts a worker's network takes it over, so that the worker cannot lift the restriction.
+        let is_bound = compose::host_binding(&next.labels)
+            .is_some_and(|ip| Some(ip) != compose::host_binding(&settings.labels));
+        let is_closed = self.asker.may_all && (next.isolated && !settings.isolated || is_bound);
         let requested_by = if is_closed { self.asker.node } else { settings.requested_by };
         let next = NetworkSettings { requested_by, ..next };
         if self.may_change("network", name, settings.requested_by) {
@@ -174,7 +179,7 @@ fn in_use(name: &str, on_it: &[String]) -> Failure {
 }
 
 /// What `wanted` has otherwise than a network that is there, of what is fixed for its life.
-fn immutable_differences(network: &Network, wanted: &NetworkRequest) -> Vec<String> {
+pub(super) fn immutable_differences(network: &Network, wanted: &NetworkRequest) -> Vec<String> {
     let body = &network.body;
     let (driver, mode) = (check::driver(wanted), check::mode(wanted));
     if (&body.driver, &body.mode) != (&driver.to_owned(), &mode) {

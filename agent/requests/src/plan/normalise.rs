@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use api::types::{ApplyRequest, NetworkRequest, ServiceRequest};
 use gossip::ClusterState;
-use gossip::service::{EndpointMode, HealthGate, Probe, PublishMode, ServiceSpec};
+use gossip::service::{EndpointMode, HealthGate, Probe, Protocol, PublishMode, ServiceSpec};
 
 use crate::host_binding;
 use crate::networks::check::is_physical;
@@ -20,6 +20,12 @@ pub(super) fn request(state: &ClusterState, asked: &ApplyRequest) -> (ApplyReque
         if !service.ports.is_empty() && service.networks.keys().all(is_on_physical) {
             service.ports.clear();
             notices.push(unpublished(&name));
+        }
+        if service.ports.iter().any(|port| port.protocol == Protocol::Sctp) {
+            service.ports.retain(|port| port.protocol != Protocol::Sctp);
+            notices.push(format!(
+                "service {name}: its SCTP ports are not published; to reach them from outside, use `network_mode: host`"
+            ));
         }
         let binding = host_binding::of_service(state, asked, service);
         for port in &mut service.ports {

@@ -9,7 +9,7 @@ use api::error::Failure;
 use api::types::{ApplyRequest, PortRequest, Published, run};
 use codes::ErrorCode;
 use gossip::service::PortsByNumber;
-use gossip::service::{Protocol, PublishedPort, Service, SpecError};
+use gossip::service::{Protocol, PublishMode, PublishedPort, Service, SpecError};
 use gossip::{Hash, NodeId};
 
 use super::Planner;
@@ -39,26 +39,53 @@ impl<'a> Planner<'a> {
                 port.settle(first);
             }
         }
+        self.share(&mut asked);
         // one that is as it was comes before one of which something else changed
         keep(&mut asked, |before, now| before == now);
         keep(&mut asked, |_, _| true);
         self.choose(&mut asked, &others, avoid);
-        let (mut before, mut near) = (PortsByNumber::default(), PortsByNumber::default());
+        let mut near = PortsByNumber::default();
         for (index, (port, _)) in others.iter().enumerate() {
             near.add(port, index);
         }
-        for (index, port) in asked.iter().enumerate() {
+        for port in &asked {
             let Some(wanted) = &port.port else { continue };
-            let before_it = before.near(wanted).into_iter().map(|index| &asked[index]);
             let others = near.near(wanted).into_iter().map(|index| others[index]);
-            self.check_port(port, wanted, before_it, others);
-            before.add(wanted, index);
+            self.check_port(port, wanted, others);
         }
         let mut by_service: BTreeMap<String, Vec<RequestedPort<'_>>> = BTreeMap::new();
         for port in asked {
             by_service.entry(port.service.to_owned()).or_default().push(port);
         }
         by_service.into_iter().map(|(service, ports)| (service, settled(ports))).collect()
+    }
+
+    /// Puts the fixed ports that several services of the request publish in host mode.
+    ///
+    /// Compose accepts such a file, and users start one of the services. The routing mesh cannot know which, but in host mode a
+    /// port follows the running containers, and keeps its address and interface.
+    fn share(&mut self, asked: &mut [RequestedPort<'_>]) {
+        let mut by_number = PortsByNumber::default();
+        let fixed = || asked.iter().enumerate().filter_map(|(at, p)| Some((at, p.port.as_ref()?)));
+        fixed().for_each(|(at, port)| by_number.add(port, at));
+        let is_shared = |(at, port): &(usize, &PublishedPort)| {
+            let near = by_number.near(port).into_iter().map(|other| &asked[other]);
+            let mut others = near.filter(|other| other.service != asked[*at].service);
+            port.mode == PublishMode::Ingress
+                && others.any(|other| other.port.as_ref().is_some_and(|p| p.collides(port)))
+        };
+        let shared: Vec<_> = fixed().filter(is_shared).map(|(at, _)| at).collect();
+        let mut noticed = BTreeSet::new();
+        for at in shared {
+            let RequestedPort { name, port: Some(port), .. } = &mut asked[at] else { continue };
+            port.mode = PublishMode::Host;
+            if noticed.insert(name.clone()) {
+                self.plan.notices.push(format!(
+                    "service {name}: it shares a host port with another service, so only hosts that run it publish that port; \
+                     run one of them per host, or give each its own port to use the routing mesh"
+                ));
+            }
+        }
     }
 
     /// Says what is wrong with a specification, at its place if it is a port.
@@ -167,12 +194,11 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// A port is the cluster's own, that of another service of the request, or of another of the cluster.
+    /// A port is the cluster's own, or that of a service outside the request.
     fn check_port<'b>(
         &mut self,
         port: &RequestedPort<'_>,
         wanted: &PublishedPort,
-        mut before: impl Iterator<Item = &'b RequestedPort<'b>>,
         mut others: impl Iterator<Item = ExistingPort<'b>>,
     ) {
         let what = &port.what;
@@ -185,15 +211,6 @@ impl<'a> Planner<'a> {
                 )
                 .hint("publish another port"),
             );
-        }
-        let taken = before.find(|other| {
-            let meets = |taken: &PublishedPort| taken.collides(wanted);
-            other.name != port.name && other.port.as_ref().is_some_and(meets)
-        });
-        if let Some(other) = taken {
-            let message =
-                format!("{what}: port {wanted} is also requested by service {}", other.name);
-            self.problem(Failure::conflict(ErrorCode::PortTaken, message));
         }
         if port.holds(wanted) {
             return;

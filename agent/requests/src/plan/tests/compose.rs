@@ -93,3 +93,52 @@ fn ports_that_the_mesh_cannot_serve_do_not_refuse_the_stack() {
     assert!(plan.services[1..].iter().all(|service| service.spec.ports.is_empty()));
     assert!(plan.notices[0].starts_with("service shop_one: its ports are not published"));
 }
+
+#[test]
+fn sctp_ports_are_skipped_with_a_notice() {
+    let mut web = publishing("web", &["a"], 80);
+    web.ports.push(PortRequest { protocol: Protocol::Sctp, ..PortRequest::to(38_412) });
+    let plan = plan(&Cluster::new(1), &shop(&["a"], vec![web]));
+    assert_eq!(plan.services[0].spec.ports.len(), 1);
+    assert!(plan.notices[0].contains("SCTP"), "{:?}", plan.notices);
+}
+
+#[test]
+fn another_projects_network_is_used_but_never_changed() {
+    let mut cluster = cluster_with(&shop(&["proxy"], Vec::new()));
+    let mut blog = shop(&["proxy"], vec![service("web", &["proxy"])]);
+    (blog.project, blog.prune) = ("blog".into(), true);
+    blog.networks[0].ipv6 = None;
+    blog.networks[0].labels.insert("team".into(), "blue".into());
+    let used = plan(&cluster, &blog);
+    assert_eq!((used.changes.len(), used.services.len()), (1, 1), "{used:?}");
+    assert!(used.notices[0].contains("belongs to project shop"), "{used:?}");
+    let networks = ["proxy".to_owned()].into();
+    let removal = RemoveRequest { project: "blog".into(), networks, ..RemoveRequest::default() };
+    let removed = of_removal(&cluster.state, &removal, manager(&cluster)).expect("valid");
+    assert!(removed.changes.is_empty());
+
+    let restrictions: [fn(&mut NetworkRequest); 3] = [
+        |network| network.internal = true,
+        |network| network.isolated = true,
+        |network| _ = network.labels.insert(HOST_BINDING.into(), "127.0.0.1".into()),
+    ];
+    for restrict in restrictions {
+        let mut blog = blog.clone();
+        restrict(&mut blog.networks[0]);
+        assert_eq!(refused(&cluster, &blog).code, "not_of_project");
+    }
+    let worker = cluster.node(2);
+    cluster.state.networks.values_mut().for_each(|n| n.settings.requested_by = worker);
+    assert_eq!(refused(&cluster, &blog).code, "not_of_project");
+}
+
+#[test]
+fn a_worker_cannot_lift_a_managers_host_binding() {
+    let mut request = shop(&["a"], Vec::new());
+    let mut cluster = cluster_with(&request);
+    let worker = cluster.node(2);
+    cluster.state.networks.values_mut().for_each(|n| n.settings.requested_by = worker);
+    request.networks[0].labels.insert(HOST_BINDING.into(), "127.0.0.1".into());
+    assert_eq!(plan(&cluster, &request).settings[0].requested_by, cluster.node(0));
+}

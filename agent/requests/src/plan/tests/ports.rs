@@ -109,7 +109,6 @@ fn port_errors_include_the_file_position() {
     let at = |place: &str, port: PortRequest| PortRequest { place: Some(place.into()), ..port };
     let request = web(&[
         at("shop.yaml:5:9", fixed(80)),
-        at("shop.yaml:6:9", PortRequest { protocol: Protocol::Sctp, ..fixed(81) }),
         at("shop.yaml:7:9", PortRequest { nodes: ["nobody".into()].into(), ..fixed(82) }),
         at("shop.yaml:8:9", PortRequest { count: 9, ..fixed(65_530) }),
         at(
@@ -122,7 +121,6 @@ fn port_errors_include_the_file_position() {
     assert_eq!(
         told,
         [
-            "shop.yaml:6:9: service shop_web: 81/sctp: published ports support only tcp and udp",
             "shop.yaml:7:9: service shop_web names node nobody, which is not a cluster member",
             "shop.yaml:8:9: service shop_web: invalid port range (published 65530, target 80, count 9): ports are 1 to 65535",
             "shop.yaml:9:9: service shop_web: 2 ports do not fit in the range 90-90",
@@ -162,16 +160,12 @@ fn a_port_that_another_service_holds_is_refused_with_its_name_and_who_asked() {
 }
 
 #[test]
-fn services_of_one_request_may_change_their_ports_and_not_share_one() {
+fn services_of_one_request_may_swap_their_ports() {
     let both = |a: u16, b: u16| {
         shop(&["shop_app"], vec![publishing("a", &[fixed(a)]), publishing("b", &[fixed(b)])])
     };
     let cluster = cluster_with(&both(80, 81));
     assert_eq!(ports(&planned(&cluster, &both(81, 80))), ["81/tcp", "80/tcp"]);
-    assert_eq!(
-        refused_ports(&cluster, &both(82, 82)),
-        ["service shop_b: port 82/tcp is also requested by service shop_a"]
-    );
     // what a request ends gives its port up
     let mut request = shop(&["shop_app"], vec![publishing("c", &[fixed(80)])]);
     assert_eq!(refused_ports(&cluster, &request).len(), 1);
@@ -297,4 +291,24 @@ fn another_range_or_a_given_port_replaces_a_chosen_one_and_another_target_does_n
     assert_eq!(now(Published::OneOf(90, 90), 81), ["90/tcp"]);
     let dynamic = planned(&cluster, &one(Published::Dynamic, 80));
     assert!(dynamic.services[0].spec.ports[0].published >= 30_000);
+}
+
+#[test]
+fn a_port_of_several_services_follows_their_containers() {
+    let on = |node: &str| PortRequest { nodes: [node.into()].into(), ..fixed(90) };
+    let loopback = PortRequest { host_ip: "127.0.0.1".parse().ok(), ..fixed(80) };
+    let services = vec![
+        publishing("a", &[fixed(80), fixed(81), on("host0")]),
+        publishing("b", &[loopback, on("host1")]),
+        publishing("c", &[PortRequest { mode: PublishMode::Host, ..fixed(81) }]),
+    ];
+    let request = shop(&["shop_app"], services);
+    let plan = planned(&Cluster::new(2), &request);
+    let all = plan.services.iter().flat_map(|service| &service.spec.ports);
+    let in_host_mode: Vec<_> =
+        all.filter(|port| port.mode == PublishMode::Host).map(ToString::to_string).collect();
+    assert_eq!(in_host_mode, ["80/tcp", "81/tcp", "127.0.0.1:80/tcp", "81/tcp"]);
+    let notices = plan.answer(false).notices;
+    assert!(notices.len() == 1 && notices[0].ends_with("(2 services; also shop_b)"), "{notices:?}");
+    assert_eq!(applied(&cluster_with(&request), &request), [""; 0]);
 }

@@ -1,0 +1,65 @@
+//! Lets a project use a network that another project created, as Compose does. The network stays the other project's.
+
+use api::compose::host_binding;
+use api::error::Failure;
+use api::types::NetworkRequest;
+use codes::ErrorCode;
+use gossip::Network;
+
+use super::Planner;
+use super::network::{immutable_differences, project_of};
+use crate::allowed;
+use crate::networks::parents;
+
+impl Planner<'_> {
+    /// Plans to use `network` unchanged, or reports the settings that contradict `wanted`.
+    ///
+    /// Returns false if it belongs to no project, or to another worker, which could otherwise capture a stack by creating its
+    /// network first.
+    pub(super) fn use_other_projects_network(
+        &mut self,
+        network: &Network,
+        wanted: &NetworkRequest,
+    ) -> bool {
+        let (name, by) = (&network.settings.name, network.settings.requested_by);
+        let is_trusted = by == self.asker.node || self.state.is_manager(by);
+        let Some(owner) = project_of(network).filter(|_| is_trusted) else { return false };
+        let differences = self.contradictions(network, wanted);
+        if differences.is_empty() {
+            self.plan.notices.push(format!(
+                "network {name} belongs to project {owner}, and is used unchanged; set `external: true` to confirm that"
+            ));
+            return true;
+        }
+        let message = format!("network {name} belongs to project {owner}, and has other settings");
+        let refusal = Failure::conflict(ErrorCode::NotOfProject, message).hint(
+            "set `external: true` to use it as it is, or `name:` to create a separate network",
+        );
+        self.problem(differences.into_iter().fold(refusal, |r, cause| r.because_of(cause)));
+        true
+    }
+
+    fn contradictions(&self, network: &Network, wanted: &NetworkRequest) -> Vec<String> {
+        let (body, has) = (&network.body, &network.settings);
+        // A family that the file does not mention may be absent.
+        let ipv4 = wanted.ipv4.or(Some(body.subnet4.is_some()));
+        let ipv6 = wanted.ipv6.or(Some(body.subnet6.is_some()));
+        let mut differences =
+            immutable_differences(network, &NetworkRequest { ipv4, ipv6, ..wanted.clone() });
+        let egress = || allowed::egress(self.state, self.asker.node, &wanted.egress).ok();
+        let parents = parents::requested(wanted, &has.parents, self.state);
+        let settings = [
+            ("host_binding_ipv4", host_binding(&wanted.labels) != host_binding(&has.labels)),
+            ("isolated", wanted.isolated && !has.isolated),
+            ("multicast", wanted.multicast && !has.multicast),
+            ("hosts", wanted.hosts && !has.hosts),
+            ("mtu", wanted.mtu.is_some() && wanted.mtu != has.mtu),
+            ("routes", !wanted.routes.is_empty() && wanted.routes != has.routes),
+            ("egress", !wanted.egress.is_empty() && egress().as_ref() != Some(&has.egress)),
+            ("parent", parents != has.parents),
+        ];
+        let differing = settings.into_iter().filter(|(_, differs)| *differs);
+        differences.extend(differing.map(|(key, _)| format!("its setting `{key}` differs")));
+        differences
+    }
+}
