@@ -15,6 +15,7 @@ use requests::allowed;
 use requests::names::{find_one_network, place};
 use requests::networks::{check, check_free_in, routes, shown};
 
+use crate::cluster::levels;
 use crate::cluster::rpc::Caller;
 use overlap::UnderlayMap;
 
@@ -34,6 +35,7 @@ pub(crate) async fn create(
             None => refusal,
         }
     })?;
+    levels::require_host_binding(&caller.joined.state(), std::slice::from_ref(&request))?;
     if caller.relays() {
         let seen = |state: &ClusterState, made: &Network| state.find_network(&made.id).is_some();
         return caller.relay(api::routes::create_network, (request,), seen).await;

@@ -50,6 +50,7 @@ pub(crate) async fn apply(
         levels::require(&joined.state(), Level::EXTENSIONS)
             .map_err(|failure| failure.within("cannot use port_names"))?;
     }
+    levels::require_host_binding(&joined.state(), &request.networks)?;
     if caller.relays() {
         let done = |state: &ClusterState, _: &_| {
             let left = || plan::of_apply(state, &request, plan::asker(state, from));

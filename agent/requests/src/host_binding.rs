@@ -29,23 +29,26 @@ pub(crate) fn of_service(
 /// Gives the default address to the ports that an endpoint on `network` publishes itself.
 ///
 /// A container may publish its service's port through any of the service's networks, and Docker moves ports between them
-/// while it starts. Such a port therefore follows the service.
+/// while it starts. Such a port therefore follows the service, but a worker's service cannot widen the network's own address.
 pub fn bind(state: &ClusterState, network: &Network, ports: &mut [PortRequest]) {
     let mut ports = ports.iter_mut().filter(|port| port.host_ip.is_none()).peekable();
     if ports.peek().is_none() {
         return;
     }
+    let own = host_binding(&network.settings.labels);
     let mut bound: Vec<&PublishedPort> = Vec::new();
     for service in state.services_on(network.id) {
         let networks = service.body.networks.keys().filter_map(|id| state.networks.get(id));
         let defaults: Vec<_> = networks.filter_map(|n| host_binding(&n.settings.labels)).collect();
-        let is_bound =
-            |port: &&PublishedPort| port.host_ip.is_some_and(|ip| defaults.contains(&ip));
+        let may_set = |ip: IpAddr| service.by_manager || own.is_none() || ip.is_loopback();
+        let is_bound = |port: &&PublishedPort| {
+            port.host_ip.is_some_and(|ip| defaults.contains(&ip) && may_set(ip))
+        };
         bound.extend(service.body.spec.ports.iter().filter(is_bound));
     }
     for port in ports {
         let of_service = bound.iter().find(|theirs| is_same_mapping(theirs, port));
-        port.host_ip = of_service.map_or(host_binding(&network.settings.labels), |p| p.host_ip);
+        port.host_ip = of_service.map_or(own, |p| p.host_ip);
     }
 }
 
@@ -89,5 +92,13 @@ mod tests {
         assert_eq!(address(open, Published::Dynamic, 80, None), loopback);
         assert_eq!(address(open, Published::Fixed(8081), 80, None), None);
         assert_eq!(address(open, Published::Dynamic, 81, None), None);
+
+        let settings = &mut cluster.state.networks.get_mut(&open).expect("exists").settings;
+        settings.labels.insert(HOST_BINDING.into(), "192.0.2.1".into());
+        let workers = cluster.state.services.get_mut(&web).expect("exists");
+        (workers.by_manager, workers.body.spec.ports[0].host_ip) = (false, other);
+        let mut ports = [PortRequest::to(80)];
+        bind(&cluster.state, &cluster.state.networks[&private], &mut ports);
+        assert_eq!(ports[0].host_ip, loopback);
     }
 }

@@ -1,7 +1,8 @@
 //! Raises the cluster's protocol level, and rejects attaches to networks that need a newer overlayd.
 
+use api::compose::HOST_BINDING;
 use api::error::Failure;
-use api::types::RaisedLevel;
+use api::types::{NetworkRequest, RaisedLevel};
 use codes::ErrorCode;
 use gossip::{Body as _, ClusterLevel, ClusterState, Level, LevelError, Network};
 
@@ -36,6 +37,27 @@ pub(crate) fn require(state: &ClusterState, needed: Level) -> Result<(), Failure
     Err(upgrade_required(&LevelError { needed, cluster, hosts }))
 }
 
+/// Refuses networks with a default host address while any member would ignore it, and publish ports on all addresses.
+///
+/// No record changes its format, so the cluster's level need not be raised.
+///
+/// # Errors
+/// A member is too old. The error names the hosts to upgrade.
+pub(crate) fn require_host_binding(
+    state: &ClusterState,
+    networks: &[NetworkRequest],
+) -> Result<(), Failure> {
+    match networks.iter().find(|network| network.labels.contains_key(HOST_BINDING)) {
+        Some(network) if supported_by_all(state) < Level::EXTENSIONS => {
+            let what = format!("cannot use host_binding_ipv4 on network {:?}", network.name);
+            require(state, Level::EXTENSIONS).map_err(|failure| {
+                failure.within(what).hint("upgrade them, or give each port a host address instead")
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Refuses a new endpoint on a network that is suspended on this host.
 ///
 /// # Errors
@@ -61,3 +83,21 @@ pub(crate) fn supported_by_all(state: &ClusterState) -> Level {
 
 /// The hint for a host whose overlayd is too old.
 pub(crate) const UPGRADE_THIS: &str = "upgrade overlayd on this host";
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn a_host_binding_is_refused_unless_every_member_is_known_to_support_it() {
+        let mut state = Cluster::new(2).state;
+        state.nodes.values_mut().for_each(|node| node.facts = None);
+        let mut networks = [NetworkRequest::default()];
+        assert!(require_host_binding(&state, &networks).is_ok());
+        networks[0].labels.insert(HOST_BINDING.into(), "127.0.0.1".into());
+        let refusal = require_host_binding(&state, &networks).expect_err("unknown versions");
+        assert_eq!(refusal.code, "upgrade_required");
+    }
+}

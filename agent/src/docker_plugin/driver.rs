@@ -11,7 +11,7 @@ use codes::ErrorCode;
 use desired::addresses::{families, gateway};
 use desired::local::{EngineEndpoint, LocalEndpoint};
 use desired::macs;
-use gossip::service::PublishedPort;
+use gossip::service::{Protocol, PublishedPort};
 use gossip::{Body as _, ClusterState, EndpointBody, Network, NetworkId, OwnLog};
 use ipam::subnet;
 use ipnet::IpNet;
@@ -321,6 +321,10 @@ async fn publish(agent: &Agent, request: &Publish) -> Result<Value, Failure> {
     let mut wanted = request.ports().map_err(|error| {
         Failure::bad_request(ErrorCode::BadRequest, "invalid port bindings").because(&error)
     })?;
+    // `apply` accepts SCTP ports with a notice, so their containers must start.
+    if wanted.extract_if(.., |port| port.protocol == Protocol::Sctp).count() > 0 {
+        warn!(endpoint = %request.at.endpoint, "SCTP ports are not published");
+    }
     if wanted.is_empty() {
         return Ok(json!({}));
     }

@@ -157,8 +157,7 @@ fn either_first(lab: &Lab) -> Result<()> {
     engines[1].has_network("bound_default")?;
     up(&engines[1], 2, &bound, &[])?;
     serves("bound_web", 1)?;
-    let own =
-        "run -d --stop-timeout 0 --name own --network bound_default -p 8090:80 image sleep 600";
+    let own = "run -d --stop-timeout 0 --name own --network bound_default -p 8090:80 -p 8091:81/sctp image sleep 600";
     engines[1].docker(&own.split(' ').collect::<Vec<_>>())?;
     for command in [["service", "inspect", "bound_web"], ["endpoint", "inspect", "own"]] {
         eventually("the port is on loopback", PATIENCE, || {

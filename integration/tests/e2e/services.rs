@@ -58,8 +58,8 @@ fn applied_and_removed(lab: &Lab) -> Result<()> {
     ensure!(again.contains("Nothing to change"), "a chosen port does not stay: {again}");
     let shown = h2.overlayd(&["service", "ls"])?.ok()?;
     ensure!(shown.contains("*:8080->80/tcp") && shown.contains("->81/tcp"), "{shown}");
-    let sctp = published("sctp.yaml", "['80:80/sctp']")?;
-    h2.overlayd(&["apply", "-f", &sctp])?.explains(1, &["sctp.yaml:5:", "tcp and udp"])?;
+    let icmp = published("icmp.yaml", "['80:80/icmp']")?;
+    h2.overlayd(&["apply", "-f", &icmp])?.explains(1, &["icmp.yaml:5:", "unknown protocol"])?;
     let clash = write(
         h2,
         "clash.yaml",

@@ -55,6 +55,7 @@ pub struct RmArgs {
 
 pub(crate) async fn apply(client: &Client, args: ApplyArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let Some(stack) = stack(&args.files, io)? else { return Ok(1) };
+    request::check_agent(client, &stack).await?;
     let (prune, ports_later) = (args.prune, args.ports_later);
     let request = ApplyRequest { prune, ports_later, ..request::of(&stack) };
     let planned = client.apply(&ApplyRequest { dry_run: true, ..request.clone() }).await;

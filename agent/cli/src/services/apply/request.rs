@@ -1,6 +1,10 @@
 //! Converts a parsed stack into API requests.
 
+use api::client::Client;
+use api::compose::HOST_BINDING;
+use api::error::Failure;
 use api::types::{ApplyRequest, RemoveRequest};
+use gossip::Level;
 use stack::Stack;
 
 /// The request that makes the cluster what the stack says.
@@ -14,6 +18,19 @@ pub(super) fn of(stack: &Stack) -> ApplyRequest {
         ports_later: false,
         dry_run: false,
     }
+}
+
+/// Refuses `host_binding_ipv4` if the running agent is older than this command, because it would publish on all addresses.
+pub(super) async fn check_agent(client: &Client, stack: &Stack) -> anyhow::Result<()> {
+    if stack.networks.values().any(|network| network.request.labels.contains_key(HOST_BINDING))
+        && let Some(node) = client.status().await?.node
+        && node.level < Some(Level::EXTENSIONS.0)
+    {
+        return Err(Failure::new("the running agent is too old for `host_binding_ipv4`")
+            .hint("upgrade and restart it, or give each port a host address instead")
+            .into());
+    }
+    Ok(())
 }
 
 /// The request that removes what the stack holds.
