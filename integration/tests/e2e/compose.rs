@@ -167,6 +167,27 @@ fn either_first(lab: &Lab) -> Result<()> {
         })?;
     }
 
+    // Two services share a host port and another project's network. Each host runs one of them.
+    let twins = h1.home().join("twins");
+    std::fs::create_dir_all(&twins)?;
+    let twin = |port: &str| {
+        format!(
+            "{{image: image, command: [sleep, '600'], stop_grace_period: 0s, ports: ['{port}']}}"
+        )
+    };
+    let (a, b) = (twin("8092:80"), twin("127.0.0.1:8092:81"));
+    let text =
+        format!("services: {{a: {a}, b: {b}}}\nnetworks: {{default: {{name: late_default}}}}");
+    std::fs::write(twins.join("compose.yaml"), text)?;
+    apply(&twins)?;
+    for (engine, service) in engines.iter().zip(["a", "b"]) {
+        up(engine, 2, &twins, &[service])?;
+        serves(&format!("twins_{service}"), 1)?;
+    }
+    let shown = h2.json(&["service", "inspect", "twins_b"])?;
+    let port = &shown["ports"][0];
+    ensure!(port["host_ip"] == "127.0.0.1" && port["conflicts"].is_null(), "{shown}");
+
     // Of a file that says nothing Compose makes a network of its host alone, if it comes first.
     let plain = project("plain", 8088, "")?;
     up(&engines[0], 2, &plain, &[])?;
