@@ -2,7 +2,10 @@
 
 use api::client::Client;
 use api::links::links_to_aliases;
+use api::compose::HOST_BINDING;
+use api::error::Failure;
 use api::types::{ApplyRequest, RemoveRequest};
+use gossip::Level;
 use stack::Stack;
 
 /// The request that makes the cluster what the stack says.
@@ -29,6 +32,19 @@ pub(super) async fn for_agent(
         links_to_aliases(&mut request.services);
     }
     Ok(request)
+}
+
+/// Refuses `host_binding_ipv4` if the running agent is older than this command, because it would publish on all addresses.
+pub(super) async fn check_agent(client: &Client, stack: &Stack) -> anyhow::Result<()> {
+    if stack.networks.values().any(|network| network.request.labels.contains_key(HOST_BINDING))
+        && let Some(node) = client.status().await?.node
+        && node.level < Some(Level::EXTENSIONS.0)
+    {
+        return Err(Failure::new("the running agent is too old for `host_binding_ipv4`")
+            .hint("upgrade and restart it, or give each port a host address instead")
+            .into());
+    }
+    Ok(())
 }
 
 /// The request that removes what the stack holds.
