@@ -9,12 +9,14 @@ use ipam::subnet;
 use ipnet::IpNet;
 use words::spec::check::MAX_STATIC_ADDRESSES;
 
-use super::containers::Section;
 use super::diagnostic::Findings;
 use super::model::Stack;
 use super::mounts::word;
-use super::node::{Map, Node};
+use super::node::{Entry, Map, Node};
 use super::replicas::{self, Stated};
+
+/// The definitions of a top-level section, by key.
+pub(super) type Section<'a> = BTreeMap<&'a str, &'a Entry>;
 
 /// Reserves the static addresses of `services`, and removes VIPs from subnets that have no room for them.
 pub(super) fn plan(

@@ -6,7 +6,6 @@ use std::str::FromStr;
 
 use api::names::resolvable_alias;
 use api::types::ServiceOnNetwork;
-use words::spec::check_name;
 
 use super::checks::AddressOf;
 use super::diagnostic::{Findings, Place, suggest};
@@ -208,19 +207,7 @@ fn alias(what: &str, node: &Node, findings: &mut Findings) -> Option<String> {
         return None;
     }
     if resolvable_alias(&name).is_none() {
-        not_resolvable(what, &node.place, findings);
+        fields::not_resolvable(what, &node.place, findings);
     }
     Some(name.to_lowercase())
-}
-
-/// Reports a name that DNS cannot serve.
-pub(super) fn not_resolvable(what: &str, place: &Place, findings: &mut Findings) {
-    findings
-        .notice(place, format!("{what} is not a valid DNS name, so it gets no DNS record"))
-        .hint("use dot-separated labels of at most 63 letters, digits, `-` and `_`");
-}
-
-/// Whether the agent has to rewrite or ignore one of the aliases.
-pub(super) fn has_invalid_alias(attachments: &BTreeMap<String, ServiceOnNetwork>) -> bool {
-    !attachments.values().flat_map(|on| &on.aliases).all(|alias| check_name(alias))
 }

@@ -8,7 +8,7 @@ use api::types::{NetworkRequest, PortRequest, Published, ServiceRequest, run};
 use ipnet::IpNet;
 use words::spec::PublishedPort;
 
-use super::diagnostic::{Findings, Place, suggest};
+use super::diagnostic::{Findings, Place, Suggestions};
 use super::links::Links;
 use super::model::Network;
 use ipam::subnet::gateway as usual_gateway;
@@ -53,23 +53,6 @@ struct PortClaim {
     service: String,
     port: PortRequest,
     place: Place,
-}
-
-/// Spelling suggestions for the first few unknown names. Each one compares the name with all known ones.
-#[derive(Default)]
-pub(super) struct Suggestions(usize);
-
-impl Suggestions {
-    const MOST: usize = 20;
-
-    pub(super) fn nearest<'a>(
-        &mut self,
-        word: &str,
-        known: impl IntoIterator<Item = &'a str>,
-    ) -> Option<String> {
-        self.0 += 1;
-        (self.0 <= Self::MOST).then(|| suggest(word, known))?
-    }
 }
 
 impl Claims {

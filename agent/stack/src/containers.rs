@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::address_space;
+use super::address_space::{self, Section};
 use super::diagnostic::Findings;
 use super::model::Stack;
 use super::mounts::{self, Source, Storage, items, word};
-use super::node::{Entry, Map, Node};
+use super::node::{Map, Node};
 use super::profiles::is_active;
 use super::replicas;
 
@@ -19,9 +19,6 @@ pub struct Startup {
     /// For each service, the services whose namespaces or volumes it shares. They must run on its host.
     pub same_host: BTreeMap<String, BTreeSet<String>>,
 }
-
-/// The definitions of a top-level section, by key.
-pub(super) type Section<'a> = BTreeMap<&'a str, &'a Entry>;
 
 /// Completes `stack`, which was read from `root` with these active profiles.
 pub(super) fn complete(

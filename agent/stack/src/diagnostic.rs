@@ -190,6 +190,23 @@ impl Findings {
     }
 }
 
+/// Spelling suggestions for the first few unknown names. Each one compares the name with all known ones.
+#[derive(Default)]
+pub(super) struct Suggestions(usize);
+
+impl Suggestions {
+    const MOST: usize = 20;
+
+    pub(super) fn nearest<'a>(
+        &mut self,
+        word: &str,
+        known: impl IntoIterator<Item = &'a str>,
+    ) -> Option<String> {
+        self.0 += 1;
+        (self.0 <= Self::MOST).then(|| suggest(word, known))?
+    }
+}
+
 /// Returns a "did you mean" hint with the closest known word, if one is close enough.
 pub(super) fn suggest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
     nearest(word, known)

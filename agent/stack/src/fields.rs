@@ -4,8 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use api::names::check_service_name;
-
 use super::diagnostic::{Findings, Place};
 use super::duration;
 use super::limits::{Limit, MAX_LABEL_BYTES};
@@ -41,11 +39,11 @@ pub(super) fn word(what: &str, node: &Node, findings: &mut Findings) -> Option<S
     Some(text)
 }
 
-/// Checks a name or an alias of a service.
-pub(super) fn is_dns_name(name: &str, place: &Place, findings: &mut Findings) -> bool {
-    let Err(refusal) = check_service_name(name) else { return true };
-    findings.error(place, format!("`{name}` is not a valid DNS name")).maybe_hint(refusal.hint);
-    false
+/// Reports a name that DNS cannot serve.
+pub(super) fn not_resolvable(what: &str, place: &Place, findings: &mut Findings) {
+    findings
+        .notice(place, format!("{what} is not a valid DNS name, so it gets no DNS record"))
+        .hint("use dot-separated labels of at most 63 letters, digits, `-` and `_`");
 }
 
 /// Text or number, as text.

@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::names::{resolvable, resolvable_alias};
 use api::types::ServiceRequest;
 
-use super::attachments::not_resolvable;
-use super::checks::Suggestions;
-use super::diagnostic::{Findings, Place};
+use super::diagnostic::{Findings, Place, Suggestions};
 use super::fields;
 use super::node::Map;
 
@@ -36,7 +34,7 @@ impl Links {
                 let (to, written) = text.split_once(':').unwrap_or((&text, ""));
                 let alias = resolvable_alias(written);
                 if alias.is_none() && !written.is_empty() {
-                    not_resolvable("a link's alias", &item.place, findings);
+                    fields::not_resolvable("a link's alias", &item.place, findings);
                 }
                 if !to.is_empty() {
                     let (from, to, place) = (key.to_owned(), to.to_owned(), item.place.clone());

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::compose::default_select;
-use api::names::check_service_name;
+use api::names::{check_service_name, resolvable_alias};
 use api::types::{
-    Affinity, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceRequest,
+    Affinity, EndpointMode, HealthCheck, HealthGate, PortRequest, Probe, ServiceOnNetwork,
+    ServiceRequest,
 };
 use words::spec::Party;
 use words::spec::{External, SpecError};
 
-use super::attachments::has_invalid_alias;
 use super::checks::Claims;
 use super::diagnostic::Findings;
 use super::duration;
@@ -265,6 +265,12 @@ impl Reader<'_> {
         }
         true
     }
+}
+
+/// Whether the agent has to rewrite or ignore one of the aliases.
+fn has_invalid_alias(attachments: &BTreeMap<String, ServiceOnNetwork>) -> bool {
+    let mut aliases = attachments.values().flat_map(|on| &on.aliases);
+    aliases.any(|alias| resolvable_alias(alias).as_ref() != Some(alias))
 }
 
 fn drain(ours: Option<&Node>, grace: Option<&Node>, findings: &mut Findings) -> Option<Duration> {

@@ -125,8 +125,8 @@ fn message_shows_the_template_and_keeps_its_own_words() {
     let shown = messages("MODE=hots", &web("ports: [{target: 80, mode: $MODE}]"));
     assert!(shown.ends_with("`ingress` or `host`, not `$MODE`"), "{shown}");
 
-    let shown = messages("P=4711", "services: {a: {ports: ['$P:80']}, b: {ports: ['$P:81']}}");
-    assert!(shown.contains("port ${P} of service `b`") && !shown.contains("4711"), "{shown}");
+    let shown = messages("P=4711", &web("ports: ['$P:80', '$P:81']"));
+    assert!(shown.contains("port ${P} of service `web`") && !shown.contains("4711"), "{shown}");
 }
 
 #[test]

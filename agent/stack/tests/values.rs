@@ -144,7 +144,7 @@ fn services_that_overlayd_cannot_serve_are_left_to_the_engine() {
 services:
   a: {networks: [host]}
   b: {provider: {type: model}}
-  c-: {}
+  tasks.c: {}
   d: {network_mode: host, networks: []}
   e: {networks: [host, default], profiles: ['']}
 networks: {host: {external: true}}";

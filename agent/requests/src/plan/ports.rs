@@ -80,10 +80,11 @@ impl<'a> Planner<'a> {
             let RequestedPort { name, port: Some(port), .. } = &mut asked[at] else { continue };
             port.mode = PublishMode::Host;
             if noticed.insert(name.clone()) {
-                self.plan.notices.push(format!(
-                    "service {name}: it shares a host port with another service, so only hosts that run it publish that port; \
-                     run one of them per host, or give each its own port to use the routing mesh"
-                ));
+                self.notices.add(
+                    name,
+                    "a host port that several services share is published only on the hosts that run them; \
+                     run one of them per host, or give each its own port to use the routing mesh",
+                );
             }
         }
     }

@@ -1,9 +1,9 @@
 //! Converts a parsed stack into API requests.
 
 use api::client::Client;
-use api::links::links_to_aliases;
 use api::compose::HOST_BINDING;
 use api::error::Failure;
+use api::links::links_to_aliases;
 use api::types::{ApplyRequest, RemoveRequest};
 use gossip::Level;
 use stack::Stack;

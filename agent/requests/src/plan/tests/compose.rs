@@ -40,7 +40,7 @@ fn times_are_clamped_and_one_notice_covers_all_services() {
     assert_eq!(plan.services[5].spec.health, HealthGate::Engine);
     let notices = plan.answer(false).notices;
     assert_eq!(notices.len(), 1, "{notices:?}");
-    assert!(notices[0].ends_with("(5 services; also shop_s2, shop_s3, ...)"), "{notices:?}");
+    assert!(notices[0].starts_with("services shop_s1, shop_s2, "), "{notices:?}");
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn ports_that_the_mesh_cannot_serve_do_not_refuse_the_stack() {
     let plan = plan(&Cluster::new(1), &request);
     assert_eq!(plan.services[0].spec.ports[0].mode, PublishMode::Host);
     assert!(plan.services[1..].iter().all(|service| service.spec.ports.is_empty()));
-    assert!(plan.notices[0].starts_with("service shop_one: its ports are not published"));
+    assert!(plan.notices[0].starts_with("services shop_one, shop_two: ports are not published"));
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn a_large_project_gets_one_notice_of_each_kind() {
     let mut cluster = Cluster::new(1);
     let health = HealthGate::Check(HealthCheck {
         probe: Probe::Exec { command: vec!["true".into()] },
-        interval_ms: 1_000,
+        interval_ms: 1,
         timeout_ms: 1_000,
         retries: 3,
         start_period_ms: 0,

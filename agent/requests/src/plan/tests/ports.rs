@@ -313,6 +313,9 @@ fn a_port_of_several_services_follows_their_containers() {
         all.filter(|port| port.mode == PublishMode::Host).map(ToString::to_string).collect();
     assert_eq!(in_host_mode, ["80/tcp", "81/tcp", "127.0.0.1:80/tcp", "81/tcp"]);
     let notices = plan.answer(false).notices;
-    assert!(notices.len() == 1 && notices[0].ends_with("(2 services; also shop_b)"), "{notices:?}");
+    assert!(
+        notices.len() == 1 && notices[0].starts_with("services shop_a, shop_b: "),
+        "{notices:?}"
+    );
     assert_eq!(applied(&cluster_with(&request), &request), [""; 0]);
 }
