@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use api::compose;
 use api::error::Failure;
 use api::types::{PortRequest, Published};
 use codes::ErrorCode;
@@ -157,7 +158,7 @@ pub(crate) fn in_the_way(
         let at = |port| PortInUse {
             port: HostPort { protocol, port, address },
             by: by.clone(),
-            project: None,
+            project: endpoint.body.labels.get(compose::PROJECT).cloned(),
         };
         in_use.extend(port.ports().filter(|number| own.has(protocol, *number)).map(at));
     }

@@ -19,6 +19,8 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc;
 use crate::ports::{IN_USE, in_use_here, per_endpoint};
 
+const RECREATE: &str = "running containers keep their old ports until `docker compose up -d` recreates them on their hosts";
+
 /// The ports that each node is asked for.
 type PortQueries = BTreeMap<NodeId, Vec<PublishedPort>>;
 
@@ -46,14 +48,17 @@ pub(super) async fn plan_of_apply(
         let number = |(_, taken): &(NodeId, PortInUse)| (taken.port.protocol, taken.port.port);
         let is_over =
             rounds == ROUNDS || !taken.iter().any(|taken| chosen.contains(&number(taken)));
-        // one that Compose started on a network of its host alone lets go when it is started again, as `status` says
-        let is_own = |(_, taken): &(NodeId, PortInUse)| {
-            taken.is_dockers() && taken.project.as_ref() == Some(&request.project)
-        };
+        // The project's own containers have the ports of the previous file, or a network of their host alone. Compose can
+        // recreate them only after this apply.
+        let is_own =
+            |(_, taken): &(NodeId, PortInUse)| taken.project.as_ref() == Some(&request.project);
         let later = request.ports_later || taken.iter().all(is_own);
         if taken.is_empty() || is_over && later {
             let later = |what| format!("{what}; it is published there once it is free");
             plan.notices.extend(named(&state, &taken).into_iter().map(later));
+            if taken.iter().any(is_own) {
+                plan.notices.push(RECREATE.into());
+            }
             plan.notices.extend(unasked(&state, &silent));
             return Ok(plan);
         }

@@ -173,7 +173,10 @@ fn override_file(project: &Project<'_>) -> Result<()> {
     let skipped = project.overlayd(&["diff", "-p", "shop", "-f", "compose.yaml"])?;
     ensure!(skipped.code == 0 && skipped.stderr.contains("compose.override.yaml"), "{skipped:?}");
 
-    project.overlayd(&["apply", "-p", "shop"])?.ok()?;
+    // The running container has the port on all addresses, which must not block the change.
+    let applied = project.overlayd(&["apply", "-p", "shop"])?;
+    ensure!(applied.code == 0 && applied.stderr.contains("keep their old ports"), "{applied:?}");
+    project.shell(0, "docker compose -p shop up -d --no-deps vpn app")?;
     eventually("the port responds on loopback only", PATIENCE, || {
         for host in project.lab.hosts() {
             let url = format!("http://{}:28081/", host.address());

@@ -133,7 +133,10 @@ fn shell(engine: &Engine<'_>, line: &str) -> Result<String> {
 fn networks_are_in_docker(engines: &[Engine<'_>]) -> Result<()> {
     for network in engines[0].host.list(&["network", "ls"])? {
         let name = network["name"].as_str().context("a name")?;
-        engines.iter().try_for_each(|engine| engine.has_network(name))?;
+        // The temporary networks of `overlayd test` are hidden from Docker.
+        if !name.starts_with("overlayd-test") {
+            engines.iter().try_for_each(|engine| engine.has_network(name))?;
+        }
     }
     Ok(())
 }
