@@ -78,7 +78,10 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
         // it may be left alone for half a minute
         eventually("it is well again", Duration::from_secs(60), || {
             let status = host.overlayd(&["status"])?.ok()?;
-            ensure!(!status.contains("evil"), "{status}");
+            // A pass that ran while the first addresses were added has removed them, and reports that for an hour.
+            let is_unwell =
+                |line: &str| line.contains("evil") && !line.contains("address_rejected");
+            ensure!(!status.lines().any(is_unwell), "{status}");
             Ok(())
         })?;
     }

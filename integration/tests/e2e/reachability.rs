@@ -50,7 +50,10 @@ fn first_endpoint(lab: &Lab) -> Result<()> {
 fn transports(lab: &Lab) -> Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
     create_services(lab)?;
-    let (clients, _remote) = (backends(h1)?, backends(h2)?);
+    let _backends = (backends(h1)?, backends(h2)?);
+    // Not the backends, in which the service's name resolves to the backend itself.
+    let client = |network| h1.run(network, "client", &["sleep", "600"]);
+    let clients = [client(NETWORKS[0])?, client(NETWORKS[1])?];
     for (port, blocked) in [(7948, "plain"), (7949, "secret")] {
         block(h2, port)?;
         eventually("status names only the blocked port", SOON, || {
