@@ -14,6 +14,7 @@ mod netlink;
 pub mod netns;
 mod nftables;
 mod observe;
+pub mod packet_socket;
 mod prefix_routes;
 pub mod tap;
 mod wireguard;

@@ -54,6 +54,15 @@ impl Client {
         self.call((Method::POST, format!("/docker/{method}"), Some(body))).await
     }
 
+    /// Gets the metrics in the OpenMetrics text format.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn metrics(&self) -> Result<String, ClientError> {
+        let response = self.exchange((Method::GET, "/metrics".into(), None), DEADLINE).await?;
+        Ok(String::from_utf8_lossy(&response.body).into_owned())
+    }
+
     pub(crate) async fn call<A: DeserializeOwned>(
         &self,
         raw: RawRequest,

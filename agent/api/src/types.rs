@@ -460,6 +460,9 @@ pub struct Endpoint {
     /// Its interface name in the sandbox. Only its own node reports this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ifname: Option<String>,
+    /// The path at which the sandbox's network namespace is mounted. Only its own node reports this, and older agents omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub netns: Option<String>,
 }
 
 /// How one allocation space (VNIs, subnets, or a network's addresses) is divided among the nodes.

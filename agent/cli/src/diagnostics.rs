@@ -1,7 +1,12 @@
 //! Commands that report the state of this node and find faults.
 
+pub(crate) mod bugreport;
+pub(crate) mod capture;
 pub(crate) mod connectivity;
 pub(crate) mod doctor;
+pub(crate) mod exec;
+mod local_sandbox;
 mod mtu;
+mod private_file;
 pub(crate) mod reconcile;
 pub(crate) mod status;

@@ -210,6 +210,7 @@ pub(super) fn endpoints() -> Vec<Endpoint> {
         detail: None,
         pid: Some(4242),
         ifname: Some("eth0".into()),
+        netns: None,
     };
     let pending = Endpoint {
         id: "f".repeat(26),

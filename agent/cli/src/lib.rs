@@ -22,7 +22,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use config::{DEFAULT_RUN_DIR, Flags};
 
 use cluster::{backup, key, node, setup, token};
-use diagnostics::{connectivity, doctor, reconcile, status};
+use diagnostics::{bugreport, capture, connectivity, doctor, exec, reconcile, status};
 use help::man;
 pub use help::{COMMAND_GROUPS, command, parse};
 use host::{install, teardown};
@@ -141,6 +141,23 @@ pub enum Command {
     Test(connectivity::TestArgs),
     /// Check that this host meets the requirements; exit 1 if it does not
     Doctor(doctor::DoctorArgs),
+    /// Run a host program in a local endpoint's network namespace, with its DNS
+    ///
+    /// The program comes from this host's file system, so the container needs no tools. Needs root.
+    ///
+    /// Exits with the program's exit code, or with 125 if overlayd fails, 126 if the program is not executable and 127 if it is
+    /// not found.
+    Exec(exec::ExecArgs),
+    /// Capture a local endpoint's packets to a pcapng file
+    ///
+    /// Captures on all of the endpoint's interfaces, including loopback, until Ctrl-C, a limit or the endpoint's removal. Needs
+    /// root. A filter needs tcpdump on this host.
+    Capture(capture::CaptureArgs),
+    /// Write an archive of diagnostics for a bug report, without secrets
+    ///
+    /// The archive contains names and addresses, but no keys, tokens, label values or health check commands. It works without a
+    /// running agent. Items that cannot be collected are listed in the archive.
+    Bugreport(bugreport::BugreportArgs),
     /// Save this node's keys and the cluster's records while the agent runs
     Backup(backup::BackupArgs),
     /// Restore this node from a backup while the agent is stopped
@@ -178,6 +195,7 @@ impl Cli {
     pub fn failure_code(&self) -> u8 {
         match &self.command {
             Command::Run(_) | Command::SandboxExec(_) | Command::SandboxCheck(_) => sandbox::FAILED,
+            Command::Exec(_) => sandbox::FAILED,
             Command::Demo(args) if args.is_exec() => sandbox::FAILED,
             // Exit code 1 means that there are differences.
             Command::Diff(_) => 2,
@@ -224,6 +242,9 @@ impl Cli {
             Command::Ipam(command) => ipam::run(&client, command, io).await,
             Command::Test(args) => connectivity::test(&client, args, io).await,
             Command::Doctor(args) => doctor::doctor(&client, args, io).await,
+            Command::Exec(args) => exec::exec(&client, args, io).await,
+            Command::Capture(args) => capture::capture(&client, args, io).await,
+            Command::Bugreport(args) => bugreport::bugreport(&client, args, io).await,
             Command::Backup(args) => backup::backup(&client, args, io).await,
             Command::Restore(args) => backup::restore(args, io),
             Command::Teardown(args) => teardown::teardown(args, io).await,

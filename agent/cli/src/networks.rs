@@ -1,6 +1,6 @@
 //! Commands for networks, their endpoints and their policies.
 
-mod container;
+pub(crate) mod container;
 pub(crate) mod endpoint;
 pub(crate) mod ipam;
 pub(crate) mod network;

@@ -473,6 +473,7 @@ async fn attach(State(notes): State<SharedLog>, Json(request): Json<AttachReques
         detail: None,
         pid: Some(pid),
         ifname: Some("eth0".into()),
+        netns: None,
     })
     .into_response()
 }

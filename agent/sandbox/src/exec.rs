@@ -127,7 +127,7 @@ pub(super) fn execute(command: &[OsString]) -> Report {
 }
 
 /// Finds a command as a shell does: a name without a slash in `PATH`.
-fn find(program: &Path) -> Result<PathBuf, Report> {
+pub(super) fn find(program: &Path) -> Result<PathBuf, Report> {
     if program.as_os_str().as_bytes().contains(&b'/') {
         return executable(program).map(|()| program.to_owned()).map_err(|error| {
             if error.kind() == io::ErrorKind::NotFound {

@@ -3,6 +3,7 @@
 
 pub mod attachment;
 mod checks;
+mod enter;
 mod exec;
 mod mounts;
 mod names;
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 pub use checks::{CheckArgs, check, forget_checks};
 pub use checks::{CheckResult, check_socket, keep};
+pub use enter::{enter, run_inside};
 pub use exec::{ExecArgs, exec};
 pub use names::Names;
 pub use spawn::{RunOutcome, run, run_here};

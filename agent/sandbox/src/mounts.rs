@@ -46,6 +46,11 @@ impl MountError {
 
 /// Prepares the calling process's mount namespace, which must be its own.
 pub(super) fn prepare(names: &Names) -> Result<(), MountError> {
+    prepare_with(names, None)
+}
+
+/// As [`prepare`]. If `resolver` is given, it is the content of `/etc/resolv.conf`.
+pub(super) fn prepare_with(names: &Names, resolver: Option<String>) -> Result<(), MountError> {
     // What is unmounted on the host goes here too, so that a sandbox keeps nothing busy; nothing goes the other way.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
         .map_err(|errno| MountError::Private(errno.into()))?;
@@ -54,7 +59,7 @@ pub(super) fn prepare(names: &Names) -> Result<(), MountError> {
 
     // It may be a link; and its target may be in a directory that only looks temporary.
     let target = fs::canonicalize(RESOLV_CONF).map_err(MountError::NoResolvConf)?;
-    replace(&target, |hosts| resolv_conf(hosts, names))?;
+    replace(&target, |hosts| resolver.unwrap_or_else(|| resolv_conf(hosts, names)))?;
     if !names.hosts.is_empty() {
         replace(Path::new(HOSTS), |hosts| names.hosts_file(hosts))?;
     }

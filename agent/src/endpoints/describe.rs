@@ -6,6 +6,7 @@ use api::error::Failure;
 use api::types::Endpoint;
 use desired::addresses::{ClaimState, claim_state, claim_states};
 use gossip::ClusterState;
+use overlay::NetnsKey;
 use requests::names::{find_endpoint, own_name};
 
 use crate::cluster::joined::Joined;
@@ -72,6 +73,9 @@ pub(super) fn shown(
             shown => shown,
         }
     };
+    let sandbox = local.as_ref().map(|l| NetnsKey::Sandbox(l.sandbox.clone()));
+    let netns = sandbox.and_then(|key| agent.dataplane.kernel.mounts().path(&key).ok());
+    let netns = netns.and_then(|path| std::path::absolute(path).ok());
     Endpoint {
         id: body.id.to_string(),
         name: own_name(endpoint),
@@ -90,5 +94,6 @@ pub(super) fn shown(
         detail,
         pid: local.as_ref().and_then(|l| l.process).map(|p| p.pid),
         ifname: local.map(|l| l.ifname),
+        netns: netns.map(|path| path.to_string_lossy().into_owned()),
     }
 }

@@ -43,6 +43,8 @@ fn by_name(lab: &Lab) -> Result<()> {
     }
     let endpoint = lab.host(1).json(&["endpoint", "inspect", "app/web"])?;
     ensure!(endpoint["service"] == "front", "{endpoint}");
+    let inside = lab.host(2).overlayd(&["exec", "web", "--", "curl", "-sS", "http://web.app/"])?;
+    ensure!(inside.ok()?.contains("hello from h2"));
     // The same network is there for what is no container.
     let client = lab.host(1).run("app", "client", &["sleep", "600"])?;
     ensure!(client.curl("http://web/")?.contains("hello from h2"));

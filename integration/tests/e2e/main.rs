@@ -12,6 +12,7 @@ mod compose_dns;
 mod compose_startup;
 mod connections;
 mod dead_hosts;
+mod debugging_tools;
 mod demo;
 mod demoted;
 mod dice;
@@ -119,6 +120,7 @@ fn main() -> ExitCode {
         drain::scenarios(),
         connections::scenarios(),
         top::scenarios(),
+        debugging_tools::scenarios(),
         mesh::scenarios(),
         mesh_availability::scenarios(),
         mesh_life::scenarios(),

@@ -11,6 +11,7 @@ pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Workloads and policies", &["endpoint", "attach", "detach", "diff", "rm", "policy"]),
     ("Cluster administration", &["node", "token", "cluster", "key", "backup", "restore", "wait"]),
     ("Diagnostics", &["doctor", "test", "events", "top", "ipam", "plan", "verify"]),
+    ("Debugging tools", &["exec", "capture", "bugreport"]),
     ("Host setup", &["agent", "install", "uninstall", "teardown", "completions", "man"]),
 ];
 

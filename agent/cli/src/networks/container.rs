@@ -8,15 +8,15 @@ use tokio::process::Command;
 
 /// A running container.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Container {
+pub(crate) struct Container {
     /// The PID of its init process.
-    pub(super) pid: u32,
+    pub(crate) pid: u32,
     /// Its name, if that is a valid endpoint name.
     pub(super) name: Option<String>,
 }
 
 /// Finds the running container with this name or ID prefix.
-pub(super) async fn find(wanted: &str) -> Result<Container, Failure> {
+pub(crate) async fn find(wanted: &str) -> Result<Container, Failure> {
     let mut found: Vec<(&str, Container)> = Vec::new();
     let mut failure = Failure::new(format!("no running container {wanted}"));
     for engine in ENGINES {

@@ -65,6 +65,7 @@ fn endpoint(id: &str, node: &str, labels: BTreeMap<String, String>) -> Endpoint 
         detail: None,
         pid: None,
         ifname: Some("eth0".into()),
+        netns: None,
     }
 }
 

@@ -1,0 +1,160 @@
+//! Finds the network namespace of an endpoint or container on this host, for `overlayd exec` and `overlayd capture`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use api::client::Client;
+use api::error::Failure;
+use api::types::Endpoint;
+use codes::ErrorCode;
+use keeper::FileId;
+use overlay::kernel::netns::Netns;
+use tokio::time::timeout;
+
+use crate::networks::container;
+use crate::terminal::output::{list, short};
+
+/// An open sandbox on this host.
+pub(super) struct LocalSandbox {
+    pub(super) netns: Netns,
+    /// Where the namespace is found for as long as it has an endpoint.
+    pub(super) path: PathBuf,
+    /// The process that the endpoints are tied to, if any.
+    pub(super) pid: Option<u32>,
+    /// The interfaces of the endpoints that matched.
+    pub(super) ifnames: Vec<String>,
+}
+
+/// Opens the sandbox that `wanted` names. `command` is for the message to a user who is not root.
+pub(super) async fn open(
+    client: &Client,
+    wanted: &str,
+    command: &str,
+) -> Result<LocalSandbox, Failure> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(Failure::new(format!("`overlayd {command}` needs root"))
+            .because_of("it enters the endpoint's network namespace")
+            .hint("run it with sudo"));
+    }
+    let local = client.endpoints(true).await?;
+    let endpoints = find(client, &local, wanted).await?;
+    let (endpoint, path) = only_sandbox(&endpoints, wanted)?;
+    let netns = Netns::open(&path).map_err(|error| {
+        Failure::new(format!("cannot open the network namespace of {wanted}"))
+            .because(&error)
+            .hint("the endpoint may be starting or stopping; check `overlayd endpoint ls`")
+    })?;
+    let ifnames = endpoints.iter().filter_map(|endpoint| endpoint.ifname.clone()).collect();
+    Ok(LocalSandbox { netns, path, pid: endpoint.pid, ifnames })
+}
+
+/// Matches endpoint names and IDs first, then aliases, then the containers of Docker and Podman.
+async fn find<'a>(
+    client: &Client,
+    local: &'a [Endpoint],
+    wanted: &str,
+) -> Result<Vec<&'a Endpoint>, Failure> {
+    let text = wanted.to_ascii_lowercase();
+    let named: Vec<_> = local.iter().filter(|endpoint| is_named(endpoint, &text)).collect();
+    if !named.is_empty() {
+        return Ok(named);
+    }
+    let unknown = match client.endpoint(wanted).await {
+        Ok(Endpoint { ifname: Some(_), .. }) => {
+            return Err(Failure::new(format!("endpoint {wanted} is starting")).hint("try again"));
+        }
+        Ok(Endpoint { network, name, node, .. }) => {
+            return Err(Failure::new(format!("endpoint {network}/{name} is on {node}"))
+                .because_of("this command works only for endpoints on this host")
+                .hint(format!("run it on {node}")));
+        }
+        Err(error) if error.has_code(ErrorCode::UnknownEndpoint) => Failure::from(error),
+        Err(error) => return Err(error.into()),
+    };
+    // A Docker container's short ID and Compose service are aliases.
+    let aliased: Vec<_> = local.iter().filter(|e| e.aliases.contains(&text)).collect();
+    if !aliased.is_empty() {
+        return Ok(aliased);
+    }
+    let Ok(Ok(container)) = timeout(ENGINE_TIMEOUT, container::find(wanted)).await else {
+        return Err(unknown);
+    };
+    let id = FileId::of(&process_netns(container.pid)).unwrap_or_default();
+    let is_container = |path: &Path| FileId::of(path).is_ok_and(|found| found == id);
+    let inside = local.iter().filter(|e| netns_path(e).is_some_and(|path| is_container(&path)));
+    let inside: Vec<_> = inside.collect();
+    if inside.is_empty() {
+        return Err(Failure::new(format!("container {wanted} is not on an overlayd network"))
+            .hint("overlayd endpoint ls"));
+    }
+    Ok(inside)
+}
+
+/// Whether lower-case `text` is the endpoint's name, `network/name` or a prefix of its ID, as the agent matches them.
+fn is_named(endpoint: &Endpoint, text: &str) -> bool {
+    endpoint.name == text
+        || format!("{}/{}", endpoint.network, endpoint.name).eq_ignore_ascii_case(text)
+        || (text.len() >= 4 && endpoint.id.starts_with(text))
+}
+
+/// The first endpoint and its namespace. A container on several networks has several endpoints, which is not ambiguous.
+fn only_sandbox<'a>(
+    endpoints: &[&'a Endpoint],
+    wanted: &str,
+) -> Result<(&'a Endpoint, PathBuf), Failure> {
+    let first = *endpoints.first().expect("`find` returns at least one");
+    let path = netns_path(first);
+    if endpoints.iter().any(|endpoint| netns_path(endpoint) != path) {
+        let names =
+            endpoints.iter().map(|e| format!("{}/{} ({})", e.network, e.name, short(&e.id)));
+        return Err(Failure::new(format!("{wanted} is ambiguous: it matches {}", list(names)))
+            .hint("use NETWORK/NAME or an ID"));
+    }
+    let failure = Failure::new(format!("cannot find the network namespace of {wanted}"));
+    match path {
+        Some(path) => Ok((first, path)),
+        None if first.ifname.is_some() => Err(failure
+            .because_of("the running agent is older than this command")
+            .hint("restart the agent to finish the upgrade")),
+        None => Err(failure.because_of("its sandbox no longer exists")),
+    }
+}
+
+/// Older agents report only a process.
+fn netns_path(endpoint: &Endpoint) -> Option<PathBuf> {
+    endpoint.netns.as_ref().map(PathBuf::from).or(endpoint.pid.map(process_netns))
+}
+
+fn process_netns(pid: u32) -> PathBuf {
+    format!("/proc/{pid}/ns/net").into()
+}
+
+/// How long to wait for `docker inspect` and `podman inspect`.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn endpoint(network: &str, netns: Option<&str>, pid: Option<u32>) -> Endpoint {
+        let web = crate::fixtures::endpoints().swap_remove(0);
+        Endpoint { network: network.into(), netns: netns.map(Into::into), pid, ..web }
+    }
+
+    #[test]
+    fn a_name_is_ambiguous_only_across_sandboxes() {
+        let [app, back] = ["app", "back"].map(|network| endpoint(network, Some("/a"), None));
+        assert_eq!(only_sandbox(&[&app, &back], "web").expect("one sandbox").1, Path::new("/a"));
+        let other = endpoint("other", Some("/b"), None);
+        let failure = only_sandbox(&[&app, &other], "web").expect_err("two sandboxes");
+        assert!(failure.message.contains("app/web (eeeeeeee), other/web"), "{failure}");
+    }
+
+    #[test]
+    fn an_older_agent_is_enough_for_an_endpoint_with_a_process() {
+        let (with, without) = (endpoint("app", None, Some(7)), endpoint("app", None, None));
+        assert_eq!(only_sandbox(&[&with], "web").expect("a pid").1, Path::new("/proc/7/ns/net"));
+        let failure = only_sandbox(&[&without], "web").expect_err("no path");
+        assert!(failure.to_string().contains("agent is older"), "{failure}");
+    }
+}
