@@ -62,9 +62,13 @@ fn capture(host: &Host, db: &str) -> Result<()> {
     let read = |file: &str| host.exec(&["sh", "-c", &format!("tcpdump -n -r - < {file}")]);
     let all = start(&["web", "-w", "all.pcapng"])?;
     let counted = start(&["web", "-w", "icmp.pcapng", "-c", "2", "icmp and host db"])?;
+    let query = start(&["web", "-w", "dns.pcapng", "-c", "1", "udp", "dst", "port", "53"])?;
     let limited = start(&["web", "-w", "small.pcapng", "--max-size", "1K"])?;
     ping(host)?;
     stopped(counted.wait(PATIENCE)?, "2 packets captured, 0 dropped")?;
+    stopped(query.wait(PATIENCE)?, "1 packet captured")?;
+    let dns = read("dns.pcapng")?;
+    ensure!(dns.contains("> 127.0.0.11.53: ") && dns.contains(" A? db. "), "{dns}");
     let icmp = read("icmp.pcapng")?;
     ensure!(
         icmp.lines().count() == 2 && icmp.contains(&format!("> {db}: ICMP echo request")),

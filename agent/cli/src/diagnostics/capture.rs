@@ -1,5 +1,6 @@
 //! `overlayd capture`: writes the packets of an endpoint's network namespace as pcapng.
 
+mod dns_port;
 mod filter;
 mod pcapng;
 mod recorder;

@@ -25,10 +25,10 @@ pub(super) struct LocalSandbox {
     pub(super) ifnames: Vec<String>,
 }
 
-/// Opens the sandbox that `wanted` names. `command` is for the message to a user who is not root.
+/// Opens the sandbox that `target` names. `command` is for the message to a user who is not root.
 pub(super) async fn open(
     client: &Client,
-    wanted: &str,
+    target: &str,
     command: &str,
 ) -> Result<LocalSandbox, Failure> {
     if !rustix::process::geteuid().is_root() {
@@ -37,10 +37,10 @@ pub(super) async fn open(
             .hint("run it with sudo"));
     }
     let local = client.endpoints(true).await?;
-    let endpoints = find(client, &local, wanted).await?;
-    let (endpoint, path) = only_sandbox(&endpoints, wanted)?;
+    let endpoints = find(client, &local, target).await?;
+    let (endpoint, path) = only_sandbox(&endpoints, target)?;
     let netns = Netns::open(&path).map_err(|error| {
-        Failure::new(format!("cannot open the network namespace of {wanted}"))
+        Failure::new(format!("cannot open the network namespace of {target}"))
             .because(&error)
             .hint("the endpoint may be starting or stopping; check `overlayd endpoint ls`")
     })?;
@@ -52,16 +52,16 @@ pub(super) async fn open(
 async fn find<'a>(
     client: &Client,
     local: &'a [Endpoint],
-    wanted: &str,
+    target: &str,
 ) -> Result<Vec<&'a Endpoint>, Failure> {
-    let text = wanted.to_ascii_lowercase();
+    let text = target.to_ascii_lowercase();
     let named: Vec<_> = local.iter().filter(|endpoint| is_named(endpoint, &text)).collect();
     if !named.is_empty() {
         return Ok(named);
     }
-    let unknown = match client.endpoint(wanted).await {
+    let unknown = match client.endpoint(target).await {
         Ok(Endpoint { ifname: Some(_), .. }) => {
-            return Err(Failure::new(format!("endpoint {wanted} is starting")).hint("try again"));
+            return Err(Failure::new(format!("endpoint {target} is starting")).hint("try again"));
         }
         Ok(Endpoint { network, name, node, .. }) => {
             return Err(Failure::new(format!("endpoint {network}/{name} is on {node}"))
@@ -76,7 +76,7 @@ async fn find<'a>(
     if !aliased.is_empty() {
         return Ok(aliased);
     }
-    let Ok(Ok(container)) = timeout(ENGINE_TIMEOUT, container::find(wanted)).await else {
+    let Ok(Ok(container)) = timeout(ENGINE_TIMEOUT, container::find(target)).await else {
         return Err(unknown);
     };
     let id = FileId::of(&process_netns(container.pid)).unwrap_or_default();
@@ -84,7 +84,7 @@ async fn find<'a>(
     let inside = local.iter().filter(|e| netns_path(e).is_some_and(|path| is_container(&path)));
     let inside: Vec<_> = inside.collect();
     if inside.is_empty() {
-        return Err(Failure::new(format!("container {wanted} is not on an overlayd network"))
+        return Err(Failure::new(format!("container {target} is not on an overlayd network"))
             .hint("overlayd endpoint ls"));
     }
     Ok(inside)
@@ -100,17 +100,17 @@ fn is_named(endpoint: &Endpoint, text: &str) -> bool {
 /// The first endpoint and its namespace. A container on several networks has several endpoints, which is not ambiguous.
 fn only_sandbox<'a>(
     endpoints: &[&'a Endpoint],
-    wanted: &str,
+    target: &str,
 ) -> Result<(&'a Endpoint, PathBuf), Failure> {
     let first = *endpoints.first().expect("`find` returns at least one");
     let path = netns_path(first);
     if endpoints.iter().any(|endpoint| netns_path(endpoint) != path) {
         let names =
             endpoints.iter().map(|e| format!("{}/{} ({})", e.network, e.name, short(&e.id)));
-        return Err(Failure::new(format!("{wanted} is ambiguous: it matches {}", list(names)))
+        return Err(Failure::new(format!("{target} is ambiguous: it matches {}", list(names)))
             .hint("use NETWORK/NAME or an ID"));
     }
-    let failure = Failure::new(format!("cannot find the network namespace of {wanted}"));
+    let failure = Failure::new(format!("cannot find the network namespace of {target}"));
     match path {
         Some(path) => Ok((first, path)),
         None if first.ifname.is_some() => Err(failure

@@ -6,6 +6,7 @@ use std::process::{Command, Output};
 use api::error::{Failure, told};
 use overlay::kernel::packet_socket::BpfInstruction;
 
+use super::dns_port;
 use super::pcapng::{ARPHRD_ETHER, ARPHRD_LOOPBACK, LinkType, SNAP_LENGTH};
 use crate::diagnostics::local_sandbox::LocalSandbox;
 
@@ -78,28 +79,45 @@ fn parse(text: &str) -> Option<Vec<BpfInstruction>> {
     (length > 0 && program.len() == length).then_some(program)
 }
 
-/// Selects a program by the interface's type. Loopback shows each packet twice, so the outbound copy is rejected.
+/// Selects a program by the interface's type. Loopback shows each packet twice, so the outbound copy is rejected. A DNS
+/// query gets a copy of `ethernet` that reads its destination port as 53; see [`dns_port`].
 fn by_link_type(ethernet: &[BpfInstruction], raw: &[BpfInstruction]) -> Vec<BpfInstruction> {
     let dispatch = [
         (LOAD, 0, 0, HARDWARE_TYPE),
-        (JUMP_IF_EQUAL, 5, 0, u32::from(ARPHRD_ETHER)), // to `ethernet`
+        (JUMP_IF_EQUAL, 12, 0, u32::from(ARPHRD_ETHER)), // to `ethernet`
         (JUMP_IF_EQUAL, 1, 0, u32::from(ARPHRD_LOOPBACK)),
-        (JUMP, 0, 0, 3 + ethernet.len() as u32), // to `raw`
+        (JUMP, 0, 0, 10 + ethernet.len() as u32), // to `raw`
         (LOAD, 0, 0, PACKET_TYPE),
         (JUMP_IF_EQUAL, 0, 1, PACKET_OUTGOING),
         (RETURN, 0, 0, 0),
+        (LOAD_HALF, 0, 0, dns_port::ETHER_TYPE_AT as u32),
+        (JUMP_IF_EQUAL, 0, 5, ETHER_TYPE_IPV4), // or to `ethernet`, as are the next two
+        (LOAD, 0, 0, dns_port::DESTINATION_AT as u32),
+        (JUMP_IF_EQUAL, 0, 3, dns_port::RESOLVER.to_bits()),
+        (LOAD_HALF, 0, 0, dns_port::PORT_AT as u32),
+        (JUMP_IF_EQUAL, 0, 1, u32::from(dns_port::NAT_PORT)),
+        (JUMP, 0, 0, (ethernet.len() + raw.len()) as u32), // to `query`
     ];
-    [&dispatch[..], ethernet, raw].concat()
+    let query = ethernet.iter().map(|&instruction| match instruction {
+        LOAD_DESTINATION_PORT => (LOAD_CONSTANT, 0, 0, u32::from(dns_port::PORT)),
+        other => other,
+    });
+    dispatch.iter().chain(ethernet).chain(raw).copied().chain(query).collect()
 }
 
 // Opcodes and ancillary data offsets of `linux/filter.h`.
 const LOAD: u16 = 0x20;
+const LOAD_HALF: u16 = 0x28;
+const LOAD_CONSTANT: u16 = 0x00;
 const JUMP: u16 = 0x05;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const RETURN: u16 = 0x06;
 const PACKET_TYPE: u32 = 0xffff_f000 + 4;
 const HARDWARE_TYPE: u32 = 0xffff_f000 + 28;
 const PACKET_OUTGOING: u32 = 4;
+const ETHER_TYPE_IPV4: u32 = 0x0800;
+/// `ldh [x + 16]`, where libpcap has put the length of the IPv4 header in `x`.
+const LOAD_DESTINATION_PORT: BpfInstruction = (0x48, 0, 0, 16);
 
 #[cfg(test)]
 mod tests {
@@ -123,6 +141,7 @@ mod tests {
                 next += 1;
                 match code {
                     LOAD => value = if k == HARDWARE_TYPE { hardware_type } else { packet_type },
+                    LOAD_HALF => value = 0,
                     JUMP => next += k as usize,
                     JUMP_IF_EQUAL => next += usize::from(if value == k { jt } else { jf }),
                     _ => return k,

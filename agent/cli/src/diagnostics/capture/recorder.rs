@@ -13,6 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::netdevice::{index_to_name, name_to_index};
 
+use super::dns_port;
 use super::filter::REJECT;
 use super::pcapng::{self, LinkType, SNAP_LENGTH};
 use crate::diagnostics::local_sandbox::LocalSandbox;
@@ -144,7 +145,10 @@ impl Recorder {
                 let name = name.unwrap_or_else(|_| format!("if{}", frame.ifindex));
                 pcapng::interface(&mut self.pending, &name, LinkType::of(frame.hardware_type));
             }
-            let data = &self.frame[..frame.length.min(self.frame.len())];
+            let data = &mut self.frame[..frame.length.min(SNAP_LENGTH as usize)];
+            if frame.ifindex == LOOPBACK_INDEX {
+                dns_port::restore(data);
+            }
             pcapng::packet(&mut self.pending, number, &frame, data);
             let size = self.written_bytes + self.pending.len() as u64;
             if self.limits.bytes.is_some_and(|limit| size > limit) {
