@@ -60,8 +60,9 @@ fn capture(host: &Host, db: &str) -> Result<()> {
         Ok(job)
     };
     let read = |file: &str| host.exec(&["sh", "-c", &format!("tcpdump -n -r - < {file}")]);
-    let all = start(&["web", "-w", "all.pcapng"])?;
+    // This filter sends its own DNS query, so it starts first.
     let counted = start(&["web", "-w", "icmp.pcapng", "-c", "2", "icmp and host db"])?;
+    let all = start(&["web", "-w", "all.pcapng"])?;
     let query = start(&["web", "-w", "dns.pcapng", "-c", "1", "udp", "dst", "port", "53"])?;
     let limited = start(&["web", "-w", "small.pcapng", "--max-size", "1K"])?;
     ping(host)?;

@@ -137,7 +137,8 @@ mod tests {
     use super::*;
 
     fn endpoint(network: &str, netns: Option<&str>, pid: Option<u32>) -> Endpoint {
-        let web = crate::fixtures::endpoints().swap_remove(0);
+        let web = crate::fixtures::endpoints().into_iter().find(|e| e.name == "web");
+        let web = web.expect("the fixtures have one");
         Endpoint { network: network.into(), netns: netns.map(Into::into), pid, ..web }
     }
 
