@@ -93,6 +93,7 @@ fn action(target: &str, goto: bool) -> Action {
         "ACCEPT" => Action::Accept,
         "DROP" | "REJECT" => Action::Drop,
         "RETURN" => Action::Return,
+        "NFQUEUE" | "QUEUE" => Action::Unknown,
         _ if goto => Action::Goto(target.into()),
         // a target that is no chain, such as LOG, leads nowhere and comes back
         _ => Action::Jump(target.into()),

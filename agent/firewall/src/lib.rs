@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod audit;
 mod commands;
 mod firewalld;
 mod iptables;
@@ -15,6 +16,7 @@ use std::path::Path;
 use api::error::Chain;
 use tracing::info;
 
+pub use audit::{Audit, ForwardDrop, InputDrop};
 pub use commands::{Interfaces, RunError};
 use keeper::ports::HostPort;
 use plan::FirewallState;
@@ -60,18 +62,6 @@ pub async fn remove(run_dir: &Path) -> (usize, Vec<String>) {
     let Ok(tables) = commands::tables().await else { return (0, Vec::new()) };
     let (steps, failed) = apply_plan(run_dir, tables, &Interfaces::default()).await;
     (steps - failed.len(), failed)
-}
-
-/// The chains that currently drop traffic that overlayd forwards.
-///
-/// # Errors
-/// The rules cannot be listed.
-pub async fn blocked() -> Result<Vec<BlockingChain>, RunError> {
-    Ok(blocked_in(
-        &commands::tables().await?,
-        &Interfaces::here().uplinks,
-        &overlay::kernel::current_netns::default_link().unwrap_or_default(),
-    ))
 }
 
 /// Reconciles the other firewalls for these interfaces once, and reports the remaining problems. If `may_add` is false, it
@@ -170,10 +160,10 @@ fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Ve
                 |link: &String| drops(Packet { from: outside, to: link, states: &["new", "dnat"] });
             let mut what = Vec::new();
             if uplinks.iter().any(leaving) {
-                what.push("outbound traffic from networks");
+                what.push(OUTBOUND);
             }
             if uplinks.iter().any(coming) {
-                what.push("inbound traffic to published ports");
+                what.push(INBOUND);
             }
             if !what.is_empty() {
                 found.push(BlockingChain {
@@ -223,6 +213,9 @@ fn names(rule: &Rule, port: &HostPort) -> bool {
         && rule.matches.iter().all(protocol)
         && !(rule.action == Action::Accept && rule.matches.iter().all(plain))
 }
+
+const OUTBOUND: &str = "outbound traffic from networks";
+const INBOUND: &str = "inbound traffic to published ports";
 
 /// The file in the run directory that lists the uplinks added to a firewalld zone. Zone members cannot carry a comment.
 pub const FIREWALLD_FILE: &str = "firewalld";

@@ -59,7 +59,8 @@ fn rule(rule: &Value) -> Rule {
         match kind.as_str() {
             "match" => {
                 let payload = &body["left"]["payload"];
-                if payload["field"] == "dport" {
+                let is_icmp = payload["protocol"] == "icmp" || payload["protocol"] == "icmpv6";
+                if payload["field"] == "dport" || is_icmp {
                     matches.extend(payload["protocol"].as_str().map(|p| Match::Protocol(p.into())));
                 }
                 matches.push(condition(body));
@@ -70,12 +71,22 @@ fn rule(rule: &Value) -> Rule {
             "jump" => action = Action::Jump(target()),
             "goto" => action = Action::Goto(target()),
             "counter" | "log" | "mangle" => {}
-            // a verdict map, a limit, what iptables matches by modules of its own: some packets only
+            "vmap" if is_for_tracked_replies(body) => matches.push(Match::Other),
+            "vmap" | "queue" => action = Action::Unknown,
+            // a limit, what iptables matches by modules of its own: some packets only
             _ => matches.push(Match::Other),
         }
     }
     let comment = rule["comment"].as_str().map(str::to_owned);
     Rule { matches, action, comment, text: format!("handle {}", rule["handle"]) }
+}
+
+/// Whether a verdict map is the usual `ct state vmap { established : accept, invalid : drop }`.
+fn is_for_tracked_replies(map: &Value) -> bool {
+    let is_reply =
+        |entry: &Value| matches!(entry[0].as_str(), Some("established" | "related" | "invalid"));
+    map["key"]["ct"]["key"] == "state"
+        && map["data"]["set"].as_array().is_some_and(|entries| entries.iter().all(is_reply))
 }
 
 fn condition(body: &Value) -> Match {
@@ -89,10 +100,15 @@ fn condition(body: &Value) -> Match {
         },
     };
     let words = || all.iter().map(|item| item.as_str().map(str::to_owned)).collect::<Option<_>>();
+    let is_protocol = left["meta"]["key"] == "l4proto"
+        || matches!(left["payload"]["field"].as_str(), Some("protocol" | "nexthdr"));
     let understood = match (left["meta"]["key"].as_str(), left["ct"]["key"].as_str()) {
         (Some("iifname" | "iif"), _) => words().map(|names| Match::In(Links { names, negated })),
         (Some("oifname" | "oif"), _) => words().map(|names| Match::Out(Links { names, negated })),
-        (Some("l4proto"), _) if !negated => right.as_str().map(|p| Match::Protocol(p.into())),
+        (Some("l4proto"), _) if !negated && right.is_string() => {
+            right.as_str().map(|p| Match::Protocol(p.into()))
+        }
+        _ if !negated && is_protocol => words().map(Match::Protocols),
         (_, Some("state" | "status")) if !negated => {
             words().map(|words: Vec<_>| Match::State(words.into_iter().collect()))
         }
@@ -103,11 +119,11 @@ fn condition(body: &Value) -> Match {
     };
     // names that begin with @ are sets, whose elements stand elsewhere
     match understood {
-        Some(Match::In(links) | Match::Out(links))
-            if links.names.iter().any(|name| name.starts_with('@')) =>
-        {
-            Match::Other
-        }
+        Some(
+            Match::In(Links { names, .. })
+            | Match::Out(Links { names, .. })
+            | Match::Protocols(names),
+        ) if names.iter().any(|name| name.starts_with('@')) => Match::Other,
         understood => understood.unwrap_or(Match::Other),
     }
 }

@@ -105,6 +105,19 @@ pub(crate) fn advice(table: &Table, chain: &str) -> String {
     format!("{program} -I {chain} -i ov-+ -j ACCEPT; {program} -I {chain} -o ov-+ -j ACCEPT")
 }
 
+/// A command that opens a UDP port in an input chain.
+pub(crate) fn port_advice(table: &Table, chain: &str, port: u16) -> String {
+    if is_firewalld(table) {
+        format!("firewall-cmd --add-port={port}/udp, and again with --permanent")
+    } else if is_ufw(table) {
+        format!("ufw allow {port}/udp")
+    } else if table.kind == Kind::Nft {
+        format!("nft insert rule {} {} {chain} udp dport {port} accept", table.family, table.name)
+    } else {
+        format!("{} -I {chain} -p udp --dport {port} -j ACCEPT", table.iptables())
+    }
+}
+
 fn docker(table: &Table, ours: &Interfaces) -> Vec<Step> {
     let Some(user) = table.chains.get(DOCKER_USER).filter(|_| table.kind != Kind::Nft) else {
         return Vec::new();

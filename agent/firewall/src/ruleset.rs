@@ -75,6 +75,8 @@ pub(crate) enum Match {
     Port(Vec<(u16, u16)>),
     /// A transport protocol.
     Protocol(String),
+    /// Any of these transport protocols.
+    Protocols(Vec<String>),
     /// Anything else.
     Other,
 }
@@ -97,6 +99,8 @@ pub(crate) enum Action {
     Goto(String),
     /// It goes on to the next rule.
     Pass,
+    /// A verdict map or a userspace queue decides.
+    Unknown,
 }
 
 /// An ordinary packet.
@@ -158,7 +162,7 @@ impl Table {
                     None => {}
                     verdict => return verdict,
                 },
-                Action::Pass => {}
+                Action::Pass | Action::Unknown => {}
             }
         }
         None
@@ -172,7 +176,7 @@ impl Match {
             Self::In(links) => Some(links.have(packet.from)),
             Self::Out(links) => Some(links.have(packet.to)),
             Self::State(states) => Some(packet.states.iter().any(|state| states.contains(*state))),
-            Self::Port(_) | Self::Protocol(_) | Self::Other => None,
+            Self::Port(_) | Self::Protocol(_) | Self::Protocols(_) | Self::Other => None,
         }
     }
 }

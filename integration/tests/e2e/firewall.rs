@@ -86,6 +86,7 @@ fn dockers_place(lab: &Lab, kind: &str) -> Result<()> {
         host.exec(&["sh", "-c", &hint])?;
     }
     gets_out(lab, &client)?;
+    host.overlayd(&["doctor"])?.ok()?;
     is_visited(lab)?;
     nothing_drops(host)?;
 
@@ -215,6 +216,7 @@ fn ufw_itself(lab: &Lab) -> Result<()> {
     ufw(&["reload"])?;
     gets_out(lab, &client)?;
     is_visited(lab)?;
+    host.overlayd(&["doctor"])?.ok()?;
 
     close(host, client)?;
     eventually("the last uplink takes its rules with it", PATIENCE, || {
@@ -233,6 +235,8 @@ fn named_and_left(lab: &Lab) -> Result<()> {
     let table = || host.exec(&["nft", "-s", "list", "table", "inet", "mine"]);
     let before = table()?;
     lab.form_cluster()?;
+    let unused = host.overlayd(&["doctor"])?.ok()?;
+    ensure!(unused.contains("note firewall: forward of inet mine"), "{unused}");
     let client = client(host)?;
     eventually("what drops is named", PATIENCE, || {
         let named = drops(host)?;
@@ -243,7 +247,8 @@ fn named_and_left(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     let doctor = host.overlayd(&["doctor"])?;
-    ensure!(doctor.stdout.contains("forward of inet mine"), "{doctor}");
+    let is_bad = doctor.stdout.contains("BAD  firewall: forward of inet mine");
+    ensure!(doctor.code == 1 && is_bad, "{doctor}");
     stays_in(lab, &client)?;
     ensure!(table()? == before, "the table is changed: {}", table()?);
     for hint in hints(host)? {

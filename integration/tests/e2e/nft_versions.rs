@@ -163,7 +163,8 @@ fn answers(
 /// The firewall integration depends on the JSON that `nft` prints.
 fn reads_other_tables(host: &Host) -> Result<()> {
     let is_reported = || -> Result<bool> {
-        let doctor = host.overlayd(&["doctor"])?.ok()?;
+        let doctor = host.overlayd(&["doctor"])?.stdout;
+        ensure!(doctor.contains(" firewall: "), "{doctor}");
         ensure!(!doctor.contains("?    firewall"), "{doctor}");
         Ok(doctor.contains("forward of inet mine"))
     };

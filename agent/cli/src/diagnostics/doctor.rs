@@ -1,5 +1,9 @@
 //! `overlayd doctor`: checks this host's configuration, kernel, ports and firewall. It works without an agent.
 
+mod check;
+mod traffic;
+mod usage;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
@@ -9,10 +13,10 @@ use std::path::{Path, PathBuf};
 use api::client::API_SOCKET;
 use api::client::{Client, ClientError};
 use api::error::{Chain, Failure};
-use api::types::{Encryption, Status};
-use config::{Config, DEFAULT_RUN_DIR, Flags};
-use firewall::BlockingChain;
-use overlay::forwarding::{ForwardingMode, HostForwarding};
+use api::types::{Encryption, Problem, Status};
+use codes::{ProblemCode, Severity};
+use config::{Config, DEFAULT_RUN_DIR, Firewall, Flags};
+use firewall::Interfaces;
 use overlay::kernel::{
     Kernel, MINIMUM_VERSIONS, NftError, ProbeError, TablesError, has_wireguard, host_forwarding,
     installed_versions, try_tables,
@@ -20,6 +24,8 @@ use overlay::kernel::{
 
 use super::status;
 use crate::terminal::output::{Io, count};
+use check::{Check, Outcome, render};
+use usage::Usage;
 
 /// Arguments of `overlayd doctor`.
 #[derive(Debug, clap::Args)]
@@ -30,39 +36,6 @@ pub struct DoctorArgs {
     /// The agent's run directory [default: that of the running agent]
     #[arg(long, value_name = "DIR")]
     run_dir: Option<PathBuf>,
-}
-
-/// The result of a check.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Outcome {
-    /// The check passed.
-    Good,
-    /// The check found something that may matter.
-    Note,
-    /// overlayd cannot work until this is fixed.
-    Bad,
-    /// The check could not run.
-    Unknown,
-}
-
-/// One check.
-#[derive(Clone, Debug)]
-struct Check {
-    outcome: Outcome,
-    subject: &'static str,
-    text: String,
-    hint: Option<String>,
-}
-
-impl Check {
-    fn new(outcome: Outcome, subject: &'static str, text: impl Into<String>) -> Self {
-        Self { outcome, subject, text: text.into(), hint: None }
-    }
-
-    fn hint(mut self, hint: impl Into<String>) -> Self {
-        self.hint = Some(hint.into());
-        self
-    }
 }
 
 pub(crate) async fn doctor(
@@ -94,13 +67,34 @@ pub(crate) async fn doctor(
     checks.push(user(root));
     let status = client.status().await;
     let running = !matches!(status, Err(ClientError::NotRunning { .. }));
-    let encryption = status.as_ref().ok().and_then(|status| status.encryption.clone());
-    checks.push(agent(status));
+    let (status, unavailable) = match status {
+        Ok(status) => (Some(status), None),
+        Err(error) => (None, Some(no_agent(error))),
+    };
+    checks.extend(unavailable);
+    checks.extend(status.iter().flat_map(|status| agent(status, root)));
+    let ours = Interfaces::here();
+    let keeper = keeper::client::ask(&config.run_dir).await;
+    if !running && matches!(keeper, Ok(None)) && has_networks(&config.run_dir, &ours) {
+        let text = "not running, so this host's endpoints have no DNS or userspace WireGuard";
+        checks.push(Check::new(Outcome::Bad, "keeper", text).hint("systemctl start overlayd"));
+    }
+    let published = keeper.ok().flatten().is_some_and(|keeper| !keeper.holding.is_empty());
+    let usage = Usage::read(client, status.as_ref(), &config, &ours, published).await;
     checks.extend(data_plane(&config, root).await);
-    checks.extend(encrypted_networks(encryption.as_ref()));
+    checks.extend(encrypted_networks(status.as_ref().and_then(|it| it.encryption.as_ref())));
     checks.push(gossip_port(config.ports.gossip, running));
-    checks.push(forwarding(&host_forwarding()));
-    checks.push(firewalls(root).await);
+    checks.push(traffic::forwarding(&host_forwarding(), &usage));
+    if root {
+        let will_open = config.firewall == Firewall::Integrate
+            && status
+                .as_ref()
+                .map_or(ours.uplinks.is_empty(), |it| !it.problems.iter().any(is_drop));
+        checks.extend(traffic::firewalls(&ours, &usage, will_open).await);
+    } else {
+        checks.push(Check::new(Outcome::Unknown, "firewall", "this check needs root"));
+    }
+    checks.extend(traffic::conntrack(&config.run_dir, &usage).await);
     checks.push(group(&fs::read_to_string("/etc/group").unwrap_or_default()));
     io.answer(&render(&checks))?;
     Ok(checks.iter().any(|check| check.outcome == Outcome::Bad).into())
@@ -141,23 +135,41 @@ fn user(root: bool) -> Check {
         .hint("sudo overlayd doctor")
 }
 
-fn agent(status: Result<Status, ClientError>) -> Check {
-    match status {
-        Ok(status) if status.problems.is_empty() => {
-            Check::new(Outcome::Good, "agent", format!("running, phase {}", status.phase))
-        }
-        Ok(status) => Check::new(
-            Outcome::Note,
-            "agent",
-            format!("running, reports {}", count(status.problems.len(), "problem")),
-        )
-        .hint("overlayd status"),
-        Err(error) => {
-            let failure = Failure::from(error);
-            let check = Check::new(Outcome::Note, "agent", failure.to_string());
-            Check { hint: failure.hint, ..check }
-        }
+fn no_agent(error: ClientError) -> Check {
+    let failure = Failure::from(error);
+    let check = Check::new(Outcome::Note, "agent", failure.to_string());
+    Check { hint: failure.hint, ..check }
+}
+
+/// Lists the agent's problems, errors first. Root checks the firewalls itself, and knows which drops matter.
+fn agent(status: &Status, root: bool) -> Vec<Check> {
+    let of = |problem: &Problem| {
+        // Older agents send no severity.
+        let known = || Some(problem.code.parse::<ProblemCode>().ok()?.severity().as_str());
+        let is_error = problem.severity.as_deref().or_else(known) == Some(Severity::Error.as_str());
+        let text = format!("{}: {}", problem.code, problem.message);
+        Check { hint: problem.hint.clone(), ..Check::new(Outcome::bad_if(is_error), "agent", text) }
+    };
+    let problems = status.problems.iter().filter(|problem| !(root && is_drop(problem)));
+    let mut problems: Vec<_> = problems.map(of).collect();
+    problems.sort_by_key(|check| check.outcome != Outcome::Bad);
+    if problems.len() > PROBLEMS_SHOWN {
+        let text = format!("and {}", count(problems.len() - PROBLEMS_SHOWN, "more problem"));
+        problems.truncate(PROBLEMS_SHOWN);
+        problems.push(Check::new(Outcome::Note, "agent", text).hint("overlayd status"));
     }
+    let running = Check::new(Outcome::Good, "agent", format!("running, phase {}", status.phase));
+    [vec![running], problems].concat()
+}
+
+fn is_drop(problem: &Problem) -> bool {
+    problem.code == ProblemCode::FirewallDrops.as_str()
+}
+
+/// Whether this host has networks that belong to this run directory, and not to an agent with another one.
+fn has_networks(run_dir: &Path, ours: &Interfaces) -> bool {
+    let mounts = fs::read_dir(run_dir.join("netns"));
+    !ours.uplinks.is_empty() && mounts.is_ok_and(|mut mounts| mounts.next().is_some())
 }
 
 /// Probes the kernel and the programs that the data plane needs.
@@ -313,54 +325,6 @@ fn gossip_port(port: u16, running: bool) -> Check {
     }
 }
 
-fn forwarding(settings: &HostForwarding) -> Check {
-    let versions_in = |wanted| -> Vec<_> {
-        let modes = [("IPv4", settings.ipv4.mode), ("IPv6", settings.ipv6.mode)];
-        modes.into_iter().filter(|(_, mode)| *mode == wanted).map(|(name, _)| name).collect()
-    };
-    let off = versions_in(ForwardingMode::Off);
-    let restricted = versions_in(ForwardingMode::OverlayOnly);
-    if !restricted.is_empty() {
-        let text = format!(
-            "{} for overlay traffic only; set the sysctl to 1 if this host must route other traffic",
-            restricted.join(" and ")
-        );
-        return Check::new(Outcome::Good, "forwarding", text);
-    }
-    if off.is_empty() {
-        return Check::new(Outcome::Good, "forwarding", "on for IPv4 and IPv6");
-    }
-    let text = format!(
-        "off for {}; the agent enables it, for overlay traffic only, when this host gets its first network",
-        off.join(" and ")
-    );
-    Check::new(Outcome::Note, "forwarding", text)
-}
-
-/// Checks whether another firewall drops forwarded overlay traffic.
-async fn firewalls(root: bool) -> Check {
-    if !root {
-        return Check::new(Outcome::Unknown, "firewall", "this check needs root");
-    }
-    match firewall::blocked().await {
-        Ok(blocked) => drops(&blocked),
-        Err(error) => Check::new(Outcome::Unknown, "firewall", Chain(&error).to_string()),
-    }
-}
-
-fn drops(blocked: &[BlockingChain]) -> Check {
-    let Some(first) = blocked.first() else {
-        let text = "no other firewall drops forwarded overlay traffic";
-        return Check::new(Outcome::Good, "firewall", text);
-    };
-    let named = |b: &BlockingChain| format!("{} of {} drops {}", b.chain, b.table, b.traffic);
-    let text = blocked.iter().map(named).collect::<Vec<_>>().join("; ");
-    Check::new(Outcome::Note, "firewall", text).hint(format!(
-        "the agent adds accept rules for Docker, firewalld and ufw when this host gets its first network; otherwise: {}",
-        first.command
-    ))
-}
-
 fn group(groups: &str) -> Check {
     if groups.lines().any(|line| line.starts_with("overlayd:")) {
         let text =
@@ -375,41 +339,22 @@ fn group(groups: &str) -> Check {
     .hint("to allow other users, run `groupadd --system overlayd` and restart the agent")
 }
 
-fn render(checks: &[Check]) -> String {
-    let mut text = String::new();
-    for check in checks {
-        let mark = match check.outcome {
-            Outcome::Good => "ok",
-            Outcome::Note => "note",
-            Outcome::Bad => "BAD",
-            Outcome::Unknown => "?",
-        };
-        text.push_str(&format!("{mark:<5}{}: {}\n", check.subject, check.text));
-        if let Some(hint) = &check.hint {
-            text.push_str(&format!("     try: {hint}\n"));
-        }
-    }
-    match checks.iter().filter(|check| check.outcome == Outcome::Bad).count() {
-        0 => text.push_str("\nNo blocking problems found.\n"),
-        n => text.push_str(&format!("\nFound {}.\n", count(n, "blocking problem"))),
-    }
-    text
-}
-
+const PROBLEMS_SHOWN: usize = 10;
 /// The flags of a socket that accepts connections.
 const LISTENING: &str = "00010000";
 
 #[cfg(test)]
 mod tests {
-    use overlay::forwarding::ForwardingMode::{Off, OverlayOnly, Unrestricted};
+    use overlay::forwarding::ForwardingMode::{self, Off, Unrestricted};
+    use overlay::forwarding::HostForwarding;
 
     use super::*;
     use crate::fixtures;
 
-    fn modes(ipv4: ForwardingMode, ipv6: ForwardingMode) -> HostForwarding {
+    fn forwarding(ipv4: ForwardingMode, ipv6: ForwardingMode) -> Check {
         let mut settings = HostForwarding::default();
         (settings.ipv4.mode, settings.ipv6.mode) = (ipv4, ipv6);
-        settings
+        traffic::forwarding(&settings, &Usage::default())
     }
 
     #[tokio::test]
@@ -418,28 +363,38 @@ mod tests {
             ProbeError::NoNft,
             ProbeError::PortTaken { port: 7948, owner: "python3 (pid 7)".into() },
         ];
-        let mut checks = vec![user(true), agent(Ok(fixtures::troubled()))];
+        let mut checks = [vec![user(true)], agent(&fixtures::troubled(), true)].concat();
         checks.push(nftables(&lacks).await);
         checks.extend(kernel_checks(&lacks, 7948));
-        checks.push(forwarding(&modes(Off, Unrestricted)));
+        checks.push(forwarding(Off, Unrestricted));
         checks.push(group("root:x:0:\n"));
         insta::assert_snapshot!("doctor_findings", render(&checks));
     }
 
     #[test]
     fn a_healthy_host_passes() {
-        let mut checks = vec![user(true), agent(Ok(fixtures::status()))];
+        let mut checks = [vec![user(true)], agent(&fixtures::status(), true)].concat();
         checks.push(loaded_rules(Ok(()), MINIMUM_VERSIONS));
         checks.extend(kernel_checks(&[], 7948));
-        checks.push(forwarding(&modes(Unrestricted, Unrestricted)));
+        checks.push(forwarding(Unrestricted, Unrestricted));
         checks.push(group("root:x:0:\noverlayd:x:999:\n"));
         insta::assert_snapshot!("doctor_good", render(&checks));
     }
 
     #[test]
-    fn restricted_forwarding_is_not_reported_as_on() {
-        let text = render(&[forwarding(&modes(OverlayOnly, OverlayOnly))]);
-        assert!(text.contains("IPv4 and IPv6 for overlay traffic only"), "{text}");
+    fn only_the_agents_errors_are_bad() {
+        let is_bad = |problem: Problem, root| {
+            let mut problems = vec![Problem::new(ProblemCode::Flapping, "h2"); 2 * PROBLEMS_SHOWN];
+            problems.push(problem);
+            let checks = agent(&Status { problems, ..fixtures::status() }, root);
+            checks.iter().any(|check| check.outcome == Outcome::Bad)
+        };
+        let problem = |code| Problem::new(code, "");
+        assert!(is_bad(problem(ProblemCode::TunnelBlocked), true));
+        assert!(is_bad(Problem { severity: None, ..problem(ProblemCode::PortNotHeld) }, true));
+        assert!(!is_bad(problem(ProblemCode::FewManagers), true));
+        assert!(is_bad(problem(ProblemCode::FirewallDrops), false));
+        assert!(!is_bad(problem(ProblemCode::FirewallDrops), true), "root has its own check");
     }
 
     #[test]
@@ -464,22 +419,5 @@ mod tests {
         let lacks = [ProbeError::NotRoot];
         let checks = [vec![nftables(&lacks).await], kernel_checks(&lacks, 7948)].concat();
         assert!(checks.iter().all(|check| check.outcome == Outcome::Unknown), "{checks:?}");
-    }
-
-    #[test]
-    fn a_dropping_chain_is_reported_with_a_fix() {
-        let blocked = BlockingChain {
-            table: "ip filter (iptables-legacy)".into(),
-            chain: "FORWARD".into(),
-            traffic: "outbound traffic from networks".into(),
-            command: "iptables-legacy -I FORWARD -i ov-+ -j ACCEPT".into(),
-        };
-        let check = drops(&[blocked]);
-        assert_eq!(
-            check.text,
-            "FORWARD of ip filter (iptables-legacy) drops outbound traffic from networks"
-        );
-        assert!(check.hint.is_some_and(|hint| hint.contains("-I FORWARD -i ov-+")));
-        assert_eq!(drops(&[]).outcome, Outcome::Good);
     }
 }
