@@ -9,5 +9,6 @@ pub(crate) mod reachability;
 pub(crate) mod reconnect;
 pub(crate) mod rpc;
 pub(crate) mod settings;
+pub(crate) mod test_networks;
 pub(crate) mod tokens;
 pub(crate) mod tunnels;

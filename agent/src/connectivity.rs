@@ -1,28 +1,42 @@
 //! `overlayd test`: checks DNS, reachability and the MTU between every pair of hosts, from real sandboxes.
 //!
-//! The manager creates a temporary network and asks each host to start a sandbox on it. Each host reports what its sandbox and
-//! its agent reached. Removing the network then stops the sandboxes.
-//!
-//! The network is hidden from Docker. If a killed agent leaves it behind, the next test removes it.
+//! The manager first finds out which hosts respond and which are behind NAT. It then creates a temporary network for each
+//! transport, and asks each host to start a sandbox on it and probe the others. Where nothing returns, it tests each direction
+//! separately. Removing the networks stops the sandboxes.
 
+mod direction;
+mod networks;
 pub mod probe;
 mod runner;
+mod survey;
+mod throughput;
+mod verdict;
 
-use std::collections::BTreeSet;
-
-use codes::ErrorCode;
-use futures_util::future::join_all;
-use gossip::{Body as _, ClusterState, Network, NetworkId, NetworkRemoval, NodeId};
-use requests::names;
-
-pub(crate) use runner::{ECHO, TRY, here};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use api::error::Failure;
-use api::types::{NetworkRequest, Pair, TestRequest};
+use api::types::{Pair, TestRequest, TransportResult};
+use codes::ErrorCode;
+use futures_util::future::join_all;
+use gossip::{ClusterState, NetworkId, NodeId};
+use requests::names;
+use tokio::time::timeout;
+
+pub(crate) use direction::{ONE_WAY, one_way};
+pub(crate) use networks::{TESTING, is_testing};
+pub(crate) use runner::{ECHO, TRY, here};
+pub(crate) use survey::{PEER_VIEW, peer_view};
+pub(crate) use throughput::{RECEIVE, SEND, receive, send};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc;
-use crate::networks;
+use crate::cluster::test_networks::is_test_network;
+use crate::cluster::tunnels::Transport;
+use survey::{Obstacle, Survey};
+use verdict::Directions;
+
+/// An ordered pair of hosts.
+type Path = (NodeId, NodeId);
 
 /// Tests each ordered pair of hosts.
 ///
@@ -31,17 +45,172 @@ use crate::networks;
 pub(crate) async fn test(joined: &Joined, request: &TestRequest) -> Result<Vec<Pair>, Failure> {
     joined.require_manager("run connectivity tests")?;
     let hosts = hosts(&joined.state(), &request.nodes)?;
-    let network = begin(joined).await?;
-    let asked = hosts.iter().map(|host| of_one(joined, *host, network, &hosts));
-    let pairs = join_all(asked).await.concat();
-    joined.write(vec![NetworkRemoval { network }.draft()]).await?;
-    rpc::until_seen(joined, |state| !state.networks.contains_key(&network)).await;
+    // A test outlives an interrupted command, so the repeated command waits for it.
+    let _testing =
+        timeout(QUEUE_TIMEOUT, joined.locks.test.lock()).await.map_err(|_| networks::busy())?;
+    networks::remove_stale(joined).await?;
+    let survey = Survey::take(joined, &hosts).await;
+    let state = joined.state();
+    let mut pairs = BTreeMap::new();
+    let mut open = Vec::new();
+    for path @ (from, to) in paths(&hosts) {
+        let mut pair =
+            Pair { from: state.node_name(from), to: state.node_name(to), ..Pair::default() };
+        match survey.obstacle(&state, path) {
+            Some(Obstacle::Failed(why)) => pair.wrong = Some(why),
+            Some(Obstacle::ByDesign(why)) => pair.skipped = Some(why),
+            None => open.push(path),
+        }
+        pairs.insert(path, pair);
+    }
+    let mut run = Run { joined, survey, open, pairs, throughput: request.throughput };
+    // Release 0.1.0 hides only one network name from Docker, so there the transports take turns with that name.
+    let is_mixed = state.nodes.keys().any(|node| is_old(&state, *node));
+    for round in transports(&state).chunks(if is_mixed { 1 } else { 2 }) {
+        let tested = run.round(round).await;
+        tested.and(networks::remove_own(joined).await)?;
+    }
+    let mut pairs: Vec<_> = run.pairs.into_values().map(verdict::summarize).collect();
+    pairs.sort_by(|a, b| (&a.from, &a.to).cmp(&(&b.from, &b.to)));
     Ok(pairs)
 }
 
-/// Whether a network is there for a test only.
-pub(crate) fn is_test_network(network: &Network) -> bool {
-    network.settings.name == NAME
+/// A test in progress.
+struct Run<'a> {
+    joined: &'a Joined,
+    survey: Survey,
+    /// The paths that can be tested.
+    open: Vec<Path>,
+    pairs: BTreeMap<Path, Pair>,
+    throughput: bool,
+}
+
+/// The results of one transport on one path.
+struct Probed {
+    path: Path,
+    /// The results that do not depend on the transport.
+    agents: Option<Pair>,
+    result: TransportResult,
+}
+
+impl Run<'_> {
+    /// Tests transports concurrently. The caller removes the networks.
+    async fn round(&mut self, transports: &[Transport]) -> Result<(), Failure> {
+        let (joined, state) = (self.joined, self.joined.state());
+        let mut planned = Vec::new();
+        for &transport in transports {
+            let is_usable =
+                |path: &Path| transport == Transport::Wireguard || !self.survey.crosses_nat(*path);
+            let (usable, skipped): (Vec<_>, Vec<_>) =
+                self.open.iter().copied().partition(is_usable);
+            for path in skipped {
+                let skipped = Some("a host behind NAT can use only encrypted networks".into());
+                let result = TransportResult { skipped, ..verdict::empty(&state, transport) };
+                self.pairs.entry(path).or_default().transports.push(result);
+            }
+            if !usable.is_empty() {
+                planned.push((networks::create(joined, transport).await?, transport, usable));
+            }
+        }
+        let probing = planned.iter().map(|(id, by, paths)| probe_all(joined, *id, *by, paths));
+        let probed = join_all(probing).await;
+        for ((network, ..), mut probed) in planned.iter().zip(probed) {
+            if self.throughput {
+                let is_measurable = |Probed { path: (from, to), result, .. }: &&mut Probed| {
+                    result.wrong.is_none() && !is_old(&state, *from) && !is_old(&state, *to)
+                };
+                let working = probed.iter_mut().filter(is_measurable);
+                let working = working.map(|probed| (probed.path, &mut probed.result));
+                throughput::measure(joined, *network, working.collect()).await;
+            }
+            for Probed { path, agents, result } in probed {
+                let pair = self.pairs.entry(path).or_default();
+                if let Some(agents) = agents.filter(|_| pair.gossip_ms.is_none()) {
+                    (pair.gossip_ms, pair.path_mtu) = (agents.gossip_ms, agents.path_mtu);
+                    pair.wrong = verdict::of_gossip(&state, path.1, agents.gossip_ms);
+                }
+                pair.transports.push(result);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Probes `paths` on one network, and explains the failures. The results are in the order of `paths`.
+async fn probe_all(
+    joined: &Joined,
+    network: NetworkId,
+    transport: Transport,
+    paths: &[Path],
+) -> Vec<Probed> {
+    let asked = by_source(paths.iter().copied()).into_iter().map(|(host, others)| async move {
+        let found = match host == joined.id {
+            true => here(joined, network, &others).await,
+            false => TRY.ask(joined, host, &(network, others.clone())).await,
+        };
+        (host, found.map(|found| others.into_iter().zip(found).collect::<BTreeMap<_, _>>()))
+    });
+    let answers: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
+    let state = joined.state();
+    let failure = |host: NodeId| {
+        let failure = answers.get(&host)?.as_ref().err()?;
+        Some(verdict::of_host(&state, host, failure))
+    };
+    let mut probed = Vec::new();
+    let mut lost = Vec::new();
+    for &path @ (from, to) in paths {
+        let found = answers.get(&from).and_then(|found| found.as_ref().ok()?.get(&to)).cloned();
+        let Pair { named, ipv4, ipv6, .. } = found.clone().unwrap_or_default();
+        let wrong = failure(from).or_else(|| failure(to));
+        if wrong.is_none() && ipv4.is_none() && ipv6.is_none() {
+            lost.extend([path, (to, from)]);
+        }
+        let result =
+            TransportResult { named, ipv4, ipv6, wrong, ..verdict::empty(&state, transport) };
+        probed.push(Probed { path, agents: found, result });
+    }
+    let arrivals = direction::test(joined, network, by_source(lost)).await;
+    for Probed { path: (from, to), result, .. } in &mut probed {
+        let arrives = |path| arrivals.get(&path).copied();
+        result.arrives = arrives((*from, *to));
+        let (from_name, to_name) = (state.node_name(*from), state.node_name(*to));
+        let directions = Directions { from: &from_name, to: &to_name, back: arrives((*to, *from)) };
+        result.wrong = result.wrong.take().or_else(|| verdict::of_tunnel(result, &directions));
+    }
+    probed
+}
+
+/// The destinations of each source, sorted.
+fn by_source(paths: impl IntoIterator<Item = Path>) -> BTreeMap<NodeId, Vec<NodeId>> {
+    let mut sources = BTreeMap::<_, Vec<_>>::new();
+    for (from, to) in paths.into_iter().collect::<BTreeSet<_>>() {
+        sources.entry(from).or_default().push(to);
+    }
+    sources
+}
+
+/// All ordered pairs. Each host comes once with its successor, then once with the host after that, so that a prefix of the list
+/// covers as many hosts as possible.
+fn paths(hosts: &[NodeId]) -> Vec<Path> {
+    let n = hosts.len();
+    (1..n).flat_map(|step| (0..n).map(move |at| (hosts[at], hosts[(at + step) % n]))).collect()
+}
+
+/// The transports to test, the cluster's default first. A cluster that encrypts everything may keep the VXLAN port closed.
+fn transports(state: &ClusterState) -> Vec<Transport> {
+    let mut networks = state.networks.values().filter(|network| !is_test_network(network));
+    let uses_vxlan = networks.any(|network| !network.body.encrypted && !network.body.is_physical());
+    match (state.settings.encrypted, uses_vxlan) {
+        (false, _) => vec![Transport::Vxlan, Transport::Wireguard],
+        (true, true) => vec![Transport::Wireguard, Transport::Vxlan],
+        (true, false) => vec![Transport::Wireguard],
+    }
+}
+
+/// Whether a node runs release 0.1.0, which serves only [`ECHO`] and [`TRY`].
+fn is_old(state: &ClusterState, node: NodeId) -> bool {
+    let facts = state.nodes.get(&node).and_then(|node| node.facts.as_ref());
+    facts.is_some_and(|facts| facts.level.is_none())
 }
 
 fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Failure> {
@@ -73,48 +242,33 @@ fn hosts(state: &ClusterState, named: &[String]) -> Result<Vec<NodeId>, Failure>
     }
 }
 
-/// Creates the test network, and removes one that an earlier test left.
-async fn begin(joined: &Joined) -> Result<NetworkId, Failure> {
-    let state = joined.state();
-    if let Some(before) = state.networks.values().find(|network| is_test_network(network)) {
-        if state.endpoints.on(before.id).next().is_some() {
-            return Err(Failure::conflict(
-                ErrorCode::TestRunning,
-                "another connectivity test is running",
-            )
-            .hint("try again in 30 s"));
-        }
-        joined.write(vec![NetworkRemoval { network: before.id }.draft()]).await?;
-    }
-    let request = NetworkRequest { name: NAME.into(), ..NetworkRequest::default() };
-    let network = networks::create(joined.caller(), request).await?;
-    network.id.parse().map_err(|error| Failure::internal(ErrorCode::Internal, &error))
-}
-
-/// One host's results for the other hosts, or the reason why it has none.
-async fn of_one(joined: &Joined, host: NodeId, network: NetworkId, hosts: &[NodeId]) -> Vec<Pair> {
-    let others: Vec<NodeId> = hosts.iter().filter(|other| **other != host).copied().collect();
-    let found = match host == joined.id {
-        true => here(joined, network, &others).await,
-        // one that is off says nothing for longer than a test has to wait
-        false => match ECHO.ask(joined, host, &()).await {
-            Ok(()) => TRY.ask(joined, host, &(network, others.clone())).await,
-            Err(refusal) => Err(refusal),
-        },
-    };
-    let state = joined.state();
-    found.unwrap_or_else(|refusal| {
-        let wrong = refusal.to_string();
-        let pair = |other: &NodeId| Pair {
-            from: state.node_name(host),
-            to: state.node_name(*other),
-            wrong: Some(wrong.clone()),
-            ..Pair::default()
-        };
-        others.iter().map(pair).collect()
-    })
-}
-
-const NAME: &str = "overlayd-test";
 /// The most hosts in one test. Each probes all others at once.
 const MOST: usize = 64;
+/// How long a test waits for an earlier one on the same manager.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn the_first_paths_cover_every_host() {
+        let cluster = Cluster::new(4);
+        let hosts = [0, 1, 2, 3].map(|n| cluster.node(n));
+        let paths = paths(&hosts);
+        assert_eq!(paths.iter().filter(|(a, b)| a != b).collect::<BTreeSet<_>>().len(), 12);
+        assert_eq!(by_source(paths[..4].to_vec()).len(), 4);
+    }
+
+    #[test]
+    fn vxlan_is_not_tested_in_a_cluster_that_encrypts_everything() {
+        let mut cluster = Cluster::new(2);
+        assert_eq!(transports(&cluster.state), [Transport::Vxlan, Transport::Wireguard]);
+        cluster.state.settings.encrypted = true;
+        assert_eq!(transports(&cluster.state), [Transport::Wireguard]);
+        cluster.network(0, "app", "10.0.0.0/24");
+        assert_eq!(transports(&cluster.state), [Transport::Wireguard, Transport::Vxlan]);
+    }
+}

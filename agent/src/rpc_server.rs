@@ -67,6 +67,11 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
     on! {
         connectivity::ECHO, () => ();
         connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
+        connectivity::PEER_VIEW, () => connectivity::peer_view(of_manager("run connectivity tests")?).await;
+        connectivity::TESTING, () => connectivity::is_testing(of_manager("run connectivity tests")?);
+        connectivity::ONE_WAY, (network, nodes) => connectivity::one_way(of_manager("run connectivity tests")?, network, &nodes).await?;
+        connectivity::SEND, (network, node) => connectivity::send(of_manager("run connectivity tests")?, network, node).await?;
+        connectivity::RECEIVE, network => connectivity::receive(of_manager("run connectivity tests")?, network).await?;
         ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await?;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;

@@ -189,7 +189,7 @@ fn segment(text: &str) -> String {
     encoded
 }
 
-/// Longer than the agent's own timeouts. It does not apply to `wait`, `join` and `events`.
+/// Longer than the agent's own timeouts. It does not apply to `wait`, `join`, `test` and `events`.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Enough for 100,000 endpoints of a few hundred bytes each.
 const MAX_RESPONSE_LEN: usize = 256 << 20;

@@ -244,7 +244,7 @@ routes! {
     /// Test connectivity between hosts.
     ///
     /// Managers only.
-    test: POST "/v1/test" (), request: TestRequest => Vec<Pair>;
+    test: POST "/v1/test" (), request: TestRequest => Vec<Pair>, by call_without_deadline;
     /// List the kernel changes that the reconciler would make now.
     plan: GET "/v1/plan" () => PlanAnswer;
     /// Compare the kernel with the desired state.

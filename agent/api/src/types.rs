@@ -22,7 +22,7 @@ use crate::failure::Failure;
 pub use encryption::{Encryption, Tunnel};
 pub use mtu::{MtuStatus, NarrowPath};
 pub use networks::{Network, NetworkDetail, NetworkRequest};
-pub use pairs::{Pair, TestRequest, Through};
+pub use pairs::{Pair, TestRequest, Through, TransportResult};
 pub use policies::{Flow, Flows, Policy, PolicyRequest, PolicyTest, PolicyVerdict, SettingRequest};
 pub use ports::run;
 pub use ports::{Port, PortConflict, PortNotHeld, PortRequest, Published};

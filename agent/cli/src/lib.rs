@@ -139,7 +139,7 @@ pub enum Command {
     Ipam(ipam::IpamCommand),
     /// Test connectivity, DNS and MTU between hosts; exit 1 on a failure
     Test(connectivity::TestArgs),
-    /// Check that this host meets the requirements; exit 1 if it does not
+    /// Check this host; exit 1 if a requirement is missing or traffic is broken
     Doctor(doctor::DoctorArgs),
     /// Save this node's keys and the cluster's records while the agent runs
     Backup(backup::BackupArgs),

@@ -2,7 +2,7 @@
 
 use tokio::sync::Mutex;
 
-/// These locks come last in the lock order: a task that holds one takes no other lock of the agent, including the other two.
+/// Except for `test`, these locks come last in the lock order: a task that holds one takes no other lock of the agent.
 #[derive(Debug, Default)]
 pub(crate) struct MemberLocks {
     /// Held while this manager checks and writes networks, services, policies, cluster settings or node drains.
@@ -17,4 +17,8 @@ pub(crate) struct MemberLocks {
     ///
     /// Lock order: taken alone.
     pub(crate) health: Mutex<()>,
+    /// Held while this manager coordinates a connectivity test.
+    ///
+    /// Lock order: before `objects`.
+    pub(crate) test: Mutex<()>,
 }

@@ -77,8 +77,8 @@ fn reach(name: &str) -> ProbeResult {
             let way = if address.is_ipv4() { &mut ipv4 } else { &mut ipv6 };
             *way = way.or_else(|| echo(*address).ok());
         }
-        if addresses.is_empty() {
-            std::thread::sleep(ANSWER);
+        if ipv4.is_none() || ipv6.is_none() {
+            std::thread::sleep(RETRY);
         }
     }
     ProbeResult { name: name.to_owned(), named, ipv4, ipv6 }
@@ -126,5 +126,6 @@ const PORT: u16 = 7;
 const TRIES: usize = 3;
 /// The timeout for one echo.
 const ANSWER: Duration = Duration::from_millis(300);
-/// How long the other sandboxes may take to start.
-const TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY: Duration = Duration::from_millis(100);
+/// How long the other sandboxes may take to start. WireGuard repeats a lost handshake after 5 s.
+const TIMEOUT: Duration = Duration::from_secs(9);

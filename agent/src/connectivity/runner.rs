@@ -1,20 +1,27 @@
-//! One host's part of a connectivity test: starts the sandbox and interprets its results.
+//! One host's part of a connectivity test: starts the sandbox, collects its results, and opens sockets in it.
 
+use std::io;
+use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use api::error::Failure;
-use api::types::{Pair, Through};
+use api::types::{Pair, Through, TransportResult};
 use codes::ErrorCode;
 use futures_util::future::join_all;
-use gossip::{ClusterState, NetworkId, NodeId};
+use gossip::{ClusterState, Endpoint, NetworkId, NodeId, Tag};
+use overlay::NetnsKey;
+use overlay::kernel::netns::Netns;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::probe::{ProbeResult, RoundTrip};
+use super::verdict::{self, Directions};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call};
+use crate::cluster::test_networks::is_test_network;
+use crate::cluster::tunnels::Transport;
 
 /// A call that does nothing, to measure the round trip.
 pub(crate) const ECHO: Call<(), ()> = Call::new("echo");
@@ -35,6 +42,7 @@ pub(crate) async fn here(
     let answers = join_all(others.iter().map(|other| by_gossip(joined, *other)));
     let (found, answers) = tokio::join!(from_sandbox(joined, network, others), answers);
     let (found, state) = (found?, joined.state());
+    let transport = state.networks.get(&network).map_or(Transport::Vxlan, Transport::of);
     let pair = |(other, gossip_ms): (&NodeId, Option<f64>)| {
         let found = found.iter().find(|found| found.name == name_of(*other));
         let mut pair = Pair {
@@ -45,9 +53,14 @@ pub(crate) async fn here(
             ipv4: found.and_then(|found| found.ipv4).map(through),
             ipv6: found.and_then(|found| found.ipv6).map(through),
             path_mtu: joined.path_mtus.borrow().peers.get(other).map(|path| path.mtu),
-            wrong: None,
+            ..Pair::default()
         };
-        pair.wrong = wrong(&pair, *other, &state);
+        // A manager of release 0.1.0 shows this description. Newer ones write their own.
+        let Pair { named, ipv4, ipv6, .. } = pair;
+        let result = TransportResult { named, ipv4, ipv6, ..verdict::empty(&state, transport) };
+        let directions = Directions { from: &pair.from, to: &pair.to, back: None };
+        pair.wrong = verdict::of_gossip(&state, *other, gossip_ms)
+            .or_else(|| verdict::of_tunnel(&result, &directions));
         pair
     };
     Ok(others.iter().zip(answers).map(pair).collect())
@@ -123,32 +136,58 @@ fn through(way: RoundTrip) -> Through {
     Through { ms: way.ms, mtu: way.mtu, whole: way.whole }
 }
 
-/// The most fundamental failure of a pair, if it has one.
-fn wrong(pair: &Pair, other: NodeId, state: &ClusterState) -> Option<String> {
-    let at = state.nodes.get(&other).and_then(|node| node.facts.as_ref()).map(|f| f.advertise);
-    let at = at.map_or_else(|| "its address".into(), |at| at.to_string());
-    let vxlan = state.genesis.vxlan_port;
-    let cut = |way: Option<Through>| way.filter(|way| !way.whole).map(|way| way.mtu);
-    match (pair.gossip_ms, pair.ipv4, pair.ipv6) {
-        (None, _, _) => Some(format!("no response from {at} (UDP)")),
-        // DNS stops returning an unreachable host's addresses after a few seconds.
-        _ if !pair.named => Some(format!("its DNS name does not resolve in the sandbox; check that UDP port {vxlan} is open")),
-        (_, None, None) => Some(format!("no reply through the tunnel (UDP {vxlan})")),
-        (_, None, _) => Some("no reply over IPv4".into()),
-        (_, _, None) => Some("no reply over IPv6".into()),
-        (_, ipv4, ipv6) => cut(ipv4).or(cut(ipv6)).map(|mtu| {
-            format!("packets of {mtu} bytes are lost: the tunnel's path MTU is lower than the measured one; if that persists, set the network's --mtu")
-        }),
+/// The network namespace of this host's sandbox on a test network.
+pub(super) struct TestSandbox(Netns);
+
+impl TestSandbox {
+    pub(super) fn open(joined: &Joined, network: NetworkId) -> Result<Self, Failure> {
+        let (state, local) = (joined.state(), joined.host.local.borrow().clone());
+        let netns = endpoint(&state, network, joined.id).and_then(|endpoint| {
+            let key = NetnsKey::Sandbox(local.endpoints.get(&endpoint.body.id)?.sandbox.clone());
+            Netns::open(&joined.host.kernel.mounts().path(&key).ok()?).ok()
+        });
+        netns.map(Self).ok_or_else(|| {
+            Failure::unavailable(ErrorCode::NoSandbox, "the test sandbox is not running")
+        })
     }
+
+    /// Calls `open` in the namespace. The sockets that it returns stay there.
+    pub(super) async fn enter<T: Send + 'static>(
+        &self,
+        open: fn() -> io::Result<T>,
+    ) -> io::Result<T> {
+        self.0.spawn(open).await?
+    }
+}
+
+/// The IPv4 address of a host's test sandbox, with [`DISCARD_PORT`]. DNS would omit a host that it considers unreachable.
+pub(super) fn sandbox_address(
+    state: &ClusterState,
+    network: NetworkId,
+    host: NodeId,
+) -> Option<SocketAddr> {
+    Some((endpoint(state, network, host)?.body.ipv4?, DISCARD_PORT).into())
+}
+
+fn endpoint(state: &ClusterState, network: NetworkId, host: NodeId) -> Option<&Endpoint> {
+    state.networks.get(&network).filter(|network| is_test_network(network))?;
+    let name = Some(name_of(host));
+    state.endpoints.with(Tag::Node(network, host)).find(|endpoint| endpoint.body.name == name)
+}
+
+pub(super) fn socket_failure(error: io::Error) -> Failure {
+    Failure::unavailable(ErrorCode::NoSandbox, "cannot open a test socket").because(&error)
 }
 
 fn name_of(node: NodeId) -> String {
     format!("try-{}", node.short())
 }
 
+/// `discard` of RFC 863.
+pub(super) const DISCARD_PORT: u16 = 9;
 /// How long the sandbox may take to start and probe all others.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The longest time that a sandbox keeps echoing.
-const LIFETIME: Duration = Duration::from_secs(40);
+/// The longest time that a sandbox keeps echoing. It covers the throughput measurements of both transports.
+const LIFETIME: Duration = Duration::from_secs(80);
 const GRACE: Duration = Duration::from_secs(2);
 const MAX_FOUND: u64 = 64 * 1024;

@@ -18,7 +18,7 @@ use keeper::docker::{CREATED_IN_LABEL, DRIVER, ENCRYPTED, MTU, NETWORK, half};
 use requests::networks::check::is_reserved;
 
 use super::create::encrypted;
-use crate::connectivity::is_test_network;
+use crate::cluster::test_networks::is_test_network;
 
 /// The actions that bring Docker and the cluster into agreement.
 #[derive(Debug, Default, PartialEq)]

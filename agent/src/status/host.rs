@@ -12,6 +12,7 @@ use overlay::forwarding::{ForwardingMode, HostForwarding, IPV4_SYSCTL, IPV6_SYSC
 use requests::names::full_name;
 
 use super::problem::problem;
+use crate::cluster::test_networks::has_only_test_networks;
 use crate::dataplane::{forwarding, reconcile};
 use crate::state::Agent;
 use crate::storage::data_dir::DataDir;
@@ -61,7 +62,9 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         ));
     }
     status.problems.extend(forwarding_problem(agent));
-    firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
+    if !agent.joined().is_ok_and(|joined| has_only_test_networks(&joined.state(), joined.id)) {
+        firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
+    }
     status.problems.extend(agent.docker.status.borrow().problems.iter().cloned());
     let keeper = agent.keeper.status.borrow().clone();
     let answers = keeper_problem(&keeper, &agent.run_dir().join("keeper.log"));

@@ -7,6 +7,7 @@ use desired::path_mtu::unfragmented;
 use overlay::{IPV6_MIN_MTU, NetworkIntent};
 
 use super::problem::problem;
+use crate::cluster::test_networks::user_networks;
 use crate::state::Agent;
 
 /// Adds the MTUs that the reconciler applies, and their problems.
@@ -18,7 +19,7 @@ pub(super) fn report(status: &mut Status, agent: &Agent) {
     for (peer, path) in &local.paths.peers {
         let Some(node) = state.nodes.get(peer) else { continue };
         let (name, mtu) = (state.node_name(*peer), path.mtu);
-        let shared = node.participations.iter().filter_map(|id| state.networks.get(id));
+        let shared = user_networks(state, node.id);
         let affected: Vec<_> = shared
             .filter(|network| programmed.contains_key(&network.body.vni))
             .filter(|network| unfragmented(network, local, mtu) < IPV6_MIN_MTU)

@@ -6,6 +6,7 @@ use desired::local::LocalNode;
 use gossip::ClusterState;
 
 use super::problem::problem;
+use crate::cluster::test_networks::is_test_network;
 use crate::networks::overlap::Overlap;
 
 /// Reports physical networks that got the same subnet during a partition, and parent interfaces that are down.
@@ -40,7 +41,7 @@ pub(super) fn problems(state: &ClusterState, local: &LocalNode) -> Vec<Problem> 
 
 /// Reports networks that lost their name to another, or that were removed while in use.
 pub(super) fn conflict_problems(problems: &mut Vec<Problem>, state: &ClusterState) {
-    for network in state.networks.values() {
+    for network in state.networks.values().filter(|network| !is_test_network(network)) {
         let name = &network.settings.name;
         if network.conflict.is_some() {
             problems.push(problem(

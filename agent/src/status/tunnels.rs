@@ -11,6 +11,7 @@ use keeper::client;
 use super::problem::problem;
 use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{self, HostStatus};
+use crate::cluster::test_networks::shared_networks;
 use crate::cluster::tunnels::{self, Transport, TunnelStatus};
 use crate::state::Agent;
 
@@ -92,13 +93,7 @@ pub(super) fn flapping(joined: &Joined, state: &ClusterState) -> Vec<Problem> {
 
 /// Whether all networks are encrypted that both nodes take part in.
 fn all_encrypted(state: &ClusterState, one: NodeId, other: NodeId) -> bool {
-    let takes_part = |node, network| {
-        state.nodes.get(&node).is_some_and(|node| node.participations.contains(network))
-    };
-    let mut networks = state.networks.values();
-    networks.all(|network| {
-        network.body.encrypted || !takes_part(one, &network.id) || !takes_part(other, &network.id)
-    })
+    shared_networks(state, one, other).all(|network| network.body.encrypted)
 }
 
 /// The WireGuard status, dropped frames by reason, and problems. `None` without encrypted networks, or if the kernel or the
@@ -123,6 +118,9 @@ pub(super) async fn encryption(
     let (mut tunnels, mut problems) = (Vec::new(), Vec::new());
     for node in state.nodes.values() {
         let Some(peer) = node.tunnel.and_then(|key| peers.get(&key.0)) else { continue };
+        if !shared_networks(&state, joined.id, node.id).any(|network| network.body.encrypted) {
+            continue;
+        }
         let name = state.node_name(node.id);
         let is_up = match reachability::host(joined, node.id) {
             HostStatus::Up => true,

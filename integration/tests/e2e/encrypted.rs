@@ -192,6 +192,15 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
         !status.contains("passes through the tunnel") && !status.contains("behind NAT"),
         "{status}"
     );
+    let tested = h1.overlayd(&["test"])?.ok()?;
+    let parts = [
+        "All 10 paths work",
+        "h1 to h3: a host behind NAT can use only encrypted networks",
+        "h3 to h4: both hosts are behind NAT",
+    ];
+    ensure!(parts.iter().all(|part| tested.contains(part)), "{tested}");
+    // VXLAN between the public hosts, and WireGuard on all ten paths.
+    ensure!(tested.matches("found").count() == 2 + 10, "{tested}");
     // A plain network takes an address at which anybody can speak to a host.
     h1.overlayd(&["network", "create", "open"])?.ok()?;
     knows(h3, "open")?;

@@ -1,9 +1,10 @@
 //! `overlayd test`: connectivity between every pair of hosts.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use integration::{Lab, Scenario, eventually};
+use integration::{Host, Lab, Scenario, eventually};
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![Scenario::new("pairs::a_port_closed_between_two_hosts_is_told", 3, closed)]
@@ -11,31 +12,66 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 
 fn closed(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
-    let (h1, h3) = (lab.host(1), lab.host(3));
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
     let well = h1.overlayd(&["test"])?.ok()?;
     ensure!(well.contains("All 6 paths work"), "{well}");
-    ensure!(well.lines().filter(|line| line.contains("found")).count() == 6, "{well}");
+    ensure!(well.matches("found").count() == 12, "{well}");
     leaves_nothing(lab)?;
 
-    h3.exec(&["nft", "add table inet site; add chain inet site in { type filter hook input priority -350; }; add rule inet site in ip saddr 192.0.2.1 udp dport 7948 drop"])?;
-    let told = h1.overlayd(&["test"])?;
-    let parts = ["h1 to h3: ", "h3 to h1: ", "UDP 7948", "2 of 6 paths fail"];
-    let is_told = parts.iter().all(|part| told.stdout.contains(part));
-    ensure!(told.code == 1 && is_told, "{told}");
-    let others = h1.overlayd(&["test", "h1", "h2"])?.ok()?;
-    ensure!(others.contains("All 2 paths work"), "{others}");
-    leaves_nothing(lab)?;
+    // VXLAN is dropped from h1 to h3, and WireGuard from h3 to h2.
+    let drop_from = |host: &Host, source: &str, port: u16| {
+        let chain =
+            "add table inet site; add chain inet site in { type filter hook input priority -350; }";
+        let rule = format!("add rule inet site in ip saddr {source} udp dport {port} drop");
+        host.exec(&["nft", &format!("{chain}; {rule}")])
+    };
+    drop_from(h3, "192.0.2.1", 7948)?;
+    drop_from(h2, "192.0.2.3", 7949)?;
+    let mut raised = BTreeSet::new();
+    let mut test = h1.spawn(&["test"])?;
+    eventually("the test finishes", Duration::from_secs(60), || {
+        for host in lab.hosts() {
+            let problems = host.json(&["status"])?["problems"].to_string();
+            raised.extend(CODES.into_iter().filter(|code| problems.contains(code)));
+        }
+        ensure!(!test.is_running()?);
+        Ok(())
+    })?;
+    ensure!(raised.is_empty(), "the test networks raised {raised:?}");
+    let told = test.stdout();
+    let parts = [
+        "4 of 6 paths fail",
+        "h1 to h3: udp/7948 is dropped; h3 to h1 works",
+        "h3 to h2: udp/7949 is dropped; h2 to h3 works",
+    ];
+    ensure!(parts.iter().all(|part| told.contains(part)), "{told}");
+    ensure!(told.matches("dropped").count() == 2, "{told}");
 
-    // A worker has nobody start anything, and a host that is off is told like all else.
-    h3.exec(&["nft", "delete", "table", "inet", "site"])?;
-    h1.overlayd(&["test", "h1"])?.explains(1, &["at least two hosts"])?;
+    // What a killed test leaves: a network with an endpoint on a host that is down.
+    h1.overlayd(&["network", "create", "overlayd-test"])?.ok()?;
+    eventually("h3 has the network", Duration::from_secs(20), || {
+        h3.overlayd(&["network", "inspect", "overlayd-test"])?.ok()
+    })?;
+    let left = h3.run("overlayd-test", "left", &["sleep", "600"])?;
+    eventually("h1 has the endpoint", Duration::from_secs(20), || {
+        h1.overlayd(&["endpoint", "inspect", "overlayd-test/left"])?.ok()
+    })?;
     h3.kill_agent()?;
-    let told = h1.overlayd(&["test", "--json"])?;
+    h1.overlayd(&["test", "h1"])?.explains(1, &["at least two hosts"])?;
+    let told = h1.overlayd(&["test", "--throughput", "--json"])?;
     let pairs: Vec<serde_json::Value> = serde_json::from_str(&told.stdout)?;
     let wrong = |pair: &serde_json::Value| !pair["wrong"].is_null();
     ensure!(told.code == 1 && pairs.iter().filter(|p| wrong(p)).count() == 4, "{told}");
-    Ok(())
+    let results = pairs.iter().filter_map(|pair| pair["transports"].as_array()).flatten();
+    let measured = results.filter(|result| result["throughput_mbps"].as_f64() > Some(0.0));
+    ensure!(measured.count() == 4, "{told}");
+    drop(left);
+    h3.start_agent(&[])?;
+    leaves_nothing(lab)
 }
+
+/// The problems that a test through a closed port must not raise.
+const CODES: [&str; 3] = ["tunnel_blocked", "encryption_blocked", "network_removing"];
 
 fn leaves_nothing(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {

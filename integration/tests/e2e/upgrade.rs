@@ -164,6 +164,8 @@ fn raised(lab: &Lab) -> Result<()> {
     h2.start_agent(&[])?;
     h2.overlayd(&["join", &h1.address(), "--token", &token(h1)?])?.ok()?;
     eventually("h2 knows the networks", SOON, || ok(h2, "network inspect secret"))?;
+    let tested = ok(h1, "test")?;
+    ensure!(tested.matches("found").count() == 4, "both transports are tested: {tested}");
     h2.switch_to(None)?;
     let server = h1.run("app", "server", IDLE)?;
     let sandbox = h2.run("app", "client", IDLE)?;

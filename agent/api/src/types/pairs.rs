@@ -8,9 +8,13 @@ pub struct TestRequest {
     /// The nodes to test, by name or ID. Empty means all nodes.
     #[serde(default)]
     pub nodes: Vec<String>,
+    /// Whether to also measure TCP throughput, for 1 s on each of at most 12 paths per transport.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub throughput: bool,
 }
 
-/// The result of a connectivity test from one host to another.
+/// The result of a connectivity test from one host to another. `named`, `ipv4` and `ipv6` are those of the first tested
+/// transport.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Pair {
     /// The name of the node that ran the test.
@@ -28,8 +32,41 @@ pub struct Pair {
     /// The MTU of the underlay path in bytes; absent unless it is narrower than the interface, or drops fragments.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_mtu: Option<u32>,
-    /// A description of the failure; `null` if the test passed.
+    /// A description of the first failure; `null` if nothing failed.
     pub wrong: Option<String>,
+    /// Why the pair was not tested, such as both hosts being behind NAT. This is not a failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped: Option<String>,
+    /// The result for each transport, the cluster's default first. It is absent if the pair was not tested, and older agents
+    /// omit it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transports: Vec<TransportResult>,
+}
+
+/// The result of a connectivity test from one host to another, over one transport.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct TransportResult {
+    /// `vxlan` for unencrypted networks, or `wireguard` for encrypted ones.
+    pub transport: String,
+    /// The transport's UDP port.
+    pub port: u16,
+    /// Whether the DNS name of the other host's test endpoint resolved in the test sandbox.
+    pub named: bool,
+    /// The IPv4 result between the test sandboxes; `null` if no packet returned.
+    pub ipv4: Option<Through>,
+    /// The IPv6 result between the test sandboxes; `null` if no packet returned.
+    pub ipv6: Option<Through>,
+    /// Whether packets arrive in this direction. It is tested only if no packet returned, and absent if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arrives: Option<bool>,
+    /// The throughput of one TCP connection in Mbit/s; absent if it was not measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub throughput_mbps: Option<f64>,
+    /// A description of the failure; `null` if nothing failed.
+    pub wrong: Option<String>,
+    /// Why this transport was not tested, such as NAT between the hosts. This is not a failure.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped: Option<String>,
 }
 
 /// The result of a round trip through the tunnel.

@@ -95,6 +95,7 @@ const EXAMPLES: &[&str] = &[
     "teardown",
     "test",
     "test host1 host2",
+    "test --throughput host1 host2",
     "token create --ttl 1h30m --uses 5",
     "token create --role manager",
     "token ls",

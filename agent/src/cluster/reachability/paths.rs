@@ -8,6 +8,7 @@ use gossip::{ClusterState, Endpoint, NetworkId, NodeId, Tag};
 use overlay::link_local;
 
 use super::detector::Interest;
+use crate::cluster::test_networks::is_test_network;
 use crate::cluster::tunnels::{Transport, Tunnel};
 
 /// The networks that this host shares with a peer through one tunnel.
@@ -25,7 +26,7 @@ pub(super) fn here(state: &ClusterState, uplinks: &BTreeMap<u32, u16>) -> BTreeM
 }
 
 /// The tunnels of the networks in `here`. A tunnel is in use if its peer has a named endpoint or a possible backend, or is an
-/// egress node.
+/// egress node. Test networks are not probed: a test reports its own failures.
 pub(super) fn tunnels(
     state: &ClusterState,
     this: NodeId,
@@ -44,7 +45,8 @@ pub(super) fn tunnels(
     let mut tunnels = BTreeMap::new();
     for node in state.nodes.values().filter(|node| node.id != this) {
         let shared = node.participations.iter().filter(|id| here.contains_key(id));
-        for network in shared.filter_map(|id| state.networks.get(id)) {
+        let shared = shared.filter_map(|id| state.networks.get(id));
+        for network in shared.filter(|network| !is_test_network(network)) {
             let tunnel = Tunnel { peer: node.id, transport: Transport::of(network) };
             let shared = tunnels
                 .entry(tunnel)
