@@ -94,6 +94,8 @@ async fn from_sandbox(
     ]);
     run.args(["--name", &name_of(joined.id), "--"]).arg(&program).arg("sandbox-try");
     run.args(others.iter().map(|other| name_of(*other)));
+    // A name whose sandbox has not started yet is forwarded upstream. If that server is unreachable, the default timeout is 5 s.
+    run.env("RES_OPTIONS", "timeout:1 attempts:1");
     run.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut run = run.spawn().map_err(|error| failed(&error.to_string()))?;
     let (out, err) = (run.stdout.take(), run.stderr.take());
