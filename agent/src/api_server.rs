@@ -23,7 +23,7 @@ use tokio::net::UnixListener;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{levels, nodes, settings, tokens};
+use crate::cluster::{event_history, levels, nodes, settings, tokens};
 use crate::dataplane::tunnel_key;
 use crate::policies::FlowKind;
 use crate::ports::{held, not_held};
@@ -111,6 +111,9 @@ fn of_this_node(api: &mut Api) {
     api.on(routes::verify, |agent, (repair,)| async move { status::verify(&agent, repair).await });
     api.on(routes::wait, |agent, (request,)| async move { status::wait(&agent, &request).await });
     api.lines(routes::events, events);
+    api.on(routes::event_history, |agent, (query,)| async move {
+        event_history::merged(&agent.events, agent.joined().ok().as_deref(), query).await
+    });
 }
 
 fn of_members(api: &mut Api) {

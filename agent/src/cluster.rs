@@ -1,5 +1,7 @@
 //! This node as a cluster member: its view of the records, writes, RPCs to peers, peer reachability and node administration.
 
+pub(crate) mod event_history;
+pub(crate) mod event_sources;
 pub(crate) mod events;
 pub(crate) mod joined;
 pub(crate) mod levels;

@@ -29,7 +29,7 @@ use crate::membership::late_address::{self, AddressWait};
 use crate::membership::{address_change, underlay};
 use crate::runtime::lifetime::AgentLifetime;
 use crate::runtime::supervisor::Supervisor;
-use crate::state::{Agent, Phase};
+use crate::state::{Agent, Phase, ProblemOnsets};
 use crate::storage::data_dir::{DataDir, lock_dir};
 use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
@@ -71,6 +71,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let phase = if passport.is_some() { Phase::Starting } else { Phase::Unjoined };
     let (supervisor, mut ended) = Supervisor::new();
     let backends = BackendState::new(reachability::recall(&config.run_dir));
+    let events = Events::open(data_dir.events());
     let agent = Arc::new(Agent {
         last_addresses: LastAddresses::open(&config.run_dir),
         config,
@@ -83,8 +84,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         docker: DockerState::default(),
         metrics_error: watch::Sender::default(),
         address_error: watch::Sender::default(),
-        problem_onsets: Default::default(),
-        events: Events::new(),
+        problem_onsets: ProblemOnsets::new(events.clone()),
+        events,
         lifetime: AgentLifetime::new(supervisor.clone()),
         phase: watch::Sender::new(phase),
         socket: Mutex::new(None),
@@ -96,6 +97,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         }
         held => held?,
     }
+    let version = format!("version {}", env!("CARGO_PKG_VERSION"));
+    agent.events.announce("agent", membership::node_name(&agent), "started", Some(version));
+    supervisor.follow("event-log", agent.events.clone().persist());
     let closing = agent.lifetime.api_closing.clone();
     let serving = api_server::run(agent.clone(), listener, closing.clone());
     let api = supervisor.spawn("api", closing, serving);
@@ -143,6 +147,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         error!(error = %Chain(error.as_ref()), "the agent is stopping after a fatal error");
     }
     end(&agent, api).await;
+    let cause = outcome.as_ref().err().map(ToString::to_string);
+    agent.events.announce("agent", membership::node_name(&agent), "stopped", cause);
+    stage("events", async { drop(agent.events.flush().await) }).await;
     info!("agent stopped; networks, endpoints and DNS keep working");
     outcome
 }

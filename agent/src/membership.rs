@@ -21,3 +21,4 @@ pub(crate) use init::init;
 pub(crate) use join::{join, join_reporting};
 pub(crate) use leave::{leave, new_identity};
 pub(crate) use resume::resume;
+pub(crate) use start::node_name;

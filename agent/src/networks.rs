@@ -122,7 +122,7 @@ pub(crate) async fn create_locked(
         multicast: request.multicast,
         hosts: request.hosts,
     };
-    let state = joined.write(vec![body.draft(), settings.draft()]).await?;
+    let state = joined.write_for(requested_by, vec![body.draft(), settings.draft()]).await?;
     let network = state.networks.get(&id).ok_or_else(|| {
         Failure::conflict(
             ErrorCode::Refused,
@@ -177,7 +177,7 @@ pub(crate) async fn remove(caller: Caller<'_>, name: &str) -> Result<(), Failure
         )
         .hint("remove them first with overlayd service rm"));
     }
-    joined.write(vec![NetworkRemoval { network: network.id }.draft()]).await?;
+    joined.write_for(requested_by, vec![NetworkRemoval { network: network.id }.draft()]).await?;
     Ok(())
 }
 

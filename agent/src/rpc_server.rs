@@ -14,6 +14,7 @@ use gossip::net::rpc::{Request, Response};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
+use crate::cluster::event_history;
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::services::traffic;
@@ -69,6 +70,7 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
         connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
         ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await?;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
+        event_history::EVENT_LOG, request => event_history::excerpt(&joined.host.events, &joined.state(), from, request)?;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;

@@ -22,6 +22,7 @@ use crate::runtime::lifetime::AgentLifetime;
 use crate::storage::data_dir::DataDir;
 use crate::storage::last_addresses::LastAddresses;
 use crate::storage::local::LocalStore;
+pub(crate) use problem_onsets::ProblemOnsets;
 
 /// The state of a running agent, grouped by subsystem.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ pub(crate) struct Agent {
     pub(crate) metrics_error: watch::Sender<Option<String>>,
     /// Why the membership cannot start, while it waits for an address.
     pub(crate) address_error: watch::Sender<Option<String>>,
-    pub(crate) problem_onsets: problem_onsets::ProblemOnsets,
+    pub(crate) problem_onsets: ProblemOnsets,
     /// The source of `overlayd events`.
     pub(crate) events: Events,
     pub(crate) lifetime: AgentLifetime,

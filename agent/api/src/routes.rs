@@ -257,4 +257,6 @@ routes! {
     ///
     /// The stream has no history, and a slow reader loses the oldest events.
     events: GET "/v1/events" () => Lines<Event>, by lines;
+    /// Get past events, merged from the logs of all members.
+    event_history: POST "/v1/events/history" (), query: EventQuery => EventHistory;
 }

@@ -2,6 +2,7 @@
 //! Their doc comments become the descriptions in `docs/openapi.json`.
 
 mod encryption;
+mod events;
 mod mtu;
 mod networks;
 mod pairs;
@@ -20,6 +21,7 @@ use words::Size;
 use crate::failure::Failure;
 
 pub use encryption::{Encryption, Tunnel};
+pub use events::{Event, EventHistory, EventQuery};
 pub use mtu::{MtuStatus, NarrowPath};
 pub use networks::{Network, NetworkDetail, NetworkRequest};
 pub use pairs::{Pair, TestRequest, Through};
@@ -511,21 +513,4 @@ pub struct WaitRequest {
     /// Seconds after which the request fails with the code `timeout`. The default is 60.
     #[serde(default)]
     pub timeout_seconds: Option<u64>,
-}
-
-/// A change that this node observed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
-    /// When it was observed, in Unix milliseconds.
-    pub at_unix_ms: u64,
-    /// The kind of object: `node`, `network`, `endpoint`, `service`, `policy`, `port`, `data_plane` or `problem`.
-    pub subject: String,
-    /// The object's name or ID.
-    pub name: String,
-    /// What happened, such as `joined`, `alive`, `suspect`, `down`, `promoted`, `demoted`, `removed`, `created`, `updated`,
-    /// `attached`, `detached`, `conflicted`, `settled`, `in_sync`, `failed`, `refused` or `held`.
-    pub action: String,
-    /// Further information, as text.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub detail: Option<String>,
 }

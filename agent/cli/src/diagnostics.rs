@@ -2,6 +2,7 @@
 
 pub(crate) mod connectivity;
 pub(crate) mod doctor;
+pub(crate) mod events;
 mod mtu;
 pub(crate) mod reconcile;
 pub(crate) mod status;

@@ -22,7 +22,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use config::{DEFAULT_RUN_DIR, Flags};
 
 use cluster::{backup, key, node, setup, token};
-use diagnostics::{connectivity, doctor, reconcile, status};
+use diagnostics::{connectivity, doctor, events, reconcile, status};
 use help::man;
 pub use help::{COMMAND_GROUPS, command, parse};
 use host::{install, teardown};
@@ -83,8 +83,8 @@ pub enum Command {
     Status(status::StatusArgs),
     /// Wait until the cluster has converged or the data plane is in sync
     Wait(status::WaitArgs),
-    /// Stream cluster events
-    Events(status::EventsArgs),
+    /// Stream cluster events, or show their history
+    Events(events::EventsArgs),
     /// Show the kernel changes that the agent would make now
     Plan(reconcile::PlanArgs),
     /// Compare the kernel with the desired state; exit 1 if they differ
@@ -203,7 +203,7 @@ impl Cli {
             Command::Join(args) => setup::join(&client, args, io).await,
             Command::Status(args) => status::status(&client, args, io).await,
             Command::Wait(args) => status::wait(&client, args, io).await,
-            Command::Events(args) => status::events(&client, args, io).await,
+            Command::Events(args) => events::events(&client, args, io).await,
             Command::Plan(args) => reconcile::plan(&client, args, io).await,
             Command::Verify(args) => reconcile::verify(&client, args, io).await,
             Command::Cluster(command) => setup::run(&client, command, io).await,

@@ -51,7 +51,7 @@ fn agent() -> Served {
         subject: "endpoint".into(),
         name: "app/web".into(),
         action: "attached".into(),
-        detail: None,
+        ..Event::default()
     }]);
     let endpoint = || async { Json(fixtures::endpoints().swap_remove(1)) };
     serve(

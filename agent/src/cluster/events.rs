@@ -1,30 +1,66 @@
-//! Derives the events of `overlayd events` from changes of the cluster state.
+//! This host's events: the live stream and the log behind `overlayd events`.
+//!
+//! `event_sources` feeds it from the cluster state, and `event_history` merges the logs of all hosts.
 
-use std::collections::{BTreeMap, BTreeSet};
+pub(super) mod changes;
+pub(super) mod entry;
+mod log;
+pub(super) mod requests;
+pub(super) mod retention;
+
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
-use api::types::Event;
-use gossip::{ClusterState, MemberState, Members, NodeId};
-use tokio::sync::broadcast;
+use api::types::{Event, EventQuery};
+use tokio::sync::{Notify, broadcast};
+use tracing::warn;
 
-use crate::cluster::joined::Joined;
-use gossip::net::unix_ms;
+use entry::Entry;
+use log::Log;
+use requests::Requests;
 
-/// The broadcast channel behind `overlayd events`.
+/// A handle to this host's events. Cheap to clone. No method but [`flush`](Self::flush) waits for the disk.
 #[derive(Clone, Debug)]
-pub(crate) struct Events(broadcast::Sender<Event>);
+pub(crate) struct Events(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    live: broadcast::Sender<Event>,
+    log: Log,
+    log_changed: Notify,
+    requests: Requests,
+}
+
+/// Events without a file.
+impl Default for Events {
+    fn default() -> Self {
+        Self::with(Log::default())
+    }
+}
 
 impl Events {
-    pub(crate) fn new() -> Self {
-        Self(broadcast::Sender::new(BEHIND))
+    /// Loads what is readable of the log at `path`.
+    pub(crate) fn open(path: PathBuf) -> Self {
+        Self::with(Log::open(path))
+    }
+
+    fn with(log: Log) -> Self {
+        let live = broadcast::Sender::new(MAX_LAG);
+        Self(Arc::new(Shared {
+            live,
+            log,
+            log_changed: Notify::new(),
+            requests: Requests::default(),
+        }))
     }
 
     /// Subscribes to future events.
     pub(crate) fn listen(&self) -> broadcast::Receiver<Event> {
-        self.0.subscribe()
+        self.0.live.subscribe()
     }
 
-    /// Sends an event to all subscribers.
+    /// Logs and streams something that this host observed.
     pub(crate) fn announce(
         &self,
         subject: &str,
@@ -32,241 +68,97 @@ impl Events {
         action: &str,
         detail: Option<String>,
     ) {
-        let event = Event {
-            at_unix_ms: unix_ms(),
-            subject: subject.into(),
-            name: name.into(),
-            action: action.into(),
-            detail,
-        };
-        // Having no subscribers is not an error.
-        let _ = self.0.send(event);
+        self.record(Entry::new(subject, name, action).detail(detail.unwrap_or_default()));
     }
 
-    /// Follows one membership and announces what changes in it.
-    pub(crate) async fn follow(self, joined: Arc<Joined>) -> anyhow::Result<()> {
-        let mut states = joined.gossip.state();
-        let mut members = joined.gossip.members();
-        let mut before = (states.borrow_and_update().clone(), members.borrow_and_update().clone());
+    /// This host's log from `unix_ms` on, oldest first.
+    pub(crate) fn since(&self, unix_ms: u64) -> Vec<Event> {
+        let query = EventQuery { since_unix_ms: Some(unix_ms), ..EventQuery::default() };
+        let mut events: Vec<_> = self.select(&query).iter().map(|it| it.event.clone()).collect();
+        events.sort_by_key(|event| event.at_unix_ms);
+        events
+    }
+
+    /// Empties the log and deletes its file.
+    pub(crate) async fn clear(&self) {
+        self.0.log.clear();
+        if let Err(error) = self.flush().await {
+            warn!(%error, "cannot delete the event log");
+        }
+    }
+
+    /// Writes new events to the file for as long as the agent runs. While that fails, they stay in memory.
+    pub(crate) async fn persist(self) -> anyhow::Result<()> {
+        let mut is_failing = false;
         loop {
-            // every arm is a watch: nothing is lost when another wins
-            tokio::select! {
-                changed = states.changed() => changed?,
-                changed = members.changed() => changed?,
-            }
-            let after = (states.borrow_and_update().clone(), members.borrow_and_update().clone());
-            // The diff is expensive in a large cluster, and usually there is no subscriber.
-            if self.0.receiver_count() > 0 {
-                let [before, after] =
-                    [&before, &after].map(|(state, members)| EventSnapshot::of(state, members));
-                for (subject, name, action) in before.changes(&after) {
-                    self.announce(subject, name, action, None);
+            match self.flush().await {
+                Ok(()) => {
+                    is_failing = false;
+                    self.0.log_changed.notified().await;
+                }
+                Err(error) => {
+                    if !std::mem::replace(&mut is_failing, true) {
+                        warn!(%error, "cannot write the event log; new events are kept in memory");
+                    }
+                    tokio::time::sleep(RETRY).await;
                 }
             }
-            before = after;
         }
+    }
+
+    /// Brings the file up to date.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub(crate) async fn flush(&self) -> std::io::Result<()> {
+        let shared = self.0.clone();
+        tokio::task::spawn_blocking(move || shared.log.flush()).await?
+    }
+
+    /// Logs and streams an entry, unless the log already has that change.
+    pub(super) fn record(&self, entry: Entry) {
+        let entry = Arc::new(entry.bounded());
+        if self.0.log.push(entry.clone()) {
+            self.0.log_changed.notify_one();
+            self.stream(entry.event.clone());
+        }
+    }
+
+    /// Sends an event to the subscribers only.
+    pub(super) fn stream(&self, event: Event) {
+        // Having no subscribers is not an error.
+        let _ = self.0.live.send(event);
+    }
+
+    /// The matching entries, in the order in which they were logged.
+    pub(super) fn select(&self, query: &EventQuery) -> Vec<Arc<Entry>> {
+        let mut entries = self.0.log.entries();
+        entries.retain(|entry| query.matches(&entry.event));
+        entries
+    }
+
+    pub(super) fn requests(&self) -> &Requests {
+        &self.0.requests
     }
 }
 
 /// How many events a slow subscriber may lag behind.
-const BEHIND: usize = 256;
-
-/// The parts of the cluster state that events are derived from.
-#[derive(Default)]
-struct EventSnapshot {
-    things: BTreeMap<(&'static str, String), String>,
-    /// The revision of each service, by id.
-    revisions: BTreeMap<String, u64>,
-    /// Services whose name or port is held by another service.
-    conflicted: BTreeSet<String>,
-    managers: BTreeSet<String>,
-    liveness: BTreeMap<NodeId, (String, &'static str)>,
-}
-
-impl EventSnapshot {
-    fn of(state: &ClusterState, members: &Members) -> Self {
-        let mut seen = Self::default();
-        for id in state.nodes.keys() {
-            seen.things.insert(("node", id.to_string()), state.node_name(*id));
-        }
-        seen.managers = state.managers().map(|node| node.id.to_string()).collect();
-        for network in state.networks.values() {
-            let name = network.settings.name.clone();
-            seen.things.insert(("network", network.id.to_string()), name);
-        }
-        for endpoint in state.endpoints.values() {
-            let network = state.networks.get(&endpoint.body.network);
-            let network = network.map_or_else(String::new, |n| format!("{}/", n.settings.name));
-            let name = endpoint.body.name.clone().unwrap_or_else(|| endpoint.body.id.short());
-            seen.things
-                .insert(("endpoint", endpoint.body.id.to_string()), format!("{network}{name}"));
-        }
-        for service in state.services.values() {
-            let id = service.id.to_string();
-            seen.revisions.insert(id.clone(), service.body.revision);
-            if service.conflicts().next().is_some() {
-                seen.conflicted.insert(id.clone());
-            }
-            seen.things.insert(("service", id), service.name());
-        }
-        for (id, policy) in state.policies.iter().filter(|(_, policy)| policy.holds) {
-            let network = state.networks.get(&policy.network);
-            let network = network.map_or_else(String::new, |n| n.settings.name.clone());
-            seen.things.insert(("policy", id.to_string()), format!("{network}: {policy}"));
-        }
-        for (id, member) in members.0.iter().filter(|(id, _)| state.nodes.contains_key(id)) {
-            let word = match member.state {
-                MemberState::Alive => "alive",
-                MemberState::Suspect => "suspect",
-                MemberState::Down => "down",
-                MemberState::Unknown => continue,
-            };
-            seen.liveness.insert(*id, (state.node_name(*id), word));
-        }
-        seen
-    }
-
-    fn changes(&self, after: &Self) -> Vec<(&'static str, String, &'static str)> {
-        let mut changes = Vec::new();
-        for ((subject, id), name) in &after.things {
-            if !self.things.contains_key(&(*subject, id.clone())) {
-                let action = match *subject {
-                    "node" => "joined",
-                    "network" | "service" | "policy" => "created",
-                    _ => "attached",
-                };
-                changes.push((*subject, name.clone(), action));
-            }
-        }
-        for ((subject, id), name) in &self.things {
-            if !after.things.contains_key(&(*subject, id.clone())) {
-                let action = if *subject == "endpoint" { "detached" } else { "removed" };
-                changes.push((*subject, name.clone(), action));
-            }
-        }
-        for (id, revision) in &after.revisions {
-            if self.revisions.get(id).is_some_and(|before| before != revision) {
-                let name = after.things.get(&("service", id.clone())).cloned().unwrap_or_default();
-                changes.push(("service", name, "updated"));
-            }
-        }
-        for ((_, id), name) in after.things.iter().filter(|((subject, _), _)| *subject == "node") {
-            let was_there = self.things.contains_key(&("node", id.clone()));
-            match (self.managers.contains(id), after.managers.contains(id)) {
-                (false, true) if was_there => changes.push(("node", name.clone(), "promoted")),
-                (true, false) => changes.push(("node", name.clone(), "demoted")),
-                _ => {}
-            }
-        }
-        for (id, action) in self.turned(after) {
-            if let Some(name) = after.things.get(&("service", id.clone())) {
-                changes.push(("service", name.clone(), action));
-            }
-        }
-        for (id, (name, word)) in &after.liveness {
-            if self.liveness.get(id).map(|(_, word)| word) != Some(word) {
-                changes.push(("node", name.clone(), word));
-            }
-        }
-        changes
-    }
-
-    /// Services that got into a conflict, and those that came out of one.
-    fn turned<'a>(&'a self, after: &'a Self) -> impl Iterator<Item = (&'a String, &'static str)> {
-        let began = after.conflicted.difference(&self.conflicted).map(|id| (id, "conflicted"));
-        let ended = self.conflicted.difference(&after.conflicted).map(|id| (id, "settled"));
-        began.chain(ended)
-    }
-}
+const MAX_LAG: usize = 256;
+const RETRY: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn seen(
-        things: &[(&'static str, &str)],
-        liveness: &[(u8, &str, &'static str)],
-    ) -> EventSnapshot {
-        let thing = |(subject, name): &(&'static str, &str)| {
-            ((*subject, format!("id of {name}")), (*name).to_owned())
-        };
-        let live = |(id, name, word): &(u8, &str, &'static str)| {
-            (NodeId::from_bytes([*id; 16]), ((*name).to_owned(), *word))
-        };
-        EventSnapshot {
-            things: things.iter().map(thing).collect(),
-            revisions: BTreeMap::new(),
-            conflicted: BTreeSet::new(),
-            managers: BTreeSet::new(),
-            liveness: liveness.iter().map(live).collect(),
+    #[test]
+    fn since_sorts_by_time_after_the_clock_stepped_back() {
+        let events = Events::default();
+        for at in [30, 10, 20] {
+            let mut entry = Entry::new("port", "80/tcp", "held");
+            entry.event.at_unix_ms = at;
+            events.record(entry);
         }
-    }
-
-    #[test]
-    fn what_comes_goes_or_changes_is_an_event_and_nothing_else() {
-        let before = seen(&[("network", "app"), ("endpoint", "app/web")], &[(1, "h1", "alive")]);
-        assert!(before.changes(&before).is_empty());
-        let after = seen(&[("network", "app"), ("node", "h2")], &[(1, "h1", "down")]);
-        assert_eq!(
-            before.changes(&after),
-            [
-                ("node", "h2".to_owned(), "joined"),
-                ("endpoint", "app/web".to_owned(), "detached"),
-                ("node", "h1".to_owned(), "down"),
-            ]
-        );
-    }
-
-    #[test]
-    fn a_service_with_another_revision_is_updated() {
-        let at = |revision| {
-            let mut seen = seen(&[("service", "shop_web")], &[]);
-            seen.revisions.insert("id of shop_web".into(), revision);
-            seen
-        };
-        let none = seen(&[], &[]);
-        let said = |before: &EventSnapshot, after: &EventSnapshot| -> Vec<_> {
-            before.changes(after).into_iter().map(|(_, _, action)| action).collect()
-        };
-        assert_eq!(said(&none, &at(1)), ["created"]);
-        assert_eq!(said(&at(1), &at(2)), ["updated"]);
-        assert_eq!(said(&at(2), &at(2)), [""; 0]);
-        assert_eq!(said(&at(2), &none), ["removed"]);
-    }
-
-    #[test]
-    fn a_service_says_when_it_is_in_conflict_and_when_that_is_settled() {
-        let at = |conflicted: bool| {
-            let mut seen = seen(&[("service", "shop_web")], &[]);
-            seen.conflicted.extend(conflicted.then(|| "id of shop_web".into()));
-            seen
-        };
-        let said = |before: &EventSnapshot, after: &EventSnapshot| before.changes(after);
-        assert_eq!(said(&at(false), &at(true)), [("service", "shop_web".into(), "conflicted")]);
-        assert_eq!(said(&at(true), &at(true)), []);
-        assert_eq!(said(&at(true), &at(false)), [("service", "shop_web".into(), "settled")]);
-        let removed = said(&at(true), &seen(&[], &[]));
-        assert_eq!(removed, [("service", "shop_web".into(), "removed")]);
-    }
-
-    #[test]
-    fn a_member_says_when_its_role_changes() {
-        let at = |manager: bool| {
-            let mut seen = seen(&[("node", "h2")], &[]);
-            seen.managers.extend(manager.then(|| "id of h2".into()));
-            seen
-        };
-        let said = |before: &EventSnapshot, after: &EventSnapshot| before.changes(after);
-        assert_eq!(said(&at(false), &at(true)), [("node", "h2".into(), "promoted")]);
-        assert_eq!(said(&at(true), &at(false)), [("node", "h2".into(), "demoted")]);
-        assert_eq!(said(&seen(&[], &[]), &at(true)), [("node", "h2".into(), "joined")]);
-        assert_eq!(said(&at(true), &seen(&[], &[])), [("node", "h2".into(), "removed")]);
-    }
-
-    #[test]
-    fn nodes_of_one_name_do_not_hide_each_other() {
-        let before = seen(&[], &[(1, "h", "alive"), (2, "h", "alive")]);
-        let after = seen(&[], &[(1, "h", "down"), (2, "h", "alive")]);
-        assert_eq!(before.changes(&after), [("node", "h".to_owned(), "down")]);
+        let times: Vec<_> = events.since(20).iter().map(|event| event.at_unix_ms).collect();
+        assert_eq!(times, [20, 30]);
     }
 }

@@ -11,11 +11,13 @@ use codes::ErrorCode;
 use desired::local::PersistentState;
 use gossip::net::{Handle, WriteError};
 use gossip::{
-    ClusterId, ClusterState, Draft, LevelError, Members, NodeId, OwnLog, PrepareError, SealKey,
+    ClusterId, ClusterState, Draft, Kind, LevelError, Members, NodeId, OwnLog, PrepareError,
+    SealKey,
 };
 use overlay::kernel::Kernel;
 use tokio::sync::watch;
 
+use super::events::Events;
 use super::locks::MemberLocks;
 use super::tunnels::ProbeReport;
 pub(crate) use super::tunnels::TunnelStatus;
@@ -65,6 +67,7 @@ pub(crate) struct Joined {
 #[derive(Debug)]
 pub(crate) struct HostAccess {
     pub(crate) kernel: Kernel,
+    pub(crate) events: Events,
     /// The host-local state.
     pub(crate) local: watch::Receiver<Arc<PersistentState>>,
     /// The configured upstream DNS servers. Empty if the host's resolvers are used.
@@ -107,8 +110,35 @@ impl Joined {
     /// # Errors
     /// The write fails, or the membership is over. Nothing was written.
     pub(crate) async fn write(&self, drafts: Vec<Draft>) -> Result<Arc<ClusterState>, Failure> {
-        let written = self.gossip.write(drafts).await;
-        written.map_err(|error| self.refusal(&error))
+        // Health and pins also change without a request, so their commands use `write_for`.
+        let is_automatic = |kind| kind < Kind::Token as u16 || kind == Kind::PinnedNode as u16;
+        if drafts.iter().all(|draft| is_automatic(draft.kind)) {
+            return self.gossip.write(drafts).await.map_err(|error| self.refusal(&error));
+        }
+        self.write_for(self.id, drafts).await
+    }
+
+    /// As [`write`](Self::write), and names `requester` in the events of these records.
+    ///
+    /// # Errors
+    /// As [`write`](Self::write).
+    pub(crate) async fn write_for(
+        &self,
+        requester: NodeId,
+        drafts: Vec<Draft>,
+    ) -> Result<Arc<ClusterState>, Failure> {
+        let records: Vec<_> = drafts.iter().map(|draft| (draft.kind, draft.key.clone())).collect();
+        let requests = self.host.events.requests();
+        requests.note(&records, requester);
+        self.gossip.write(drafts).await.map_err(|error| {
+            requests.cancel(&records);
+            self.refusal(&error)
+        })
+    }
+
+    /// Names this node as the requester in the event of a record that does not go through [`write`](Self::write).
+    pub(crate) fn note_request(&self, kind: Kind, key: &[u8]) {
+        self.host.events.requests().note(&[(kind as u16, key.to_vec())], self.id);
     }
 
     /// Whether the database holds none of this node's records: it was lost, or the node has only just joined.

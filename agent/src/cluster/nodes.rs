@@ -148,6 +148,7 @@ pub(crate) async fn promote(
             let key = key.ok_or_else(|| {
                 Failure::not_found(ErrorCode::UnknownNode, "the node has been removed")
             })?;
+            joined.note_request(gossip::Kind::Admission, id.as_bytes());
             let admitted = joined.gossip.admit(key, Role::Manager, AdmissionMethod::Approval).await;
             admitted.map_err(|error| {
                 let refusal =

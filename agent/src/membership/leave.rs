@@ -89,6 +89,7 @@ pub(crate) async fn new_identity(agent: &Arc<Agent>) -> Result<(), Failure> {
 /// Deletes the identity and the records. Any membership has already stopped.
 async fn forget(agent: &Arc<Agent>) -> Result<(), Failure> {
     agent.data_dir.forget_identity().map_err(|error| Failure::internal(ErrorCode::Disk, &error))?;
+    agent.events.clear().await;
     // lets go of the membership, which holds the socket too
     agent.phase.send_replace(Phase::Unjoined);
     // the next cluster meets another key, which the socket proves

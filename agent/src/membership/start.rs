@@ -15,6 +15,7 @@ use tracing::{info, warn};
 use super::last_known::LastKnown;
 use super::tasks::Tasks;
 use super::underlay::{self, AdvertisedAddresses, identity};
+use crate::cluster::event_sources::Baseline;
 use crate::cluster::joined::{HostAccess, Joined, Underlay};
 use crate::cluster::locks::MemberLocks;
 use crate::dataplane::path_mtu;
@@ -122,6 +123,7 @@ async fn start(
         allocator: Arc::new(Allocator::new(gossip.clone(), key)),
         host: HostAccess {
             kernel: agent.dataplane.kernel.clone(),
+            events: agent.events.clone(),
             local: agent.local.watch(),
             dns_upstreams: agent.config.dns.upstreams.clone(),
             docker_socket: agent.config.docker.socket.clone(),
@@ -139,7 +141,12 @@ async fn start(
     let kept = agent.local.kept();
     let is_behind =
         is_resumed && (joined.has_empty_log() || kept.endpoints.keys().any(may_be_newer));
-    Tasks { agent, joined: &joined, is_behind }.start(incoming).await;
+    let baseline = match is_resumed {
+        true if !joined.has_empty_log() => Baseline::Stored(state.clone()),
+        false if state.nodes.len() == 1 => Baseline::Founded(state.clone()),
+        _ => Baseline::AfterSync,
+    };
+    Tasks { agent, joined: &joined, is_behind }.start(incoming, baseline).await;
     info!(node = %joined.id.short(), cluster = %state.genesis.name, "running as a cluster member");
     agent.phase.send_replace(Phase::Joined(joined.clone()));
     Ok(joined)
@@ -156,7 +163,7 @@ fn not_started(error: &StartError) -> Failure {
     })
 }
 
-pub(super) fn node_name(agent: &Agent) -> String {
+pub(crate) fn node_name(agent: &Agent) -> String {
     let own = || rustix::system::uname().nodename().to_str().ok().map(str::to_owned);
     agent.config.name.clone().or_else(own).unwrap_or_else(|| "unnamed".into())
 }

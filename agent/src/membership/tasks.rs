@@ -8,6 +8,7 @@ use gossip::{ClusterState, OwnLog};
 use tokio::sync::mpsc;
 
 use super::{lease, shutdown};
+use crate::cluster::event_sources::{self, Baseline};
 use crate::cluster::joined::Joined;
 use crate::cluster::reachability::Prober;
 use crate::cluster::reconnect;
@@ -32,7 +33,7 @@ pub(super) struct Tasks<'a> {
 }
 
 impl Tasks<'_> {
-    pub(super) async fn start(&self, incoming: mpsc::Receiver<RpcCall>) {
+    pub(super) async fn start(&self, incoming: mpsc::Receiver<RpcCall>, baseline: Baseline) {
         let (agent, config, cancel) =
             (self.agent, &self.agent.config, &self.joined.lifetime.cancel);
         let (joined, reconcile) = (|| self.joined.clone(), || agent.dataplane.reconcile.clone());
@@ -49,7 +50,7 @@ impl Tasks<'_> {
             (agent.keeper.intent.subscribe(), agent.keeper.status.subscribe());
         let (local, events) = (agent.local.clone(), agent.events.clone());
         self.follow("ports", ports::held::run(intents, statuses, local, reconcile(), events));
-        self.follow("events", agent.events.clone().follow(joined()));
+        self.follow("events", event_sources::run(joined(), baseline));
         self.follow(
             "reach",
             Prober::new(&config.run_dir, agent.backends.unreachable.clone()).run(joined()),

@@ -9,7 +9,7 @@ use codes::ErrorCode;
 use desired::Unreachable;
 use desired::flows::DrainDeadlines;
 use gossip::service::{Drain, EndpointHealth, Health, HealthGate, ServiceSpec};
-use gossip::{Body as _, ClusterState, Endpoint, EndpointId, NodeId};
+use gossip::{Body as _, ClusterState, Endpoint, EndpointId, Kind, NodeId};
 use requests::names;
 use requests::names::find_service;
 
@@ -35,6 +35,8 @@ pub(crate) async fn drain_backend(
     if node == joined.id {
         drain_backend_for(joined, endpoint, draining, joined.id).await?;
     } else {
+        // The history prefers a manager's event to that of the worker that writes the record.
+        joined.note_request(Kind::EndpointHealth, endpoint.as_bytes());
         DRAIN.ask(joined, node, &(endpoint, draining)).await?;
         let is_so = |state: &ClusterState| state.is_draining(endpoint) == draining;
         rpc::until_seen(joined, is_so).await;
@@ -80,7 +82,7 @@ pub(crate) async fn drain_backend_for(
     if state.is_draining(endpoint) == draining {
         return Ok(());
     }
-    joined.write(vec![drained(&state, known, draining, unix_ms()).draft()]).await?;
+    joined.write_for(from, vec![drained(&state, known, draining, unix_ms()).draft()]).await?;
     Ok(())
 }
 
@@ -132,7 +134,9 @@ pub(crate) async fn drain_node(
         return Ok(());
     }
     let revision = state.drain_revisions.get(&node).map_or(1, |revision| revision + 1);
-    joined.write(vec![Drain { node, revision, draining, requested_by: from }.draft()]).await?;
+    joined
+        .write_for(from, vec![Drain { node, revision, draining, requested_by: from }.draft()])
+        .await?;
     Ok(())
 }
 

@@ -212,7 +212,7 @@ pub(crate) async fn move_to(caller: Caller<'_>, service: &str, node: &str) -> Re
     let word = after(service, Some(node), elsewhere);
     // also if it seems to be there: it outranks what managers say by themselves at this moment
     let word = PinnedNode { revision: word.revision + 1, ..word };
-    joined.write(vec![word.draft()]).await?;
+    joined.write_for(from, vec![word.draft()]).await?;
     Ok(())
 }
 

@@ -115,6 +115,7 @@ impl Member {
             allocator: Arc::new(Allocator::new(handle.clone(), key)),
             host: HostAccess {
                 kernel: Kernel::new(dir.path()).expect("a directory"),
+                events: Default::default(),
                 local: watch::Sender::default().subscribe(),
                 dns_upstreams: Vec::new(),
                 docker_socket: dir.path().join("docker.sock"),

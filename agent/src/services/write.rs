@@ -28,7 +28,7 @@ pub(super) async fn carry_out(
         // The user asked for no change, so a failed write is not an error.
         if !dry_run && !plan.refreshed.is_empty() {
             let drafts = plan.refreshed.iter().map(ServiceBody::draft).collect();
-            if let Err(error) = caller.joined.write(drafts).await {
+            if let Err(error) = caller.joined.write_for(caller.from, drafts).await {
                 plan.notices.push(format!(
                     "cannot record the static addresses and bind mounts of services: {error}; run overlayd apply again"
                 ));
@@ -44,7 +44,7 @@ pub(super) async fn carry_out(
     }
     if written.is_err() && !created.is_empty() {
         let removals = created.into_iter().map(|network| NetworkRemoval { network }.draft());
-        if let Err(error) = caller.joined.write(removals.collect()).await {
+        if let Err(error) = caller.joined.write_for(caller.from, removals.collect()).await {
             warn!(%error, "cannot remove the networks that a failed apply created");
         }
     }
@@ -83,7 +83,7 @@ async fn write(
     }
     match drafts.is_empty() {
         true => Ok(state),
-        false => joined.write(drafts).await,
+        false => joined.write_for(from, drafts).await,
     }
 }
 

@@ -1,16 +1,22 @@
-//! Remembers when each problem was first seen.
+//! Remembers when each problem was first seen, and logs an event when it appears or clears.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use api::types::Problem;
 
+use crate::cluster::events::Events;
+
 /// The start time of each current problem, in Unix milliseconds, by code and subject. Messages are not part of the key,
 /// because they contain counts and durations that change.
 #[derive(Debug, Default)]
-pub(crate) struct ProblemOnsets(Mutex<BTreeMap<(String, Option<String>), u64>>);
+pub(crate) struct ProblemOnsets(Mutex<BTreeMap<(String, Option<String>), u64>>, Events);
 
 impl ProblemOnsets {
+    pub(crate) fn new(events: Events) -> Self {
+        Self(Mutex::default(), events)
+    }
+
     /// Sets `since` on all current problems, and forgets the problems that have cleared.
     pub(crate) fn stamp(&self, problems: &mut [Problem], now_unix_ms: u64) {
         let mut onsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -19,7 +25,15 @@ impl ProblemOnsets {
             let key = (problem.code.clone(), problem.subject.clone());
             let since = earlier.get(&key).copied().unwrap_or(now_unix_ms);
             problem.since = Some(since);
-            onsets.insert(key, since);
+            let is_new = !earlier.contains_key(&key);
+            if onsets.insert(key, since).is_none() && is_new {
+                let subject = problem.subject.as_ref().map(|subject| format!("{subject}: "));
+                let detail = subject.unwrap_or_default() + &problem.message;
+                self.1.announce("problem", &problem.code, "appeared", Some(detail));
+            }
+        }
+        for (code, subject) in earlier.into_keys().filter(|key| !onsets.contains_key(key)) {
+            self.1.announce("problem", code, "cleared", subject);
         }
     }
 }
@@ -45,5 +59,7 @@ mod tests {
         assert_eq!(since(&["node/a", "node/b"], 2), [1, 2]);
         assert_eq!(since(&["node/b"], 3), [2]);
         assert_eq!(since(&["node/a", "node/b"], 4), [4, 2]);
+        let actions: Vec<_> = onsets.1.since(0).into_iter().map(|event| event.action).collect();
+        assert_eq!(actions, ["appeared", "appeared", "cleared", "appeared"]);
     }
 }

@@ -10,6 +10,7 @@
 //! | `underlay` | 0600 | the addresses of the last start, for a start without the interface |
 //! | `cluster.redb` | 0600 | every record of the cluster |
 //! | `local` | 0600 | the host-local state |
+//! | `events` | 0600 | the event log |
 //! | `restored` | 0600 | nothing; exists from a restore until the next start of the agent |
 //! | `NAME.damaged`, `replaced.N/` | | what a repair or a restore has replaced |
 
@@ -73,6 +74,11 @@ impl DataDir {
     /// The path of the host-local state file.
     pub(crate) fn local(&self) -> PathBuf {
         self.path.join("local")
+    }
+
+    /// The path of the event log.
+    pub(crate) fn events(&self) -> PathBuf {
+        self.path.join("events")
     }
 
     /// The path of the recovery key of a cluster that was created unattended.
@@ -227,7 +233,7 @@ impl DataDir {
             renamed => renamed.map_err(|source| DataDirError::Io { path: passport, source })?,
         }
         self.sync()?;
-        self.remove(&["underlay"])?;
+        self.remove(&["underlay", "events"])?;
         self.remove(&["cluster.redb", "advertise", "node.key", "seal.key", "tunnel.key", LEFT])
     }
 
@@ -351,7 +357,8 @@ pub(crate) fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// The temporary files that a crash in [`write_whole`] can leave.
-const HALF_WRITTEN: [&str; 8] = [
+const HALF_WRITTEN: [&str; 9] = [
+    "events.new",
     "local.new",
     "underlay.new",
     "passport.new",

@@ -28,6 +28,7 @@ mod egress;
 mod encrypted;
 mod engines;
 mod errors;
+mod events;
 mod faults;
 mod firewall;
 mod firewalls;
@@ -164,6 +165,7 @@ fn main() -> ExitCode {
         backup::scenarios(),
         teardown::scenarios(),
         errors::scenarios(),
+        events::scenarios(),
         join_errors::scenarios(),
         hostile_floods::scenarios(),
         routes::scenarios(),

@@ -1,9 +1,9 @@
-//! `overlayd status`, `wait` and `events`: this node's view of the cluster.
+//! `overlayd status` and `wait`: this node's view of the cluster.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use api::client::Client;
-use api::types::{Convergence, DataPlane, Encryption, Event, HostNames, Status, WaitRequest};
+use api::types::{Convergence, DataPlane, Encryption, HostNames, Status, WaitRequest};
 
 use crate::terminal::output::{Fields, Io, ShowFormat, count, list, optional, short, span};
 use crate::terminal::values::parse_seconds;
@@ -33,14 +33,6 @@ pub struct WaitArgs {
     timeout: u64,
 }
 
-/// Arguments of `overlayd events`.
-#[derive(Debug, clap::Args)]
-pub struct EventsArgs {
-    /// Print each event as one line of JSON
-    #[arg(long)]
-    json: bool,
-}
-
 pub(crate) async fn status(
     client: &Client,
     args: StatusArgs,
@@ -58,23 +50,6 @@ pub(crate) async fn wait(client: &Client, args: WaitArgs, _: &mut Io<'_>) -> any
         timeout_seconds: Some(args.timeout),
     };
     client.wait(&request).await?;
-    Ok(0)
-}
-
-pub(crate) async fn events(
-    client: &Client,
-    args: EventsArgs,
-    io: &mut Io<'_>,
-) -> anyhow::Result<u8> {
-    let mut events = client.events().await?;
-    while let Some(event) = events.next().await? {
-        if args.json {
-            io.json_line(&event)?;
-        } else {
-            io.answer(&line(&event))?;
-        }
-    }
-    io.explain("The agent has stopped.\n")?;
     Ok(0)
 }
 
@@ -216,17 +191,6 @@ pub(crate) fn tunnels(encryption: &Encryption) -> String {
     text
 }
 
-/// `14:02:05.120 node h2 suspect: no answer`, in UTC.
-fn line(event: &Event) -> String {
-    let ms = event.at_unix_ms % 86_400_000;
-    let (h, m, s, ms) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60, ms % 1_000);
-    let detail = event.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
-    format!(
-        "{h:02}:{m:02}:{s:02}.{ms:03}Z {} {} {}{detail}\n",
-        event.subject, event.name, event.action
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -245,17 +209,5 @@ mod tests {
     #[test]
     fn problems_are_listed_with_hints() {
         insta::assert_snapshot!("status_problems", render(&fixtures::troubled()));
-    }
-
-    #[test]
-    fn an_event_is_a_line() {
-        let event = Event {
-            at_unix_ms: 1_795_528_925_120,
-            subject: "node".into(),
-            name: "h2".into(),
-            action: "suspect".into(),
-            detail: Some("no answer".into()),
-        };
-        assert_eq!(line(&event), "14:02:05.120Z node h2 suspect: no answer\n");
     }
 }

@@ -41,6 +41,7 @@ const EXAMPLES: &[&str] = &[
     "endpoint inspect app/web",
     "endpoint ls --network app",
     "events --json",
+    "events --since 1h --subject service",
     "init",
     "init --advertise eth1 --pool 10.64.0.0/12,24 --encrypted",
     "install --prefix /usr/local",

@@ -180,12 +180,14 @@ const RUN_FILES: [&str; 14] = [
     "lock",
 ];
 /// The files that the agent creates in the data directory. The recovery key is not listed, because it belongs to the cluster.
-const DATA_FILES: [&str; 15] = [
+const DATA_FILES: [&str; 17] = [
     "passport",
     "passport.left",
     "advertise",
     "underlay",
     "cluster.redb",
+    "events",
+    "events.new",
     "local",
     "local.damaged",
     "local.redb",

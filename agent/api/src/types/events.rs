@@ -1,0 +1,80 @@
+//! Events, and queries of the event history.
+
+use serde::{Deserialize, Serialize};
+
+/// A change of the cluster, or something that one node observed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// When it happened or was observed, in Unix milliseconds.
+    pub at_unix_ms: u64,
+    /// The kind of object: `agent`, `backend`, `cluster`, `endpoint`, `network`, `node`, `policy`, `port`, `problem`, `service` or
+    /// `token`.
+    pub subject: String,
+    /// The object's name or ID.
+    pub name: String,
+    /// What happened, such as `created`, `updated`, `removed`, `attached` or `down`. `docs/events.md` lists the actions.
+    pub action: String,
+    /// Further information, as text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+    /// The node on which the change was requested, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requested_by: Option<String>,
+    /// In the history, the node that observed it. It is absent for a cluster change that this node or a manager logged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Whether it happened at an unknown earlier time, while the agent that logged it was down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub delayed: bool,
+}
+
+/// Selects events. An event must meet all given conditions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventQuery {
+    /// The earliest time, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_unix_ms: Option<u64>,
+    /// The latest time, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until_unix_ms: Option<u64>,
+    /// The kind of object, such as `service`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+    /// Text that the event's name or detail contains, in any case.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+}
+
+impl EventQuery {
+    /// The longest `subject` or `name`, in bytes.
+    pub const MAX_TEXT: usize = 256;
+
+    /// Whether the query selects `event`.
+    pub fn matches(&self, event: &Event) -> bool {
+        let mentions = |name: &String| {
+            let name = name.to_lowercase();
+            let mut texts = [&event.name].into_iter().chain(&event.detail);
+            texts.any(|text| text.to_lowercase().contains(&name))
+        };
+        self.since_unix_ms.is_none_or(|since| since <= event.at_unix_ms)
+            && self.until_unix_ms.is_none_or(|until| event.at_unix_ms <= until)
+            && self.subject.as_ref().is_none_or(|subject| *subject == event.subject)
+            && self.name.as_ref().is_none_or(mentions)
+    }
+}
+
+/// The merged event logs of all members that responded.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventHistory {
+    /// The events, oldest first.
+    pub events: Vec<Event>,
+    /// The members that are down or did not respond in time.
+    #[serde(default)]
+    pub unreachable: Vec<String>,
+    /// The members that refused the query, because their overlayd keeps no event log.
+    #[serde(default)]
+    pub unsupported: Vec<String>,
+    /// The members that had more matching events than one response holds.
+    #[serde(default)]
+    pub truncated: Vec<String>,
+}

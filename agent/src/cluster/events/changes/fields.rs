@@ -1,0 +1,121 @@
+//! Describes what changed in an object. Fields that can hold secrets, such as labels and health checks, are only named.
+
+use std::fmt::Display;
+
+use api::text::some_of;
+use gossip::service::{ServiceBody, ServiceSpec};
+use gossip::{
+    ClusterState, Endpoint, EndpointBody, NetworkBody, NetworkSettings, NodeFacts, Settings,
+};
+
+pub(super) fn settings(old: &Settings, new: &Settings) -> String {
+    join([
+        transition("workers may", old.workers_may, new.workers_may),
+        transition("encrypted by default", old.encrypted, new.encrypted),
+    ])
+}
+
+pub(super) fn node(old: &NodeFacts, new: &NodeFacts) -> String {
+    join([
+        transition("name", &old.name, &new.name),
+        transition("address", old.advertise, new.advertise),
+        transition("version", &old.version, &new.version),
+        changed(&[("other addresses", old.others != new.others)]),
+    ])
+}
+
+pub(super) fn new_network(body: &NetworkBody, settings: &NetworkSettings) -> String {
+    join([
+        body.subnet4.map(|subnet| subnet.to_string()),
+        body.subnet6.map(|subnet| subnet.to_string()),
+        body.encrypted.then(|| "encrypted".into()),
+        settings.isolated.then(|| "isolated".into()),
+    ])
+}
+
+/// Isolation has its own events.
+pub(super) fn network(old: &NetworkSettings, new: &NetworkSettings) -> String {
+    let mtu = |mtu: Option<u16>| mtu.map_or_else(|| "automatic".into(), |mtu| mtu.to_string());
+    join([
+        transition("name", &old.name, &new.name),
+        transition("MTU", mtu(old.mtu), mtu(new.mtu)),
+        transition("multicast", old.multicast, new.multicast),
+        transition("host access", old.hosts, new.hosts),
+        transition("flow recording", old.watched, new.watched),
+        changed(&[
+            ("labels", old.labels != new.labels),
+            ("parents", old.parents != new.parents),
+            ("routes", old.routes != new.routes),
+            ("egress", old.egress != new.egress),
+        ]),
+    ])
+}
+
+pub(super) fn new_service(body: &ServiceBody) -> String {
+    join([(!body.spec.ports.is_empty()).then(|| format!("ports {}", ports(&body.spec)))])
+}
+
+pub(super) fn service(old: &ServiceBody, new: &ServiceBody) -> String {
+    let (was, is) = (&old.spec, &new.spec);
+    let published = transition("ports", ports(was), ports(is));
+    let other = changed(&[
+        ("ports", published.is_none() && was.ports != is.ports),
+        ("networks", old.networks != new.networks),
+        ("health check", was.health != is.health),
+        ("selectors", was.select != is.select),
+        ("nodes", old.nodes != new.nodes),
+        ("endpoint mode", was.mode != is.mode),
+        ("exposed ports", was.expose != is.expose),
+        ("port names", was.port_names != is.port_names),
+        ("weights", was.weights != is.weights),
+        ("affinity", was.affinity != is.affinity),
+        ("local preference", was.local_first != is.local_first),
+        ("drain grace", was.drain_grace_ms != is.drain_grace_ms),
+        ("allowed clients", was.allow_from != is.allow_from),
+        ("replicas", was.one_replica != is.one_replica),
+        ("external backends", was.external != is.external),
+        ("links", was.links != is.links),
+        ("labels", was.labels != is.labels),
+        ("bind mounts", was.host_data != is.host_data),
+        ("static addresses", was.static_addresses != is.static_addresses),
+    ]);
+    join([transition("name", was.full_name(), is.full_name()), published, other])
+}
+
+pub(super) fn endpoint(old: &EndpointBody, new: &EndpointBody) -> String {
+    join([changed(&[
+        ("name", old.name != new.name),
+        ("aliases", old.aliases != new.aliases),
+        ("addresses", !old.addresses().eq(new.addresses())),
+        ("service", old.service != new.service),
+        ("ports", old.ports != new.ports),
+        ("labels", old.labels != new.labels),
+    ])])
+}
+
+/// `10.0.0.2 on h2, service shop_web`.
+pub(super) fn place(endpoint: &Endpoint, state: &ClusterState) -> String {
+    let body = &endpoint.body;
+    let address = body.addresses().next().map(|it| format!("{it} ")).unwrap_or_default();
+    let service = body.service.as_ref().map(|it| format!(", service {it}")).unwrap_or_default();
+    format!("{address}on {}{service}", state.node_name(endpoint.node))
+}
+
+fn ports(spec: &ServiceSpec) -> String {
+    let ports = spec.ports.iter().map(|port| format!("{port} to {}", port.target));
+    let ports: Vec<_> = ports.collect();
+    if ports.is_empty() { "none".into() } else { some_of(&ports) }
+}
+
+fn transition<T: PartialEq + Display>(field: &str, old: T, new: T) -> Option<String> {
+    (old != new).then(|| format!("{field} {new} (was {old})"))
+}
+
+fn changed(fields: &[(&str, bool)]) -> Option<String> {
+    let names: Vec<_> = fields.iter().filter(|(_, is)| *is).map(|(name, _)| *name).collect();
+    (!names.is_empty()).then(|| format!("{} changed", names.join(", ")))
+}
+
+fn join<const N: usize>(parts: [Option<String>; N]) -> String {
+    parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}

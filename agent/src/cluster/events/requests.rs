@@ -1,0 +1,43 @@
+//! Remembers on which node each record that this host writes was requested, until its event is derived.
+//!
+//! Most records do not name their requester, so only the writer's log has it. The merge prefers that copy of the event.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use gossip::{Kind, NodeId, RecordKey};
+
+/// The requesters of recent writes.
+#[derive(Debug, Default)]
+pub(crate) struct Requests(Mutex<BTreeMap<RecordKey, (NodeId, Instant)>>);
+
+impl Requests {
+    /// Notes the requester of records that are about to be written.
+    pub(crate) fn note(&self, records: &[RecordKey], requester: NodeId) {
+        let (mut noted, now) = (self.lock(), Instant::now());
+        noted.retain(|_, (_, at)| now - *at < EXPIRY);
+        noted.extend(records.iter().map(|record| (record.clone(), (requester, now))));
+    }
+
+    /// Forgets records whose write failed.
+    pub(crate) fn cancel(&self, records: &[RecordKey]) {
+        let mut noted = self.lock();
+        for record in records {
+            noted.remove(record);
+        }
+    }
+
+    /// Removes and returns the requester of a record, if this host has just written it.
+    pub(crate) fn take(&self, kind: Kind, key: &[u8]) -> Option<NodeId> {
+        let (requester, at) = self.lock().remove(&(kind as u16, key.to_vec()))?;
+        (at.elapsed() < EXPIRY).then_some(requester)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<RecordKey, (NodeId, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A write that causes no event must not be credited with a later change from another manager.
+const EXPIRY: Duration = Duration::from_secs(10);
