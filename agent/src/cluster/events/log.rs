@@ -5,7 +5,6 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
-use std::mem;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -81,7 +80,7 @@ impl Log {
         let (written, entries) = {
             let mut memory = lock(&self.memory);
             let len = memory.entries.len();
-            let written = mem::replace(&mut memory.written, Some(len));
+            let written = memory.written.replace(len);
             (written, memory.entries[written.unwrap_or(0)..].to_vec())
         };
         let result = match (written, entries.is_empty()) {
