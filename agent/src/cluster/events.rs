@@ -115,13 +115,14 @@ impl Events {
         tokio::task::spawn_blocking(move || shared.log.flush()).await?
     }
 
-    /// Logs and streams an entry, unless the log already has that change.
+    /// Streams an entry, and logs it unless the log already has that change.
     pub(super) fn record(&self, entry: Entry) {
         let entry = Arc::new(entry.bounded());
         if self.0.log.push(entry.clone()) {
             self.0.log_changed.notify_one();
-            self.stream(entry.event.clone());
         }
+        // Subscribers track the current state, so they also need a change that repeats.
+        self.stream(entry.event.clone());
     }
 
     /// Sends an event to the subscribers only.
@@ -149,6 +150,16 @@ const RETRY: Duration = Duration::from_secs(10);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_repeated_change_is_streamed_again_but_logged_once() {
+        let events = Events::default();
+        let live = events.listen();
+        for _ in 0..2 {
+            events.record(Entry::new("network", "app", "created").unique("id"));
+        }
+        assert_eq!((live.len(), events.since(0).len()), (2, 1));
+    }
 
     #[test]
     fn since_sorts_by_time_after_the_clock_stepped_back() {

@@ -297,7 +297,8 @@ impl Transition<'_> {
         let state = if new.is_some() { self.after } else { self.before };
         let entry = |action| {
             let entry = Entry::new("endpoint", full_name(endpoint, state), action);
-            entry.origin(Origin::node(node)).unique(id)
+            // A node chooses its endpoint ids, and reusing one must not hide an event.
+            entry.origin(Origin::node(node)).recurring(id)
         };
         let place = || fields::place(endpoint, state);
         let cause = Cause::default().by(node);
@@ -318,7 +319,7 @@ impl Transition<'_> {
             changes.push((updated.detail(format!("{detail}; {}", place())), cause));
         }
         if let Some(action) = conflict(old.conflict.is_some(), new.conflict.is_some()) {
-            changes.push((entry(action).detail(place()).recurring(id), Cause::default()));
+            changes.push((entry(action).detail(place()), Cause::default()));
         }
     }
 
