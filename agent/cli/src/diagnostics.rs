@@ -4,6 +4,7 @@ pub(crate) mod bugreport;
 pub(crate) mod capture;
 pub(crate) mod connectivity;
 pub(crate) mod doctor;
+pub(crate) mod events;
 pub(crate) mod exec;
 mod local_sandbox;
 mod mtu;

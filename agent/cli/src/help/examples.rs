@@ -45,6 +45,7 @@ const EXAMPLES: &[&str] = &[
     "endpoint inspect app/web",
     "endpoint ls --network app",
     "events --json",
+    "events --since 1h --subject service",
     "exec web -- ss -ltn",
     "exec app/web -- curl -s http://api/",
     "init",
