@@ -31,7 +31,7 @@ use crate::services::traffic;
 use crate::state::Agent;
 use crate::{
     backup, connectivity, docker_plugin, endpoints, membership, metrics, networks, policies,
-    services, status,
+    services, status, why,
 };
 
 /// Binds the API socket with mode 0660, and group `overlayd` if that exists. The run directory is private until then.
@@ -195,6 +195,7 @@ fn of_networks(api: &mut Api) {
     api.on(routes::test_policy, |agent, (request,)| async move {
         requests::policies::test(&agent.joined()?.state(), &request)
     });
+    api.on(routes::why, |agent, (request,)| async move { why::explain(&agent, &request).await });
     api.on(routes::refused, |agent, ()| async move {
         policies::of_all(&*agent.joined()?, FlowKind::Refused).await
     });

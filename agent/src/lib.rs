@@ -27,6 +27,7 @@ mod services;
 // Observability.
 mod metrics;
 mod status;
+mod why;
 
 // Entry points and wiring.
 mod api_server;

@@ -17,22 +17,24 @@ use tokio::sync::mpsc;
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::services::traffic;
-use crate::{connectivity, docker_engine, networks, policies, ports, services};
+use crate::state::Agent;
+use crate::{connectivity, docker_engine, networks, policies, ports, services, why};
 
 /// Handles incoming RPCs, each on its own task.
 pub(crate) async fn run(
+    agent: Arc<Agent>,
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,
 ) -> anyhow::Result<()> {
     while let Some(RpcCall { from, request, reply }) = incoming.recv().await {
-        let joined = joined.clone();
+        let (agent, joined) = (agent.clone(), joined.clone());
         tokio::spawn(async move {
             let response = match Request::decode(&request) {
                 Ok(Request::Space(ask)) => {
                     Response::Space(joined.allocator.answer(from, &ask).await)
                 }
                 Ok(Request::Command(ask)) => {
-                    Response::Command(encode(answer(&joined, from, &ask).await))
+                    Response::Command(encode(answer(&agent, &joined, from, &ask).await))
                 }
                 Err(_) => Response::Unknown,
             };
@@ -43,7 +45,12 @@ pub(crate) async fn run(
     Ok(())
 }
 
-async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Failure> {
+async fn answer(
+    agent: &Agent,
+    joined: &Joined,
+    from: NodeId,
+    asked: &[u8],
+) -> Result<Value, Failure> {
     let unknown =
         || Failure::bad_request(ErrorCode::BadRequest, "unknown or malformed RPC request");
     let malformed = |error: serde_json::Error| unknown().because(&error);
@@ -68,6 +75,9 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
         connectivity::ECHO, () => ();
         connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
         ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await?;
+        why::SOURCE, query => why::source_facts(agent, of_manager("probe from another node")?, &query).await?;
+        why::CONNECT, query => why::connect(of_manager("probe from another node")?, &query).await?;
+        why::HOST, query => why::host_facts(agent, of_manager("inspect another node")?, &query).await;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;

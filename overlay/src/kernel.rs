@@ -26,13 +26,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use apply::executor::ApplyReport;
 pub use conntrack::eviction::{Flow, FlowsError};
+pub use conntrack::usage::current_conntrack_usage;
 pub use error::{ApplyError, ElementsError, NetlinkError, NftError, ObserveError, StepError};
 pub use host::current_netns;
 pub use host::engine_settings;
 pub use host::forwarding::{host_forwarding, with_current_modes};
 pub use host::parent_links::{HostLink, host_links};
 pub use host::path_mtu_cache::PathMtuCache;
-pub use host::port_owners::{PortOwner, Transport, port_owner, port_owners};
+pub use host::port_owners::{PortOwner, Transport, listeners, port_owner, port_owners};
 pub use host::preflight::ProbeError;
 pub use host::preflight::tables::{
     MINIMUM_VERSIONS, NftFeature, TablesError, installed_versions, try_tables,

@@ -241,6 +241,10 @@ routes! {
     /// Get the traffic counters of services, from all members.
     traffic: GET "/v1/traffic" () => Traffic;
 
+    /// Explain why a connection works or fails.
+    ///
+    /// The agent sends real probes from the client's network namespace. On a worker, the client must be a local endpoint.
+    why: POST "/v1/why" (), request: WhyRequest => WhyAnswer;
     /// Test connectivity between hosts.
     ///
     /// Managers only.

@@ -10,6 +10,7 @@ mod ports;
 mod problems;
 mod services;
 mod traffic;
+mod why;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -34,6 +35,7 @@ pub use services::{
     ServiceNetwork, ServiceOnNetwork, ServiceRequest, SourceIp, Weight,
 };
 pub use traffic::{Traffic, TrafficOfBackend};
+pub use why::{StageResult, WhyAnswer, WhyRequest, WhyStage};
 
 /// An empty object, returned by operations that have no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

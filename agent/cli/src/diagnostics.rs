@@ -5,3 +5,4 @@ pub(crate) mod doctor;
 mod mtu;
 pub(crate) mod reconcile;
 pub(crate) mod status;
+pub(crate) mod why;

@@ -22,7 +22,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use config::{DEFAULT_RUN_DIR, Flags};
 
 use cluster::{backup, key, node, setup, token};
-use diagnostics::{connectivity, doctor, reconcile, status};
+use diagnostics::{connectivity, doctor, reconcile, status, why};
 use help::man;
 pub use help::{COMMAND_GROUPS, command, parse};
 use host::{install, teardown};
@@ -137,6 +137,11 @@ pub enum Command {
     /// Show how address ranges are allocated to nodes
     #[command(subcommand)]
     Ipam(ipam::IpamCommand),
+    /// Explain why a connection works or fails; exit 1 unless it works
+    ///
+    /// Follows the connection from DNS to the listening socket, and ends with a real connection from the client's own network
+    /// namespace. The first FAIL is the root cause. A manager can probe from any endpoint, a worker only from its own.
+    Why(why::WhyArgs),
     /// Test connectivity, DNS and MTU between hosts; exit 1 on a failure
     Test(connectivity::TestArgs),
     /// Check that this host meets the requirements; exit 1 if it does not
@@ -222,6 +227,7 @@ impl Cli {
             Command::Top(command) => top::run(&client, command, io).await,
             Command::Token(command) => token::run(&client, command, io).await,
             Command::Ipam(command) => ipam::run(&client, command, io).await,
+            Command::Why(args) => why::why(&client, args, io).await,
             Command::Test(args) => connectivity::test(&client, args, io).await,
             Command::Doctor(args) => doctor::doctor(&client, args, io).await,
             Command::Backup(args) => backup::backup(&client, args, io).await,

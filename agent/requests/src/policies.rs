@@ -180,21 +180,16 @@ pub fn test(state: &ClusterState, request: &PolicyTest) -> Result<PolicyVerdict,
             Some(Verdict::Refused) => {
                 let [client, server_name] =
                     [client, server].map(|id| own_name(&state.endpoints[&id]));
-                let about = rules.iter().flat_map(|rules| rules.about(server));
-                let about: Vec<_> = about.map(|rule| why(state, rule)).collect();
-                let about = match about.as_slice() {
-                    [] => "no rule allows traffic to it".into(),
-                    some => format!("allowed only by: {}", some.join("; ")),
-                };
+                let about = describe_denial(state, rules.iter().flat_map(|r| r.about(server)));
                 return verdict(false, format!("{client} cannot reach {server_name}{at}: {about}"));
             }
         }
     }
     let reason = match by {
         Some(rule) if request.port.is_none() && !rule.ports.is_empty() => {
-            format!("{from} can reach {to} on some ports: {}", why(state, rule))
+            format!("{from} can reach {to} on some ports: {}", describe_rule(state, rule))
         }
-        Some(rule) => format!("{from} can reach {to}{at}: {}", why(state, rule)),
+        Some(rule) => format!("{from} can reach {to}{at}: {}", describe_rule(state, rule)),
         None => format!("{from} can reach {to}{at}: no policy isolates it"),
     };
     verdict(true, reason)
@@ -263,8 +258,17 @@ fn nobody(party: &Party, network: Option<&Network>) -> Failure {
     )
 }
 
+/// Explains a denial by the rules that isolate the server.
+pub fn describe_denial<'a>(state: &ClusterState, rules: impl Iterator<Item = &'a Rule>) -> String {
+    let rules: Vec<_> = rules.map(|rule| describe_rule(state, rule)).collect();
+    match rules.as_slice() {
+        [] => "no rule allows traffic to it".into(),
+        some => format!("allowed only by: {}", some.join("; ")),
+    }
+}
+
 /// Describes the rule that allows a connection.
-fn why(state: &ClusterState, rule: &Rule) -> String {
+pub fn describe_rule(state: &ClusterState, rule: &Rule) -> String {
     let service = |id| {
         state
             .services

@@ -83,7 +83,7 @@ fn is_aggregate(state: &ClusterState, prefix: IpNet) -> bool {
         || subnets.any(|subnet| prefix != subnet && prefix.contains(&subnet))
 }
 
-fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
+pub(crate) fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
     let server = |line: &str| line.trim().strip_prefix("nameserver")?.trim().parse().ok();
     resolv_conf.lines().filter_map(server).collect()
 }

@@ -85,6 +85,7 @@ mod teardown;
 mod top;
 mod traffic;
 mod upgrade;
+mod why;
 
 use std::process::ExitCode;
 
@@ -119,6 +120,7 @@ fn main() -> ExitCode {
         drain::scenarios(),
         connections::scenarios(),
         top::scenarios(),
+        why::scenarios(),
         mesh::scenarios(),
         mesh_availability::scenarios(),
         mesh_life::scenarios(),

@@ -1,4 +1,4 @@
 //! Connection tracking: evicts entries, and reports how full the table is.
 
 pub(super) mod eviction;
-mod usage;
+pub(super) mod usage;

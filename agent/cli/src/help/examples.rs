@@ -103,6 +103,9 @@ const EXAMPLES: &[&str] = &[
     "uninstall --purge",
     "verify --repair",
     "wait --converged --in-sync --timeout 2m",
+    "why web db:5432",
+    "why web example.com:443",
+    "why outside host1:8080",
 ];
 
 #[cfg(test)]

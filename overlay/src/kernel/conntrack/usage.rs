@@ -13,10 +13,19 @@ impl Kernel {
     /// The namespace does not exist, or conntrack is not loaded.
     pub async fn conntrack_usage(&self, vni: u32) -> io::Result<(u64, u64)> {
         let ns = self.open(&NetnsKey::Network(vni)).map_err(io::Error::other)?;
-        let read = |what: &str| {
-            let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{what}"))?;
-            text.trim().parse::<u64>().map_err(io::Error::other)
-        };
-        ns.spawn(move || Ok((read("count")?, read("max")?))).await?
+        ns.spawn(current_conntrack_usage).await?
     }
+}
+
+/// Like [`Kernel::conntrack_usage`], for the calling thread's namespace.
+///
+/// # Errors
+///
+/// Conntrack is not loaded.
+pub fn current_conntrack_usage() -> io::Result<(u64, u64)> {
+    let read = |what: &str| {
+        let text = fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{what}"))?;
+        text.trim().parse::<u64>().map_err(io::Error::other)
+    };
+    Ok((read("count")?, read("max")?))
 }

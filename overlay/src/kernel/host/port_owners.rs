@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader, Read as _};
+use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Instant;
 
 use procfs_core::net::{TcpNetEntries, TcpState, UdpNetEntries};
 use procfs_core::{ExplicitSystemInfo, FromBufReadSI as _};
@@ -52,12 +53,55 @@ pub fn port_owners(
     });
     let found: BTreeMap<_, _> = found.collect();
     let inodes = found.values().map(|socket| socket.inode).filter(|inode| *inode != 0).collect();
-    let processes = processes(&inodes);
-    let owner = |socket: &Socket| match socket.inode {
+    let processes = processes(&inodes, None);
+    found.into_iter().map(|(wanted, socket)| (wanted, owner_of(socket.inode, &processes))).collect()
+}
+
+/// The listening TCP sockets or unconnected UDP sockets of the calling thread's namespace, with their owners.
+///
+/// It returns at most `limit` sockets, those on `port` first. The namespace may be hostile, so the search stops at `deadline`.
+///
+/// # Errors
+/// The socket tables cannot be read before the deadline.
+pub fn listeners(
+    transport: Transport,
+    port: u16,
+    limit: usize,
+    deadline: Instant,
+) -> io::Result<Vec<(SocketAddr, PortOwner)>> {
+    let mut found = BTreeMap::new();
+    for (_, table) in TABLES.into_iter().filter(|(of, _)| *of == transport) {
+        let table = match File::open(format!("/proc/thread-self/net/{table}")) {
+            // The kernel has no IPv6.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            table => table?,
+        };
+        for line in BufReader::new(table).lines().skip(1) {
+            if Instant::now() > deadline {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            let Some((bound, socket)) = parse_line(transport, &line?) else { continue };
+            if socket.listens {
+                found.insert((bound != port, SocketAddr::new(socket.at, bound)), socket.inode);
+                if found.len() > limit {
+                    found.pop_last();
+                }
+            } else if transport == Transport::Tcp {
+                // The kernel lists all listening sockets before the connections.
+                break;
+            }
+        }
+    }
+    let inodes = found.values().copied().filter(|inode| *inode != 0).collect();
+    let processes = processes(&inodes, Some(deadline));
+    Ok(found.into_iter().map(|((_, at), inode)| (at, owner_of(inode, &processes))).collect())
+}
+
+fn owner_of(inode: u64, processes: &BTreeMap<u64, PortOwner>) -> PortOwner {
+    match inode {
         0 => PortOwner::Kernel,
         inode => processes.get(&inode).cloned().unwrap_or(PortOwner::Invisible),
-    };
-    found.into_iter().map(|(wanted, socket)| (wanted, owner(socket))).collect()
+    }
 }
 
 /// Describes the holder of a UDP port, on any address of the calling thread's namespace.
@@ -138,14 +182,14 @@ fn parse_line(transport: Transport, line: &str) -> Option<(u16, Socket)> {
         }
         Transport::Udp => {
             let entry = UdpNetEntries::from_buf_read(table, &SYSTEM).ok()?.0.pop()?;
-            (entry.local_address, false, entry.inode)
+            (entry.local_address, entry.remote_address.port() == 0, entry.inode)
         }
     };
     Some((local.port(), Socket { at: local.ip(), listens, inode }))
 }
 
-/// The processes that have sockets with these inodes open.
-fn processes(inodes: &BTreeSet<u64>) -> BTreeMap<u64, PortOwner> {
+/// The processes that have sockets with these inodes open, as far as they are found before `deadline`.
+fn processes(inodes: &BTreeSet<u64>, deadline: Option<Instant>) -> BTreeMap<u64, PortOwner> {
     let mut owners: BTreeMap<u64, PortOwner> = BTreeMap::new();
     if inodes.is_empty() {
         return owners;
@@ -157,6 +201,9 @@ fn processes(inodes: &BTreeSet<u64>) -> BTreeMap<u64, PortOwner> {
         // one that has ended meanwhile, or may not be looked at, has nothing to show
         let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
         for descriptor in descriptors {
+            if deadline.is_some_and(|deadline| Instant::now() > deadline) {
+                return owners;
+            }
             let Ok(target) = fs::read_link(descriptor.path()) else { continue };
             let inode = target.to_str().and_then(|target| {
                 target.strip_prefix("socket:[")?.strip_suffix(']')?.parse::<u64>().ok()

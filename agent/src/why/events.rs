@@ -1,0 +1,52 @@
+//! Selects the recent events that concern a path.
+
+use std::collections::BTreeSet;
+
+use api::types::{Event, WhyRequest};
+use gossip::ClusterState;
+use requests::names;
+
+use super::path::Path;
+
+/// The latest events about the path's endpoints, service, networks, policies and nodes, oldest first.
+pub(super) fn concerning(
+    state: &ClusterState,
+    request: &WhyRequest,
+    path: &Path,
+    mut events: Vec<Event>,
+) -> Vec<Event> {
+    let ids = path.client.into_iter().chain(path.servers.iter().map(|server| server.id));
+    let endpoints: Vec<_> = ids.filter_map(|id| state.endpoints.get(&id)).collect();
+    let networks = endpoints.iter().map(|endpoint| endpoint.body.network).chain(path.network);
+    let networks = networks.filter_map(|id| state.networks.get(&id));
+    let networks: BTreeSet<_> = networks.map(|network| network.settings.name.as_str()).collect();
+    let endpoints: BTreeSet<_> = endpoints.iter().map(|it| names::full_name(it, state)).collect();
+    let nodes = state.node_names(path.peers().into_iter().chain([path.origin]));
+    let service = path.service.and_then(|id| state.services.get(&id));
+    // A removed object is no longer in the records, so it is recognised by name: `db`, `shop_db` or `shop-db-1` for `db`.
+    let wanted = service.map_or(request.to.as_str(), |service| &service.body.spec.name);
+    let wanted = wanted.to_ascii_lowercase();
+    let is_namesake = |name: &str| {
+        let name = name.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches(['-', '_']);
+        name.strip_suffix(&wanted).is_some_and(|rest| rest.is_empty() || rest.ends_with(['-', '_']))
+    };
+    events.retain(|Event { subject, name, .. }| match subject.as_str() {
+        "node" => nodes.contains(name),
+        "network" => networks.contains(name.as_str()),
+        "policy" => name.split_once(": ").is_some_and(|(network, _)| networks.contains(network)),
+        "service" => service.map_or_else(|| is_namesake(name), |service| service.name() == *name),
+        "endpoint" => {
+            endpoints.contains(name)
+                || name.split_once('/').is_some_and(|(network, own)| {
+                    networks.contains(network) && (own == wanted || is_namesake(own))
+                })
+        }
+        _ => false,
+    });
+    events.sort_by_key(|event| event.at_unix_ms);
+    events.split_off(events.len().saturating_sub(MAX_EVENTS))
+}
+
+/// How far back events count as recent.
+pub(super) const WINDOW_MS: u64 = 3_600_000;
+const MAX_EVENTS: usize = 8;

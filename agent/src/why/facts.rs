@@ -1,0 +1,182 @@
+//! What hosts are asked, and what they observe. These types cross the wire, and a remote host's answers are untrusted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use api::types::Protocol;
+use gossip::{EndpointId, NetworkId, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// An observation, or why there is none.
+pub(super) type Fact<T> = Result<T, Missing>;
+
+/// Why a host gave no answer.
+#[derive(Clone, Debug)]
+pub(super) struct Missing {
+    pub(super) reason: String,
+    pub(super) agent_is_down: bool,
+}
+
+/// Everything that was observed along a path.
+pub(super) struct Facts {
+    pub(super) hosts: BTreeMap<NodeId, Fact<HostFacts>>,
+    /// In the order of `Path::targets`.
+    pub(super) connections: Fact<Vec<Outcome>>,
+}
+
+impl Facts {
+    pub(super) fn host(&self, node: NodeId) -> Result<&HostFacts, &Missing> {
+        self.hosts.get(&node).expect("every host of the path is asked").as_ref()
+    }
+
+    /// The outcome for one of `Path::targets`. The first is the destination as the client names it.
+    pub(super) fn connection(&self, index: usize) -> Option<&Outcome> {
+        self.connections.as_ref().ok()?.get(index)
+    }
+}
+
+/// Asks the client's host about its sandbox, and to resolve a name there.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SourceQuery {
+    pub(super) endpoint: EndpointId,
+    pub(super) name: Option<String>,
+}
+
+/// The client's sandbox.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SourceFacts {
+    /// All endpoints of the sandbox.
+    pub(super) endpoints: Vec<EndpointId>,
+    /// The endpoint that has the default route.
+    pub(super) default_route: Option<EndpointId>,
+    /// Why the endpoint is not programmed as it should be.
+    pub(super) trouble: Option<String>,
+    pub(super) dns: Option<DnsFacts>,
+}
+
+/// A look-up from inside a sandbox.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum DnsFacts {
+    /// The resolver does not even answer for a built-in name.
+    NoResolver { keeper_responds: bool },
+    /// The resolver works. The upstream servers are queried directly if the look-up failed or was slow.
+    Lookup { reply: DnsReply, upstreams: Vec<(SocketAddr, DnsReply)> },
+}
+
+/// The result of a query for A and AAAA records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum DnsReply {
+    /// NOERROR, possibly without records.
+    Addresses(Vec<IpAddr>),
+    NxDomain,
+    /// Any other response code.
+    Error(u16),
+    NoResponse,
+}
+
+/// Asks a host to open connections.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ConnectQuery {
+    /// The endpoint to connect from. `None` means the host's own namespace.
+    pub(super) client: Option<EndpointId>,
+    pub(super) protocol: Protocol,
+    /// A target without a port gets an ICMP echo request.
+    pub(super) targets: Vec<(IpAddr, Option<u16>)>,
+}
+
+/// The result of a connection attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    /// The TCP handshake completed, or a UDP or ICMP reply arrived.
+    Connected {
+        micros: u32,
+    },
+    Refused,
+    TimedOut,
+    Error(String),
+}
+
+/// Asks a host about its part of the path.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HostQuery {
+    pub(super) network: Option<NetworkId>,
+    /// The hosts to probe through the network's tunnel.
+    pub(super) peers: BTreeSet<NodeId>,
+    /// Marks the tunnel probes of this diagnosis, on all hosts.
+    pub(super) nonce: [u8; 16],
+    pub(super) client: Option<EndpointId>,
+    pub(super) servers: Vec<EndpointId>,
+    pub(super) protocol: Protocol,
+    pub(super) server_port: Option<u16>,
+    /// The host port that should be bound.
+    pub(super) published: Option<u16>,
+}
+
+/// One host's part of the path.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct HostFacts {
+    /// A peer is absent if the network is not programmed on this host.
+    pub(super) tunnels: Vec<(NodeId, TunnelFacts)>,
+    /// The peers that get no new connections from this host, because its own probes fail.
+    pub(super) avoided: BTreeSet<NodeId>,
+    pub(super) forward_drops: Vec<ForwardDrop>,
+    pub(super) conntrack: Vec<ConntrackUsage>,
+    pub(super) listeners: Vec<(EndpointId, Result<Vec<Listener>, String>)>,
+    /// Why the published port is not bound.
+    pub(super) port_error: Option<String>,
+}
+
+/// Small and full-size echo requests through a tunnel, as one end saw them.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct TunnelFacts {
+    /// The round-trip time, if a small request was answered.
+    pub(super) micros: Option<u32>,
+    /// The working MTU, which is the size of the large requests.
+    pub(super) mtu: u32,
+    pub(super) large_answered: bool,
+    /// Whether the peer's own small requests arrived.
+    pub(super) received_small: bool,
+    /// Whether the peer's own large requests arrived.
+    pub(super) received_large: bool,
+}
+
+/// Another firewall's chain that drops forwarded traffic.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ForwardDrop {
+    pub(super) chain: String,
+    pub(super) directions: Vec<Direction>,
+    pub(super) command: String,
+}
+
+/// The direction in which a host forwards between a network and the outside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Direction {
+    Inbound,
+    Outbound,
+}
+
+/// The fill level of one namespace's conntrack table.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ConntrackUsage {
+    pub(super) table: Table,
+    pub(super) count: u64,
+    pub(super) max: u64,
+}
+
+/// The namespace of a conntrack table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Table {
+    Host,
+    Network,
+    Sandbox(EndpointId),
+}
+
+/// A listening socket in a sandbox.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Listener {
+    pub(super) address: SocketAddr,
+    pub(super) process: Option<String>,
+}
+
+/// The most backends that one diagnosis probes.
+pub(super) const MAX_SERVERS: usize = 16;

@@ -1,0 +1,192 @@
+//! Turns a path and the facts about it into a verdict on each stage. Everything here is pure.
+
+mod hosts;
+mod listener;
+mod tunnel;
+
+use std::net::SocketAddr;
+
+use api::types::{Protocol, StageResult, WhyStage};
+use gossip::ClusterState;
+
+use super::facts::{Facts, Outcome};
+use super::finding::{Finding, Stage, list, millis, untrusted};
+use super::path::{Path, Server};
+
+struct Judge<'a> {
+    state: &'a ClusterState,
+    path: &'a Path,
+    facts: &'a Facts,
+}
+
+/// Whether the connection works, and the stages in order.
+pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> (bool, Vec<WhyStage>) {
+    let judge = Judge { state, path, facts };
+    let mut findings = path.findings.clone();
+    if !path.is_incomplete {
+        findings.extend(judge.port());
+        findings.extend(judge.tunnels());
+        findings.push(judge.firewall());
+        findings.extend(judge.conntrack());
+        findings.extend(judge.listeners());
+    }
+    findings.push(judge.connection());
+    findings.sort_by_key(|finding| finding.stage);
+    let stages = findings.chunk_by(|a, b| a.stage == b.stage);
+    let stages = stages.filter_map(|findings| Finding::worst(findings.iter().cloned()));
+    // These stages only predict a failure, and a real connection overrules them.
+    let predicts = |stage| {
+        use Stage::{Backends, Egress, Firewall, Network, Source, Vip};
+        matches!(stage, Source | Network | Vip | Backends | Egress | Firewall)
+    };
+    let overrule = |finding: Finding| {
+        let is_overruled = predicts(finding.stage) && judge.has_connected();
+        finding.unless(is_overruled)
+    };
+    let mut stages: Vec<_> = stages.map(overrule).collect();
+    link_causes(path, &mut stages);
+    if path.is_incomplete {
+        add_unchecked(&mut stages);
+    }
+    let is_confirmed = stages.last().is_some_and(|last| last.result == StageResult::Ok);
+    let ok = is_confirmed && !stages.iter().any(Finding::has_failed);
+    (ok, stages.into_iter().map(Into::into).collect())
+}
+
+/// Lets a later stage explain an earlier one.
+fn link_causes(path: &Path, stages: &mut [Finding]) {
+    let is_explained = stages.iter().any(Finding::has_failed);
+    let listener = stages.iter().find(|it| it.stage == Stage::Listener && it.has_failed());
+    let listener_hint = listener.and_then(|listener| listener.hint.clone());
+    for finding in stages {
+        match (finding.stage, finding.result) {
+            // A name has no records because of its backends or their hosts. Otherwise DNS itself is at fault.
+            (Stage::Dns, StageResult::Warning) if path.address.is_none() && !is_explained => {
+                finding.result = StageResult::Failed;
+            }
+            // A health check fails as long as the server does not listen.
+            (Stage::Backends, StageResult::Failed) if listener_hint.is_some() => {
+                finding.hint.clone_from(&listener_hint);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn add_unchecked(stages: &mut Vec<Finding>) {
+    use Stage::{Conntrack, Firewall, Listener, Mtu, Policy, Tunnel};
+    for stage in [Policy, Tunnel, Mtu, Firewall, Conntrack, Listener] {
+        if stages.iter().all(|finding| finding.stage != stage) {
+            stages.push(stage.not_checked("the rest of the path is unknown"));
+        }
+    }
+    stages.sort_by_key(|finding| finding.stage);
+}
+
+impl Judge<'_> {
+    /// Whether a real client's connection succeeded. A host that connects to its own port bypasses most of the path.
+    fn has_connected(&self) -> bool {
+        matches!(self.facts.connection(0), Some(Outcome::Connected { .. })) && !self.is_self_test()
+    }
+
+    fn is_self_test(&self) -> bool {
+        self.path.client.is_none() && self.path.prober == self.path.origin
+    }
+
+    /// The servers that get connections, each with the outcome of the connection that is known to have gone to it.
+    fn servers_in_use(&self) -> impl Iterator<Item = (&Server, Option<&Outcome>)> {
+        let servers = self.path.servers.iter().enumerate();
+        servers.filter(|(_, server)| !self.is_bypassed(server.node)).map(|(index, server)| {
+            let outcome = match self.path.servers.len() {
+                1 => self.facts.connection(0),
+                _ => self.facts.connection(1 + index),
+            };
+            (server, outcome)
+        })
+    }
+
+    /// Whether an outcome shows a fault. A UDP server need not reply to an empty datagram.
+    fn is_fault(&self, outcome: &Outcome) -> bool {
+        match outcome {
+            Outcome::Connected { .. } => false,
+            Outcome::TimedOut => self.path.protocol != Protocol::Udp || self.path.port.is_none(),
+            Outcome::Refused | Outcome::Error(_) => true,
+        }
+    }
+
+    fn connection(&self) -> Finding {
+        let (path, stage) = (self.path, Stage::Connection);
+        let (address, outcome) = match (path.address, &self.facts.connections) {
+            (None, _) => return stage.not_checked("there is no address to connect to"),
+            (_, Err(missing)) => return stage.not_checked(&missing.reason),
+            (Some(address), Ok(outcomes)) => match outcomes.first() {
+                Some(outcome) => (address, outcome),
+                None => return stage.not_checked("the client's host returned no result"),
+            },
+        };
+        let mut what = match path.port {
+            Some(port) => format!("{}/{}", SocketAddr::new(address, port), path.protocol),
+            None => format!("ping to {address}"),
+        };
+        if path.client.is_none() {
+            what += &format!(" from {}", self.state.node_name(path.prober));
+        }
+        let mut message = format!("{what} {}", describe(outcome));
+        if self.is_fault(outcome) {
+            return stage.fail(message, self.connection_hint(outcome));
+        }
+        let servers: Vec<_> = self.servers_in_use().filter(|_| path.servers.len() > 1).collect();
+        let faults = servers.iter().filter_map(|(server, outcome)| {
+            let fault = outcome.filter(|outcome| self.is_fault(outcome))?;
+            Some(format!("{} {}", server.name, describe(fault)))
+        });
+        let faults: Vec<_> = faults.collect();
+        if !faults.is_empty() {
+            let (bad, all) = (faults.len(), servers.len());
+            let message = format!("{bad} of {all} backends fail: {}", list(&faults, ", "));
+            return stage.fail(message, "Repair or stop those backends, and add a health check.");
+        }
+        if *outcome == Outcome::TimedOut {
+            return stage.not_checked(format!(
+                "{what} returned neither a reply nor an error, which proves nothing for UDP"
+            ));
+        }
+        if self.is_self_test() {
+            return stage.not_checked(format!("{message}, but that is not from outside"));
+        }
+        if path.servers.len() > 1 {
+            let reached =
+                servers.iter().filter(|(_, it)| matches!(it, Some(Outcome::Connected { .. })));
+            let all = path.servers.len() + path.unprobed;
+            message += &format!("; reached {} of {all} backends", reached.count().max(1));
+        }
+        stage.ok(message)
+    }
+
+    fn connection_hint(&self, outcome: &Outcome) -> &'static str {
+        match (self.path, outcome) {
+            (Path { port: None, .. }, _) => "The destination may ignore ping: name a port.",
+            (Path { is_published: true, .. }, _) => {
+                "Check the firewalls in front of the host, such as a security group, and inside the container."
+            }
+            (path, Outcome::Refused) if path.servers.is_empty() => {
+                "Check that the server runs and listens on that port."
+            }
+            (path, _) if path.servers.is_empty() => {
+                "Check that the destination is up, and the routes and firewalls between the host and it."
+            }
+            _ => {
+                "Check the firewall rules and routes inside both containers, and that the server accepts connections."
+            }
+        }
+    }
+}
+
+fn describe(outcome: &Outcome) -> String {
+    match outcome {
+        Outcome::Connected { micros } => format!("answered in {}", millis(*micros)),
+        Outcome::Refused => "refused the connection".into(),
+        Outcome::TimedOut => "timed out".into(),
+        Outcome::Error(error) => format!("failed: {}", untrusted(error)),
+    }
+}

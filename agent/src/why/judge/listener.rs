@@ -1,0 +1,90 @@
+//! Judges the listening sockets in each server's namespace.
+
+use std::net::IpAddr;
+
+use super::Judge;
+use crate::why::facts::{Listener, Outcome};
+use crate::why::finding::{Finding, Stage, list, untrusted};
+use crate::why::path::Server;
+
+impl Judge<'_> {
+    pub(super) fn listeners(&self) -> Vec<Finding> {
+        let judge = |(server, outcome): (&Server, Option<&Outcome>)| {
+            let Some(port) = self.path.server_port else {
+                return Stage::Listener.not_checked("no port was given");
+            };
+            let listeners = match self.facts.host(server.node) {
+                Ok(facts) => facts.listeners.iter().find(|(id, _)| *id == server.id),
+                Err(missing) => return Stage::Listener.not_checked(&missing.reason),
+            };
+            match listeners.map(|(_, listeners)| listeners) {
+                Some(Ok(listeners)) => {
+                    // NAT inside the container can serve a port on which nothing listens.
+                    let has_connected = matches!(outcome, Some(Outcome::Connected { .. }));
+                    self.listener(server, port, listeners, outcome).unless(has_connected)
+                }
+                Some(Err(error)) => Stage::Listener.not_checked(format!(
+                    "cannot list the sockets of {}: {}",
+                    server.name,
+                    untrusted(error)
+                )),
+                None => Stage::Listener
+                    .not_checked(format!("no sockets were reported for {}", server.name)),
+            }
+        };
+        self.servers_in_use().map(judge).collect()
+    }
+
+    fn listener(
+        &self,
+        server: &Server,
+        port: u16,
+        listeners: &[Listener],
+        outcome: Option<&Outcome>,
+    ) -> Finding {
+        let (name, protocol, stage) = (&server.name, self.path.protocol, Stage::Listener);
+        let ipv4 = server.address.is_ipv4();
+        let on_port: Vec<_> = listeners.iter().filter(|it| it.address.port() == port).collect();
+        let describe = |listeners: &[&Listener]| {
+            let process = listeners.iter().find_map(|listener| listener.process.as_deref());
+            let addresses: Vec<_> = listeners.iter().map(|it| it.address.to_string()).collect();
+            let process = untrusted(process.unwrap_or("a process"));
+            format!("{process} in {name} listens on {}", list(&addresses, ", "))
+        };
+        let accepts =
+            |ip: IpAddr| ip == server.address || ip.is_unspecified() && ip.is_ipv4() == ipv4;
+        if on_port.iter().any(|listener| accepts(listener.address.ip().to_canonical())) {
+            return stage.ok(describe(&on_port));
+        }
+        // A socket on `::` takes IPv4 too unless it has IPV6_V6ONLY, which only a refused connection reveals.
+        if ipv4 && on_port.iter().any(|listener| listener.address.ip().is_unspecified()) {
+            let is_explained = self.path.findings.iter().any(Finding::has_failed)
+                || self.port().is_some_and(|port| port.has_failed())
+                || self.firewall().has_failed()
+                || self.tunnels().iter().any(Finding::has_failed);
+            return match outcome == Some(&Outcome::Refused) && !is_explained {
+                false => stage.ok(describe(&on_port)),
+                true => stage.fail(
+                    format!("{}, but refuses IPv4", describe(&on_port)),
+                    "Make it listen on 0.0.0.0 too. If it is dual-stack, check the firewall rules in the container.",
+                ),
+            };
+        }
+        if !on_port.is_empty() {
+            let hint = format!("Make it listen on {}.", if ipv4 { "0.0.0.0" } else { "[::]" });
+            return stage.fail(format!("{} only", describe(&on_port)), hint);
+        }
+        let nothing = format!("nothing in {name} listens on {port}/{protocol}");
+        let Some(other) = listeners.iter().min_by_key(|it| it.address.ip().is_loopback()) else {
+            let hint = format!("Start the server in {name}, or check its log.");
+            return stage.fail(format!("{nothing}, or on any other {protocol} port"), hint);
+        };
+        let same_process: Vec<_> =
+            listeners.iter().filter(|it| it.process == other.process).collect();
+        let action = if self.path.is_published { "Publish" } else { "Connect to" };
+        stage.fail(
+            format!("{nothing}; {}", describe(&same_process)),
+            format!("{action} port {}, or make the server listen on {port}.", other.address.port()),
+        )
+    }
+}

@@ -1,0 +1,104 @@
+//! Judges the tunnel and the MTU between the path's origin and each other host.
+
+use gossip::{Network, NodeId};
+
+use super::Judge;
+use crate::cluster::tunnels::Transport;
+use crate::why::facts::TunnelFacts;
+use crate::why::finding::{Finding, Stage, millis};
+
+impl Judge<'_> {
+    pub(super) fn tunnels(&self) -> Vec<Finding> {
+        let network = self.path.network.and_then(|id| self.state.networks.get(&id));
+        let Some(network) = network.filter(|it| !it.body.is_physical()) else { return Vec::new() };
+        let peers = self.path.peers();
+        if peers.is_empty() && !self.path.servers.is_empty() {
+            let host = self.state.node_name(self.path.origin);
+            return vec![Stage::Tunnel.ok(format!("not needed, the path stays on {host}"))];
+        }
+        let judge = |peer| self.tunnel(network, peer).map(|it| it.unless(self.is_bypassed(peer)));
+        peers.into_iter().flat_map(judge).collect()
+    }
+
+    /// Whether the origin has already moved all new connections from `node` to other servers.
+    pub(super) fn is_bypassed(&self, node: NodeId) -> bool {
+        self.facts.host(self.path.origin).is_ok_and(|origin| {
+            origin.avoided.contains(&node)
+                && self.path.servers.iter().any(|server| !origin.avoided.contains(&server.node))
+        })
+    }
+
+    fn tunnel(&self, network: &Network, peer: NodeId) -> [Finding; 2] {
+        let origin = self.path.origin;
+        let (here, there) = (self.state.node_name(origin), self.state.node_name(peer));
+        let without_mtu = |tunnel| [tunnel, Stage::Mtu.not_checked("it needs a working tunnel")];
+        let probe = |from, to| {
+            let tunnels = &self.facts.host(from).ok()?.tunnels;
+            tunnels.iter().find(|(node, _)| *node == to).map(|(_, facts)| *facts)
+        };
+        let not_programmed = |host: &str| {
+            without_mtu(Stage::Tunnel.fail(
+                format!("network {} is not programmed on {host}", network.settings.name),
+                format!("On {host}, run overlayd status."),
+            ))
+        };
+        let (near, far) = match (self.facts.host(origin), probe(origin, peer)) {
+            (Err(missing), _) => {
+                return [Stage::Tunnel, Stage::Mtu].map(|it| it.not_checked(&missing.reason));
+            }
+            (Ok(_), None) => return not_programmed(&here),
+            (Ok(_), Some(near)) => (near, probe(peer, origin)),
+        };
+        let port = Transport::of(network).port(self.state);
+        let direction = |received: fn(&TunnelFacts) -> bool| match (
+            received(&near),
+            far.as_ref().map(received),
+        ) {
+            (true, Some(false)) => format!("from {here} to {there}"),
+            (false, Some(true)) => format!("from {there} to {here}"),
+            (false, Some(false)) => format!("in both directions between {here} and {there}"),
+            _ => format!("between {here} and {there}"),
+        };
+        let Some(micros) = near.micros else {
+            let lost = direction(|facts| facts.received_small);
+            let message = format!("packets to UDP port {port} are lost {lost}");
+            let hint = format!(
+                "Allow UDP port {port} {lost}, in the hosts' firewalls and any between them."
+            );
+            return without_mtu(match self.facts.host(peer) {
+                Err(missing) if missing.agent_is_down => Stage::Tunnel.fail(
+                    format!("{there} is unreachable from {here}, and its agent does not respond"),
+                    format!("Check that {there} is up and connected."),
+                ),
+                Err(missing) => Stage::Tunnel
+                    .fail(format!("{message} (direction unknown: {})", missing.reason), hint),
+                Ok(_) if far.is_none() => return not_programmed(&there),
+                Ok(_) => Stage::Tunnel.fail(message, hint),
+            });
+        };
+        let encryption = if network.body.encrypted { "encrypted" } else { "unencrypted" };
+        let works = format!("{here} to {there} and back, {encryption}, {}", millis(micros));
+        let tunnel = match self.facts.host(origin).is_ok_and(|it| it.avoided.contains(&peer)) {
+            false => Stage::Tunnel.ok(works),
+            true => Stage::Tunnel.warn(
+                format!("{works}, but {there} was unreachable recently and is not used yet"),
+                "Try again shortly. If this recurs, check the link between the hosts.",
+            ),
+        };
+        let mtu = match near.large_answered {
+            true => Stage::Mtu.ok(format!("{}-byte packets pass", near.mtu)),
+            false => Stage::Mtu.fail(
+                format!(
+                    "small packets pass, but {}-byte packets are lost {}",
+                    near.mtu,
+                    direction(|facts| facts.received_large)
+                ),
+                format!(
+                    "Let full-size packets pass on UDP port {port}, or lower the MTU of network {}.",
+                    network.settings.name
+                ),
+            ),
+        };
+        [tunnel, mtu]
+    }
+}

@@ -1,0 +1,336 @@
+//! Works out the path of a connection from the records and the DNS answer, and judges the stages that need nothing more.
+
+mod backends;
+mod dns;
+mod published;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use api::types::{Protocol, WhyRequest};
+use desired::Unreachable;
+use desired::addresses::{Rings, families, gateway, vips_on};
+use desired::egress;
+use gossip::service::Service;
+use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, ServiceId, Tag};
+use requests::names;
+
+use super::client::Client;
+use super::facts::{Direction, Fact, MAX_SERVERS, SourceFacts};
+use super::finding::{Finding, Stage, untrusted};
+
+/// The hosts and sandboxes that a connection passes.
+#[derive(Debug)]
+pub(super) struct Path {
+    /// The endpoint that connects. `None` means the prober's own namespace.
+    pub(super) client: Option<EndpointId>,
+    /// The host that makes the test connection.
+    pub(super) prober: NodeId,
+    /// The host at which the connection enters the network, and which selects the backend.
+    pub(super) origin: NodeId,
+    pub(super) network: Option<NetworkId>,
+    pub(super) service: Option<ServiceId>,
+    /// The address that the client connects to. `None` if it gets none.
+    pub(super) address: Option<IpAddr>,
+    /// The port that the client connects to. `None` means ICMP echo.
+    pub(super) port: Option<u16>,
+    pub(super) protocol: Protocol,
+    pub(super) is_published: bool,
+    /// The endpoints that may get the connection. If none is eligible, these are the ineligible ones.
+    pub(super) servers: Vec<Server>,
+    /// The number of servers beyond [`MAX_SERVERS`].
+    pub(super) unprobed: usize,
+    pub(super) server_port: Option<u16>,
+    /// The host that forwards between the network and the outside.
+    pub(super) forwarder: Option<(NodeId, Direction)>,
+    /// Whether an earlier stage leaves the rest of the path unknown.
+    pub(super) is_incomplete: bool,
+    pub(super) findings: Vec<Finding>,
+}
+
+/// An endpoint at the end of a path.
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) id: EndpointId,
+    pub(super) node: NodeId,
+    pub(super) name: String,
+    pub(super) address: IpAddr,
+}
+
+impl Path {
+    /// The hosts to which the origin tunnels the connection.
+    pub(super) fn peers(&self) -> BTreeSet<NodeId> {
+        let servers = self.servers.iter().map(|server| server.node);
+        let hosts = servers.chain(self.forwarder.map(|(node, _)| node));
+        hosts.filter(|node| *node != self.origin).collect()
+    }
+
+    /// The hosts to ask for facts.
+    pub(super) fn hosts(&self) -> BTreeSet<NodeId> {
+        self.peers().into_iter().chain([self.origin]).collect()
+    }
+
+    /// Whether each server gets a connection of its own. One through the frontend would reach only one of them.
+    pub(super) fn probes_each_server(&self) -> bool {
+        self.client.is_some() && !self.is_published && self.servers.len() > 1
+    }
+
+    /// The connections to make: the client's own, and then one to each server.
+    pub(super) fn targets(&self) -> Vec<(IpAddr, Option<u16>)> {
+        let Some(address) = self.address else { return Vec::new() };
+        let servers = self.servers.iter().filter(|_| self.probes_each_server());
+        let direct = servers.map(|server| (server.address, self.server_port));
+        [(address, self.port)].into_iter().chain(direct).collect()
+    }
+
+    /// Records the stage beyond which the path is unknown.
+    fn stop(&mut self, finding: Finding) {
+        self.findings.push(finding);
+        self.is_incomplete = true;
+    }
+
+    fn set_servers(&mut self, endpoints: &[&Endpoint], ipv4: bool) {
+        let server = |endpoint: &&Endpoint| {
+            let address = endpoint.body.addresses().min_by_key(|it| it.is_ipv4() != ipv4)?;
+            let name = names::own_name(endpoint);
+            Some(Server { id: endpoint.body.id, node: endpoint.node, name, address })
+        };
+        self.servers = endpoints.iter().filter_map(server).collect();
+        self.servers.sort_by(|a, b| a.name.cmp(&b.name));
+        self.unprobed = self.servers.len().saturating_sub(MAX_SERVERS);
+        self.servers.truncate(MAX_SERVERS);
+    }
+}
+
+/// The inputs from which a path is derived.
+pub(super) struct Planner<'a> {
+    pub(super) state: &'a ClusterState,
+    /// The coordinating node.
+    pub(super) this: NodeId,
+    /// The coordinator's own observations.
+    pub(super) unreachable: &'a Unreachable,
+    pub(super) request: &'a WhyRequest,
+}
+
+impl<'a> Planner<'a> {
+    /// The path from an endpoint.
+    pub(super) fn inside(&self, client: &Client<'_>, source: &Fact<SourceFacts>) -> Path {
+        let mut path = self.start(Some(client.endpoint.body.id), client.endpoint.node);
+        path.findings.push(self.source(client, source));
+        let destination = dns::resolve(self.state, client, &self.request.to, source);
+        path.findings.extend(destination.finding);
+        let first = destination.addresses.iter().min_by_key(|it| (it.is_ipv6(), **it)).copied();
+        path.address = first.filter(|_| destination.is_resolved);
+        let owner = first.and_then(|address| self.owner(client, address));
+        let named = destination.service;
+        match (first, owner) {
+            (_, Some((network, vip_of))) => {
+                // A DNS round-robin service is recognisable only by its name.
+                let service = vip_of.or(named.filter(|(on, _)| on.id == network.id).map(|it| it.1));
+                self.on_network(&mut path, client, network, service, &destination.addresses, first);
+            }
+            (Some(address), None) => self.external(&mut path, client, source, address),
+            (None, None) => match named {
+                Some((on, service)) => {
+                    self.on_network(&mut path, client, on, Some(service), &[], None)
+                }
+                None => path.is_incomplete = true,
+            },
+        }
+        path
+    }
+
+    fn start(&self, client: Option<EndpointId>, node: NodeId) -> Path {
+        Path {
+            client,
+            prober: node,
+            origin: node,
+            network: None,
+            service: None,
+            address: None,
+            port: self.request.port,
+            protocol: self.request.protocol,
+            is_published: false,
+            servers: Vec::new(),
+            unprobed: 0,
+            server_port: self.request.port,
+            forwarder: None,
+            is_incomplete: false,
+            findings: Vec::new(),
+        }
+    }
+
+    fn source(&self, client: &Client<'_>, source: &Fact<SourceFacts>) -> Finding {
+        let place = names::place(client.endpoint, self.state);
+        match source.as_ref().map(|facts| &facts.trouble) {
+            Ok(None) => Stage::Source.ok(place),
+            Ok(Some(trouble)) => Stage::Source.fail(
+                format!("{place} is not fully programmed: {}", untrusted(trouble)),
+                format!("On {}, run overlayd plan.", self.state.node_name(client.endpoint.node)),
+            ),
+            Err(missing) if missing.agent_is_down => Stage::Source.warn(
+                format!("{place}: {}", missing.reason),
+                "Check that the client's host is up and that its agent runs.",
+            ),
+            Err(missing) => Stage::Source.not_checked(format!("{place}: {}", missing.reason)),
+        }
+    }
+
+    /// The network that an address belongs to, and the service if it is a VIP. The client's networks come first.
+    fn owner(
+        &self,
+        client: &Client<'_>,
+        address: IpAddr,
+    ) -> Option<(&'a Network, Option<&'a Service>)> {
+        let has_endpoint = |network: &Network| self.holder(network, address).is_some();
+        // The rest of a physical network's subnet belongs to other machines.
+        let contains = |network: &&Network| {
+            families(network).any(|(_, subnet)| subnet.contains(&address))
+                && (!network.body.is_physical() || has_endpoint(network))
+        };
+        let networks = self.state.networks.values().filter(contains);
+        let network = networks.min_by_key(|network| client.on(network.id).is_none())?;
+        let mut services = self.state.services_on(network.id);
+        Some((network, services.find(|it| it.body.vips().any(|vip| vip == (network.id, address)))))
+    }
+
+    fn holder(&self, network: &Network, address: IpAddr) -> Option<&'a Endpoint> {
+        let claims = desired::floating::claims(self.state, network).remove(&address);
+        let floating = claims.into_iter().flatten().max_by_key(|(serial, _)| *serial);
+        let mut assigned = self.state.endpoints.with(Tag::Address(network.id, address));
+        assigned.next().or(floating.map(|(_, endpoint)| endpoint))
+    }
+
+    fn on_network(
+        &self,
+        path: &mut Path,
+        client: &Client<'_>,
+        network: &Network,
+        service: Option<&Service>,
+        addresses: &[IpAddr],
+        first: Option<IpAddr>,
+    ) {
+        let (name, to) = (&network.settings.name, &self.request.to);
+        (path.network, path.service) = (Some(network.id), service.map(|service| service.id));
+        let Some(from) = client.on(network.id) else {
+            let (client, own) = (client.name(), client.network_names(self.state));
+            return path.stop(Stage::Network.fail(
+                format!("{to} is on network {name}, but {client} is only on {own}"),
+                format!("Attach {client} to network {name}, or publish the port."),
+            ));
+        };
+        let ipv4 = first.is_none_or(|address| address.is_ipv4());
+        if let Some(service) = service {
+            path.port = path.port.or_else(|| only_port(service, path.protocol));
+            path.server_port = path.port;
+            path.findings.extend(first.and_then(|address| self.vip(network, service, address)));
+            self.backends(path, network, service, ipv4, false);
+        } else {
+            let in_family = addresses.iter().filter(|address| address.is_ipv4() == ipv4);
+            let holders: Vec<_> = in_family.filter_map(|it| self.holder(network, *it)).collect();
+            path.set_servers(&holders, ipv4);
+            if let ([server], Some(address)) = (path.servers.as_mut_slice(), first) {
+                // It may be a floating address.
+                server.address = address;
+            }
+            let mut gateways = families(network).map(|(_, net)| gateway(&network.body, net));
+            if holders.is_empty() && !gateways.any(|gateway| Some(gateway) == first) {
+                return path.stop(Stage::Network.fail(
+                    format!("no endpoint or service on network {name} has the address of {to}"),
+                    "Connect by name, because a container's address can change when it is recreated.",
+                ));
+            }
+        }
+        path.findings.push(Stage::Network.ok(format!("both are on {name}")));
+        path.findings.extend(self.policy(path, network, from));
+    }
+
+    /// `None` if `address` is not a VIP of the service.
+    fn vip(&self, network: &Network, service: &Service, address: IpAddr) -> Option<Finding> {
+        let claims = vips_on(self.state, &Rings::new(self.state), network);
+        let (claim, name) = (claims.get(&(service.id, address))?, service.name());
+        Some(match claim.reason(self.state).filter(|_| !claim.is_valid()) {
+            None => Stage::Vip.ok(format!("{address} is assigned to {name}")),
+            Some(reason) => Stage::Vip.fail(
+                format!("{name} cannot use {address}: {reason}"),
+                format!("For details, run overlayd service inspect {name}."),
+            ),
+        })
+    }
+
+    /// The path to an address that is on none of the cluster's networks.
+    fn external(
+        &self,
+        path: &mut Path,
+        client: &Client<'_>,
+        source: &Fact<SourceFacts>,
+        address: IpAddr,
+    ) {
+        let (state, name) = (self.state, client.name());
+        if address.is_loopback() {
+            path.set_servers(&[client.endpoint], address.is_ipv4());
+            path.servers.iter_mut().for_each(|server| server.address = address);
+            let message = format!("{address} is {name} itself, not its host or another container");
+            return path.findings.push(Stage::Network.ok(message));
+        }
+        let node = self.node_at(address);
+        if let Some(node) = node.filter(|node| self.is_published(*node)) {
+            return self.published(path, node, Some(address));
+        }
+        let networks =
+            || client.endpoints.iter().filter_map(|it| state.networks.get(&it.body.network));
+        for network in networks() {
+            let routes = network.settings.routes.iter().filter(|(net, _)| net.contains(&address));
+            if let Some((prefix, via)) = routes.max_by_key(|(net, _)| net.prefix_len()) {
+                path.network = Some(network.id);
+                let route = format!("{prefix} is routed through endpoint {via}");
+                return path.findings.push(
+                    match state.endpoints.with(Tag::Name(network.id, via)).next() {
+                        Some(_) => Stage::Egress.ok(route),
+                        None => Stage::Egress.fail(
+                            format!("{route}, which does not exist"),
+                            format!("Start {via}."),
+                        ),
+                    },
+                );
+            }
+        }
+        if networks().all(|network| network.body.internal) {
+            return path.stop(Stage::Egress.fail(
+                format!("{name} is only on internal networks: {}", client.network_names(state)),
+                format!("Attach {name} to a network that is not internal."),
+            ));
+        }
+        let default_route = match source {
+            Ok(source) => source.default_route,
+            Err(missing) => return path.findings.push(Stage::Egress.not_checked(&missing.reason)),
+        };
+        let endpoint = client.endpoints.iter().find(|it| Some(it.body.id) == default_route);
+        let network = endpoint.and_then(|endpoint| state.networks.get(&endpoint.body.network));
+        let Some(network) = network.filter(|network| !network.body.is_physical()) else {
+            let reason = format!("the default route of {name} is not on an overlay network");
+            return path.findings.push(Stage::Egress.not_checked(reason));
+        };
+        path.network = Some(network.id);
+        let is_uplink = desired::uplinks(state).iter().any(|net| net.contains(&address));
+        if is_uplink || node == Some(path.origin) {
+            let host = state.node_name(path.origin);
+            return path.findings.push(Stage::Egress.ok(format!("{address} is the host {host}")));
+        }
+        let selected = egress::selected(state, self.unreachable, network, egress::family(address));
+        let exit = selected.map_or(path.origin, |(node, _)| node);
+        path.forwarder = Some((exit, Direction::Outbound));
+        let (network, host) = (&network.settings.name, state.node_name(exit));
+        path.findings.push(Stage::Egress.ok(format!("leaves {network} through NAT on {host}")));
+    }
+}
+
+/// The port of a service that declares exactly one.
+fn only_port(service: &Service, protocol: Protocol) -> Option<u16> {
+    let spec = &service.body.spec;
+    let published = spec.ports.iter().map(|port| (port.protocol, port.target, port.count == 1));
+    let exposed = spec.expose.iter().map(|it| (it.protocol, it.first, it.first == it.last));
+    let ports: BTreeSet<_> = published.chain(exposed).collect();
+    let (declared, port, is_single) = *ports.first()?;
+    (ports.len() == 1 && is_single && declared == protocol).then_some(port)
+}

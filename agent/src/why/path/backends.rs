@@ -1,0 +1,119 @@
+//! Judges a service's backends, and the policies between the client and the servers.
+
+use api::types::Backend;
+use desired::Unreachable;
+use desired::rules::{Rules, Verdict};
+use gossip::service::{Exposed, Service};
+use gossip::{Endpoint, Network};
+use requests::names;
+use requests::policies::{describe_denial, describe_rule};
+
+use super::{Path, Planner};
+use crate::why::facts::Direction;
+use crate::why::finding::{Finding, Stage, list, untrusted};
+
+impl Planner<'_> {
+    /// Selects the backends that get connections from the path's origin. With `host_mode`, only those on the origin count.
+    pub(super) fn backends(
+        &self,
+        path: &mut Path,
+        network: &Network,
+        service: &Service,
+        ipv4: bool,
+        host_mode: bool,
+    ) {
+        let (state, origin) = (self.state, path.origin);
+        // Unreachable hosts are left to the tunnel stage, which can say what is broken.
+        let Unreachable { ended, outside, .. } = self.unreachable.clone();
+        let observed = Unreachable { ended, outside, ..Unreachable::default() };
+        let rows = requests::services::backends(state, &observed, &service.id.to_string());
+        let endpoint = |row: &Backend| state.endpoints.get(&row.id.parse().ok()?);
+        let mut rows = rows.unwrap_or_default();
+        rows.retain(|row| {
+            endpoint(row)
+                .is_none_or(|it| it.body.network == network.id && (!host_mode || it.node == origin))
+        });
+        let any_ready = rows.iter().any(|row| row.ready);
+        let selected = rows.iter().filter(|row| row.ready || !any_ready);
+        let mut selected: Vec<&Endpoint> = selected.filter_map(endpoint).collect();
+        if service.body.spec.local_first && selected.iter().any(|it| it.node == origin) {
+            selected.retain(|endpoint| endpoint.node == origin);
+        }
+        path.set_servers(&selected, ipv4);
+        let is_external = service.external().next().is_some();
+        if is_external && selected.is_empty() && !path.is_published {
+            path.forwarder = Some((origin, Direction::Outbound));
+        }
+        if is_external && !any_ready && origin != self.this {
+            let reason = format!(
+                "only {} knows the health of its external backends",
+                state.node_name(origin)
+            );
+            return path.findings.push(Stage::Backends.not_checked(reason));
+        }
+        let finding = health(&service.name(), &network.settings.name, &rows);
+        if rows.is_empty() { path.stop(finding) } else { path.findings.push(finding) }
+    }
+
+    /// `None` if the path ends at no endpoint.
+    pub(super) fn policy(
+        &self,
+        path: &Path,
+        network: &Network,
+        from: &Endpoint,
+    ) -> Option<Finding> {
+        let rules = Rules::of(self.state, network);
+        let port =
+            path.port.map(|port| Exposed { first: port, last: port, protocol: path.protocol });
+        let client = names::own_name(from);
+        Finding::worst(path.servers.iter().map(|server| {
+            let rules = rules.as_ref().filter(|_| server.id != from.body.id);
+            match rules.map_or(Verdict::Open, |rules| rules.verdict(from.body.id, server.id, port)) {
+                Verdict::Open => Stage::Policy.ok("no policy restricts it"),
+                Verdict::Allowed(rule) => {
+                    Stage::Policy.ok(format!("allowed by {}", describe_rule(self.state, rule)))
+                }
+                Verdict::Refused => {
+                    let about = rules.into_iter().flat_map(|rules| rules.about(server.id));
+                    let about = untrusted(&describe_denial(self.state, about));
+                    let service = path.service.and_then(|id| self.state.services.get(&id));
+                    let to = service.map_or(&server.name, |service| &service.body.spec.name);
+                    let port = port.map_or_else(String::new, |port| format!(":{port}"));
+                    let network = &network.settings.name;
+                    Stage::Policy.fail(
+                        format!("{client} may not reach {}{port}: {about}", server.name),
+                        format!("To allow it, run overlayd policy allow --network {network} {client} {to}{port}"),
+                    )
+                }
+            }
+        }))
+    }
+}
+
+fn health(service: &str, network: &str, rows: &[Backend]) -> Finding {
+    if rows.is_empty() {
+        return Stage::Backends.fail(
+            format!("service {service} has no backend on network {network}"),
+            "Start its containers, with the project name that the service was applied with.",
+        );
+    }
+    let (ready, others): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.ready);
+    let describe = |row: &&Backend| {
+        let host = if row.node == "-" { String::new() } else { format!(" on {}", row.node) };
+        let reason = row.reason.as_ref().map(|reason| format!(" ({})", untrusted(reason)));
+        format!("{}{host}{}", row.name, reason.unwrap_or_default())
+    };
+    let groups = [&ready, &others].into_iter().filter(|group| !group.is_empty());
+    let groups = groups.map(|group| list(&group.iter().map(describe).collect::<Vec<_>>(), ", "));
+    let groups = groups.collect::<Vec<_>>().join("; not ");
+    let message = format!("{} of {} healthy: {groups}", ready.len(), rows.len());
+    // A drained or standby backend is intended.
+    let is_sick = others.iter().any(|row| matches!(row.health.as_str(), "unhealthy" | "starting"));
+    let action = if is_sick { "Make the health check pass" } else { "Put a backend into service" };
+    let hint = format!("{action}; for details, run overlayd service ps {service}");
+    match (ready.is_empty(), is_sick) {
+        (true, _) => Stage::Backends.fail(message, hint),
+        (false, true) => Stage::Backends.warn(message, hint),
+        (false, false) => Stage::Backends.ok(message),
+    }
+}

@@ -1,0 +1,151 @@
+//! The path to a published port.
+
+use std::net::IpAddr;
+
+use api::error::Failure;
+use codes::ErrorCode;
+use desired::ports::{NodePort, Publisher, published_on};
+use gossip::NodeId;
+use gossip::service::{PublishMode, PublishedPort};
+use requests::names;
+
+use super::{Path, Planner};
+use crate::why::facts::Direction;
+use crate::why::finding::{Stage, list};
+
+impl<'a> Planner<'a> {
+    /// The path from outside the cluster. The first of `probers` that is not the destination acts as the client.
+    ///
+    /// # Errors
+    /// The destination is neither a node nor a service with a published port, or its port is unclear.
+    pub(in crate::why) fn outside(&self, probers: &[NodeId]) -> Result<Path, Failure> {
+        let (state, to) = (self.state, &self.request.to);
+        let address = to.parse::<IpAddr>().ok();
+        let (node, port) = match address {
+            Some(address) => (self.node_at(address), self.request.port),
+            None if state.find_nodes(to).is_empty() => self.publisher_of_service()?,
+            None => (Some(names::find_node(state, to)?), self.request.port),
+        };
+        let node = node.ok_or_else(|| {
+            let message = format!("{to} is not a node, a node's advertised address or a published service");
+            Failure::not_found(ErrorCode::UnknownNode, message).hint("overlayd node ls")
+        })?;
+        let port = port.ok_or_else(|| {
+            Failure::bad_request(ErrorCode::BadRequest, "a probe from outside needs a port")
+                .hint(format!("overlayd why outside {}:PORT", state.node_name(node)))
+        })?;
+        let prober = probers.iter().copied().find(|prober| *prober != node).unwrap_or(self.this);
+        let mut path = Path { port: Some(port), ..self.start(None, prober) };
+        let host = state.node_name(prober);
+        path.findings.push(match prober == node {
+            false => Stage::Source.ok(format!("outside, as seen from the host {host}")),
+            true => Stage::Source
+                .not_checked(format!("no host other than {host} can be asked to probe")),
+        });
+        self.published(&mut path, node, address);
+        Ok(path)
+    }
+
+    /// The node that advertises an address.
+    pub(super) fn node_at(&self, address: IpAddr) -> Option<NodeId> {
+        let mut nodes = self.state.nodes.values();
+        let found = nodes.find(|node| {
+            node.facts.iter().flat_map(|facts| facts.addresses()).any(|it| it.ip() == address)
+        });
+        found.map(|node| node.id)
+    }
+
+    /// Whether a node publishes the requested port.
+    pub(super) fn is_published(&self, node: NodeId) -> bool {
+        self.ports(node).iter().any(|it| self.covers(it.port, self.request.port))
+    }
+
+    /// Follows the path's port on `node` to its backends. Without `address`, the client uses the one that the port is on.
+    pub(super) fn published(&self, path: &mut Path, node: NodeId, address: Option<IpAddr>) {
+        let (state, host) = (self.state, self.state.node_name(node));
+        let (ports, number) = (self.ports(node), path.port.unwrap_or_default());
+        let shown = format!("{number}/{}", path.protocol);
+        let matching = || ports.iter().filter(|it| self.covers(it.port, Some(number)));
+        let bound = |it: &NodePort<'_>| it.port.host_ip.filter(|ip| !ip.is_unspecified());
+        let advertised = state.nodes.get(&node).and_then(|node| node.facts.as_ref());
+        let address = address
+            .or_else(|| matching().filter_map(bound).find(|ip| !ip.is_loopback()))
+            .or(advertised.map(|facts| facts.advertise.ip()));
+        (path.origin, path.is_published) = (node, true);
+        // Records are untrusted, and the prober's own loopback is never the destination.
+        path.address = address.filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
+        let Some(found) = matching().find(|it| bound(it).is_none_or(|ip| Some(ip) == address))
+        else {
+            return path.stop(match matching().find_map(bound) {
+                Some(ip) => Stage::Port.fail(
+                    format!("{host} publishes {shown} on {ip} only"),
+                    "Publish the port without a host address.",
+                ),
+                None => Stage::Port.fail(
+                    format!("{host} does not publish {shown}{}", self.alternatives(&ports, number)),
+                    "Connect to a published port, or publish this one.",
+                ),
+            });
+        };
+        let target = found.port.target.saturating_add(number - found.port.published);
+        let ipv4 = address.is_none_or(|address| address.is_ipv4());
+        (path.network, path.server_port) = (Some(found.network.id), Some(target));
+        path.forwarder = Some((node, Direction::Inbound));
+        let owner = match found.publisher {
+            Publisher::Service(id) => {
+                let (service, mode) = (&state.services[&id], found.port.mode);
+                path.service = Some(id);
+                self.backends(path, found.network, service, ipv4, mode == PublishMode::Host);
+                format!("service {}", service.name())
+            }
+            Publisher::Endpoint(id) => {
+                path.set_servers(&[&state.endpoints[&id]], ipv4);
+                format!("endpoint {}", names::own_name(&state.endpoints[&id]))
+            }
+        };
+        path.findings.extend([
+            Stage::Port.ok(format!("{host} forwards {shown} to port {target} of {owner}")),
+            Stage::Policy.ok("a published port is open to all clients"),
+        ]);
+    }
+
+    fn ports(&self, node: NodeId) -> Vec<NodePort<'a>> {
+        published_on(self.state, node, |_| true)
+    }
+
+    fn covers(&self, port: &PublishedPort, number: Option<u16>) -> bool {
+        let offset = number.and_then(|number| number.checked_sub(port.published));
+        port.protocol == self.request.protocol && offset.is_some_and(|offset| offset < port.count)
+    }
+
+    /// A node that publishes the requested service, and the port: the requested one, or else the service's first.
+    fn publisher_of_service(&self) -> Result<(Option<NodeId>, Option<u16>), Failure> {
+        if self.state.find_services(&self.request.to).is_empty() {
+            return Ok((None, None));
+        }
+        let service = names::find_service(self.state, &self.request.to)?;
+        let ports = service.body.spec.ports.iter();
+        let mut ports = ports.filter(|port| port.protocol == self.request.protocol);
+        let port = self.request.port.or(ports.next().map(|port| port.published));
+        let publishes = |node: &NodeId| {
+            self.ports(*node).iter().any(|it| it.publisher == Publisher::Service(service.id))
+        };
+        // This node comes last, because it is the best prober.
+        let others = self.state.nodes.keys().copied().filter(|node| *node != self.this);
+        let others = others.filter(|node| !self.unreachable.nodes.contains(node));
+        Ok((others.chain([self.this]).find(publishes), port))
+    }
+
+    /// Names the nodes that publish a port, or else the `ports` that the destination has instead.
+    fn alternatives(&self, ports: &[NodePort<'_>], number: u16) -> String {
+        let nodes = self.state.nodes.keys().copied();
+        let nodes = nodes
+            .filter(|node| self.ports(*node).iter().any(|it| self.covers(it.port, Some(number))));
+        let ports: Vec<_> = ports.iter().map(|it| it.port.to_string()).collect();
+        match self.state.node_names(nodes).as_slice() {
+            [] if ports.is_empty() => String::new(),
+            [] => format!(", only {}", list(&ports, ", ")),
+            nodes => format!("; it is published on {}", list(nodes, ", ")),
+        }
+    }
+}

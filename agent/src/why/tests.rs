@@ -1,0 +1,270 @@
+//! Tests of the pure part, from records and invented facts to verdicts.
+
+use api::types::{Event, StageResult, WhyStage};
+use desired::Unreachable;
+use desired::testing::Cluster;
+use gossip::NetworkId;
+
+use super::facts::{
+    ConntrackUsage, DnsFacts, DnsReply, HostFacts, Listener, Outcome, SourceFacts, Table,
+    TunnelFacts,
+};
+use super::*;
+
+const CONNECTED: Outcome = Outcome::Connected { micros: 400 };
+
+/// `web` on node 0 connects to `db` on node 1.
+struct Case {
+    cluster: Cluster,
+    app: NetworkId,
+    request: WhyRequest,
+    dns: DnsReply,
+    upstreams: Vec<(std::net::SocketAddr, DnsReply)>,
+}
+
+impl Case {
+    fn new() -> Self {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        cluster.endpoint(0, app, "web", "10.0.0.2");
+        cluster.endpoint(1, app, "db", "10.0.0.3");
+        let (from, to) = ("web".into(), "db".into());
+        let request = WhyRequest { from, to, port: Some(5432), protocol: Protocol::Tcp };
+        Self { cluster, app, request, dns: answer(&["10.0.0.3"]), upstreams: Vec::new() }
+    }
+
+    /// Adds a second server behind the same name, on node 2.
+    fn with_replica(mut self) -> Self {
+        self.cluster.endpoint(2, self.app, "db2", "10.0.0.4");
+        self.dns = answer(&["10.0.0.3", "10.0.0.4"]);
+        self
+    }
+
+    fn path(&self) -> Path {
+        let (state, this) = (&self.cluster.state, self.cluster.node(0));
+        let dns = DnsFacts::Lookup { reply: self.dns.clone(), upstreams: self.upstreams.clone() };
+        let source = SourceFacts { dns: Some(dns), ..SourceFacts::default() };
+        let client = Client::find(state, this, &self.request.from).expect("the client");
+        let unreachable = &Unreachable::default();
+        Planner { state, this, unreachable, request: &self.request }.inside(&client, &Ok(source))
+    }
+
+    /// Judges healthy facts after `change`.
+    fn judge(&self, change: impl FnOnce(&mut Facts)) -> (bool, Vec<WhyStage>) {
+        let path = self.path();
+        let tunnel = TunnelFacts {
+            micros: Some(300),
+            mtu: 1450,
+            large_answered: true,
+            received_small: true,
+            received_large: true,
+        };
+        let host = |node| {
+            let tunnels = path.hosts().into_iter().map(|peer| (peer, tunnel)).collect();
+            let listeners = path.servers.iter().map(|it| (it.id, Ok(listening("0.0.0.0:5432"))));
+            (
+                node,
+                Ok(HostFacts { tunnels, listeners: listeners.collect(), ..HostFacts::default() }),
+            )
+        };
+        let hosts = path.hosts().into_iter().map(host).collect();
+        let mut facts = Facts { hosts, connections: Ok(vec![CONNECTED; path.targets().len()]) };
+        change(&mut facts);
+        judge::all(&self.cluster.state, &path, &facts)
+    }
+
+    fn host<'a>(&self, facts: &'a mut Facts, node: usize) -> &'a mut HostFacts {
+        let host = facts.hosts.get_mut(&self.cluster.node(node)).expect("a host of the path");
+        host.as_mut().expect("its facts")
+    }
+}
+
+fn answer(addresses: &[&str]) -> DnsReply {
+    DnsReply::Addresses(addresses.iter().map(|it| it.parse().expect("an address")).collect())
+}
+
+fn listening(address: &str) -> Vec<Listener> {
+    vec![Listener { address: address.parse().expect("an address"), process: Some("pg".into()) }]
+}
+
+/// The stages with a result.
+fn with(stages: &[WhyStage], result: StageResult) -> Vec<&str> {
+    stages.iter().filter(|it| it.result == result).map(|it| it.stage.as_str()).collect()
+}
+
+fn message<'a>(stages: &'a [WhyStage], stage: &str) -> &'a str {
+    &stages.iter().find(|it| it.stage == stage).expect("the stage").message
+}
+
+#[test]
+fn healthy_facts_pass_every_stage() {
+    let (ok, stages) = Case::new().judge(|_| {});
+    assert!(ok && with(&stages, StageResult::Ok).len() == stages.len(), "{stages:#?}");
+}
+
+#[test]
+fn a_full_conntrack_table_fails_only_if_the_connection_is_dropped() {
+    let case = Case::new();
+    for (table, count, outcome, expected) in [
+        (Table::Network, 1000, Outcome::TimedOut, StageResult::Failed),
+        (Table::Network, 1000, Outcome::Refused, StageResult::Warning),
+        (Table::Network, 1000, CONNECTED, StageResult::Warning),
+        (Table::Network, 900, Outcome::TimedOut, StageResult::Warning),
+        (Table::Network, 899, Outcome::TimedOut, StageResult::Ok),
+        (Table::Host, 1000, Outcome::TimedOut, StageResult::Ok),
+    ] {
+        let (_, stages) = case.judge(|facts| {
+            case.host(facts, 1).conntrack = vec![ConntrackUsage { table, count, max: 1000 }];
+            facts.connections = Ok(vec![outcome]);
+        });
+        assert_eq!(
+            with(&stages, expected).iter().filter(|it| **it == "conntrack").count(),
+            1,
+            "{stages:#?}"
+        );
+    }
+}
+
+#[test]
+fn silence_over_udp_is_neither_success_nor_failure() {
+    let mut case = Case::new();
+    case.request.protocol = Protocol::Udp;
+    let (ok, stages) = case.judge(|facts| facts.connections = Ok(vec![Outcome::TimedOut]));
+    assert!(!ok && with(&stages, StageResult::Failed).is_empty(), "{stages:#?}");
+    assert_eq!(with(&stages, StageResult::NotChecked), ["connection"]);
+}
+
+#[test]
+fn one_bad_backend_fails_although_the_first_connection_succeeds() {
+    let case = Case::new().with_replica();
+    let outcomes = vec![CONNECTED, CONNECTED, Outcome::TimedOut];
+    let (ok, stages) = case.judge(|facts| facts.connections = Ok(outcomes));
+    assert!(!ok);
+    assert_eq!(message(&stages, "connection"), "1 of 2 backends fail: db2 timed out");
+}
+
+#[test]
+fn a_dead_host_that_is_already_avoided_is_a_warning() {
+    let case = Case::new().with_replica();
+    let dead = case.cluster.node(2);
+    let (ok, stages) = case.judge(|facts| {
+        let origin = case.host(facts, 0);
+        origin.avoided.insert(dead);
+        origin
+            .tunnels
+            .iter_mut()
+            .filter(|(peer, _)| *peer == dead)
+            .for_each(|it| it.1.micros = None);
+        facts.hosts.insert(dead, Err(Missing { reason: String::new(), agent_is_down: true }));
+        facts.connections = Ok(vec![CONNECTED, CONNECTED, Outcome::TimedOut]);
+    });
+    assert!(ok, "{stages:#?}");
+    assert_eq!(with(&stages, StageResult::Warning), ["tunnel"]);
+    assert!(message(&stages, "connection").ends_with("reached 1 of 2 backends"));
+}
+
+#[test]
+fn a_name_without_records_is_blamed_on_the_tunnel_if_that_is_down() {
+    let mut case = Case::new();
+    case.dns = answer(&[]);
+    let (_, stages) = case.judge(|facts| {
+        case.host(facts, 0).tunnels.iter_mut().for_each(|it| it.1.micros = None);
+    });
+    assert_eq!(with(&stages, StageResult::Failed), ["tunnel"]);
+    assert_eq!(with(&case.judge(|_| {}).1, StageResult::Failed), ["dns"]);
+}
+
+#[test]
+fn a_dead_upstream_behind_a_working_one_is_a_warning() {
+    let mut case = Case::new();
+    case.upstreams = vec![("192.0.2.53:53".parse().expect("an address"), DnsReply::NoResponse)];
+    let (ok, stages) = case.judge(|_| {});
+    assert!(ok && with(&stages, StageResult::Warning) == ["dns"], "{stages:#?}");
+    assert!(message(&stages, "dns").contains("192.0.2.53:53 does not respond"));
+}
+
+#[test]
+fn a_successful_connection_overrules_the_socket_table() {
+    let case = Case::new();
+    let (ok, stages) = case.judge(|facts| case.host(facts, 1).listeners[0].1 = Ok(Vec::new()));
+    assert!(ok && with(&stages, StageResult::Warning) == ["listener"], "{stages:#?}");
+}
+
+#[test]
+fn a_remote_hosts_text_is_bounded_and_escaped() {
+    let case = Case::new();
+    let mut hostile = listening("127.0.0.1:5432");
+    hostile[0].process = Some("\x1b[2J\n".repeat(10_000));
+    let (_, stages) = case.judge(|facts| {
+        case.host(facts, 1).listeners[0].1 = Ok(vec![hostile[0].clone(); 1000]);
+    });
+    let text = message(&stages, "listener");
+    assert!(text.len() < 1000 && !text.contains(char::is_control), "{text}");
+}
+
+#[test]
+fn an_old_peer_leaves_its_stages_unchecked() {
+    let case = Case::new();
+    let (node, unknown) = (case.cluster.node(1), Failure::bad_request(ErrorCode::BadRequest, "?"));
+    let old = missing(&case.cluster.state, node, &unknown);
+    let (ok, stages) = case.judge(|facts| drop(facts.hosts.insert(node, Err(old))));
+    assert!(ok && with(&stages, StageResult::NotChecked) == ["conntrack", "listener"]);
+    assert!(message(&stages, "listener").contains("older overlayd"));
+}
+
+#[test]
+fn a_container_on_two_networks_is_one_client_but_two_sandboxes_are_ambiguous() {
+    let Case { mut cluster, .. } = Case::new();
+    let back = cluster.network(0, "back", "10.0.1.0/24");
+    cluster.endpoint(0, back, "web", "10.0.1.2");
+    let state = &cluster.state;
+    let find = || Client::find(state, cluster.node(0), "web").expect("one host");
+    let endpoints = find().endpoints.iter().map(|it| it.body.id).collect();
+    let both = SourceFacts { endpoints, ..SourceFacts::default() };
+    assert_eq!(find().with_sandbox(state, Some(&both)).expect("one sandbox").endpoints.len(), 2);
+    let error = find().with_sandbox(state, Some(&SourceFacts::default())).expect_err("two");
+    assert_eq!(error.code, "ambiguous");
+}
+
+#[test]
+fn only_events_about_the_path_are_kept() {
+    let case = Case::new();
+    let state = &case.cluster.state;
+    let [server_host, other_host] = [1, 2].map(|n| state.node_name(case.cluster.node(n)));
+    let all = [
+        ("node", server_host.as_str(), true),
+        ("node", &other_host, false),
+        ("network", "app", true),
+        ("network", "other", false),
+        ("policy", "app: web -> db", true),
+        ("policy", "other: web -> db", false),
+        ("service", "shop_db", true),
+        ("service", "shop_mongodb", false),
+        ("endpoint", "app/web", true),
+        ("endpoint", "app/shop-db-1", true),
+        ("endpoint", "app/cache", false),
+        ("endpoint", "other/db", false),
+    ];
+    let event = |(at, (subject, name, _)): (usize, &(&str, &str, bool))| -> Event {
+        let event =
+            serde_json::json!({"at_unix_ms": at, "subject": subject, "name": name, "action": ""});
+        serde_json::from_value(event).expect("an event")
+    };
+    let events: Vec<_> = all.iter().enumerate().map(event).collect();
+    let kept = events::concerning(state, &case.request, &case.path(), events.clone());
+    let expected = all.iter().filter(|(_, _, is_kept)| *is_kept).map(|(_, name, _)| *name);
+    assert_eq!(kept.iter().map(|it| &it.name).collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    let many = events::concerning(state, &case.request, &case.path(), [&events[..]; 5].concat());
+    assert!(many.len() == 8 && many.last() == kept.last());
+}
+
+#[test]
+fn invalid_requests_are_rejected() {
+    let valid = Case::new().request;
+    assert!(validate(&WhyRequest { to: "shop_db.app.".into(), ..valid.clone() }).is_ok());
+    for to in ["", ".", "a b", "a..b", "a\n", &"a".repeat(64), &"a.".repeat(200)] {
+        assert!(validate(&WhyRequest { to: to.into(), ..valid.clone() }).is_err(), "{to}");
+    }
+    assert!(validate(&WhyRequest { port: Some(0), ..valid.clone() }).is_err());
+    assert!(validate(&WhyRequest { protocol: Protocol::Sctp, ..valid }).is_err());
+}
