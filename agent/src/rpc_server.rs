@@ -3,7 +3,7 @@
 //! A client of the API socket is root on this host, but a peer is not, so a new API route is closed to peers until it is added
 //! below. The caller is identified by the key of its connection, never by the request.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use api::error::Failure;
 use api::routes;
@@ -22,7 +22,7 @@ use crate::{connectivity, docker_engine, networks, policies, ports, services, wh
 
 /// Handles incoming RPCs, each on its own task.
 pub(crate) async fn run(
-    agent: Arc<Agent>,
+    agent: Weak<Agent>,
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,
 ) -> anyhow::Result<()> {
@@ -46,7 +46,7 @@ pub(crate) async fn run(
 }
 
 async fn answer(
-    agent: &Agent,
+    agent: &Weak<Agent>,
     joined: &Joined,
     from: NodeId,
     asked: &[u8],
@@ -70,14 +70,18 @@ async fn answer(
             Err(Failure::forbidden(ErrorCode::NotAManager, format!("only managers may {what}")))
         }
     };
+    let agent = || {
+        let stopping = || Failure::unavailable(ErrorCode::Ending, "the agent is shutting down");
+        agent.upgrade().ok_or_else(stopping)
+    };
     // What only this host can say or do.
     on! {
         connectivity::ECHO, () => ();
         connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
         ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await?;
-        why::SOURCE, query => why::source_facts(agent, of_manager("probe from another node")?, &query).await?;
+        why::SOURCE, query => why::source_facts(&*agent()?, of_manager("probe from another node")?, &query).await?;
         why::CONNECT, query => why::connect(of_manager("probe from another node")?, &query).await?;
-        why::HOST, query => why::host_facts(agent, of_manager("inspect another node")?, &query).await;
+        why::HOST, query => why::host_facts(&*agent()?, of_manager("inspect another node")?, &query).await;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;

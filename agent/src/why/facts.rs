@@ -117,6 +117,8 @@ pub(crate) struct HostQuery {
 pub(crate) struct HostFacts {
     /// A peer is absent if the network is not programmed on this host.
     pub(super) tunnels: Vec<(NodeId, TunnelFacts)>,
+    /// Whether a tunnel failed while the keeper, which runs userspace WireGuard, does not respond.
+    pub(super) wireguard_is_stopped: bool,
     /// The peers that get no new connections from this host, because its own probes fail.
     pub(super) avoided: BTreeSet<NodeId>,
     pub(super) forward_drops: Vec<ForwardDrop>,

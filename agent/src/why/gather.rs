@@ -92,16 +92,25 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
     }));
     let (tunnels, listeners, conntrack) =
         tokio::join!(tunnels, listeners, conntrack(joined, network, query));
+    let wireguard_is_stopped = network.is_some_and(|network| network.body.encrypted)
+        && !agent.dataplane.wireguard_in_kernel
+        && tunnels.iter().flatten().any(|(_, tunnel)| tunnel.micros.is_none())
+        && !keeper_responds(agent).await;
     let unreachable = agent.backends.unreachable.borrow().clone();
     let is_avoided = |peer: &NodeId| network.is_some_and(|it| unreachable.has_node(*peer, it.id));
     HostFacts {
         tunnels: tunnels.into_iter().flatten().collect(),
+        wireguard_is_stopped,
         avoided: peers().filter(is_avoided).collect(),
         forward_drops: forward_drops(agent),
         conntrack,
         listeners: listeners.into_iter().flatten().collect(),
         port_error: query.published.and_then(|port| port_error(agent, query.protocol, port)),
     }
+}
+
+async fn keeper_responds(agent: &Agent) -> bool {
+    matches!(timeout(KEEPER_TIME, keeper::client::ask(agent.run_dir())).await, Ok(Ok(Some(_))))
 }
 
 /// The name and the namespace of a local endpoint's sandbox.
@@ -202,4 +211,5 @@ fn port_error(agent: &Agent, protocol: Protocol, port: u16) -> Option<String> {
 /// Limits the threads that read socket tables, whose size a sandbox controls.
 static SCANS: Semaphore = Semaphore::const_new(4);
 const SCAN_TIME: Duration = Duration::from_millis(1500);
+const KEEPER_TIME: Duration = Duration::from_secs(1);
 const MAX_LISTENERS: usize = 32;

@@ -175,6 +175,17 @@ fn a_name_without_records_is_blamed_on_the_tunnel_if_that_is_down() {
 }
 
 #[test]
+fn a_stopped_keeper_is_not_mistaken_for_a_blocked_wireguard_port() {
+    let case = Case::new();
+    let (_, stages) = case.judge(|facts| {
+        case.host(facts, 0).tunnels.iter_mut().for_each(|it| it.1.micros = None);
+        case.host(facts, 1).wireguard_is_stopped = true;
+    });
+    let host = case.cluster.state.node_name(case.cluster.node(1));
+    assert!(message(&stages, "tunnel").starts_with(&format!("the keeper on {host},")));
+}
+
+#[test]
 fn a_dead_upstream_behind_a_working_one_is_a_warning() {
     let mut case = Case::new();
     case.upstreams = vec![("192.0.2.53:53".parse().expect("an address"), DnsReply::NoResponse)];

@@ -10,7 +10,7 @@ use keeper::DNS_ADDRESS;
 use overlay::kernel::netns::Netns;
 use tokio::time::timeout;
 
-use super::sockets;
+use super::{keeper_responds, sockets};
 use crate::networks::overlap::name_servers;
 use crate::state::Agent;
 use crate::why::facts::{DnsFacts, DnsReply};
@@ -25,8 +25,7 @@ pub(super) async fn look_up(agent: &Agent, sandbox: &str, netns: &Netns, name: &
     // The keeper answers for this name itself, whatever the zones and the upstream servers do.
     let control = query(netns, DNS_ADDRESS, dns::HOST_NAMES[0], RecordType::A, SERVER_TIME).await;
     if !matches!(control, DnsReply::Addresses(_)) {
-        let keeper = timeout(KEEPER_TIME, keeper::client::ask(agent.run_dir())).await;
-        return DnsFacts::NoResolver { keeper_responds: matches!(keeper, Ok(Ok(Some(_)))) };
+        return DnsFacts::NoResolver { keeper_responds: keeper_responds(agent).await };
     }
     let begun = Instant::now();
     let [v4, v6] = [RecordType::A, RecordType::AAAA]
@@ -104,7 +103,6 @@ async fn query(
 /// The default timeout of a stub resolver (`resolv.conf(5)`).
 const STUB_TIME: Duration = Duration::from_secs(5);
 const SERVER_TIME: Duration = Duration::from_millis(1500);
-const KEEPER_TIME: Duration = Duration::from_secs(1);
 /// A slower look-up may have waited for a dead upstream server.
 const SLOW: Duration = Duration::from_millis(200);
 const MAX_UPSTREAMS: usize = 8;

@@ -60,6 +60,15 @@ impl Judge<'_> {
             _ => format!("between {here} and {there}"),
         };
         let Some(micros) = near.micros else {
+            let is_stopped =
+                |node: &NodeId| self.facts.host(*node).is_ok_and(|it| it.wireguard_is_stopped);
+            if let Some(node) = [origin, peer].into_iter().find(is_stopped) {
+                let host = self.state.node_name(node);
+                return without_mtu(Stage::Tunnel.fail(
+                    format!("the keeper on {host}, which runs WireGuard, is stopped or hangs"),
+                    format!("On {host}, run systemctl restart overlayd-keeper."),
+                ));
+            }
             let lost = direction(|facts| facts.received_small);
             let message = format!("packets to UDP port {port} are lost {lost}");
             let hint = format!(

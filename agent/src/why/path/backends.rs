@@ -100,11 +100,11 @@ fn health(service: &str, network: &str, rows: &[Backend]) -> Finding {
     let (ready, others): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.ready);
     let describe = |row: &&Backend| {
         let host = if row.node == "-" { String::new() } else { format!(" on {}", row.node) };
-        let reason = row.reason.as_ref().map(|reason| format!(" ({})", untrusted(reason)));
+        let reason = row.reason.as_ref().map(|reason| format!(", because {}", untrusted(reason)));
         format!("{}{host}{}", row.name, reason.unwrap_or_default())
     };
     let groups = [&ready, &others].into_iter().filter(|group| !group.is_empty());
-    let groups = groups.map(|group| list(&group.iter().map(describe).collect::<Vec<_>>(), ", "));
+    let groups = groups.map(|group| list(&group.iter().map(describe).collect::<Vec<_>>(), "; "));
     let groups = groups.collect::<Vec<_>>().join("; not ");
     let message = format!("{} of {} healthy: {groups}", ready.len(), rows.len());
     // A drained or standby backend is intended.

@@ -27,7 +27,8 @@ impl<'a> Planner<'a> {
             None => (Some(names::find_node(state, to)?), self.request.port),
         };
         let node = node.ok_or_else(|| {
-            let message = format!("{to} is not a node, a node's advertised address or a published service");
+            let message =
+                format!("{to} is not a node, a node's advertised address or a published service");
             Failure::not_found(ErrorCode::UnknownNode, message).hint("overlayd node ls")
         })?;
         let port = port.ok_or_else(|| {
