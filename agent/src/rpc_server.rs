@@ -3,7 +3,7 @@
 //! A client of the API socket is root on this host, but a peer is not, so a new API route is closed to peers until it is added
 //! below. The caller is identified by the key of its connection, never by the request.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use api::error::Failure;
 use api::routes;
@@ -18,22 +18,24 @@ use crate::cluster::event_history;
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::services::traffic;
-use crate::{connectivity, docker_engine, networks, policies, ports, services};
+use crate::state::Agent;
+use crate::{connectivity, docker_engine, networks, policies, ports, services, why};
 
 /// Handles incoming RPCs, each on its own task.
 pub(crate) async fn run(
+    agent: Weak<Agent>,
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,
 ) -> anyhow::Result<()> {
     while let Some(RpcCall { from, request, reply }) = incoming.recv().await {
-        let joined = joined.clone();
+        let (agent, joined) = (agent.clone(), joined.clone());
         tokio::spawn(async move {
             let response = match Request::decode(&request) {
                 Ok(Request::Space(ask)) => {
                     Response::Space(joined.allocator.answer(from, &ask).await)
                 }
                 Ok(Request::Command(ask)) => {
-                    Response::Command(encode(answer(&joined, from, &ask).await))
+                    Response::Command(encode(answer(&agent, &joined, from, &ask).await))
                 }
                 Err(_) => Response::Unknown,
             };
@@ -44,7 +46,12 @@ pub(crate) async fn run(
     Ok(())
 }
 
-async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Failure> {
+async fn answer(
+    agent: &Weak<Agent>,
+    joined: &Joined,
+    from: NodeId,
+    asked: &[u8],
+) -> Result<Value, Failure> {
     let unknown =
         || Failure::bad_request(ErrorCode::BadRequest, "unknown or malformed RPC request");
     let malformed = |error: serde_json::Error| unknown().because(&error);
@@ -64,6 +71,10 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
             Err(Failure::forbidden(ErrorCode::NotAManager, format!("only managers may {what}")))
         }
     };
+    let agent = || {
+        let stopping = || Failure::unavailable(ErrorCode::Ending, "the agent is shutting down");
+        agent.upgrade().ok_or_else(stopping)
+    };
     // What only this host can say or do.
     on! {
         connectivity::ECHO, () => ();
@@ -74,6 +85,9 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
         connectivity::SEND, (network, node) => connectivity::send(of_manager("run connectivity tests")?, network, node).await?;
         connectivity::RECEIVE, network => connectivity::receive(of_manager("run connectivity tests")?, network).await?;
         ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await?;
+        why::SOURCE, query => why::source_facts(&*agent()?, of_manager("probe from another node")?, &query).await?;
+        why::CONNECT, query => why::connect(of_manager("probe from another node")?, &query).await?;
+        why::HOST, query => why::host_facts(&*agent()?, of_manager("inspect another node")?, &query).await;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
         event_history::EVENT_LOG, request => event_history::excerpt(&joined.host.events, &joined.state(), from, request)?;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;

@@ -11,6 +11,7 @@ mod ports;
 mod problems;
 mod services;
 mod traffic;
+mod why;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -36,6 +37,7 @@ pub use services::{
     ServiceNetwork, ServiceOnNetwork, ServiceRequest, SourceIp, Weight,
 };
 pub use traffic::{Traffic, TrafficOfBackend};
+pub use why::{StageResult, WhyAnswer, WhyRequest, WhyStage};
 
 /// An empty object, returned by operations that have no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,3 +11,4 @@ mod mtu;
 mod private_file;
 pub(crate) mod reconcile;
 pub(crate) mod status;
+pub(crate) mod why;

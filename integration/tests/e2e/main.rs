@@ -87,6 +87,7 @@ mod teardown;
 mod top;
 mod traffic;
 mod upgrade;
+mod why;
 
 use std::process::ExitCode;
 
@@ -121,6 +122,7 @@ fn main() -> ExitCode {
         drain::scenarios(),
         connections::scenarios(),
         top::scenarios(),
+        why::scenarios(),
         debugging_tools::scenarios(),
         mesh::scenarios(),
         mesh_availability::scenarios(),
