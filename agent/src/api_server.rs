@@ -12,7 +12,7 @@ use api::route::Handlers;
 use api::routes;
 use api::types::{ApplyAnswer, ApplyRequest, Event, JoinProgress, JoinRequest};
 use axum::extract::{DefaultBodyLimit, Path as UrlPath, Request, State};
-use axum::http::header::CONTENT_TYPE;
+use axum::http::HeaderMap;
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -88,6 +88,9 @@ type Shared = State<Arc<Agent>>;
 
 fn of_this_node(api: &mut Api) {
     api.on(routes::status, |agent, ()| async move { Ok(status::of(&agent).await) });
+    api.on(routes::cluster_status, |agent, ()| async move {
+        Ok(status::peers::of_cluster(&agent).await)
+    });
     api.on(routes::init, |agent, (request,)| {
         run_to_completion(async move { membership::init(&agent, request).await })
     });
@@ -278,8 +281,8 @@ fn join(agent: Arc<Agent>, (request,): (JoinRequest,)) -> impl Stream<Item = Joi
     stream::poll_fn(move |context| lines.poll_recv(context)).take_until(closing)
 }
 
-async fn get_metrics(State(agent): Shared) -> impl IntoResponse {
-    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::text(&agent).await)
+async fn get_metrics(State(agent): Shared, headers: HeaderMap) -> impl IntoResponse {
+    metrics::respond(&headers, &metrics::text(&agent).await)
 }
 
 /// Handles a Docker plugin request that the keeper forwards. Docker expects errors in the response body.

@@ -81,6 +81,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         keeper: KeeperState::default(),
         backends,
         docker: DockerState::default(),
+        status_cache: Default::default(),
         metrics_error: watch::Sender::default(),
         address_error: watch::Sender::default(),
         problem_onsets: Default::default(),

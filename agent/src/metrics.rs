@@ -1,9 +1,11 @@
-//! This host's metrics in the OpenMetrics 1.0.0 text format, for Prometheus.
+//! This host's metrics, for Prometheus.
 //!
 //! `GET /metrics` serves them on the API socket and, if configured, on `--metrics-listen`. They are collected on request from
 //! `status` and the traffic counters. A family without values is omitted. Label values are operator-chosen names or come from a
 //! small fixed set.
 
+mod cluster;
+mod format;
 mod listen;
 
 use std::collections::BTreeMap;
@@ -23,14 +25,15 @@ use crate::services::traffic::{self, Counts};
 use crate::state::Agent;
 use crate::status;
 
+pub(crate) use format::respond;
 pub(crate) use listen::run;
 
-/// The media type of the response.
-pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-
-/// Collects and encodes all metrics.
+/// Collects all metrics, and encodes them as OpenMetrics 1.0.0.
 pub(crate) async fn text(agent: &Agent) -> String {
-    let mut families = of_status(&status::of(agent).await);
+    let (own, others) =
+        tokio::join!(status::of(agent), status::peers::recent_cluster_problems(agent));
+    let mut families = of_status(&own);
+    families.extend(others.iter().flat_map(cluster::of_peers));
     families.extend(of_passes(&agent.dataplane.reconcile.status()));
     if let Ok(joined) = agent.joined() {
         let state = joined.state();
@@ -43,6 +46,8 @@ pub(crate) async fn text(agent: &Agent) -> String {
             }
         }
         families.extend(of_services(&services));
+        families.extend(cluster::of_backends(&status::backends::service_health(agent, &state)));
+        families.push(cluster::of_networks(&state));
     }
     written(Families(families))
 }
@@ -138,7 +143,7 @@ fn of_status(status: &Status) -> Vec<Family> {
     for problem in &status.problems {
         *problems.entry(&problem.code).or_default() += 1;
     }
-    let problem = Family::gauge("problems", "Problems reported by `overlayd status`, by code");
+    let problem = Family::gauge("problems", "Problems that this host sees, by code");
     families.push(problem.by("code", problems));
     let severities = status
         .problems

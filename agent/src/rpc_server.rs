@@ -17,22 +17,25 @@ use tokio::sync::mpsc;
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::services::traffic;
+use crate::state::Agent;
+use crate::status::peers;
 use crate::{connectivity, docker_engine, networks, policies, ports, services};
 
 /// Handles incoming RPCs, each on its own task.
 pub(crate) async fn run(
+    agent: Arc<Agent>,
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,
 ) -> anyhow::Result<()> {
     while let Some(RpcCall { from, request, reply }) = incoming.recv().await {
-        let joined = joined.clone();
+        let (agent, joined) = (agent.clone(), joined.clone());
         tokio::spawn(async move {
             let response = match Request::decode(&request) {
                 Ok(Request::Space(ask)) => {
                     Response::Space(joined.allocator.answer(from, &ask).await)
                 }
                 Ok(Request::Command(ask)) => {
-                    Response::Command(encode(answer(&joined, from, &ask).await))
+                    Response::Command(encode(answer(&agent, &joined, from, &ask).await))
                 }
                 Err(_) => Response::Unknown,
             };
@@ -43,7 +46,12 @@ pub(crate) async fn run(
     Ok(())
 }
 
-async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Failure> {
+async fn answer(
+    agent: &Agent,
+    joined: &Joined,
+    from: NodeId,
+    asked: &[u8],
+) -> Result<Value, Failure> {
     let unknown =
         || Failure::bad_request(ErrorCode::BadRequest, "unknown or malformed RPC request");
     let malformed = |error: serde_json::Error| unknown().because(&error);
@@ -69,6 +77,7 @@ async fn answer(joined: &Joined, from: NodeId, asked: &[u8]) -> Result<Value, Fa
         connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
         ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await?;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
+        peers::PROBLEMS, () => peers::report(agent, of_manager("read the problems of another node")?).await;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;

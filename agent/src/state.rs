@@ -2,6 +2,7 @@
 
 mod local_node;
 mod problem_onsets;
+pub(crate) mod status_cache;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -40,6 +41,7 @@ pub(crate) struct Agent {
     pub(crate) keeper: KeeperState,
     pub(crate) backends: BackendState,
     pub(crate) docker: DockerState,
+    pub(crate) status_cache: status_cache::StatusCache,
     /// Why the metrics listener cannot bind its address, while it cannot.
     pub(crate) metrics_error: watch::Sender<Option<String>>,
     /// Why the membership cannot start, while it waits for an address.

@@ -1,21 +1,26 @@
 //! `overlayd status`: assembles the report. Each submodule detects the problems of one subject, except `plan` and `wait`, which
-//! serve their own commands.
+//! serve their own commands, and `peers`, which collects the problems of other hosts.
 
 mod address;
 mod addresses;
+pub(crate) mod backends;
 mod connections;
 mod egress;
 mod endpoints;
 mod host;
 mod levels;
 mod local_state;
+mod maintenance;
 mod members;
 mod mtu;
 mod networks;
+pub(crate) mod peers;
 mod plan;
+mod pools;
 mod problem;
 mod records;
 mod replicas;
+mod resolver;
 mod restrictions;
 mod routing;
 mod services;
@@ -24,7 +29,7 @@ mod wait;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::types::{Cluster, Convergence, DataPlane, HostNames, MemberCounts, Status};
 use codes::ProblemCode;
@@ -78,6 +83,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
         names: None,
         mtu: None,
         problems: Vec::new(),
+        cluster_problems: None,
         notices: Vec::new(),
     };
     if !agent.dataplane.interfaces.has_ipv6() {
@@ -89,10 +95,12 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             path.display()
         ));
     }
+    let keeper = keeper::client::health(agent.run_dir()).await;
     match &phase {
         Phase::Joined(joined) => {
             add_cluster(&mut status, agent, joined);
             status.names = names(agent);
+            status.problems.extend(status.names.as_ref().and_then(resolver::host_dns_problem));
             mtu::report(&mut status, agent);
             let advertised = joined.advertise.ip();
             if advertised != joined.underlay.address {
@@ -100,15 +108,18 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             }
             let state = joined.state();
             status.notices.extend(levels::notices(&state));
-            for network in state.networks.values().filter(|network| network.settings.watched) {
-                let name = &network.settings.name;
-                status.notices.push(format!("hosts are recording connections on network {name} for overlayd policy learn; if that command is no longer running, stop the recording with overlayd policy learn {name} --for 1s"));
-            }
+            status.notices.extend(maintenance::isolation_notice(&state));
+            let (services, now) = (backends::service_health(agent, &state), Instant::now());
+            status.notices.extend(backends::notice(&services, now));
+            status.problems.extend(backends::problems(&services, now));
             status.notices.extend(restrictions::notices(&state));
             status.notices.extend(requests::networks::parents::notices(&state, joined.id));
             local_state::report(&mut status, agent, joined.id, &state);
             status.problems.extend(connections::problems(agent, joined).await);
-            if let Some((encryption, dropped, problems)) = tunnels::encryption(agent, joined).await
+            // The keeper runs userspace WireGuard, and a second query would also time out.
+            if (agent.dataplane.wireguard_in_kernel || !keeper.is_unresponsive)
+                && let Some((encryption, dropped, problems)) =
+                    tunnels::encryption(agent, joined).await
             {
                 status.encryption = Some(encryption);
                 status.data_plane.dropped.extend(dropped);
@@ -124,6 +135,8 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
     }
     status.problems.extend(address::missing(agent));
     host::problems(&mut status, agent);
+    host::keeper_health_problems(&mut status.problems, agent, &keeper);
+    api::problems::sort(&mut status.problems, |problem| problem);
     agent.problem_onsets.stamp(&mut status.problems, gossip::net::unix_ms());
     status
 }
@@ -158,6 +171,9 @@ fn add_cluster(status: &mut Status, agent: &Agent, joined: &Joined) {
     services::conflict_problems(problems, &state);
     endpoints::problems(problems, &state, joined.id, &agent.dataplane.reconcile.status());
     problems.extend(routing::problems(&state, &agent.local_node(joined, &state)));
+    problems.extend(pools::problems(&state, joined.id));
+    problems.extend(maintenance::problems(&state));
+    problems.extend(maintenance::pending_joins(joined));
     records::rejected_problems(problems, &state);
     host::recovery_key_problem(problems, &agent.data_dir);
 }

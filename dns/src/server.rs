@@ -29,6 +29,7 @@ mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod handler;
+mod health;
 mod hold;
 mod notify;
 mod shared;
@@ -41,6 +42,7 @@ use engine::Engine;
 pub use engine::{EngineResolver, SocketFuture, SocketOpener};
 use forward::DEADLINE;
 pub use forward::Forwarder;
+pub use health::UpstreamFailure;
 use hold::Hold;
 pub use shared::{DomainSettings, SharedDomain};
 
@@ -279,6 +281,11 @@ impl Responder {
             && !self.engine.passes_back(&request)
             && let Some(reply) = self.engine.ask(&request, packet, transport, patience).await
         {
+            // The engine forwards to the same servers, unless it is configured otherwise.
+            let code = reply.get(3).map(|flags| flags & 0x0f);
+            if forwards && code == Some(ResponseCode::ServFail.low()) {
+                self.forwarder.suspect(request.question(), &upstreams);
+            }
             return reply;
         }
         if !forwards {

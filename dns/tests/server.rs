@@ -7,7 +7,7 @@ mod support;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use dns::server::{EngineResolver, Forwarder, Server, SharedZones, Sockets};
@@ -421,6 +421,44 @@ async fn split_horizon(first: Script) -> (TestServer, [Upstream; 2]) {
 fn missing(_: &Query, reply: &mut Message) -> Option<()> {
     reply.metadata.response_code = ResponseCode::NXDomain;
     Some(())
+}
+
+#[tokio::test]
+async fn an_upstream_is_reported_only_while_the_probe_fails_too() {
+    static IS_BROKEN: AtomicBool = AtomicBool::new(false);
+    let host = upstream(|question, reply| {
+        reply.metadata.response_code = ResponseCode::ServFail;
+        match question.name().is_root() && !IS_BROKEN.load(Ordering::SeqCst) {
+            true => missing(question, reply),
+            false => Some(()),
+        }
+    })
+    .await;
+    for zones in [zones(Some(host.at)), with_engine(host.at, true)] {
+        let forwarder = Arc::new(Forwarder::new());
+        let served = serve_before(&zones, forwarder.clone(), |_| host.at);
+        let reports = async |expected: Vec<IpAddr>| {
+            let refusing = async || {
+                let failures = forwarder.failures(&served.zones).await;
+                failures.into_iter().flat_map(|failure| failure.refusing).collect::<Vec<_>>()
+            };
+            let settled = async {
+                while refusing().await != expected {
+                    tokio::task::yield_now().await
+                }
+            };
+            timeout(Duration::from_secs(10), settled).await.is_ok()
+        };
+        ask_udp(served.at, &query("broken.example.", RecordType::A)).await;
+        assert!(reports(vec![]).await, "one broken domain");
+        IS_BROKEN.store(true, Ordering::SeqCst);
+        ask_udp(served.at, &query("db.", RecordType::A)).await;
+        assert_eq!(forwarder.failures(&served.zones).await, [], "not an external name");
+        ask_udp(served.at, &query("any.example.", RecordType::A)).await;
+        assert!(reports(vec![host.at.ip()]).await);
+        IS_BROKEN.store(false, Ordering::SeqCst);
+        assert!(reports(vec![]).await, "it recovers without a client's query");
+    }
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ mod failure;
 pub mod links;
 pub mod mask;
 pub mod names;
+pub mod problems;
 #[cfg(feature = "io")]
 pub mod route;
 #[cfg(feature = "io")]

@@ -52,6 +52,10 @@ macro_rules! kind {
 routes! {
     /// Get the status of this node, its cluster and its problems.
     status: GET "/v1/status" () => Status;
+    /// Get the status of this node, with the problems of the other members.
+    ///
+    /// A manager asks every live member, and waits up to 2 s. A worker returns only its own status.
+    cluster_status: GET "/v1/status/cluster" () => Status;
     /// Create a cluster with this node as its first manager.
     init: POST "/v1/init" (), request: InitRequest => InitAnswer;
     /// Join a cluster.

@@ -26,7 +26,7 @@ pub use pairs::{Pair, TestRequest, Through};
 pub use policies::{Flow, Flows, Policy, PolicyRequest, PolicyTest, PolicyVerdict, SettingRequest};
 pub use ports::run;
 pub use ports::{Port, PortConflict, PortNotHeld, PortRequest, Published};
-pub use problems::Problem;
+pub use problems::{ClusterProblems, Problem, SharedProblem};
 pub use services::{
     Affinity, ApplyAnswer, ApplyRequest, Backend, Change, DrainEndpointRequest, DrainRequest,
     Drained, EndpointMode, Exposed, FieldChange, HealthCheck, HealthGate, MAX_REQUEST_BYTES,
@@ -80,8 +80,11 @@ pub struct Status {
     /// The working packet sizes; absent unless this node has joined a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<MtuStatus>,
-    /// The current problems.
+    /// The problems that this host sees, with root causes first.
     pub problems: Vec<Problem>,
+    /// The problems that the other members see; present only in a manager's response to `GET /v1/status/cluster`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_problems: Option<ClusterProblems>,
     /// Informational messages, such as settings that are worth knowing about.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,

@@ -3,5 +3,6 @@
 pub(crate) mod connectivity;
 pub(crate) mod doctor;
 mod mtu;
+mod problems;
 pub(crate) mod reconcile;
 pub(crate) mod status;

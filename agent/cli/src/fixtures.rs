@@ -75,6 +75,7 @@ pub(super) fn status() -> Status {
         names: None,
         mtu: None,
         problems: Vec::new(),
+        cluster_problems: None,
         notices: Vec::new(),
     }
 }

@@ -79,7 +79,7 @@ pub enum Command {
     Init(setup::InitArgs),
     /// Join this host to a cluster, by token or by approval
     Join(setup::JoinArgs),
-    /// Show this node's state, the cluster's health and any problems
+    /// Show this node's state, the cluster's health and the problems of all hosts
     Status(status::StatusArgs),
     /// Wait until the cluster has converged or the data plane is in sync
     Wait(status::WaitArgs),

@@ -39,6 +39,12 @@ async fn overlayd(agent: &Served, line: &str) -> String {
 
 fn agent() -> Served {
     let status = || async { Json(fixtures::status()) };
+    let cluster_status = || async {
+        Json(api::types::Status {
+            cluster_problems: Some(Default::default()),
+            ..fixtures::status()
+        })
+    };
     let joined = JoinProgress::Joined {
         cluster: fixtures::cluster(),
         node: fixtures::nodes().swap_remove(1),
@@ -57,6 +63,7 @@ fn agent() -> Served {
     serve(
         Router::new()
             .route("/v1/status", get(status))
+            .route("/v1/status/cluster", get(cluster_status))
             .route("/v1/join", post(|| async { steps }))
             .route("/v1/leave", post(nothing))
             .route("/v1/new-identity", post(nothing))
@@ -347,7 +354,9 @@ async fn usage_errors_are_golden() {
 async fn without_an_agent_every_command_says_how_to_start_one() {
     let gone = agent();
     std::fs::remove_file(&gone.socket).expect("the test's own");
-    for line in ["status", "node ls", "join 192.0.2.1", "events", "network create app"] {
+    for line in
+        ["status", "status --check", "node ls", "join 192.0.2.1", "events", "network create app"]
+    {
         let text = overlayd(&gone, line).await;
         assert!(text.contains("the agent is not running"), "{line}: {text}");
         assert!(text.contains("systemctl start overlayd"), "{line}: {text}");

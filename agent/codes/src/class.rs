@@ -9,7 +9,7 @@ pub enum Severity {
     Error,
     /// Something is degraded, or will break.
     Warning,
-    /// Advice.
+    /// Advice, or a state that an operator has set.
     Info,
 }
 

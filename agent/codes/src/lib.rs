@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod catalogue;
+mod causes;
 mod class;
 mod errors;
 mod problems;

@@ -25,6 +25,13 @@ catalogue! {
         "Two hosts cannot reach each other, although other members reach both",
         "Usually both hosts are behind NAT. Forward the gossip and WireGuard ports (UDP 7947 and 7949 by default) to one of \
          them, and give its public address to `--advertise`.";
+    BackendDrained = "backend_drained", Info,
+        "Backends of a service are drained, and get no new connections",
+        "When the maintenance is over, run `overlayd service drain SERVICE BACKEND --undo`. A backend that is stopping is also \
+         drained until it exits.";
+    BackendZeroWeight = "backend_zero_weight", Info,
+        "Backends of a service have weight 0, and get no new connections",
+        "To use them, raise their weight in `x-overlayd.weights` and run `overlayd apply`.";
     ClocksDiffer = "clocks_differ", Warning,
         "The clocks of some hosts differ by more than a minute",
         "Check `timedatectl` on the named hosts and enable time synchronisation. Until then, one host may reject the tokens \
@@ -36,6 +43,13 @@ catalogue! {
     Disk = "disk", Error,
         "The agent cannot write its local state, so endpoints cannot be attached or detached",
         "Run `df` on the data directory. Free some space, or repair the file system.";
+    DnsUpstreamDegraded = "dns_upstream_degraded", Warning,
+        "An upstream DNS server does not respond, and another one answers instead",
+        "Restore the named server, or remove it from `dns.upstreams` or the host's `/etc/resolv.conf`.";
+    DnsUpstreamDown = "dns_upstream_down", Error,
+        "No upstream DNS server works, so containers cannot resolve external names",
+        "Test the named servers from the host with `dig @SERVER example.com`. Restore one, or set others in `dns.upstreams` or \
+         the host's `/etc/resolv.conf`.";
     DockerNameTaken = "docker_name_taken", Warning,
         "A cluster network is missing from this host's Docker, which already uses its name",
         "Remove Docker's network with `docker network rm NAME`. For a Compose project, run `docker compose down`, then `up`. \
@@ -50,6 +64,10 @@ catalogue! {
     DockerSubnetTaken = "docker_subnet_taken", Warning,
         "A cluster network is missing from this host's Docker, because its subnet overlaps a Docker bridge network",
         "Remove Docker's network with `docker network rm NAME`, and create it again with another `--subnet`.";
+    DockerUnreachable = "docker_unreachable", Warning,
+        "Docker does not respond, although this host has endpoints of Docker containers",
+        "Check `systemctl status docker` and the `docker.socket` setting. Until then, the names, labels and health of containers \
+         are not updated.";
     EgressLost = "egress_lost", Error,
         "An egress host of a network is unreachable or has no uplink",
         "Outbound traffic uses the next host in the list, and fails if none is left. Restore the host or its default route, or change \
@@ -108,6 +126,13 @@ catalogue! {
         "A path is too narrow for 1,280-byte packets in the tunnel, and it drops IP fragments",
         "Allow IP fragments between the two hosts, or raise the path's MTU. Until then, endpoints send smaller packets, and \
          protocols that need 1,280 bytes, such as QUIC, may fail.";
+    HostDnsNotServed = "host_dns_not_served", Warning,
+        "The DNS server for the host's own programs cannot listen on its address",
+        "Find the process that uses the address with `ss -lunp`, or change `dns.listen`. Containers are not affected.";
+    JoinPending = "join_pending", Info,
+        "Hosts are waiting for approval at this manager",
+        "Run `overlayd node approve CODE` or `overlayd node reject CODE` on this manager, with the code that the joining host \
+         shows.";
     Keeper = "keeper", Error,
         "The agent cannot update the keeper, the process that serves DNS and holds published ports",
         "Read `keeper.log` in the run directory, or `journalctl -u overlayd-keeper`.";
@@ -133,15 +158,25 @@ catalogue! {
     NetworkRemoving = "network_removing", Warning,
         "A network was removed while endpoints or services were still on it",
         "List them with `overlayd network inspect ID`, and remove them to complete the removal.";
+    NetworkWatched = "network_watched", Info,
+        "Hosts are recording a network's connections for `overlayd policy learn`",
+        "If that command is no longer running, stop the recording with `overlayd policy learn NETWORK --for 1s`.";
     NetworksConflict = "networks_conflict", Warning,
         "A sandbox is on networks whose routes or egress hosts cannot work together",
         "Disconnect it from one of them, or change the network's settings.";
+    NodeDrained = "node_drained", Info,
+        "A node is drained, so its backends get no new connections",
+        "When the maintenance is over, run `overlayd node drain NODE --undo`.";
     ParentDown = "parent_down", Error,
         "The parent interface of a physical network is down on this host",
         "Run `ip link set INTERFACE up`, and check the link.";
     PassHangs = "pass_hangs", Error,
         "A reconciliation pass is blocked in the kernel, so changes on this host are delayed",
         "Look for the cause in `dmesg`, then run `systemctl restart overlayd`. Existing endpoints keep working.";
+    PoolFull = "pool_full", Warning,
+        "At least 90% of a network's addresses, or of the cluster's subnets, are in use",
+        "`overlayd ipam status` shows the usage. Remove unused endpoints or networks, or recreate the network with a larger \
+         `--subnet`. When the pool is exhausted, new endpoints or networks fail.";
     PortNotHeld = "port_not_held", Error,
         "A published port cannot be bound on this host",
         "Stop the process that uses the port, and overlayd binds it within seconds. Or publish another port.";
@@ -168,6 +203,16 @@ catalogue! {
     ServiceConflicted = "service_conflicted", Warning,
         "Another service holds a name, address or port that this service requests",
         "Run `overlayd service inspect ID`, change one of the two services, and run `overlayd apply`.";
+    ServiceDegraded = "service_degraded", Warning,
+        "Some backends of a service are unhealthy or unreachable",
+        "`overlayd service ps SERVICE` gives the reason for each backend.";
+    ServiceDown = "service_down", Error,
+        "No backend of a service is ready or starting",
+        "`overlayd service ps SERVICE` gives the reason for each backend. If all have exited, start them again, or remove the \
+         service with `overlayd service rm SERVICE`.";
+    ServiceEmpty = "service_empty", Warning,
+        "A service with ports or a health check has had no backend for 5 minutes",
+        "Start its containers, with the same project name as `overlayd apply`. Or remove it with `overlayd service rm SERVICE`.";
     ServiceOverruled = "service_overruled", Warning,
         "A service was changed on both sides of a partition, and one change was discarded",
         "Check the result with `overlayd service inspect NAME`, then run `overlayd apply` with the file that should win.";

@@ -65,13 +65,30 @@ fn codes_convert_to_and_from_strings() {
 }
 
 #[test]
+fn causes_have_no_cycle() {
+    let mut codes = ProblemCode::ALL.to_vec();
+    for _ in ProblemCode::ALL {
+        codes = codes.iter().flat_map(|code| code.causes()).copied().collect();
+        codes.sort();
+        codes.dedup();
+    }
+    assert_eq!(codes, [] as [ProblemCode; 0]);
+}
+
+#[test]
 fn reference_page_is_current() {
     let table = |rows: Vec<Row>| -> String {
         let line =
             |it: &Row| format!("| `{}` | {} | {} | {} |\n", it.code, it.class, it.title, it.remedy);
         rows.iter().map(line).collect()
     };
+    let consequences = ProblemCode::ALL.iter().filter(|code| !code.causes().is_empty());
+    let causes = consequences.map(|code| {
+        let causes: Vec<_> = code.causes().iter().map(|cause| format!("`{cause}`")).collect();
+        format!("| `{code}` | {} |\n", causes.join(", "))
+    });
     let page = include_str!("page.md.in")
+        .replace("@CAUSES@\n", &causes.collect::<String>())
         .replace("@PROBLEMS@\n", &table(problems()))
         .replace("@ERRORS@\n", &table(errors()));
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/codes.md");

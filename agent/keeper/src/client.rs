@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use words::EndpointId;
 
+mod health;
 mod ports;
 mod redirect;
 mod replace;
@@ -30,6 +31,7 @@ mod sync;
 
 use api::error::Chain;
 
+pub use self::health::{KeeperHealth, health};
 use self::ports::Ports;
 pub use self::redirect::prepare_redirect;
 use self::replace::Attempts;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use dns::ZonesChange;
-use dns::server::DomainSettings;
+use dns::server::{DomainSettings, UpstreamFailure};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use words::{Diff, EndpointId};
@@ -178,6 +178,9 @@ pub(crate) struct KeeperHello {
     /// How it goes with encrypted networks, if there are any.
     #[serde(default)]
     pub(crate) tunnels: Option<TunnelsStatus>,
+    /// The failing upstream DNS servers. Only visitors get them, and older keepers send none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) upstream_failures: Vec<UpstreamFailure>,
 }
 
 impl KeeperHello {

@@ -270,9 +270,16 @@ impl Keeper {
             socket: Some(DNS_LISTEN_ADDRESS),
             holding: self.held.ports(),
             tunnels: self.with_tunnels(Tunnels::status).await,
+            upstream_failures: match hello.role {
+                Role::Visitor => self.served.upstream_failures().await,
+                Role::Agent => Vec::new(),
+            },
         };
         let (serving, holding) = (ours.serving.len(), ours.holding.len());
-        info!(role = ?hello.role, build = hello.build, serving, holding, "client connected");
+        // Every `overlayd status` is a visit.
+        if hello.role == Role::Agent {
+            info!(role = ?hello.role, build = hello.build, serving, holding, "client connected");
+        }
         frames.send(&Reply::Hello(ours), &[]).await?;
         let mut early_drops = self.early_drops.watch(&hello.build);
         loop {

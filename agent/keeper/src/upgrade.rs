@@ -103,6 +103,13 @@ impl UpgradeLock {
         }
     }
 
+    /// Whether an upgrade is in progress.
+    pub(crate) fn is_held(run_dir: &Path) -> bool {
+        File::open(run_dir).is_ok_and(|directory| {
+            flock(&directory, FlockOperation::NonBlockingLockShared) == Err(Errno::WOULDBLOCK)
+        })
+    }
+
     /// Waits for an upgrade that an earlier agent started, so that the caller connects to the keeper that stays.
     pub(crate) async fn wait(run_dir: &Path) {
         // Without a run directory there is no upgrade, and a successor that hangs must not block the caller.

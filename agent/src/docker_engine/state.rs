@@ -49,6 +49,8 @@ pub(crate) struct DockerState {
 pub(crate) struct DockerStatus {
     /// Whether Docker runs and responds.
     pub(crate) answers: bool,
+    /// Whether the last attempt to connect failed, or the connection broke. Before the first attempt, both flags are false.
+    pub(crate) is_unreachable: bool,
     /// Networks that exist in only one of Docker and the cluster.
     pub(crate) problems: Vec<Problem>,
 }

@@ -76,8 +76,13 @@ pub(crate) async fn run(
                     }
                     said = error;
                 }
-                status.send_replace(Arc::default());
             }
+            let unreachable = DockerStatus { is_unreachable: true, ..DockerStatus::default() };
+            status.send_if_modified(|it| {
+                let is_new = **it != unreachable;
+                *it = Arc::new(unreachable);
+                is_new
+            });
             sleep(RETRY_DELAY).await;
         }
     };
@@ -104,7 +109,10 @@ impl Synchronizer {
     async fn follow(&mut self) -> Result<(), bollard::errors::Error> {
         let docker = connect(&self.agent.config.docker.socket).await?;
         self.agent.docker.client.send_replace(Some(docker.clone()));
-        self.agent.docker.status.send_modify(|status| Arc::make_mut(status).answers = true);
+        self.agent
+            .docker
+            .status
+            .send_replace(Arc::new(DockerStatus { answers: true, ..DockerStatus::default() }));
         let types = vec!["network".to_owned(), "container".to_owned(), "daemon".to_owned()];
         let filters = HashMap::from([("type".to_owned(), types)]);
         let options = EventsOptions { filters: Some(filters), ..EventsOptions::default() };
@@ -245,7 +253,8 @@ impl Synchronizer {
                     )).hint("see Docker's log: journalctl -u docker").subject(format!("network/{name}"))),
             }
         }
-        let status = DockerStatus { answers: true, problems: changes.problems };
+        let status =
+            DockerStatus { answers: true, is_unreachable: false, problems: changes.problems };
         self.agent.docker.status.send_if_modified(|now| {
             let changed = **now != status;
             if changed {

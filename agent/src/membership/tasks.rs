@@ -20,7 +20,7 @@ use crate::networks::{overlap, parents};
 use crate::services::external::ExternalProber;
 use crate::services::health;
 use crate::state::Agent;
-use crate::{docker_plugin, ports, rpc_server, services};
+use crate::{docker_plugin, ports, rpc_server, services, status};
 
 /// Starts the tasks of a membership, each with what it uses.
 pub(super) struct Tasks<'a> {
@@ -37,7 +37,7 @@ impl Tasks<'_> {
             (self.agent, &self.agent.config, &self.joined.lifetime.cancel);
         let (joined, reconcile) = (|| self.joined.clone(), || agent.dataplane.reconcile.clone());
         let at_once = Tasks { is_behind: false, ..*self };
-        at_once.follow("rpc", rpc_server::run(joined(), incoming));
+        at_once.follow("rpc", rpc_server::run(agent.clone(), joined(), incoming));
         at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
         at_once.follow("path-mtu", path_mtu::run(joined(), reconcile(), config.run_dir.clone()));
         at_once.follow("removal", shutdown::watch_removal(agent.clone(), joined()));
@@ -95,6 +95,7 @@ impl Tasks<'_> {
             "homes",
             services::pin_services(joined(), agent.backends.unreachable.subscribe()),
         );
+        self.follow("service-history", status::backends::track_services(agent.clone(), joined()));
         self.follow("lease", lease::run(agent.clone(), joined()));
     }
 

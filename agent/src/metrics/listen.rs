@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 use api::error::Chain;
 use axum::Router;
 use axum::extract::State;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::HeaderMap;
 use axum::response::IntoResponse;
 use axum::routing::get;
-use bytes::Bytes;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -69,20 +68,20 @@ async fn bind(agent: &Agent, at: SocketAddr) -> TcpListener {
 
 struct MetricsCache {
     agent: Arc<Agent>,
-    text: Mutex<Option<(Instant, Bytes)>>,
+    text: Mutex<Option<(Instant, Arc<str>)>>,
 }
 
-async fn latest(State(latest): State<Arc<MetricsCache>>) -> impl IntoResponse {
+async fn latest(State(latest): State<Arc<MetricsCache>>, headers: HeaderMap) -> impl IntoResponse {
     let mut last = latest.text.lock().await;
     let text = match &*last {
         Some((at, text)) if at.elapsed() < FRESH => text.clone(),
         _ => {
-            let text = Bytes::from(super::text(&latest.agent).await);
+            let text = Arc::<str>::from(super::text(&latest.agent).await);
             *last = Some((Instant::now(), text.clone()));
             text
         }
     };
-    ([(CONTENT_TYPE, super::CONTENT_TYPE)], text)
+    super::respond(&headers, &text)
 }
 
 /// The most concurrent connections. Further clients wait.

@@ -7,11 +7,12 @@ use api::error::Chain;
 use api::types::{Problem, Status};
 use codes::ProblemCode;
 use firewall::{BlockingChain, BypassedRule, FirewallStatus};
-use keeper::client::KeeperStatus;
+use keeper::client::{KeeperHealth, KeeperStatus};
 use overlay::forwarding::{ForwardingMode, HostForwarding, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY};
 use requests::names::full_name;
 
 use super::problem::problem;
+use super::resolver;
 use crate::dataplane::{forwarding, reconcile};
 use crate::state::Agent;
 use crate::storage::data_dir::DataDir;
@@ -63,6 +64,17 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
     status.problems.extend(forwarding_problem(agent));
     firewall_problems(&mut status.problems, &agent.dataplane.firewall.borrow().clone());
     status.problems.extend(agent.docker.status.borrow().problems.iter().cloned());
+    if agent.docker.status.borrow().is_unreachable && !agent.local.kept().engines.is_empty() {
+        let message = format!(
+            "Docker does not respond on {}: the names, labels and health of its containers are not updated",
+            agent.config.docker.socket.display()
+        );
+        status.problems.push(problem(
+            ProblemCode::DockerUnreachable,
+            message,
+            "systemctl status docker",
+        ));
+    }
     let keeper = agent.keeper.status.borrow().clone();
     let answers = keeper_problem(&keeper, &agent.run_dir().join("keeper.log"));
     for (port, why) in keeper.refused.iter().take(PORTS_SHOWN) {
@@ -82,6 +94,26 @@ pub(super) fn problems(status: &mut Status, agent: &Agent) {
         ));
     }
     status.problems.extend(answers);
+}
+
+/// Reports a keeper that hangs, and the upstream DNS servers that it cannot use.
+pub(super) fn keeper_health_problems(
+    problems: &mut Vec<Problem>,
+    agent: &Agent,
+    health: &KeeperHealth,
+) {
+    if health.is_unresponsive && !problems.iter().any(|it| it.code == ProblemCode::Keeper) {
+        let message = "the keeper does not respond, so DNS queries of containers on this host fail";
+        let hint = format!(
+            "the agent restarts it if this lasts; see {}",
+            agent.run_dir().join("keeper.log").display()
+        );
+        problems.push(problem(ProblemCode::Keeper, message.into(), &hint));
+    }
+    let failures = health.upstream_failures.iter();
+    problems.extend(
+        failures.map(|it| resolver::upstream_problem(it, |sandbox| tenants(agent, sandbox))),
+    );
 }
 
 /// How long the running pass has taken, if that is too long.

@@ -21,15 +21,45 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "The records on {{ $labels.instance }} differ from those on {{ $value }} other hosts. Check the network between them."}
-      # OverlaydMembersDown reports members_down once for the cluster, not once for each host.
+      - alert: OverlaydServiceDown
+        expr: count by (job, service) (overlayd_service_available == 0)
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "Service {{ $labels.service }} is down as seen from {{ $value }} hosts. Run overlayd service ps {{ $labels.service }}."}
+      - alert: OverlaydServiceDegraded
+        expr: max by (job, service) (sum without (state) (overlayd_service_backends{state=~"unhealthy|unreachable"})) unless on (job, service) overlayd_service_available == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "Service {{ $labels.service }} has {{ $value }} failing backends. Run overlayd service ps {{ $labels.service }}."}
+      # Every host reports the excluded codes, and the rules above fire once for the cluster.
       - alert: OverlaydProblem
-        expr: overlayd_problem_info{severity="error", code!="members_down"}
+        expr: overlayd_problem_info{severity="error", code!~"members_down|service_down"}
         for: 5m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} reports {{ $labels.code }}. Run overlayd status there."}
       # The second term covers 0.1.0 agents, which report no severity.
       - alert: OverlaydWarning
-        expr: overlayd_problem_info{severity="warning"} or (overlayd_problems unless on (job, instance, code) overlayd_problem_info)
+        expr: overlayd_problem_info{severity="warning", code!="service_degraded"} or (overlayd_problems unless on (job, instance, code) overlayd_problem_info)
         for: 30m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} reports {{ $labels.code }}. Run overlayd status there."}
+      # Covers hosts that Prometheus does not scrape.
+      - alert: OverlaydProblemOnOtherHosts
+        expr: max by (job, code) (overlayd_cluster_problem_hosts{severity="error"}) unless on (job, code) overlayd_problems
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $value }} hosts report {{ $labels.code }}. Run overlayd status on a manager."}
+      - alert: OverlaydMaintenanceNotEnded
+        expr: max by (job, code) (overlayd_problems{code=~"node_drained|backend_drained|backend_zero_weight|network_watched"})
+        for: 4h
+        labels: {severity: info}
+        annotations: {summary: "{{ $labels.code }} has lasted for 4 hours. overlayd status shows how to undo it."}
+      - alert: OverlaydJoinPending
+        expr: overlayd_problems{code="join_pending"}
+        for: 2m
+        labels: {severity: info}
+        annotations: {summary: "A host is waiting for approval at {{ $labels.instance }}. Run overlayd status there."}
+      - alert: OverlaydIsolationChanged
+        expr: max by (job, network) (changes(overlayd_network_isolated[15m])) > 0
+        labels: {severity: info}
+        annotations: {summary: "Default deny was turned on or off for network {{ $labels.network }}. Run overlayd policy ls."}

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use hickory_resolver::TokioResolver;
@@ -19,6 +20,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
+use super::SharedZones;
+use super::health::{self, UpstreamFailure};
 use super::upstream::{Upstream, ask};
 use crate::packet::Outcome;
 use crate::zone::Upstreams;
@@ -84,6 +87,34 @@ impl Forwarder {
             (answer.code == ResponseCode::NoError).then_some(found)
         };
         tokio::join!(of(RecordType::A), of(RecordType::AAAA)).into()
+    }
+
+    /// The server lists in `zones` that have failing servers. A list that no query has used yet is not checked.
+    pub async fn failures(&self, zones: &SharedZones) -> Vec<UpstreamFailure> {
+        let used: Vec<_> = {
+            let known = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+            known.iter().map(|set| set.upstreams.clone()).collect()
+        };
+        let checks = used.iter().map(|upstreams| async move {
+            let sandbox = match &*zones.read() {
+                zones if zones.upstreams == *upstreams => None,
+                _ if upstreams.servers.is_empty() => return None,
+                zones => {
+                    let mut views = zones.sandboxes.iter();
+                    Some(views.find(|(_, view)| view.upstreams == *upstreams)?.0.clone())
+                }
+            };
+            let failure = health::check(&self.servers(upstreams, Instant::now())).await?;
+            Some(UpstreamFailure { sandbox, ..failure })
+        });
+        join_all(checks).await.into_iter().flatten().collect()
+    }
+
+    /// Makes [`Self::failures`] probe these servers, after a query that went to them through another forwarder failed.
+    pub(super) fn suspect(&self, question: &Query, upstreams: &Upstreams) {
+        self.servers(upstreams, Instant::now())
+            .iter()
+            .for_each(|server| server.health.suspect(question));
     }
 
     /// The servers for these upstreams; new ones, with empty caches, when they or the host's file have changed.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hickory_proto::op::{Query, ResponseCode};
-use hickory_proto::rr::Record;
+use hickory_proto::rr::{Name, Record, RecordType};
 use hickory_resolver::TokioResolver;
 use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::{DnsError, NetError};
@@ -19,11 +19,13 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{debug, info};
 
+use super::health::{Fault, Health};
 use crate::packet::Outcome;
 
 /// One name server, with a cache of its own: what one does not know, another may.
 pub(super) struct Upstream {
-    address: IpAddr,
+    pub(super) address: IpAddr,
+    pub(super) health: Health,
     resolver: TokioResolver,
     /// How many answers came from it.
     answers: AtomicUsize,
@@ -99,7 +101,14 @@ fn final_outcome(attempts: &[Attempt]) -> Option<&Outcome> {
 impl Upstream {
     /// The server at an address, which is the only one that `resolver` asks.
     pub(super) fn new(address: IpAddr, resolver: TokioResolver) -> Self {
-        Self { address, resolver, answers: AtomicUsize::new(0), silent: AtomicBool::new(false) }
+        let (health, answers, silent) = Default::default();
+        Self { address, health, resolver, answers, silent }
+    }
+
+    /// Updates [`Self::health`] with a query that every recursive server can answer.
+    pub(super) async fn probe(&self) {
+        self.resolver.clear_lookup_cache(Name::root(), RecordType::NS);
+        self.ask(&Query::query(Name::root(), RecordType::NS), |_| true).await;
     }
 
     /// How long it is asked alone.
@@ -116,7 +125,11 @@ impl Upstream {
             biased;
             // What is there at once was kept, and tells nothing of the server.
             found = &mut lookup => {
-                say(attempt(question, found));
+                let attempt = attempt(question, found);
+                if matches!(attempt, Attempt::Failed) {
+                    self.health.suspect(question);
+                }
+                say(attempt);
                 return;
             }
             () = std::future::ready(()) => {}
@@ -129,6 +142,9 @@ impl Upstream {
             Err(_) => {
                 // One that answers others has only this question that it cannot answer.
                 let is_silent = self.answers.load(Ordering::Relaxed) == answers;
+                if is_silent {
+                    self.health.record(question, Some(Fault::Unresponsive));
+                }
                 if is_silent && !self.silent.swap(true, Ordering::Relaxed) {
                     info!(server = %self.address, "upstream DNS server is not responding");
                 }
@@ -138,13 +154,18 @@ impl Upstream {
                 lookup.await
             }
         };
-        if !matches!(found, Err(NetError::Timeout | NetError::Io(_) | NetError::NoConnections)) {
+        let has_responded =
+            !matches!(found, Err(NetError::Timeout | NetError::Io(_) | NetError::NoConnections));
+        if has_responded {
             self.answers.fetch_add(1, Ordering::Relaxed);
             if self.silent.swap(false, Ordering::Relaxed) {
                 info!(server = %self.address, "upstream DNS server is responding again");
             }
         }
-        say(attempt(question, found));
+        let attempt = attempt(question, found);
+        let fault = if has_responded { Fault::Refusing } else { Fault::Unresponsive };
+        self.health.record(question, matches!(attempt, Attempt::Failed).then_some(fault));
+        say(attempt);
     }
 }
 

@@ -187,7 +187,7 @@ fn from_behind_translators(lab: &Lab) -> Result<()> {
         ensure!(status.contains("h3 (10.77.3.2) and h4"), "{status}");
         Ok(())
     })?;
-    let status = h1.overlayd(&["status"])?.ok()?;
+    let status = h1.overlayd(&["status", "--local"])?.ok()?;
     ensure!(
         !status.contains("passes through the tunnel") && !status.contains("behind NAT"),
         "{status}"

@@ -80,6 +80,7 @@ mod services;
 mod several_links;
 mod several_networks;
 mod stacks;
+mod status;
 mod story;
 mod teardown;
 mod top;
@@ -106,6 +107,7 @@ fn main() -> ExitCode {
         hostile_checks::scenarios(),
         hostile_names::scenarios(),
         metrics::scenarios(),
+        status::scenarios(),
         migration::scenarios(),
         mtu::scenarios(),
         multicast::scenarios(),

@@ -29,7 +29,9 @@ fn all(lab: &Lab) -> Result<()> {
     kafka(&hosts).context("kafka")?;
     for host in lab.hosts() {
         let status = host.json(&["status"])?;
-        ensure!(status["problems"].as_array().is_some_and(Vec::is_empty), "{status}");
+        // The lab has no upstream DNS server, and some of these programs look for updates.
+        let problems = status["problems"].as_array().context("a list")?;
+        ensure!(problems.iter().all(|it| it["code"] == "dns_upstream_down"), "{status}");
     }
     at_once(engines, |engine| {
         drop(engine);

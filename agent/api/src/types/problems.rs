@@ -1,6 +1,6 @@
 //! The problems that `overlayd status` reports.
 
-use codes::ProblemCode;
+use codes::{ProblemCode, Severity};
 use serde::{Deserialize, Serialize};
 
 /// A lasting condition of the host or the cluster that needs attention.
@@ -14,7 +14,7 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
     /// `error` (traffic or the control plane is broken now), `warning` (something is degraded or will break) or `info`
-    /// (advice). Older agents omit it.
+    /// (advice, or a state that an operator has set). Older agents omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<String>,
     /// The affected object, such as `node/h2` or `network/app`. It is absent if there is no single one, and older agents omit it.
@@ -25,11 +25,43 @@ pub struct Problem {
     pub since: Option<u64>,
 }
 
+/// The problems that the other members report.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterProblems {
+    /// The problems, with root causes first. A problem that several members report is listed once.
+    pub problems: Vec<SharedProblem>,
+    /// How many further problems were left out to bound the response. None is more severe than the worst one listed.
+    #[serde(default)]
+    pub omitted: u64,
+    /// The names of the members that are down or did not respond.
+    #[serde(default)]
+    pub unreachable: Vec<String>,
+    /// The names of the members whose overlayd is too old to report its problems.
+    #[serde(default)]
+    pub unsupported: Vec<String>,
+}
+
+/// A problem, and the members that report it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedProblem {
+    /// The problem. `since` is the earliest of these members' times.
+    pub problem: Problem,
+    /// The names of the members that report it.
+    pub nodes: Vec<String>,
+}
+
 impl Problem {
     /// A problem with the severity that the catalogue gives its code.
     pub fn new(code: ProblemCode, message: impl Into<String>) -> Self {
         let severity = Some(code.severity().to_string());
         Self { code: code.into(), message: message.into(), severity, ..Self::default() }
+    }
+
+    /// The stated severity. For an older agent's problem it is that of the code, or `Warning` if the code is unknown.
+    pub fn effective_severity(&self) -> Severity {
+        let stated = Severity::ALL.iter().find(|it| Some(it.as_str()) == self.severity.as_deref());
+        let of_code = || self.code.parse().ok().map(ProblemCode::severity);
+        stated.copied().or_else(of_code).unwrap_or(Severity::Warning)
     }
 
     /// Sets the hint.

@@ -1,10 +1,10 @@
 //! `overlayd status`, `wait` and `events`: this node's view of the cluster.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use api::client::Client;
 use api::types::{Convergence, DataPlane, Encryption, Event, HostNames, Status, WaitRequest};
+use codes::ErrorCode;
 
+use super::problems::{self, Threshold};
 use crate::terminal::output::{Fields, Io, ShowFormat, count, list, optional, short, span};
 use crate::terminal::values::parse_seconds;
 
@@ -13,6 +13,12 @@ use crate::terminal::values::parse_seconds;
 pub struct StatusArgs {
     #[command(flatten)]
     format: ShowFormat,
+    /// Do not ask the other hosts for their problems
+    #[arg(long)]
+    local: bool,
+    /// Exit with 1 if a problem is at least this severe [default: warning], or if this host is not in a cluster
+    #[arg(long, value_name = "SEVERITY", num_args = 0..=1, default_missing_value = "warning")]
+    check: Option<Threshold>,
 }
 
 /// Arguments of `overlayd wait`.
@@ -46,8 +52,31 @@ pub(crate) async fn status(
     args: StatusArgs,
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
-    let status = client.status().await?;
-    args.format.print(&status, render, io)
+    let status = match args.local {
+        true => client.status().await?,
+        false => cluster_status(client, io).await?,
+    };
+    let printed = args.format.print(&status, render, io);
+    // Before the result of printing: a closed pipe counts as success, and must not hide a failed check.
+    if let Some(reason) = args.check.and_then(|it| problems::failed_check(&status, it)) {
+        anyhow::bail!("check failed: {reason}");
+    }
+    printed
+}
+
+/// The status with the problems of all hosts, as far as the agent provides them.
+async fn cluster_status(client: &Client, io: &mut Io<'_>) -> anyhow::Result<Status> {
+    let (status, limit) = match client.cluster_status().await {
+        Err(error) if error.has_code(ErrorCode::UnknownRoute) => {
+            (client.status().await?, "this agent is too old to ask the others")
+        }
+        status => (status?, "run this on a manager to see all"),
+    };
+    let members = &status.members;
+    if status.cluster_problems.is_none() && members.alive + members.suspect + members.down > 1 {
+        io.explain(&format!("Only the problems that this host sees are shown; {limit}.\n"))?;
+    }
+    Ok(status)
 }
 
 pub(crate) async fn wait(client: &Client, args: WaitArgs, _: &mut Io<'_>) -> anyhow::Result<u8> {
@@ -146,26 +175,8 @@ fn render(status: &Status) -> String {
         text.push_str("\nnotices:\n");
         text.extend(status.notices.iter().map(|notice| format!("  {notice}\n")));
     }
-    if !status.problems.is_empty() {
-        text.push_str("\nproblems:\n");
-        for problem in &status.problems {
-            text.push_str(&format!("  {}: {}\n", problem.code, problem.message));
-            if let Some((severity, since)) = problem.severity.as_ref().zip(problem.since) {
-                let since = humantime::format_rfc3339_seconds(
-                    UNIX_EPOCH + Duration::from_millis(since.min(YEAR_9999_MS)),
-                );
-                text.push_str(&format!("    {severity} since {since}\n"));
-            }
-            if let Some(hint) = &problem.hint {
-                text.push_str(&format!("    try: {hint}\n"));
-            }
-        }
-    }
-    text
+    text + &problems::render(status)
 }
-
-/// The latest time that RFC 3339 can express.
-const YEAR_9999_MS: u64 = 253_402_300_799_000;
 
 fn records(convergence: &Convergence) -> String {
     let Convergence { equal, differing, unreachable } = convergence;

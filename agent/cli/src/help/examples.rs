@@ -92,6 +92,7 @@ const EXAMPLES: &[&str] = &[
     "service ps shop_web",
     "service rm shop_web",
     "status",
+    "status --local --check=error",
     "teardown",
     "test",
     "test host1 host2",

@@ -48,7 +48,7 @@ fn declared(agent: &Crate) -> Vec<Metric<'_>> {
 }
 
 #[test]
-fn reference_is_current_and_alerts_use_existing_metrics() {
+fn reference_is_current_and_examples_use_existing_metrics() {
     let crates = source::workspace();
     let mut metrics = declared(source::named(&crates, "agent"));
     for metric in metrics.iter_mut().filter(|metric| metric.kind == "counter") {
@@ -63,10 +63,45 @@ fn reference_is_current_and_alerts_use_existing_metrics() {
     source::check_table("docs/metrics.md", "| Metric | Type | Labels | Meaning |", &rows);
 
     let alerts = include_str!("../../../../deploy/examples/prometheus/alerts.yml");
-    let words = alerts.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let used: Vec<_> = words.filter(|word| word.starts_with("overlayd_")).collect();
-    assert!(used.contains(&"overlayd_problem_info"), "{used:?}");
-    for name in used {
-        assert!(metrics.iter().any(|metric| metric.name == name), "an alert uses {name}");
+    let dashboard = include_str!("../../../../deploy/examples/grafana/overlayd.json");
+    serde_json::from_str::<serde_json::Value>(dashboard).expect("the dashboard is JSON");
+    for example in [alerts, dashboard] {
+        let words = example.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let used: Vec<_> = words.filter(|word| word.starts_with("overlayd_")).collect();
+        assert!(used.contains(&"overlayd_problem_info"), "{used:?}");
+        for name in used {
+            assert!(metrics.iter().any(|metric| metric.name == name), "an example uses {name}");
+        }
+    }
+    let matchers = alerts.split("code").filter(|rest| rest.starts_with(['=', '!']));
+    for code in matchers.filter_map(|rest| rest.split('"').nth(1)).flat_map(|it| it.split('|')) {
+        assert!(code.parse::<codes::ProblemCode>().is_ok(), "an alert matches the code {code}");
+    }
+}
+
+/// The naming rules of `promtool check metrics`.
+#[test]
+fn names_follow_the_prometheus_conventions() {
+    const RESERVED: [&str; 4] = ["total", "count", "sum", "bucket"];
+    const FORBIDDEN: [&str; 12] = [
+        "counter",
+        "gauge",
+        "s",
+        "ms",
+        "us",
+        "ns",
+        "sec",
+        "kb",
+        "mb",
+        "milliseconds",
+        "minutes",
+        "bits",
+    ];
+    let crates = source::workspace();
+    for Metric { name, help, labels, .. } in declared(source::named(&crates, "agent")) {
+        assert!(!help.is_empty() && name == name.to_lowercase(), "{name}");
+        assert!(!name.split('_').any(|word| FORBIDDEN.contains(&word)), "{name}");
+        assert!(!RESERVED.iter().any(|suffix| name.ends_with(&format!("_{suffix}"))), "{name}");
+        assert!(!labels.iter().any(|label| ["le", "quantile"].contains(label)), "{name}");
     }
 }

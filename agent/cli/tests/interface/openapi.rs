@@ -89,8 +89,11 @@ fn plain_routes() -> Value {
             "operationId": "metrics",
             "summary": "Get this node's Prometheus metrics",
             "responses": {"200": {
-                "description": "The metrics, in the OpenMetrics text format.",
-                "content": {"application/openmetrics-text": {"schema": {"type": "string"}}},
+                "description": "The metrics, as OpenMetrics if `Accept` names it or is absent, otherwise in the Prometheus text format.",
+                "content": {
+                    "application/openmetrics-text": {"schema": {"type": "string"}},
+                    "text/plain": {"schema": {"type": "string"}},
+                },
             }},
         }},
         "/docker/{method}": {"post": {

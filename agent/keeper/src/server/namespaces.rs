@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use dns::server::{DomainServer, Forwarder, Server, SharedDomain, SharedZones, Sockets};
+use dns::server::{
+    DomainServer, Forwarder, Server, SharedDomain, SharedZones, Sockets, UpstreamFailure,
+};
 use rustix::net::{SocketType, sockopt};
 use tokio::net::UdpSocket;
 use tokio::sync::Mutex;
@@ -50,6 +52,11 @@ impl NamespaceServers {
     /// The names that this host is answered.
     pub(super) fn domain(&self) -> &SharedDomain {
         &self.domain
+    }
+
+    /// The failing upstream DNS servers.
+    pub(super) async fn upstream_failures(&self) -> Vec<UpstreamFailure> {
+        self.forwarder.failures(&self.zones).await
     }
 
     /// What endpoints live as long as.

@@ -95,6 +95,7 @@ fn status() -> Status {
         names: None,
         mtu: None,
         problems: Vec::new(),
+        cluster_problems: None,
         notices: Vec::new(),
     }
 }

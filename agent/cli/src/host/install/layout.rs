@@ -220,6 +220,7 @@ const DOCS: &[(&str, &str)] = &[
     ("overlayd.schema.json", embed!("deploy/overlayd.schema.json")),
 ];
 const EXAMPLES: &[(&str, &str)] = &embed_all!("deploy/":
+    "examples/grafana/overlayd.json",
     "examples/guestbook/api/Dockerfile",
     "examples/guestbook/api/api.py",
     "examples/guestbook/compose.yaml",

@@ -1,0 +1,187 @@
+//! The problems in `overlayd status`: how they are printed, and which of them fail `--check`.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
+
+use api::error::harmless;
+use api::text::some_of;
+use api::types::{SharedProblem, Status};
+use codes::{ProblemCode, Severity};
+
+use crate::terminal::output::{count, list};
+
+/// The least severity that fails `--check`.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(super) enum Threshold {
+    Error,
+    Warning,
+    Info,
+}
+
+/// Why the check fails, if it does.
+pub(super) fn failed_check(status: &Status, threshold: Threshold) -> Option<String> {
+    let least = match threshold {
+        Threshold::Error => Severity::Error,
+        Threshold::Warning => Severity::Warning,
+        Threshold::Info => Severity::Info,
+    };
+    let mut problems = of_all_hosts(status);
+    problems.retain(|it| it.problem.effective_severity() <= least);
+    if let Some(first) = problems.first() {
+        return Some(format!(
+            "{}, starting with {}",
+            count(problems.len(), "problem"),
+            first.problem.code
+        ));
+    }
+    if status.phase != "joined" {
+        return Some(format!("this host is not a running cluster member (phase {})", status.phase));
+    }
+    // An unknown state counts as a warning.
+    let unreachable = &status.cluster_problems.as_ref()?.unreachable;
+    (!unreachable.is_empty() && Severity::Warning <= least)
+        .then(|| format!("no report from {}", some_of(unreachable)))
+}
+
+/// This host's problems merged with those of the others, root causes first.
+fn of_all_hosts(status: &Status) -> Vec<SharedProblem> {
+    let nodes: Vec<_> = status.node.iter().map(|node| node.name.clone()).collect();
+    let own = status
+        .problems
+        .iter()
+        .map(|it| SharedProblem { problem: it.clone(), nodes: nodes.clone() });
+    let others = status.cluster_problems.iter().flat_map(|others| others.problems.iter().cloned());
+    api::problems::group(own.chain(others))
+}
+
+/// The `problems` section, and the hosts that it does not cover.
+pub(super) fn render(status: &Status) -> String {
+    let all = of_all_hosts(status);
+    let codes: BTreeSet<_> = all.iter().map(|it| it.problem.code.as_str()).collect();
+    let is_own =
+        |it: &SharedProblem| status.node.as_ref().is_none_or(|own| it.nodes.contains(&own.name));
+    let shows_hosts = status.cluster_problems.is_some() && status.members.alive > 1;
+    let mut lines = Vec::new();
+    for same_code in all.chunk_by(|a, b| a.problem.code == b.problem.code) {
+        // Messages that name the reporting host cannot be merged, and a large cluster has one for each host.
+        let (mut shown, others): (Vec<_>, Vec<_>) = same_code.iter().partition(|it| is_own(it));
+        let (first, rest) = others.split_at(others.len().min(OTHERS_PER_CODE));
+        shown.extend(first);
+        lines.extend(shown.into_iter().flat_map(|it| entry(it, shows_hosts, &codes)));
+        if !rest.is_empty() {
+            let hosts =
+                Vec::from_iter(rest.iter().flat_map(|it| &it.nodes).collect::<BTreeSet<_>>());
+            let (code, more) = (&same_code[0].problem.code, rest.len());
+            lines.push(format!("  {code}: {more} more on {}; --json lists them", some_of(&hosts)));
+        }
+    }
+    let mut text = section("problems", &lines);
+    if let Some(others) = &status.cluster_problems {
+        let missing = [
+            ("no response", &others.unreachable),
+            ("overlayd is too old to report", &others.unsupported),
+        ];
+        let missing = missing.into_iter().filter(|(_, hosts)| !hosts.is_empty());
+        let mut lines: Vec<_> =
+            missing.map(|(why, hosts)| format!("  {}: {why}", some_of(hosts))).collect();
+        if others.omitted > 0 {
+            lines.push(format!(
+                "  {} more on hosts that have many; run overlayd status --local there",
+                others.omitted
+            ));
+        }
+        text += &section("not included", &lines);
+    }
+    text
+}
+
+/// `codes` are those of all listed problems.
+fn entry(shared: &SharedProblem, shows_hosts: bool, codes: &BTreeSet<&str>) -> Vec<String> {
+    let SharedProblem { problem, nodes } = shared;
+    let mut lines = vec![format!("  {}: {}", problem.code, problem.message)];
+    if let Some((severity, since)) = problem.severity.as_ref().zip(problem.since) {
+        let since = UNIX_EPOCH + Duration::from_millis(since.min(YEAR_9999_MS));
+        lines.push(format!("    {severity} since {}", humantime::format_rfc3339_seconds(since)));
+    }
+    if shows_hosts {
+        lines.push(format!("    reported by: {}", some_of(nodes)));
+    }
+    let causes = problem.code.parse().map_or(&[][..], ProblemCode::causes);
+    let causes = list(causes.iter().filter(|cause| codes.contains(cause.as_str())));
+    if !causes.is_empty() {
+        lines.push(format!("    possible cause: {causes}"));
+    }
+    lines.extend(problem.hint.iter().map(|hint| format!("    try: {hint}")));
+    lines
+}
+
+fn section(title: &str, lines: &[String]) -> String {
+    let body: String = lines.iter().map(|line| format!("{}\n", harmless(line, &[]))).collect();
+    if body.is_empty() { body } else { format!("\n{title}:\n{body}") }
+}
+
+/// The most entries of one code that only other hosts report.
+const OTHERS_PER_CODE: usize = 5;
+/// The latest time that RFC 3339 can express.
+const YEAR_9999_MS: u64 = 253_402_300_799_000;
+
+#[cfg(test)]
+mod tests {
+    use api::types::{ClusterProblems, Problem};
+
+    use super::*;
+    use crate::fixtures;
+
+    fn on(node: &str, problem: Problem) -> SharedProblem {
+        SharedProblem { problem, nodes: vec![node.into()] }
+    }
+
+    #[test]
+    fn problems_of_all_hosts_are_grouped_with_causes_first() {
+        let down = Problem::new(ProblemCode::ServiceDown, "service web is down").hint("look");
+        let firewall = Problem::new(ProblemCode::FirewallDrops, "chain input drops\n  VXLAN");
+        let mut problems = vec![on("h2", down.clone()), on("h3", firewall)];
+        problems.extend((2..9).map(|n| {
+            on(&format!("h{n}"), Problem::new(ProblemCode::TunnelBlocked, format!("from h{n}")))
+        }));
+        let others = ClusterProblems {
+            problems,
+            omitted: 4,
+            unreachable: vec!["h9".into()],
+            unsupported: vec!["old".into()],
+        };
+        let status =
+            Status { problems: vec![down], cluster_problems: Some(others), ..fixtures::status() };
+        insta::assert_snapshot!("all_hosts", render(&status));
+    }
+
+    #[test]
+    fn the_check_fails_from_its_threshold_on_any_host() {
+        let fails = |status: &Status| {
+            [Threshold::Error, Threshold::Warning, Threshold::Info]
+                .map(|it| failed_check(status, it).is_some())
+        };
+        let with = |others| Status { cluster_problems: Some(others), ..fixtures::status() };
+        let remote = |code| {
+            with(ClusterProblems {
+                problems: vec![on("h2", Problem::new(code, ""))],
+                ..Default::default()
+            })
+        };
+        assert_eq!(fails(&fixtures::status()), [false; 3]);
+        assert_eq!(fails(&fixtures::unjoined()), [true; 3]);
+        assert_eq!(fails(&remote(ProblemCode::Disk)), [true; 3]);
+        assert_eq!(fails(&remote(ProblemCode::ServiceDegraded)), [false, true, true]);
+        assert_eq!(fails(&remote(ProblemCode::NodeDrained)), [false, false, true]);
+        let hosts = vec!["h2".to_owned()];
+        let old = ClusterProblems { unsupported: hosts.clone(), ..Default::default() };
+        assert_eq!(fails(&with(old)), [false; 3]);
+        let late = ClusterProblems { unreachable: hosts, ..Default::default() };
+        assert_eq!(fails(&with(late)), [false, true, true]);
+        let of_old_agent = Problem { severity: None, ..Problem::new(ProblemCode::Disk, "") };
+        assert_eq!(
+            fails(&Status { problems: vec![of_old_agent], ..fixtures::status() }),
+            [true; 3]
+        );
+    }
+}

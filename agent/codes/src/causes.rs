@@ -1,0 +1,42 @@
+//! Which problems can cause which. `overlayd status` uses this to list root causes first.
+
+use crate::ProblemCode;
+
+impl ProblemCode {
+    /// The problems that can directly cause this one, on the same host or on another. The relation has no cycles.
+    pub const fn causes(self) -> &'static [Self] {
+        use ProblemCode::*;
+        match self {
+            AddressDuplicated | Flapping => &[TunnelBlocked, EncryptionBlocked],
+            EgressLost => &[MembersDown, TunnelBlocked, EncryptionBlocked, Flapping],
+            EncryptionBlocked => &[FirewallDrops, Apart, Keeper],
+            EndpointContested => &[Forked],
+            EndpointFailed => &[StepFailed, ShareExceeded],
+            EndpointPending | EndpointReplaced | FewManagers | WaitingForPeer => &[MembersDown],
+            Keeper => &[KeeperVersion],
+            MembersDown => &[MemberOutdated, UpgradeRequired, AddressMissing],
+            RecordRefused => &[ShareExceeded],
+            ServiceDegraded => {
+                &[MembersDown, TunnelBlocked, EncryptionBlocked, Apart, Translated, Flapping]
+            }
+            ServiceDown => &[
+                MembersDown,
+                TunnelBlocked,
+                EncryptionBlocked,
+                Apart,
+                Translated,
+                Flapping,
+                NodeDrained,
+                BackendDrained,
+                BackendZeroWeight,
+                DockerUnreachable,
+                EgressLost,
+                EndpointFailed,
+                EndpointsLost,
+            ],
+            ServiceEmpty => &[DockerNameTaken, DockerRefuses, DockerSubnetTaken, PoolFull],
+            TunnelBlocked => &[FirewallDrops],
+            _ => &[],
+        }
+    }
+}

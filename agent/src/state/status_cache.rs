@@ -1,0 +1,32 @@
+//! What `status` remembers between reports.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use api::types::{ClusterProblems, Problem};
+use gossip::ServiceId;
+use tokio::sync::{Mutex, watch};
+
+/// A value, and when it was computed. The lock is held while it is recomputed, so concurrent readers share the work.
+pub(crate) type Cached<T> = Mutex<Option<(Instant, T)>>;
+
+/// Recent reports, and the history that the records do not have.
+///
+/// Lock order: `others`, then `own`.
+#[derive(Debug, Default)]
+pub(crate) struct StatusCache {
+    /// This host's problems, for managers that ask.
+    pub(crate) own: Cached<Vec<Problem>>,
+    /// The other members' problems, for metrics.
+    pub(crate) others: Cached<ClusterProblems>,
+    /// The history of each service that expects connections.
+    pub(crate) services: watch::Sender<BTreeMap<ServiceId, ServiceHistory>>,
+}
+
+/// Whether this agent has seen a backend of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ServiceHistory {
+    /// Not yet. The agent has known the service since this time.
+    EmptySince(Instant),
+    HadBackends,
+}

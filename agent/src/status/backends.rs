@@ -1,0 +1,302 @@
+//! Counts the backends of each service by state, and reports outages, degraded services and backends that an operator has taken
+//! out of rotation.
+//!
+//! The record of a backend is deleted when it exits, so a service whose backends have all exited looks like a new one. The agent
+//! therefore remembers which services have had a backend.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::error::told;
+use api::text::some_of;
+use api::types::Problem;
+use codes::ProblemCode;
+use desired::Unreachable;
+use desired::addresses::{ClaimState, claim_states};
+use desired::services::Ineligible;
+use gossip::service::{HealthGate, Service};
+use gossip::{ClusterState, EndpointId, ServiceId};
+use requests::names::own_name;
+
+use super::problem::problem;
+use crate::cluster::joined::Joined;
+use crate::state::Agent;
+use crate::state::status_cache::ServiceHistory;
+
+type Histories = BTreeMap<ServiceId, ServiceHistory>;
+
+/// Whether a backend gets new connections from this host, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum State {
+    Ready,
+    Starting,
+    Drained,
+    ZeroWeight,
+    /// The service's settings or an invalid address rule it out.
+    Excluded,
+    Unhealthy,
+    Unreachable,
+}
+
+impl State {
+    fn of(ineligible: Option<Ineligible>) -> Self {
+        match ineligible {
+            None => Self::Ready,
+            Some(Ineligible::Starting) => Self::Starting,
+            Some(Ineligible::Draining | Ineligible::NodeDraining) => Self::Drained,
+            Some(Ineligible::NoWeight) => Self::ZeroWeight,
+            Some(Ineligible::Unhealthy) => Self::Unhealthy,
+            Some(Ineligible::Unreachable | Ineligible::Exited) => Self::Unreachable,
+            Some(
+                Ineligible::NodeNotAllowed
+                | Ineligible::InvalidAddress(_)
+                | Ineligible::CheckNotAllowed
+                | Ineligible::Standby { .. }
+                | Ineligible::ExternalReplica,
+            ) => Self::Excluded,
+        }
+    }
+
+    /// The value of the metrics label.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Starting => "starting",
+            Self::Drained => "drained",
+            Self::ZeroWeight => "zero_weight",
+            Self::Excluded => "excluded",
+            Self::Unhealthy => "unhealthy",
+            Self::Unreachable => "unreachable",
+        }
+    }
+}
+
+/// A container, a process or an external address.
+#[derive(Debug)]
+pub(crate) struct Backend {
+    pub(crate) state: State,
+    /// `web1 on h2`, or an external host and port.
+    name: String,
+    /// Why it gets no new connections.
+    reason: String,
+    /// Whether it is drained itself, not through its node.
+    is_drained: bool,
+}
+
+/// One service as this host sees it.
+#[derive(Debug)]
+pub(crate) struct ServiceHealth {
+    pub(crate) name: String,
+    /// The worst first.
+    pub(crate) backends: Vec<Backend>,
+    history: Option<ServiceHistory>,
+}
+
+impl ServiceHealth {
+    pub(crate) fn has(&self, state: State) -> bool {
+        self.backends.iter().any(|backend| backend.state == state)
+    }
+
+    /// Whether the service should accept connections and cannot.
+    pub(crate) fn is_down(&self) -> bool {
+        let should_serve =
+            !self.backends.is_empty() || self.history == Some(ServiceHistory::HadBackends);
+        should_serve && !self.has(State::Ready) && !self.has(State::Starting)
+    }
+
+    fn problems(&self, now: Instant) -> Vec<Problem> {
+        let (name, total) = (&self.name, self.backends.len());
+        let (mut problems, ps) = (Vec::new(), format!("overlayd service ps {name}"));
+        let mut report = |code, what: String, hint: &str| {
+            let message = format!("service {name} {what}");
+            problems.push(problem(code, message, hint).subject(format!("service/{name}")));
+        };
+        let start = format!("start its containers, or remove it with overlayd service rm {name}");
+        let failing = self.backends.iter().take_while(|it| it.state >= State::Unhealthy).count();
+        if self.is_down() && total == 0 {
+            report(
+                ProblemCode::ServiceDown,
+                "is down: all its backends have exited or were removed".into(),
+                &start,
+            );
+        } else if self.is_down() {
+            let what =
+                format!("is down, with 0 of {total} backends ready: {}", reasons(&self.backends));
+            report(ProblemCode::ServiceDown, what, &ps);
+        } else if failing > 0 {
+            let reasons = reasons(&self.backends[..failing]);
+            let what = format!("has {failing} of {total} backends failing: {reasons}");
+            report(ProblemCode::ServiceDegraded, what, &ps);
+        } else if let (0, Some(ServiceHistory::EmptySince(since))) = (total, self.history)
+            && now.saturating_duration_since(since) >= EMPTY_GRACE
+        {
+            report(
+                ProblemCode::ServiceEmpty,
+                "has no backends, so connections to it fail".into(),
+                &start,
+            );
+        }
+        let named = |is_listed: fn(&Backend) -> bool| {
+            let names: Vec<_> =
+                self.backends.iter().filter(|it| is_listed(it)).map(|it| &it.name).collect();
+            (!names.is_empty()).then(|| some_of(&names))
+        };
+        if let Some(names) = named(|backend| backend.is_drained) {
+            let hint = format!("to resume: overlayd service drain {name} BACKEND --undo");
+            report(ProblemCode::BackendDrained, format!("has drained backends: {names}"), &hint);
+        }
+        if let Some(names) = named(|backend| backend.state == State::ZeroWeight) {
+            let hint = "to use them, change x-overlayd.weights and run overlayd apply";
+            report(
+                ProblemCode::BackendZeroWeight,
+                format!("has backends with weight 0: {names}"),
+                hint,
+            );
+        }
+        problems
+    }
+}
+
+/// `web1 on h2 (reason); web2 on h3 (reason); and 4 more`.
+fn reasons(backends: &[Backend]) -> String {
+    let shown = backends.iter().take(REASONS_SHOWN);
+    let mut parts: Vec<_> = shown.map(|it| format!("{} ({})", it.name, told(&it.reason))).collect();
+    if backends.len() > REASONS_SHOWN {
+        parts.push(format!("and {} more", backends.len() - REASONS_SHOWN));
+    }
+    parts.join("; ")
+}
+
+/// The health of all services that this host can judge.
+pub(crate) fn service_health(agent: &Agent, state: &ClusterState) -> Vec<ServiceHealth> {
+    let unreachable = agent.backends.unreachable.borrow().clone();
+    let histories = agent.status_cache.services.borrow().clone();
+    assess(state, &unreachable, &histories)
+}
+
+pub(super) fn problems(services: &[ServiceHealth], now: Instant) -> Vec<Problem> {
+    services.iter().flat_map(|service| service.problems(now)).collect()
+}
+
+/// Names the services without backends that are no problem: new ones, and jobs.
+pub(super) fn notice(services: &[ServiceHealth], now: Instant) -> Option<String> {
+    let idle = services.iter().filter(|it| it.backends.is_empty() && it.problems(now).is_empty());
+    let mut names: Vec<_> = idle.map(|service| &service.name).collect();
+    names.sort();
+    (!names.is_empty()).then(|| format!("services without backends: {}", some_of(&names)))
+}
+
+fn assess(
+    state: &ClusterState,
+    unreachable: &Unreachable,
+    histories: &Histories,
+) -> Vec<ServiceHealth> {
+    if state.services.is_empty() {
+        return Vec::new();
+    }
+    let claims = claim_states(state);
+    // Only hosts on a service's networks probe its external backends.
+    let is_known =
+        |service: &&Service| service.external().all(|it| unreachable.outside.contains_key(it));
+    let health = |service: &Service| {
+        let mut backends = endpoints(state, unreachable, &claims, service);
+        backends.extend(external(state, unreachable, service));
+        // A container has an endpoint on each of its networks, and counts once with the best state.
+        backends.sort_by(|a, b| (&a.name, a.state).cmp(&(&b.name, b.state)));
+        backends.dedup_by(|a, b| a.name == b.name);
+        backends.sort_by_key(|backend| std::cmp::Reverse(backend.state));
+        ServiceHealth {
+            name: service.name(),
+            backends,
+            history: histories.get(&service.id).copied(),
+        }
+    };
+    state.services.values().filter(is_known).map(health).collect()
+}
+
+fn endpoints(
+    state: &ClusterState,
+    unreachable: &Unreachable,
+    claims: &BTreeMap<EndpointId, ClaimState>,
+    service: &Service,
+) -> Vec<Backend> {
+    let backends = state.backends_of(service).into_iter().map(|selected| {
+        let (endpoint, id) = (selected.endpoint, selected.endpoint.body.id);
+        let claim = claims.get(&id).copied().unwrap_or(ClaimState::Unaddressed);
+        let ineligible = match Ineligible::of(&selected, claim, unreachable) {
+            // A dead host's last record says "starting" indefinitely.
+            Some(Ineligible::Starting) if unreachable.has(endpoint) => {
+                Some(Ineligible::Unreachable)
+            }
+            other => other,
+        };
+        Backend {
+            state: State::of(ineligible),
+            name: format!("{} on {}", own_name(endpoint), state.node_name(endpoint.node)),
+            reason: ineligible.map(|reason| reason.describe(state, id)).unwrap_or_default(),
+            is_drained: state.is_draining(id),
+        }
+    });
+    backends.collect()
+}
+
+fn external(state: &ClusterState, unreachable: &Unreachable, service: &Service) -> Vec<Backend> {
+    let backend = |name, failure: Option<String>| Backend {
+        state: if failure.is_some() { State::Unhealthy } else { State::Ready },
+        name,
+        reason: failure.unwrap_or_default(),
+        is_drained: false,
+    };
+    let networks = service.body.networks.keys();
+    let probed =
+        networks.flat_map(|id| desired::external::backends(state, unreachable, service, *id));
+    let unresolved =
+        service.external().filter(|it| unreachable.outside.get(it).is_some_and(BTreeMap::is_empty));
+    probed
+        .map(|(external, _, failure)| backend(external.to_string(), failure))
+        .chain(
+            unresolved.map(|it| backend(it.to_string(), Some("its name does not resolve".into()))),
+        )
+        .collect()
+}
+
+/// Records which services have had a backend, for the life of a membership.
+pub(crate) async fn track_services(agent: Arc<Agent>, joined: Arc<Joined>) -> anyhow::Result<()> {
+    let mut states = joined.gossip.state();
+    loop {
+        let state = states.borrow_and_update().clone();
+        agent.status_cache.services.send_modify(|it| observe(it, &state, Instant::now()));
+        drop(state);
+        tokio::time::sleep(OBSERVE_INTERVAL).await;
+        states.changed().await?;
+    }
+}
+
+fn observe(histories: &mut Histories, state: &ClusterState, now: Instant) {
+    histories.retain(|id, _| state.services.get(id).is_some_and(expects_connections));
+    for service in state.services.values().filter(|service| expects_connections(service)) {
+        let history = histories.entry(service.id).or_insert(ServiceHistory::EmptySince(now));
+        if *history != ServiceHistory::HadBackends && !state.backends_of(service).is_empty() {
+            *history = ServiceHistory::HadBackends;
+        }
+    }
+}
+
+/// Whether the service is a server. Compose files also have jobs, such as migrations, which are meant to exit.
+fn expects_connections(service: &Service) -> bool {
+    let spec = &service.body.spec;
+    !spec.ports.is_empty()
+        || !spec.expose.is_empty()
+        || matches!(spec.health, HealthGate::Check(_))
+        || spec.allow_from.as_ref().is_some_and(|clients| !clients.is_empty())
+}
+
+/// How long a new service may have no backend, for example while its image is pulled.
+const EMPTY_GRACE: Duration = Duration::from_secs(300);
+/// The least time between two looks at the services.
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(200);
+const REASONS_SHOWN: usize = 3;
+
+#[cfg(test)]
+mod tests;

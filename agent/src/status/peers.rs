@@ -1,0 +1,195 @@
+//! Collects the problems of the other members.
+//!
+//! Only managers may ask, because problems describe a host's firewall, processes and paths. A worker still sees every problem
+//! that follows from the replicated records. Reports are untrusted, so they are bounded and escaped on arrival.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use api::error::{Failure, told};
+use api::types::{ClusterProblems, Problem, SharedProblem, Status};
+use codes::{ErrorCode, ProblemCode};
+use gossip::{ClusterState, MemberState, NodeId};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::{Call, gather};
+use crate::state::Agent;
+use crate::state::status_cache::Cached;
+
+/// Reads another node's problems.
+pub(crate) const PROBLEMS: Call<(), Report> = Call::new("problems");
+
+/// One node's problems.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Report {
+    problems: Vec<Problem>,
+    omitted: u32,
+}
+
+impl Report {
+    /// Keeps at most [`PER_NODE`] problems.
+    fn new(mut problems: Vec<Problem>, omitted: u32) -> Self {
+        let dropped = truncate(&mut problems, PER_NODE, |problem| problem);
+        Self { problems, omitted: omitted.saturating_add(dropped.try_into().unwrap_or(u32::MAX)) }
+    }
+}
+
+/// Answers [`PROBLEMS`] from a recent report.
+pub(crate) async fn report(agent: &Agent, joined: &Joined) -> Report {
+    let problems = async { super::without_kernel_drops(agent).await.problems };
+    Report::new(cached(&agent.status_cache.own, joined, problems).await, 0)
+}
+
+/// The status of this node, with the other members' problems if it is a manager.
+pub(crate) async fn of_cluster(agent: &Agent) -> Status {
+    let others = async { Some(collect(&*agent.joined().ok().filter(|it| it.is_manager())?).await) };
+    let (status, cluster_problems) = tokio::join!(super::of(agent), others);
+    Status { cluster_problems, ..status }
+}
+
+/// The other members' problems for a metrics scrape, which must not cause calls to every member each time.
+pub(crate) async fn recent_cluster_problems(agent: &Agent) -> Option<ClusterProblems> {
+    let joined = agent.joined().ok().filter(|joined| joined.is_manager())?;
+    Some(cached(&agent.status_cache.others, &joined, collect(&joined)).await)
+}
+
+/// Returns the cached value, or awaits `fresh` if that is too old. The allowed age grows with the cluster, as the cost does.
+async fn cached<T: Clone>(cache: &Cached<T>, joined: &Joined, fresh: impl Future<Output = T>) -> T {
+    let nodes = joined.state().nodes.len().try_into().unwrap_or(u32::MAX);
+    let max_age = AGE_PER_NODE.saturating_mul(nodes).min(MAX_AGE);
+    let mut cache = cache.lock().await;
+    match &*cache {
+        Some((at, value)) if at.elapsed() < max_age => value.clone(),
+        _ => {
+            let value = fresh.await;
+            cache.insert((Instant::now(), value)).1.clone()
+        }
+    }
+}
+
+async fn collect(joined: &Joined) -> ClusterProblems {
+    let (state, members) = (joined.state(), joined.members());
+    let is_alive = |id: &NodeId| members.0.get(id).is_some_and(|it| it.state == MemberState::Alive);
+    let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
+    let (alive, mut unreachable): (BTreeSet<_>, BTreeSet<_>) = others.partition(is_alive);
+    let ask = |node| async move {
+        match PROBLEMS.ask(joined, node, &()).await {
+            Ok(report) => Ok((node, Some(sanitize(report)))),
+            Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
+            Err(failure) => Err(failure),
+        }
+    };
+    let (reports, late) = gather(alive, ask).await;
+    unreachable.extend(late);
+    merge(&state, reports, unreachable)
+}
+
+/// An older manager rejects the call as malformed, and an older worker as a request that it cannot relay.
+fn is_unknown_call(failure: &Failure) -> bool {
+    failure.code == ErrorCode::BadRequest || failure.code == ErrorCode::NotAManager
+}
+
+fn sanitize(report: Report) -> Report {
+    let mut report = Report::new(report.problems, report.omitted);
+    for problem in &mut report.problems {
+        let known = problem.code.parse().ok().map(ProblemCode::severity);
+        problem.severity = Some(known.unwrap_or_else(|| problem.effective_severity()).to_string());
+        let texts = [&mut problem.code, &mut problem.message].into_iter();
+        for text in texts.chain(&mut problem.hint).chain(&mut problem.subject) {
+            *text = told(text);
+        }
+    }
+    report
+}
+
+/// A report is `None` if the node does not know the call.
+fn merge(
+    state: &ClusterState,
+    mut reports: Vec<(NodeId, Option<Report>)>,
+    unreachable: BTreeSet<NodeId>,
+) -> ClusterProblems {
+    // A group shows its first member's hint, and operators run hints as root, so managers come first.
+    reports.sort_by_key(|(node, _)| (!state.is_manager(*node), *node));
+    let (mut merged, mut entries) = (ClusterProblems::default(), Vec::new());
+    for (node, report) in reports {
+        let name = state.node_name(node);
+        let Some(Report { problems, omitted }) = report else {
+            merged.unsupported.push(name);
+            continue;
+        };
+        merged.omitted += u64::from(omitted);
+        let entry = |problem| SharedProblem { problem, nodes: vec![name.clone()] };
+        entries.extend(problems.into_iter().map(entry));
+    }
+    merged.problems = api::problems::group(entries);
+    merged.omitted += truncate(&mut merged.problems, IN_TOTAL, |it| &it.problem) as u64;
+    api::problems::sort(&mut merged.problems, |it| &it.problem);
+    merged.unreachable = unreachable.into_iter().map(|node| state.node_name(node)).collect();
+    merged.unreachable.sort();
+    merged.unsupported.sort();
+    merged
+}
+
+/// Shortens a list to `limit`, and returns how many were dropped. Codes take turns, the most severe first, so that a thousand
+/// consequences cannot displace their cause.
+fn truncate<T>(items: &mut Vec<T>, limit: usize, problem: impl Fn(&T) -> &Problem) -> usize {
+    let dropped = items.len().saturating_sub(limit);
+    if dropped > 0 {
+        let mut turns = BTreeMap::<String, usize>::new();
+        let ranked = items.drain(..).map(|item| {
+            let turn = turns.entry(problem(&item).code.clone()).or_default();
+            *turn += 1;
+            ((*turn, problem(&item).effective_severity()), item)
+        });
+        let mut ranked: Vec<_> = ranked.collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        items.extend(ranked.into_iter().take(limit).map(|(_, item)| item));
+    }
+    dropped
+}
+
+/// The most problems in one node's report.
+const PER_NODE: usize = 50;
+/// The most entries after grouping.
+const IN_TOTAL: usize = 1000;
+const AGE_PER_NODE: Duration = Duration::from_millis(100);
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn a_report_is_bounded_and_escaped_and_keeps_every_code() {
+        let flood = Problem {
+            severity: Some("\x1b".into()),
+            ..Problem::new(ProblemCode::ServiceDown, "a\n".repeat(9000))
+        };
+        let mut problems = vec![flood; 500];
+        problems.push(Problem::new(ProblemCode::NodeDrained, "the cause"));
+        let report = sanitize(Report { problems, omitted: 1 });
+        assert_eq!((report.problems.len(), report.omitted), (PER_NODE, 452));
+        let first = &report.problems[0];
+        assert!(first.message.len() < 1000 && !first.message.contains('\n'));
+        assert_eq!(first.severity.as_deref(), Some("error"));
+        assert_eq!(report.problems[1].message, "the cause");
+    }
+
+    #[test]
+    fn reports_are_grouped_with_a_managers_hint_and_missing_ones_are_named() {
+        let cluster = Cluster::new(5);
+        let report = |n: usize| {
+            let problem = Problem::new(ProblemCode::Disk, "full").hint(format!("from {n}"));
+            (cluster.node(n), Some(Report::new(vec![problem], 0)))
+        };
+        let reports = vec![report(2), report(1), (cluster.node(3), None)];
+        let merged = merge(&cluster.state, reports, [cluster.node(4)].into());
+        let [SharedProblem { problem, nodes }] = &merged.problems[..] else { panic!("{merged:?}") };
+        assert_eq!(nodes, &["host1", "host2"]);
+        assert_eq!(problem.hint.as_deref(), Some("from 1"));
+        assert_eq!([merged.unsupported, merged.unreachable], [["host3"], ["host4"]]);
+    }
+}

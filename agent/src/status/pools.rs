@@ -1,0 +1,83 @@
+//! Address and subnet pools that are nearly exhausted.
+
+use std::collections::BTreeSet;
+
+use api::types::Problem;
+use codes::ProblemCode;
+use desired::addresses::{Rings, Space, address_of, stated_vips};
+use gossip::{ClusterState, Network, NodeId, RingId};
+
+use super::problem::problem;
+
+/// One problem for each pool that is 90 % full.
+pub(super) fn problems(state: &ClusterState, own: NodeId) -> Vec<Problem> {
+    let (rings, mut problems) = (Rings::new(state), Vec::new());
+    for network in state.networks.values() {
+        let name = &network.settings.name;
+        for space in rings.of_network(network) {
+            if let Some((usage, subnet)) =
+                usage(&space, addresses(state, network, &space)).zip(space.subnet)
+            {
+                let message = format!(
+                    "network {name} uses {usage} addresses in {subnet}: when none is free, new endpoints and services fail"
+                );
+                let hint =
+                    "remove unused endpoints, or recreate the network with a larger --subnet";
+                problems.push(
+                    problem(ProblemCode::PoolFull, message, hint)
+                        .subject(format!("network/{name}")),
+                );
+            }
+        }
+    }
+    if let Some(usage) =
+        rings.space(RingId::Subnets4).and_then(|it| usage(&it, it.used(state, own)))
+    {
+        let message = format!(
+            "networks use {usage} subnets in the pool {}: when none is free, new networks need --subnet",
+            state.genesis.pool4
+        );
+        problems.push(problem(
+            ProblemCode::PoolFull,
+            message,
+            "remove unused networks: overlayd network ls",
+        ));
+    }
+    problems
+}
+
+/// The indices that endpoints and services on all nodes use or reserve.
+fn addresses(state: &ClusterState, network: &Network, space: &Space) -> BTreeSet<u128> {
+    let endpoints = state.endpoints.on(network.id).filter_map(|it| address_of(it, space.id));
+    let vips = stated_vips(state, network.id).map(|(_, vip)| vip);
+    let used = endpoints.chain(vips).filter_map(|address| space.index(address));
+    used.chain(space.static_addresses(state)).collect()
+}
+
+/// `12 of 13`, if the pool is nearly full.
+fn usage(space: &Space, used: BTreeSet<u128>) -> Option<String> {
+    let is_allocatable =
+        |index: &&u128| space.range.contains(**index) && !space.kept.contains(index);
+    let (used, capacity) = (used.iter().filter(is_allocatable).count() as u128, space.capacity());
+    (used > 0 && used >= capacity - capacity / 10).then(|| format!("{used} of {capacity}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn endpoints_and_virtual_ips_fill_a_network() {
+        let mut cluster = Cluster::new(1);
+        let app = cluster.network(0, "app", "10.0.0.0/29,fd00::/64");
+        for n in 2..6 {
+            cluster.endpoint(0, app, &format!("e{n}"), &format!("10.0.0.{n}"));
+        }
+        assert_eq!(problems(&cluster.state, cluster.node(0)), []);
+        cluster.service(0, app, "web", "10.0.0.6");
+        let found = problems(&cluster.state, cluster.node(0));
+        assert!(matches!(&found[..], [it] if it.message.contains("5 of 5")), "{found:?}");
+    }
+}

@@ -1,0 +1,115 @@
+//! Tracks which upstream DNS servers are failing.
+//!
+//! A failed query only makes a server suspect, because one broken domain also fails. A probe for the root zone's NS records
+//! decides. Probes are sent only when the health is read and only to suspect servers, so a healthy server never gets one.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hickory_proto::op::Query;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::upstream::Upstream;
+
+/// The failing servers of one list of upstream DNS servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpstreamFailure {
+    /// The servers that do not respond.
+    pub unresponsive: Vec<IpAddr>,
+    /// The servers that respond with errors, such as REFUSED.
+    pub refusing: Vec<IpAddr>,
+    /// Whether another server of the list still works. If all fields are empty or false, the list has no server.
+    pub has_fallback: bool,
+    /// The sandbox whose own list this is. `None` for the host's list.
+    pub sandbox: Option<String>,
+}
+
+/// How a server fails.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Unresponsive,
+    Refusing,
+}
+
+/// The health of one server.
+#[derive(Default)]
+pub(super) struct Health {
+    fault: Mutex<Option<Fault>>,
+    /// The last probe: until when readers wait for it, and a token that is cancelled when it completes.
+    probe: Mutex<Option<(Instant, CancellationToken)>>,
+}
+
+impl Health {
+    /// Records the result of a query that reached past the cache.
+    pub(super) fn record(&self, question: &Query, fault: Option<Fault>) {
+        if fault.is_none() || is_external(question) {
+            *lock(&self.fault) = fault;
+        }
+    }
+
+    /// Makes the next reader probe the server, after a failure of unknown cause.
+    pub(super) fn suspect(&self, question: &Query) {
+        if is_external(question) {
+            lock(&self.fault).get_or_insert(Fault::Unresponsive);
+        }
+    }
+}
+
+/// A single label is usually a container that is not running yet. Its lookup must not raise an alarm on a host that needs no
+/// upstream server.
+fn is_external(question: &Query) -> bool {
+    question.name().num_labels() != 1
+}
+
+/// Probes the suspect servers, and returns within [`PROBE_WAIT`]. `None` if nothing needs attention.
+pub(super) async fn check(servers: &[Arc<Upstream>]) -> Option<UpstreamFailure> {
+    let faults = join_all(servers.iter().map(confirmed_fault)).await;
+    let with = |fault| {
+        let failing = servers.iter().zip(&faults).filter(|(_, found)| **found == Some(fault));
+        failing.map(|(server, _)| server.address).collect()
+    };
+    let failure = UpstreamFailure {
+        unresponsive: with(Fault::Unresponsive),
+        refusing: with(Fault::Refusing),
+        has_fallback: faults.contains(&None),
+        sandbox: None,
+    };
+    // A split-horizon server refuses names outside its zones, and the next one answers them.
+    (!failure.has_fallback || !failure.unresponsive.is_empty()).then_some(failure)
+}
+
+async fn confirmed_fault(server: &Arc<Upstream>) -> Option<Fault> {
+    (*lock(&server.health.fault))?;
+    let (deadline, done) = probe_once(server);
+    // A slower probe continues, and a later reader sees its result.
+    let _ = timeout_at(deadline, done.cancelled()).await;
+    *lock(&server.health.fault)
+}
+
+/// Starts a probe, unless one is in flight.
+fn probe_once(server: &Arc<Upstream>) -> (Instant, CancellationToken) {
+    let mut probe = lock(&server.health.probe);
+    probe.take_if(|(_, done)| done.is_cancelled());
+    let start = || {
+        let done = CancellationToken::new();
+        let (server, guard) = (server.clone(), done.clone().drop_guard());
+        tokio::spawn(async move {
+            server.probe().await;
+            drop(guard);
+        });
+        (Instant::now() + PROBE_WAIT, done)
+    };
+    probe.get_or_insert_with(start).clone()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// How long a reader waits for a probe.
+const PROBE_WAIT: Duration = Duration::from_millis(300);
