@@ -3,7 +3,7 @@
 //! A client of the API socket is root on this host, but a peer is not, so a new API route is closed to peers until it is added
 //! below. The caller is identified by the key of its connection, never by the request.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use api::error::Failure;
 use api::routes;
@@ -21,9 +21,9 @@ use crate::state::Agent;
 use crate::status::peers;
 use crate::{connectivity, docker_engine, networks, policies, ports, services};
 
-/// Handles incoming RPCs, each on its own task.
+/// Handles incoming RPCs, each on its own task. Only the call for this host's problems needs `agent`.
 pub(crate) async fn run(
-    agent: Arc<Agent>,
+    agent: Weak<Agent>,
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,
 ) -> anyhow::Result<()> {
@@ -47,7 +47,7 @@ pub(crate) async fn run(
 }
 
 async fn answer(
-    agent: &Agent,
+    agent: &Weak<Agent>,
     joined: &Joined,
     from: NodeId,
     asked: &[u8],
@@ -77,7 +77,7 @@ async fn answer(
         connectivity::TRY, (network, nodes) => connectivity::here(of_manager("start a test sandbox on another node")?, network, &nodes).await?;
         ports::IN_USE, ports => ports::in_use_here(of_manager("query the ports of another node")?, &ports).await?;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
-        peers::PROBLEMS, () => peers::report(agent, of_manager("read the problems of another node")?).await;
+        peers::PROBLEMS, () => peers::report(&*agent.upgrade().ok_or_else(unknown)?, of_manager("read the problems of another node")?).await;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;

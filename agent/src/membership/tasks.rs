@@ -37,7 +37,7 @@ impl Tasks<'_> {
             (self.agent, &self.agent.config, &self.joined.lifetime.cancel);
         let (joined, reconcile) = (|| self.joined.clone(), || agent.dataplane.reconcile.clone());
         let at_once = Tasks { is_behind: false, ..*self };
-        at_once.follow("rpc", rpc_server::run(agent.clone(), joined(), incoming));
+        at_once.follow("rpc", rpc_server::run(Arc::downgrade(agent), joined(), incoming));
         at_once.follow("reconnect", reconnect::run(joined(), config.join.clone()));
         at_once.follow("path-mtu", path_mtu::run(joined(), reconcile(), config.run_dir.clone()));
         at_once.follow("removal", shutdown::watch_removal(agent.clone(), joined()));

@@ -125,7 +125,7 @@ impl Member {
             lifetime,
             gossip: handle,
         });
-        tokio::spawn(rpc_server::run(joined.clone(), calls));
+        tokio::spawn(rpc_server::run(std::sync::Weak::new(), joined.clone(), calls));
         tokio::spawn(joined.allocator.clone().run());
         Self { joined, gossip, _dir: dir }
     }

@@ -23,12 +23,13 @@ pub(super) fn counts(joined: &Joined, state: &ClusterState, members: &Members) -
 
 /// Reports the members that do not respond. `alive` includes this node.
 pub(super) fn unreachable_problems(problems: &mut Vec<Problem>, joined: &Joined, alive: usize) {
+    let has_contact = joined.members().0.values().any(|member| member.last_heard.is_some());
     let down: Vec<_> = nodes::list(joined)
         .into_iter()
         .filter(|node| match node.state.as_str() {
             "down" | "agent-lost" | "suspect" => true,
             // A member is unknown for a moment after startup. Report it only if no peer responds at all.
-            "unknown" => alive == 1,
+            "unknown" => alive == 1 && !has_contact,
             _ => false,
         })
         .map(|node| format!("{} ({})", node.name, node.state))

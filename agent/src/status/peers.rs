@@ -70,7 +70,13 @@ async fn cached<T: Clone>(cache: &Cached<T>, joined: &Joined, fresh: impl Future
 
 async fn collect(joined: &Joined) -> ClusterProblems {
     let (state, members) = (joined.state(), joined.members());
-    let is_alive = |id: &NodeId| members.0.get(id).is_some_and(|it| it.state == MemberState::Alive);
+    // A member that has just joined is unknown until its first probe.
+    let is_alive = |id: &NodeId| {
+        members
+            .0
+            .get(id)
+            .is_none_or(|it| matches!(it.state, MemberState::Alive | MemberState::Unknown))
+    };
     let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
     let (alive, mut unreachable): (BTreeSet<_>, BTreeSet<_>) = others.partition(is_alive);
     let ask = |node| async move {
