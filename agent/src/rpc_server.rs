@@ -19,9 +19,10 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::services::traffic;
 use crate::state::Agent;
+use crate::status::peers;
 use crate::{connectivity, docker_engine, networks, policies, ports, services, why};
 
-/// Handles incoming RPCs, each on its own task.
+/// Handles incoming RPCs, each on its own task. Only the call for this host's problems needs `agent`.
 pub(crate) async fn run(
     agent: Weak<Agent>,
     joined: Arc<Joined>,
@@ -90,6 +91,7 @@ async fn answer(
         why::HOST, query => why::host_facts(&*agent()?, of_manager("inspect another node")?, &query).await;
         traffic::COUNTED, () => traffic::here(&joined.host.kernel, &joined.state()).await?;
         event_history::EVENT_LOG, request => event_history::excerpt(&joined.host.events, &joined.state(), from, request)?;
+        peers::PROBLEMS, () => peers::report(&*agent()?, of_manager("read the problems of another node")?).await;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;

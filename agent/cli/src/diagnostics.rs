@@ -9,6 +9,7 @@ pub(crate) mod exec;
 mod local_sandbox;
 mod mtu;
 mod private_file;
+mod problems;
 pub(crate) mod reconcile;
 pub(crate) mod status;
 pub(crate) mod why;

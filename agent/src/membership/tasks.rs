@@ -21,7 +21,7 @@ use crate::networks::{overlap, parents};
 use crate::services::external::ExternalProber;
 use crate::services::health;
 use crate::state::Agent;
-use crate::{docker_plugin, ports, rpc_server, services};
+use crate::{docker_plugin, ports, rpc_server, services, status};
 
 /// Starts the tasks of a membership, each with what it uses.
 pub(super) struct Tasks<'a> {
@@ -96,6 +96,7 @@ impl Tasks<'_> {
             "homes",
             services::pin_services(joined(), agent.backends.unreachable.subscribe()),
         );
+        self.follow("service-history", status::backends::track_services(agent.clone(), joined()));
         self.follow("lease", lease::run(agent.clone(), joined()));
     }
 

@@ -82,6 +82,7 @@ mod services;
 mod several_links;
 mod several_networks;
 mod stacks;
+mod status;
 mod story;
 mod teardown;
 mod top;
@@ -109,6 +110,7 @@ fn main() -> ExitCode {
         hostile_checks::scenarios(),
         hostile_names::scenarios(),
         metrics::scenarios(),
+        status::scenarios(),
         migration::scenarios(),
         mtu::scenarios(),
         multicast::scenarios(),
