@@ -22,7 +22,7 @@ use crate::state::Agent;
 use crate::status::peers;
 use crate::{connectivity, docker_engine, networks, policies, ports, services, why};
 
-/// Handles incoming RPCs, each on its own task. Only the call for this host's problems needs `agent`.
+/// Handles incoming RPCs, each on its own task. Only the diagnostic calls need `agent`.
 pub(crate) async fn run(
     agent: Weak<Agent>,
     joined: Arc<Joined>,

@@ -18,13 +18,14 @@ mod path;
 mod tests;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use api::error::Failure;
 use api::types::{Protocol, WhyAnswer, WhyRequest};
 use codes::ErrorCode;
 use futures_util::future::join_all;
 use gossip::net::unix_ms;
-use gossip::{ClusterState, MemberState, NodeId};
+use gossip::{ClusterState, MemberState, Members, NodeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -47,14 +48,21 @@ pub(crate) async fn explain(agent: &Agent, request: &WhyRequest) -> Result<WhyAn
     let (state, unreachable) = (joined.state(), agent.backends.unreachable.borrow().clone());
     let planner = Planner { state: &state, this: joined.id, unreachable: &unreachable, request };
     let path = if request.from == OUTSIDE {
-        planner.outside(&probers(&joined))?
+        let mut path = planner.outside(&probers(&joined))?;
+        // The probe leaves from a host's own namespace, so a worker's records must not choose its destination.
+        if request.to.parse::<IpAddr>().is_err() && !state.is_manager(path.origin) {
+            let (members, is_local) = (joined.members(), path.origin == joined.id);
+            path.address =
+                path.address.filter(|ip| is_local || is_verified(&members, path.origin, *ip));
+        }
+        path
     } else {
         let client = Client::find(&state, joined.id, &request.from)?;
         let node = client.endpoint.node;
         if node != joined.id {
             joined.require_manager("probe from another node's endpoints")?;
         }
-        let name = request.to.parse::<std::net::IpAddr>().is_err().then(|| request.to.clone());
+        let name = request.to.parse::<IpAddr>().is_err().then(|| request.to.clone());
         let query = SourceQuery { endpoint: client.endpoint.body.id, name };
         let source = ask(&joined, node, SOURCE, &query, source_facts(agent, &joined, &query)).await;
         planner.inside(&client.with_sandbox(&state, source.as_ref().ok())?, &source)
@@ -68,7 +76,7 @@ fn validate(request: &WhyRequest) -> Result<(), Failure> {
     let to = &request.to;
     let message = if request.from.is_empty() || request.from.len() > MAX_NAME_BYTES {
         format!("the client's name must have 1 to {MAX_NAME_BYTES} bytes")
-    } else if to.parse::<std::net::IpAddr>().is_err() && !gather::is_dns_name(to) {
+    } else if to.parse::<IpAddr>().is_err() && !gather::is_dns_name(to) {
         "the destination is neither a DNS name nor an IP address".into()
     } else if request.port == Some(0) {
         "ports must be between 1 and 65535".into()
@@ -85,7 +93,16 @@ fn probers(joined: &Joined) -> Vec<NodeId> {
     let (state, members) = (joined.state(), joined.members());
     let alive = members.0.iter().filter(|(_, member)| member.state == MemberState::Alive);
     let others = alive.map(|(id, _)| *id).filter(|id| state.nodes.contains_key(id));
-    [joined.id].into_iter().chain(others.filter(|_| state.is_manager(joined.id))).collect()
+    let mut others: Vec<_> = others.filter(|_| state.is_manager(joined.id)).collect();
+    // A worker could report a connection that never happened.
+    others.sort_by_key(|id| !state.is_manager(*id));
+    [joined.id].into_iter().chain(others).collect()
+}
+
+/// Whether an authenticated exchange has shown that `node` has `address`.
+fn is_verified(members: &Members, node: NodeId, address: IpAddr) -> bool {
+    let member = members.0.get(&node);
+    member.is_some_and(|member| member.address == Some(address) || member.others.contains(&address))
 }
 
 /// Asks all hosts of the path at once. Both ends of a tunnel must probe at the same time to find the failing direction.

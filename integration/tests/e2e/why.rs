@@ -80,16 +80,19 @@ fn faults(lab: &Lab) -> Result<()> {
     ] {
         works(h1, question)?;
     }
-    let text = h1.overlayd(&["why", "web", "db:5432"])?.ok()?;
+    let text = |host: &Host, from, to| {
+        eventually("why succeeds", TIMEOUT, || host.overlayd(&["why", from, to])?.ok())
+    };
+    let pinged = text(h1, "web", "job")?;
+    ensure!(pinged.contains("Ping works."), "{pinged}");
+    let from_worker = text(h3, "job", "db:5432")?;
+    let text = text(h1, "web", "db:5432")?;
     ensure!(text.contains("1 of 1 healthy: db-1 on h2") && text.ends_with("works.\n"), "{text}");
 
     // A worker probes only from its own endpoints, and learns nothing of other hosts' processes.
     h3.overlayd(&["why", "web", "db:5432"])?.explains(1, &["worker"])?;
-    let text = h3.overlayd(&["why", "job", "db:5432"])?.ok()?;
-    ensure!(
-        text.contains("listener   not checked: only a manager") && !text.contains("python"),
-        "{text}"
-    );
+    let is_skipped = from_worker.contains("listener   not checked: only a manager");
+    ensure!(is_skipped && !from_worker.contains("python"), "{from_worker}");
 
     let [net1, net2, net3] = [h1, h2, h3].map(Host::namespace);
     let (fabric, inside_db) = (lab.fabric(), &Namespace::of_process(db.pid()));

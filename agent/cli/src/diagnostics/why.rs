@@ -103,7 +103,9 @@ fn conclusion(answer: &WhyAnswer) -> String {
     if let Some(cause) = first(StageResult::Failed) {
         return cause.hint.clone().unwrap_or_else(|| "The connection fails.".into());
     }
+    let tested_port = answer.stages.iter().all(|stage| !stage.message.starts_with("ping to "));
     let verdict = match answer.ok {
+        true if !tested_port => "Ping works. Name a port to test a server.",
         true => "The connection works.",
         false => "No fault was found, but the connection is not confirmed.",
     };

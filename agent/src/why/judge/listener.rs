@@ -62,6 +62,9 @@ impl Judge<'_> {
                 || self.port().is_some_and(|port| port.has_failed())
                 || self.firewall().has_failed()
                 || self.tunnels().iter().any(Finding::has_failed);
+            if outcome.is_none() && !is_explained {
+                return stage.not_checked(format!("{}, which may refuse IPv4", describe(&on_port)));
+            }
             return match outcome == Some(&Outcome::Refused) && !is_explained {
                 false => stage.ok(describe(&on_port)),
                 true => stage.fail(
