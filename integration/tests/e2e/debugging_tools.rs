@@ -152,7 +152,7 @@ fn bugreport(host: &Host) -> Result<()> {
         ("agent.log", "endpoint health changed"),
         ("netns/host/nftables.txt", "table ip ovt"),
         ("netns/host/sysctls.txt", "ip_forward"),
-        ("netns/net-", "vxlan"),
+        ("netns/net-", "master br0"),
         ("netns/sb-", "default via"),
     ] {
         has(&text, file, part)?;
