@@ -73,7 +73,7 @@ impl Lab {
     pub fn converged(&self) -> Result<()> {
         for host in self.hosts().iter().filter(|host| host.has_agent()) {
             eventually(&format!("{} has converged", host.name()), Duration::from_secs(20), || {
-                let status = host.json(&["status"])?;
+                let status = host.local_status()?;
                 let none =
                     |field: &str| status["converged"][field].as_array().is_some_and(Vec::is_empty);
                 ensure!(none("differing"), "{}", status["converged"]);

@@ -121,6 +121,15 @@ impl Host {
         self.start_agent(&[])
     }
 
+    /// This host's status, without waiting for the problems of other hosts.
+    ///
+    /// # Errors
+    /// The agent does not respond.
+    pub fn local_status(&self) -> Result<Value> {
+        let is_release = self.release.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        self.json(if is_release { &["status"] } else { &["status", "--local"] })
+    }
+
     fn binary(&self) -> Result<PathBuf> {
         let release = *self.release.lock().unwrap_or_else(PoisonError::into_inner);
         release.map_or_else(binary, Release::binary)
@@ -259,7 +268,7 @@ impl Host {
         let mut agent = self.spawn_agent(args)?;
         eventually(&format!("the agent of {} answers", self.name), PATIENCE, || {
             ensure!(agent.is_running()?, "it ended: {}", agent.stderr());
-            let status = self.json(&["status"])?;
+            let status = self.local_status()?;
             ensure!(status["phase"] != "starting", "it is starting");
             Ok(())
         })?;

@@ -91,7 +91,12 @@ pub(crate) fn excerpt(
     let mut entries = events.select(&query);
     if !state.is_manager(from) {
         let own = Origin::node(from);
-        entries.retain(|it| it.change.is_some() || it.origin == own || it.event.subject == "agent");
+        // The error that stopped an agent is for managers, as its problems are.
+        let is_restart = |it: &Entry| {
+            it.event.subject == "agent"
+                && (it.event.action == "started" || it.event.detail.is_none())
+        };
+        entries.retain(|it| it.change.is_some() || it.origin == own || is_restart(it));
     }
     let matching = entries.len();
     retention::trim(&mut entries, limit.min(MAX_PER_PEER));

@@ -50,7 +50,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
 fn start(lab: &Lab) -> Result<Vec<Job>> {
     let agents = lab.hosts().iter().map(|host| host.spawn_agent(&[])).collect::<Result<_>>()?;
     for host in lab.hosts() {
-        eventually("an agent answers", LONG, || host.json(&["status"]))?;
+        eventually("an agent answers", LONG, || host.local_status())?;
     }
     Ok(agents)
 }

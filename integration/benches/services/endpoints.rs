@@ -24,7 +24,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     let [host, other] = [1, 2].map(|n| lab.host(n));
     let agents = [host.spawn_agent(&[])?, other.spawn_agent(&[])?];
     for host in lab.hosts() {
-        eventually("the agent answers", LONG, || host.json(&["status"]))?;
+        eventually("the agent answers", LONG, || host.local_status())?;
     }
     host.overlayd(&["init"])?.ok()?;
     host.overlayd(&["network", "create", "app", "--subnet", "10.9.0.0/20"])?.ok()?;

@@ -309,7 +309,7 @@ fn keeper_is_replaced(lab: &Lab, signal: &str, within: Duration) -> Result<()> {
 
 pub(crate) fn in_sync(host: &Host) -> Result<()> {
     eventually(&format!("{} is in sync", host.name()), Duration::from_secs(10), || {
-        let status = host.json(&["status"])?;
+        let status = host.local_status()?;
         ensure!(status["data_plane"]["in_sync"] == true, "{}", status["data_plane"]);
         Ok(())
     })

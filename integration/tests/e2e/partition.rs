@@ -152,7 +152,10 @@ fn one_service_on_both_sides(lab: &Lab) -> Result<()> {
     lab.all_alive()?;
     lab.converged()?;
     let told = |host: &Host| -> Result<bool> {
-        Ok(host.overlayd(&["status"])?.stdout.contains("service shop_web was changed on h"))
+        Ok(host
+            .overlayd(&["status", "--local"])?
+            .stdout
+            .contains("service shop_web was changed on h"))
     };
     for host in lab.hosts() {
         ensure!(told(host)?, "{} does not tell of it", host.name());

@@ -114,7 +114,7 @@ fn without_ipv6(lab: &Lab) -> Result<()> {
         lab.fabric().exec(&["curl", "-sS", "-f", "-m", "2", &published])
     })?;
     lab.converged()?;
-    let status = host.overlayd(&["status"])?.ok()?;
+    let status = host.overlayd(&["status", "--local"])?.ok()?;
     ensure!(status.contains("IPv6 is disabled on this host"), "{status}");
     ensure!(!status.contains("problems:"), "{status}");
     Ok(())
