@@ -84,7 +84,7 @@ mod tests {
         };
         assert_eq!(
             sorted(&[ClocksDiffer, ServiceDown, NodeDrained, TunnelBlocked, FirewallDrops]),
-            [FirewallDrops, NodeDrained, TunnelBlocked, ServiceDown, ClocksDiffer]
+            [FirewallDrops, TunnelBlocked, NodeDrained, ServiceDown, ClocksDiffer]
         );
         assert_eq!(sorted(&[NodeDrained, ClocksDiffer, Disk]), [Disk, ClocksDiffer, NodeDrained]);
     }

@@ -300,7 +300,7 @@ async fn json_output_is_the_api_response() {
     let agent = agent();
     for (line, answer) in [
         ("node ls --json", serde_json::to_value(fixtures::nodes())),
-        ("status --json", serde_json::to_value(fixtures::status())),
+        ("status --local --json", serde_json::to_value(fixtures::status())),
         ("network inspect app --json", serde_json::to_value(fixtures::detail())),
         ("service ls --json", serde_json::to_value(fixtures::services())),
         ("service inspect web --json", serde_json::to_value(fixtures::service_detail())),
