@@ -60,7 +60,10 @@ pub(super) fn render(status: &Status) -> String {
     let codes: BTreeSet<_> = all.iter().map(|it| it.problem.code.as_str()).collect();
     let is_own =
         |it: &SharedProblem| status.node.as_ref().is_none_or(|own| it.nodes.contains(&own.name));
-    let shows_hosts = status.cluster_problems.is_some() && status.members.alive > 1;
+    let shows_hosts = status
+        .cluster_problems
+        .as_ref()
+        .is_some_and(|others| status.members.alive > 1 || !others.problems.is_empty());
     let mut lines = Vec::new();
     for same_code in all.chunk_by(|a, b| a.problem.code == b.problem.code) {
         // Messages that name the reporting host cannot be merged, and a large cluster has one for each host.
