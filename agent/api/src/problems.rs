@@ -41,7 +41,7 @@ pub fn sort<T>(items: &mut [T], problem: impl Fn(&T) -> &Problem) {
     });
 }
 
-/// Ranks the direct and indirect causes of `code` above it. A rank is the worst severity that a code leads to, and a position
+/// Ranks the direct and indirect causes of `code` above it. A rank is the worst severity that a code causes, and a position
 /// within that severity.
 fn promote_causes(
     ranks: &mut BTreeMap<ProblemCode, (Severity, i32)>,

@@ -31,7 +31,7 @@ catalogue! {
          drained until it exits.";
     BackendZeroWeight = "backend_zero_weight", Info,
         "Backends of a service have weight 0, and get no new connections",
-        "To use them, raise their weight in `x-overlayd.weights` and run `overlayd apply`.";
+        "To use them, raise their weight in `x-overlayd.weight` and run `overlayd apply`.";
     ClocksDiffer = "clocks_differ", Warning,
         "The clocks of some hosts differ by more than a minute",
         "Check `timedatectl` on the named hosts and enable time synchronisation. Until then, one host may reject the tokens \

@@ -147,7 +147,7 @@ impl ServiceHealth {
             report(ProblemCode::BackendDrained, format!("has drained backends: {names}"), &hint);
         }
         if let Some(names) = named(|backend| backend.state == State::ZeroWeight) {
-            let hint = "to use them, change x-overlayd.weights and run overlayd apply";
+            let hint = "to use them, change x-overlayd.weight and run overlayd apply";
             report(
                 ProblemCode::BackendZeroWeight,
                 format!("has backends with weight 0: {names}"),
