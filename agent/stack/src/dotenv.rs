@@ -20,7 +20,7 @@ pub(super) fn read(
 ) {
     let place = Place { file: file.clone(), line: 1, column: 1 };
     let rest = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut reader = Reader { rest, place, environment, variables, findings };
+    let mut reader = Reader { rest, place, multiline: None, environment, variables, findings };
     let result = if text.len() > MAX_FILE_BYTES { Err(Limit::FileBytes) } else { reader.all() };
     if let Err(limit) = result {
         reader.findings.error(&reader.place, limit.to_string());
@@ -31,9 +31,17 @@ struct Reader<'a> {
     /// The text that has not been read, and its place.
     rest: &'a str,
     place: Place,
+    /// The last value that spans several lines.
+    multiline: Option<Multiline<'a>>,
     environment: &'a Variables,
     variables: &'a mut Variables,
     findings: &'a mut Findings,
+}
+
+struct Multiline<'a> {
+    name: &'a str,
+    text: &'a str,
+    last_line: u32,
 }
 
 impl<'a> Reader<'a> {
@@ -77,7 +85,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn value(&mut self, name: &str) -> Result<(), Limit> {
+    fn value(&mut self, name: &'a str) -> Result<(), Limit> {
         let (text, rest) = match self.rest.chars().next() {
             Some(quote @ ('\'' | '"')) => {
                 let Some(quoted) = quoted(&self.rest[1..], quote) else {
@@ -98,7 +106,11 @@ impl<'a> Reader<'a> {
         } else {
             self.interpolate(name, &text)?;
         }
+        let text = self.rest[..self.rest.len() - rest.len()].trim_end();
         self.advance_to(rest);
+        if text.contains('\n') {
+            self.multiline = Some(Multiline { name, text, last_line: self.place.line });
+        }
         Ok(())
     }
 
@@ -131,6 +143,15 @@ impl<'a> Reader<'a> {
             .notice(&self.place, format!("invalid line: {reason}"))
             .hint("overlayd skips the line, but Docker Compose will refuse the file");
         names.iter().for_each(|name| self.invalidate(name, self.place.clone()));
+        // Invalid text after a closing quote means that a stray quote has swallowed the definitions before it.
+        if let Some(value) = self.multiline.take_if(|value| value.last_line == self.place.line) {
+            let lines = value.text.lines().skip(1);
+            let swallowed =
+                lines.filter_map(|line| line.split_once(['=', ':'])?.0.split_whitespace().last());
+            swallowed
+                .chain([value.name])
+                .for_each(|name| self.invalidate(name, self.place.clone()));
+        }
     }
 
     fn invalidate(&mut self, name: &str, origin: Place) {

@@ -23,7 +23,7 @@ pub(super) fn resolve_paths(document: &mut Node, directory: &Path, files: &mut F
 
 /// Reads the label files of the services that `profiles` enable. Later files win, and `labels` wins over all.
 pub(super) fn read(root: &mut Node, profiles: &[String], files: &mut Files<'_>) {
-    let mut cache: HashMap<PathBuf, Option<Node>> = HashMap::new();
+    let mut cache: HashMap<Vec<PathBuf>, Option<Node>> = HashMap::new();
     for service in merge::values(merge::child(root, "services")) {
         let Some(Node { value: Value::List(paths), place, .. }) =
             merge::take(service, "label_file")
@@ -34,13 +34,15 @@ pub(super) fn read(root: &mut Node, profiles: &[String], files: &mut Files<'_>) 
         if !service.map().is_some_and(|map| super::profiles::is_active(map, profiles)) {
             continue;
         }
-        let mut layers = Vec::new();
-        for item in paths {
-            let path = PathBuf::from(item.scalar().unwrap_or_default());
-            let file = Reference { path: path.clone(), place: item.place };
-            let labels = cache.entry(path).or_insert_with(|| labels(&file, files)).as_ref();
-            layers.extend(labels.filter(|labels| files.reserve(labels, &file.place)).cloned());
-        }
+        let reference = |item: Node| Reference {
+            path: item.scalar().unwrap_or_default().into(),
+            place: item.place,
+        };
+        let references: Vec<_> = paths.into_iter().map(reference).collect();
+        let key = references.iter().map(|file| file.path.clone()).collect();
+        let labels = cache.entry(key).or_insert_with(|| labels(&references, files)).as_ref();
+        let mut layers: Vec<_> =
+            labels.filter(|labels| files.reserve(labels, &place)).cloned().into_iter().collect();
         layers.extend(merge::take(service, "labels"));
         let node = merge::merge(layers, &["services", "", "labels"]);
         if let (Some(node), Some(service)) = (node, service.map_mut()) {
@@ -49,10 +51,13 @@ pub(super) fn read(root: &mut Node, profiles: &[String], files: &mut Files<'_>) 
     }
 }
 
-fn labels(file: &Reference, files: &mut Files<'_>) -> Option<Node> {
-    let source = files.load(file, FileKind::Env)?;
-    let labels = files::variables(&[source], &Variables::new(), files.findings);
-    let place = || file.place.clone();
+/// The files are read together, because a later one may use the values of an earlier one.
+fn labels(references: &[Reference], files: &mut Files<'_>) -> Option<Node> {
+    let first = references.first()?;
+    let sources: Vec<_> =
+        references.iter().filter_map(|file| files.load(file, FileKind::Env)).collect();
+    let labels = files::variables(&sources, &Variables::new(), files.findings);
+    let place = || first.place.clone();
     let entry = |(key, value)| Entry { key, place: place(), node: Node::text(place(), value) };
     Some(Node::new(place(), Value::Map(Map { entries: labels.into_iter().map(entry).collect() })))
 }

@@ -233,8 +233,8 @@ networks:
 fn labels_win_over_label_files_and_disabled_services_need_none() {
     let root = "services:\n  web: {label_file: ['${F:-one}', two], labels: [c=own]}\n  \
                 off: {profiles: [x], label_file: missing}";
-    let stack = stack(&[("compose.yaml", root), ("one", "a=1\nb=1"), ("two", "b=2\nc=2")]);
-    assert_eq!(labels(&stack, "web"), "a=1 b=2 c=own");
+    let stack = stack(&[("compose.yaml", root), ("one", "a=1\nb=1"), ("two", "b=2\nc=2\nd=${a}x")]);
+    assert_eq!(labels(&stack, "web"), "a=1 b=2 c=own d=1x");
 }
 
 /// A stack whose service `web` is at the start of a chain of `length` services, each with `settings`.

@@ -74,7 +74,15 @@ fn invalid_env_line_is_an_error_only_if_overlayd_needs_its_variable() {
     let compose = web("ports: ['${BIND:-0.0.0.0}:80:80']\n    environment: {A: $OTHER}");
     valid("OTHER='open\nsome text\n", &compose);
     valid("BIND 127.0.0.1\nBIND=127.0.0.1\n", &compose);
-    for env in ["BIND 127.0.0.1", "set BIND=::1", "A='::1\nBIND=$A", "BIND=0.0.0.0\nBIND=\"::1"] {
+    valid("KEY='a\nBIND=b'\nsome text\n", &compose);
+    let stray_quote = "OTHER='x\nBIND=127.0.0.1\nZ='y'";
+    for env in [
+        "BIND 127.0.0.1",
+        "set BIND=::1",
+        "A='::1\nBIND=$A",
+        "BIND=0.0.0.0\nBIND=\"::1",
+        stray_quote,
+    ] {
         let problems = try_read(env, &compose).expect_err(env);
         assert!(problems.contains("variable `BIND` has no valid definition"), "{problems}");
     }

@@ -179,7 +179,10 @@ impl Redactor<'_> {
         let whole = self.near.iter().find_map(|index| index.templates.get(&squashed));
         let whole = whole.or_else(|| self.anywhere.get(&lower));
         let part = self.near.iter().find_map(|index| {
-            index.values.get(&lower).or_else(|| words(&lower).find_map(|w| index.words.get(w)))
+            index
+                .values
+                .get(&lower)
+                .or_else(|| words(text).find_map(|w| index.words.get(&w.to_lowercase())))
         });
         whole.map(|template| (*template).to_owned()).or(part.map(|name| format!("${{{name}}}")))
     }
@@ -190,9 +193,14 @@ impl Redactor<'_> {
         let is_number = |text: &str| text.len() > 1 && text.contains(|c: char| c.is_ascii_digit());
         let part = self.near.iter().find_map(|index| {
             let is_suspect =
-                |word: &&str| index.has_quotes || is_number(word) || is_distinctive(word);
+                |word: &String| index.has_quotes || is_number(word) || is_distinctive(word);
             let value = index.values.get(&lower).filter(|_| lower.len() > 4 || is_number(&lower));
-            value.or_else(|| words(&lower).filter(is_suspect).find_map(|w| index.words.get(w)))
+            value.or_else(|| {
+                words(token)
+                    .map(str::to_lowercase)
+                    .filter(is_suspect)
+                    .find_map(|w| index.words.get(&w))
+            })
         });
         let whole = self.anywhere.get(&lower).map(|template| (*template).to_owned());
         whole.or(part.map(|name| format!("${{{name}}}")))
