@@ -299,7 +299,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
     agent.dataplane.reconcile.looked(SETTLE).await;
     endpoints::wait_until_ready(agent, id, None, SETTLE).await?;
     endpoints::wait_for_probes(agent, id, &probed).await;
-    tokio::spawn(sandbox::mount_when_there(agent.clone(), id));
+    sandbox::adopt(agent, id, &request.sandbox_key, &name).await;
     if let Some(ports) = waiting_publish(agent, &state, id) {
         publish(agent, &ports).await?;
     }

@@ -13,6 +13,7 @@ use overlay::kernel::netns::Netns;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
+use crate::endpoints::wait_until_ready;
 use crate::host::netns;
 use crate::state::Agent;
 
@@ -21,6 +22,19 @@ pub(super) fn name(key: &str) -> Option<String> {
     let base = Path::new(key).file_name()?.to_str()?;
     let good = (1..=64).contains(&base.len()) && base.bytes().all(|b| b.is_ascii_alphanumeric());
     good.then(|| format!("docker-{base}"))
+}
+
+/// Starts to mount a joining endpoint's sandbox, and waits for its DNS server if the namespace exists already.
+///
+/// Docker 28 creates the namespace before `Join`, and starts the container's process right after it, which may query at once.
+/// Older versions create it only after `Join` has returned.
+pub(super) async fn adopt(agent: &Arc<Agent>, id: EndpointId, key: &str, sandbox: &str) {
+    tokio::spawn(mount_when_there(agent.clone(), id));
+    if Netns::open(Path::new(key)).is_ok()
+        && let Err(error) = wait_until_ready(agent, id, Some(sandbox), DNS_WAIT).await
+    {
+        warn!(%error, "the container starts before its DNS server");
+    }
 }
 
 /// Mounts an endpoint's sandbox once Docker has created it. Gives up when the endpoint is deleted.
@@ -75,6 +89,7 @@ fn mount(kernel: &Kernel, key: &Path, sandbox: &str) -> Result<(), String> {
     Ok(())
 }
 
+const DNS_WAIT: Duration = Duration::from_secs(3);
 /// A sandbox normally appears within this time. Polling slows down afterwards.
 const SOON: Duration = Duration::from_secs(5);
 const OFTEN: Duration = Duration::from_millis(2);

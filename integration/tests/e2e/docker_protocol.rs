@@ -119,6 +119,9 @@ impl<'a> FakeDocker<'a> {
         self.call("NetworkDriver.CreateEndpoint", &with(&ids, "Interface", interface))?;
         let join = with(&ids, "SandboxKey", json!(self.sandbox_key));
         let joined = self.call("NetworkDriver.Join", &join)?;
+        // Docker starts the container's process next.
+        let resolver = self.sandbox.within(|| Ok(TcpStream::connect("127.0.0.11:53")?));
+        resolver.context("the DNS server is not ready when Join returns")?;
 
         let source = joined["InterfaceName"]["SrcName"].as_str().context("an interface")?;
         let (ifname, netns) = (format!("eth{index}"), self.sandbox_key.to_string_lossy());
