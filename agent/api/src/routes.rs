@@ -267,4 +267,8 @@ routes! {
     events: GET "/v1/events" () => Lines<Event>, by lines;
     /// Get past events, merged from the logs of all members.
     event_history: POST "/v1/events/history" (), query: EventQuery => EventHistory;
+    /// Get recent flows, merged from all members.
+    ///
+    /// A worker gets only the flows that involve its own endpoints.
+    flows: POST "/v1/flows" (), query: FlowQuery => FlowHistory;
 }

@@ -3,6 +3,7 @@
 
 mod encryption;
 mod events;
+mod flows;
 mod mtu;
 mod networks;
 mod pairs;
@@ -23,6 +24,7 @@ use crate::failure::Failure;
 
 pub use encryption::{Encryption, Tunnel};
 pub use events::{Event, EventHistory, EventQuery};
+pub use flows::{FlowEdge, FlowHistory, FlowPeer, FlowPeerKind, FlowQuery};
 pub use mtu::{MtuStatus, NarrowPath};
 pub use networks::{Network, NetworkDetail, NetworkRequest};
 pub use pairs::{Pair, TestRequest, Through, TransportResult};
