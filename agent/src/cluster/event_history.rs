@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::events::entry::{ChangeId, Entry, Origin};
 use super::events::{Events, retention};
 use super::joined::Joined;
-use super::rpc::{Call, gather};
+use super::rpc::{Call, gather, is_unknown_call};
 
 /// Reads at most so many matching entries of a node's log.
 pub(crate) const EVENT_LOG: Call<(EventQuery, usize), Excerpt> = Call::new("event_log");
@@ -47,8 +47,9 @@ pub(crate) async fn merged(
     let request = &(query, limit);
     let ask = |node| async move {
         match EVENT_LOG.ask(joined, node, request).await {
-            Err(failure) if failure.code == ErrorCode::Unreachable => Err(failure),
-            response => Ok((node, response.ok())),
+            Ok(excerpt) => Ok((node, Some(excerpt))),
+            Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
+            Err(failure) => Err(failure),
         }
     };
     let (mut responses, unreachable) = gather(asked, ask).await;

@@ -49,9 +49,10 @@ pub(super) async fn remove_stale(joined: &Joined) -> Result<(), Failure> {
     for network in networks.iter().filter(|network| network.body.creator != joined.id) {
         let is_running = match TESTING.ask(joined, network.body.creator, &()).await {
             Ok(is_running) => is_running,
-            Err(failure) if failure.code == ErrorCode::Unreachable.as_str() => false,
-            // Release 0.1.0 does not know the call.
-            Err(_) => state.endpoints.on(network.id).next().is_some(),
+            Err(failure) if rpc::is_unknown_call(&failure) => {
+                state.endpoints.on(network.id).next().is_some()
+            }
+            Err(_) => false,
         };
         if is_running {
             return Err(busy());

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use codes::ErrorCode;
 use futures_util::future::join_all;
 use gossip::{ClusterState, MemberState, Members, NodeId};
 use serde::{Deserialize, Serialize};
@@ -11,7 +10,7 @@ use tokio::time::timeout;
 
 use super::verdict;
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::Call;
+use crate::cluster::rpc::{Call, is_unknown_call};
 
 /// Runs [`peer_view`] on another node.
 pub(crate) const PEER_VIEW: Call<(), PeerView> = Call::new("peer_view");
@@ -75,12 +74,12 @@ impl Survey {
         for (host, answer) in answers {
             match answer {
                 Ok(view) => _ = survey.views.insert(host, view),
-                Err(failure) if failure.code == ErrorCode::Unreachable.as_str() => {
+                Err(failure) if is_unknown_call(&failure) => {}
+                Err(failure) => {
                     survey
                         .unreachable
                         .insert(host, verdict::of_host(&joined.state(), host, &failure));
                 }
-                Err(_) => {}
             }
         }
         survey

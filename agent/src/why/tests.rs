@@ -216,11 +216,14 @@ fn a_remote_hosts_text_is_bounded_and_escaped() {
 #[test]
 fn an_old_peer_leaves_its_stages_unchecked() {
     let case = Case::new();
-    let (node, unknown) = (case.cluster.node(1), Failure::bad_request(ErrorCode::BadRequest, "?"));
-    let old = missing(&case.cluster.state, node, &unknown);
-    let (ok, stages) = case.judge(|facts| drop(facts.hosts.insert(node, Err(old))));
-    assert!(ok && with(&stages, StageResult::NotChecked) == ["conntrack", "listener"]);
-    assert!(message(&stages, "listener").contains("older overlayd"));
+    let node = case.cluster.node(1);
+    let of_manager = Failure::bad_request(ErrorCode::BadRequest, "?");
+    for unknown in [of_manager, Failure::forbidden(ErrorCode::NotAManager, "?")] {
+        let old = missing(&case.cluster.state, node, &unknown);
+        let (ok, stages) = case.judge(|facts| drop(facts.hosts.insert(node, Err(old))));
+        assert!(ok && with(&stages, StageResult::NotChecked) == ["conntrack", "listener"]);
+        assert!(message(&stages, "listener").contains("older overlayd"));
+    }
 }
 
 #[test]

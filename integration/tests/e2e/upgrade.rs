@@ -127,12 +127,14 @@ fn rolling(lab: &Lab) -> Result<()> {
     }
 
     switch(h1, None)?;
+    diagnoses_around(h1, "h2", "front web:80")?;
     switch(h2, None)?;
     ok(h2, "policy allow app db:5433 --network secret")?;
     switch(h3, Some(Release::Previous))?;
     ok(h3, "network create relayed-to-new")?;
     ensure!(h3.list(&["policy", "ls"])?.len() == 2);
     has_levels(h1, [3, 3, 2])?;
+    diagnoses_around(h1, "h3", "app db:5432")?;
     h1.overlayd(&["cluster", "raise-level"])?.explains(1, &["level 3", "do not support: h3"])?;
 
     switch(h3, None)?;
@@ -151,6 +153,25 @@ fn rolling(lab: &Lab) -> Result<()> {
         })?;
     }
     clients.iter_mut().try_for_each(keeps_running)
+}
+
+/// The diagnostic commands work on an upgraded manager, and name the host `old`, which has the server of `connection`, as too old.
+/// An old manager and an old worker reject unknown calls with different codes.
+fn diagnoses_around(manager: &Host, old: &str, connection: &str) -> Result<()> {
+    let why = format!("why {connection}");
+    for (command, expected) in [
+        (why.as_str(), format!("listener   not checked: {old} runs an older overlayd")),
+        ("status", format!("  {old}: overlayd is too old to report")),
+        ("events --since 1h", format!("no event log on {old};")),
+    ] {
+        eventually(&format!("{command} names {old} as too old"), SOON, || {
+            let done = manager.overlayd(&command.split(' ').collect::<Vec<_>>())?;
+            let shown = format!("{}{}", done.stdout, done.stderr);
+            ensure!(done.code == 0 && shown.contains(&expected), "{done}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 fn raised(lab: &Lab) -> Result<()> {
