@@ -43,9 +43,14 @@ pub fn millis(ms: u64) -> String {
 
 /// Lists the first ten names, and counts the rest: `a, b and 3 more`.
 pub fn some_of(names: &[impl AsRef<str>]) -> String {
-    let shown: Vec<_> = names.iter().take(10).map(AsRef::as_ref).collect();
-    match names.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
+    abridged(names, 10, ", ")
+}
+
+/// Joins the first `limit` items with `separator`, and counts the rest.
+pub fn abridged(items: &[impl AsRef<str>], limit: usize, separator: &str) -> String {
+    let shown: Vec<_> = items.iter().take(limit).map(AsRef::as_ref).collect();
+    match items.len() - shown.len() {
+        0 => shown.join(separator),
+        more => format!("{} and {more} more", shown.join(separator)),
     }
 }

@@ -1,6 +1,7 @@
 //! The stages of a connection, and the verdict on each.
 
 use api::error::harmless;
+use api::text::abridged;
 use api::types::{StageResult, WhyStage};
 
 /// The stages, in the order in which they are reported.
@@ -88,7 +89,7 @@ impl Finding {
         findings.retain(|finding| finding.result == result);
         let mut messages: Vec<_> = findings.iter().map(|it| it.message.clone()).collect();
         messages.dedup();
-        Some(Self { message: list(&messages, "; "), ..findings.swap_remove(0) })
+        Some(Self { message: clauses(&messages), ..findings.swap_remove(0) })
     }
 }
 
@@ -98,13 +99,9 @@ impl From<Finding> for WhyStage {
     }
 }
 
-/// Joins the first few items, and counts the rest.
-pub(super) fn list(items: &[String], separator: &str) -> String {
-    let shown = items[..items.len().min(LISTED)].join(separator);
-    match items.len().saturating_sub(LISTED) {
-        0 => shown,
-        more => format!("{shown}{separator}and {more} more"),
-    }
+/// Joins the first few statements, which may contain commas, and counts the rest.
+pub(super) fn clauses(statements: &[String]) -> String {
+    abridged(statements, MAX_CLAUSES, "; ")
 }
 
 /// Bounds text from a container or another node, and escapes its control characters.
@@ -116,5 +113,5 @@ pub(super) fn millis(micros: u32) -> String {
     format!("{:.1} ms", f64::from(micros) / 1e3)
 }
 
-const LISTED: usize = 4;
+const MAX_CLAUSES: usize = 4;
 const MAX_CHARS: usize = 300;

@@ -6,11 +6,12 @@ mod tunnel;
 
 use std::net::SocketAddr;
 
+use api::text::some_of;
 use api::types::{Protocol, StageResult, WhyStage};
 use gossip::ClusterState;
 
 use super::facts::{Facts, Outcome};
-use super::finding::{Finding, Stage, list, millis, untrusted};
+use super::finding::{Finding, Stage, millis, untrusted};
 use super::path::{Path, Server};
 
 struct Judge<'a> {
@@ -143,7 +144,7 @@ impl Judge<'_> {
         let faults: Vec<_> = faults.collect();
         if !faults.is_empty() {
             let (bad, all) = (faults.len(), servers.len());
-            let message = format!("{bad} of {all} backends fail: {}", list(&faults, ", "));
+            let message = format!("{bad} of {all} backends fail: {}", some_of(&faults));
             return stage.fail(message, "Repair or stop those backends, and add a health check.");
         }
         if *outcome == Outcome::TimedOut {

@@ -1,12 +1,12 @@
 //! `overlayd events`: the live stream of this node, and the merged history of the cluster.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use api::client::Client;
 use api::error::{Failure, harmless};
 use api::types::{Event, EventHistory, EventQuery};
 
-use crate::terminal::output::{Io, list};
+use crate::terminal::output::{Io, list, timestamp_ms};
 use crate::terminal::values::parse_duration;
 
 /// Arguments of `overlayd events`.
@@ -47,7 +47,7 @@ pub(crate) async fn events(
     let has_history = since.is_some() || until.is_some();
     let print = |event: &Event, io: &mut Io<'_>| match json {
         true => io.json_line(event),
-        false => io.answer(&line(event, has_history)),
+        false => io.answer(&format!("{}\n", line(event, has_history))),
     };
     // Subscribing first leaves no gap between the history and the stream.
     let stream = if follow || !has_history { Some(client.events().await?) } else { None };
@@ -94,9 +94,8 @@ fn gaps(history: &EventHistory) -> String {
 }
 
 /// `14:02:05.120Z node h2 unreachable: VXLAN, udp/7948 (seen by h1)`, in UTC.
-fn line(event: &Event, with_date: bool) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(event.at_unix_ms.min(YEAR_9999_MS));
-    let at = humantime::format_rfc3339_millis(at).to_string();
+pub(super) fn line(event: &Event, with_date: bool) -> String {
+    let at = timestamp_ms(event.at_unix_ms);
     let at = if with_date { &at } else { &at["2026-01-31T".len()..] };
     let detail = event.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
     let notes = [
@@ -107,7 +106,7 @@ fn line(event: &Event, with_date: bool) -> String {
     let notes: Vec<_> = notes.into_iter().flatten().collect();
     let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
     let line = format!("{at} {} {} {}{detail}{notes}", event.subject, event.name, event.action);
-    format!("{}\n", harmless(&line, &[]))
+    harmless(&line, &[]).into_owned()
 }
 
 /// Parses a duration before now or a UTC timestamp into Unix milliseconds.
@@ -129,8 +128,6 @@ const SUBJECTS: [&str; 11] = [
     "service", "token",
 ];
 const SAME_EVENT_MS: u64 = 1_000;
-/// The latest time that RFC 3339 can express.
-const YEAR_9999_MS: u64 = 253_402_300_799_000;
 
 #[cfg(test)]
 mod tests {
@@ -146,12 +143,12 @@ mod tests {
             detail: Some("no answer".into()),
             ..Event::default()
         };
-        assert_eq!(line(&event, false), "14:02:05.120Z node h2 suspect: no answer\n");
+        assert_eq!(line(&event, false), "14:02:05.120Z node h2 suspect: no answer");
         event.at_unix_ms = u64::MAX;
         (event.detail, event.node) = (Some("a\nb".into()), Some("h1".into()));
         assert_eq!(
             line(&event, true),
-            "9999-12-31T23:59:59.000Z node h2 suspect: a\\nb (seen by h1)\n"
+            "9999-12-31T23:59:59.000Z node h2 suspect: a\\nb (seen by h1)"
         );
     }
 

@@ -1,14 +1,13 @@
 //! The problems in `overlayd status`: how they are printed, and which of them fail `--check`.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, UNIX_EPOCH};
 
 use api::error::harmless;
 use api::text::some_of;
 use api::types::{SharedProblem, Status};
 use codes::{ProblemCode, Severity};
 
-use crate::terminal::output::{count, list};
+use crate::terminal::output::{count, list, timestamp};
 
 /// The least severity that fails `--check`.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -103,8 +102,7 @@ fn entry(shared: &SharedProblem, shows_hosts: bool, codes: &BTreeSet<&str>) -> V
     let SharedProblem { problem, nodes } = shared;
     let mut lines = vec![format!("  {}: {}", problem.code, problem.message)];
     if let Some((severity, since)) = problem.severity.as_ref().zip(problem.since) {
-        let since = UNIX_EPOCH + Duration::from_millis(since.min(YEAR_9999_MS));
-        lines.push(format!("    {severity} since {}", humantime::format_rfc3339_seconds(since)));
+        lines.push(format!("    {severity} since {}", timestamp(since)));
     }
     if shows_hosts {
         lines.push(format!("    reported by: {}", some_of(nodes)));
@@ -125,8 +123,6 @@ fn section(title: &str, lines: &[String]) -> String {
 
 /// The most entries of one code that only other hosts report.
 const OTHERS_PER_CODE: usize = 5;
-/// The latest time that RFC 3339 can express.
-const YEAR_9999_MS: u64 = 253_402_300_799_000;
 
 #[cfg(test)]
 mod tests {

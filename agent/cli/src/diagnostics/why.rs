@@ -1,12 +1,12 @@
 //! `overlayd why`: prints the stages of one connection, and what to do about the first that fails.
 
 use std::net::IpAddr;
-use std::time::{Duration, UNIX_EPOCH};
 
 use api::client::Client;
 use api::error::harmless;
 use api::types::{Protocol, StageResult, WhyAnswer, WhyRequest};
 
+use super::events;
 use crate::terminal::output::{Io, ShowFormat};
 
 /// Arguments of `overlayd why`.
@@ -84,14 +84,7 @@ fn render(answer: &WhyAnswer) -> String {
     }
     if !answer.events.is_empty() {
         lines.extend([String::new(), "Recent events on this path:".into()]);
-        for event in &answer.events {
-            // The formatter fails for years after 9999.
-            let at = UNIX_EPOCH + Duration::from_millis(event.at_unix_ms.min(YEAR_9999_MS));
-            let at = humantime::format_rfc3339_seconds(at);
-            let detail = event.detail.as_ref().map(|detail| format!(": {detail}"));
-            let (subject, name, action) = (&event.subject, &event.name, &event.action);
-            lines.push(format!("  {at}  {subject} {name} {action}{}", detail.unwrap_or_default()));
-        }
+        lines.extend(answer.events.iter().map(|event| format!("  {}", events::line(event, true))));
         lines.push(String::new());
     }
     lines.push(conclusion(answer));
@@ -114,8 +107,6 @@ fn conclusion(answer: &WhyAnswer) -> String {
         None => verdict.into(),
     }
 }
-
-const YEAR_9999_MS: u64 = 253_370_764_800_000;
 
 #[cfg(test)]
 mod tests {
@@ -151,7 +142,7 @@ mod tests {
                 {"stage": "listener", "result": "failed", "message": "a\nok", "hint": "First."},
                 {"stage": "connection", "result": "failed", "message": "refused", "hint": "Second."},
             ],
-            "events": [{"at_unix_ms": 1000, "subject": "endpoint", "name": "app/db", "action": "attached"}],
+            "events": [{"at_unix_ms": 1000, "subject": "endpoint", "name": "app/db", "action": "attached", "requested_by": "h2"}],
         });
         let expected = "\
 ok    DNS        db is 10.0.0.4
@@ -160,7 +151,7 @@ FAIL  listener   a\\nok
 FAIL  connection refused
 
 Recent events on this path:
-  1970-01-01T00:00:01Z  endpoint app/db attached
+  1970-01-01T00:00:01.000Z endpoint app/db attached (requested on h2)
 
 First.
 ";

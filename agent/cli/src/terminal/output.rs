@@ -3,6 +3,7 @@
 
 use std::fmt::Display;
 use std::io::Write;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::error::{harmless, is_terminal_control};
 use serde::Serialize;
@@ -217,6 +218,22 @@ pub(crate) fn span(seconds: u64) -> String {
         7_200..172_800 => format!("{} h", seconds / 3_600),
         _ => format!("{} d", seconds / 86_400),
     }
+}
+
+/// A Unix time in RFC 3339 and UTC: `2026-01-31T14:00:00Z`.
+pub(crate) fn timestamp(unix_ms: u64) -> String {
+    humantime::format_rfc3339_seconds(printable_time(unix_ms)).to_string()
+}
+
+/// Like [`timestamp`], with milliseconds.
+pub(crate) fn timestamp_ms(unix_ms: u64) -> String {
+    humantime::format_rfc3339_millis(printable_time(unix_ms)).to_string()
+}
+
+/// Another node can report any time, and RFC 3339 ends with the year 9999.
+fn printable_time(unix_ms: u64) -> SystemTime {
+    const END_OF_9999_MS: u64 = 253_402_300_799_000;
+    UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999_MS))
 }
 
 /// `999 B`, `1.5 kB`, `12 GB`.

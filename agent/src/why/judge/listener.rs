@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
+use api::text::some_of;
+
 use super::Judge;
 use crate::why::facts::{Listener, Outcome};
-use crate::why::finding::{Finding, Stage, list, untrusted};
+use crate::why::finding::{Finding, Stage, untrusted};
 use crate::why::path::Server;
 
 impl Judge<'_> {
@@ -49,7 +51,7 @@ impl Judge<'_> {
             let process = listeners.iter().find_map(|listener| listener.process.as_deref());
             let addresses: Vec<_> = listeners.iter().map(|it| it.address.to_string()).collect();
             let process = untrusted(process.unwrap_or("a process"));
-            format!("{process} in {name} listens on {}", list(&addresses, ", "))
+            format!("{process} in {name} listens on {}", some_of(&addresses))
         };
         let accepts =
             |ip: IpAddr| ip == server.address || ip.is_unspecified() && ip.is_ipv4() == ipv4;

@@ -10,7 +10,7 @@ use requests::policies::{describe_denial, describe_rule};
 
 use super::{Path, Planner};
 use crate::why::facts::Direction;
-use crate::why::finding::{Finding, Stage, list, untrusted};
+use crate::why::finding::{Finding, Stage, clauses, untrusted};
 
 impl Planner<'_> {
     /// Selects the backends that get connections from the path's origin. With `host_mode`, only those on the origin count.
@@ -104,7 +104,7 @@ fn health(service: &str, network: &str, rows: &[Backend]) -> Finding {
         format!("{}{host}{}", row.name, reason.unwrap_or_default())
     };
     let groups = [&ready, &others].into_iter().filter(|group| !group.is_empty());
-    let groups = groups.map(|group| list(&group.iter().map(describe).collect::<Vec<_>>(), "; "));
+    let groups = groups.map(|group| clauses(&group.iter().map(describe).collect::<Vec<_>>()));
     let groups = groups.collect::<Vec<_>>().join("; not ");
     let message = format!("{} of {} healthy: {groups}", ready.len(), rows.len());
     // A drained or standby backend is intended.

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use api::text::some_of;
 use desired::names_of;
 use gossip::service::Service;
 use gossip::{ClusterState, Network, Tag};
@@ -9,7 +10,7 @@ use requests::names;
 
 use crate::why::client::Client;
 use crate::why::facts::{DnsFacts, DnsReply, Fact, SourceFacts};
-use crate::why::finding::{Finding, Stage, list};
+use crate::why::finding::{Finding, Stage, clauses};
 
 /// What a name or address stands for.
 #[derive(Default)]
@@ -132,7 +133,7 @@ fn resolved(
 ) -> Finding {
     let ipv4 = answer.iter().any(IpAddr::is_ipv4);
     let shown = answer.iter().filter(|it| it.is_ipv4() == ipv4).map(ToString::to_string);
-    let mut message = format!("{name} is {}", list(&shown.collect::<Vec<_>>(), ", "));
+    let mut message = format!("{name} is {}", some_of(&shown.collect::<Vec<_>>()));
     message.extend(holder.map(|holder| format!(" ({})", holder.description)));
     match failing(upstreams) {
         None => Stage::Dns.ok(message),
@@ -194,7 +195,7 @@ fn failing(upstreams: &[(SocketAddr, DnsReply)]) -> Option<String> {
     let failing: Vec<_> = failing
         .map(|(server, reply)| format!("upstream DNS server {server} {}", describe(reply)))
         .collect();
-    (!failing.is_empty()).then(|| list(&failing, "; "))
+    (!failing.is_empty()).then(|| clauses(&failing))
 }
 
 fn describe(failure: &DnsReply) -> String {

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use api::error::Failure;
+use api::text::some_of;
 use codes::ErrorCode;
 use desired::ports::{NodePort, Publisher, published_on};
 use gossip::NodeId;
@@ -11,7 +12,7 @@ use requests::names;
 
 use super::{Path, Planner};
 use crate::why::facts::Direction;
-use crate::why::finding::{Stage, list};
+use crate::why::finding::Stage;
 
 impl<'a> Planner<'a> {
     /// The path from outside the cluster. The first of `probers` that is not the destination acts as the client.
@@ -145,8 +146,8 @@ impl<'a> Planner<'a> {
         let ports: Vec<_> = ports.iter().map(|it| it.port.to_string()).collect();
         match self.state.node_names(nodes).as_slice() {
             [] if ports.is_empty() => String::new(),
-            [] => format!(", only {}", list(&ports, ", ")),
-            nodes => format!("; it is published on {}", list(nodes, ", ")),
+            [] => format!(", only {}", some_of(&ports)),
+            nodes => format!("; it is published on {}", some_of(nodes)),
         }
     }
 }
