@@ -69,7 +69,11 @@ pub(crate) async fn explain(agent: &Agent, request: &WhyRequest) -> Result<WhyAn
     };
     let (ok, stages) = judge::all(&state, &path, &gather(agent, &joined, &path).await);
     let recent = agent.events.since(unix_ms().saturating_sub(events::WINDOW_MS));
-    Ok(WhyAnswer { ok, stages, events: events::concerning(&state, request, &path, recent) })
+    Ok(WhyAnswer {
+        ok,
+        stages,
+        events: events::concerning(&state, joined.id, request, &path, recent),
+    })
 }
 
 fn validate(request: &WhyRequest) -> Result<(), Failure> {

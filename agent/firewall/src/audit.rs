@@ -6,7 +6,7 @@ use std::slice;
 use super::commands::{self, Interfaces, RunError};
 use super::plan::{self, FirewallState};
 use super::ruleset::{Action, Hook, Match, Table};
-use super::{BlockingChain, INBOUND, OUTBOUND, blocked_in};
+use super::{BlockingChain, blocked_in};
 
 /// A snapshot of the host's other firewalls.
 #[derive(Debug)]
@@ -19,12 +19,6 @@ pub struct Audit {
 pub struct ForwardDrop {
     /// The chain.
     pub blocking: BlockingChain,
-    /// Whether it drops outbound traffic from networks.
-    pub outbound: bool,
-    /// Whether it drops inbound traffic to published ports.
-    pub inbound: bool,
-    /// Whether it sees only IPv6.
-    pub is_ipv6_only: bool,
     /// Whether it belongs to a known firewall that does not have overlayd's accept rules yet.
     pub lacks_our_rules: bool,
 }
@@ -60,13 +54,9 @@ impl Audit {
             let seen = FirewallState { tables: vec![table.clone()], ..FirewallState::default() };
             let lacks_our_rules = !plan::plan(&seen, &ours).is_empty();
             let blocked = blocked_in(slice::from_ref(table), &ours.uplinks, outside);
-            found.extend(blocked.into_iter().map(|blocking| ForwardDrop {
-                outbound: blocking.traffic.contains(OUTBOUND),
-                inbound: blocking.traffic.contains(INBOUND),
-                is_ipv6_only: table.family == "ip6",
-                lacks_our_rules,
-                blocking,
-            }));
+            found.extend(
+                blocked.into_iter().map(|blocking| ForwardDrop { lacks_our_rules, blocking }),
+            );
         }
         found
     }
@@ -233,7 +223,7 @@ mod tests {
     fn known_firewalls_are_told_from_others() {
         let lacks = |family, text| {
             let found = saved(family, text).forward(&Interfaces::default(), "eth0");
-            assert!(found[0].outbound && found[0].inbound);
+            assert!(found[0].blocking.outbound && found[0].blocking.inbound);
             found[0].lacks_our_rules
         };
         assert!(lacks("ip", UFW) && lacks("ip", include_str!("testdata/docker-v4.save")));

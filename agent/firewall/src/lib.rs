@@ -40,10 +40,25 @@ pub struct BlockingChain {
     pub table: String,
     /// Its name.
     pub chain: String,
-    /// The kinds of traffic that it drops.
-    pub traffic: String,
+    /// Whether it drops outbound traffic from networks.
+    pub outbound: bool,
+    /// Whether it drops inbound traffic to published ports.
+    pub inbound: bool,
+    /// Whether it sees IPv4.
+    pub ipv4: bool,
+    /// Whether it sees IPv6.
+    pub ipv6: bool,
     /// A command that would allow the traffic.
     pub command: String,
+}
+
+impl BlockingChain {
+    /// Describes the traffic that it drops.
+    pub fn traffic(&self) -> String {
+        let outbound = self.outbound.then_some("outbound traffic from networks");
+        let inbound = self.inbound.then_some("inbound traffic to published ports");
+        outbound.into_iter().chain(inbound).collect::<Vec<_>>().join(" and ")
+    }
 }
 
 /// An input rule that restricts a published port, and that forwarded traffic bypasses.
@@ -158,18 +173,15 @@ fn blocked_in(tables: &[Table], uplinks: &BTreeSet<String>, outside: &str) -> Ve
                 |link: &String| drops(Packet { from: link, to: outside, states: &["new"] });
             let coming =
                 |link: &String| drops(Packet { from: outside, to: link, states: &["new", "dnat"] });
-            let mut what = Vec::new();
-            if uplinks.iter().any(leaving) {
-                what.push(OUTBOUND);
-            }
-            if uplinks.iter().any(coming) {
-                what.push(INBOUND);
-            }
-            if !what.is_empty() {
+            let (outbound, inbound) = (uplinks.iter().any(leaving), uplinks.iter().any(coming));
+            if outbound || inbound {
                 found.push(BlockingChain {
                     table: table.to_string(),
                     chain: chain.to_owned(),
-                    traffic: what.join(" and "),
+                    outbound,
+                    inbound,
+                    ipv4: table.family != "ip6",
+                    ipv6: table.family != "ip",
                     command: plan::advice(table, chain),
                 });
             }
@@ -214,9 +226,6 @@ fn names(rule: &Rule, port: &HostPort) -> bool {
         && !(rule.action == Action::Accept && rule.matches.iter().all(plain))
 }
 
-const OUTBOUND: &str = "outbound traffic from networks";
-const INBOUND: &str = "inbound traffic to published ports";
-
 /// The file in the run directory that lists the uplinks added to a firewalld zone. Zone members cannot carry a comment.
 pub const FIREWALLD_FILE: &str = "firewalld";
 
@@ -245,14 +254,15 @@ mod tests {
         let [blocked] = &found(docker(""))[..] else { panic!("one") };
         assert_eq!(blocked.table, "ip filter (iptables-nft)");
         assert_eq!(blocked.chain, "FORWARD");
+        assert!(blocked.ipv4 && !blocked.ipv6);
         assert_eq!(
-            blocked.traffic,
+            blocked.traffic(),
             "outbound traffic from networks and inbound traffic to published ports"
         );
         assert!(blocked.command.starts_with("iptables-nft -I DOCKER-USER -i ov-+ -j ACCEPT"));
         assert_eq!(found(docker(OURS)), []);
         let half = "-A DOCKER-USER -i ov-+ -j ACCEPT\n";
-        assert_eq!(found(docker(half))[0].traffic, "inbound traffic to published ports");
+        assert_eq!(found(docker(half))[0].traffic(), "inbound traffic to published ports");
         let operators = "-A DOCKER-USER -j DROP\n";
         assert_eq!(found(docker(&format!("{operators}{OURS}"))).len(), 1);
     }
@@ -263,7 +273,7 @@ mod tests {
         let listing = serde_json::from_str(text).expect("JSON");
         let [blocked] = &found(nft::read("inet", "firewalld", &listing))[..] else { panic!("one") };
         assert_eq!(
-            (blocked.chain.as_str(), blocked.traffic.as_str()),
+            (blocked.chain.as_str(), blocked.traffic().as_str()),
             ("filter_FORWARD", "outbound traffic from networks")
         );
         assert!(blocked.command.starts_with("firewall-cmd --zone=trusted"));

@@ -83,7 +83,7 @@ fn tell(told: &watch::Sender<Arc<FirewallStatus>>, status: &Arc<FirewallStatus>)
         warn!(failed, "cannot update another firewall's rules");
     }
     for blocked in status.blocked.iter().filter(|blocked| !before.blocked.contains(blocked)) {
-        let BlockingChain { table, chain, traffic: what, .. } = blocked;
+        let (BlockingChain { table, chain, .. }, what) = (blocked, blocked.traffic());
         warn!(table, chain, what, "another firewall drops overlay traffic");
     }
     if status.blocked.is_empty() && !before.blocked.is_empty() {

@@ -195,8 +195,8 @@ fn forwarding_problem(agent: &Agent) -> Option<Problem> {
 }
 
 fn firewall_problems(problems: &mut Vec<Problem>, firewall: &FirewallStatus) {
-    for BlockingChain { table, chain, traffic: what, command } in &firewall.blocked {
-        let message = format!("chain {chain} of table {table} drops {what}");
+    for blocked @ BlockingChain { table, chain, command, .. } in &firewall.blocked {
+        let message = format!("chain {chain} of table {table} drops {}", blocked.traffic());
         problems.push(
             problem(ProblemCode::FirewallDrops, message, command)
                 .subject(format!("chain/{table}/{chain}")),

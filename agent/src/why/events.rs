@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 
 use api::types::{Event, WhyRequest};
-use gossip::ClusterState;
+use gossip::{ClusterState, NodeId};
 use requests::names;
 
 use super::path::Path;
 
-/// The latest events about the path's endpoints, service, networks, policies and nodes, oldest first.
+/// The latest events about the path's endpoints, service, networks, policies, nodes and published port, oldest first.
 pub(super) fn concerning(
     state: &ClusterState,
+    this: NodeId,
     request: &WhyRequest,
     path: &Path,
     mut events: Vec<Event>,
@@ -30,17 +31,21 @@ pub(super) fn concerning(
         let name = name.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches(['-', '_']);
         name.strip_suffix(&wanted).is_some_and(|rest| rest.is_empty() || rest.ends_with(['-', '_']))
     };
+    let port = path.port.filter(|_| path.is_published && path.origin == this);
+    let port = port.map(|port| format!("{port}/{}", path.protocol));
     events.retain(|Event { subject, name, .. }| match subject.as_str() {
-        "node" => nodes.contains(name),
+        "node" | "agent" => nodes.contains(name),
         "network" => networks.contains(name.as_str()),
         "policy" => name.split_once(": ").is_some_and(|(network, _)| networks.contains(network)),
         "service" => service.map_or_else(|| is_namesake(name), |service| service.name() == *name),
-        "endpoint" => {
+        "endpoint" | "backend" => {
             endpoints.contains(name)
                 || name.split_once('/').is_some_and(|(network, own)| {
                     networks.contains(network) && (own == wanted || is_namesake(own))
                 })
         }
+        // The log is this node's, so it knows only its own ports.
+        "port" => port.as_deref().is_some_and(|port| name.rsplit(':').next() == Some(port)),
         _ => false,
     });
     events.sort_by_key(|event| event.at_unix_ms);

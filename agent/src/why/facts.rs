@@ -122,7 +122,9 @@ pub(crate) struct HostFacts {
     /// The peers that get no new connections from this host, because its own probes fail.
     pub(super) avoided: BTreeSet<NodeId>,
     pub(super) forward_drops: Vec<ForwardDrop>,
-    pub(super) conntrack: Vec<ConntrackUsage>,
+    /// The chain that drops the tunnel's UDP port. It is looked for only if a peer's probes do not arrive.
+    pub(super) input_drop: Option<InputDrop>,
+    pub(super) conntrack: Vec<(Table, Result<ConntrackUsage, String>)>,
     pub(super) listeners: Vec<(EndpointId, Result<Vec<Listener>, String>)>,
     /// Why the published port is not bound.
     pub(super) port_error: Option<String>,
@@ -146,12 +148,22 @@ pub(super) struct TunnelFacts {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ForwardDrop {
     pub(super) chain: String,
-    pub(super) directions: Vec<Direction>,
+    pub(super) outbound: bool,
+    pub(super) inbound: bool,
+    pub(super) ipv4: bool,
+    pub(super) ipv6: bool,
+    pub(super) command: String,
+}
+
+/// Another firewall's chain that drops everything sent to a UDP port.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct InputDrop {
+    pub(super) chain: String,
     pub(super) command: String,
 }
 
 /// The direction in which a host forwards between a network and the outside.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Direction {
     Inbound,
     Outbound,
@@ -160,7 +172,6 @@ pub(super) enum Direction {
 /// The fill level of one namespace's conntrack table.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ConntrackUsage {
-    pub(super) table: Table,
     pub(super) count: u64,
     pub(super) max: u64,
 }

@@ -1,5 +1,7 @@
 //! The stages of a connection, and the verdict on each.
 
+use std::collections::BTreeSet;
+
 use api::error::harmless;
 use api::text::abridged;
 use api::types::{StageResult, WhyStage};
@@ -87,8 +89,9 @@ impl Finding {
         let mut findings: Vec<_> = findings.into_iter().collect();
         let result = findings.iter().map(|finding| finding.result).max()?;
         findings.retain(|finding| finding.result == result);
-        let mut messages: Vec<_> = findings.iter().map(|it| it.message.clone()).collect();
-        messages.dedup();
+        let mut seen = BTreeSet::new();
+        findings.retain(|finding| seen.insert(finding.message.clone()));
+        let messages: Vec<_> = findings.iter().map(|it| it.message.clone()).collect();
         Some(Self { message: clauses(&messages), ..findings.swap_remove(0) })
     }
 }

@@ -13,7 +13,7 @@ use desired::macs;
 use futures_util::future::join_all;
 use gossip::{EndpointId, Network, NodeId};
 use overlay::kernel::netns::Netns;
-use overlay::kernel::{self, PortOwner, Transport, current_conntrack_usage};
+use overlay::kernel::{self, PortOwner, Transport, current_conntrack_usage, current_netns};
 use overlay::{NetnsKey, link_local};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -21,11 +21,12 @@ use tokio::time::timeout;
 pub(super) use resolver::is_dns_name;
 
 use super::facts::{
-    ConnectQuery, ConntrackUsage, Direction, ForwardDrop, HostFacts, HostQuery, Listener,
+    ConnectQuery, ConntrackUsage, ForwardDrop, HostFacts, HostQuery, InputDrop, Listener,
     MAX_SERVERS, Outcome, SourceFacts, SourceQuery, Table, TunnelFacts,
 };
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Call;
+use crate::cluster::tunnels;
 use crate::host::netns;
 use crate::state::Agent;
 
@@ -92,10 +93,17 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
     }));
     let (tunnels, listeners, conntrack) =
         tokio::join!(tunnels, listeners, conntrack(joined, network, query));
-    let wireguard_is_stopped = network.is_some_and(|network| network.body.encrypted)
-        && !agent.dataplane.wireguard_in_kernel
-        && tunnels.iter().flatten().any(|(_, tunnel)| tunnel.micros.is_none())
-        && !keeper_responds(agent).await;
+    let lost = || tunnels.iter().flatten().map(|(_, it)| it).filter(|it| it.micros.is_none());
+    let (has_lost, misses_probes) = (lost().next().is_some(), lost().any(|it| !it.received_small));
+    let wireguard_is_stopped = async {
+        network.is_some_and(|network| network.body.encrypted)
+            && !agent.dataplane.wireguard_in_kernel
+            && has_lost
+            && !keeper_responds(agent).await
+    };
+    let port = network.filter(|_| misses_probes).map(|it| tunnels::Transport::of(it).port(&state));
+    let input_drop = async { input_drop(joined, port?).await };
+    let (wireguard_is_stopped, input_drop) = tokio::join!(wireguard_is_stopped, input_drop);
     let unreachable = agent.backends.unreachable.borrow().clone();
     let is_avoided = |peer: &NodeId| network.is_some_and(|it| unreachable.has_node(*peer, it.id));
     HostFacts {
@@ -103,6 +111,7 @@ pub(crate) async fn host_facts(agent: &Agent, joined: &Joined, query: &HostQuery
         wireguard_is_stopped,
         avoided: peers().filter(is_avoided).collect(),
         forward_drops: forward_drops(agent),
+        input_drop,
         conntrack,
         listeners: listeners.into_iter().flatten().collect(),
         port_error: query.published.and_then(|port| port_error(agent, query.protocol, port)),
@@ -173,29 +182,49 @@ async fn conntrack(
     joined: &Joined,
     network: Option<&Network>,
     query: &HostQuery,
-) -> Vec<ConntrackUsage> {
-    let mut tables = vec![(Table::Host, current_conntrack_usage())];
-    if let Some(network) = network {
-        tables.push((Table::Network, joined.host.kernel.conntrack_usage(network.body.vni).await));
+) -> Vec<(Table, Result<ConntrackUsage, String>)> {
+    let describe = |usage: io::Result<(u64, u64)>| {
+        usage
+            .map(|(count, max)| ConntrackUsage { count, max })
+            .map_err(|error| Chain(&error).to_string())
+    };
+    let mut tables = vec![(Table::Host, describe(current_conntrack_usage()))];
+    // A physical network has no namespace of its own.
+    if let Some(network) = network.filter(|network| !network.body.is_physical()) {
+        let usage = joined.host.kernel.conntrack_usage(network.body.vni).await;
+        tables.push((Table::Network, describe(usage)));
     }
     for id in query.client.iter().chain(query.servers.iter().take(MAX_SERVERS)) {
-        if let Ok((_, netns)) = open_sandbox(joined, *id) {
-            let usage = netns.spawn(current_conntrack_usage).await.and_then(|usage| usage);
-            tables.push((Table::Sandbox(*id), usage));
-        }
+        let usage = match open_sandbox(joined, *id) {
+            Ok((_, netns)) => {
+                describe(netns.spawn(current_conntrack_usage).await.and_then(|usage| usage))
+            }
+            Err(failure) => Err(failure.message),
+        };
+        tables.push((Table::Sandbox(*id), usage));
     }
-    let readable = tables.into_iter().filter_map(|(table, usage)| Some((table, usage.ok()?)));
-    readable.map(|(table, (count, max))| ConntrackUsage { table, count, max }).collect()
+    tables
+}
+
+/// The chain that drops a UDP port on the underlay interface. `None` also if the rules cannot be read in time.
+async fn input_drop(joined: &Joined, port: u16) -> Option<InputDrop> {
+    let underlay = joined.underlay.address;
+    let addresses = current_netns::addresses().ok()?;
+    let (link, _) = addresses.into_iter().find(|(_, address)| address.addr() == underlay)?;
+    let audit = timeout(AUDIT_TIME, firewall::Audit::read()).await.ok()?.ok()?;
+    let firewall::InputDrop { table, chain, command } =
+        audit.input(port, &[link], underlay.is_ipv6())?;
+    Some(InputDrop { chain: format!("chain {chain} of table {table}"), command })
 }
 
 fn forward_drops(agent: &Agent) -> Vec<ForwardDrop> {
     let status = agent.dataplane.firewall.borrow().clone();
     let describe = |blocked: &firewall::BlockingChain| ForwardDrop {
         chain: format!("chain {} of table {}", blocked.chain, blocked.table),
-        directions: [("inbound", Direction::Inbound), ("outbound", Direction::Outbound)]
-            .into_iter()
-            .filter_map(|(word, direction)| blocked.traffic.contains(word).then_some(direction))
-            .collect(),
+        outbound: blocked.outbound,
+        inbound: blocked.inbound,
+        ipv4: blocked.ipv4,
+        ipv6: blocked.ipv6,
         command: blocked.command.clone(),
     };
     status.blocked.iter().map(describe).collect()
@@ -211,5 +240,6 @@ fn port_error(agent: &Agent, protocol: Protocol, port: u16) -> Option<String> {
 /// Limits the threads that read socket tables, whose size a sandbox controls.
 static SCANS: Semaphore = Semaphore::const_new(4);
 const SCAN_TIME: Duration = Duration::from_millis(1500);
+const AUDIT_TIME: Duration = Duration::from_millis(1500);
 const KEEPER_TIME: Duration = Duration::from_secs(1);
 const MAX_LISTENERS: usize = 32;

@@ -1,5 +1,6 @@
 //! Turns a path and the facts about it into a verdict on each stage. Everything here is pure.
 
+mod conntrack;
 mod hosts;
 mod listener;
 mod tunnel;
@@ -28,8 +29,11 @@ pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> (bool, Ve
         findings.extend(judge.port());
         findings.extend(judge.tunnels());
         findings.push(judge.firewall());
-        findings.extend(judge.conntrack());
         findings.extend(judge.listeners());
+    }
+    let conntrack_drops_dns = judge.conntrack_drops_dns();
+    if !path.is_incomplete || conntrack_drops_dns {
+        findings.extend(judge.conntrack());
     }
     findings.push(judge.connection());
     findings.sort_by_key(|finding| finding.stage);
@@ -42,12 +46,14 @@ pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> (bool, Ve
     };
     let overrule = |finding: Finding| {
         let is_overruled = predicts(finding.stage) && judge.has_connected();
-        finding.unless(is_overruled)
+        let is_consequence = finding.stage == Stage::Dns && conntrack_drops_dns;
+        finding.unless(is_overruled || is_consequence)
     };
     let mut stages: Vec<_> = stages.map(overrule).collect();
-    link_causes(path, &mut stages);
+    let port_is_closed = judge.input_chains().iter().any(Finding::has_failed);
+    link_causes(path, &mut stages, port_is_closed);
     if path.is_incomplete {
-        add_unchecked(&mut stages);
+        add_unchecked(path, &mut stages);
     }
     let is_confirmed = stages.last().is_some_and(|last| last.result == StageResult::Ok);
     let ok = is_confirmed && !stages.iter().any(Finding::has_failed);
@@ -55,10 +61,11 @@ pub(super) fn all(state: &ClusterState, path: &Path, facts: &Facts) -> (bool, Ve
 }
 
 /// Lets a later stage explain an earlier one.
-fn link_causes(path: &Path, stages: &mut [Finding]) {
+fn link_causes(path: &Path, stages: &mut [Finding], port_is_closed: bool) {
     let is_explained = stages.iter().any(Finding::has_failed);
-    let listener = stages.iter().find(|it| it.stage == Stage::Listener && it.has_failed());
-    let listener_hint = listener.and_then(|listener| listener.hint.clone());
+    let [listener_hint, firewall_hint] = [Stage::Listener, Stage::Firewall].map(|stage| {
+        stages.iter().find(|it| it.stage == stage && it.has_failed()).and_then(|it| it.hint.clone())
+    });
     for finding in stages {
         match (finding.stage, finding.result) {
             // A name has no records because of its backends or their hosts. Otherwise DNS itself is at fault.
@@ -69,14 +76,23 @@ fn link_causes(path: &Path, stages: &mut [Finding]) {
             (Stage::Backends, StageResult::Failed) if listener_hint.is_some() => {
                 finding.hint.clone_from(&listener_hint);
             }
+            // The firewall stage has the command that opens the tunnel's port.
+            (Stage::Tunnel, StageResult::Failed) if port_is_closed && firewall_hint.is_some() => {
+                finding.hint.clone_from(&firewall_hint);
+            }
             _ => {}
         }
     }
 }
 
-fn add_unchecked(stages: &mut Vec<Finding>) {
-    use Stage::{Conntrack, Firewall, Listener, Mtu, Policy, Tunnel};
-    for stage in [Policy, Tunnel, Mtu, Firewall, Conntrack, Listener] {
+/// Lists the stages after the one at which the path ends.
+fn add_unchecked(path: &Path, stages: &mut Vec<Finding>) {
+    use Stage::{Backends, Conntrack, Firewall, Listener, Mtu, Network, Policy, Tunnel, Vip};
+    let last = path.findings.iter().map(|finding| finding.stage).max();
+    let later = [Network, Vip, Backends, Policy, Tunnel, Mtu, Firewall, Conntrack, Listener];
+    for stage in
+        later.into_iter().filter(|it| Some(*it) > last && !(*it == Vip && path.is_published))
+    {
         if stages.iter().all(|finding| finding.stage != stage) {
             stages.push(stage.not_checked("the rest of the path is unknown"));
         }

@@ -16,7 +16,7 @@ use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, Ser
 use requests::names;
 
 use super::client::Client;
-use super::facts::{Direction, Fact, MAX_SERVERS, SourceFacts};
+use super::facts::{Direction, DnsFacts, Fact, MAX_SERVERS, SourceFacts};
 use super::finding::{Finding, Stage, untrusted};
 
 /// The hosts and sandboxes that a connection passes.
@@ -45,6 +45,8 @@ pub(super) struct Path {
     pub(super) forwarder: Option<(NodeId, Direction)>,
     /// Whether an earlier stage leaves the rest of the path unknown.
     pub(super) is_incomplete: bool,
+    /// Whether the client got no answer from its resolver, although the keeper runs.
+    pub(super) resolver_timed_out: bool,
     pub(super) findings: Vec<Finding>,
 }
 
@@ -117,6 +119,9 @@ impl<'a> Planner<'a> {
     pub(super) fn inside(&self, client: &Client<'_>, source: &Fact<SourceFacts>) -> Path {
         let mut path = self.start(Some(client.endpoint.body.id), client.endpoint.node);
         path.findings.push(self.source(client, source));
+        let lookup = source.as_ref().ok().and_then(|source| source.dns.as_ref());
+        path.resolver_timed_out =
+            matches!(lookup, Some(DnsFacts::NoResolver { keeper_responds: true }));
         let destination = dns::resolve(self.state, client, &self.request.to, source);
         path.findings.extend(destination.finding);
         let first = destination.addresses.iter().min_by_key(|it| (it.is_ipv6(), **it)).copied();
@@ -156,6 +161,7 @@ impl<'a> Planner<'a> {
             server_port: self.request.port,
             forwarder: None,
             is_incomplete: false,
+            resolver_timed_out: false,
             findings: Vec::new(),
         }
     }

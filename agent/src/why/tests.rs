@@ -6,8 +6,8 @@ use desired::testing::Cluster;
 use gossip::NetworkId;
 
 use super::facts::{
-    ConntrackUsage, DnsFacts, DnsReply, HostFacts, Listener, Outcome, SourceFacts, Table,
-    TunnelFacts,
+    ConntrackUsage, Direction, DnsFacts, DnsReply, ForwardDrop, HostFacts, InputDrop, Listener,
+    Outcome, SourceFacts, Table, TunnelFacts,
 };
 use super::*;
 
@@ -41,8 +41,14 @@ impl Case {
     }
 
     fn path(&self) -> Path {
+        self.path_after(DnsFacts::Lookup {
+            reply: self.dns.clone(),
+            upstreams: self.upstreams.clone(),
+        })
+    }
+
+    fn path_after(&self, dns: DnsFacts) -> Path {
         let (state, this) = (&self.cluster.state, self.cluster.node(0));
-        let dns = DnsFacts::Lookup { reply: self.dns.clone(), upstreams: self.upstreams.clone() };
         let source = SourceFacts { dns: Some(dns), ..SourceFacts::default() };
         let client = Client::find(state, this, &self.request.from).expect("the client");
         let unreachable = &Unreachable::default();
@@ -51,7 +57,10 @@ impl Case {
 
     /// Judges healthy facts after `change`.
     fn judge(&self, change: impl FnOnce(&mut Facts)) -> (bool, Vec<WhyStage>) {
-        let path = self.path();
+        self.judge_path(&self.path(), change)
+    }
+
+    fn judge_path(&self, path: &Path, change: impl FnOnce(&mut Facts)) -> (bool, Vec<WhyStage>) {
         let tunnel = TunnelFacts {
             micros: Some(300),
             mtu: 1450,
@@ -64,13 +73,18 @@ impl Case {
             let listeners = path.servers.iter().map(|it| (it.id, Ok(listening("0.0.0.0:5432"))));
             (
                 node,
-                Ok(HostFacts { tunnels, listeners: listeners.collect(), ..HostFacts::default() }),
+                Ok(HostFacts {
+                    tunnels,
+                    listeners: listeners.collect(),
+                    conntrack: filled(Table::Network, 0),
+                    ..HostFacts::default()
+                }),
             )
         };
         let hosts = path.hosts().into_iter().map(host).collect();
         let mut facts = Facts { hosts, connections: Ok(vec![CONNECTED; path.targets().len()]) };
         change(&mut facts);
-        judge::all(&self.cluster.state, &path, &facts)
+        judge::all(&self.cluster.state, path, &facts)
     }
 
     fn host<'a>(&self, facts: &'a mut Facts, node: usize) -> &'a mut HostFacts {
@@ -85,6 +99,15 @@ fn answer(addresses: &[&str]) -> DnsReply {
 
 fn listening(address: &str) -> Vec<Listener> {
     vec![Listener { address: address.parse().expect("an address"), process: Some("pg".into()) }]
+}
+
+/// A table with `count` of at most 1,000 entries.
+fn filled(table: Table, count: u64) -> Vec<(Table, Result<ConntrackUsage, String>)> {
+    vec![(table, Ok(ConntrackUsage { count, max: 1000 }))]
+}
+
+fn lose_probes(host: &mut HostFacts) {
+    host.tunnels.iter_mut().for_each(|(_, tunnel)| tunnel.micros = None);
 }
 
 /// The stages with a result.
@@ -114,7 +137,7 @@ fn a_full_conntrack_table_fails_only_if_the_connection_is_dropped() {
         (Table::Host, 1000, Outcome::TimedOut, StageResult::Ok),
     ] {
         let (_, stages) = case.judge(|facts| {
-            case.host(facts, 1).conntrack = vec![ConntrackUsage { table, count, max: 1000 }];
+            case.host(facts, 1).conntrack = filled(table, count);
             facts.connections = Ok(vec![outcome]);
         });
         assert_eq!(
@@ -123,6 +146,96 @@ fn a_full_conntrack_table_fails_only_if_the_connection_is_dropped() {
             "{stages:#?}"
         );
     }
+}
+
+#[test]
+fn an_unreadable_conntrack_table_is_not_checked() {
+    let case = Case::new();
+    let (ok, stages) = case.judge(|facts| {
+        case.host(facts, 1).conntrack.push((Table::Network, Err("no such file".into())));
+    });
+    assert!(ok && with(&stages, StageResult::NotChecked) == ["conntrack"], "{stages:#?}");
+    assert!(message(&stages, "conntrack").ends_with("no such file"));
+}
+
+#[test]
+fn a_full_table_fails_if_it_drops_the_connection_to_any_backend() {
+    let case = Case::new().with_replica();
+    let table = Table::Sandbox(case.path().servers[1].id);
+    let (_, stages) = case.judge(|facts| {
+        case.host(facts, 2).conntrack = filled(table, 1000);
+        facts.connections = Ok(vec![CONNECTED, CONNECTED, Outcome::TimedOut]);
+    });
+    assert_eq!(with(&stages, StageResult::Failed), ["conntrack", "connection"]);
+}
+
+#[test]
+fn a_full_table_is_the_cause_of_lost_tunnel_probes() {
+    let mut case = Case::new();
+    case.dns = answer(&[]);
+    let (_, stages) = case.judge(|facts| {
+        lose_probes(case.host(facts, 0));
+        case.host(facts, 1).conntrack = filled(Table::Network, 1000);
+    });
+    assert_eq!(with(&stages, StageResult::Failed), ["conntrack"]);
+}
+
+#[test]
+fn the_clients_full_table_is_the_cause_of_lost_dns_queries() {
+    let mut case = Case::new();
+    for to in ["db", "www.example"] {
+        case.request.to = to.into();
+        for (keeper_responds, cause) in [(true, "conntrack"), (false, "dns")] {
+            let path = case.path_after(DnsFacts::NoResolver { keeper_responds });
+            let table = Table::Sandbox(path.client.expect("an endpoint"));
+            let (_, stages) =
+                case.judge_path(&path, |facts| case.host(facts, 0).conntrack = filled(table, 1000));
+            assert_eq!(with(&stages, StageResult::Failed), [cause], "{stages:#?}");
+        }
+    }
+}
+
+#[test]
+fn the_firewall_is_not_ok_while_the_tunnel_is_down() {
+    let case = Case::new();
+    let judge = |input_drop| {
+        let (_, stages) = case.judge(|facts| {
+            lose_probes(case.host(facts, 0));
+            case.host(facts, 1).input_drop = input_drop;
+            facts.connections = Ok(vec![Outcome::TimedOut]);
+        });
+        stages
+    };
+    assert_eq!(with(&judge(None), StageResult::NotChecked), ["mtu", "firewall"]);
+    let stages = judge(Some(InputDrop { chain: "chain in".into(), command: "ufw allow".into() }));
+    assert_eq!(with(&stages, StageResult::Failed), ["tunnel", "firewall", "connection"]);
+    let tunnel = stages.iter().find(|it| it.stage == "tunnel").expect("the stage");
+    assert!(tunnel.hint.as_ref().is_some_and(|hint| hint.ends_with("ufw allow")), "{tunnel:?}");
+}
+
+#[test]
+fn a_forward_chain_matters_only_in_its_direction_and_ip_family() {
+    let case = Case::new();
+    let path = Path { forwarder: Some((case.cluster.node(0), Direction::Outbound)), ..case.path() };
+    for (outbound, ipv4) in [(true, true), (true, false), (false, true)] {
+        let (chain, command) = (String::new(), String::new());
+        let drop = ForwardDrop { chain, outbound, inbound: !outbound, ipv4, ipv6: !ipv4, command };
+        let (_, stages) = case.judge_path(&path, |facts| {
+            case.host(facts, 0).forward_drops = vec![drop];
+            facts.connections = Ok(vec![Outcome::TimedOut]);
+        });
+        assert_eq!(with(&stages, StageResult::Failed).contains(&"firewall"), outbound && ipv4);
+    }
+}
+
+#[test]
+fn every_stage_after_an_unknown_name_is_not_checked() {
+    let mut case = Case::new();
+    (case.request.to, case.dns) = ("dbb".into(), DnsReply::NxDomain);
+    assert_eq!(
+        with(&case.judge(|_| {}).1, StageResult::NotChecked).join(" "),
+        "network vip backends policy tunnel mtu firewall conntrack listener connection"
+    );
 }
 
 #[test]
@@ -168,7 +281,7 @@ fn a_name_without_records_is_blamed_on_the_tunnel_if_that_is_down() {
     let mut case = Case::new();
     case.dns = answer(&[]);
     let (_, stages) = case.judge(|facts| {
-        case.host(facts, 0).tunnels.iter_mut().for_each(|it| it.1.micros = None);
+        lose_probes(case.host(facts, 0));
     });
     assert_eq!(with(&stages, StageResult::Failed), ["tunnel"]);
     assert_eq!(with(&case.judge(|_| {}).1, StageResult::Failed), ["dns"]);
@@ -178,7 +291,7 @@ fn a_name_without_records_is_blamed_on_the_tunnel_if_that_is_down() {
 fn a_stopped_keeper_is_not_mistaken_for_a_blocked_wireguard_port() {
     let case = Case::new();
     let (_, stages) = case.judge(|facts| {
-        case.host(facts, 0).tunnels.iter_mut().for_each(|it| it.1.micros = None);
+        lose_probes(case.host(facts, 0));
         case.host(facts, 1).wireguard_is_stopped = true;
     });
     let host = case.cluster.state.node_name(case.cluster.node(1));
@@ -258,6 +371,10 @@ fn only_events_about_the_path_are_kept() {
         ("endpoint", "app/shop-db-1", true),
         ("endpoint", "app/cache", false),
         ("endpoint", "other/db", false),
+        ("backend", "app/db", true),
+        ("backend", "app/cache", false),
+        ("agent", &server_host, true),
+        ("port", "5432/tcp", false),
     ];
     let event = |(at, (subject, name, _)): (usize, &(&str, &str, bool))| -> Event {
         let event =
@@ -265,11 +382,16 @@ fn only_events_about_the_path_are_kept() {
         serde_json::from_value(event).expect("an event")
     };
     let events: Vec<_> = all.iter().enumerate().map(event).collect();
-    let kept = events::concerning(state, &case.request, &case.path(), events.clone());
+    let select = |path: &Path, events| {
+        events::concerning(state, case.cluster.node(0), &case.request, path, events)
+    };
+    let kept = select(&case.path(), events.clone());
     let expected = all.iter().filter(|(_, _, is_kept)| *is_kept).map(|(_, name, _)| *name);
     assert_eq!(kept.iter().map(|it| &it.name).collect::<Vec<_>>(), expected.collect::<Vec<_>>());
-    let many = events::concerning(state, &case.request, &case.path(), [&events[..]; 5].concat());
+    let many = select(&case.path(), [&events[..]; 5].concat());
     assert!(many.len() == 8 && many.last() == kept.last());
+    let published = Path { is_published: true, ..case.path() };
+    assert_eq!(select(&published, events.clone()).last(), events.last());
 }
 
 #[test]

@@ -43,6 +43,8 @@ enum Fault<'a> {
     Server(&'a str, Option<&'a str>, &'a str, &'a str),
     /// A base chain in a namespace: its hook, and its policy or rule.
     Filter(&'a Namespace, &'a str, &'a str),
+    /// The conntrack table of a namespace is filled to its limit.
+    FullConntrack(&'a Namespace),
     /// A policy that isolates `db`.
     Policy,
     /// The keeper on h1 gets SIGSTOP.
@@ -50,7 +52,7 @@ enum Fault<'a> {
 }
 
 fn faults(lab: &Lab) -> Result<()> {
-    use Fault::{Filter, Mistake, Policy, Server, StoppedKeeper};
+    use Fault::{Filter, FullConntrack, Mistake, Policy, Server, StoppedKeeper};
     lab.form_cluster()?;
     let [h1, h2, h3] = [1, 2, 3].map(|n| lab.host(n));
     let _upstream = lab.name_server("www.example", lab.outside().parse()?)?;
@@ -87,6 +89,7 @@ fn faults(lab: &Lab) -> Result<()> {
     ensure!(pinged.contains("Ping works."), "{pinged}");
     let from_worker = text(h3, "job", "db:5432")?;
     let text = text(h1, "web", "db:5432")?;
+    ensure!(!text.contains("not checked"), "{text}");
     ensure!(text.contains("1 of 1 healthy: db-1 on h2") && text.ends_with("works.\n"), "{text}");
 
     // A worker probes only from its own endpoints, and learns nothing of other hosts' processes.
@@ -96,6 +99,8 @@ fn faults(lab: &Lab) -> Result<()> {
 
     let [net1, net2, net3] = [h1, h2, h3].map(Host::namespace);
     let (fabric, inside_db) = (lab.fabric(), &Namespace::of_process(db.pid()));
+    let vni = &h1.json(&["network", "inspect", "app"])?["vni"];
+    let app_on_h1 = &Namespace::at(h1.run_dir().join(format!("netns/net-{vni}")));
     let by_address = format!("vault {}:5432", db.v4());
     let dead_upstream = format!("upstream DNS server {}:53 does not respond", lab.router());
     #[rustfmt::skip]
@@ -121,7 +126,8 @@ fn faults(lab: &Lab) -> Result<()> {
         (Filter(net1, "forward", "policy drop"), "web 198.51.100.1:443", "firewall", "on h1 drops outbound"),
         (Filter(net2, "forward", "policy drop"), "outside h2:8080", "firewall", "on h2 drops traffic to published"),
         (Filter(net2, "input", "udp dport 7948 meta length > 1300 drop"), "web db:5432", "mtu", "1450-byte packets are lost from h1 to h2"),
-        (Filter(net2, "input", "udp dport 7948 drop"), "web db:5432", "tunnel", "7948 are lost from h1 to h2"),
+        (FullConntrack(app_on_h1), "outside h1:8080", "conntrack", "the table of the network on h1 has"),
+        (Filter(net2, "input", "udp dport 7948 drop"), "web db:5432", "tunnel", "7948 are lost from h1 to h2. On h2: nft insert rule inet fault c udp dport 7948 accept"),
         (Filter(net1, "input", "udp dport 7949 drop"), "vault audit", "tunnel", "7949 are lost from h3 to h1"),
     ];
     for (fault, question, stage, words) in &table {
@@ -150,6 +156,16 @@ impl Fault<'_> {
                     .exec(&["nft", &format!("table inet fault {{ chain c {{ {chain} }}; }}")])?;
                 check()?;
                 namespace.exec(&["nft", "delete table inet fault"]).map(drop)
+            }
+            Self::FullConntrack(namespace) => {
+                let script = include_str!("why/conntrack.py");
+                let mut fill = namespace.command("python3");
+                fill.args(["-c", script, "fill"]);
+                let mut fill = h1.spawn_command(fill)?;
+                fill.until("the table is full", TIMEOUT, |out| out.contains("full").then_some(()))?;
+                check()?;
+                drop(fill);
+                namespace.exec(&["python3", "-c", script, "flush"]).map(drop)
             }
             Self::Policy => {
                 let policy = h1.json(&["policy", "allow", "web", "db-1:5432"])?;
@@ -195,13 +211,14 @@ fn works(host: &Host, question: &str) -> Result<Value> {
     })
 }
 
-/// Waits until `stage` is the first to fail, and says `words`.
+/// Waits until `stage` is the first to fail, and its message and hint contain `words`.
 fn blames(host: &Host, question: &str, stage: &str, words: &str) -> Result<()> {
     eventually(&format!("why {question} blames {stage}: {words}"), TIMEOUT, || {
         let (code, answer) = ask(host, question)?;
         let is_cause = |cause: &Value| {
-            let says_so = cause["message"].as_str().is_some_and(|text| text.contains(words));
-            cause["stage"] == stage && says_so && cause["hint"].is_string()
+            let texts = cause["message"].as_str().zip(cause["hint"].as_str());
+            cause["stage"] == stage
+                && texts.is_some_and(|(message, hint)| format!("{message}. {hint}").contains(words))
         };
         ensure!(code == 1 && first(&answer, "failed").is_some_and(is_cause), "{answer:#}");
         Ok(())

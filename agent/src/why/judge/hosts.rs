@@ -1,10 +1,12 @@
-//! Judges the state of the hosts: the published port, other firewalls and conntrack.
+//! Judges the state of the hosts: the published port and other firewalls.
+
+use std::net::IpAddr;
 
 use gossip::NodeId;
-use requests::names;
 
 use super::Judge;
-use crate::why::facts::{ConntrackUsage, Direction, Outcome, Table};
+use crate::cluster::tunnels::Transport;
+use crate::why::facts::{Direction, ForwardDrop, InputDrop};
 use crate::why::finding::{Finding, Stage, untrusted};
 
 impl Judge<'_> {
@@ -26,78 +28,68 @@ impl Judge<'_> {
         }
     }
 
+    /// Judges the input chains that the tunnels pass, and the forward chains of the host that does NAT.
     pub(super) fn firewall(&self) -> Finding {
-        let Some((node, direction)) = self.path.forwarder else {
-            return match self.path.servers.is_empty() {
+        let findings = self.input_chains().into_iter().chain(self.forward_chains());
+        let is_physical = self.path.network.is_some() && self.overlay_network().is_none();
+        Finding::worst(findings).unwrap_or_else(|| {
+            match is_physical || self.path.servers.is_empty() {
                 true => Stage::Firewall.not_checked("overlayd does not forward this path"),
-                false => Stage::Firewall.ok("no host's forward chain is on this path"),
-            };
+                false => Stage::Firewall.ok("no host's firewall is on this path"),
+            }
+        })
+    }
+
+    pub(super) fn input_chains(&self) -> Vec<Finding> {
+        let Some(network) = self.overlay_network() else { return Vec::new() };
+        let (origin, port) = (self.path.origin, Transport::of(network).port(self.state));
+        let drops = |node| {
+            let InputDrop { chain, command } = self.facts.host(node).ok()?.input_drop.as_ref()?;
+            Some(self.blocked(node, chain, &format!("UDP port {port}"), command))
         };
+        let judge = |peer| match self.probe(origin, peer).map(|probe| probe.micros) {
+            Some(Some(_)) => {
+                Stage::Firewall.ok(format!("UDP port {port} is open between the hosts"))
+            }
+            Some(None) => drops(peer).or_else(|| drops(origin)).unwrap_or_else(|| {
+                Stage::Firewall.not_checked(format!(
+                    "no rule was found that closes UDP port {port}, but the tunnel does not work"
+                ))
+            }),
+            None => Stage::Firewall.not_checked("the tunnel was not probed"),
+        };
+        self.path.peers().into_iter().filter(|peer| !self.is_bypassed(*peer)).map(judge).collect()
+    }
+
+    fn forward_chains(&self) -> Option<Finding> {
+        let (node, direction) = self.path.forwarder?;
         let (host, facts) = match self.facts.host(node) {
             Ok(facts) => (self.state.node_name(node), facts),
-            Err(missing) => return Stage::Firewall.not_checked(&missing.reason),
+            Err(missing) => return Some(Stage::Firewall.not_checked(&missing.reason)),
+        };
+        let applies = |drop: &&ForwardDrop| {
+            let in_direction =
+                if direction == Direction::Inbound { drop.inbound } else { drop.outbound };
+            let in_family = |ip: IpAddr| if ip.is_ipv4() { drop.ipv4 } else { drop.ipv6 };
+            in_direction && self.path.address.is_none_or(in_family)
         };
         let traffic = match direction {
             Direction::Inbound => "traffic to published ports",
             Direction::Outbound => "outbound traffic",
         };
-        let Some(drop) = facts.forward_drops.iter().find(|it| it.directions.contains(&direction))
-        else {
-            return Stage::Firewall.ok(format!("no forward chain on {host} drops {traffic}"));
-        };
+        Some(match facts.forward_drops.iter().find(applies) {
+            Some(drop) => self.blocked(node, &drop.chain, traffic, &drop.command),
+            None => Stage::Firewall.ok(format!("no forward chain on {host} drops {traffic}")),
+        })
+    }
+
+    fn blocked(&self, node: NodeId, chain: &str, traffic: &str, command: &str) -> Finding {
+        let (host, command) = (self.state.node_name(node), untrusted(command));
         // The operator would run this command as root, so its origin is stated if that is a worker.
-        let command = untrusted(&drop.command);
         let hint = match self.state.is_manager(node) {
             true => format!("On {host}: {command}"),
             false => format!("The worker {host} suggests for itself: {command}"),
         };
-        Stage::Firewall.fail(format!("{} on {host} drops {traffic}", untrusted(&drop.chain)), hint)
-    }
-
-    pub(super) fn conntrack(&self) -> Vec<Finding> {
-        let hosts = self.path.hosts().into_iter().filter(|node| !self.is_bypassed(*node));
-        let judge = |node| match self.facts.host(node) {
-            Err(missing) => Stage::Conntrack.not_checked(&missing.reason),
-            Ok(facts) => {
-                // Tunnel packets are untracked, so the host's own table matters only where it does NAT.
-                let forwards = self.path.forwarder.is_some_and(|(host, _)| host == node);
-                let tables =
-                    facts.conntrack.iter().filter(|it| forwards || it.table != Table::Host);
-                match tables.max_by_key(|usage| percent(usage)) {
-                    Some(usage) if percent(usage) >= NEARLY_FULL => self.full_table(node, usage),
-                    _ => Stage::Conntrack.ok("the tables have room"),
-                }
-            }
-        };
-        hosts.map(judge).collect()
-    }
-
-    fn full_table(&self, node: NodeId, usage: &ConntrackUsage) -> Finding {
-        let owner = match usage.table {
-            Table::Host => "the host".to_owned(),
-            Table::Network => "the network".to_owned(),
-            Table::Sandbox(id) => {
-                self.state.endpoints.get(&id).map_or_else(|| id.short(), names::own_name)
-            }
-        };
-        let (host, ConntrackUsage { count, max, .. }) = (self.state.node_name(node), usage);
-        // A full table drops packets. It never refuses a connection.
-        let is_dropped =
-            matches!(self.facts.connection(0), Some(Outcome::TimedOut | Outcome::Error(_)));
-        Stage::Conntrack
-            .fail(
-                format!("the table of {owner} on {host} has {count} of at most {max} entries"),
-                format!("Find the source of the connections, or raise net.netfilter.nf_conntrack_max on {host}."),
-            )
-            .unless(!is_dropped || percent(usage) < FULL)
+        Stage::Firewall.fail(format!("{} on {host} drops {traffic}", untrusted(chain)), hint)
     }
 }
-
-/// A limit of 0 means that there is none.
-fn percent(usage: &ConntrackUsage) -> u64 {
-    usage.count.saturating_mul(100).checked_div(usage.max).unwrap_or(0)
-}
-
-const NEARLY_FULL: u64 = 90;
-/// Entries expire all the time, so a full table is rarely at exactly its limit.
-const FULL: u64 = 99;

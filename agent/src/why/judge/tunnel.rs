@@ -3,14 +3,14 @@
 use gossip::{Network, NodeId};
 
 use super::Judge;
+use super::conntrack::full_table_hint;
 use crate::cluster::tunnels::Transport;
-use crate::why::facts::TunnelFacts;
+use crate::why::facts::{Table, TunnelFacts};
 use crate::why::finding::{Finding, Stage, millis};
 
 impl Judge<'_> {
     pub(super) fn tunnels(&self) -> Vec<Finding> {
-        let network = self.path.network.and_then(|id| self.state.networks.get(&id));
-        let Some(network) = network.filter(|it| !it.body.is_physical()) else { return Vec::new() };
+        let Some(network) = self.overlay_network() else { return Vec::new() };
         let peers = self.path.peers();
         if peers.is_empty() && !self.path.servers.is_empty() {
             let host = self.state.node_name(self.path.origin);
@@ -18,6 +18,17 @@ impl Judge<'_> {
         }
         let judge = |peer| self.tunnel(network, peer).map(|it| it.unless(self.is_bypassed(peer)));
         peers.into_iter().flat_map(judge).collect()
+    }
+
+    /// The path's network, unless it is a physical one, which has no tunnels.
+    pub(super) fn overlay_network(&self) -> Option<&Network> {
+        self.state.networks.get(&self.path.network?).filter(|it| !it.body.is_physical())
+    }
+
+    /// What `from` saw of its tunnel to `to`.
+    pub(super) fn probe(&self, from: NodeId, to: NodeId) -> Option<TunnelFacts> {
+        let tunnels = &self.facts.host(from).ok()?.tunnels;
+        tunnels.iter().find(|(node, _)| *node == to).map(|(_, facts)| *facts)
     }
 
     /// Whether the origin has already moved all new connections from `node` to other servers.
@@ -32,22 +43,18 @@ impl Judge<'_> {
         let origin = self.path.origin;
         let (here, there) = (self.state.node_name(origin), self.state.node_name(peer));
         let without_mtu = |tunnel| [tunnel, Stage::Mtu.not_checked("it needs a working tunnel")];
-        let probe = |from, to| {
-            let tunnels = &self.facts.host(from).ok()?.tunnels;
-            tunnels.iter().find(|(node, _)| *node == to).map(|(_, facts)| *facts)
-        };
         let not_programmed = |host: &str| {
             without_mtu(Stage::Tunnel.fail(
                 format!("network {} is not programmed on {host}", network.settings.name),
                 format!("On {host}, run overlayd status."),
             ))
         };
-        let (near, far) = match (self.facts.host(origin), probe(origin, peer)) {
+        let (near, far) = match (self.facts.host(origin), self.probe(origin, peer)) {
             (Err(missing), _) => {
                 return [Stage::Tunnel, Stage::Mtu].map(|it| it.not_checked(&missing.reason));
             }
             (Ok(_), None) => return not_programmed(&here),
-            (Ok(_), Some(near)) => (near, probe(peer, origin)),
+            (Ok(_), Some(near)) => (near, self.probe(peer, origin)),
         };
         let port = Transport::of(network).port(self.state);
         let direction = |received: fn(&TunnelFacts) -> bool| match (
@@ -67,6 +74,15 @@ impl Judge<'_> {
                 return without_mtu(Stage::Tunnel.fail(
                     format!("the keeper on {host}, which runs WireGuard, is stopped or hangs"),
                     format!("On {host}, run systemctl restart overlayd-keeper."),
+                ));
+            }
+            if let Some(node) =
+                [origin, peer].into_iter().find(|it| self.is_full(*it, Table::Network))
+            {
+                let host = self.state.node_name(node);
+                return without_mtu(Stage::Tunnel.warn(
+                    format!("probes between {here} and {there} are lost, and the network's conntrack table on {host} is full"),
+                    full_table_hint(&host),
                 ));
             }
             let lost = direction(|facts| facts.received_small);

@@ -57,7 +57,12 @@ pub(super) fn resolve<'a>(
     };
     let holder = visible.iter().find(explains);
     let finding = match facts {
-        None => Stage::Dns.not_checked("the client's host could not be asked"),
+        None => Stage::Dns.not_checked(
+            source
+                .as_ref()
+                .err()
+                .map_or("the client's host returned no result", |missing| &missing.reason),
+        ),
         Some(DnsFacts::NoResolver { keeper_responds }) => {
             no_resolver(state, client, *keeper_responds)
         }

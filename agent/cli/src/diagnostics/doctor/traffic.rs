@@ -67,15 +67,15 @@ pub(super) async fn firewalls(ours: &Interfaces, usage: &Usage, will_open: bool)
 }
 
 fn forward_drop(found: &ForwardDrop, usage: &Usage, will_open: bool) -> Check {
-    let BlockingChain { table, chain, traffic, command } = &found.blocking;
-    let text = format!("{chain} of {table} drops {traffic}");
+    let BlockingChain { table, chain, outbound, inbound, ipv4, command, .. } = &found.blocking;
+    let text = format!("{chain} of {table} drops {}", found.blocking.traffic());
     if found.lacks_our_rules && will_open {
         let text =
             format!("{text}; the agent adds accept rules there while this host has a network");
         return Check::new(Outcome::Note, "firewall", text);
     }
-    let is_used = (found.outbound && usage.outbound || found.inbound && usage.published)
-        && (usage.ipv6 || !found.is_ipv6_only);
+    let is_used =
+        (*outbound && usage.outbound || *inbound && usage.published) && (usage.ipv6 || *ipv4);
     let text = if is_used { text } else { format!("{text}; this host has no such traffic yet") };
     Check::new(Outcome::bad_if(is_used), "firewall", text).hint(command)
 }
@@ -135,22 +135,20 @@ mod tests {
         let blocking = BlockingChain {
             table: "ip filter (iptables-legacy)".into(),
             chain: "FORWARD".into(),
-            traffic: "inbound traffic to published ports".into(),
-            command: "iptables-legacy -I FORWARD -o ov-+ -j ACCEPT".into(),
-        };
-        let inbound = ForwardDrop {
-            blocking,
             outbound: false,
             inbound: true,
-            is_ipv6_only: false,
-            lacks_our_rules: false,
+            ipv4: true,
+            ipv6: false,
+            command: "iptables-legacy -I FORWARD -o ov-+ -j ACCEPT".into(),
         };
+        let inbound = ForwardDrop { blocking, lacks_our_rules: false };
         let publishing = usage(true, true, false);
         let check = forward_drop(&inbound, &publishing, true);
         assert_eq!((check.outcome, check.hint.as_ref()), (Bad, Some(&inbound.blocking.command)));
         assert_eq!(forward_drop(&inbound, &usage(true, false, false), true).outcome, Note);
 
-        let ipv6 = ForwardDrop { is_ipv6_only: true, ..inbound.clone() };
+        let blocking = BlockingChain { ipv4: false, ipv6: true, ..inbound.blocking.clone() };
+        let ipv6 = ForwardDrop { blocking, lacks_our_rules: false };
         assert_eq!(forward_drop(&ipv6, &publishing, true).outcome, Note);
         assert_eq!(forward_drop(&ipv6, &usage(true, true, true), true).outcome, Bad);
 

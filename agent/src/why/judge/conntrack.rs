@@ -1,0 +1,98 @@
+//! Judges the conntrack tables on the path. A full table also drops the DNS queries and tunnel probes of earlier stages.
+
+use gossip::NodeId;
+use requests::names;
+
+use super::Judge;
+use crate::why::facts::{ConntrackUsage, Outcome, Table};
+use crate::why::finding::{Finding, Stage, untrusted};
+
+impl Judge<'_> {
+    pub(super) fn conntrack(&self) -> Vec<Finding> {
+        let hosts = self.path.hosts().into_iter().filter(|node| !self.is_bypassed(*node));
+        let judge = |node| match self.facts.host(node) {
+            Err(missing) => vec![Stage::Conntrack.not_checked(&missing.reason)],
+            Ok(facts) => {
+                // Tunnel packets are untracked, so the host's own table matters only where it does NAT.
+                let forwards = self.path.forwarder.is_some_and(|(host, _)| host == node);
+                let tables =
+                    facts.conntrack.iter().filter(|(table, _)| forwards || *table != Table::Host);
+                tables.map(|(table, usage)| self.table(node, *table, usage.as_ref())).collect()
+            }
+        };
+        hosts.flat_map(judge).collect()
+    }
+
+    pub(super) fn is_full(&self, node: NodeId, table: Table) -> bool {
+        let mut tables = self.facts.host(node).into_iter().flat_map(|facts| &facts.conntrack);
+        tables.any(|(it, usage)| *it == table && usage.as_ref().is_ok_and(|it| percent(it) >= FULL))
+    }
+
+    /// Whether the client's own full table explains why its resolver does not answer.
+    pub(super) fn conntrack_drops_dns(&self) -> bool {
+        let is_full = |id| self.is_full(self.path.prober, Table::Sandbox(id));
+        self.path.resolver_timed_out && self.path.client.is_some_and(is_full)
+    }
+
+    fn table(
+        &self,
+        node: NodeId,
+        table: Table,
+        usage: Result<&ConntrackUsage, &String>,
+    ) -> Finding {
+        let owner = match table {
+            Table::Host => "the host".to_owned(),
+            Table::Network => "the network".to_owned(),
+            Table::Sandbox(id) => {
+                self.state.endpoints.get(&id).map_or_else(|| id.short(), names::own_name)
+            }
+        };
+        let (stage, host) = (Stage::Conntrack, self.state.node_name(node));
+        match usage {
+            Err(error) => stage.not_checked(format!(
+                "cannot read the table of {owner} on {host}: {}",
+                untrusted(error)
+            )),
+            Ok(usage) if percent(usage) < NEARLY_FULL => stage.ok("the tables have room"),
+            Ok(usage @ ConntrackUsage { count, max }) => {
+                let message =
+                    format!("the table of {owner} on {host} has {count} of at most {max} entries");
+                let is_harmless = percent(usage) < FULL || !self.may_have_dropped(table);
+                stage.fail(message, full_table_hint(&host)).unless(is_harmless)
+            }
+        }
+    }
+
+    /// Whether anything was lost that passes a table. A full table drops packets, and never refuses a connection.
+    fn may_have_dropped(&self, table: Table) -> bool {
+        let mut outcomes = self.facts.connections.iter().flatten();
+        if outcomes.any(|outcome| matches!(outcome, Outcome::TimedOut | Outcome::Error(_))) {
+            return true;
+        }
+        match table {
+            Table::Host => false,
+            // The agents' own probes are lost too, so the peer's backends lose their DNS records and connections.
+            Table::Network => {
+                let is_lost =
+                    |peer| self.probe(self.path.origin, peer).is_some_and(|it| it.micros.is_none());
+                !self.has_connected() && self.path.peers().into_iter().any(is_lost)
+            }
+            Table::Sandbox(id) => self.path.client == Some(id) && self.path.resolver_timed_out,
+        }
+    }
+}
+
+pub(super) fn full_table_hint(host: &str) -> String {
+    format!(
+        "Find the source of the connections, or raise net.netfilter.nf_conntrack_max on {host}."
+    )
+}
+
+/// A limit of 0 means that there is none.
+fn percent(usage: &ConntrackUsage) -> u64 {
+    usage.count.saturating_mul(100).checked_div(usage.max).unwrap_or(0)
+}
+
+const NEARLY_FULL: u64 = 90;
+/// Entries expire all the time, so a full table is rarely at exactly its limit.
+const FULL: u64 = 99;
