@@ -82,6 +82,11 @@ fn faults(lab: &Lab) -> Result<()> {
     ] {
         works(h1, question)?;
     }
+    eventually("a manager checks every stage", TIMEOUT, || {
+        let (_, answer) = ask(h1, "web db:5432")?;
+        ensure!(first(&answer, "not_checked").is_none(), "{answer:#}");
+        Ok(())
+    })?;
     let text = |host: &Host, from, to| {
         eventually("why succeeds", TIMEOUT, || host.overlayd(&["why", from, to])?.ok())
     };
@@ -89,7 +94,6 @@ fn faults(lab: &Lab) -> Result<()> {
     ensure!(pinged.contains("Ping works."), "{pinged}");
     let from_worker = text(h3, "job", "db:5432")?;
     let text = text(h1, "web", "db:5432")?;
-    ensure!(!text.contains("not checked"), "{text}");
     ensure!(text.contains("1 of 1 healthy: db-1 on h2") && text.ends_with("works.\n"), "{text}");
 
     // A worker probes only from its own endpoints, and learns nothing of other hosts' processes.

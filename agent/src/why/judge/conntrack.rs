@@ -71,7 +71,7 @@ impl Judge<'_> {
         }
         match table {
             Table::Host => false,
-            // The agents' own probes are lost too, so the peer's backends lose their DNS records and connections.
+            // The agents' own probes can be lost too, and then the peer's backends lose their DNS records and connections.
             Table::Network => {
                 let is_lost =
                     |peer| self.probe(self.path.origin, peer).is_some_and(|it| it.micros.is_none());
