@@ -18,6 +18,7 @@ mod health;
 mod ifname;
 mod last_addresses;
 mod mirror;
+mod multicast;
 mod names;
 mod networks;
 mod ready;

@@ -31,6 +31,8 @@ pub(crate) struct DockerState {
     pub(crate) learning: Mutex<()>,
     /// The ports that Docker has asked physical endpoints to publish.
     pub(crate) physical_ports: std::sync::Mutex<BTreeMap<EndpointId, keeper::docker::Publish>>,
+    /// The endpoints for which Docker was asked to add a multicast route.
+    pub(crate) early_multicast: std::sync::Mutex<BTreeSet<EndpointId>>,
     /// The result of the last sync.
     pub(crate) status: watch::Sender<Arc<DockerStatus>>,
     /// The cluster's networks at the last sync. Each one is in Docker, unless `status` has a problem about it or it is not mirrored.

@@ -26,7 +26,7 @@ use tracing::{info, warn};
 
 use super::endpoints::{end, own_id};
 use super::several_networks::{
-    moved_publish, redirect_publish, redirect_unpublish, static_routes, waiting_publish,
+    moved_publish, redirect_publish, redirect_unpublish, waiting_publish,
 };
 use super::{create, gateways, ifname, mirror, networks, sandbox};
 use crate::cluster::joined;
@@ -311,7 +311,7 @@ async fn join(agent: &Arc<Agent>, request: Join) -> Result<Value, Failure> {
         interface: InterfaceName { source, prefix },
         gateway: out(false),
         gateway6: out(true).filter(|_| endpoint.body.ipv6.is_some()),
-        static_routes: static_routes(agent, &state, id),
+        static_routes: super::multicast::early_routes(agent, &state, id),
     };
     serde_json::to_value(joined).map_err(|error| Failure::internal(ErrorCode::Internal, &error))
 }

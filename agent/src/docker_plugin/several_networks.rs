@@ -4,12 +4,10 @@
 //! container's overlay endpoints, which may join later.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::sync::{MutexGuard, PoisonError};
 
 use gossip::{ClusterState, EndpointId, Network};
-use ipnet::IpNet;
-use keeper::docker::{EndpointRef, Publish, StaticRoute};
+use keeper::docker::{EndpointRef, Publish};
 
 use crate::state::Agent;
 
@@ -62,30 +60,8 @@ pub(super) fn moved_publish(agent: &Agent, leaving: EndpointId) -> Option<Publis
     Some(request)
 }
 
-/// The routes that Docker adds with the interface, because a program may join a multicast group before overlayd has seen that
-/// interface. Docker fails on a duplicate route, so only the container's first multicast network gets one. A physical
-/// network that may become the gateway counts as a multicast network.
-pub(super) fn static_routes(
-    agent: &Agent,
-    state: &ClusterState,
-    id: EndpointId,
-) -> Vec<StaticRoute> {
-    let siblings = siblings(agent, state, id);
-    let multicast = siblings.iter().filter(|(_, network)| {
-        network.settings.multicast || network.body.is_physical() && !network.body.internal
-    });
-    match multicast.collect::<Vec<_>>()[..] {
-        [(only, network)]
-            if *only == id && network.settings.multicast && network.body.subnet4.is_some() =>
-        {
-            vec![StaticRoute::connected(IpNet::new_assert(Ipv4Addr::new(224, 0, 0, 0).into(), 4))]
-        }
-        _ => Vec::new(),
-    }
-}
-
 /// The endpoints in the sandbox of `id`, including that one, with their networks.
-fn siblings<'a>(
+pub(super) fn siblings<'a>(
     agent: &Agent,
     state: &'a ClusterState,
     id: EndpointId,

@@ -28,7 +28,7 @@ use super::endpoints::{end, own_id};
 use super::mirror::{unsupported, wanted};
 use super::names::{self, Container};
 use super::stopping::StoppingContainers;
-use super::{default_routes, disabled_ipv6, health, networks, restart, sandbox};
+use super::{default_routes, disabled_ipv6, health, multicast, networks, restart, sandbox};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::Caller;
 use crate::docker_engine::{DockerStatus, connect, is_up};
@@ -172,6 +172,7 @@ impl Synchronizer {
         let containers = self.containers(docker, &networks).await?;
         health::tell(&self.agent.docker, &self.joined, &containers).await;
         default_routes::look(&self.agent, &self.joined).await;
+        multicast::remove_outranked_routes(&self.agent, &self.joined.state()).await;
         disabled_ipv6::release_addresses(&self.agent, &self.joined, &containers).await;
         self.name(&containers).await;
         self.end_what_is_gone(&containers).await;

@@ -123,8 +123,16 @@ fn docker(lab: &Lab) -> Result<()> {
     engine.docker(&create.split(' ').collect::<Vec<_>>())?;
     engine.docker(&["network", "connect", "web", "both"])?;
     engine.docker(&["start", "both"])?;
-    let routes = engine.docker(&["exec", "both", "ip", "route"])?;
-    ensure!(!routes.contains("224.0.0.0/4"), "{routes}");
+    // Docker connects the networks of `both` in a random order, and those of `late` in this one.
+    engine.docker(&["run", "-d", "--name", "late", "--network", "web", "image", "sleep", "600"])?;
+    engine.docker(&["network", "connect", "lan", "late"])?;
+    for container in ["both", "late"] {
+        eventually(&format!("the multicast of {container} uses the LAN"), PATIENCE, || {
+            let route = engine.docker(&["exec", container, "ip", "route", "get", "239.1.1.1"])?;
+            ensure!(route.contains("src 192.0.2."), "{route}");
+            Ok(())
+        })?;
+    }
     let is_served = || {
         for source in [lab.router(), lab.outside()] {
             eventually(&format!("the port answers {source}"), PATIENCE, || {

@@ -2,5 +2,6 @@
 
 mod engine_links;
 mod engine_mtu;
+mod engine_routes;
 pub(super) mod executor;
 mod teardown;
