@@ -58,6 +58,10 @@ if [ $# -gt 0 ]; then
     exit
 fi
 stage "tests" run_tests --workspace
-stage "benchmarks, for a moment" cargo test --locked --workspace --bench services -- --brief
+# The brief benchmarks mostly wait, so the last two stages run beside them.
+trap wait EXIT
+stage "benchmarks, for a moment" cargo test --locked --workspace --bench services -- --brief &
+benchmarks=$!
 stage "examples in docs" cargo test --locked --workspace --doc
 stage "cores without drivers" cores
+wait "$benchmarks"
