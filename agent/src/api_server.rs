@@ -175,10 +175,9 @@ fn of_networks(api: &mut Api) {
     });
     api.on(routes::isolate, |agent, (name, request)| async move {
         let joined = agent.joined()?;
-        let isolate = |settings: &mut gossip::NetworkSettings| {
-            settings.isolated = !request.undo;
-            // what a manager isolates is not for a worker to open again
-            settings.requested_by = if request.undo { settings.requested_by } else { joined.id };
+        let isolate = |settings: &mut gossip::NetworkSettings| match request.undo {
+            true => requests::isolation::undo(settings),
+            false => requests::isolation::isolate(settings, joined.id),
         };
         policies::set(&joined, &name, isolate).await
     });

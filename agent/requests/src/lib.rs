@@ -4,6 +4,7 @@
 pub mod aliases;
 pub mod allowed;
 pub mod host_binding;
+pub mod isolation;
 pub mod names;
 pub mod networks;
 pub mod plan;

@@ -4,6 +4,9 @@ pub mod check;
 pub mod parents;
 pub mod routes;
 
+use std::collections::BTreeMap;
+
+use api::compose;
 use api::error::Failure;
 use api::types::Network;
 use codes::ErrorCode;
@@ -73,3 +76,11 @@ pub fn check_free_in(subnet: IpNet, state: &ClusterState) -> Result<(), Failure>
     }
     Ok(())
 }
+
+/// The project that a network's labels name.
+pub(crate) fn project_in(labels: &BTreeMap<String, String>) -> Option<&str> {
+    labels.get(compose::PROJECT).or_else(|| labels.get(LEGACY_PROJECT_LABEL)).map(String::as_str)
+}
+
+/// The label that said which project a network belongs to, before it was Compose's own.
+const LEGACY_PROJECT_LABEL: &str = "overlayd.project";

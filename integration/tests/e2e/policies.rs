@@ -166,6 +166,13 @@ fn a_file_says(lab: &Lab) -> Result<()> {
     let free = "    x-overlayd: {allow_from: [web]}\n";
     let free = write(h1, "free.yaml", &FILE.replace(free, "").replace("true", "false"))?;
     h1.overlayd(&["apply", "-f", &free])?.ok()?;
+    reaches(&other, "db")?;
+
+    h1.overlayd(&["policy", "isolate", "shop_back"])?.ok()?;
+    let again = h1.overlayd(&["apply", "-f", &free])?;
+    ensure!(again.code == 0 && again.stderr.contains("shop_back stays isolated"), "{again}");
+    refused(&other, "db")?;
+    h1.overlayd(&["policy", "isolate", "shop_back", "--undo"])?.ok()?;
     reaches(&other, "db")
 }
 

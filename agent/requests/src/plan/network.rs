@@ -11,21 +11,21 @@ use ipnet::IpNet;
 use keeper_types::CREATED_IN_LABEL;
 
 use super::{Planner, facts};
-use crate::allowed;
-use crate::names;
 use crate::networks::{self, check};
+use crate::{allowed, isolation, names};
 
 impl<'a> Planner<'a> {
     /// Plans one network of the request.
     pub(super) fn network(&mut self, wanted: &NetworkRequest) {
         let mut wanted = wanted.clone();
         wanted.labels.insert(compose::PROJECT.into(), self.project.into());
+        wanted.labels.remove(isolation::ISOLATED_BY);
         if let Err(refusal) = check(&wanted) {
             return self.problem(refusal.within(format!("network {:?}", wanted.name)));
         }
         match self.network_named(&wanted.name) {
             None => self.create_network(wanted),
-            Some(network) => self.update_network(network, &wanted),
+            Some(network) => self.update_network(network, wanted),
         }
     }
 
@@ -102,13 +102,13 @@ impl<'a> Planner<'a> {
         self.plan.create_networks.push(wanted);
     }
 
-    fn update_network(&mut self, network: &Network, wanted: &NetworkRequest) {
+    fn update_network(&mut self, network: &Network, mut wanted: NetworkRequest) {
         let name = &network.settings.name;
         if network.removing {
             return self.problem(removing(name));
         }
         if project_of(network) != Some(self.project) {
-            if self.use_other_projects_network(network, wanted) {
+            if self.use_other_projects_network(network, &wanted) {
                 return;
             }
             let whose = match project_of(network) {
@@ -123,7 +123,7 @@ impl<'a> Planner<'a> {
                 .hint("set `external: true` to use the existing network, or `name:` to create one with another name"),
             );
         }
-        let differences = immutable_differences(network, wanted);
+        let differences = immutable_differences(network, &wanted);
         if !differences.is_empty() {
             let refusal = Failure::conflict(
                 ErrorCode::NetworkDiffers,
@@ -137,6 +137,7 @@ impl<'a> Planner<'a> {
             );
         }
         let settings = &network.settings;
+        self.plan.notices.extend(isolation::carry_over(settings, &mut wanted));
         // what Compose and Docker say of a network that was made there stays
         let theirs = settings.labels.iter().filter(|(key, _)| facts::is_engines(key));
         let mut labels: BTreeMap<_, _> = theirs.map(|(k, v)| (k.clone(), v.clone())).collect();
@@ -152,7 +153,7 @@ impl<'a> Planner<'a> {
             isolated: wanted.isolated,
             multicast: wanted.multicast,
             hosts: wanted.hosts,
-            parents: networks::parents::requested(wanted, &settings.parents, self.state),
+            parents: networks::parents::requested(&wanted, &settings.parents, self.state),
             routes: wanted.routes.clone(),
             egress,
             ..settings.clone()
@@ -192,8 +193,7 @@ impl<'a> Planner<'a> {
 
 /// The project that a network belongs to.
 pub(super) fn project_of(network: &Network) -> Option<&str> {
-    let labels = &network.settings.labels;
-    labels.get(compose::PROJECT).or_else(|| labels.get(LEGACY_PROJECT_LABEL)).map(String::as_str)
+    networks::project_in(&network.settings.labels)
 }
 
 pub(super) fn removing(name: &str) -> Failure {
@@ -255,6 +255,3 @@ pub(super) fn immutable_differences(network: &Network, wanted: &NetworkRequest) 
     }
     differences
 }
-
-/// The label that said which project a network belongs to, before it was Compose's own.
-const LEGACY_PROJECT_LABEL: &str = "overlayd.project";

@@ -7,6 +7,7 @@ use gossip::service::{ServiceBody, ServiceSpec};
 use gossip::{
     ClusterState, Endpoint, EndpointBody, NetworkBody, NetworkSettings, NodeFacts, Settings,
 };
+use requests::isolation::ISOLATED_BY;
 
 pub(super) fn settings(old: &Settings, new: &Settings) -> String {
     join([
@@ -36,6 +37,8 @@ pub(super) fn new_network(body: &NetworkBody, settings: &NetworkSettings) -> Str
 /// Isolation has its own events.
 pub(super) fn network(old: &NetworkSettings, new: &NetworkSettings) -> String {
     let mtu = |mtu: Option<u16>| mtu.map_or_else(|| "automatic".into(), |mtu| mtu.to_string());
+    let [old_labels, new_labels] =
+        [old, new].map(|it| it.labels.iter().filter(|(key, _)| *key != ISOLATED_BY));
     join([
         transition("name", &old.name, &new.name),
         transition("MTU", mtu(old.mtu), mtu(new.mtu)),
@@ -43,7 +46,7 @@ pub(super) fn network(old: &NetworkSettings, new: &NetworkSettings) -> String {
         transition("host access", old.hosts, new.hosts),
         transition("flow recording", old.watched, new.watched),
         changed(&[
-            ("labels", old.labels != new.labels),
+            ("labels", old_labels.ne(new_labels)),
             ("parents", old.parents != new.parents),
             ("routes", old.routes != new.routes),
             ("egress", old.egress != new.egress),
