@@ -64,7 +64,6 @@ pub(crate) async fn apply(
     io: &mut Io<'_>,
 ) -> anyhow::Result<u8> {
     let Some(stack) = stack(client, &mut args.files, io).await? else { return Ok(1) };
-    request::check_agent(client, &stack).await?;
     let (prune, ports_later) = (args.prune, args.ports_later);
     let request = ApplyRequest { prune, ports_later, ..request::of(&stack) };
     let request = request::for_agent(client, request).await?;
