@@ -3,7 +3,10 @@
 //! A client of the API socket is root on this host, but a peer is not, so a new API route is closed to peers until it is added
 //! below. The caller is identified by the key of its connection, never by the request.
 
+mod rate_limit;
+
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use api::error::Failure;
 use api::routes;
@@ -21,6 +24,7 @@ use crate::services::traffic;
 use crate::state::Agent;
 use crate::status::peers;
 use crate::{connectivity, docker_engine, networks, policies, ports, services, why};
+use rate_limit::RateLimit;
 
 /// Handles incoming RPCs, each on its own task. Only the diagnostic calls need `agent`.
 pub(crate) async fn run(
@@ -28,15 +32,16 @@ pub(crate) async fn run(
     joined: Arc<Joined>,
     mut incoming: mpsc::Receiver<RpcCall>,
 ) -> anyhow::Result<()> {
+    let limit = Arc::new(RateLimit::default());
     while let Some(RpcCall { from, request, reply }) = incoming.recv().await {
-        let (agent, joined) = (agent.clone(), joined.clone());
+        let (agent, joined, limit) = (agent.clone(), joined.clone(), limit.clone());
         tokio::spawn(async move {
             let response = match Request::decode(&request) {
                 Ok(Request::Space(ask)) => {
                     Response::Space(joined.allocator.answer(from, &ask).await)
                 }
                 Ok(Request::Command(ask)) => {
-                    Response::Command(encode(answer(&agent, &joined, from, &ask).await))
+                    Response::Command(encode(answer(&agent, &joined, &limit, from, &ask).await))
                 }
                 Err(_) => Response::Unknown,
             };
@@ -50,6 +55,7 @@ pub(crate) async fn run(
 async fn answer(
     agent: &Weak<Agent>,
     joined: &Joined,
+    limit: &RateLimit,
     from: NodeId,
     asked: &[u8],
 ) -> Result<Value, Failure> {
@@ -57,6 +63,10 @@ async fn answer(
         || Failure::bad_request(ErrorCode::BadRequest, "unknown or malformed RPC request");
     let malformed = |error: serde_json::Error| unknown().because(&error);
     let RpcRequest { call, nonce, arguments } = serde_json::from_slice(asked).map_err(malformed)?;
+    let delay = limit.admit(&joined.state(), from, &call, Instant::now())?;
+    if let Some(delay) = delay {
+        tokio::time::sleep(delay).await;
+    }
     macro_rules! on {
         ($($call:expr, $arguments:pat => $answer:expr;)*) => {$(
             let known = Call::from($call);
