@@ -9,6 +9,7 @@ use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use api::client::API_SOCKET;
 use api::client::{Client, ClientError};
@@ -17,10 +18,12 @@ use api::types::{Encryption, Problem, Status};
 use codes::{ProblemCode, Severity};
 use config::{Config, DEFAULT_RUN_DIR, Firewall, Flags};
 use firewall::Interfaces;
+use keeper::client::{ClientError as KeeperError, KeeperInfo};
 use overlay::kernel::{
     Kernel, MINIMUM_VERSIONS, NftError, ProbeError, TablesError, has_wireguard, host_forwarding,
     installed_versions, try_tables,
 };
+use tokio::time::timeout;
 
 use super::status;
 use crate::terminal::output::{Io, count};
@@ -65,8 +68,9 @@ pub(crate) async fn doctor(
     };
     let root = rustix::process::geteuid().is_root();
     checks.push(user(root));
-    let status = client.status().await;
+    let status = agent_status(client).await;
     let running = !matches!(status, Err(ClientError::NotRunning { .. }));
+    let is_hung = matches!(status, Err(ClientError::Timeout { .. }));
     let (status, unavailable) = match status {
         Ok(status) => (Some(status), None),
         Err(error) => (None, Some(no_agent(error))),
@@ -75,9 +79,9 @@ pub(crate) async fn doctor(
     checks.extend(status.iter().flat_map(|status| agent(status, root)));
     let ours = Interfaces::here();
     let keeper = keeper::client::ask(&config.run_dir).await;
-    if !running && matches!(keeper, Ok(None)) && has_networks(&config.run_dir, &ours) {
-        let text = "not running, so this host's endpoints have no DNS or userspace WireGuard";
-        checks.push(Check::new(Outcome::Bad, "keeper", text).hint("systemctl start overlayd"));
+    // An agent that responds reports the keeper itself, and restarts it.
+    if (!running || is_hung) && has_networks(&config.run_dir, &ours) {
+        checks.extend(unsupervised_keeper(&keeper));
     }
     let published = keeper.ok().flatten().is_some_and(|keeper| !keeper.holding.is_empty());
     let usage = Usage::read(client, status.as_ref(), &config, &ours, published).await;
@@ -135,10 +139,34 @@ fn user(root: bool) -> Check {
         .hint("sudo overlayd doctor")
 }
 
+/// The status can be slow on a busy host, so a cheap request first shows whether the agent responds at all.
+async fn agent_status(client: &Client) -> Result<Status, ClientError> {
+    let timed_out = |after| ClientError::Timeout { after };
+    // An error is a response too.
+    drop(timeout(PROBE_TIMEOUT, client.tokens()).await.map_err(|_| timed_out(PROBE_TIMEOUT))?);
+    timeout(STATUS_TIMEOUT, client.status()).await.map_err(|_| timed_out(STATUS_TIMEOUT))?
+}
+
 fn no_agent(error: ClientError) -> Check {
+    if let ClientError::Timeout { .. } = error {
+        let text = format!("{error}: its problems are unknown, and endpoints may fail to start");
+        return Check::new(Outcome::Note, "agent", text).hint(
+            "read `journalctl -u overlayd`; `systemctl restart overlayd` does not interrupt traffic",
+        );
+    }
     let failure = Failure::from(error);
     let check = Check::new(Outcome::Note, "agent", failure.to_string());
     Check { hint: failure.hint, ..check }
+}
+
+fn unsupervised_keeper(keeper: &Result<Option<KeeperInfo>, KeeperError>) -> Option<Check> {
+    let state = match keeper {
+        Ok(None) => "not running",
+        Err(KeeperError::Timeout) => "not responding",
+        _ => return None,
+    };
+    let text = format!("{state}, so this host's endpoints have no DNS or userspace WireGuard");
+    Some(Check::new(Outcome::Bad, "keeper", text).hint("systemctl restart overlayd"))
 }
 
 /// Lists the agent's problems, errors first. Root checks the firewalls itself, and knows which drops matter.
@@ -339,6 +367,8 @@ fn group(groups: &str) -> Check {
     .hint("to allow other users, run `groupadd --system overlayd` and restart the agent")
 }
 
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
 const PROBLEMS_SHOWN: usize = 10;
 /// The flags of a socket that accepts connections.
 const LISTENING: &str = "00010000";
@@ -395,6 +425,14 @@ mod tests {
         assert!(!is_bad(problem(ProblemCode::FewManagers), true));
         assert!(is_bad(problem(ProblemCode::FirewallDrops), false));
         assert!(!is_bad(problem(ProblemCode::FirewallDrops), true), "root has its own check");
+    }
+
+    #[test]
+    fn a_keeper_that_is_absent_or_hangs_is_bad() {
+        for keeper in [Ok(None), Err(KeeperError::Timeout)] {
+            assert_eq!(unsupervised_keeper(&keeper).map(|it| it.outcome), Some(Outcome::Bad));
+        }
+        assert!(unsupervised_keeper(&Err(KeeperError::Closed)).is_none());
     }
 
     #[test]
