@@ -148,6 +148,8 @@ fn bugreport(host: &Host) -> Result<()> {
         ("nodes.json", "h2"),
         ("backends.json", "health check is failing"),
         ("policies.json", "k=[redacted]"),
+        ("events.json", "app: k=[redacted]"),
+        ("events.json", "admits workers"),
         ("metrics.txt", "overlayd_"),
         ("agent.log", "endpoint health changed"),
         ("netns/host/nftables.txt", "table ip ovt"),
@@ -159,8 +161,12 @@ fn bugreport(host: &Host) -> Result<()> {
     }
 
     host.signal_agent(Signal::STOP)?;
+    let doctor = host.spawn(&["doctor", "--config", "good.yaml"]);
     let hung = host.overlayd(&["bugreport", "--config", "good.yaml", "--timeout", "1s"]);
+    let doctor = doctor.and_then(|doctor| doctor.wait(4 * PATIENCE));
     host.signal_agent(Signal::CONT)?;
+    let doctor = doctor?.stdout;
+    ensure!(doctor.contains("did not respond within 3 s") && doctor.contains("vxlan"), "{doctor}");
     let text = unpack(hung?)?;
     has(&text, "contents.txt:status.json", "timed out")?;
     has(&text, "version.txt", "overlayd")?;

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use anyhow::{Result, anyhow};
 use api::client::{Client, ClientError};
+use api::types::{EventHistory, EventQuery};
 use config::{Config, ConfigError};
 use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
@@ -64,6 +65,7 @@ pub(super) fn all(from: &Sources) -> Vec<Item<'_>> {
         Item::api("services", client.services()),
         Item::api("backends", backends(client)),
         Item::api("policies", client.policies()),
+        Item::api("events", events(client)),
         Item::api("plan", client.plan()),
         Item::api("verify", client.verify(false)),
         Item::new("metrics.txt", async move { Ok(client.metrics().await?) }),
@@ -128,6 +130,13 @@ async fn backends(client: &Client) -> Result<Vec<Value>, ClientError> {
     Ok(all)
 }
 
+/// The newest events of all hosts.
+async fn events(client: &Client) -> Result<EventHistory, ClientError> {
+    let mut history = client.event_history(&EventQuery::default()).await?;
+    history.events.drain(..history.events.len().saturating_sub(MAX_EVENTS));
+    Ok(history)
+}
+
 fn version() -> String {
     let now = humantime::format_rfc3339_seconds(SystemTime::now());
     format!("overlayd {}\ncollected at {now}\n", env!("CARGO_PKG_VERSION"))
@@ -183,3 +192,5 @@ fn settings(config: &Result<Config, ConfigError>) -> Result<String> {
 }
 
 const MAX_NAMESPACES: usize = 64;
+/// So many events of the greatest length fit into one item.
+const MAX_EVENTS: usize = 5000;

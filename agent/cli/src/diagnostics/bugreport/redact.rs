@@ -14,9 +14,12 @@ const API_FIELDS: &str = "
     differing domain driver egress encryption endpoint error expose external failed gateways health hint home host_ip id ifname
     interface ip_ranges ips listen mac members message mode mtu name name_held_by names netns network networks node nodes notices
     parent paths phase ports probe problems project protocol requested_by role select service set_by severity source_ip state
-    steps subject subnets tunnels unreachable version vips weights workers_may";
+    steps subject subnets truncated tunnels unreachable unsupported version vips weights workers_may";
 /// API fields that map names to names, addresses or ports. They are kept whole.
 const API_MAPS: &str = "aux_addresses links parents port_names routes";
+/// Event subjects whose name and detail are kept, up to a label value or a token.
+const EVENT_SUBJECTS: &str =
+    "agent backend cluster endpoint network node policy port problem service token";
 /// Log fields that are kept, with those of systemd's own messages.
 const LOG_FIELDS: &str = "
     address after_ms at backend build by chain cluster code container copy docker ended endpoint endpoints error failed family
@@ -49,6 +52,10 @@ pub(super) fn json(value: &mut Value) {
                     "from" | "to" | "allow_from" => map_strings(value, &|s| cut_after(s, &["="])),
                     // A backend's reason ends with its health check's output.
                     "reason" => map_strings(value, &|s| cut_after(s, &[": "])),
+                    "events" => match value {
+                        Value::Array(events) => events.iter_mut().for_each(event),
+                        _ => *value = REDACTED.into(),
+                    },
                     name if is_listed(API_FIELDS, name) => json(value),
                     name if is_listed(API_MAPS, name) => map_strings(value, &line),
                     _ => map_strings(value, &|_| REDACTED.to_owned()),
@@ -56,6 +63,22 @@ pub(super) fn json(value: &mut Value) {
             }
         }
         _ => {}
+    }
+}
+
+fn event(event: &mut Value) {
+    json(event);
+    let subject = event["subject"].as_str().unwrap_or_default();
+    let is_known = is_listed(EVENT_SUBJECTS, subject);
+    // The error that stopped an agent can quote anything.
+    let has_error = subject == "agent" && event["action"] != "started";
+    for (field, is_kept) in [("name", is_known), ("detail", is_known && !has_error)] {
+        let Some(text) = event.get_mut(field) else { continue };
+        // Policies are named by `LABEL=VALUE`. The log truncates text, so a token may be too short for `line` to recognise.
+        map_strings(text, &|s| match is_kept {
+            true => cut_after(s, &["=", "ovl1-"]),
+            false => REDACTED.to_owned(),
+        });
     }
 }
 
@@ -148,6 +171,29 @@ mod tests {
         let mut value = response("s3cret");
         json(&mut value);
         assert_eq!(value, response(REDACTED));
+    }
+
+    #[test]
+    fn events_lose_label_values_tokens_and_unknown_text() {
+        let history = |secret: &str| {
+            let event = |subject: &str, name: &str, action: &str, detail: &str| {
+                json!({
+                    "subject": subject, "name": name, "action": action, "detail": detail,
+                    "requested_by": "h1", "new_field": secret,
+                })
+            };
+            json!({"unsupported": ["h2"], "events": [
+                event("policy", &format!("app: web to tier={secret}"), "created", ""),
+                event("problem", "keeper", "appeared", &format!("bad token ovl1-{secret}")),
+                event("problem", "service_down", "appeared", &format!("health check is failing: {secret}")),
+                event("agent", "h1", "stopped", secret),
+                event("agent", "h1", "started", "0.2.0"),
+                event("new_subject", secret, "created", secret),
+            ]})
+        };
+        let mut value = history("s3cret");
+        json(&mut value);
+        assert_eq!(value, history(REDACTED));
     }
 
     #[test]
