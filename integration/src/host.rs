@@ -130,6 +130,19 @@ impl Host {
         self.json(if is_release { &["status"] } else { &["status", "--local"] })
     }
 
+    /// Waits until this host reports the problem `code`, or until it no longer does.
+    ///
+    /// # Errors
+    /// That does not happen in time.
+    pub fn expect_problem(&self, code: &str, is_reported: bool) -> Result<()> {
+        eventually(&format!("{code} is reported: {is_reported}"), Duration::from_secs(30), || {
+            let status = self.local_status()?;
+            let problems = status["problems"].as_array().context("a list of problems")?;
+            ensure!(problems.iter().any(|it| it["code"] == code) == is_reported, "{status}");
+            Ok(())
+        })
+    }
+
     fn binary(&self) -> Result<PathBuf> {
         let release = *self.release.lock().unwrap_or_else(PoisonError::into_inner);
         release.map_or_else(binary, Release::binary)

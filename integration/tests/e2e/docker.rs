@@ -295,7 +295,9 @@ fn daemon_restart(lab: &Lab) -> Result<()> {
     let endpoint = host.json(&["endpoint", "inspect", "app/web"])?;
     one.kill()?;
     serves()?;
+    host.expect_problem("docker_unreachable", true)?;
     one.daemon()?;
+    host.expect_problem("docker_unreachable", false)?;
     one.docker(&["exec", "web", "true"])?;
     serves()?;
     let same = host.json(&["endpoint", "inspect", "app/web"])?;

@@ -83,8 +83,10 @@ fn every_host(lab: &Lab) -> Result<()> {
         })
     };
     says("not served at 192.0.2.3: ")?;
+    h3.expect_problem("host_dns_not_served", true)?;
     drop(taken);
     says("overlay.internal, at 192.0.2.3")?;
+    h3.expect_problem("host_dns_not_served", false)?;
     let at = format!("@{}", h3.address());
     let found = h1.exec(&["dig", "+short", &at, "web.app.overlay.internal"])?;
     ensure!(found.trim() == web.v4(), "{found}");

@@ -122,7 +122,11 @@ fn no_approval(lab: &Lab) -> Result<()> {
     };
 
     let (job, code) = ask()?;
+    h1.expect_problem("join_pending", true)?;
+    let status = h1.overlayd(&["status"])?.ok()?;
+    ensure!(status.contains("approval to join: h2 (") && !status.contains(&code), "{status}");
     h1.overlayd(&["node", "reject", &code])?.ok()?;
+    h1.expect_problem("join_pending", false)?;
     job.wait(Duration::from_secs(10))?.explains(1, &["rejected"])?;
     is_unjoined(h2)?;
 
