@@ -47,7 +47,7 @@ pub(crate) async fn text(agent: &Agent) -> String {
         }
         families.extend(of_services(&services));
         families.extend(cluster::of_backends(&status::backends::service_health(agent, &state)));
-        families.push(cluster::of_networks(&state));
+        families.extend(cluster::of_settings(&state));
     }
     written(Families(families))
 }

@@ -10,7 +10,7 @@ mod endpoints;
 mod host;
 mod levels;
 mod local_state;
-mod maintenance;
+pub(crate) mod maintenance;
 mod members;
 mod mtu;
 mod networks;
@@ -108,7 +108,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
             }
             let state = joined.state();
             status.notices.extend(levels::notices(&state));
-            status.notices.extend(maintenance::isolation_notice(&state));
+            status.notices.extend(maintenance::notices(&state));
             let (services, now) = (backends::service_health(agent, &state), Instant::now());
             status.notices.extend(backends::notice(&services, now));
             status.problems.extend(backends::problems(&services, now));

@@ -37,9 +37,9 @@ catalogue! {
         "Check `timedatectl` on the named hosts and enable time synchronisation. Until then, one host may reject the tokens \
          of another.";
     ConnectionsFull = "connections_full", Warning,
-        "A network's conntrack table on this host is at least 90% full",
+        "The conntrack table of this host, or of a network on it, is at least 90% full",
         "Find the source with the `conntrack -L` command in the hint, or raise the sysctl `net.netfilter.nf_conntrack_max`. \
-         When the table is full, new connections to isolated endpoints and published ports fail.";
+         When the table is full, new connections that need an entry fail: outbound, to isolated endpoints or to published ports.";
     Disk = "disk", Error,
         "The agent cannot write its local state, so endpoints cannot be attached or detached",
         "Run `df` on the data directory. Free some space, or repair the file system.";

@@ -1,4 +1,4 @@
-//! Metrics about the whole cluster as this host sees it: backends, isolated networks and the problems of other hosts.
+//! Metrics about the whole cluster as this host sees it: backends, what operators have set, and the problems of other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,6 +8,7 @@ use gossip::ClusterState;
 
 use super::Family;
 use crate::status::backends::{ServiceHealth, State};
+use crate::status::maintenance;
 
 /// Only `ready` is reported when it is 0, so a healthy service has two series.
 pub(super) fn of_backends(services: &[ServiceHealth]) -> [Family; 2] {
@@ -37,12 +38,34 @@ pub(super) fn of_backends(services: &[ServiceHealth]) -> [Family; 2] {
     ]
 }
 
-pub(super) fn of_networks(state: &ClusterState) -> Family {
+pub(super) fn of_settings(state: &ClusterState) -> [Family; 4] {
     let named = state.networks.values().filter(|network| network.conflict.is_none());
     let isolated: BTreeMap<_, _> =
         named.map(|it| (&it.settings.name, u64::from(it.settings.isolated))).collect();
-    Family::gauge("network_isolated", "1 if the network denies traffic that no policy allows")
-        .by("network", isolated)
+    let pins = maintenance::pins(state);
+    let pins = pins.iter().map(|(service, node)| ([service.as_str(), node.as_str()], 1));
+    let settings = [
+        ("encrypted", state.settings.encrypted.to_string()),
+        ("level", state.level().to_string()),
+        ("workers-may", state.settings.workers_may.to_string()),
+    ];
+    let settings = settings.iter().map(|(name, value)| ([*name, value.as_str()], 1));
+    [
+        Family::gauge("network_isolated", "1 if the network denies traffic that no policy allows")
+            .by("network", isolated),
+        Family::gauge(
+            "network_policies",
+            "Policies on the network; each `allow_from` counts as one",
+        )
+        .by("network", maintenance::policy_counts(state)),
+        Family::gauge(
+            "service_pinned",
+            "1 for the node to which a single-replica service is pinned",
+        )
+        .by_two("service", "node", pins),
+        Family::gauge("cluster_setting_info", "1 for the current value of each cluster setting")
+            .by_two("setting", "value", settings),
+    ]
 }
 
 pub(super) fn of_peers(others: &ClusterProblems) -> [Family; 2] {

@@ -1,4 +1,6 @@
-//! States that an operator has set or must act on: drained nodes, watched and isolated networks, and pending joins.
+//! States that an operator has set or must act on: drains, recordings, isolation, policies, pins and pending joins.
+
+use std::collections::BTreeMap;
 
 use api::error::told;
 use api::text::some_of;
@@ -26,17 +28,42 @@ pub(super) fn problems(state: &ClusterState) -> Vec<Problem> {
     drained.chain(watched).collect()
 }
 
-/// Isolation is meant to last, so it is a notice and not a problem.
-pub(super) fn isolation_notice(state: &ClusterState) -> Option<String> {
+/// Reports the states that are meant to last, and are therefore not problems.
+pub(super) fn notices(state: &ClusterState) -> Vec<String> {
     let isolated = state.networks.values().filter(|network| network.settings.isolated);
-    let mut names: Vec<_> = isolated.map(|network| &network.settings.name).collect();
-    names.sort();
-    (!names.is_empty()).then(|| {
-        format!(
-            "isolated networks, which deny traffic unless a policy allows it: {}",
-            some_of(&names)
-        )
-    })
+    let mut isolated: Vec<_> = isolated.map(|network| network.settings.name.clone()).collect();
+    isolated.sort();
+    let restricted = policy_counts(state).into_iter().filter(|(_, count)| *count > 0);
+    let restricted = restricted.map(|(network, count)| format!("{network} ({count})")).collect();
+    let pinned = pins(state).into_iter().map(|(service, node)| format!("{service} to {node}"));
+    let lists = [
+        ("isolated networks, which deny traffic unless a policy allows it", isolated),
+        ("networks with policies", restricted),
+        ("pinned services", pinned.collect()),
+    ];
+    let lists = lists.into_iter().filter(|(_, names)| !names.is_empty());
+    let lists = lists.map(|(what, names)| format!("{what}: {}", some_of(&names)));
+    let encrypted =
+        state.settings.encrypted.then(|| "new networks are encrypted by default".into());
+    lists.chain(encrypted).collect()
+}
+
+/// The number of policies on each network. A service's `allow_from` counts as one.
+pub(crate) fn policy_counts(state: &ClusterState) -> BTreeMap<&str, u64> {
+    let policies = state.policies.values().filter(|it| it.holds).map(|it| &it.network);
+    let services = state.services.values().filter(|it| it.body.spec.allow_from.is_some());
+    let mut counts = BTreeMap::<_, u64>::new();
+    for network in policies.chain(services.flat_map(|it| it.body.networks.keys())) {
+        *counts.entry(network).or_default() += 1;
+    }
+    let named = state.networks.values().filter(|network| network.conflict.is_none());
+    named.map(|it| (it.settings.name.as_str(), counts.get(&it.id).copied().unwrap_or(0))).collect()
+}
+
+/// The node of each pinned service.
+pub(crate) fn pins(state: &ClusterState) -> BTreeMap<String, String> {
+    let single = state.services.values().filter(|service| service.body.spec.one_replica);
+    single.filter_map(|it| Some((it.name(), state.node_name(it.home.as_ref()?.node?)))).collect()
 }
 
 /// Reports the hosts that wait for approval at this node.
@@ -57,6 +84,8 @@ pub(super) fn pending_joins(joined: &Joined) -> Option<Problem> {
 #[cfg(test)]
 mod tests {
     use desired::testing::Cluster;
+    use gossip::service::PinnedNode;
+    use gossip::{Party, PolicyBody};
 
     use super::*;
 
@@ -64,13 +93,39 @@ mod tests {
     fn drains_watches_and_isolation_are_reported() {
         let mut cluster = Cluster::new(2);
         let app = cluster.network(0, "app", "10.0.0.0/24");
-        assert_eq!((problems(&cluster.state), isolation_notice(&cluster.state)), (vec![], None));
+        assert_eq!((problems(&cluster.state), notices(&cluster.state)), (vec![], vec![]));
         cluster.state.drained.insert(cluster.node(1));
         let settings = &mut cluster.state.networks.get_mut(&app).expect("created").settings;
         (settings.watched, settings.isolated) = (true, true);
         let subjects: Vec<_> =
             problems(&cluster.state).into_iter().filter_map(|it| it.subject).collect();
         assert_eq!(subjects, ["node/host1", "network/app"]);
-        assert!(isolation_notice(&cluster.state).is_some_and(|text| text.ends_with(": app")));
+        assert!(notices(&cluster.state).concat().ends_with("allows it: app"));
+    }
+
+    #[test]
+    fn policies_pins_and_default_encryption_are_notices() {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        cluster.network(0, "open", "10.0.1.0/24");
+        for (client, holds) in [("web", true), ("removed", false)] {
+            let (from, to) = (Party::Named(client.into()), Party::Named("db".into()));
+            let policy =
+                PolicyBody { network: app, from, to, ports: [].into(), revision: 1, holds };
+            cluster.state.policies.insert(policy.id(), policy);
+        }
+        let (id, node) = (cluster.service(0, app, "db", "10.0.0.100"), Some(cluster.node(1)));
+        let db = cluster.state.services.get_mut(&id).expect("created");
+        (db.body.spec.one_replica, db.body.spec.allow_from) = (true, Some([].into()));
+        db.home = Some(PinnedNode { service: db.name(), revision: 1, node, others: [].into() });
+        cluster.state.settings.encrypted = true;
+        assert_eq!(
+            notices(&cluster.state),
+            [
+                "networks with policies: app (2)",
+                "pinned services: db to host1",
+                "new networks are encrypted by default"
+            ]
+        );
     }
 }

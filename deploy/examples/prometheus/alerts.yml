@@ -49,6 +49,22 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations: {summary: "{{ $value }} hosts report {{ $labels.code }}. Run overlayd status on a manager."}
+      - alert: OverlaydWarningOnOtherHosts
+        expr: max by (job, code) (overlayd_cluster_problem_hosts{severity="warning"}) unless on (job, code) overlayd_problems
+        for: 30m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $value }} hosts report {{ $labels.code }}. Run overlayd status on a manager."}
+      # Members that are down have their own rule.
+      - alert: OverlaydReportsMissing
+        expr: overlayd_cluster_reports_missing{reason="unreachable"} > ignoring (reason, state) overlayd_cluster_members{state="down"}
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "Some live hosts do not report their problems to {{ $labels.instance }}. Run overlayd status there."}
+      - alert: OverlaydNotJoined
+        expr: overlayd_node_joined == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "The agent on {{ $labels.instance }} is not in a cluster. Run overlayd status there."}
       - alert: OverlaydMaintenanceNotEnded
         expr: max by (job, code) (overlayd_problems{code=~"node_drained|backend_drained|backend_zero_weight|network_watched"})
         for: 4h
@@ -63,3 +79,25 @@ groups:
         expr: max by (job, network) (changes(overlayd_network_isolated[15m])) > 0
         labels: {severity: info}
         annotations: {summary: "Default deny was turned on or off for network {{ $labels.network }}. Run overlayd policy ls."}
+      - alert: OverlaydPoliciesChanged
+        expr: max by (job, network) (changes(overlayd_network_policies[15m])) > 0
+        labels: {severity: info}
+        annotations: {summary: "Policies were added to or removed from network {{ $labels.network }}. Run overlayd policy ls."}
+      - alert: OverlaydServiceMoved
+        expr: count by (job, service) (group by (job, service, node) (max_over_time(overlayd_service_pinned[15m]))) > 1
+        labels: {severity: info}
+        annotations: {summary: "Service {{ $labels.service }} was pinned to another node. Run overlayd events --since 1h."}
+      - alert: OverlaydSettingChanged
+        expr: count by (job, setting) (group by (job, setting, value) (max_over_time(overlayd_cluster_setting_info[15m]))) > 1
+        labels: {severity: info}
+        annotations: {summary: "The cluster setting {{ $labels.setting }} was changed. Run overlayd events --since 1h."}
+      - alert: OverlaydRecoveryKeyOnHost
+        expr: overlayd_problems{code="recovery_key_here"}
+        for: 24h
+        labels: {severity: info}
+        annotations: {summary: "The recovery key is still stored on {{ $labels.instance }}. Move it to offline storage."}
+      - alert: OverlaydMixedVersions
+        expr: count by (job) (group by (job, version) (overlayd_build_info)) > 1
+        for: 24h
+        labels: {severity: info}
+        annotations: {summary: "Hosts run {{ $value }} versions of overlayd. overlayd status names them."}

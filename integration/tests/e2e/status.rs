@@ -56,6 +56,12 @@ fn outages(lab: &Lab) -> Result<()> {
     manager.overlayd(&["node", "drain", "h3", "--undo"])?.ok()?;
     passes(manager, "the drain is undone")?;
 
+    manager.overlayd(&["policy", "allow", "--network", "shop_front", "*", "web"])?.ok()?;
+    let text = manager.overlayd(&["status"])?.ok()?;
+    ensure!(text.contains("networks with policies: shop_front (1)"), "{text}");
+    has_metric(manager, r#"network_policies{network="shop_front"} 1"#)?;
+    has_metric(manager, r#"cluster_setting_info{setting="encrypted",value="false"} 1"#)?;
+
     drop(web);
     fails(manager, "all its backends have exited")?;
     has_metric(manager, r#"service_available{service="shop_web"} 0"#)
