@@ -12,6 +12,7 @@ use codes::ProblemCode;
 use desired::addresses::{families, gateway};
 use gossip::Network;
 use keeper::docker::{CREATED_IN_LABEL, DRIVER, ENCRYPTED, MTU, NETWORK};
+use requests::isolation::ISOLATED_BY;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -60,6 +61,8 @@ pub(super) fn wanted(network: &Network) -> NetworkCreateRequest {
     let mut labels: HashMap<_, _> = network.settings.labels.clone().into_iter().collect();
     labels.remove(CREATED_IN_LABEL);
     labels.remove(compose::CONFIG_HASH);
+    // Docker cannot change labels, so this one would outlast `policy isolate --undo`.
+    labels.remove(ISOLATED_BY);
     labels.insert(NETWORK.to_owned(), network.id.to_string());
     let mtu = network.settings.mtu.map(|mtu| (MTU.to_owned(), mtu.to_string()));
     let encrypted = network.body.encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned()));
@@ -111,5 +114,16 @@ mod tests {
             unsupported(&cluster.state.networks[&id], api).is_none()
         };
         assert!(is_supported(four, 41) && is_supported(six, 48) && !is_supported(six, 47));
+    }
+
+    #[test]
+    fn an_operators_isolation_does_not_change_the_docker_network() {
+        let mut cluster = Cluster::new(1);
+        let (app, manager) = (cluster.network(0, "app", "10.0.0.0/24"), cluster.node(0));
+        let network = cluster.state.networks.get_mut(&app).expect("created");
+        network.settings.labels.insert(compose::PROJECT.into(), "shop".into());
+        let before = wanted(network);
+        requests::isolation::isolate(&mut network.settings, manager);
+        assert_eq!(wanted(network), before);
     }
 }
