@@ -12,6 +12,7 @@ use gossip::{Body as _, ClusterState, NetworkBody, NetworkRemoval, NetworkSettin
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use overlay::kernel::current_netns::foreign_routes;
 use requests::allowed;
+use requests::isolation::ISOLATED_BY;
 use requests::names::{find_one_network, place};
 use requests::networks::{check, check_free_in, routes, shown};
 
@@ -50,9 +51,11 @@ pub(crate) async fn create(
 /// As [`create`].
 pub(crate) async fn create_locked(
     caller: Caller<'_>,
-    request: NetworkRequest,
+    mut request: NetworkRequest,
 ) -> Result<Network, Failure> {
     let Caller { joined, from: requested_by, nonce } = caller;
+    // Only `overlayd policy isolate` sets this label.
+    request.labels.remove(ISOLATED_BY);
     check(&request)?;
     let state = joined.state();
     let mut networks = state.networks.values();

@@ -286,6 +286,21 @@ async fn a_worker_has_a_manager_do_it_and_changes_only_its_own() {
 }
 
 #[tokio::test]
+async fn a_new_network_cannot_claim_an_operators_isolation() {
+    let manager = Member::first().await;
+    let worker = manager.admit(1, Role::Worker).await;
+    let file = shop("203.0.113.0/24", &[]);
+    let mut forged = NetworkRequest { isolated: true, ..file.networks[0].clone() };
+    forged.labels.insert(api::compose::PROJECT.into(), "shop".into());
+    forged.labels.insert(requests::isolation::ISOLATED_BY.into(), "operator".into());
+    networks::create(worker.joined.caller(), forged).await.expect("allowed");
+    assert_eq!(manager.applied(&file).await, ["update shop_app"]);
+    assert!(manager.joined.state().networks.values().all(|it| !it.settings.isolated));
+    manager.stop().await;
+    worker.stop().await;
+}
+
+#[tokio::test]
 async fn a_worker_gets_no_further_by_other_routes_or_by_another_worker() {
     let manager = Member::first().await;
     let (owner, other) =
