@@ -40,6 +40,9 @@
 # After changing these settings, also run `systemctl restart overlayd-keeper`.
 #docker: {enabled: true, plugin_socket: /run/docker/plugins/overlayd.sock, socket: /run/docker.sock}
 
+# Flow collection for `overlayd flows` and the dashboard.
+#flows: {enabled: true}
+
 # The level is error, warn, info, debug, trace, or a filter such as info,gossip=debug. The format is text or json.
 #log: {level: info, format: text}
 

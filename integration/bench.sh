@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, half an hour beside the build.
-# Takes parts to run (east-west, encryption, tunnels, mesh, scale, apply, spread, start, names, recover, crowd, endpoints) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
+# Takes parts to run (east-west, flows, encryption, tunnels, mesh, scale, apply, spread, start, names, recover, crowd, endpoints) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
 # instead of one that is built. docs/benchmarks.md has the results.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."

@@ -30,7 +30,7 @@ use crate::ports::{held, not_held};
 use crate::services::traffic;
 use crate::state::Agent;
 use crate::{
-    backup, connectivity, docker_plugin, endpoints, membership, metrics, networks, policies,
+    backup, connectivity, docker_plugin, endpoints, flows, membership, metrics, networks, policies,
     services, status, why,
 };
 
@@ -202,6 +202,9 @@ fn of_networks(api: &mut Api) {
         requests::policies::test(&agent.joined()?.state(), &request)
     });
     api.on(routes::why, |agent, (request,)| async move { why::explain(&agent, &request).await });
+    api.on(routes::flows, |agent, (query,)| async move {
+        flows::merged(agent.flows.as_deref(), &*agent.joined()?, query).await
+    });
     api.on(routes::refused, |agent, ()| async move {
         policies::of_all(&*agent.joined()?, FlowKind::Refused).await
     });

@@ -24,6 +24,7 @@ use crate::cluster::reachability;
 use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::dataplane::{firewalls, forwarding};
 use crate::docker_engine::DockerState;
+use crate::flows::FlowCollector;
 use crate::host::netns;
 use crate::membership::late_address::{self, AddressWait};
 use crate::membership::{address_change, underlay};
@@ -72,7 +73,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let (supervisor, mut ended) = Supervisor::new();
     let backends = BackendState::new(reachability::recall(&config.run_dir));
     let events = Events::open(data_dir.events());
+    let collector = || Arc::new(FlowCollector::new(kernel.clone(), config.run_dir.clone()));
     let agent = Arc::new(Agent {
+        flows: config.flows.enabled.then(collector),
         last_addresses: LastAddresses::open(&config.run_dir),
         config,
         data_dir: Arc::new(data_dir),

@@ -155,6 +155,9 @@ pub(crate) async fn forget(
     ids: &[EndpointId],
 ) -> Result<Vec<LocalEndpoint>, Failure> {
     joined.require_running()?;
+    if let Some(flows) = &agent.flows {
+        flows.read_before_detach(joined, ids).await;
+    }
     let state = joined.state();
     let own = ids.iter().filter_map(|id| state.endpoints.get(id)).filter(|e| e.node == joined.id);
     last_addresses::remember(agent, own.clone().map(|endpoint| &*endpoint.body));

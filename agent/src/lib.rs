@@ -12,6 +12,7 @@ mod storage;
 mod cluster;
 mod dataplane;
 mod docker_engine;
+mod flows;
 mod state;
 
 // Features.

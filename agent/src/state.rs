@@ -19,6 +19,7 @@ use crate::cluster::events::Events;
 use crate::cluster::joined::Joined;
 use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::docker_engine::DockerState;
+use crate::flows::FlowCollector;
 use crate::runtime::lifetime::AgentLifetime;
 use crate::storage::data_dir::DataDir;
 use crate::storage::last_addresses::LastAddresses;
@@ -42,6 +43,8 @@ pub(crate) struct Agent {
     pub(crate) keeper: KeeperState,
     pub(crate) backends: BackendState,
     pub(crate) docker: DockerState,
+    /// The flow history; `None` if collection is turned off.
+    pub(crate) flows: Option<Arc<FlowCollector>>,
     pub(crate) status_cache: status_cache::StatusCache,
     /// Why the metrics listener cannot bind its address, while it cannot.
     pub(crate) metrics_error: watch::Sender<Option<String>>,

@@ -81,6 +81,11 @@ impl Host {
         NameServer::start(&self.namespace, &self.address(), name, address)
     }
 
+    /// The agent's configuration file.
+    pub fn config_file(&self) -> PathBuf {
+        self.directory.join("config.yaml")
+    }
+
     /// Working directory of its commands; `index.html` in it says `hello from <name>`.
     pub fn home(&self) -> PathBuf {
         self.directory.join("home")
@@ -293,7 +298,7 @@ impl Host {
         command
             .arg("agent")
             .arg("--config")
-            .arg(self.directory.join("config.yaml"))
+            .arg(self.config_file())
             .args(["--name", &self.name])
             .args(args)
             .envs(self.clock_variables()?);

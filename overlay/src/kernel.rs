@@ -45,6 +45,7 @@ pub use monitor::listeners::ChangeNotifications;
 pub use monitor::rulesets::RulesetNotices;
 pub use neighbours::arp_probe::probe_address;
 pub use nftables::drop_counters::Drops;
+pub use nftables::flow_reader::{FlowCounter, FlowReading};
 pub use nftables::reader::Count;
 pub use observe::incremental::{Observation, PreviousPass};
 pub use observe::sandbox_addresses::SandboxAddresses;

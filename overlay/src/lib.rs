@@ -36,6 +36,7 @@
 #![doc = include_str!("../README.md")]
 
 mod build;
+pub mod flow_counters;
 pub mod forwarding;
 pub mod host_routing;
 mod intent;

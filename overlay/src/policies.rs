@@ -17,6 +17,7 @@
 //! keep or revive a connection that no policy allows.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use nft::{Chain, Rules, Ruleset, Set, Value, add_element, element};
@@ -39,6 +40,11 @@ pub const REFUSED: [&str; 2] = ["policy_refused4", "policy_refused6"];
 ///
 /// For connectionless traffic between two high ports or two low ports the client is unknown, so both directions are recorded.
 pub const SEEN: [&str; 2] = ["policy_seen4", "policy_seen6"];
+
+/// The most elements in each of [`REFUSED`] and [`SEEN`].
+pub(crate) const FLOWS_SIZE: usize = 65_535;
+/// How long such an element remains after its last packet, in whole hours.
+pub(crate) const FLOWS_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Asks for an echo, as type and code are read where others have their source port: type 8, and 128 for IPv6.
 const PINGS: [(Value, u16); 2] = [(Value::Protocol(1), 8 << 8), (Value::Protocol(58), 128 << 8)];
@@ -348,8 +354,9 @@ fn watch(network: &NetworkIntent) -> Ruleset {
 
 /// A set that packets add to: `CLIENT . SERVER . PROTOCOL . PORT`.
 fn flows(address: &str) -> Set {
+    let hours = FLOWS_TIMEOUT.as_secs() / 3600;
     Set::of(format!(
-        "type {address} . {address} . inet_proto . inet_service; size 65535; flags dynamic,timeout; timeout 1h; counter"
+        "type {address} . {address} . inet_proto . inet_service; size {FLOWS_SIZE}; flags dynamic,timeout; timeout {hours}h; counter"
     ))
 }
 

@@ -63,6 +63,8 @@ pub struct Config {
     pub wireguard: Wireguard,
     /// Docker integration.
     pub docker: Docker,
+    /// Flow collection.
+    pub flows: Flows,
 }
 
 /// UDP ports. The gossip port is per node. The others apply to the cluster and are only read by `init`.
@@ -99,6 +101,13 @@ pub struct Docker {
     plugin_socket: Option<PathBuf>,
     /// Docker's API socket.
     pub socket: PathBuf,
+}
+
+/// Settings for flow collection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Flows {
+    /// Whether this host counts flows and keeps their history.
+    pub enabled: bool,
 }
 
 /// Log settings.
@@ -278,6 +287,7 @@ impl Default for Config {
                 plugin_socket: None,
                 socket: DEFAULT_DOCKER_SOCKET.into(),
             },
+            flows: Flows { enabled: true },
         }
     }
 }

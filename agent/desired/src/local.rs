@@ -56,6 +56,8 @@ pub struct LocalNode {
     pub dns_upstreams: Vec<SocketAddr>,
     /// The address of the host's DNS server, if it has one.
     pub dns_listen: Option<SocketAddr>,
+    /// Whether sandboxes count their flows. It does not change while the agent runs.
+    pub counts_flows: bool,
 }
 
 impl LocalNode {

@@ -10,11 +10,12 @@ use std::mem;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use gossip::{NetworkId, ServiceId};
+use gossip::{ClusterState, NetworkId, ServiceId};
 use imbl::OrdMap;
 use ipnet::IpNet;
 use keeper_types::{HOST_DNS_ADDRESS, HOST_DNS_LISTEN_ADDRESS};
 use loadbalancer::{Host, HostNetwork, Interface, Network};
+use overlay::flow_counters::{self, ClientSubnets};
 use overlay::{Elements, Family, LINK_GROUP, NetnsKey, NetworkIntent, Rules, uplink_name};
 use words::Diff;
 
@@ -79,7 +80,7 @@ impl Renderer {
     ) -> Tables {
         self.services.update(table);
         let elements = network_elements(table, sites, &self.services);
-        let mut tables = self.sandboxes.update(attached, elements);
+        let mut tables = self.sandboxes.update(inputs, attached, elements);
         tables.extend(mesh(table, inputs, sites, networks, &self.services));
         if inputs.local.dns_listen == Some(HOST_DNS_ADDRESS) {
             let host = Arc::make_mut(tables.entry(NetnsKey::Host).or_default());
@@ -146,6 +147,7 @@ impl SandboxTables {
     /// Renders the tables of the sandboxes whose inputs changed, and returns all tables.
     fn update(
         &mut self,
+        inputs: &Inputs,
         attached: &OrdMap<String, SandboxNetworks>,
         elements: NetworkElements,
     ) -> Tables {
@@ -166,7 +168,7 @@ impl SandboxTables {
                 self.tables.remove(&ns);
                 continue;
             };
-            let make = || of_sandbox(to, &self.elements);
+            let make = || of_sandbox(inputs, to, &self.elements);
             let tables = match to.interfaces.is_empty() {
                 true => self.alike.entry(to.networks.clone()).or_insert_with(make).clone(),
                 false => make(),
@@ -194,14 +196,31 @@ fn network_elements(
     sites.iter().filter(|site| site.need.endpoint).filter_map(|site| of(site.network.id)).collect()
 }
 
-fn of_sandbox(to: &SandboxNetworks, elements: &NetworkElements) -> overlay::Tables {
+fn of_sandbox(
+    inputs: &Inputs,
+    to: &SandboxNetworks,
+    elements: &NetworkElements,
+) -> overlay::Tables {
     let shared: Vec<_> =
         to.networks.iter().filter_map(|id| elements.get(id)).flatten().cloned().collect();
     let is_balanced = !shared.is_empty() || !to.interfaces.is_empty();
     let balance = || loadbalancer::sandbox(&to.interfaces);
     let mut rules = Rules { shared, ..is_balanced.then(balance).unwrap_or_default() };
     rules.ruleset.chains.insert("names".into(), names());
+    if inputs.local.counts_flows {
+        flow_counters::add(&mut rules, &client_subnets(&inputs.state, &to.networks));
+    }
     Arc::new(BTreeMap::from([(Family::Inet, rules)]))
+}
+
+/// Overlay networks have only endpoints. A physical network has other hosts too, and the uplinks carry this host's own connections.
+fn client_subnets(state: &ClusterState, networks: &BTreeSet<NetworkId>) -> ClientSubnets {
+    let mut clients = ClientSubnets { ignored: Vec::new(), recorded: super::uplinks(state) };
+    for body in networks.iter().filter_map(|id| Some(&state.networks.get(id)?.body)) {
+        let list = if body.is_physical() { &mut clients.recorded } else { &mut clients.ignored };
+        list.extend(body.subnet4.map(IpNet::from).into_iter().chain(body.subnet6.map(IpNet::from)));
+    }
+    clients
 }
 
 /// The routing mesh: a table for each network through which some node publishes a port, and one for the host if it publishes any.

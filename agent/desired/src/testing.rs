@@ -137,6 +137,7 @@ impl Cluster {
             forwarding: Default::default(),
             routing: Default::default(),
             dns_ttl: 5,
+            counts_flows: false,
             dns_upstreams: Vec::new(),
             dns_listen: None,
         }

@@ -140,6 +140,12 @@ impl Caller<'_> {
     }
 }
 
+/// Whether the called node runs an older version that lacks the call. An older manager rejects the call as malformed, and an
+/// older worker as a request that it cannot relay.
+pub(crate) fn is_unknown_call(failure: &Failure) -> bool {
+    failure.code == ErrorCode::BadRequest || failure.code == ErrorCode::NotAManager
+}
+
 /// Refuses a request or a response that the other node would not read.
 fn check_size(what: &str, bytes: &[u8]) -> Result<(), Failure> {
     // The margin is for the envelope.

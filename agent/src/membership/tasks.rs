@@ -57,6 +57,9 @@ impl Tasks<'_> {
         );
         let (kernel, draining) = (agent.dataplane.kernel.clone(), agent.backends.draining.clone());
         self.follow("flows", ConntrackCleaner { kernel, reconcile: reconcile(), draining }.run());
+        if let Some(collector) = agent.flows.clone() {
+            self.follow("flow-history", collector.run(joined()));
+        }
         self.follow("outside", outside.run(joined()));
         if *self.joined.gossip.own_log().borrow() == OwnLog::Asking {
             self.follow("own-log", cleanup::remove_stale_once_synced(agent.clone(), joined()));

@@ -32,6 +32,7 @@ impl Agent {
             dns_ttl: self.config.dns.ttl,
             dns_upstreams: self.config.dns.upstreams.clone(),
             dns_listen: self.config.dns.listen,
+            counts_flows: self.config.flows.enabled,
         }
     }
 }

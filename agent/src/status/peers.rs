@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use api::error::{Failure, told};
+use api::error::told;
 use api::types::{ClusterProblems, Problem, SharedProblem, Status};
-use codes::{ErrorCode, ProblemCode};
+use codes::ProblemCode;
 use gossip::{ClusterState, MemberState, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, gather};
+use crate::cluster::rpc::{Call, gather, is_unknown_call};
 use crate::state::Agent;
 use crate::state::status_cache::Cached;
 
@@ -89,11 +89,6 @@ async fn collect(joined: &Joined) -> ClusterProblems {
     let (reports, late) = gather(alive, ask).await;
     unreachable.extend(late);
     merge(&state, reports, unreachable)
-}
-
-/// An older manager rejects the call as malformed, and an older worker as a request that it cannot relay.
-fn is_unknown_call(failure: &Failure) -> bool {
-    failure.code == ErrorCode::BadRequest || failure.code == ErrorCode::NotAManager
 }
 
 fn sanitize(report: Report) -> Report {

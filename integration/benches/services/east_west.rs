@@ -83,7 +83,7 @@ impl Backend {
     }
 
     /// Its own address and its service's, once the client's connections get there by both.
-    fn reached(&self, client: &Sandbox, family: u8) -> Result<[IpAddr; 2]> {
+    pub(crate) fn reached(&self, client: &Sandbox, family: u8) -> Result<[IpAddr; 2]> {
         let ns = Namespace::of_process(client.pid());
         let own = if family == 4 { self.sandbox.v4() } else { self.sandbox.v6() };
         eventually(&format!("{} is served", self.name), Duration::from_secs(15), || {
@@ -98,7 +98,7 @@ impl Backend {
     }
 }
 
-const FILE: &str = "\
+pub(crate) const FILE: &str = "\
 name: bench
 services:
   near:

@@ -9,6 +9,7 @@ mod crowd;
 mod east_west;
 mod encryption;
 mod endpoints;
+mod flows;
 mod load;
 mod mesh;
 mod names;
@@ -101,6 +102,7 @@ type Part = fn(&Effort) -> Result<()>;
 
 const PARTS: &[(&str, Part)] = &[
     ("east-west", east_west::run),
+    ("flows", flows::run),
     ("encryption", encryption::run),
     ("tunnels", tunnels::run),
     ("mesh", mesh::run),

@@ -42,8 +42,12 @@ impl Turns {
 
     /// The median of a thing's share of another in each round.
     pub(crate) fn ratio(&self, thing: usize, of: usize) -> f64 {
-        let rounds = self.values[thing].iter().zip(&self.values[of]);
-        median(rounds.map(|(a, b)| a / b).collect())
+        median(self.ratios(thing, of))
+    }
+
+    /// The ratio of one thing to another in each round.
+    pub(crate) fn ratios(&self, thing: usize, of: usize) -> Vec<f64> {
+        self.values[thing].iter().zip(&self.values[of]).map(|(a, b)| a / b).collect()
     }
 }
 

@@ -34,6 +34,7 @@ mod faults;
 mod firewall;
 mod firewalls;
 mod floating;
+mod flows;
 mod forwarding;
 mod getting_started;
 mod guards;
@@ -177,6 +178,7 @@ fn main() -> ExitCode {
         routes::scenarios(),
         egress::scenarios(),
         floating::scenarios(),
+        flows::scenarios(),
         run_errors::scenarios(),
         demo::scenarios(),
         upgrade::scenarios(),

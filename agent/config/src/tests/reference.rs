@@ -85,7 +85,7 @@ fn page_lists_every_variable_and_no_other() {
 #[test]
 fn flag_and_variable_of_each_row_set_its_key() {
     let key = "hmac-sha256:ns2:MDEyMzQ1Njc4OWFiY2RlZg==";
-    let samples = ["192.0.2.9:9", "9", "true", "json", "leave", "kernel", key];
+    let samples = ["192.0.2.9:9", "9", "true", "false", "json", "leave", "kernel", key];
     for row in rows() {
         let sample = samples.into_iter().find_map(|value| {
             let config =

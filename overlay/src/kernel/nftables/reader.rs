@@ -1,6 +1,7 @@
 //! Reads overlayd's nftables tables, elements and counters over netlink.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::time::Duration;
 
 use nft::{Element, Elements, Family, Shape, TABLE, Table};
 
@@ -22,6 +23,7 @@ const GETTABLE: u16 = (SUBSYSTEM as u16) << 8 | 1;
 const GETCHAIN: u16 = (SUBSYSTEM as u16) << 8 | 4;
 const GETRULE: u16 = (SUBSYSTEM as u16) << 8 | 7;
 const GETOBJ: u16 = (SUBSYSTEM as u16) << 8 | 19;
+const TABLE_HANDLE: u16 = 4;
 const CHAIN_NAME: u16 = 3;
 const RULE_CHAIN: u16 = 2;
 const OBJECT_NAME: u16 = 2;
@@ -32,6 +34,7 @@ const COUNTER: u32 = 1;
 const COUNTER_BYTES: u16 = 1;
 const COUNTER_PACKETS: u16 = 2;
 /// NFTA_SET_ELEM and NFTA_EXPR.
+const ELEMENT_EXPIRATION: u16 = 5;
 const ELEMENT_EXPRESSION: u16 = 7;
 const EXPRESSION_NAME: u16 = 1;
 const EXPRESSION_DATA: u16 = 2;
@@ -222,6 +225,31 @@ pub(crate) fn counted(
     Ok(each(&socket.dump(&get_elements(family, set))?).filter_map(counted).collect())
 }
 
+/// The handle of our table, if it exists. Each new table in a namespace gets a higher one.
+pub(crate) fn table_handle(
+    socket: &mut Netfilter,
+    family: Family,
+) -> Result<Option<u64>, NetlinkError> {
+    match socket.request(&message(GETTABLE, family)) {
+        Ok(tables) => Ok(tables.first().and_then(|table| be64(table, TABLE_HANDLE))),
+        Err(error) if error.errno == errno::ENOENT => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The raw key, counter and remaining lifetime of each element of a dynamic set. This never pauses.
+pub(crate) fn expiring(
+    socket: &mut Netfilter,
+    family: Family,
+    set: &str,
+) -> Result<Vec<(Vec<u8>, Count, Duration)>, NetlinkError> {
+    let read = |element| {
+        let key = attribute(attribute(element, ELEMENT_KEY)?, VALUE)?.to_vec();
+        Some((key, count(element)?, Duration::from_millis(be64(element, ELEMENT_EXPIRATION)?)))
+    };
+    Ok(each(&socket.dump_unchecked(&get_elements(family, set))?).filter_map(read).collect())
+}
+
 /// The keys of a set, as the kernel has them. An interrupted dump is not retried, so this never pauses.
 pub(crate) fn keys(
     socket: &mut Netfilter,
@@ -256,8 +284,11 @@ fn count(element: &[u8]) -> Option<Count> {
         return None;
     }
     let data = attribute(expression, EXPRESSION_DATA)?;
-    let number = |kind| Some(u64::from_be_bytes(attribute(data, kind)?.try_into().ok()?));
-    Some(Count { packets: number(COUNTER_PACKETS)?, bytes: number(COUNTER_BYTES)? })
+    Some(Count { packets: be64(data, COUNTER_PACKETS)?, bytes: be64(data, COUNTER_BYTES)? })
+}
+
+fn be64(attributes: &[u8], kind: u16) -> Option<u64> {
+    Some(u64::from_be_bytes(attribute(attributes, kind)?.try_into().ok()?))
 }
 
 fn message(kind: u16, family: Family) -> Message {

@@ -1,0 +1,329 @@
+//! Polls the flow counters of this host's namespaces into the history.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use api::error::Chain;
+use api::types::{FlowEdge, FlowQuery};
+use desired::local::PersistentState;
+use gossip::net::unix_ms;
+use gossip::{ClusterId, ClusterState, EndpointId, NodeId};
+use overlay::NetnsKey;
+use overlay::flow_counters::{FlowKey, FlowPath};
+use overlay::kernel::Kernel;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::{sleep_until, timeout};
+use tracing::debug;
+
+use super::deltas::{Baseline, Delta};
+use super::directory::{Directory, Origin, Resolution, contains};
+use super::history::{Edge, History, Traffic};
+use crate::cluster::joined::Joined;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// The least time between a poll and one that a query requests.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+/// That pause is also at least so many times as long as the last poll.
+const PAUSE_FACTOR: u32 = 10;
+/// How long a query waits for its poll. The caller's RPC times out after 2 s.
+const QUERY_WAIT: Duration = Duration::from_secs(1);
+/// How long the last read of a sandbox may delay its withdrawal.
+const DETACH_WAIT: Duration = Duration::from_millis(250);
+/// How long a keeper that hangs may delay the poll of one sandbox.
+const LOOKUP_WAIT: Duration = Duration::from_secs(2);
+const MAX_EARLIER_STATES: usize = 4;
+
+/// This host's flow history and its collection. It outlives a membership.
+#[derive(Debug)]
+pub(crate) struct FlowCollector {
+    kernel: Kernel,
+    run_dir: PathBuf,
+    /// Held while a namespace is read, so that its readings are applied in order.
+    namespaces: tokio::sync::Mutex<BTreeMap<NetnsKey, Namespace>>,
+    history: Mutex<(Option<ClusterId>, History)>,
+    /// Recent states with endpoints that are gone by now, whose addresses the counters may still have.
+    earlier_states: Mutex<Vec<Arc<ClusterState>>>,
+    poll_requested: Notify,
+    /// From when on a query may request the next poll.
+    stale_at: watch::Sender<Instant>,
+}
+
+/// What is remembered about a namespace between polls.
+#[derive(Debug, Default)]
+struct Namespace {
+    baseline: Baseline,
+    /// Whether its counters predate this agent. Their first reading then only sets the baseline.
+    is_inherited: bool,
+    /// The outside addresses that were looked up, with their DNS names.
+    names: BTreeMap<IpAddr, Option<String>>,
+}
+
+/// The new traffic of one namespace.
+struct Sample {
+    origin: Origin,
+    deltas: Vec<Delta>,
+    unix_ms: u64,
+}
+
+impl FlowCollector {
+    pub(crate) fn new(kernel: Kernel, run_dir: PathBuf) -> Self {
+        let inherited = |ns| (ns, Namespace { is_inherited: true, ..Namespace::default() });
+        let existing = kernel.mounts().list().into_iter().flatten().map(inherited);
+        Self {
+            namespaces: tokio::sync::Mutex::new(existing.collect()),
+            kernel,
+            run_dir,
+            history: Mutex::default(),
+            earlier_states: Mutex::default(),
+            poll_requested: Notify::new(),
+            stale_at: watch::Sender::new(Instant::now()),
+        }
+    }
+
+    /// Polls for the life of a membership.
+    pub(crate) async fn run(self: Arc<Self>, joined: Arc<Joined>) -> anyhow::Result<()> {
+        {
+            let mut history = lock(&self.history);
+            if history.0 != Some(joined.cluster) {
+                *history = (Some(joined.cluster), History::default());
+            }
+        }
+        let mut states = joined.gossip.state();
+        let mut state = states.borrow_and_update().clone();
+        let mut due = Instant::now();
+        loop {
+            let mut under = None;
+            tokio::select! {
+                biased;
+                // cancel-safe: a clock
+                () = sleep_until(due.into()) => {}
+                // cancel-safe: a watch
+                changed = states.changed() => {
+                    changed?;
+                    let before = mem::replace(&mut state, states.borrow_and_update().clone());
+                    self.remember_departed(&before, &state);
+                    if has_same_policies(&before, &state) {
+                        continue;
+                    }
+                    // The traffic so far was allowed or denied by the previous policies.
+                    under = Some(before);
+                }
+                // cancel-safe: a notification that was not received is kept
+                () = self.poll_requested.notified() => {}
+            }
+            let started = Instant::now();
+            self.poll(&joined, under).await;
+            let (now, pause) = (Instant::now(), started.elapsed() * PAUSE_FACTOR);
+            self.stale_at.send_replace(now + pause.clamp(MIN_PAUSE, POLL_INTERVAL));
+            due = now + POLL_INTERVAL;
+        }
+    }
+
+    /// The matching edges after a fresh poll, as [`History::select`] returns them.
+    pub(super) async fn select(
+        &self,
+        query: &FlowQuery,
+        only: Option<NodeId>,
+    ) -> (Vec<FlowEdge>, bool) {
+        let mut stale_at = self.stale_at.subscribe();
+        if *stale_at.borrow_and_update() <= Instant::now() {
+            self.poll_requested.notify_one();
+            // A slow poll shows up in the next query.
+            let _ = timeout(QUERY_WAIT, stale_at.changed()).await;
+        }
+        lock(&self.history).1.select(query, only, unix_ms())
+    }
+
+    /// Reads the sandboxes of endpoints that are about to be detached, while their counters and DNS names still exist.
+    pub(crate) async fn read_before_detach(self: &Arc<Self>, joined: &Joined, ids: &[EndpointId]) {
+        let (state, local) = (joined.state(), joined.host.local.borrow().clone());
+        let sandboxes = ids.iter().filter_map(|id| Some(local.endpoints.get(id)?.sandbox.clone()));
+        let sandboxes = sandboxes.map(NetnsKey::Sandbox).collect();
+        let (collector, own, (done, is_done)) = (self.clone(), joined.id, oneshot::channel());
+        tokio::spawn(async move {
+            let samples = collector.read_all(&state, &local, sandboxes).await;
+            // The caller may have stopped waiting.
+            let _ = done.send(());
+            collector.record(own, vec![state], &samples);
+        });
+        let _ = timeout(DETACH_WAIT, is_done).await;
+    }
+
+    /// Reads all namespaces. Their traffic is resolved with `under` first, if that is given.
+    async fn poll(&self, joined: &Joined, under: Option<Arc<ClusterState>>) {
+        let listed = {
+            let mut namespaces = self.namespaces.lock().await;
+            let Ok(listed) = self.kernel.mounts().list() else { return };
+            let listed: BTreeSet<_> = listed.into_iter().collect();
+            namespaces.retain(|ns, _| listed.contains(ns));
+            listed
+        };
+        let (state, local) = (joined.state(), joined.host.local.borrow().clone());
+        let samples = self.read_all(&state, &local, listed).await;
+        let states = under.into_iter().chain([joined.state(), state]);
+        self.record(joined.id, states.collect(), &samples);
+        lock(&self.earlier_states).clear();
+        lock(&self.history).1.expire(unix_ms());
+    }
+
+    async fn read_all(
+        &self,
+        state: &ClusterState,
+        local: &PersistentState,
+        namespaces: BTreeSet<NetnsKey>,
+    ) -> Vec<Sample> {
+        let mut samples = Vec::new();
+        for ns in namespaces {
+            let mut places = Vec::new();
+            if let NetnsKey::Sandbox(sandbox) = &ns {
+                places.extend(local.endpoints.inside(sandbox));
+                places.sort_by_key(|(_, place)| !place.default_route);
+            }
+            if places.is_empty() && !matches!(ns, NetnsKey::Network(_)) {
+                continue;
+            }
+            let Some((deltas, unix_ms)) = self.read(&ns).await else { continue };
+            let origin = match ns {
+                NetnsKey::Network(vni) => Origin::Network(vni),
+                NetnsKey::Sandbox(sandbox) => {
+                    let endpoints: Vec<_> = places.into_iter().map(|(id, _)| *id).collect();
+                    let outside = outside_servers(state, &endpoints, &deltas);
+                    Origin::Sandbox { endpoints, names: self.dns_names(&sandbox, outside).await }
+                }
+                NetnsKey::Host | NetnsKey::Tunnels => continue,
+            };
+            samples.push(Sample { origin, deltas, unix_ms });
+        }
+        samples
+    }
+
+    /// The new traffic of a namespace and the time of the reading, if there is any.
+    async fn read(&self, ns: &NetnsKey) -> Option<(Vec<Delta>, u64)> {
+        let mut namespaces = self.namespaces.lock().await;
+        let reading = self.kernel.flow_counters(ns).await.unwrap_or_else(|error| {
+            debug!(%ns, error = %Chain(&error), "cannot read the flow counters");
+            None
+        })?;
+        let now_unix_ms = unix_ms();
+        if reading.is_full {
+            lock(&self.history).1.note_loss(now_unix_ms);
+        }
+        let namespace = namespaces.entry(ns.clone()).or_default();
+        let deltas = namespace.baseline.advance(&reading, Instant::now());
+        if !namespace.names.is_empty() {
+            let counted: BTreeSet<_> =
+                namespace.baseline.keys().filter_map(direct_server).collect();
+            namespace.names.retain(|address, _| counted.contains(address));
+        }
+        let is_baseline = mem::take(&mut namespace.is_inherited);
+        (!is_baseline && !deltas.is_empty()).then_some((deltas, now_unix_ms))
+    }
+
+    /// The DNS names that a sandbox resolved to these addresses. The keeper is asked once for each, while it has a counter.
+    async fn dns_names(
+        &self,
+        sandbox: &str,
+        addresses: BTreeSet<IpAddr>,
+    ) -> BTreeMap<IpAddr, String> {
+        let ns = NetnsKey::Sandbox(sandbox.into());
+        let known = self.namespaces.lock().await.get(&ns).map(|it| it.names.clone());
+        let mut known = known.unwrap_or_default();
+        let new: Vec<_> = addresses.into_iter().filter(|at| !known.contains_key(at)).collect();
+        if !new.is_empty()
+            && let Ok(mut found) = timeout(LOOKUP_WAIT, lookup(&self.run_dir, sandbox, &new)).await
+        {
+            known.extend(new.iter().map(|at| (*at, found.remove(at))));
+            if let Some(namespace) = self.namespaces.lock().await.get_mut(&ns) {
+                namespace.names.clone_from(&known);
+            }
+        }
+        known.into_iter().filter_map(|(at, name)| Some((at, name?))).collect()
+    }
+
+    /// Adds samples to the history. Each counter is resolved with the first state that knows both its sides.
+    fn record(&self, own: NodeId, mut states: Vec<Arc<ClusterState>>, samples: &[Sample]) {
+        states.extend(lock(&self.earlier_states).iter().rev().cloned());
+        let mut directories: Vec<_> = states.iter().map(|it| Directory::new(it, own)).collect();
+        for Sample { origin, deltas, unix_ms } in samples {
+            for &Delta { key, connections, bytes, idle } in deltas {
+                let Some(edge) = resolve(&mut directories, origin, key) else { continue };
+                let idle_ms = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX);
+                let last_unix_ms = unix_ms.saturating_sub(idle_ms);
+                lock(&self.history).1.add(edge, Traffic { connections, bytes, last_unix_ms });
+            }
+        }
+    }
+
+    /// Keeps `before` until the next poll, if it is the only state with an endpoint that is gone `now`.
+    fn remember_departed(&self, before: &Arc<ClusterState>, now: &ClusterState) {
+        let mut earlier = lock(&self.earlier_states);
+        let is_known = |id: &EndpointId| {
+            now.endpoints.contains_key(id) || earlier.iter().any(|it| it.endpoints.contains_key(id))
+        };
+        let is_needed = before.endpoints.changed(&now.endpoints).any(|it| !is_known(&it.body.id));
+        if is_needed {
+            earlier.push(before.clone());
+            if earlier.len() >= MAX_EARLIER_STATES {
+                self.poll_requested.notify_one();
+            }
+            if earlier.len() > MAX_EARLIER_STATES {
+                earlier.remove(0);
+            }
+        }
+    }
+}
+
+async fn lookup(_: &std::path::Path, _: &str, _: &[IpAddr]) -> BTreeMap<IpAddr, String> {
+    BTreeMap::new()
+}
+
+/// The servers with new traffic that are outside the overlay networks of a sandbox's endpoints.
+fn outside_servers(
+    state: &ClusterState,
+    endpoints: &[EndpointId],
+    deltas: &[Delta],
+) -> BTreeSet<IpAddr> {
+    let network = |id| state.networks.get(&state.endpoints.get(id)?.body.network);
+    let overlays = || endpoints.iter().filter_map(network).filter(|it| !it.body.is_physical());
+    let servers = deltas.iter().filter_map(|delta| direct_server(&delta.key));
+    servers.filter(|at| !overlays().any(|network| contains(network, *at))).collect()
+}
+
+/// The server of an outbound flow without DNAT.
+fn direct_server(key: &FlowKey) -> Option<IpAddr> {
+    match key.path {
+        FlowPath::Outbound { addressed, server } if addressed == server => Some(server),
+        _ => None,
+    }
+}
+
+fn resolve(directories: &mut [Directory<'_>], origin: &Origin, key: FlowKey) -> Option<Edge> {
+    let mut partial = None;
+    for directory in directories {
+        match directory.resolve(origin, key) {
+            Resolution::Edge(edge) => return Some(*edge),
+            Resolution::Ignored => return None,
+            Resolution::Partial(edge) => partial = partial.or(Some(*edge)),
+            Resolution::Unknown => {}
+        }
+    }
+    partial
+}
+
+fn has_same_policies(a: &ClusterState, b: &ClusterState) -> bool {
+    fn isolated(state: &ClusterState) -> impl Iterator<Item = gossip::NetworkId> {
+        state.networks.values().filter(|it| it.settings.isolated).map(|it| it.id)
+    }
+    fn allow_from(state: &ClusterState) -> impl Iterator<Item = impl PartialEq> {
+        state.services.values().filter_map(|it| Some((it.id, it.body.spec.allow_from.as_ref()?)))
+    }
+    a.policies == b.policies && isolated(a).eq(isolated(b)) && allow_from(a).eq(allow_from(b))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

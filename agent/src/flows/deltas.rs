@@ -1,0 +1,122 @@
+//! Turns successive readings of a namespace's counters into the traffic between them.
+//!
+//! A counter restarts at zero when its table is rewritten or its element expires. If a restart cannot be told from an increase, it
+//! is taken for an increase, so traffic may be undercounted but is never counted twice.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use overlay::flow_counters::FlowKey;
+use overlay::kernel::{Count, FlowCounter, FlowReading};
+
+/// The last known counters of one namespace.
+#[derive(Debug, Default)]
+pub(super) struct Baseline {
+    table: u64,
+    counters: BTreeMap<FlowKey, KnownCounter>,
+}
+
+#[derive(Debug)]
+struct KnownCounter {
+    count: Count,
+    read_at: Instant,
+    expires_at: Instant,
+}
+
+/// The traffic of one counter since the previous reading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Delta {
+    pub(super) key: FlowKey,
+    pub(super) connections: u64,
+    pub(super) bytes: u64,
+    /// The time since its last packet.
+    pub(super) idle: Duration,
+}
+
+impl Baseline {
+    /// Takes a reading that is newer than all earlier ones, and returns the counters that increased.
+    pub(super) fn advance(&mut self, reading: &FlowReading, now: Instant) -> Vec<Delta> {
+        if self.table != reading.table {
+            *self = Self { table: reading.table, counters: BTreeMap::new() };
+        }
+        let mut deltas = Vec::new();
+        for &FlowCounter { key, count, idle, expires_in } in &reading.counters {
+            let known = KnownCounter { count, read_at: now, expires_at: now + expires_in + SLACK };
+            let before = self.counters.insert(key, known).filter(|it| it.continues_as(count, now));
+            let before = before.map_or_else(Count::default, |it| it.count);
+            let (packets, bytes) = (count.packets - before.packets, count.bytes - before.bytes);
+            if packets > 0 || bytes > 0 {
+                let connections = if key.is_first { packets } else { 0 };
+                deltas.push(Delta { key, connections, bytes, idle });
+            }
+        }
+        // A dump can skip an element, so a missing one is kept until it must have expired.
+        let keeps_missing = self.counters.len() <= reading.counters.len() + MAX_MISSING;
+        self.counters.retain(|_, it| it.read_at == now || (keeps_missing && it.expires_at > now));
+        deltas
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &FlowKey> {
+        self.counters.keys()
+    }
+}
+
+impl KnownCounter {
+    /// Whether `count` can belong to the same element. Without a new packet, an element does not outlive its expiry.
+    fn continues_as(&self, count: Count, now: Instant) -> bool {
+        let has_decreased = count.packets < self.count.packets || count.bytes < self.count.bytes;
+        let has_expired = count.packets == self.count.packets && self.expires_at <= now;
+        !has_decreased && !has_expired
+    }
+}
+
+/// Covers the time between the kernel's dump and `now`.
+const SLACK: Duration = Duration::from_secs(1);
+/// Bounds the memory for a sandbox that keeps replacing its elements.
+const MAX_MISSING: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use overlay::flow_counters::FlowPath;
+
+    use super::*;
+
+    /// Each reading is its time in seconds, its table, and the packets of one element if that is listed.
+    fn connections(readings: &[(u64, u64, Option<u64>)]) -> Vec<u64> {
+        let server = [10, 0, 0, 2].into();
+        let path = FlowPath::Outbound { addressed: server, server };
+        let key = FlowKey { path, protocol: 6, port: 80, is_first: true };
+        let (mut baseline, start) = (Baseline::default(), Instant::now());
+        let advance = |&(at, table, packets): &(u64, u64, Option<u64>)| {
+            let counter = |packets| FlowCounter {
+                key,
+                count: Count { packets, bytes: 60 * packets },
+                idle: Duration::ZERO,
+                expires_in: Duration::from_secs(600),
+            };
+            let counters = packets.map(counter).into_iter().collect();
+            let reading = FlowReading { table, counters, is_full: false };
+            let deltas = baseline.advance(&reading, start + Duration::from_secs(at));
+            deltas.iter().map(|delta| delta.connections).sum()
+        };
+        readings.iter().map(advance).collect()
+    }
+
+    #[test]
+    fn only_the_increase_is_counted() {
+        assert_eq!(connections(&[(0, 1, Some(3)), (10, 1, Some(3)), (20, 1, Some(5))]), [3, 0, 2]);
+    }
+
+    #[test]
+    fn a_restarted_counter_is_counted_from_zero() {
+        assert_eq!(connections(&[(0, 1, Some(3)), (10, 2, Some(4))]), [3, 4], "a new table");
+        assert_eq!(connections(&[(0, 1, Some(3)), (10, 1, Some(2))]), [3, 2], "a flushed set");
+        assert_eq!(connections(&[(0, 1, Some(1)), (610, 1, Some(1))]), [1, 1], "expired unseen");
+        assert_eq!(connections(&[(0, 1, Some(1)), (610, 1, None), (620, 1, Some(2))]), [1, 0, 2]);
+    }
+
+    #[test]
+    fn an_element_that_one_dump_skips_is_not_counted_again() {
+        assert_eq!(connections(&[(0, 1, Some(3)), (10, 1, None), (20, 1, Some(4))]), [3, 0, 1]);
+    }
+}

@@ -1,0 +1,385 @@
+//! Resolves a counter's addresses to workloads, and finds the policy that decides between them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use api::compose;
+use api::types::{FlowPeer, FlowPeerKind};
+use desired::addresses::gateway;
+use desired::rules::{RuleSource, Rules, Verdict};
+use gossip::service::{Exposed, Ineligibility, Protocol, Service};
+use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, Tag};
+use ipnet::IpNet;
+use overlay::flow_counters::{FlowKey, FlowPath};
+use requests::names::{full_name, own_name};
+use requests::policies::describe_rule;
+
+use super::history::{Edge, Side};
+
+/// The name of all clients outside the cluster. It cannot be a DNS name or a workload's name.
+const OUTSIDE: &str = "(outside)";
+
+/// The namespace in which a counter was read.
+#[derive(Debug)]
+pub(super) enum Origin {
+    Sandbox {
+        /// Its endpoints, starting with the one that has the default route.
+        endpoints: Vec<EndpointId>,
+        /// The DNS names that it resolved to outside addresses.
+        names: BTreeMap<IpAddr, String>,
+    },
+    /// A network, by VNI.
+    Network(u32),
+}
+
+/// What one cluster state says about a counter.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Resolution {
+    Edge(Box<Edge>),
+    /// An address on an overlay network belongs to no endpoint. Another state may know it.
+    Partial(Box<Edge>),
+    /// The traffic is counted elsewhere, or is of no interest.
+    Ignored,
+    /// The state does not have the counter's sandbox or network.
+    Unknown,
+}
+
+/// A cluster state, with indexes that are built for each network on first use.
+pub(super) struct Directory<'a> {
+    state: &'a ClusterState,
+    own: NodeId,
+    networks: BTreeMap<NetworkId, NetworkIndex<'a>>,
+}
+
+struct NetworkIndex<'a> {
+    services: BTreeMap<EndpointId, &'a Service>,
+    vips: BTreeMap<IpAddr, &'a Service>,
+    rules: Option<Rules<'a>>,
+}
+
+impl<'a> Directory<'a> {
+    pub(super) fn new(state: &'a ClusterState, own: NodeId) -> Self {
+        Self { state, own, networks: BTreeMap::new() }
+    }
+
+    pub(super) fn resolve(&mut self, origin: &Origin, key: FlowKey) -> Resolution {
+        let state = self.state;
+        let placed = |ids: &[EndpointId]| -> Vec<_> {
+            let endpoints = ids.iter().filter_map(|id| state.endpoints.get(id));
+            endpoints.filter_map(|it| Some((it, state.networks.get(&it.body.network)?))).collect()
+        };
+        let resolution = match (origin, key.path) {
+            (Origin::Sandbox { endpoints, names }, FlowPath::Outbound { addressed, server }) => {
+                self.outbound(&placed(endpoints), key, addressed, server, names.get(&server))
+            }
+            (Origin::Sandbox { endpoints, .. }, FlowPath::Inbound { local, client }) => {
+                self.inbound(&placed(endpoints), key, local, client)
+            }
+            (Origin::Network(vni), FlowPath::Denied { client, server }) => {
+                let network = state.networks.values().find(|network| network.body.vni == *vni);
+                network.map(|network| self.denied(network, key, client, server))
+            }
+            _ => None,
+        };
+        resolution.unwrap_or(Resolution::Unknown)
+    }
+
+    fn outbound(
+        &mut self,
+        own: &[(&'a Endpoint, &'a Network)],
+        key: FlowKey,
+        addressed: IpAddr,
+        server: IpAddr,
+        dns_name: Option<&String>,
+    ) -> Option<Resolution> {
+        let on_subnet = |at| own.iter().find(|(_, network)| contains(network, at));
+        let &(client, network) = on_subnet(addressed).or(on_subnet(server)).or(own.first())?;
+        if server.is_multicast() && port(key).is_none() {
+            // Group membership reports, which the kernel sends by itself.
+            return Some(Resolution::Ignored);
+        }
+        let from = self.workload(client, network, None);
+        let service = self.index(network).vips.get(&addressed).copied();
+        if let Some(endpoint) = self.endpoint_at(network, server) {
+            let Ok(policy) = self.verdict(network, Some(client), endpoint, key) else {
+                // The network's namespace has counted the attempt as denied.
+                return Some(Resolution::Ignored);
+            };
+            let to = self.workload(endpoint, network, service);
+            return Some(Resolution::Edge(edge(from, to, key, policy)));
+        }
+        let is_vip = service.is_some() && addressed == server;
+        let is_unassigned = !is_vip && !network.body.is_physical() && contains(network, server);
+        let (to, is_partial) = match (service, self.node_at(network, server)) {
+            (Some(service), _) => (service_side(service, network.id), is_unassigned),
+            (None, Some(node)) => (node, false),
+            (None, None) => (external(dns_name.map(String::as_str), Some(server)), is_unassigned),
+        };
+        let edge = edge(from, to, key, None);
+        Some(if is_partial { Resolution::Partial(edge) } else { Resolution::Edge(edge) })
+    }
+
+    fn inbound(
+        &mut self,
+        own: &[(&'a Endpoint, &'a Network)],
+        key: FlowKey,
+        local: IpAddr,
+        client: Option<IpAddr>,
+    ) -> Option<Resolution> {
+        let on_subnet = own.iter().find(|(_, network)| contains(network, local));
+        let &(server, network) = on_subnet.or(own.first())?;
+        // An endpoint on a physical network counts its connections itself.
+        let is_endpoint = |at| own.iter().any(|(_, on)| self.endpoint_at(on, at).is_some());
+        if client.is_some_and(is_endpoint) || (local.is_multicast() && port(key).is_none()) {
+            return Some(Resolution::Ignored);
+        }
+        let from = client.and_then(|at| self.node_at(network, at));
+        let from = from.unwrap_or_else(|| external(Some(OUTSIDE), None));
+        // The packets have arrived, so they were not denied: policies do not apply to the endpoint's own host.
+        let policy = self.verdict(network, None, server, key).ok().flatten();
+        Some(Resolution::Edge(edge(from, self.workload(server, network, None), key, policy)))
+    }
+
+    fn denied(
+        &mut self,
+        network: &'a Network,
+        key: FlowKey,
+        client: IpAddr,
+        server: IpAddr,
+    ) -> Resolution {
+        let endpoints = [client, server].map(|at| self.endpoint_at(network, at));
+        let policy = endpoints[1].and_then(|server| self.isolating_policy(network, server));
+        let mut is_partial = false;
+        let mut side = |endpoint: Option<&'a Endpoint>, at| match endpoint {
+            Some(endpoint) => self.workload(endpoint, network, None),
+            None if contains(network, at) => {
+                is_partial = true;
+                external(None, Some(at))
+            }
+            None => external(Some(OUTSIDE), None),
+        };
+        let edge = edge(side(endpoints[0], client), side(endpoints[1], server), key, policy);
+        if is_partial { Resolution::Partial(edge) } else { Resolution::Edge(edge) }
+    }
+
+    /// The policy that allows a connection, or `None` if the server is not isolated. No `client` means one outside the network.
+    fn verdict(
+        &mut self,
+        network: &'a Network,
+        client: Option<&Endpoint>,
+        server: &Endpoint,
+        key: FlowKey,
+    ) -> Result<Option<String>, Denied> {
+        let (state, server) = (self.state, server.body.id);
+        let client = client.map_or(EndpointId::from_bytes([0; 16]), |client| client.body.id);
+        let Some(rules) = self.index(network).rules.as_ref().filter(|_| client != server) else {
+            return Ok(None);
+        };
+        let exposed = |protocol, port| Exposed { first: port, last: port, protocol };
+        let port = match protocol(key) {
+            Some(protocol) => Some(exposed(protocol, key.port)),
+            // Any allowed port also allows ping.
+            None if ICMP.contains(&key.protocol) => None,
+            // Only a rule without ports covers port 0.
+            None => Some(exposed(Protocol::Tcp, 0)),
+        };
+        match rules.verdict(client, server, port) {
+            Verdict::Open => Ok(None),
+            Verdict::Allowed(rule) => Ok(Some(describe_rule(state, rule))),
+            Verdict::Refused => Err(Denied),
+        }
+    }
+
+    fn isolating_policy(&mut self, network: &'a Network, server: &Endpoint) -> Option<String> {
+        let state = self.state;
+        let mut rules = self.index(network).rules.as_ref()?.about(server.body.id);
+        let rule = rules.find(|it| matches!(it.by, RuleSource::Policy(_) | RuleSource::Service(_)));
+        let isolated = || format!("network {} is isolated", network.settings.name);
+        rule.map(|rule| describe_rule(state, rule)).or(network.settings.isolated.then(isolated))
+    }
+
+    /// An endpoint, under the name of `service`, or else of a service that it is a backend of.
+    fn workload(
+        &mut self,
+        endpoint: &Endpoint,
+        network: &'a Network,
+        service: Option<&'a Service>,
+    ) -> Side {
+        let service = service.or(self.index(network).services.get(&endpoint.body.id).copied());
+        let mut side = match service {
+            Some(service) => service_side(service, network.id),
+            None => side(FlowPeerKind::Endpoint, own_name(endpoint)),
+        };
+        side.aliases.extend(service.map(|_| own_name(endpoint)));
+        side.aliases.push(full_name(endpoint, self.state));
+        side.aliases.extend(endpoint.body.label(compose::SERVICE).cloned());
+        side.aliases.extend(endpoint.body.addresses().map(|address| address.to_string()));
+        Side { node: Some(endpoint.node), ..side }
+    }
+
+    /// If several endpoints claim the address, the first claim wins.
+    fn endpoint_at(&self, network: &Network, address: IpAddr) -> Option<&'a Endpoint> {
+        self.state.endpoints.with(Tag::Address(network.id, address)).min_by_key(|it| it.claimed)
+    }
+
+    /// The node that advertises an address. This node also has the uplinks and the gateways of overlay networks.
+    fn node_at(&self, network: &Network, address: IpAddr) -> Option<Side> {
+        let is_gateway = !network.body.is_physical()
+            && subnets(network).any(|net| gateway(&network.body, net) == address);
+        let is_own =
+            is_gateway || desired::uplinks(self.state).iter().any(|net| net.contains(&address));
+        let advertises = |node: &&gossip::Node| {
+            let all =
+                node.facts.iter().flat_map(|it| [&it.advertise].into_iter().chain(&it.others));
+            all.map(std::net::SocketAddr::ip).any(|ip| ip == address)
+        };
+        let id = if is_own { self.own } else { self.state.nodes.values().find(advertises)?.id };
+        let aliases = vec![address.to_string()];
+        Some(Side { aliases, ..side(FlowPeerKind::Node, self.state.node_name(id)) })
+    }
+
+    fn index(&mut self, network: &'a Network) -> &NetworkIndex<'a> {
+        let state = self.state;
+        self.networks.entry(network.id).or_insert_with(|| {
+            let rules = Rules::of(state, network);
+            let mut index =
+                NetworkIndex { services: BTreeMap::new(), vips: BTreeMap::new(), rules };
+            for service in state.services_on(network.id) {
+                for (_, vip) in service.body.vips().filter(|(on, _)| *on == network.id) {
+                    index.vips.entry(vip).or_insert(service);
+                }
+                for backend in state.backends_of(service) {
+                    if backend.ineligible != Some(Ineligibility::NodeNotAllowed) {
+                        index.services.entry(backend.endpoint.body.id).or_insert(service);
+                    }
+                }
+            }
+            index
+        })
+    }
+}
+
+/// The policies deny a connection.
+struct Denied;
+
+/// The protocol numbers of ICMP and ICMPv6.
+const ICMP: [u8; 2] = [1, 58];
+
+/// Whether an address is in one of a network's subnets.
+pub(super) fn contains(network: &Network, address: IpAddr) -> bool {
+    subnets(network).any(|net| net.contains(&address))
+}
+
+fn subnets(network: &Network) -> impl Iterator<Item = IpNet> {
+    network.body.subnet4.map(IpNet::from).into_iter().chain(network.body.subnet6.map(IpNet::from))
+}
+
+fn protocol(key: FlowKey) -> Option<Protocol> {
+    [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
+        .into_iter()
+        .find(|it| it.number() == key.protocol)
+}
+
+fn port(key: FlowKey) -> Option<u16> {
+    protocol(key).map(|_| key.port)
+}
+
+fn edge(from: Side, to: Side, key: FlowKey, policy: Option<String>) -> Box<Edge> {
+    let denied = matches!(key.path, FlowPath::Denied { .. });
+    Box::new(Edge { from, to, protocol: key.protocol, port: port(key), denied, policy })
+}
+
+fn side(kind: FlowPeerKind, name: String) -> Side {
+    Side { peer: FlowPeer { kind, name }, aliases: Vec::new(), node: None }
+}
+
+fn service_side(service: &Service, network: NetworkId) -> Side {
+    let vips = service.body.vips().filter(|(on, _)| *on == network).map(|(_, vip)| vip.to_string());
+    let aliases = [service.body.spec.name.clone()].into_iter().chain(vips).collect();
+    Side { aliases, ..side(FlowPeerKind::Service, service.name()) }
+}
+
+/// A peer outside the cluster, shown by its name if it has one.
+fn external(name: Option<&str>, address: Option<IpAddr>) -> Side {
+    let address = address.map(|address| address.to_string());
+    let name = name.map(str::to_owned).or_else(|| address.clone()).unwrap_or_default();
+    Side { aliases: address.into_iter().collect(), ..side(FlowPeerKind::External, name) }
+}
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    fn ip(text: &str) -> IpAddr {
+        text.parse().expect("an address")
+    }
+
+    fn outbound(addressed: &str, server: &str) -> FlowPath {
+        FlowPath::Outbound { addressed: ip(addressed), server: ip(server) }
+    }
+
+    /// `web`, and `db-1` behind the service `db`.
+    fn shop() -> (Cluster, NetworkId, Origin) {
+        let mut cluster = Cluster::new(2);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        let web = cluster.endpoint(0, app, "web", "10.0.0.2");
+        let db = cluster.endpoint(1, app, "db-1", "10.0.0.3");
+        cluster.service(0, app, "db", "10.0.0.100");
+        cluster.body(db).service = Some("db".into());
+        let names = [(ip("198.51.100.1"), "example.org".into())].into();
+        (cluster, app, Origin::Sandbox { endpoints: vec![web], names })
+    }
+
+    fn shown(cluster: &Cluster, origin: &Origin, path: FlowPath) -> String {
+        let key = FlowKey { path, protocol: 6, port: 80, is_first: true };
+        let text = |Edge { from, to, policy, .. }: Edge| {
+            let policy = policy.map(|it| format!(": {it}")).unwrap_or_default();
+            format!("{} > {:?} {}{policy}", from.peer.name, to.peer.kind, to.peer.name)
+        };
+        match Directory::new(&cluster.state, cluster.node(0)).resolve(origin, key) {
+            Resolution::Edge(edge) => text(*edge),
+            Resolution::Partial(edge) => format!("partial {}", text(*edge)),
+            other => format!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn addresses_resolve_to_workloads() {
+        let (cluster, _, web) = shop();
+        let inbound = |client: Option<&str>| FlowPath::Inbound {
+            local: ip("10.0.0.2"),
+            client: client.map(ip),
+        };
+        for (path, expected) in [
+            (outbound("10.0.0.100", "10.0.0.3"), "web > Service db"),
+            (outbound("10.0.0.3", "10.0.0.3"), "web > Service db"),
+            (outbound("10.0.0.100", "10.0.0.100"), "web > Service db"),
+            (outbound("10.0.0.100", "198.51.100.1"), "web > Service db"),
+            (outbound("10.0.0.1", "10.0.0.1"), "web > Node host0"),
+            (outbound("198.51.100.1", "198.51.100.1"), "web > External example.org"),
+            (outbound("198.51.100.2", "198.51.100.2"), "web > External 198.51.100.2"),
+            (outbound("10.0.0.9", "10.0.0.9"), "partial web > External 10.0.0.9"),
+            (inbound(None), "(outside) > Endpoint web"),
+            (inbound(Some("169.254.240.0")), "host0 > Endpoint web"),
+            (inbound(Some("10.0.0.3")), "Ignored"),
+        ] {
+            assert_eq!(shown(&cluster, &web, path), expected, "{path:?}");
+        }
+    }
+
+    #[test]
+    fn a_denied_attempt_is_not_also_allowed() {
+        let (mut cluster, app, web) = shop();
+        let network = cluster.state.networks.get_mut(&app).expect("made");
+        network.settings.isolated = true;
+        let router = Origin::Network(network.body.vni);
+        assert_eq!(shown(&cluster, &web, outbound("10.0.0.100", "10.0.0.3")), "Ignored");
+        for (client, name) in [("10.0.0.2", "web"), ("203.0.113.7", OUTSIDE)] {
+            let path = FlowPath::Denied { client: ip(client), server: ip("10.0.0.3") };
+            let expected = format!("{name} > Service db: network app is isolated");
+            assert_eq!(shown(&cluster, &router, path), expected);
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Answers flow queries: this host's part, and the merge of all members' parts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use api::error::{Failure, harmless};
+use api::types::{FlowEdge, FlowHistory, FlowPeer, FlowPeerKind, FlowQuery};
+use codes::ErrorCode;
+use gossip::net::unix_ms;
+use gossip::{ClusterState, MemberState, NodeId};
+use requests::names::own_name;
+use serde::{Deserialize, Serialize};
+
+use super::FlowCollector;
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::{Call, gather, is_unknown_call};
+
+/// Reads at most so many matching edges of a node. The result is `None` if it does not collect flows.
+pub(crate) const FLOW_HISTORY: Call<(FlowQuery, usize), Option<Excerpt>> =
+    Call::new("flow_history");
+
+/// The most edges that one query takes from all nodes together, and the range of each node's share.
+const MAX_FETCHED: usize = 50_000;
+const MIN_PER_NODE: usize = 200;
+const MAX_PER_NODE: usize = 4_000;
+/// Leaves room for the envelope within the RPC limit of 1 MiB.
+const MAX_RESPONSE_BYTES: usize = 900 << 10;
+/// The longest filter, name or policy description.
+const MAX_TEXT: usize = 300;
+
+/// The edges of one node that match a query.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Excerpt {
+    edges: Vec<FlowEdge>,
+    truncated: bool,
+}
+
+/// The flows of all members. `collector` is `None` if this host does not collect any.
+///
+/// # Errors
+/// A filter is empty or too long.
+pub(crate) async fn merged(
+    collector: Option<&FlowCollector>,
+    joined: &Joined,
+    query: FlowQuery,
+) -> Result<FlowHistory, Failure> {
+    let query = normalize(query)?;
+    let (state, members) = (joined.state(), joined.members());
+    let is_down = |id: &NodeId| members.0.get(id).is_some_and(|it| it.state == MemberState::Down);
+    let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
+    let (down, asked): (BTreeSet<_>, BTreeSet<_>) = others.partition(is_down);
+    let limit = (MAX_FETCHED / state.nodes.len().max(1)).clamp(MIN_PER_NODE, MAX_PER_NODE);
+    let request = &(query, limit);
+    let ask = |node| async move {
+        match FLOW_HISTORY.ask(joined, node, request).await {
+            Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
+            response => Ok((node, response?)),
+        }
+    };
+    let own = excerpt(collector, &state, joined.id, request.clone());
+    let (own, (responses, unreachable)) = tokio::join!(own, gather(asked, ask));
+
+    let (mut edges, mut not_collecting, mut truncated) = (Vec::new(), Vec::new(), Vec::new());
+    for (node, excerpt) in responses.into_iter().chain([(joined.id, own?)]) {
+        let Some(mut excerpt) = excerpt else {
+            not_collecting.push(node);
+            continue;
+        };
+        truncated.extend(excerpt.truncated.then_some(node));
+        excerpt.edges.truncate(limit);
+        if node != joined.id && !state.is_manager(node) {
+            keep_plausible(&mut excerpt.edges, &state, node, unix_ms());
+        }
+        edges.extend(excerpt.edges.into_iter().map(printable));
+    }
+    Ok(FlowHistory {
+        edges: sum(edges),
+        unreachable: state.node_names(down.into_iter().chain(unreachable)),
+        not_collecting: state.node_names(not_collecting),
+        truncated: state.node_names(truncated),
+    })
+}
+
+/// Serves [`FLOW_HISTORY`]. A worker gets only the edges that involve its own endpoints.
+///
+/// # Errors
+/// A filter is empty or too long.
+pub(crate) async fn excerpt(
+    collector: Option<&FlowCollector>,
+    state: &ClusterState,
+    caller: NodeId,
+    (query, limit): (FlowQuery, usize),
+) -> Result<Option<Excerpt>, Failure> {
+    let query = normalize(query)?;
+    let Some(collector) = collector else { return Ok(None) };
+    let only = (!state.is_manager(caller)).then_some(caller);
+    let (edges, has_lost) = collector.select(&query, only).await;
+    let mut edges = sum(edges);
+    let matching = edges.len();
+    trim(&mut edges, limit.min(MAX_PER_NODE));
+    Ok(Some(Excerpt { truncated: has_lost || edges.len() < matching, edges }))
+}
+
+/// Checks the filters, and writes addresses and DNS names as the history has them.
+fn normalize(mut query: FlowQuery) -> Result<FlowQuery, Failure> {
+    for text in query.from.iter_mut().chain(&mut query.to) {
+        let name = text.trim_end_matches('.');
+        if name.is_empty() || text.len() > MAX_TEXT {
+            let message = format!("a flow filter must be a name of 1 to {MAX_TEXT} bytes");
+            return Err(Failure::bad_request(ErrorCode::BadRequest, message)
+                .hint("name a service, an endpoint, a DNS name or an address"));
+        }
+        *text = name.parse::<IpAddr>().map_or_else(|_| name.to_owned(), |at| at.to_string());
+    }
+    Ok(query)
+}
+
+/// Sums the edges that differ only in their counts, and sorts them.
+fn sum(mut edges: Vec<FlowEdge>) -> Vec<FlowEdge> {
+    fn key(it: &FlowEdge) -> impl Ord {
+        let (from, to) = ((&it.from.name, it.from.kind), (&it.to.name, it.to.kind));
+        (from, to, it.port, &it.protocol, it.denied, &it.policy)
+    }
+    edges.sort_by(|a, b| key(a).cmp(&key(b)));
+    edges.dedup_by(|edge, total| {
+        let is_same = key(edge) == key(total);
+        if is_same {
+            total.connections = total.connections.saturating_add(edge.connections);
+            total.bytes = total.bytes.saturating_add(edge.bytes);
+            total.last_unix_ms = total.last_unix_ms.max(edge.last_unix_ms);
+        }
+        is_same
+    });
+    edges
+}
+
+/// Cuts the edges to one response. The sources take turns, each with its most recent edge first, so a scan cannot displace others.
+fn trim(edges: &mut Vec<FlowEdge>, limit: usize) {
+    edges.sort_by_key(|edge| std::cmp::Reverse(edge.last_unix_ms));
+    let mut taken: BTreeMap<FlowPeer, usize> = BTreeMap::new();
+    let turn = |edge: FlowEdge| {
+        let taken = taken.entry(edge.from.clone()).or_default();
+        *taken += 1;
+        (*taken, edge)
+    };
+    let mut ranked: Vec<_> = edges.drain(..).map(turn).collect();
+    ranked.sort_by_key(|(turn, _)| *turn);
+    let mut bytes = 0;
+    let fits = |edge: &FlowEdge| {
+        bytes += serde_json::to_vec(edge).map_or(0, |json| json.len() + 1);
+        bytes <= MAX_RESPONSE_BYTES
+    };
+    edges.extend(ranked.into_iter().map(|(_, edge)| edge).take(limit).take_while(fits));
+}
+
+/// Keeps the edges that a worker can have counted itself: those of its own workloads.
+///
+/// A workload may be gone by now, so a name is accepted unless it belongs to another node's endpoint, or to a service that the
+/// worker may not serve.
+fn keep_plausible(
+    edges: &mut Vec<FlowEdge>,
+    state: &ClusterState,
+    worker: NodeId,
+    now_unix_ms: u64,
+) {
+    if edges.is_empty() {
+        return;
+    }
+    let mut endpoints: BTreeMap<String, bool> = BTreeMap::new();
+    for endpoint in state.endpoints.values() {
+        *endpoints.entry(own_name(endpoint)).or_default() |= endpoint.node == worker;
+    }
+    let may_serve = |service: &gossip::service::Service| match service.body.nodes.is_empty() {
+        true => state.may_serve(worker, service.body.requested_by),
+        false => service.body.nodes.contains(&worker),
+    };
+    let services: BTreeMap<_, _> =
+        state.services.values().map(|it| (it.name(), may_serve(it))).collect();
+    let is_own = |peer: &FlowPeer| {
+        let (endpoint, service) = (endpoints.get(&peer.name), services.get(&peer.name));
+        // Both kinds look alike in a table, so a name of the other kind is not free.
+        match peer.kind {
+            FlowPeerKind::Endpoint => endpoint.or(service).is_none_or(|own| *own),
+            FlowPeerKind::Service => service.or(endpoint).is_none_or(|own| *own),
+            FlowPeerKind::Node | FlowPeerKind::External => false,
+        }
+    };
+    edges.retain_mut(|edge| {
+        edge.last_unix_ms = edge.last_unix_ms.min(now_unix_ms);
+        // The server's host counts outside clients, and attempts that the client's host did not deny.
+        let is_outside = matches!(edge.from.kind, FlowPeerKind::Node | FlowPeerKind::External);
+        is_own(&edge.from) || ((is_outside || edge.denied) && is_own(&edge.to))
+    });
+}
+
+/// Bounds an edge's text and escapes its control characters.
+fn printable(mut edge: FlowEdge) -> FlowEdge {
+    let texts = [&mut edge.from.name, &mut edge.to.name, &mut edge.protocol].into_iter();
+    for text in texts.chain(&mut edge.policy) {
+        *text = harmless(&text.chars().take(MAX_TEXT).collect::<String>(), &[]).into_owned();
+    }
+    edge
+}
+
+#[cfg(test)]
+mod tests {
+    use FlowPeerKind::{Endpoint, External, Service};
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    fn edge(from: (FlowPeerKind, &str), to: (FlowPeerKind, &str), port: u16) -> FlowEdge {
+        let [from, to] = [from, to].map(|(kind, name)| FlowPeer { kind, name: name.into() });
+        FlowEdge {
+            from,
+            to,
+            protocol: "tcp".into(),
+            port: Some(port),
+            denied: false,
+            policy: None,
+            connections: u64::MAX,
+            bytes: 1,
+            last_unix_ms: port.into(),
+        }
+    }
+
+    #[test]
+    fn a_worker_cannot_report_edges_between_other_workloads() {
+        let mut cluster = Cluster::new(3);
+        let app = cluster.network(0, "app", "10.0.0.0/24");
+        cluster.endpoint(0, app, "web", "10.0.0.2");
+        cluster.endpoint(2, app, "job", "10.0.0.3");
+        let db = cluster.service(0, app, "db", "10.0.0.100");
+        cluster.state.services.get_mut(&db).expect("made").body.nodes = [cluster.node(0)].into();
+        let (web, job, db, outside) =
+            ((Endpoint, "web"), (Endpoint, "job"), (Service, "db"), (External, "(outside)"));
+        let own = [(job, db), (outside, job), ((Endpoint, "exited"), web)];
+        let others = [(web, db), (db, web), (outside, db), (web, job), ((Service, "web"), db)];
+        let mut edges = own.iter().chain(&others).map(|(from, to)| edge(*from, *to, 80)).collect();
+        keep_plausible(&mut edges, &cluster.state, cluster.node(2), 7);
+        assert_eq!(edges, own.map(|(from, to)| FlowEdge { last_unix_ms: 7, ..edge(from, to, 80) }));
+    }
+
+    #[test]
+    fn equal_edges_are_summed_without_overflow() {
+        let [a, b] = [80, 81].map(|port| edge((Endpoint, "web"), (Service, "db"), port));
+        let summed = sum(vec![b.clone(), a.clone(), b.clone()]);
+        assert_eq!(summed, [a, FlowEdge { bytes: 2, ..b }]);
+    }
+
+    #[test]
+    fn a_scan_does_not_displace_other_sources_from_a_response() {
+        let mut edges: Vec<_> =
+            (2..50).map(|n| edge((Endpoint, "scan"), (Service, "db"), n)).collect();
+        edges.push(edge((Endpoint, "web"), (Service, "db"), 1));
+        trim(&mut edges, 3);
+        assert_eq!(edges.iter().filter_map(|edge| edge.port).collect::<Vec<_>>(), [49, 1, 48]);
+    }
+
+    #[test]
+    fn filters_are_bounded_and_normalized() {
+        let to = |text: &str| {
+            let query = FlowQuery { to: Some(text.into()), ..FlowQuery::default() };
+            normalize(query).ok().and_then(|query| query.to)
+        };
+        assert_eq!(to("FD00:0::01").as_deref(), Some("fd00::1"));
+        assert_eq!(to("example.org.").as_deref(), Some("example.org"));
+        assert_eq!((to(""), to(&"x".repeat(MAX_TEXT + 1))), (None, None));
+    }
+}

@@ -1,0 +1,81 @@
+//! Measures what flow collection costs in connection rate.
+//!
+//! Two hosts each run a client and a backend, and one of them collects. Halfway they swap, which cancels any other difference
+//! between them.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use integration::{Lab, Namespace, eventually};
+
+use crate::Effort;
+use crate::east_west::{Backend, FILE, PORT};
+use crate::load::connections;
+use crate::stats::Turns;
+
+const SOON: Duration = Duration::from_secs(30);
+/// Each usual round is split into so many, because the difference is small and noise drifts.
+const SPLIT: u32 = 10;
+
+pub(crate) fn run(effort: &Effort) -> Result<()> {
+    let lab = Lab::quiet(2)?;
+    lab.form_cluster()?;
+    let file = lab.host(1).home().join("bench.yaml");
+    fs::write(&file, FILE)?;
+    lab.host(1).overlayd(&["apply", "-f", &file.to_string_lossy()])?.ok()?;
+    let mut pairs = Vec::new();
+    for (host, service) in lab.hosts().iter().zip(["near", "far"]) {
+        eventually("the host knows the network", SOON, || {
+            host.overlayd(&["network", "inspect", "bench_net"])?.ok()
+        })?;
+        let client = host.run("bench_net", &format!("{service}-client"), &["sleep", "3600"])?;
+        let backend = Backend::start(host, service)?;
+        let config = fs::read_to_string(host.config_file())?;
+        pairs.push((host, client, backend, config));
+    }
+
+    // By the host that collects, then by direct or VIP.
+    let mut halves: Vec<Vec<Turns>> = Vec::new();
+    for collecting in 0..2 {
+        let mut paths = Vec::new();
+        for (n, (host, client, backend, config)) in pairs.iter().enumerate() {
+            let is_on = n == collecting;
+            host.stop_agent()?;
+            fs::write(host.config_file(), format!("{config}\nflows.enabled: {is_on}\n"))?;
+            host.start_agent(&[])?;
+            for sandbox in [client, &backend.sandbox] {
+                eventually("the rules follow the setting", SOON, || {
+                    let rules = sandbox.exec(&["nft", "list", "ruleset"])?;
+                    ensure!(rules.contains("flow_client") == is_on, "{rules}");
+                    Ok(())
+                })?;
+            }
+            paths.push((Namespace::of_process(client.pid()), backend.reached(client, 4)?));
+        }
+        let measure = |path: usize| {
+            Turns::take(effort.rounds * SPLIT as usize, 2, |is_on| {
+                let (from, to) = &paths[if is_on == 1 { collecting } else { 1 - collecting }];
+                connections(from, SocketAddr::new(to[path], PORT), effort.slice / SPLIT)
+            })
+        };
+        halves.push(vec![measure(0)?, measure(1)?]);
+    }
+
+    println!("\n### Flow collection\n");
+    println!("New IPv4 connections to a backend on the client's host.\n");
+    println!(
+        "| Path | Off, 1/s | On, 1/s | Ratio | Quartiles of the rounds' ratios |\n|---|---|---|---|---|"
+    );
+    for (path, name) in ["direct", "through the VIP"].into_iter().enumerate() {
+        let (first, second) = (&halves[0][path], &halves[1][path]);
+        let [off, on] = [0, 1].map(|is_on| (first.median(is_on) * second.median(is_on)).sqrt());
+        let rounds = first.ratios(1, 0).into_iter().zip(second.ratios(1, 0));
+        let mut ratios: Vec<_> = rounds.map(|(a, b)| (a * b).sqrt()).collect();
+        ratios.sort_by(f64::total_cmp);
+        let [low, ratio, high] = [1, 2, 3].map(|quartile| ratios[ratios.len() * quartile / 4]);
+        println!("| {name} | {off:.0} | {on:.0} | {ratio:.3} | {low:.3} to {high:.3} |");
+    }
+    Ok(())
+}

@@ -1,0 +1,167 @@
+//! The flow history: collected in sandboxes, and merged across hosts.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Host, Lab, Sandbox, Scenario, ask, echo, eventually};
+use serde_json::{Value, json};
+
+use crate::servers::knows;
+use crate::services::write;
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    vec![Scenario::new("flows::each_connection_is_counted_once_with_its_verdict", 3, counted)]
+}
+
+const SOON: Duration = Duration::from_secs(30);
+
+const FILE: &str = "\
+name: shop
+services:
+  web:
+    networks: [back]
+    ports: ['8080:80']
+  db:
+    networks: [back]
+    x-overlayd: {allow_from: [web]}
+networks:
+  back: {}
+";
+
+/// Attempts that wait for the data plane go to port 81, so that the counts of other ports are exact.
+fn counted(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let (h1, h2, worker) = (lab.host(1), lab.host(2), lab.host(3));
+    h1.overlayd(&["apply", "-f", &write(h1, "shop.yaml", FILE)?])?.ok()?;
+    let start = |host: &Host, name, flags: &[&str]| {
+        knows(host, "shop_back")?;
+        eventually("the host has the services", SOON, || host.json(&["service", "inspect", "db"]))?;
+        let words = echo(name, &["80", "81", "82", "5432"]);
+        let mut sandbox = host.run_with("shop_back", name, flags, &words)?;
+        sandbox
+            .job()
+            .until("that it listens", SOON, |text| text.contains("ready").then_some(()))?;
+        anyhow::Ok(sandbox)
+    };
+    let web = start(h1, "web1", &["--service", "web"])?;
+    let db = start(h2, "db1", &["--service", "db"])?;
+    let job = start(worker, "job", &[])?;
+
+    // To the VIP over IPv4 and directly over IPv6, each by TCP and UDP.
+    reaches(&web, &["db", db.v6(), job.v4()])?;
+    web.exec(&ask(&["each", "5432", "db", db.v6()]))?;
+    let allowed = |protocol, connections| {
+        format!(
+            "shop_web > shop_db 5432/{protocol} allowed by allow_from of service shop_db: {connections}"
+        )
+    };
+    let query = json!({"from": "web", "to": "db1"});
+    shows(h2, &query, 5432, &[allowed("tcp", 2), allowed("udp", 2)])?;
+    web.exec(&ask(&["big", "db", "82", "100000"]))?;
+    eventually("the reply's bytes are counted", SOON, || {
+        let edges = edges(h2, &query, 82)?;
+        let bytes = edges.first().and_then(|edge| edge["bytes"].as_u64());
+        ensure!(bytes.is_some_and(|bytes| bytes > 100_000), "{edges:?}");
+        Ok(())
+    })?;
+
+    eventually("the job is denied", SOON, || {
+        job.exec(&ask(&["each", "81", "db"]))?;
+        ensure!(!edges(h1, &json!({"denied": true}), 81)?.is_empty(), "no denied flow");
+        Ok(())
+    })?;
+    job.exec(&ask(&["each", "5432", "db"]))?;
+    eventually("its attempts are shown, and only as denied", SOON, || {
+        let shown: Vec<_> = edges(h1, &json!({"from": "job"}), 5432)?.iter().map(line).collect();
+        // A retransmitted SYN is one more attempt.
+        let is_denied = |line: &String| line.contains("denied by allow_from of service shop_db");
+        ensure!(shown.len() == 2 && shown.iter().all(is_denied), "{shown:?}");
+        Ok(())
+    })?;
+
+    eventually("a client of the published port is shown", SOON, || {
+        lab.fabric().exec(&ask(&["each", "8080", &h2.address()]))?;
+        let shown: Vec<_> = edges(h2, &json!({}), 80)?.iter().map(line).collect();
+        let is_outside = |line: &String| line.starts_with("(outside) > shop_web 80/tcp allowed");
+        ensure!(shown.len() == 1 && shown.iter().all(is_outside), "{shown:?}");
+        Ok(())
+    })?;
+
+    // A container that exits between two polls.
+    let _upstream = lab.name_server("example.org", lab.outside().parse()?)?;
+    let run = ["run", "--network", "shop_back", "--name", "brief", "--"];
+    h2.overlayd(&[&run[..], &ask(&["each", "9", "example.org"])].concat())?.ok()?;
+    let outbound = ["tcp", "udp"].map(|it| format!("brief > example.org 9/{it} allowed: 1"));
+    shows(h1, &json!({"to": lab.outside()}), 9, &outbound)?;
+
+    // The first host holds these edges, and the second holds none that involve the worker.
+    web.exec(&ask(&["each", "5432", job.v4()]))?;
+    let to_job = ["tcp", "udp"].map(|it| format!("shop_web > job 5432/{it} allowed: 1"));
+    shows(worker, &json!({"from": "shop_web"}), 5432, &to_job)?;
+    let seen = flows(worker, &json!({}))?;
+    let is_own = |edge: &Value| edge["from"]["name"] == "job" || edge["to"]["name"] == "job";
+    ensure!(seen["edges"].as_array().is_some_and(|all| all.iter().all(is_own)), "{seen}");
+
+    // The counters outlive the agent, and must not be counted again.
+    h1.stop_agent()?;
+    h1.start_agent(&[])?;
+    eventually("the new agent collects", SOON, || {
+        reaches(&web, &["db"])?;
+        ensure!(!edges(h1, &query, 81)?.is_empty(), "no flow");
+        Ok(())
+    })?;
+    web.exec(&ask(&["each", "5432", "db"]))?;
+    shows(h1, &query, 5432, &[allowed("tcp", 1), allowed("udp", 1)])?;
+    eventually("the counters are no drift", SOON, || h1.overlayd(&["verify"])?.ok())?;
+
+    worker.stop_agent()?;
+    let config = worker.config_file();
+    fs::write(&config, fs::read_to_string(&config)? + "\nflows: {enabled: false}\n")?;
+    worker.start_agent(&[])?;
+    eventually("the worker does not collect", SOON, || {
+        let (all, table) = (flows(h2, &json!({}))?, job.exec(&["nft", "list", "ruleset"])?);
+        ensure!(all["not_collecting"] == json!(["h3"]), "{all}");
+        ensure!(!table.contains("flow_client"), "{table}");
+        Ok(())
+    })
+}
+
+fn reaches(client: &Sandbox, servers: &[&str]) -> Result<()> {
+    eventually("the servers respond", SOON, || {
+        let answers = client.exec(&ask(&[&["each", "81"], servers].concat()))?;
+        // An answer has five words, and an error three.
+        ensure!(answers.lines().all(|line| line.split(' ').count() == 5), "{answers}");
+        Ok(())
+    })
+}
+
+fn flows(host: &Host, query: &Value) -> Result<Value> {
+    let (socket, query) = (host.run_dir().join("api.sock"), query.to_string());
+    let (socket, header) = (socket.to_string_lossy(), "content-type: application/json");
+    let curl = ["curl", "-fsS", "--unix-socket", &socket, "-H", header, "--data", &query];
+    Ok(serde_json::from_str(&host.exec(&[&curl[..], &["http://overlayd/v1/flows"]].concat())?)?)
+}
+
+fn edges(host: &Host, query: &Value, port: u16) -> Result<Vec<Value>> {
+    let history = flows(host, query)?;
+    let edges = history["edges"].as_array().context("no list of edges")?;
+    Ok(edges.iter().filter(|edge| edge["port"] == port).cloned().collect())
+}
+
+/// Waits until the matching edges to a port are exactly these.
+fn shows(host: &Host, query: &Value, port: u16, expected: &[String]) -> Result<()> {
+    eventually(&format!("{} shows {expected:?}", host.name()), SOON, || {
+        let shown: Vec<_> = edges(host, query, port)?.iter().map(line).collect();
+        ensure!(shown == expected, "{shown:?}");
+        Ok(())
+    })
+}
+
+fn line(edge: &Value) -> String {
+    let texts = [&edge["from"]["name"], &edge["to"]["name"], &edge["protocol"]];
+    let [from, to, protocol] = texts.map(|text| text.as_str().unwrap_or_default());
+    let verdict = if edge["denied"] == true { "denied" } else { "allowed" };
+    let policy = edge["policy"].as_str().map(|it| format!(" by {it}")).unwrap_or_default();
+    format!("{from} > {to} {}/{protocol} {verdict}{policy}: {}", edge["port"], edge["connections"])
+}

@@ -1,0 +1,257 @@
+//! The nftables sets that count a sandbox's flows, and the meaning of their keys.
+//!
+//! Flows are counted inside the sandbox, so the counts do not depend on the path that packets take outside it. Every sandbox has
+//! connection tracking already, for the DNAT of its resolver.
+//!
+//! ```text
+//!   flow_client*   original destination . server . protocol . server port . confirmed   connections that the sandbox opened
+//!   flow_server*   local address . client . protocol . server port . confirmed          connections from outside its networks
+//! ```
+//!
+//! A packet costs at most one set update. Conntrack confirms a connection after its first packet, so the element without that bit
+//! counts connections, and both elements together count bytes. A connection between two endpoints is counted only at its client.
+//! A client outside the known subnets is recorded as the local address, so that the number of clients cannot fill the set.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use nft::Rules;
+
+use crate::policies::{FLOWS_SIZE, FLOWS_TIMEOUT, REFUSED};
+
+/// The sources that a sandbox's rules distinguish among the clients that connect to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientSubnets {
+    /// Subnets with only endpoints, which count their connections themselves.
+    pub ignored: Vec<IpNet>,
+    /// Subnets whose clients are recorded by address.
+    pub recorded: Vec<IpNet>,
+}
+
+/// What one set element counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FlowKey {
+    /// The two sides.
+    pub path: FlowPath,
+    /// The IP protocol's number.
+    pub protocol: u8,
+    /// The server's port, after DNAT. For a protocol without ports it is two bytes of the header.
+    pub port: u16,
+    /// Whether each counted packet is a new connection, or a denied attempt.
+    pub is_first: bool,
+}
+
+/// The two sides of a counted flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FlowPath {
+    /// The sandbox is the client.
+    Outbound {
+        /// The address that it connected to, such as a VIP.
+        addressed: IpAddr,
+        /// The destination after DNAT.
+        server: IpAddr,
+    },
+    /// The sandbox is the server.
+    Inbound {
+        /// The sandbox's address.
+        local: IpAddr,
+        /// The client, if it is in [`ClientSubnets::recorded`].
+        client: Option<IpAddr>,
+    },
+    /// A policy denied the packets in a network's namespace.
+    Denied {
+        /// Their source.
+        client: IpAddr,
+        /// Their destination.
+        server: IpAddr,
+    },
+}
+
+/// A pair of sets, IPv4 and IPv6, that count flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlowSets {
+    /// A sandbox's outbound connections.
+    Client,
+    /// A sandbox's inbound connections.
+    Server,
+    /// The packets that a network's policies denied.
+    Denied,
+}
+
+impl FlowSets {
+    /// The names of the sets in the `inet` table.
+    pub fn names(self) -> [&'static str; 2] {
+        match self {
+            Self::Client => ["flow_client4", "flow_client6"],
+            Self::Server => ["flow_server4", "flow_server6"],
+            Self::Denied => REFUSED,
+        }
+    }
+
+    /// The most elements in each set. The kernel allocates a hash table of about this size for each sandbox.
+    pub fn size(self) -> usize {
+        match self {
+            Self::Client => 4096,
+            Self::Server => 1024,
+            Self::Denied => FLOWS_SIZE,
+        }
+    }
+
+    /// How long an element remains after its last packet.
+    pub fn timeout(self) -> Duration {
+        match self {
+            Self::Client | Self::Server => Duration::from_secs(600),
+            Self::Denied => FLOWS_TIMEOUT,
+        }
+    }
+
+    /// Decodes a key in the kernel's format, in which each part is padded to 4 bytes.
+    pub fn decode(self, key: &[u8]) -> Option<FlowKey> {
+        let (key, is_first) = match self {
+            Self::Denied => (key, true),
+            _ => key.split_last_chunk::<4>().map(|(key, status)| (key, *status == [0; 4]))?,
+        };
+        let (addresses, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk::<8>()?;
+        let address = |bytes: &[u8]| {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+        };
+        let (first, second) = addresses.split_at(addresses.len() / 2);
+        let (first, second) = (address(first)?, address(second)?);
+        let path = match self {
+            Self::Client => FlowPath::Outbound { addressed: first, server: second },
+            Self::Server => {
+                FlowPath::Inbound { local: first, client: (second != first).then_some(second) }
+            }
+            Self::Denied => FlowPath::Denied { client: first, server: second },
+        };
+        Some(FlowKey { path, protocol, port: u16::from_be_bytes([high, low]), is_first })
+    }
+}
+
+/// Adds the sets and the rules that fill them to a sandbox's `inet` table.
+pub fn add(table: &mut Rules, clients: &ClientSubnets) {
+    for sets in [FlowSets::Client, FlowSets::Server] {
+        let (size, timeout) = (sets.size(), sets.timeout().as_secs());
+        for (name, address) in sets.names().into_iter().zip(["ipv4_addr", "ipv6_addr"]) {
+            let key = format!("{address} . {address} . inet_proto . inet_service . ct_status");
+            let limits = format!("size {size}; flags dynamic,timeout; timeout {timeout}s");
+            table.set(name, format!("type {key}; {limits}; gc-interval 30s; counter"));
+        }
+    }
+    for hook in [OUTPUT, INPUT] {
+        let Hook { name, priority, local, remote, as_client, as_server, .. } = hook;
+        let (client, server) = (format!("flow_client_{name}"), format!("flow_server_{name}"));
+        let mut rules = vec![format!("ct direction {} goto {client}", as_client.0)];
+        rules
+            .extend(clients.ignored.iter().map(|net| format!("{} {remote} {net} accept", ip(net))));
+        rules.push(format!("ct direction {} goto {server}", as_server.0));
+        let base = format!("type filter hook {name} priority {priority}");
+        table.chain(&format!("flow_{name}"), Some(&base), rules);
+
+        hook.count(table, &client, as_client.1, |tail| {
+            let update = |(ip, set): (&str, &str)| {
+                format!(
+                    "update @{set} {{ ct original {ip} daddr . {ip} {remote} . {tail} }} accept"
+                )
+            };
+            FAMILIES.into_iter().zip(FlowSets::Client.names()).map(update).collect()
+        });
+        hook.count(table, &server, as_server.1, |tail| {
+            let mut rules = Vec::new();
+            for (family, set) in FAMILIES.into_iter().zip(FlowSets::Server.names()) {
+                let update = |client: &str| {
+                    let addresses = format!("{family} {local} . {family} {client}");
+                    format!("update @{set} {{ {addresses} . {tail} }} accept")
+                };
+                for net in clients.recorded.iter().filter(|net| ip(net) == family) {
+                    // A failed update, in a full set, must not reach the rule for all other clients.
+                    let matches = format!("{family} {remote} {net}");
+                    rules.push(format!("{matches} {}", update(remote)));
+                    rules.push(format!("{matches} accept"));
+                }
+                rules.push(update(local));
+            }
+            rules
+        });
+    }
+}
+
+/// A netfilter hook, and where its packets have each part of a key.
+#[derive(Clone, Copy)]
+struct Hook {
+    name: &'static str,
+    priority: i32,
+    interface: &'static str,
+    local: &'static str,
+    remote: &'static str,
+    /// The conntrack direction, and the field with the server's port, if the sandbox is the client.
+    as_client: (&'static str, &'static str),
+    as_server: (&'static str, &'static str),
+}
+
+/// After DNAT, and before a VIP without backends rejects the packet.
+const OUTPUT: Hook = Hook {
+    name: "output",
+    priority: -5,
+    interface: "oif",
+    local: "saddr",
+    remote: "daddr",
+    as_client: ("original", "dport"),
+    as_server: ("reply", "sport"),
+};
+
+/// Before the source of a reply is translated back to the VIP.
+const INPUT: Hook = Hook {
+    name: "input",
+    priority: 5,
+    interface: "iif",
+    local: "daddr",
+    remote: "saddr",
+    as_client: ("reply", "sport"),
+    as_server: ("original", "dport"),
+};
+
+impl Hook {
+    /// Declares the chains of one role. `updates` returns its rules, given the parts of the key that follow the addresses.
+    fn count(
+        self,
+        table: &mut Rules,
+        chain: &str,
+        port: &str,
+        updates: impl Fn(&str) -> Vec<String>,
+    ) {
+        let updates = |port| updates(&format!("meta l4proto . th {port} . ct status & confirmed"));
+        let portless = format!("{chain}_portless");
+        let first = [
+            format!("{} lo accept", self.interface),
+            // Three comparisons are cheaper than a lookup in an anonymous set.
+            format!("meta l4proto != tcp meta l4proto != udp meta l4proto != sctp goto {portless}"),
+        ];
+        table.chain(chain, None, first.into_iter().chain(updates(port)));
+        // ICMP has its type and code in place of a source port, but a checksum in place of a destination port.
+        let errors = "ct state related accept".to_string();
+        table.chain(&portless, None, [errors].into_iter().chain(updates("sport")));
+    }
+}
+
+const FAMILIES: [&str; 2] = ["ip", "ip6"];
+
+fn ip(net: &IpNet) -> &'static str {
+    FAMILIES[usize::from(net.addr().is_ipv6())]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_of_any_other_length_are_rejected() {
+        for length in 0..64 {
+            let decodes = |sets: FlowSets| sets.decode(&vec![1; length]).is_some();
+            assert_eq!(decodes(FlowSets::Client), [20, 44].contains(&length), "{length}");
+            assert_eq!(decodes(FlowSets::Denied), [16, 40].contains(&length), "{length}");
+        }
+    }
+}
