@@ -5,6 +5,7 @@
 
 // Foundations.
 mod host;
+mod resolved_names;
 mod runtime;
 mod storage;
 

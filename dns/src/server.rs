@@ -32,6 +32,7 @@ mod handler;
 mod health;
 mod hold;
 mod notify;
+mod resolved;
 mod shared;
 mod signature;
 mod transfer;
@@ -44,6 +45,7 @@ use forward::DEADLINE;
 pub use forward::Forwarder;
 pub use health::UpstreamFailure;
 use hold::Hold;
+pub use resolved::ResolvedNames;
 pub use shared::{DomainSettings, SharedDomain};
 
 /// The zones that all servers of a process answer from. Clones share them.
@@ -95,6 +97,7 @@ struct Responder {
     engine: Arc<Engine>,
     /// A separate limit for queries that the engine forwards back, so that the queries waiting for them cannot starve them.
     returns: Arc<Semaphore>,
+    resolved: ResolvedNames,
     /// Whether a socket error has been logged as a warning.
     has_warned: Arc<AtomicBool>,
 }
@@ -122,11 +125,17 @@ impl Server {
             forwards: Arc::new(Semaphore::new(FORWARDS_PER_SANDBOX)),
             engine: Arc::new(Engine::new(engine)),
             returns: Arc::new(Semaphore::new(FORWARDS_PER_SANDBOX)),
+            resolved: ResolvedNames::default(),
             has_warned: Arc::default(),
         };
         let udp = UdpSocket::from_std(sockets.udp)?;
         let tcp = TcpListener::from_std(sockets.tcp)?;
         Ok(Self { sandbox, udp, tcp, responder })
+    }
+
+    /// The names that the sandbox resolves through forwarded queries.
+    pub fn resolved_names(&self) -> ResolvedNames {
+        self.responder.resolved.clone()
     }
 
     /// Answers until cancelled; then the sockets are closed and questions in flight are dropped.
@@ -286,6 +295,7 @@ impl Responder {
             if forwards && code == Some(ResponseCode::ServFail.low()) {
                 self.forwarder.suspect(request.question(), &upstreams);
             }
+            self.resolved.record_reply(request.question(), &reply);
             return reply;
         }
         if !forwards {
@@ -297,6 +307,7 @@ impl Responder {
             return request.reply(Outcome::code(ResponseCode::ServFail));
         }
         let outcome = self.forwarder.ask(request.question(), &upstreams).await;
+        self.resolved.record(request.question(), &outcome.answers);
         request.reply(outcome)
     }
 

@@ -4,16 +4,16 @@
 
 mod support;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use dns::server::{EngineResolver, Forwarder, Server, SharedZones, Sockets};
+use dns::server::{EngineResolver, Forwarder, ResolvedNames, Server, SharedZones, Sockets};
 use dns::{SandboxView, Scope, ScopedName, Transport, Upstreams, Zone, Zones, ZonesChange};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::{A, SOA};
+use hickory_proto::rr::rdata::{A, CNAME, SOA};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
@@ -25,6 +25,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 struct TestServer {
     at: SocketAddr,
     zones: SharedZones,
+    resolved: ResolvedNames,
     _end: DropGuard,
 }
 
@@ -48,9 +49,10 @@ fn serve_before(
     };
     let server = Server::new("s".into(), sockets, shared.clone(), forwarder.into(), way);
     let server = server.unwrap();
+    let resolved = server.resolved_names();
     let cancel = CancellationToken::new();
     tokio::spawn(server.run(cancel.clone()));
-    TestServer { at, zones: shared, _end: cancel.drop_guard() }
+    TestServer { at, zones: shared, resolved, _end: cancel.drop_guard() }
 }
 
 async fn open(transport: Transport) -> std::io::Result<OwnedFd> {
@@ -336,6 +338,41 @@ async fn external_name_goes_to_the_engine_over_the_same_transport() {
     }
     assert_eq!(engine.asked.load(Ordering::SeqCst), 2, "each datagram: nothing is kept");
     assert_eq!(host.asked.load(Ordering::SeqCst), 0);
+}
+
+/// Answers with a CNAME record and its target's address.
+fn alias(question: &Query, reply: &mut Message) -> Option<()> {
+    let target = Name::from_ascii("edge.cdn.example.").unwrap();
+    let data = RData::CNAME(CNAME(target.clone()));
+    reply.add_answer(Record::from_rdata(question.name().clone(), 300, data));
+    let address = match question.query_type() {
+        RecordType::AAAA => EXTERNAL[1],
+        _ => EXTERNAL[0],
+    };
+    reply.add_answer(Record::from_rdata(target, 300, RData::from(address)));
+    Some(())
+}
+
+const EXTERNAL: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 7)),
+];
+
+#[tokio::test]
+async fn each_sandbox_remembers_the_names_that_it_queried() {
+    let (upstream, forwarder) = (upstream(alias).await, Arc::new(Forwarder::new()));
+    let (direct, docker) = (zones(Some(upstream.at)), with_engine(upstream.at, true));
+    // The second sandbox is answered from the cache, and the third by its engine.
+    for (zones, total_queries) in [(&direct, 2), (&direct, 2), (&docker, 4)] {
+        let served = serve_before(zones, forwarder.clone(), |_| upstream.at);
+        assert!(served.resolved.lookup(&EXTERNAL).is_empty());
+        for kind in [RecordType::A, RecordType::AAAA] {
+            ask_udp(served.at, &query("API.example.com.", kind)).await;
+        }
+        let expected = EXTERNAL.map(|address| (address, "api.example.com".to_owned()));
+        assert_eq!(served.resolved.lookup(&EXTERNAL), expected.into());
+        assert_eq!(upstream.asked.load(Ordering::SeqCst), total_queries);
+    }
 }
 
 #[tokio::test]

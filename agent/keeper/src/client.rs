@@ -27,6 +27,7 @@ mod health;
 mod ports;
 mod redirect;
 mod replace;
+mod resolved;
 mod sync;
 
 use api::error::Chain;
@@ -35,11 +36,12 @@ pub use self::health::{KeeperHealth, health};
 use self::ports::Ports;
 pub use self::redirect::prepare_redirect;
 use self::replace::Attempts;
+pub use self::resolved::resolved_names;
 use self::sync::SyncState;
 use super::ended::Lifetime;
 use super::frames::{FrameError, Frames};
 use super::launch::{LaunchError, NAME, SOCKET, launch};
-use super::message::{BUILD, ClientHello, KeeperHello, PROTOCOL, Reply, Request, Role};
+use super::message::{ClientHello, KeeperHello, PROTOCOL, Reply, Request, Role};
 use super::sockets;
 use crate::file_id::FileId;
 use crate::ports::{HoldFailure, HostPort};
@@ -578,10 +580,12 @@ async fn connect(run_dir: &Path) -> Result<Option<UnixStream>, ClientError> {
 /// Exchanges hellos.
 async fn greet(stream: UnixStream, role: Role) -> Result<(Frames, KeeperHello), ClientError> {
     let mut frames = Frames::new(stream);
-    let hello = ClientHello { protocol: PROTOCOL, build: BUILD.to_owned(), role };
+    let hello = ClientHello::new(role);
     match exchange(&mut frames, &Request::Hello(hello), &[]).await? {
         Reply::Hello(hello) => Ok((frames, hello)),
-        Reply::Done | Reply::Refused { .. } => Err(ClientError::UnexpectedReply),
+        Reply::ResolvedNames(_) | Reply::Done | Reply::Refused { .. } => {
+            Err(ClientError::UnexpectedReply)
+        }
     }
 }
 
@@ -594,7 +598,7 @@ async fn request(
     match exchange(frames, request, descriptors).await? {
         Reply::Done => Ok(()),
         Reply::Refused { reason } => Err(ClientError::Refused { reason }),
-        Reply::Hello(_) => Err(ClientError::UnexpectedReply),
+        Reply::Hello(_) | Reply::ResolvedNames(_) => Err(ClientError::UnexpectedReply),
     }
 }
 

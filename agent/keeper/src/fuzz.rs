@@ -140,6 +140,7 @@ fn requests() -> Vec<Value> {
         "peers": [{"id": NODE, "key": KEY, "address": "fd00::2", "endpoints": ["192.0.2.2:7949"]}],
         "networks": {"4096": [[MacAddr([2; 6]), 0]]},
     });
+    let names = json!({"sandbox": "s", "addresses": ["198.51.100.7", "2001:db8::7"]});
     vec![
         json!({"hello": {"protocol": 6, "build": "0.1.0", "role": "agent"}}),
         json!({"zones": zones}),
@@ -151,6 +152,7 @@ fn requests() -> Vec<Value> {
         json!({"tunnels": tunnels}),
         json!({"hold": {"ports": [{"port": port(), "count": 1}]}}),
         json!({"release": {"ports": [port()]}}),
+        json!({"hello": {"protocol": 6, "build": "0.2.0", "role": "visitor", "resolved_names": names}}),
     ]
 }
 
@@ -165,7 +167,12 @@ fn replies() -> Vec<Value> {
         "holding": [port()],
         "tunnels": {"peers": [peer], "drops": {"foreign": 1}},
     });
-    vec![json!({"hello": hello}), json!("done"), json!({"refused": {"reason": "no"}})]
+    vec![
+        json!({"hello": hello}),
+        json!("done"),
+        json!({"refused": {"reason": "no"}}),
+        json!({"resolved_names": {"198.51.100.7": "example.com", "2001:db8::7": "example.com"}}),
+    ]
 }
 
 fn port() -> Value {

@@ -1,7 +1,7 @@
 //! The messages of the protocol between the agent and the keeper. The README shows a typical exchange.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use dns::ZonesChange;
@@ -127,6 +127,8 @@ pub(crate) const HOST_NETNS: &str = "/proc/self/ns/net";
 pub(crate) enum Reply {
     /// To a hello. The same in every version.
     Hello(KeeperHello),
+    /// To a hello that has a [`NamesQuery`]. The keeper then closes the connection.
+    ResolvedNames(BTreeMap<IpAddr, String>),
     /// It is done.
     Done,
     /// It is not done, and why.
@@ -145,6 +147,26 @@ pub(crate) struct ClientHello {
     pub(crate) build: String,
     /// What it wants.
     pub(crate) role: Role,
+    /// A query that is answered in place of the keeper's hello. It is a field and not a request, because older keepers ignore
+    /// unknown fields, but close the connection on an unknown request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) resolved_names: Option<NamesQuery>,
+}
+
+impl ClientHello {
+    /// The hello of this build.
+    pub(crate) fn new(role: Role) -> Self {
+        Self { protocol: PROTOCOL, build: BUILD.to_owned(), role, resolved_names: None }
+    }
+}
+
+/// Asks which names a sandbox resolved to some addresses.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct NamesQuery {
+    /// The sandbox.
+    pub(crate) sandbox: String,
+    /// The addresses.
+    pub(crate) addresses: Vec<IpAddr>,
 }
 
 /// What a client wants.
@@ -206,8 +228,11 @@ mod tests {
     /// What every version must go on to read and write.
     #[test]
     fn hello_and_stop_keep_their_shape() {
-        let hello =
-            Request::Hello(ClientHello { protocol: 1, build: "0.1.0".into(), role: Role::Visitor });
+        let hello = Request::Hello(ClientHello {
+            protocol: 1,
+            build: "0.1.0".into(),
+            ..ClientHello::new(Role::Visitor)
+        });
         let text = r#"{"hello":{"protocol":1,"build":"0.1.0","role":"visitor"}}"#;
         assert_eq!(serde_json::to_string(&hello).expect("plain data"), text);
         assert_eq!(serde_json::to_string(&Request::Stop).expect("plain data"), r#""stop""#);

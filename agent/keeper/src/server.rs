@@ -251,6 +251,10 @@ impl Keeper {
     async fn listen(&self, mut frames: Frames, number: u64) -> Result<(), FrameError> {
         let first = timeout(FIRST_WORDS, frames.receive()).await.map_err(io::Error::from)??;
         let Some((Request::Hello(hello), _)) = first else { return Ok(()) };
+        if let Some(query) = &hello.resolved_names {
+            let names = self.served.resolved_names(&query.sandbox, &query.addresses).await;
+            return frames.send(&Reply::ResolvedNames(names), &[]).await;
+        }
         let speaks = hello.protocol == PROTOCOL;
         // Counted before it is told what is served: from then on that changes by its word only.
         let present = (hello.role == Role::Agent && speaks).then(|| {
@@ -484,7 +488,7 @@ mod tests {
     }
 
     fn hello(role: Role) -> Request {
-        Request::Hello(ClientHello { protocol: PROTOCOL, build: BUILD.into(), role })
+        Request::Hello(ClientHello::new(role))
     }
 
     /// Connects as the `number`th client; the other end runs by itself.
@@ -516,7 +520,8 @@ mod tests {
     async fn agent_of_another_protocol_changes_nothing_but_may_stop() {
         let keeper = keeper();
         let mut later = connect(&keeper, 1);
-        let hello = ClientHello { protocol: 99, build: "9".into(), role: Role::Agent };
+        let hello =
+            ClientHello { protocol: 99, build: "9".into(), ..ClientHello::new(Role::Agent) };
         ask(&mut later, &Request::Hello(hello)).await.expect("a hello");
         let zones = Request::Zones(Default::default());
         assert!(matches!(ask(&mut later, &zones).await, Some(Reply::Refused { .. })));
@@ -547,6 +552,7 @@ mod tests {
         prop_oneof![
             4 => Just(r#"{"hello":{"protocol":4,"build":"x","role":"agent"}}"#.to_owned()),
             2 => Just(r#"{"hello":{"protocol":4,"build":"x","role":"visitor"}}"#.to_owned()),
+            1 => Just(r#"{"hello":{"protocol":6,"build":"x","role":"visitor","resolved_names":{"sandbox":"s","addresses":["::1"]}}}"#.to_owned()),
             4 => Just(r#"{"serve":{"sandbox":"s","netns":"/x","id":{"dev":1,"ino":1}}}"#.to_owned()),
             2 => Just(r#"{"drop":{"sandbox":"s"}}"#.to_owned()),
             1 => Just(r#"{"lives":{"whole":true,"new":[[[1,2],{}]]}}"#.to_owned()),

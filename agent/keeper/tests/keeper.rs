@@ -221,6 +221,43 @@ fn web(host: u8) -> IpAddr {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
+async fn resolved_names_are_reported_per_sandbox() {
+    let external = IpAddr::from([198, 51, 100, 7]);
+    let upstream = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let (first, second) = (Namespace::new("names1"), Namespace::new("names2"));
+    let mut intent = intent(2, &[("a", &first), ("b", &second)]);
+    // The sandboxes are on no network, so `web` is forwarded.
+    let view = SandboxView { forward: true, ..SandboxView::default() };
+    let zones = Arc::make_mut(&mut intent.zones);
+    zones.sandboxes = vec![("a", view.clone()), ("b", view)].into();
+    zones.upstreams.servers = vec![upstream.local_addr().unwrap()];
+    tokio::spawn(async move {
+        let mut query = [0; 512];
+        while let Ok((_, from)) = upstream.recv_from(&mut query).await {
+            let header = b"\x81\x80\0\x01\0\x01\0\0\0\0";
+            let answer = b"\xc0\x0c\0\x01\0\x01\0\0\0\x01\0\x04\xc6\x33\x64\x07";
+            let reply = [&query[..2], header, &query[12..21], answer].concat();
+            upstream.send_to(&reply, from).await.unwrap();
+        }
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let keeper = Keeper::start(dir.path());
+    Keeper::listens(dir.path()).await;
+    let mut agent = Agent::start(dir.path(), Some(intent));
+    agent.serves(&["a", "b"]).await;
+    assert_eq!(first.resolve_web().unwrap(), external);
+
+    let addresses = [external, web(2)];
+    let names = |sandbox| client::resolved_names(dir.path(), sandbox, &addresses);
+    assert_eq!(names("a").await.unwrap(), [(external, "web".to_owned())].into());
+    assert!(names("b").await.unwrap().is_empty());
+    assert!(names("unknown").await.unwrap().is_empty());
+    agent.die().await;
+    keeper.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn dns_survives_the_agent_and_follows_the_next_one() {
     let namespace = Namespace::new("gone");
     let dir = tempfile::tempdir().unwrap();

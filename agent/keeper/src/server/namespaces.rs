@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net;
+use std::net::{self, IpAddr};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use dns::server::{
-    DomainServer, Forwarder, Server, SharedDomain, SharedZones, Sockets, UpstreamFailure,
+    DomainServer, Forwarder, ResolvedNames, Server, SharedDomain, SharedZones, Sockets,
+    UpstreamFailure,
 };
 use rustix::net::{SocketType, sockopt};
 use tokio::net::UdpSocket;
@@ -39,6 +40,8 @@ struct Sandbox {
     id: FileId,
     /// Where its namespace is mounted, if this process sees it there.
     mount: Option<PathBuf>,
+    /// Only a sandbox's DNS server has them.
+    resolved: Option<ResolvedNames>,
     cancel: CancellationToken,
     task: JoinHandle<()>,
 }
@@ -57,6 +60,17 @@ impl NamespaceServers {
     /// The failing upstream DNS servers.
     pub(super) async fn upstream_failures(&self) -> Vec<UpstreamFailure> {
         self.forwarder.failures(&self.zones).await
+    }
+
+    /// The names that a sandbox resolved to these addresses.
+    pub(super) async fn resolved_names(
+        &self,
+        sandbox: &str,
+        addresses: &[IpAddr],
+    ) -> BTreeMap<IpAddr, String> {
+        let sandboxes = self.sandboxes.lock().await;
+        let resolved = sandboxes.get(sandbox).and_then(|sandbox| sandbox.resolved.as_ref());
+        resolved.map(|names| names.lookup(addresses)).unwrap_or_default()
     }
 
     /// What endpoints live as long as.
@@ -83,6 +97,7 @@ impl NamespaceServers {
     ) -> io::Result<()> {
         let cancel = CancellationToken::new();
         let mut sandboxes = self.sandboxes.lock().await;
+        let mut resolved = None;
         let answering: Pin<Box<dyn Future<Output = ()> + Send>> = match sockets(descriptors)? {
             (udp, Some(tcp)) if sandbox.starts_with(HOST) => {
                 let server = DomainServer::new(Sockets { udp, tcp }, self.domain.clone())?;
@@ -93,6 +108,7 @@ impl NamespaceServers {
                 let zones = self.zones.clone();
                 let (forwarder, engine) = (self.forwarder.clone(), behind(&sockets));
                 let server = Server::new(sandbox.clone(), sockets, zones, forwarder, engine)?;
+                resolved = Some(server.resolved_names());
                 Box::pin(server.run(cancel.clone()))
             }
             (udp, None) => {
@@ -107,7 +123,7 @@ impl NamespaceServers {
         // In another mount namespace the path is another file, or none: then only the agent can tell when it is over.
         let mount = FileId::of(&netns).is_ok_and(|seen| seen == id).then_some(netns);
         info!(sandbox, "serving sandbox");
-        sandboxes.insert(sandbox, Sandbox { id, mount, cancel, task });
+        sandboxes.insert(sandbox, Sandbox { id, mount, resolved, cancel, task });
         Ok(())
     }
 

@@ -1,0 +1,63 @@
+//! Asks the keeper which names a sandbox resolved to external addresses.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+
+use super::{ClientError, connect, exchange};
+use crate::frames::Frames;
+use crate::message::{ClientHello, NamesQuery, Reply, Request, Role};
+use crate::upgrade::UpgradeLock;
+
+/// The name that `sandbox` most recently resolved to each address. The result is empty if the keeper is absent, is being
+/// replaced, or is too old to record names.
+///
+/// # Errors
+/// The keeper does not respond.
+pub async fn resolved_names(
+    run_dir: &Path,
+    sandbox: &str,
+    addresses: &[IpAddr],
+) -> Result<BTreeMap<IpAddr, String>, ClientError> {
+    if UpgradeLock::is_held(run_dir) {
+        return Ok(BTreeMap::new());
+    }
+    let Some(stream) = connect(run_dir).await? else { return Ok(BTreeMap::new()) };
+    let query = NamesQuery { sandbox: sandbox.to_owned(), addresses: addresses.to_vec() };
+    let hello = ClientHello { resolved_names: Some(query), ..ClientHello::new(Role::Visitor) };
+    match exchange(&mut Frames::new(stream), &Request::Hello(hello), &[]).await? {
+        Reply::ResolvedNames(names) => Ok(names),
+        // An older keeper ignores the query.
+        Reply::Hello(_) => Ok(BTreeMap::new()),
+        Reply::Done | Reply::Refused { .. } => Err(ClientError::UnexpectedReply),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use tokio::net::UnixListener;
+
+    use super::*;
+    use crate::launch::SOCKET;
+
+    #[tokio::test]
+    async fn an_absent_or_older_keeper_gives_no_names() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let addresses = [IpAddr::from([198, 51, 100, 7])];
+        let ask = || resolved_names(dir.path(), "s", &addresses);
+        assert!(ask().await.expect("no error").is_empty());
+
+        let listener = UnixListener::bind(dir.path().join(SOCKET)).expect("a socket");
+        let older = async {
+            let mut frames = Frames::new(listener.accept().await.expect("a client").0);
+            let (first, _) = frames.receive::<Value>().await.expect("JSON").expect("a frame");
+            assert_eq!(first["hello"]["role"], "visitor");
+            let hello = json!({"hello": {"protocol": 6, "build": "0.1.0", "pid": 7}});
+            frames.send(&hello, &[]).await.expect("the client waits");
+            let next = frames.receive::<Value>().await.expect("a clean close");
+            assert!(next.is_none(), "an older keeper must get nothing but the hello");
+        };
+        assert!(tokio::join!(ask(), older).0.expect("no error").is_empty());
+    }
+}

@@ -1,0 +1,153 @@
+//! Remembers which name a sandbox resolved to each external address, so that flows can show the name.
+//!
+//! Entries do not expire with their TTL, because clients use an address for much longer. The table has two generations. New
+//! entries go into the current one, and a full generation replaces the previous one. Recording therefore takes constant time,
+//! and an address is remembered until at least [`GENERATION`] other addresses have been resolved after it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::mem;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use hickory_proto::op::{Message, Query};
+use hickory_proto::rr::{Name, Record};
+
+/// The names that one sandbox resolved through forwarded queries, by address. Clones share the table.
+#[derive(Clone, Debug, Default)]
+pub struct ResolvedNames(Arc<Mutex<Generations>>);
+
+#[derive(Debug, Default)]
+struct Generations {
+    current: HashMap<IpAddr, Arc<Name>>,
+    previous: HashMap<IpAddr, Arc<Name>>,
+}
+
+impl ResolvedNames {
+    /// The name that was most recently resolved to each address. Addresses without one are omitted.
+    ///
+    /// A name is lowercase printable ASCII of at most 253 bytes, without the final dot. Special characters are escaped with a
+    /// backslash.
+    pub fn lookup(&self, addresses: &[IpAddr]) -> BTreeMap<IpAddr, String> {
+        let table = self.lock();
+        let named = addresses.iter().filter_map(|address| {
+            let name = table.current.get(address).or_else(|| table.previous.get(address))?;
+            Some((*address, display_name(name)?))
+        });
+        named.collect()
+    }
+
+    /// Records the addresses in `answers` under the queried name, whichever CNAME target owns them.
+    pub(super) fn record(&self, question: &Query, answers: &[Record]) {
+        if !question.query_type().is_ip_addr() || answers.is_empty() {
+            return;
+        }
+        let name = Arc::new(question.name().clone());
+        let table = &mut *self.lock();
+        for address in answers.iter().filter_map(|record| record.data.ip_addr()) {
+            // A connection to an IPv4-mapped address uses IPv4.
+            table.current.insert(address.to_canonical(), name.clone());
+            if table.current.len() >= GENERATION {
+                table.previous = mem::take(&mut table.current);
+            }
+        }
+    }
+
+    /// Like [`Self::record`], for an encoded reply. A malformed one is ignored.
+    pub(super) fn record_reply(&self, question: &Query, reply: &[u8]) {
+        if question.query_type().is_ip_addr()
+            && let Ok(reply) = Message::from_vec(reply)
+        {
+            self.record(question, &reply.answers);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Generations> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// `None` for the root, for a name that escaping makes too long, and for one that would pass for an address.
+fn display_name(name: &Name) -> Option<String> {
+    let mut name = name.to_lowercase();
+    name.set_fqdn(false);
+    let text = name.to_ascii();
+    let is_usable = (1..=MAX_NAME_BYTES).contains(&text.len()) && text.parse::<IpAddr>().is_err();
+    is_usable.then_some(text)
+}
+
+/// The number of addresses in a full generation.
+const GENERATION: usize = 512;
+/// The length of the longest host name.
+const MAX_NAME_BYTES: usize = 253;
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use hickory_proto::rr::{RData, RecordType};
+
+    use super::*;
+
+    fn address(number: usize) -> IpAddr {
+        Ipv4Addr::from_bits(0xc612_0000 + number as u32).into()
+    }
+
+    fn resolve(names: &ResolvedNames, labels: &[&[u8]], address: IpAddr) {
+        let name = Name::from_labels(labels.iter().copied()).expect("valid labels");
+        let answer = Record::from_rdata(name.clone(), 0, RData::from(address));
+        names.record(&Query::query(name, RecordType::A), &[answer]);
+    }
+
+    fn name_of(names: &ResolvedNames, address: IpAddr) -> Option<String> {
+        names.lookup(&[address]).remove(&address)
+    }
+
+    #[test]
+    fn the_latest_name_of_an_address_wins() {
+        let names = ResolvedNames::default();
+        resolve(&names, &[b"old"], address(0));
+        (1..GENERATION).for_each(|n| resolve(&names, &[b"other"], address(n)));
+        resolve(&names, &[b"New", b"Example"], address(0));
+        assert_eq!(name_of(&names, address(0)).as_deref(), Some("new.example"));
+    }
+
+    #[test]
+    fn the_table_is_bounded_and_keeps_the_recent_addresses() {
+        let names = ResolvedNames::default();
+        for n in 0..5 * GENERATION {
+            resolve(&names, &[b"example"], address(n));
+            assert!(name_of(&names, address(n.saturating_sub(GENERATION - 1))).is_some(), "{n}");
+            let table = names.lock();
+            assert!(table.current.len() + table.previous.len() < 2 * GENERATION);
+        }
+        assert_eq!(name_of(&names, address(0)), None);
+    }
+
+    #[test]
+    fn repeated_queries_evict_nothing() {
+        let names = ResolvedNames::default();
+        resolve(&names, &[b"rare"], address(0));
+        (0..5 * GENERATION).for_each(|_| resolve(&names, &[b"busy"], address(1)));
+        assert_eq!(name_of(&names, address(0)).as_deref(), Some("rare"));
+    }
+
+    #[test]
+    fn an_ipv4_mapped_address_is_found_as_ipv4() {
+        let names = ResolvedNames::default();
+        resolve(&names, &[b"mapped"], "::ffff:198.18.0.0".parse().expect("an address"));
+        assert_eq!(name_of(&names, address(0)).as_deref(), Some("mapped"));
+    }
+
+    #[test]
+    fn unusual_names_are_escaped_or_omitted() {
+        let shown = |labels: &[&[u8]]| {
+            let names = ResolvedNames::default();
+            resolve(&names, labels, address(0));
+            name_of(&names, address(0))
+        };
+        assert_eq!(shown(&[b"\x1b[2j \xff", b"a.b"]).as_deref(), Some(r"\033\[2j\040\377.a\.b"));
+        assert_eq!(shown(&[&[0; 63], &[0; 63]]), None);
+        assert_eq!(shown(&[b"198", b"51", b"100", b"1"]), None);
+        assert_eq!(shown(&[]), None);
+    }
+}
