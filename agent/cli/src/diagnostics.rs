@@ -6,6 +6,7 @@ pub(crate) mod connectivity;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod exec;
+pub(crate) mod flows;
 mod local_sandbox;
 mod mtu;
 mod private_file;

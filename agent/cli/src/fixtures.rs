@@ -1,5 +1,6 @@
 //! API responses for the snapshot tests.
 
+pub(super) mod flows;
 pub(super) mod policies;
 
 use std::collections::BTreeMap;

@@ -22,7 +22,9 @@ use clap::{CommandFactory, Parser, Subcommand};
 use config::{DEFAULT_RUN_DIR, Flags};
 
 use cluster::{backup, key, node, setup, token};
-use diagnostics::{bugreport, capture, connectivity, doctor, events, exec, reconcile, status, why};
+use diagnostics::{
+    bugreport, capture, connectivity, doctor, events, exec, flows, reconcile, status, why,
+};
 use help::man;
 pub use help::{COMMAND_GROUPS, command, parse};
 use host::{install, teardown};
@@ -85,6 +87,12 @@ pub enum Command {
     Wait(status::WaitArgs),
     /// Stream cluster events, or show their history
     Events(events::EventsArgs),
+    /// Show which workloads connected to which, on all hosts
+    ///
+    /// A flow is the traffic from one source to one port of a destination. An external address is shown as the name that the
+    /// container resolved. A worker sees only the flows of its own endpoints. To turn observed traffic into policies, use
+    /// `overlayd policy learn`.
+    Flows(flows::FlowsArgs),
     /// Show the kernel changes that the agent would make now
     Plan(reconcile::PlanArgs),
     /// Compare the kernel with the desired state; exit 1 if they differ
@@ -227,6 +235,7 @@ impl Cli {
             Command::Status(args) => status::status(&client, args, io).await,
             Command::Wait(args) => status::wait(&client, args, io).await,
             Command::Events(args) => events::events(&client, args, io).await,
+            Command::Flows(args) => flows::flows(&client, args, io).await,
             Command::Plan(args) => reconcile::plan(&client, args, io).await,
             Command::Verify(args) => reconcile::verify(&client, args, io).await,
             Command::Cluster(command) => setup::run(&client, command, io).await,

@@ -1,8 +1,12 @@
 //! Snapshot tests: runs each command against a mock agent that serves the fixtures.
 
+use std::time::SystemTime;
+
 use api::error::{Failure, report};
 use api::testing::{Served, serve};
-use api::types::{ApplyAnswer, ApplyRequest, Drained, Event, JoinProgress, RemoveRequest};
+use api::types::{
+    ApplyAnswer, ApplyRequest, Drained, Event, FlowHistory, FlowQuery, JoinProgress, RemoveRequest,
+};
 use axum::Json;
 use axum::Router;
 use axum::http::StatusCode;
@@ -10,6 +14,7 @@ use axum::routing::{get, post};
 use clap::CommandFactory;
 
 use super::fixtures::policies;
+use super::terminal::output::unix_ms;
 use super::{Cli, Io, fixtures};
 
 /// Runs one command line, without the program name, and returns its stdout, stderr and exit code.
@@ -109,6 +114,7 @@ fn agent() -> Served {
             )
             .route("/v1/policies/{policy}", axum::routing::delete(nothing))
             .route("/v1/policies/test", post(|| async { Json(policies::verdict()) }))
+            .route("/v1/flows", post(answer_flows))
             .route("/v1/flows/refused", get(|| async { Json(policies::flows()) }))
             .route("/v1/traffic", get(|| async { Json(fixtures::traffic()) }))
             .route("/v1/services/{service}/ps", get(|| async { Json(fixtures::backends()) }))
@@ -151,6 +157,14 @@ async fn answer_remove(Json(request): Json<RemoveRequest>) -> Json<ApplyAnswer> 
     answer.changes.retain(|change| change.action == "remove" && request.dry_run);
     answer.notices.clear();
     Json(answer)
+}
+
+/// Only the query without conditions has flows. They are hours old, so that their printed age does not depend on the test's speed.
+async fn answer_flows(Json(query): Json<FlowQuery>) -> Json<FlowHistory> {
+    Json(match query == FlowQuery::default() {
+        true => fixtures::flows::history(unix_ms(SystemTime::now()) - 2 * 3_600_000),
+        false => FlowHistory::default(),
+    })
 }
 
 async fn nothing() -> Json<serde_json::Value> {
@@ -275,6 +289,21 @@ async fn policies_are_golden() {
 }
 
 #[tokio::test]
+async fn flows_are_golden() {
+    insta::assert_snapshot!(
+        "flows",
+        transcript(&[
+            "flows",
+            "flows --from web --to db --since 10m --denied",
+            "flows --denied --json",
+            "flows --since 0s",
+            "flows --from=",
+        ])
+        .await
+    );
+}
+
+#[tokio::test]
 async fn stacks_are_golden() {
     insta::assert_snapshot!(
         "stacks",
@@ -354,9 +383,15 @@ async fn usage_errors_are_golden() {
 async fn without_an_agent_every_command_says_how_to_start_one() {
     let gone = agent();
     std::fs::remove_file(&gone.socket).expect("the test's own");
-    for line in
-        ["status", "status --check", "node ls", "join 192.0.2.1", "events", "network create app"]
-    {
+    for line in [
+        "status",
+        "status --check",
+        "node ls",
+        "join 192.0.2.1",
+        "events",
+        "flows --follow",
+        "network create app",
+    ] {
         let text = overlayd(&gone, line).await;
         assert!(text.contains("the agent is not running"), "{line}: {text}");
         assert!(text.contains("systemctl start overlayd"), "{line}: {text}");

@@ -1,12 +1,12 @@
 //! `overlayd events`: the live stream of this node, and the merged history of the cluster.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use api::client::Client;
 use api::error::{Failure, harmless};
 use api::types::{Event, EventHistory, EventQuery};
 
-use crate::terminal::output::{Io, list};
+use crate::terminal::output::{Io, list, timestamp, unix_ms};
 use crate::terminal::values::parse_duration;
 
 /// Arguments of `overlayd events`.
@@ -95,9 +95,7 @@ fn gaps(history: &EventHistory) -> String {
 
 /// `14:02:05.120Z node h2 unreachable: VXLAN, udp/7948 (seen by h1)`, in UTC.
 fn line(event: &Event, with_date: bool) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(event.at_unix_ms.min(YEAR_9999_MS));
-    let at = humantime::format_rfc3339_millis(at).to_string();
-    let at = if with_date { &at } else { &at["2026-01-31T".len()..] };
+    let at = timestamp(event.at_unix_ms, with_date);
     let detail = event.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
     let notes = [
         event.requested_by.as_ref().map(|node| format!("requested on {node}")),
@@ -120,17 +118,11 @@ fn parse_time(text: &str) -> Result<u64, String> {
     Ok(SystemTime::now().checked_sub(ago).map_or(0, unix_ms))
 }
 
-fn unix_ms(at: SystemTime) -> u64 {
-    at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
-
 const SUBJECTS: [&str; 11] = [
     "agent", "backend", "cluster", "endpoint", "network", "node", "policy", "port", "problem",
     "service", "token",
 ];
 const SAME_EVENT_MS: u64 = 1_000;
-/// The latest time that RFC 3339 can express.
-const YEAR_9999_MS: u64 = 253_402_300_799_000;
 
 #[cfg(test)]
 mod tests {

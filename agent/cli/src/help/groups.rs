@@ -10,7 +10,7 @@ pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Common commands", &["init", "join", "status", "network", "apply", "service", "run", "demo"]),
     ("Workloads and policies", &["endpoint", "attach", "detach", "diff", "rm", "policy"]),
     ("Cluster administration", &["node", "token", "cluster", "key", "backup", "restore", "wait"]),
-    ("Diagnostics", &["why", "doctor", "test", "events", "top", "ipam", "plan", "verify"]),
+    ("Diagnostics", &["why", "doctor", "test", "events", "flows", "top", "ipam", "plan", "verify"]),
     ("Debugging tools", &["exec", "capture", "bugreport"]),
     ("Host setup", &["agent", "install", "uninstall", "teardown", "completions", "man"]),
 ];

@@ -64,6 +64,8 @@ pub enum PolicyCommand {
         undo: bool,
     },
     /// List the traffic that policies denied in the last hour, on all hosts
+    ///
+    /// `overlayd flows` also shows allowed traffic, with the deciding policy.
     Refused {
         /// Print the API response as JSON
         #[arg(long)]

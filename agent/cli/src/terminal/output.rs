@@ -3,6 +3,7 @@
 
 use std::fmt::Display;
 use std::io::Write;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::error::{harmless, is_terminal_control};
 use serde::Serialize;
@@ -219,6 +220,18 @@ pub(crate) fn span(seconds: u64) -> String {
     }
 }
 
+/// `2026-01-31T14:02:05.120Z`, or only the part after the `T`.
+pub(crate) fn timestamp(unix_ms: u64, with_date: bool) -> String {
+    let at = UNIX_EPOCH + Duration::from_millis(unix_ms.min(YEAR_9999_MS));
+    let mut text = humantime::format_rfc3339_millis(at).to_string();
+    if with_date { text } else { text.split_off("2026-01-31T".len()) }
+}
+
+/// A time in Unix milliseconds.
+pub(crate) fn unix_ms(at: SystemTime) -> u64 {
+    at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
 /// `999 B`, `1.5 kB`, `12 GB`.
 pub(crate) fn bytes(n: u64) -> String {
     if n < 1000 {
@@ -239,6 +252,8 @@ pub(crate) fn labels(labels: &std::collections::BTreeMap<String, String>) -> Str
 }
 
 const GAP: usize = 3;
+/// The latest time that RFC 3339 can express.
+const YEAR_9999_MS: u64 = 253_402_300_799_000;
 const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
 /// Control characters that lay out our own text.
 const LAYOUT: [char; 2] = ['\n', '\t'];
