@@ -23,6 +23,7 @@ use super::deltas::{Baseline, Delta};
 use super::directory::{Directory, Origin, Resolution, contains};
 use super::history::{Edge, History, Traffic};
 use crate::cluster::joined::Joined;
+use crate::resolved_names::lookup;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// The least time between a poll and one that a query requests.
@@ -275,10 +276,6 @@ impl FlowCollector {
             }
         }
     }
-}
-
-async fn lookup(_: &std::path::Path, _: &str, _: &[IpAddr]) -> BTreeMap<IpAddr, String> {
-    BTreeMap::new()
 }
 
 /// The servers with new traffic that are outside the overlay networks of a sandbox's endpoints.
