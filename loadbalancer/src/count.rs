@@ -48,19 +48,22 @@ impl TrafficCounter {
     }
 }
 
+/// The base chains that count a sandbox's traffic, for the output and the input hook. Their rules issue no verdict.
+pub const COUNTER_CHAINS: [&str; 2] = ["vip_count_out", "vip_count_in"];
+
 /// Counts what a sandbox asks.
 pub(crate) fn in_sandbox(table: &mut Rules) {
     let (sent, received) = ("vip_count_sent", "vip_count_received");
     let key = |ip: &str, side: &str| format!("ct original {ip} daddr . {ip} {side}");
     declare(table, "vip", |address| format!("type {address} . {address}"), key);
     table.chain(
-        "vip_count_out",
+        COUNTER_CHAINS[0],
         Some("type filter hook output priority 10"),
         [format!("ct status dnat ct direction original jump {sent}")],
     );
     // Before the source is translated back, at 100.
     table.chain(
-        "vip_count_in",
+        COUNTER_CHAINS[1],
         Some("type filter hook input priority 10"),
         [format!("ct status dnat ct direction reply jump {received}")],
     );

@@ -42,7 +42,7 @@ mod service;
 pub mod slots;
 mod vip;
 
-pub use count::TrafficCounter;
+pub use count::{COUNTER_CHAINS, TrafficCounter};
 pub use host::{Host, HostNetwork, host};
 pub use multihoming::Interface;
 pub use network::{

@@ -130,6 +130,9 @@ impl FlowSets {
     }
 }
 
+/// The base chains that [`add`] declares, for the output and the input hook.
+pub const BASE_CHAINS: [&str; 2] = ["flow_output", "flow_input"];
+
 /// Adds the sets and the rules that fill them to a sandbox's `inet` table.
 pub fn add(table: &mut Rules, clients: &ClientSubnets) {
     for sets in [FlowSets::Client, FlowSets::Server] {
@@ -141,14 +144,15 @@ pub fn add(table: &mut Rules, clients: &ClientSubnets) {
         }
     }
     for hook in [OUTPUT, INPUT] {
-        let Hook { name, priority, local, remote, as_client, as_server, .. } = hook;
+        let Hook { name, local, remote, as_client, as_server, .. } = hook;
         let (client, server) = (format!("flow_client_{name}"), format!("flow_server_{name}"));
         let mut rules = vec![format!("ct direction {} goto {client}", as_client.0)];
         rules
             .extend(clients.ignored.iter().map(|net| format!("{} {remote} {net} accept", ip(net))));
         rules.push(format!("ct direction {} goto {server}", as_server.0));
-        let base = format!("type filter hook {name} priority {priority}");
-        table.chain(&format!("flow_{name}"), Some(&base), rules);
+        let general = format!("flow_{name}_general");
+        table.chain(&general, None, rules);
+        hook.count_between_endpoints(table, &clients.ignored, &general);
 
         hook.count(table, &client, as_client.1, |tail| {
             let update = |(ip, set): (&str, &str)| {
@@ -186,6 +190,8 @@ struct Hook {
     interface: &'static str,
     local: &'static str,
     remote: &'static str,
+    /// The offset of the remote address in an IPv4 header.
+    remote_bit: u32,
     /// The conntrack direction, and the field with the server's port, if the sandbox is the client.
     as_client: (&'static str, &'static str),
     as_server: (&'static str, &'static str),
@@ -198,6 +204,7 @@ const OUTPUT: Hook = Hook {
     interface: "oif",
     local: "saddr",
     remote: "daddr",
+    remote_bit: 128,
     as_client: ("original", "dport"),
     as_server: ("reply", "sport"),
 };
@@ -209,11 +216,45 @@ const INPUT: Hook = Hook {
     interface: "iif",
     local: "daddr",
     remote: "saddr",
+    remote_bit: 96,
     as_client: ("reply", "sport"),
     as_server: ("original", "dport"),
 };
 
 impl Hook {
+    /// Declares the base chain, which counts TCP and UDP within `subnets` and sends all other packets to `general`.
+    ///
+    /// The kernel evaluates small payload matches inline, whereas each `meta` or `ct` expression and each verdict is a function
+    /// call. In an `inet` table, `ip daddr` implies a `meta` match, so these rules use raw offsets. That saves a third of the cost.
+    fn count_between_endpoints(self, table: &mut Rules, subnets: &[IpNet], general: &str) {
+        let Self { name, priority, remote, remote_bit, as_client: (direction, port), .. } = self;
+        let mut outside = [String::new(), String::new()];
+        for net in subnets {
+            outside[usize::from(net.addr().is_ipv6())] += &match net {
+                IpNet::V4(net) => {
+                    let (mask, network) = (net.netmask().to_bits(), net.network().to_bits());
+                    format!("@nh,{remote_bit},32 & {mask:#x} != {network:#x} ")
+                }
+                IpNet::V6(net) => format!("ip6 {remote} != {net} "),
+            };
+        }
+        let rules = |family: usize, protocol: &str, protocol_bit: u32| {
+            let (ip, set) = (FAMILIES[family], FlowSets::Client.names()[family]);
+            let addresses = format!("ct original {ip} daddr . {ip} {remote}");
+            let key = format!("{addresses} . {ip} {protocol} . th {port} . {CONFIRMED}");
+            [
+                format!("@nh,{protocol_bit},8 != 6 @nh,{protocol_bit},8 != 17 goto {general}"),
+                format!("{}goto {general}", outside[family]),
+                format!("ct direction {direction} update @{set} {{ {key} }}"),
+            ]
+        };
+        let (base, ipv6) = (format!("flow_{name}"), format!("flow_{name}6"));
+        table.chain(&ipv6, None, rules(1, "nexthdr", 48));
+        let by_version = format!("@nh,0,8 & 0xf0 != 0x40 goto {ipv6}");
+        let hook = format!("type filter hook {name} priority {priority}");
+        table.chain(&base, Some(&hook), [by_version].into_iter().chain(rules(0, "protocol", 72)));
+    }
+
     /// Declares the chains of one role. `updates` returns its rules, given the parts of the key that follow the addresses.
     fn count(
         self,
@@ -222,7 +263,7 @@ impl Hook {
         port: &str,
         updates: impl Fn(&str) -> Vec<String>,
     ) {
-        let updates = |port| updates(&format!("meta l4proto . th {port} . ct status & confirmed"));
+        let updates = |port| updates(&format!("meta l4proto . th {port} . {CONFIRMED}"));
         let portless = format!("{chain}_portless");
         let first = [
             format!("{} lo accept", self.interface),
@@ -236,6 +277,7 @@ impl Hook {
     }
 }
 
+const CONFIRMED: &str = "ct status & confirmed";
 const FAMILIES: [&str; 2] = ["ip", "ip6"];
 
 fn ip(net: &IpNet) -> &'static str {

@@ -208,9 +208,21 @@ fn of_sandbox(
     let mut rules = Rules { shared, ..is_balanced.then(balance).unwrap_or_default() };
     rules.ruleset.chains.insert("names".into(), names());
     if inputs.local.counts_flows {
-        flow_counters::add(&mut rules, &client_subnets(&inputs.state, &to.networks));
+        count_flows(&mut rules, &client_subnets(&inputs.state, &to.networks));
     }
     Arc::new(BTreeMap::from([(Family::Inet, rules)]))
+}
+
+/// Adds the flow counters. Their base chains take over the rules of the service counters, because each base chain costs time for
+/// every packet.
+fn count_flows(rules: &mut Rules, clients: &ClientSubnets) {
+    flow_counters::add(rules, clients);
+    let chains = &mut rules.ruleset.chains;
+    for (from, to) in loadbalancer::COUNTER_CHAINS.into_iter().zip(flow_counters::BASE_CHAINS) {
+        if let (Some(from), Some(to)) = (chains.remove(from), chains.get_mut(to)) {
+            to.rules.splice(..0, from.rules);
+        }
+    }
 }
 
 /// Overlay networks have only endpoints. A physical network has other hosts too, and the uplinks carry this host's own connections.

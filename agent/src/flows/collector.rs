@@ -11,7 +11,7 @@ use api::error::Chain;
 use api::types::{FlowEdge, FlowQuery};
 use desired::local::PersistentState;
 use gossip::net::unix_ms;
-use gossip::{ClusterId, ClusterState, EndpointId, NodeId};
+use gossip::{ClusterId, ClusterState, EndpointId, NodeId, Tag};
 use overlay::NetnsKey;
 use overlay::flow_counters::{FlowKey, FlowPath};
 use overlay::kernel::Kernel;
@@ -139,14 +139,23 @@ impl FlowCollector {
         lock(&self.history).1.select(query, only, unix_ms())
     }
 
-    /// Reads the sandboxes of endpoints that are about to be detached, while their counters and DNS names still exist.
+    /// Reads the sandboxes of endpoints that are about to be detached, while their counters and DNS names still exist. It also
+    /// reads the networks that this host may leave with them.
     pub(crate) async fn read_before_detach(self: &Arc<Self>, joined: &Joined, ids: &[EndpointId]) {
         let (state, local) = (joined.state(), joined.host.local.borrow().clone());
         let sandboxes = ids.iter().filter_map(|id| Some(local.endpoints.get(id)?.sandbox.clone()));
-        let sandboxes = sandboxes.map(NetnsKey::Sandbox).collect();
+        let mut namespaces: BTreeSet<_> = sandboxes.map(NetnsKey::Sandbox).collect();
+        let networks = ids.iter().filter_map(|id| Some(state.endpoints.get(id)?.body.network));
+        for network in networks.collect::<BTreeSet<_>>() {
+            let mut here = state.endpoints.with(Tag::Node(network, joined.id));
+            if here.all(|endpoint| ids.contains(&endpoint.body.id)) {
+                let network = state.networks.get(&network);
+                namespaces.extend(network.map(|it| NetnsKey::Network(it.body.vni)));
+            }
+        }
         let (collector, own, (done, is_done)) = (self.clone(), joined.id, oneshot::channel());
         tokio::spawn(async move {
-            let samples = collector.read_all(&state, &local, sandboxes).await;
+            let samples = collector.read_all(&state, &local, namespaces).await;
             // The caller may have stopped waiting.
             let _ = done.send(());
             collector.record(own, vec![state], &samples);

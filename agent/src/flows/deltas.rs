@@ -4,7 +4,7 @@
 //! is taken for an increase, so traffic may be undercounted but is never counted twice.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use overlay::flow_counters::FlowKey;
 use overlay::kernel::{Count, FlowCounter, FlowReading};
@@ -12,7 +12,8 @@ use overlay::kernel::{Count, FlowCounter, FlowReading};
 /// The last known counters of one namespace.
 #[derive(Debug, Default)]
 pub(super) struct Baseline {
-    table: u64,
+    /// Identifies the namespace and its table.
+    table: (Option<SystemTime>, u64),
     counters: BTreeMap<FlowKey, KnownCounter>,
 }
 
@@ -36,8 +37,9 @@ pub(super) struct Delta {
 impl Baseline {
     /// Takes a reading that is newer than all earlier ones, and returns the counters that increased.
     pub(super) fn advance(&mut self, reading: &FlowReading, now: Instant) -> Vec<Delta> {
-        if self.table != reading.table {
-            *self = Self { table: reading.table, counters: BTreeMap::new() };
+        let table = (reading.mounted_at, reading.table);
+        if self.table != table {
+            *self = Self { table, counters: BTreeMap::new() };
         }
         let mut deltas = Vec::new();
         for &FlowCounter { key, count, idle, expires_in } in &reading.counters {
@@ -95,7 +97,7 @@ mod tests {
                 expires_in: Duration::from_secs(600),
             };
             let counters = packets.map(counter).into_iter().collect();
-            let reading = FlowReading { table, counters, is_full: false };
+            let reading = FlowReading { table, counters, ..FlowReading::default() };
             let deltas = baseline.advance(&reading, start + Duration::from_secs(at));
             deltas.iter().map(|delta| delta.connections).sum()
         };

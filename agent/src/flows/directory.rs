@@ -36,7 +36,7 @@ pub(super) enum Origin {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Resolution {
     Edge(Box<Edge>),
-    /// An address on an overlay network belongs to no endpoint. Another state may know it.
+    /// An address in a network's subnet belongs to no endpoint. Another state may know it.
     Partial(Box<Edge>),
     /// The traffic is counted elsewhere, or is of no interest.
     Ignored,
@@ -101,6 +101,10 @@ impl<'a> Directory<'a> {
         let from = self.workload(client, network, None);
         let service = self.index(network).vips.get(&addressed).copied();
         if let Some(endpoint) = self.endpoint_at(network, server) {
+            if endpoint.body.id == client.body.id && addressed == server {
+                // Loopback traffic, such as a health check.
+                return Some(Resolution::Ignored);
+            }
             let Ok(policy) = self.verdict(network, Some(client), endpoint, key) else {
                 // The network's namespace has counted the attempt as denied.
                 return Some(Resolution::Ignored);
@@ -109,7 +113,7 @@ impl<'a> Directory<'a> {
             return Some(Resolution::Edge(edge(from, to, key, policy)));
         }
         let is_vip = service.is_some() && addressed == server;
-        let is_unassigned = !is_vip && !network.body.is_physical() && contains(network, server);
+        let is_unassigned = !is_vip && contains(network, server);
         let (to, is_partial) = match (service, self.node_at(network, server)) {
             (Some(service), _) => (service_side(service, network.id), is_unassigned),
             (None, Some(node)) => (node, false),
@@ -134,10 +138,12 @@ impl<'a> Directory<'a> {
             return Some(Resolution::Ignored);
         }
         let from = client.and_then(|at| self.node_at(network, at));
+        let is_partial = client.is_some() && from.is_none();
         let from = from.unwrap_or_else(|| external(Some(OUTSIDE), None));
         // The packets have arrived, so they were not denied: policies do not apply to the endpoint's own host.
         let policy = self.verdict(network, None, server, key).ok().flatten();
-        Some(Resolution::Edge(edge(from, self.workload(server, network, None), key, policy)))
+        let edge = edge(from, self.workload(server, network, None), key, policy);
+        Some(if is_partial { Resolution::Partial(edge) } else { Resolution::Edge(edge) })
     }
 
     fn denied(
@@ -361,9 +367,11 @@ mod tests {
             (outbound("198.51.100.1", "198.51.100.1"), "web > External example.org"),
             (outbound("198.51.100.2", "198.51.100.2"), "web > External 198.51.100.2"),
             (outbound("10.0.0.9", "10.0.0.9"), "partial web > External 10.0.0.9"),
+            (outbound("10.0.0.2", "10.0.0.2"), "Ignored"),
             (inbound(None), "(outside) > Endpoint web"),
             (inbound(Some("169.254.240.0")), "host0 > Endpoint web"),
             (inbound(Some("10.0.0.3")), "Ignored"),
+            (inbound(Some("10.0.0.9")), "partial (outside) > Endpoint web"),
         ] {
             assert_eq!(shown(&cluster, &web, path), expected, "{path:?}");
         }

@@ -15,6 +15,7 @@ use crate::east_west::{Backend, FILE, PORT};
 use crate::load::connections;
 use crate::stats::Turns;
 
+const PATHS: [&str; 4] = ["IPv4, direct", "IPv4, VIP", "IPv6, direct", "IPv6, VIP"];
 const SOON: Duration = Duration::from_secs(30);
 /// Each usual round is split into so many, because the difference is small and noise drifts.
 const SPLIT: u32 = 10;
@@ -36,7 +37,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         pairs.push((host, client, backend, config));
     }
 
-    // By the host that collects, then by direct or VIP.
+    // By the host that collects, then by path.
     let mut halves: Vec<Vec<Turns>> = Vec::new();
     for collecting in 0..2 {
         let mut paths = Vec::new();
@@ -52,23 +53,24 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
                     Ok(())
                 })?;
             }
-            paths.push((Namespace::of_process(client.pid()), backend.reached(client, 4)?));
+            let to = [backend.reached(client, 4)?, backend.reached(client, 6)?].concat();
+            paths.push((Namespace::of_process(client.pid()), to));
         }
         let measure = |path: usize| {
             Turns::take(effort.rounds * SPLIT as usize, 2, |is_on| {
                 let (from, to) = &paths[if is_on == 1 { collecting } else { 1 - collecting }];
-                connections(from, SocketAddr::new(to[path], PORT), effort.slice / SPLIT)
+                connections(from, SocketAddr::new(to[path], PORT), effort.slice / SPLIT / 2)
             })
         };
-        halves.push(vec![measure(0)?, measure(1)?]);
+        halves.push((0..PATHS.len()).map(measure).collect::<Result<_>>()?);
     }
 
     println!("\n### Flow collection\n");
-    println!("New IPv4 connections to a backend on the client's host.\n");
+    println!("New connections to a backend on the client's host.\n");
     println!(
         "| Path | Off, 1/s | On, 1/s | Ratio | Quartiles of the rounds' ratios |\n|---|---|---|---|---|"
     );
-    for (path, name) in ["direct", "through the VIP"].into_iter().enumerate() {
+    for (path, name) in PATHS.into_iter().enumerate() {
         let (first, second) = (&halves[0][path], &halves[1][path]);
         let [off, on] = [0, 1].map(|is_on| (first.median(is_on) * second.median(is_on)).sqrt());
         let rounds = first.ratios(1, 0).into_iter().zip(second.ratios(1, 0));

@@ -99,6 +99,19 @@ fn counted(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
+    // The host leaves a network with its last endpoint there, and the counters of denied packets go too.
+    h1.overlayd(&["network", "create", "closed", "--isolated"])?.ok()?;
+    let vault = h1.run("closed", "vault", &["sleep", "600"])?;
+    eventually("the host knows the server", SOON, || h2.json(&["endpoint", "inspect", "vault"]))?;
+    eventually("a denied container that exited is shown", SOON, || {
+        let run = ["run", "--network", "closed", "--name", "thief", "--"];
+        h2.overlayd(&[&run[..], &ask(&["each", "7", vault.v4()])].concat())?.ok()?;
+        let shown: Vec<_> = edges(h1, &["--to", "vault"], 7)?.iter().map(line).collect();
+        let denied = "thief > vault 7/tcp denied by network closed is isolated";
+        ensure!(shown.iter().any(|it| it.starts_with(denied)), "{shown:?}");
+        Ok(())
+    })?;
+
     // The first host holds these edges, and the second holds none that involve the worker.
     web.exec(&ask(&["each", "5432", job.v4()]))?;
     let to_job = ["tcp", "udp"].map(|it| format!("shop_web > job 5432/{it} allowed: 1"));

@@ -10,7 +10,7 @@ use loadbalancer::{
     Affinity, Backend, EndpointMode, Host, HostNetwork, Interface, Network, Node, PortMapping,
     Protocol, PublishMode, Service, SourceIp,
 };
-use overlay::flow_counters::{self, ClientSubnets};
+use overlay::flow_counters::ClientSubnets;
 use overlay::host_routing::{ForwardFilter, HostRouting, ReplyPath, ReplyRouting};
 use overlay::policies::{AllowRule, Policies};
 use overlay::{
@@ -19,7 +19,7 @@ use overlay::{
     Tunnels, Underlay, Uplink, Wireguard, uplink_name,
 };
 
-use super::{Tables, names, redirect_host_dns};
+use super::{Tables, count_flows, names, redirect_host_dns};
 
 const VNI: u32 = 1;
 const SANDBOX: &str = "sample";
@@ -218,7 +218,7 @@ fn service_rules(intent: &NetworkIntent) -> Tables {
         Rules { shared, ..loadbalancer::sandbox(&[interface(1, 1), interface(2, 4)]) };
     sandbox.ruleset.chains.insert("names".into(), names());
     let subnets = |subnet| prefixed(subnet, 0).iter().map(IpNet::trunc).collect();
-    flow_counters::add(&mut sandbox, &ClientSubnets { ignored: subnets(1), recorded: subnets(2) });
+    count_flows(&mut sandbox, &ClientSubnets { ignored: subnets(1), recorded: subnets(2) });
 
     let inet = |rules| Arc::new(BTreeMap::from([(Family::Inet, rules)]));
     let both = [(Family::Inet, router), (Family::Bridge, loadbalancer::bridge(&network))];

@@ -1,6 +1,7 @@
 //! Reads the flow counters of a namespace.
 
-use std::time::Duration;
+use std::fs;
+use std::time::{Duration, SystemTime};
 
 use nft::Family;
 use tokio::task::spawn_blocking;
@@ -17,6 +18,8 @@ use crate::state::NetnsKey;
 /// The flow counters of one namespace at one time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FlowReading {
+    /// When the namespace was first mounted. Unlike its inode number, this differs for a successor of the same name.
+    pub mounted_at: Option<SystemTime>,
     /// The handle of the table, or 0 without one. A rewritten table has a new handle, and its counters start at zero.
     pub table: u64,
     /// The elements. While the kernel resizes a set, some may be missing or repeated.
@@ -49,6 +52,8 @@ impl Kernel {
             return Ok(None);
         }
         let enter = |source| ObserveError::Enter { ns: ns.to_string(), source };
+        let mount = self.mounts().path(ns).ok();
+        let mounted_at = mount.and_then(|path| fs::metadata(path).ok()?.modified().ok());
         let mut result = None;
         // A sandbox's sets are small, so the reconciler's open socket can be borrowed. That saves a thread and a socket.
         if matches!(ns, NetnsKey::Sandbox(_)) {
@@ -75,11 +80,9 @@ impl Kernel {
             }
         };
         let what = "the flow counters";
-        result.map(Some).map_err(|source| ObserveError::Netlink {
-            ns: ns.to_string(),
-            what,
-            source,
-        })
+        result
+            .map(|reading| Some(FlowReading { mounted_at, ..reading }))
+            .map_err(|source| ObserveError::Netlink { ns: ns.to_string(), what, source })
     }
 }
 
