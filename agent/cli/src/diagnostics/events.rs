@@ -1,12 +1,12 @@
 //! `overlayd events`: the live stream of this node, and the merged history of the cluster.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use api::client::Client;
 use api::error::{Failure, harmless};
 use api::types::{Event, EventHistory, EventQuery};
 
-use crate::terminal::output::{Io, list, timestamp_ms};
+use crate::terminal::output::{Io, list, timestamp_ms, unix_ms};
 use crate::terminal::values::parse_duration;
 
 /// Arguments of `overlayd events`.
@@ -95,8 +95,7 @@ fn gaps(history: &EventHistory) -> String {
 
 /// `14:02:05.120Z node h2 unreachable: VXLAN, udp/7948 (seen by h1)`, in UTC.
 pub(super) fn line(event: &Event, with_date: bool) -> String {
-    let at = timestamp_ms(event.at_unix_ms);
-    let at = if with_date { &at } else { &at["2026-01-31T".len()..] };
+    let at = timestamp_ms(event.at_unix_ms, with_date);
     let detail = event.detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
     let notes = [
         event.requested_by.as_ref().map(|node| format!("requested on {node}")),
@@ -117,10 +116,6 @@ fn parse_time(text: &str) -> Result<u64, String> {
     let ago = parse_duration(text)
         .map_err(|error| format!("{error}, or a UTC time such as 2026-01-31T14:00:00Z"))?;
     Ok(SystemTime::now().checked_sub(ago).map_or(0, unix_ms))
-}
-
-fn unix_ms(at: SystemTime) -> u64 {
-    at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 const SUBJECTS: [&str; 11] = [

@@ -225,15 +225,21 @@ pub(crate) fn timestamp(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(printable_time(unix_ms)).to_string()
 }
 
-/// Like [`timestamp`], with milliseconds.
-pub(crate) fn timestamp_ms(unix_ms: u64) -> String {
-    humantime::format_rfc3339_millis(printable_time(unix_ms)).to_string()
+/// `2026-01-31T14:02:05.120Z`, or only the part after the `T`.
+pub(crate) fn timestamp_ms(unix_ms: u64, with_date: bool) -> String {
+    let mut text = humantime::format_rfc3339_millis(printable_time(unix_ms)).to_string();
+    if with_date { text } else { text.split_off("2026-01-31T".len()) }
 }
 
 /// Another node can report any time, and RFC 3339 ends with the year 9999.
 fn printable_time(unix_ms: u64) -> SystemTime {
     const END_OF_9999_MS: u64 = 253_402_300_799_000;
     UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999_MS))
+}
+
+/// A time in Unix milliseconds.
+pub(crate) fn unix_ms(at: SystemTime) -> u64 {
+    at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 /// `999 B`, `1.5 kB`, `12 GB`.
