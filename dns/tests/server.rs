@@ -360,19 +360,21 @@ const EXTERNAL: [IpAddr; 2] = [
 
 #[tokio::test]
 async fn each_sandbox_remembers_the_names_that_it_queried() {
-    let (upstream, forwarder) = (upstream(alias).await, Arc::new(Forwarder::new()));
-    let (direct, docker) = (zones(Some(upstream.at)), with_engine(upstream.at, true));
-    // The second sandbox is answered from the cache, and the third by its engine.
-    for (zones, total_queries) in [(&direct, 2), (&direct, 2), (&docker, 4)] {
-        let served = serve_before(zones, forwarder.clone(), |_| upstream.at);
+    let check = async |served: TestServer| {
         assert!(served.resolved.lookup(&EXTERNAL).is_empty());
         for kind in [RecordType::A, RecordType::AAAA] {
             ask_udp(served.at, &query("API.example.com.", kind)).await;
         }
         let expected = EXTERNAL.map(|address| (address, "api.example.com".to_owned()));
         assert_eq!(served.resolved.lookup(&EXTERNAL), expected.into());
-        assert_eq!(upstream.asked.load(Ordering::SeqCst), total_queries);
-    }
+    };
+    let (upstream, forwarder) = (upstream(alias).await, Arc::new(Forwarder::new()));
+    check(serve_before(&with_engine(upstream.at, false), Forwarder::new(), |_| upstream.at)).await;
+    let direct = zones(Some(upstream.at));
+    check(serve_before(&direct, forwarder.clone(), |ours| ours)).await;
+    // The next sandbox is answered from the cache.
+    drop(upstream);
+    check(serve_before(&direct, forwarder, |ours| ours)).await;
 }
 
 #[tokio::test]

@@ -169,7 +169,7 @@ fn warnings(history: &FlowHistory) -> String {
         (
             &history.not_collecting,
             "flows are not collected on",
-            "turn collection on there, or upgrade overlayd",
+            "set flows.enabled to true there, or upgrade overlayd",
         ),
         (
             &history.truncated,
@@ -190,9 +190,7 @@ fn no_flows(query: &FlowQuery) -> String {
     let to = optional(query.to.as_ref().map(|to| format!(" to {to}")));
     let window = query.since_seconds.map(|seconds| format!(" in the last {}", span(seconds)));
     let hint = match *query == FlowQuery::default() {
-        true => {
-            "New connections appear after a few seconds; `overlayd flows --follow` waits for them."
-        }
+        true => "To wait for traffic, run `overlayd flows --follow`.",
         false => "`overlayd flows` without flags shows the whole history.",
     };
     format!("No {kind}{from}{to}{}. {hint}\n", optional(window))
