@@ -24,6 +24,9 @@ need wrk wrk
 compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing_packages+=(postgresql)
 need redis-server redis-server
 need etcd etcd-server
+# Shows the dashboard.
+need chromium chromium
+need chromedriver chromium-driver
 # Reads metrics.
 [ -d /usr/lib/python3/dist-packages/prometheus_client ] || missing_packages+=(python3-prometheus-client)
 # Has the kernel answer late.

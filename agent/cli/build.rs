@@ -21,7 +21,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let is_page = |path: &&str| path.ends_with(".md") && Path::new("../..").join(path).is_file();
     pages.extend(targets.filter(is_page).map(str::to_owned));
 
-    let list: String = pages.iter().map(|page| format!("({page:?}, embed!({page:?})),")).collect();
+    // Bytes, because the manual has images.
+    let root = r#"env!("CARGO_MANIFEST_DIR"), "/../../""#;
+    let entry = |page| format!("({page:?}, include_bytes!(concat!({root}, {page:?}))),");
+    let list: String = pages.iter().map(entry).collect();
     fs::write(Path::new(&env::var("OUT_DIR")?).join("pages.rs"), format!("[{list}]"))?;
     Ok(())
 }

@@ -125,6 +125,9 @@ fn of_members(api: &mut Api) {
     });
     api.on(routes::raise_level, |agent, ()| async move { levels::raise(&*agent.joined()?).await });
     api.on(routes::nodes, |agent, ()| async move { Ok(nodes::list(&*agent.joined()?)) });
+    api.on(routes::reachability, |agent, ()| async move {
+        Ok(status::reachability::of_cluster(&*agent.joined()?).await)
+    });
     api.on(routes::remove_node, |agent, (node, force)| async move {
         nodes::remove(&*agent.joined()?, &node, force).await
     });

@@ -19,7 +19,7 @@ use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{Call, Caller, RpcRequest, encode};
 use crate::services::traffic;
 use crate::state::Agent;
-use crate::status::peers;
+use crate::status::{peers, reachability};
 use crate::{connectivity, docker_engine, networks, policies, ports, services, why};
 
 /// Handles incoming RPCs, each on its own task. Only the diagnostic calls need `agent`.
@@ -93,6 +93,7 @@ async fn answer(
         event_history::EVENT_LOG, request => event_history::excerpt(&joined.host.events, &joined.state(), from, request)?;
         peers::PROBLEMS, () => peers::report(&*agent()?, of_manager("read the problems of another node")?).await;
         policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
+        reachability::PROBE_RESULTS, () => reachability::here(of_manager("read the probe results of another node")?);
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;
     }

@@ -1,5 +1,5 @@
 //! `overlayd status`: assembles the report. Each submodule detects the problems of one subject, except `plan` and `wait`, which
-//! serve their own commands, and `peers`, which collects the problems of other hosts.
+//! serve their own commands, and `peers` and `reachability`, which collect the reports of other hosts.
 
 mod address;
 mod addresses;
@@ -18,6 +18,7 @@ pub(crate) mod peers;
 mod plan;
 mod pools;
 mod problem;
+pub(crate) mod reachability;
 mod records;
 mod replicas;
 mod resolver;

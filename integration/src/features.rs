@@ -23,6 +23,8 @@ pub enum Feature {
     Programs,
     /// Servers and load as users have them.
     Servers,
+    /// Chromium and its WebDriver server.
+    Browser,
     /// Network namespaces, veth pairs and bridges.
     Namespaces,
     /// nft tables of the bridge family, with sets.
@@ -80,6 +82,7 @@ impl fmt::Display for Feature {
             Self::Root => "root",
             Self::Programs => "programs",
             Self::Servers => "servers",
+            Self::Browser => "browser",
             Self::Namespaces => "namespaces",
             Self::NftBridge => "nft-bridge",
             Self::Vxlan => "vxlan",
@@ -153,6 +156,7 @@ fn probe() -> BTreeMap<Feature, String> {
     for (feature, programs) in [
         (Feature::Programs, PROGRAMS),
         (Feature::Servers, SERVERS),
+        (Feature::Browser, BROWSER),
         (Feature::Firewalls, FIREWALLS),
         (Feature::Docker, DOCKER),
         (Feature::Packages, PACKAGES),
@@ -260,6 +264,8 @@ const PROGRAMS: &[&str] = &[
 ];
 
 const SERVERS: &[&str] = &["iperf3", "nginx", "psql", "wrk"];
+
+const BROWSER: &[&str] = &["chromedriver", "chromium"];
 
 const DOCKER: &[&str] = &[
     "busybox",

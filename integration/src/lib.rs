@@ -32,6 +32,7 @@
 
 #![forbid(unsafe_code)]
 
+mod browser;
 mod capture;
 mod cluster;
 mod docker;
@@ -52,6 +53,7 @@ mod release;
 mod servers;
 mod traces;
 
+pub use browser::Browser;
 pub use docker::{Engine, docker_client, make_root};
 pub use eventually::eventually;
 pub use features::{Feature, missing};

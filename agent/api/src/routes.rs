@@ -86,6 +86,10 @@ routes! {
 
     /// List the members.
     nodes: GET "/v1/nodes" () => Vec<Node>;
+    /// Get how each member reaches the others, from the probes that the agents send anyway.
+    ///
+    /// A manager asks every live member, and waits up to 2 s. A worker returns only its own report.
+    reachability: GET "/v1/reachability" () => Reachability;
     /// Remove a node permanently.
     ///
     /// Managers only.

@@ -10,6 +10,7 @@ mod pairs;
 mod policies;
 mod ports;
 mod problems;
+mod reachability;
 mod services;
 mod traffic;
 mod why;
@@ -32,6 +33,7 @@ pub use policies::{Flow, Flows, Policy, PolicyRequest, PolicyTest, PolicyVerdict
 pub use ports::run;
 pub use ports::{Port, PortConflict, PortNotHeld, PortRequest, Published};
 pub use problems::{ClusterProblems, Problem, SharedProblem};
+pub use reachability::{PeerReachability, ProbeState, Reachability, ReachabilityReport};
 pub use services::{
     Affinity, ApplyAnswer, ApplyRequest, Backend, Change, DrainEndpointRequest, DrainRequest,
     Drained, EndpointMode, Exposed, FieldChange, HealthCheck, HealthGate, MAX_REQUEST_BYTES,

@@ -3,6 +3,7 @@
 pub(crate) mod bugreport;
 pub(crate) mod capture;
 pub(crate) mod connectivity;
+pub(crate) mod dashboard;
 pub(crate) mod doctor;
 pub(crate) mod events;
 pub(crate) mod exec;

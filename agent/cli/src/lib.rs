@@ -142,6 +142,10 @@ pub enum Command {
     /// Follows the connection from DNS to the listening socket, and ends with a real connection from the client's own network
     /// namespace. The first FAIL is the root cause. A manager can probe from any endpoint, a worker only from its own.
     Why(why::WhyArgs),
+    /// Serve a read-only web page with problems, hosts, services and a live service map
+    ///
+    /// Prints a URL with a random token, and runs until Ctrl-C. To open it from another machine, forward the port with `ssh -L`.
+    Dashboard(diagnostics::dashboard::DashboardArgs),
     /// Test connectivity, DNS and MTU between hosts; exit 1 on a failure
     Test(connectivity::TestArgs),
     /// Check this host; exit 1 if a requirement is missing or traffic is broken
@@ -246,6 +250,7 @@ impl Cli {
             Command::Token(command) => token::run(&client, command, io).await,
             Command::Ipam(command) => ipam::run(&client, command, io).await,
             Command::Why(args) => why::why(&client, args, io).await,
+            Command::Dashboard(args) => diagnostics::dashboard::run(client, args, io).await,
             Command::Test(args) => connectivity::test(&client, args, io).await,
             Command::Doctor(args) => doctor::doctor(&client, args, io).await,
             Command::Exec(args) => exec::exec(&client, args, io).await,

@@ -92,7 +92,7 @@ async fn collect(joined: &Joined) -> ClusterProblems {
 }
 
 /// An older manager rejects the call as malformed, and an older worker as a request that it cannot relay.
-fn is_unknown_call(failure: &Failure) -> bool {
+pub(super) fn is_unknown_call(failure: &Failure) -> bool {
     failure.code == ErrorCode::BadRequest || failure.code == ErrorCode::NotAManager
 }
 

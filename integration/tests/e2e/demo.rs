@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use integration::{Finished, Job, Lab, Scenario, binary, eventually};
 use rustix::process::Signal;
 
@@ -25,6 +25,17 @@ fn stands_answers_and_leaves_nothing(lab: &Lab) -> Result<()> {
         ensure!(status["phase"] == "joined" && status["members"]["alive"] == 3, "{status}");
         ensure!(status["data_plane"]["in_sync"] == true, "{status}");
     }
+    let printed = demo.stdout();
+    let url = printed.split_whitespace().find(|word| word.starts_with("http://127.0.0.1:"));
+    let url = url.context("the demo prints no dashboard URL")?;
+    eventually("the dashboard shows the demo's traffic", Duration::from_secs(60), || {
+        let mut curl = lab.command("curl");
+        curl.args(["-fsS", "--noproxy", "*", url]);
+        let page = Job::start(curl, &lab.directory())?.wait(Duration::from_secs(30))?.ok()?;
+        let flows = ["guest to db, 80/tcp, denied", "storefront to shop_api, 80/tcp, allowed"];
+        ensure!(flows.iter().all(|flow| page.contains(flow)), "{page}");
+        Ok(())
+    })?;
     ensure!(
         overlayd_demo(lab, &["exec", "2", "--", "sh", "-c", "exit 5"])?.code == 5,
         "an exit code is lost"

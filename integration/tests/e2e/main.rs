@@ -11,6 +11,7 @@ mod compose_apply;
 mod compose_dns;
 mod compose_startup;
 mod connections;
+mod dashboard;
 mod dead_hosts;
 mod debugging_tools;
 mod demo;
@@ -125,6 +126,7 @@ fn main() -> ExitCode {
         connections::scenarios(),
         top::scenarios(),
         why::scenarios(),
+        dashboard::scenarios(),
         debugging_tools::scenarios(),
         mesh::scenarios(),
         mesh_availability::scenarios(),

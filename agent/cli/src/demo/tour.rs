@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use api::error::Failure;
+use dashboard::Dashboard;
 
 use super::cluster;
 use super::directory::DIRECTORY;
@@ -32,7 +33,7 @@ pub(super) fn check_programs() -> anyhow::Result<()> {
         .into())
 }
 
-/// Builds the cluster, runs the tour, and then waits forever. The caller holds the demo's lock and cleans up.
+/// Builds the cluster, runs the tour, and then serves the dashboard. The caller holds the demo's lock and cleans up.
 pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallible> {
     for (name, text) in FILES {
         let path = Path::new(DIRECTORY).join(name);
@@ -47,10 +48,15 @@ pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallibl
     service(shell, &hosts).await?;
     published_port(shell).await?;
     policy(shell, &hosts).await?;
+    traffic(shell)?;
     cluster::settle(&hosts).await?;
+    // This process is in the machine's own network namespace, so the user's browser can reach it.
+    let dashboard = Dashboard::bind(hosts[0].client.clone(), None).await?;
+    shell.heading("The dashboard of h1. Open it in a browser")?;
+    shell.0.answer(&format!("    {}\n", dashboard.url()))?;
     shell.heading("All checks passed. Try these in another terminal")?;
     io.answer(&suggestions())?;
-    std::future::pending().await
+    Err(dashboard.serve().await.into())
 }
 
 async fn network(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()> {
@@ -102,6 +108,20 @@ async fn policy(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()>
     shell.until(1, &curl("billing"), 0, responds).await
 }
 
+/// Starts clients that keep connecting, so that the dashboard has flows to show. The policy denies guest's requests to db.
+fn traffic(shell: &mut Shell<'_, '_>) -> anyhow::Result<()> {
+    shell.heading("Background traffic for the service map")?;
+    for (network, name, servers) in [
+        ("app", "billing", "db web"),
+        ("app", "guest", "db web"),
+        ("shop_default", "storefront", "api"),
+    ] {
+        let run = format!("overlayd run --network {network} --name {name}");
+        shell.spawn(1, &format!("{run} -- python3 traffic.py {servers}"), name)?;
+    }
+    Ok(())
+}
+
 /// Starts the web server as the endpoint `name`, and waits until the endpoint is up. `flags` is empty or starts with a space.
 async fn start_server(
     shell: &mut Shell<'_, '_>,
@@ -145,8 +165,11 @@ fn suggestions() -> String {
 }
 
 /// The files that the commands use, in the demo's directory.
-const FILES: [(&str, &str); 2] =
-    [("shop.yaml", include_str!("shop.yaml")), ("whoami.py", include_str!("whoami.py"))];
+const FILES: [(&str, &str); 3] = [
+    ("shop.yaml", include_str!("shop.yaml")),
+    ("traffic.py", include_str!("traffic.py")),
+    ("whoami.py", include_str!("whoami.py")),
+];
 /// Each program with its Debian package.
 const PROGRAMS: [(&str, &str); 3] = [("ip", "iproute2"), ("python3", "python3"), ("curl", "curl")];
 /// curl's exit code for a refused connection. A DNS failure or a timeout has another code.

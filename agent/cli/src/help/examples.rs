@@ -36,6 +36,8 @@ const EXAMPLES: &[&str] = &[
     "cluster set encrypted=true",
     "cluster set workers-may=networks=32,serve,services",
     "completions bash",
+    "dashboard",
+    "dashboard --listen 127.0.0.1:8000",
     "demo down",
     "demo exec 1 -- overlayd status",
     "demo up --hosts 5",

@@ -11,7 +11,7 @@ pub const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Workloads and policies", &["endpoint", "attach", "detach", "diff", "rm", "policy"]),
     ("Cluster administration", &["node", "token", "cluster", "key", "backup", "restore", "wait"]),
     ("Diagnostics", &["why", "doctor", "test", "events", "top", "ipam", "plan", "verify"]),
-    ("Debugging tools", &["exec", "capture", "bugreport"]),
+    ("Debugging tools", &["dashboard", "exec", "capture", "bugreport"]),
     ("Host setup", &["agent", "install", "uninstall", "teardown", "completions", "man"]),
 ];
 

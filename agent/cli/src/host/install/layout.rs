@@ -129,7 +129,11 @@ impl Layout {
         for dir in [docs.join("docs"), docs.join("examples")] {
             removed(&dir, fs::remove_dir_all(&dir))?;
         }
-        for (name, text) in PAGES {
+        for (name, bytes) in PAGES {
+            let Ok(text) = str::from_utf8(bytes) else {
+                write_file(&docs.join(name), *bytes, 0o644)?;
+                continue;
+            };
             // These link targets are installed under other paths than they have in the repository.
             let text = text
                 .replace("](deploy/", "](")
@@ -214,7 +218,7 @@ const CONFIG: &str = embed!("deploy/config.yaml");
 const UNITS: [(&str, &str); 2] =
     embed_all!("deploy/systemd/": "overlayd.service", "overlayd-keeper.service");
 /// The README, the pages that it links to, and the files in `docs/`. `build.rs` writes the list.
-const PAGES: &[(&str, &str)] = &include!(concat!(env!("OUT_DIR"), "/pages.rs"));
+const PAGES: &[(&str, &[u8])] = &include!(concat!(env!("OUT_DIR"), "/pages.rs"));
 const DOCS: &[(&str, &str)] = &[
     ("copyright", embed!("LICENSE")),
     ("overlayd.schema.json", embed!("deploy/overlayd.schema.json")),

@@ -1,0 +1,58 @@
+//! The hosts: the connectivity matrix and the list of members.
+
+use api::types::{Node, Reachability};
+use maud::{Markup, html};
+
+use super::matrix;
+use super::widgets::{Tone, badge, explain, lines, seconds_ago, table, toolbar};
+use crate::params::Params;
+use crate::source::Shared;
+
+pub(crate) fn render(
+    nodes: &[Node],
+    reachability: &Shared<Reachability>,
+    params: &Params,
+) -> Markup {
+    let filter = params.filter();
+    let is_match = |it: &&Node| {
+        filter(&[&it.name, &it.role, &it.state, it.address.as_deref().unwrap_or_default()])
+    };
+    let matching: Vec<_> = nodes.iter().filter(is_match).collect();
+    let mut worst_first = matching.clone();
+    worst_first.sort_by_key(|node| tone(node));
+    html! {
+        section.card {
+            (toolbar("Connectivity", "Filter by host, role or state", params, &html! {}))
+            @match reachability {
+                Ok(reachability) => { (matrix::render(&matching, nodes, reachability)) }
+                Err(failure) => { (explain(failure)) }
+            }
+        }
+        section.card {
+            header.toolbar { h2 { "Hosts" } }
+            (table(&["Name", "State", "Role", "Address", "Version", "Last contact"], &worst_first, params, |node| row(node)))
+        }
+    }
+}
+
+fn row(node: &Node) -> Markup {
+    html! {
+        tr id={ "host-" (node.id) } {
+            td { b { (node.name) } @if node.this { " " small { "this host" } } }
+            td { (badge(tone(node), &node.state)) }
+            td { (node.role) }
+            td { (lines(node.address.iter().flat_map(|all| all.split(", ")))) }
+            td { (node.version.as_deref().unwrap_or("unknown")) }
+            td { (node.last_contact_seconds.map_or_else(|| "–".into(), seconds_ago)) }
+        }
+    }
+}
+
+fn tone(node: &Node) -> Tone {
+    match node.state.as_str() {
+        "alive" => Tone::Good,
+        "suspect" | "agent-lost" => Tone::Warn,
+        "unknown" => Tone::Neutral,
+        _ => Tone::Bad,
+    }
+}

@@ -1,0 +1,141 @@
+//! The connectivity matrix. A row is one host's report, and a cell says how that host reaches the column's host.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::types::{Node, PeerReachability, ProbeState, Reachability};
+use maud::{Markup, html};
+
+use super::widgets::{Tone, badge, missing};
+
+type Paths<'a> = BTreeMap<(&'a str, &'a str), &'a PeerReachability>;
+
+/// `matching` are the hosts that get a row.
+pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachability) -> Markup {
+    let mut paths = Paths::new();
+    for report in &reachability.reports {
+        paths.extend(report.peers.iter().map(|it| ((report.node.as_str(), it.node.as_str()), it)));
+    }
+    let is_worker = all.iter().any(|node| node.this && node.role == "worker");
+    let rows: BTreeSet<_> =
+        matching.iter().filter(|it| it.this || !is_worker).map(|it| it.name.as_str()).collect();
+    let is_fault = |from, peer| rows.contains(from) && tone(peer) <= Tone::Warn;
+    let mut faults: Vec<_> = paths.iter().filter(|((from, _), it)| is_fault(from, it)).collect();
+    faults.sort_by_key(|(_, peer)| tone(peer));
+    let mut scores = BTreeMap::<&str, usize>::new();
+    for name in faults.iter().flat_map(|((from, to), _)| [*from, *to]) {
+        *scores.entry(name).or_default() += 1;
+    }
+    let shown_rows = cap(rows.iter().copied().collect(), &scores);
+    let columns = cap(all.iter().map(|node| node.name.as_str()).collect(), &scores);
+    html! {
+        @if is_worker { p.note { "This host is a worker, so it shows only its own row." } }
+        @if columns.len() < all.len() {
+            p.note { "The matrix shows " (columns.len()) " of " (all.len()) " hosts, including those with the most faults." }
+        }
+        (missing("No response from", &reachability.unreachable))
+        (missing("Too old to report", &reachability.unsupported))
+        div.connectivity id="connectivity" {
+            div.scroll {
+                table.matrix.dense[columns.len() > MAX_SPACIOUS] aria-label="Connectivity from each row to each column" {
+                    thead { tr { td {} @for to in &columns { th scope="col" { span { (to) } } } } }
+                    tbody {
+                        @for from in &shown_rows {
+                            tr { th scope="row" { (from) } @for to in &columns { (cell(&paths, from, to)) } }
+                        }
+                    }
+                }
+            }
+            div.faults {
+                @if faults.is_empty() { (badge(Tone::Good, "No failing path is reported")) }
+                @for ((from, to), peer) in faults.iter().take(MAX_LISTED) {
+                    p { (badge(tone(peer), &format!("{from} → {to}"))) " " small { (describe(peer)) } }
+                }
+                @if faults.len() > MAX_LISTED { p { small { "and " (faults.len() - MAX_LISTED) " more" } } }
+            }
+        }
+        footer.legend {
+            span { i.cell.good {} "tunnel up" }
+            span { i.cell.neutral {} "agent up, no shared network" }
+            span { i.cell.warn {} "degraded" }
+            span { i.cell.bad {} "down" }
+            span { i.cell {} "no report" }
+            span.push { "From each row to each column, by the agents' own probes." }
+        }
+    }
+}
+
+/// Keeps the hosts with the highest scores, sorted by name with `h2` before `h10`.
+fn cap<'a>(mut names: Vec<&'a str>, scores: &BTreeMap<&str, usize>) -> Vec<&'a str> {
+    names.sort_by_key(|name| std::cmp::Reverse(scores.get(name)));
+    names.truncate(MAX_HOSTS);
+    names.sort_by_key(|name| (name.trim_end_matches(char::is_numeric), name.len(), *name));
+    names
+}
+
+fn cell(paths: &Paths<'_>, from: &str, to: &str) -> Markup {
+    html! {
+        @match paths.get(&(from, to)) {
+            _ if from == to => { td.own {} }
+            None => { td {} }
+            // With 10,000 cells, a tooltip on each would be most of the page.
+            Some(peer) if tone(peer) > Tone::Warn && paths.len() > MAX_SPACIOUS.pow(2) => { td class=(tone(peer)) {} }
+            Some(peer) => { td class=(tone(peer)) title={ (from) " → " (to) ": " (describe(peer)) } {} }
+        }
+    }
+}
+
+/// Traffic continues without the agent, so a lost agent behind a working tunnel is only a warning.
+fn tone(peer: &PeerReachability) -> Tone {
+    let tunnels = [peer.vxlan, peer.wireguard];
+    let has = |state| tunnels.contains(&Some(state));
+    match peer.agent {
+        _ if has(ProbeState::Down) => Tone::Bad,
+        _ if has(ProbeState::Unstable) => Tone::Warn,
+        Some(ProbeState::Down) if !has(ProbeState::Up) => Tone::Bad,
+        Some(ProbeState::Down | ProbeState::Unstable) => Tone::Warn,
+        _ if has(ProbeState::Up) => Tone::Good,
+        Some(ProbeState::Up) => Tone::Neutral,
+        None => Tone::Warn,
+    }
+}
+
+fn describe(peer: &PeerReachability) -> String {
+    let word = |state| match state {
+        Some(ProbeState::Up) => "up",
+        Some(ProbeState::Unstable) => "unstable",
+        Some(ProbeState::Down) => "down",
+        None => "not seen yet",
+    };
+    let tunnels = [("VXLAN", peer.vxlan), ("WireGuard", peer.wireguard)];
+    let used = tunnels.into_iter().filter(|(_, state)| state.is_some());
+    let parts =
+        used.chain([("agent", peer.agent)]).map(|(name, it)| format!("{name} {}", word(it)));
+    parts.collect::<Vec<_>>().join(", ")
+}
+
+const MAX_HOSTS: usize = 100;
+/// More hosts get small cells.
+const MAX_SPACIOUS: usize = 24;
+const MAX_LISTED: usize = 10;
+
+#[cfg(test)]
+mod tests {
+    use ProbeState::{Down, Unstable, Up};
+
+    use super::*;
+
+    #[test]
+    fn a_cell_shows_its_worst_tunnel_and_survives_a_lost_agent() {
+        for (agent, vxlan, wireguard, expected) in [
+            (Up, Some(Up), None, Tone::Good),
+            (Up, Some(Up), Some(Down), Tone::Bad),
+            (Up, None, Some(Unstable), Tone::Warn),
+            (Up, None, None, Tone::Neutral),
+            (Down, Some(Up), None, Tone::Warn),
+            (Down, None, None, Tone::Bad),
+        ] {
+            let peer = PeerReachability { node: "h".into(), agent: Some(agent), vxlan, wireguard };
+            assert_eq!(tone(&peer), expected, "{peer:?}");
+        }
+    }
+}

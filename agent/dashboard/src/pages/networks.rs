@@ -1,0 +1,93 @@
+//! The list of networks, and one network with its endpoints.
+
+use api::types::{Endpoint, Network, NetworkDetail};
+use maud::{Markup, html};
+
+use super::widgets::{Tone, badge, labels, lines, link, table, toolbar};
+use crate::params::Params;
+
+pub(crate) fn list(networks: &[Network], params: &Params) -> Markup {
+    let filter = params.filter();
+    let is_match = |it: &&Network| filter(&[&it.name, &it.driver, &it.state, &options(it)]);
+    let shown: Vec<_> = networks.iter().filter(is_match).collect();
+    html! {
+        section.card {
+            (toolbar("Networks", "Filter by name or option", params, &html! {}))
+            (table(&["Name", "State", "Driver", "Subnets", "Options", "Endpoints"], &shown, params, |network| html! {
+                tr id={ "network-" (network.id) } {
+                    td { (link("networks", &network.name)) }
+                    td { (state(network)) }
+                    td { (network.driver) }
+                    td { (lines(&network.subnets)) }
+                    td { (options(network)) }
+                    td { (network.endpoints) }
+                }
+            }))
+        }
+    }
+}
+
+pub(crate) fn detail(detail: &NetworkDetail, params: &Params) -> Markup {
+    let (network, filter) = (&detail.network, params.filter());
+    let is_match = |it: &&Endpoint| {
+        let addresses: Vec<_> = it.ips.iter().map(ToString::to_string).collect();
+        filter(&[&it.name, &it.node, &it.state, &addresses.join(" ")])
+    };
+    let shown: Vec<_> = detail.attached.iter().filter(is_match).collect();
+    html! {
+        section.card {
+            header.toolbar { h2 { "Network " (network.name) } (state(network)) }
+            dl {
+                dt { "Driver" } dd { (network.driver) }
+                dt { "Subnets" } dd { (lines(&network.subnets)) }
+                dt { "Gateways" } dd { (lines(&network.gateways)) }
+                dt { "VNI" } dd { (network.vni) }
+                dt { "MTU on this host" } dd { @if let Some(mtu) = detail.mtu { (mtu) } }
+                dt { "Options" } dd { (options(network)) }
+                dt { "Labels" } dd { (labels(&network.labels)) }
+            }
+        }
+        section.card {
+            (toolbar("Endpoints", "Filter by name, host or address", params, &html! {}))
+            (table(&["Name", "State", "Host", "Addresses", "Service", "Labels"], &shown, params, |endpoint| row(endpoint)))
+        }
+    }
+}
+
+fn row(endpoint: &Endpoint) -> Markup {
+    let tone = match endpoint.state.as_str() {
+        "up" => Tone::Good,
+        "starting" | "pending" | "replaced" => Tone::Neutral,
+        _ => Tone::Bad,
+    };
+    html! {
+        tr id={ "endpoint-" (endpoint.id) } {
+            td { b { (endpoint.name) } }
+            td { (badge(tone, &endpoint.state)) @if let Some(detail) = &endpoint.detail { " " small { (detail) } } }
+            td { (endpoint.node) }
+            td { (lines(&endpoint.ips)) }
+            td { @if let Some(service) = &endpoint.service { (link("services", service)) } }
+            td { (labels(&endpoint.labels)) }
+        }
+    }
+}
+
+fn state(network: &Network) -> Markup {
+    let tone = match network.state.as_str() {
+        "active" => Tone::Good,
+        "conflicted" => Tone::Bad,
+        _ => Tone::Neutral,
+    };
+    badge(tone, &network.state)
+}
+
+fn options(network: &Network) -> String {
+    let all = [
+        (network.encrypted, "encrypted"),
+        (network.internal, "internal"),
+        (network.isolated, "isolated"),
+        (network.multicast, "multicast"),
+        (network.hosts, "hosts"),
+    ];
+    all.iter().filter(|(is_set, _)| *is_set).map(|(_, name)| *name).collect::<Vec<_>>().join(", ")
+}

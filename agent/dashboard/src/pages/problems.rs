@@ -1,0 +1,108 @@
+//! The problems of all hosts, grouped by code, with root causes first.
+
+use api::text::some_of;
+use api::types::{SharedProblem, Status};
+use codes::{ProblemCode, Severity};
+use maud::{Markup, html};
+
+use super::widgets::{Tone, ago, badge, missing, paged, toolbar};
+use crate::params::Params;
+
+/// This host's problems merged with those of the others.
+pub(super) fn of_all_hosts(status: &Status) -> Vec<SharedProblem> {
+    let nodes: Vec<_> = status.node.iter().map(|node| node.name.clone()).collect();
+    let own = status.problems.iter().cloned();
+    let own = own.map(|problem| SharedProblem { problem, nodes: nodes.clone() });
+    let others = status.cluster_problems.iter().flat_map(|others| others.problems.iter().cloned());
+    api::problems::group(own.chain(others))
+}
+
+pub(crate) fn render(status: &Status, params: &Params) -> Markup {
+    let (all, filter) = (of_all_hosts(status), params.filter());
+    let is_match =
+        |it: &&SharedProblem| filter(&[&it.problem.code, &it.problem.message, &it.nodes.join(" ")]);
+    let shown: Vec<_> = all.iter().filter(is_match).collect();
+    html! {
+        section.card {
+            (toolbar("Problems", "Filter by code, text or host", params, &html! {}))
+            @if let Some(others) = &status.cluster_problems {
+                (missing("No response from", &others.unreachable))
+                (missing("Too old to report problems", &others.unsupported))
+                @if others.omitted > 0 {
+                    p.note { (others.omitted) " more are left out. Run " code { "overlayd status --local" } " on the hosts that have many." }
+                }
+            } @else {
+                p.note { "This host is a worker. Only a manager shows the problems that other hosts report." }
+            }
+            (paged(&shown, params, |page| html! {
+                @for same_code in page.chunk_by(|a, b| a.problem.code == b.problem.code) {
+                    (group(same_code, &all))
+                }
+            }))
+        }
+        @if !status.notices.is_empty() {
+            section.card {
+                header.toolbar { h2 { "Notices" } }
+                ul.notices { @for notice in &status.notices { li { (notice) } } }
+            }
+        }
+    }
+}
+
+/// The first problem of each of the first few codes, for the overview.
+pub(super) fn summary(all: &[SharedProblem]) -> Markup {
+    let groups = all.chunk_by(|a, b| a.problem.code == b.problem.code);
+    html! {
+        @if !all.is_empty() {
+            section.card id="top-problems" aria-label="First problems" {
+                @for group in groups.take(3) {
+                    @let problem = &group[0].problem;
+                    a.summary href=(Params { q: Some(problem.code.clone()), ..Params::default() }.link("problems")) {
+                        (severity(&group[0]))
+                        span { (problem.message) }
+                        @if group.len() > 1 { small { "and " (group.len() - 1) " similar" } }
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn group(entries: &[&SharedProblem], all: &[SharedProblem]) -> Markup {
+    let name = &entries[0].problem.code;
+    let code = name.parse::<ProblemCode>().ok();
+    let causes = code.map_or(&[][..], ProblemCode::causes).iter().map(|cause| cause.as_str());
+    let causes: Vec<_> = causes.filter(|it| all.iter().any(|p| p.problem.code == *it)).collect();
+    html! {
+        article.problem id={ "problem-" (name) } {
+            header {
+                (severity(entries[0]))
+                @if let Some(code) = code { h3 { (code.title()) } }
+                code { (name) }
+                @if !causes.is_empty() { small { "possible cause: " (causes.join(", ")) } }
+            }
+            @for SharedProblem { problem, nodes } in entries {
+                div.entry {
+                    p { (problem.message) }
+                    @if let Some(hint) = &problem.hint { p.hint { "Try: " (hint) } }
+                    small {
+                        "Reported by " (some_of(nodes))
+                        @if let Some(since) = problem.since { " · started " (ago(since)) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn tone(shared: &SharedProblem) -> Tone {
+    match shared.problem.effective_severity() {
+        Severity::Error => Tone::Bad,
+        Severity::Warning => Tone::Warn,
+        Severity::Info => Tone::Neutral,
+    }
+}
+
+fn severity(shared: &SharedProblem) -> Markup {
+    badge(tone(shared), shared.problem.effective_severity().as_str())
+}

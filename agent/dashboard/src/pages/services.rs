@@ -1,0 +1,101 @@
+//! The list of services, and one service with its backends.
+
+use api::text::health_text;
+use api::types::{Backend, EndpointMode, Service, ServiceDetail};
+use maud::{Markup, html};
+
+use super::widgets::{Tone, badge, labels, lines, link, table, toolbar};
+use crate::params::Params;
+
+/// Services that lack ready backends come first.
+pub(crate) fn list(services: &[Service], params: &Params) -> Markup {
+    let filter = params.filter();
+    let is_match = |it: &&Service| {
+        let networks = it.networks.iter().map(|on| on.network.as_str());
+        filter(
+            &[it.name.as_str(), it.state.as_str()].into_iter().chain(networks).collect::<Vec<_>>(),
+        )
+    };
+    let mut shown: Vec<_> = services.iter().filter(is_match).collect();
+    shown.sort_by_key(|service| tone(service));
+    html! {
+        section.card {
+            (toolbar("Services", "Filter by name, project or network", params, &html! {}))
+            (table(&["Name", "Backends", "Networks", "Virtual IPs", "Published ports"], &shown, params, |service| html! {
+                tr id={ "service-" (service.id) } {
+                    td { (link("services", &service.name)) }
+                    td { (badge(tone(service), &readiness(service))) }
+                    td { @for on in &service.networks { div { (link("networks", &on.network)) } } }
+                    td { (lines(service.networks.iter().flat_map(|on| &on.vips))) }
+                    td { (lines(&service.ports)) }
+                }
+            }))
+        }
+    }
+}
+
+pub(crate) fn detail(detail: &ServiceDetail, params: &Params) -> Markup {
+    let (service, filter) = (&detail.service, params.filter());
+    let is_match = |it: &&Backend| filter(&[&it.name, &it.node, &it.network, &it.health]);
+    let mut shown: Vec<_> = detail.serving.iter().filter(is_match).collect();
+    shown.sort_by_key(|backend| backend.ready);
+    html! {
+        section.card {
+            header.toolbar {
+                h2 { "Service " (service.name) }
+                (badge(tone(service), &readiness(service)))
+                a.push href=(Params::named(&service.name).link("./")) { "Show on the map" }
+            }
+            @if let Some(detail) = &service.detail { p.note { (detail) } }
+            @for port in &detail.not_held { p.note { "Port " (port.port) " is not bound on this host: " (port.reason) } }
+            dl {
+                dt { "Endpoint mode" } dd { @if service.mode == EndpointMode::Vip { "vip" } @else { "dnsrr" } }
+                dt { "Networks" }
+                dd { @for on in &service.networks { div { (link("networks", &on.network)) (lines(&on.vips)) } } }
+                dt { "Published ports" } dd { (lines(&service.ports)) }
+                dt { "Health check" } dd { (api::mask::health(&health_text(&service.health))) }
+                dt { "Allowed clients" } dd { (service.allow_from.as_ref().map_or_else(|| "all".into(), |it| it.join(", "))) }
+                dt { "Labels" } dd { (labels(&service.labels)) }
+            }
+        }
+        section.card {
+            (toolbar("Backends", "Filter by name, host or health", params, &html! {}))
+            (table(&["Name", "Traffic", "Health", "Host", "Network", "Addresses", "Weight"], &shown, params, |backend| row(backend)))
+        }
+    }
+}
+
+fn row(backend: &Backend) -> Markup {
+    html! {
+        tr id={ "backend-" (backend.network) "-" (backend.id) } {
+            td { b { (backend.name) } }
+            td {
+                @if backend.ready { (badge(Tone::Good, "ready")) } @else { (badge(Tone::Bad, "not ready")) }
+                @if let Some(reason) = &backend.reason { " " small { (reason) } }
+            }
+            td { (backend.health) }
+            td { (backend.node) }
+            td { (link("networks", &backend.network)) }
+            td { (lines(&backend.ips)) }
+            td { (backend.weight) }
+        }
+    }
+}
+
+pub(super) fn tone(service: &Service) -> Tone {
+    match (service.ready, service.backends) {
+        _ if service.state == "conflicted" => Tone::Bad,
+        (_, 0) => Tone::Neutral,
+        (0, _) => Tone::Bad,
+        (ready, all) if ready < all || service.state != "active" => Tone::Warn,
+        _ => Tone::Good,
+    }
+}
+
+pub(super) fn readiness(service: &Service) -> String {
+    match service.backends {
+        _ if service.state != "active" => service.state.clone(),
+        0 => "no backend".into(),
+        all => format!("{}/{all} ready", service.ready),
+    }
+}

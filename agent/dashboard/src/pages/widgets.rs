@@ -1,0 +1,155 @@
+//! The parts that several pages use.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use api::error::Failure;
+use api::text::some_of;
+use maud::{Markup, Render, html};
+
+use crate::params::Params;
+
+/// How good a state is, from worst to best. The style sheet gives each a colour and a symbol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tone {
+    Bad,
+    Warn,
+    Neutral,
+    Good,
+}
+
+impl Render for Tone {
+    fn render_to(&self, class: &mut String) {
+        class.push_str(match self {
+            Self::Bad => "bad",
+            Self::Warn => "warn",
+            Self::Neutral => "neutral",
+            Self::Good => "good",
+        });
+    }
+}
+
+pub(super) fn badge(tone: Tone, text: &str) -> Markup {
+    html! { span class={ "badge " (tone) } { (text) } }
+}
+
+/// An error with its causes and hint.
+pub(super) fn explain(failure: &Failure) -> Markup {
+    html! {
+        div.failure {
+            strong { (failure.message) }
+            @for cause in &failure.causes { p { (cause) } }
+            @if let Some(hint) = &failure.hint { p { "Try: " (hint) } }
+        }
+    }
+}
+
+/// A note about hosts whose data is missing, if there are any.
+pub(super) fn missing(what: &str, hosts: &[String]) -> Markup {
+    html! { @if !hosts.is_empty() { p.note { (what) ": " (some_of(hosts)) } } }
+}
+
+/// A section's heading with its filter. `controls` are further fields of the form.
+pub(super) fn toolbar(title: &str, hint: &str, params: &Params, controls: &Markup) -> Markup {
+    html! {
+        header.toolbar {
+            h2 { (title) }
+            form id="filter" role="search" {
+                @if let Some(name) = &params.name { input type="hidden" name="name" value=(name); }
+                (controls)
+                input id="q" type="search" name="q" value=[params.q.as_ref()] placeholder=(hint)
+                    aria-label=(hint) aria-keyshortcuts="/" autocomplete="off" maxlength="200";
+            }
+        }
+    }
+}
+
+/// One page of a table. `row` renders a `tr` with an `id`, by which the script recognises it after a refresh.
+pub(super) fn table<T>(
+    columns: &[&str],
+    items: &[T],
+    params: &Params,
+    row: impl Fn(&T) -> Markup,
+) -> Markup {
+    paged(items, params, |items| {
+        html! {
+            div.scroll {
+                table.rows {
+                    thead { tr { @for column in columns { th scope="col" { (column) } } } }
+                    tbody { @for item in items { (row(item)) } }
+                }
+            }
+        }
+    })
+}
+
+/// Renders the current page of `items`, with links to its neighbours.
+pub(super) fn paged<T>(items: &[T], params: &Params, render: impl Fn(&[T]) -> Markup) -> Markup {
+    if items.is_empty() {
+        let is_filtered = params.q.as_ref().is_some_and(|filter| !filter.is_empty());
+        return html! { p.empty { @if is_filtered { "Nothing matches the filter." } @else { "None." } } };
+    }
+    let pages = items.len().div_ceil(PAGE_SIZE);
+    let page = params.page.unwrap_or(1).clamp(1, pages);
+    let (start, end) = ((page - 1) * PAGE_SIZE, items.len().min(page * PAGE_SIZE));
+    let link = |to| {
+        (1..=pages).contains(&to).then(|| Params { page: Some(to), ..params.clone() }.link(""))
+    };
+    html! {
+        @if pages > 1 {
+            nav.pager aria-label="Table pages" {
+                span { (start + 1) "–" (end) " of " (items.len()) }
+                a id="previous" data-in-place href=[link(page - 1)] { "Previous" }
+                a id="next" data-in-place href=[link(page + 1)] { "Next" }
+            }
+        }
+        (render(&items[start..end]))
+    }
+}
+
+pub(super) fn labels(labels: &BTreeMap<String, String>) -> Markup {
+    html! { @for (key, value) in labels { code.label { (key) "=" (value) } } }
+}
+
+/// One value per line.
+pub(super) fn lines(values: impl IntoIterator<Item = impl Display>) -> Markup {
+    html! { @for value in values { div.mono { (value.to_string()) } } }
+}
+
+/// A link to an object's page.
+pub(super) fn link(page: &str, name: &str) -> Markup {
+    html! { a href=(Params::named(name).link(page)) { (name) } }
+}
+
+/// Formats as `1 host` or `2 hosts`.
+pub(super) fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Formats the time since a moment in Unix milliseconds.
+pub(super) fn ago(unix_ms: u64) -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    seconds_ago(now.as_secs().saturating_sub(unix_ms / 1000))
+}
+
+pub(super) fn seconds_ago(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s ago"),
+        120..7200 => format!("{} min ago", seconds / 60),
+        7200..172_800 => format!("{} h ago", seconds / 3600),
+        _ => format!("{} days ago", seconds / 86_400),
+    }
+}
+
+pub(super) fn bytes(bytes: u64) -> String {
+    match bytes.checked_ilog2().unwrap_or(0) as usize / 10 {
+        0 => format!("{bytes} B"),
+        power => {
+            let value = bytes as f64 / (1_u64 << (10 * power)) as f64;
+            format!("{value:.1} {}", ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power - 1])
+        }
+    }
+}
+
+const PAGE_SIZE: usize = 50;

@@ -1,0 +1,194 @@
+//! Turns a flow into a `why` request. A flow names services, but a probe needs one endpoint to start from.
+
+use api::client::Client;
+use api::error::Failure;
+use api::types::{
+    Endpoint, FlowEdge, FlowPeer, FlowPeerKind, Node, Port, Protocol, ServiceDetail, WhyRequest,
+};
+
+use crate::source::ask;
+
+/// A request, and a description of its client.
+#[derive(Debug)]
+pub(crate) struct Probe {
+    pub(crate) request: WhyRequest,
+    pub(crate) client: String,
+}
+
+/// What the cluster has for one side of a flow.
+#[derive(Default)]
+pub(crate) struct Side {
+    pub(crate) endpoints: Vec<Endpoint>,
+    /// The ports that it publishes.
+    pub(crate) ports: Vec<Port>,
+}
+
+/// Looks up both sides, and plans the probe.
+pub(crate) async fn prepare(client: &Client, flow: &FlowEdge) -> Result<Probe, Failure> {
+    let (nodes, endpoints) = tokio::try_join!(ask(client.nodes()), ask(client.endpoints(false)))?;
+    let from = side(client, &flow.from, &endpoints).await?;
+    let to = side(client, &flow.to, &endpoints).await?;
+    plan(flow, &from, &to, &nodes)
+}
+
+async fn side(client: &Client, peer: &FlowPeer, all: &[Endpoint]) -> Result<Side, Failure> {
+    Ok(match peer.kind {
+        FlowPeerKind::Service => {
+            let ServiceDetail { service, serving, .. } = ask(client.service(&peer.name)).await?;
+            let serves = |it: &&Endpoint| serving.iter().any(|backend| backend.id == it.id);
+            Side { endpoints: all.iter().filter(serves).cloned().collect(), ports: service.ports }
+        }
+        FlowPeerKind::Endpoint => {
+            let is_named = |it: &&Endpoint| {
+                it.name == peer.name || peer.name.split_once('/') == Some((&it.network, &it.name))
+            };
+            let endpoints: Vec<_> = all.iter().filter(is_named).cloned().collect();
+            Side { ports: endpoints.iter().flat_map(|it| it.ports.clone()).collect(), endpoints }
+        }
+        FlowPeerKind::Node | FlowPeerKind::External => Side::default(),
+    })
+}
+
+/// # Errors
+/// The flow cannot be probed from this node.
+pub(crate) fn plan(
+    flow: &FlowEdge,
+    from: &Side,
+    to: &Side,
+    nodes: &[Node],
+) -> Result<Probe, Failure> {
+    let (protocol, port) = match flow.protocol.as_str() {
+        "tcp" => (Protocol::Tcp, flow.port),
+        "udp" => (Protocol::Udp, flow.port),
+        "icmp" | "icmpv6" => (Protocol::Tcp, None),
+        other => {
+            return Err(Failure::new(format!("{other} cannot be probed, only TCP, UDP and ICMP")));
+        }
+    };
+    if matches!(flow.from.kind, FlowPeerKind::External | FlowPeerKind::Node) {
+        return from_outside(flow, to, protocol);
+    }
+    let source = choose_client(&flow.from, from, to, nodes)?;
+    let target = to.endpoints.iter().min_by_key(|it| it.network != source.network);
+    let to = match (flow.to.kind, target) {
+        // An endpoint without a name is shown by its ID.
+        (FlowPeerKind::Endpoint, Some(it)) if it.id.starts_with(&it.name) => {
+            it.ips.first().map_or_else(|| it.name.clone(), ToString::to_string)
+        }
+        (FlowPeerKind::Endpoint, Some(it)) => it.name.clone(),
+        (FlowPeerKind::Node, _) => node_address(nodes, &flow.to.name)?,
+        _ => flow.to.name.clone(),
+    };
+    Ok(Probe {
+        request: WhyRequest { from: source.id.clone(), to, port, protocol },
+        client: format!("{}/{} on {}", source.network, source.name, source.node),
+    })
+}
+
+/// Prefers an endpoint that is up, shares a network with the destination, and is on a live host, ideally this one.
+fn choose_client<'a>(
+    peer: &FlowPeer,
+    from: &'a Side,
+    to: &Side,
+    nodes: &[Node],
+) -> Result<&'a Endpoint, Failure> {
+    let name = &peer.name;
+    if from.endpoints.is_empty() {
+        return Err(Failure::new(format!("{name} has no running endpoint to probe from"))
+            .hint("start it again, and select the flow once more"));
+    }
+    let host = |endpoint: &Endpoint| nodes.iter().find(|node| node.name == endpoint.node);
+    let is_local = |endpoint: &Endpoint| host(endpoint).is_some_and(|node| node.this);
+    let is_manager = nodes.iter().any(|node| node.this && node.role == "manager");
+    let best = from.endpoints.iter().filter(|it| is_manager || is_local(it)).min_by_key(|it| {
+        let shares_network = to.endpoints.iter().any(|other| other.network == it.network);
+        let is_alive = host(it).is_some_and(|node| node.state == "alive");
+        (it.state != "up", !is_alive, !shares_network, !is_local(it))
+    });
+    best.ok_or_else(|| {
+        Failure::new(format!(
+            "{name} runs on another host, and a worker can probe only from its own endpoints"
+        ))
+        .hint("open the dashboard on a manager")
+    })
+}
+
+/// A client that is no endpoint can be imitated only at a published port.
+fn from_outside(flow: &FlowEdge, to: &Side, protocol: Protocol) -> Result<Probe, Failure> {
+    let published = |first: fn(&Port) -> u16| {
+        to.ports.iter().filter(|it| it.protocol == protocol).find_map(|it| {
+            let offset = flow.port?.checked_sub(first(it)).filter(|offset| *offset < it.count)?;
+            it.published.checked_add(offset)
+        })
+    };
+    let Some(port) = published(|it| it.published).or_else(|| published(|it| it.target)) else {
+        return Err(Failure::new(format!(
+            "{} is not an endpoint, and {} does not publish this port, so there is no client to probe from",
+            flow.from.name, flow.to.name
+        )));
+    };
+    let to = match (flow.to.kind, to.endpoints.iter().find(|it| !it.ports.is_empty())) {
+        (FlowPeerKind::Endpoint, Some(endpoint)) => endpoint.node.clone(),
+        _ => flow.to.name.clone(),
+    };
+    Ok(Probe {
+        request: WhyRequest { from: "outside".into(), to, port: Some(port), protocol },
+        client: format!("a host of the cluster, in place of {}", flow.from.name),
+    })
+}
+
+fn node_address(nodes: &[Node], name: &str) -> Result<String, Failure> {
+    let addresses = nodes.iter().find(|node| node.name == name).and_then(|it| it.address.as_ref());
+    let first = addresses.and_then(|it| it.split(',').next()?.parse::<std::net::SocketAddr>().ok());
+    let unknown = || Failure::new(format!("the address of the host {name} is not known"));
+    first.map(|address| address.ip().to_string()).ok_or_else(unknown)
+}
+
+#[cfg(test)]
+mod tests {
+    use FlowPeerKind::{External, Service};
+
+    use super::*;
+    use crate::fixtures::{endpoint, flow, node, service};
+
+    fn side(endpoints: &[(&str, &str, &str)]) -> Side {
+        let endpoints = endpoints.iter().map(|(name, network, on)| endpoint(name, network, on));
+        Side { endpoints: endpoints.collect(), ports: service("db").ports }
+    }
+
+    #[test]
+    fn the_client_is_a_live_endpoint_on_the_destinations_network() {
+        let mut nodes = [node(0), node(1), node(2)];
+        nodes[1].state = "down".into();
+        let from = side(&[("a", "front", "h0"), ("b", "back", "h1"), ("c", "back", "h2")]);
+        let to = side(&[("db-1", "back", "h1")]);
+        let probe = plan(&flow("web", "db", 80), &from, &to, &nodes).expect("a probe");
+        assert_eq!((&*probe.request.from, &*probe.request.to), ("id-c", "db"));
+        assert_eq!(probe.client, "back/c on h2");
+    }
+
+    #[test]
+    fn an_outside_client_uses_the_published_port() {
+        let mut flow = flow("203.0.113.9", "db", 80);
+        flow.from.kind = External;
+        let request = plan(&flow, &side(&[]), &side(&[]), &[]).expect("a probe").request;
+        assert_eq!((&*request.from, request.port), ("outside", Some(8080)));
+    }
+
+    #[test]
+    fn a_flow_that_cannot_be_probed_says_why() {
+        let worker = [Node { role: "worker".into(), ..node(0) }, node(1)];
+        let remote = side(&[("a", "app", "h1")]);
+        for (kind, protocol, from, expected) in [
+            (Service, "tcp", &side(&[]), "no running endpoint"),
+            (Service, "tcp", &remote, "a worker can probe only"),
+            (Service, "sctp", &remote, "cannot be probed"),
+            (External, "udp", &remote, "does not publish"),
+        ] {
+            let mut flow = FlowEdge { protocol: protocol.into(), ..flow("web", "db", 80) };
+            flow.from.kind = kind;
+            let failure = plan(&flow, from, &remote, &worker).expect_err(expected);
+            assert!(failure.message.contains(expected), "{failure:?}");
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Tests the server over HTTP on loopback, against a mock agent.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use api::client::Client;
+use api::testing::{Served, serve};
+use axum::Router;
+use axum::routing::post;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+
+use crate::fixtures::{self, agent, flow};
+use crate::server::MAX_PROBES;
+use crate::{Dashboard, graph};
+
+#[derive(Clone)]
+struct Browser {
+    address: SocketAddr,
+    prefix: String,
+    token: String,
+    _agent: Arc<Served>,
+}
+
+impl Browser {
+    async fn open(agent: Router) -> Self {
+        let agent = serve(agent);
+        let listen = Some(([127, 0, 0, 1], 0).into());
+        let dashboard = Dashboard::bind(Client::new(&agent.socket), listen).await.expect("a port");
+        let (address, url) = (dashboard.address(), dashboard.url());
+        let rest = url.strip_prefix(&format!("http://{address}")).expect("its address");
+        let (prefix, token) = rest.split_once("?token=").expect("a token");
+        tokio::spawn(dashboard.serve());
+        Self { address, prefix: prefix.into(), token: token.into(), _agent: Arc::new(agent) }
+    }
+
+    /// Returns the status, and the whole response.
+    async fn send(&self, method: &str, page: &str, headers: &[&str]) -> (u16, String) {
+        let mut stream = TcpStream::connect(self.address).await.expect("it listens");
+        let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
+        let request = format!("{method} {}{page} HTTP/1.0\r\n{headers}\r\n", self.prefix);
+        stream.write_all(request.as_bytes()).await.expect("a request");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("a response");
+        (response[9..12].parse().expect("a status"), response)
+    }
+
+    fn cookie(&self) -> String {
+        format!("Cookie: other=1; overlayd-dashboard={}", self.token)
+    }
+
+    async fn get(&self, page: &str) -> String {
+        let (status, response) = self.send("GET", page, &[HOST, &self.cookie()]).await;
+        assert_eq!(status, 200, "{response}");
+        response
+    }
+
+    async fn why(&self, id: &str) -> (u16, String) {
+        let headers = [HOST, &self.cookie(), "Origin: http://localhost:9"];
+        self.send("POST", &format!("why?flow={id}"), &headers).await
+    }
+}
+
+/// Not the port that the server listens on, as with `ssh -L`.
+const HOST: &str = "Host: localhost:9";
+const PAGES: [&str; 7] =
+    ["", "problems", "hosts", "networks", "networks?name=app", "services", "services?name=db"];
+
+#[tokio::test]
+async fn every_request_needs_the_token() {
+    let browser = Browser::open(agent(2, 10)).await;
+    let Browser { token, prefix, .. } = &browser;
+    for page in ["", "hosts", "why", "dashboard.js", "icon.svg", "v1/status"] {
+        for wrong in ["", &token[1..], &format!("{token}0"), &"0".repeat(32)] {
+            let cookie = format!("Cookie: overlayd-dashboard={wrong}");
+            let page = format!("{page}?token={wrong}");
+            let (status, response) = browser.send("GET", &page, &[HOST, &cookie]).await;
+            assert_eq!(status, 401, "{page}");
+            assert!(
+                response.contains("frame-ancestors 'none'") && !response.contains("set-cookie")
+            );
+        }
+    }
+    let (status, response) = browser.send("GET", &format!("?token={token}"), &[HOST]).await;
+    assert_eq!(status, 200);
+    assert!(response.contains(&format!("={token}; Path={prefix}; HttpOnly")), "{response}");
+    assert_eq!(response.matches(token).count(), 1, "the page repeats the token");
+    assert_eq!(browser.send("GET", "v1/nodes", &[HOST, &browser.cookie()]).await.0, 404);
+}
+
+#[tokio::test]
+async fn foreign_hosts_and_origins_are_refused() {
+    let browser = Browser::open(agent(2, 10)).await;
+    let cookie = browser.cookie();
+    for (host, expected) in [
+        ("127.0.0.1:1", 200),
+        ("[::1]:1", 200),
+        ("LOCALHOST", 200),
+        ("evil.example", 403),
+        ("localhost.evil.example:1", 403),
+        ("127.0.0.1.evil.example", 403),
+        ("evil.example@localhost", 403),
+        ("192.0.2.1", 403),
+        ("", 403),
+    ] {
+        let (status, _) =
+            browser.send("GET", "icon.svg", &[&format!("Host: {host}"), &cookie]).await;
+        assert_eq!(status, expected, "{host}");
+    }
+    for origin in ["Accept: */*", "Origin: null", "Origin: http://localhost:10"] {
+        assert_eq!(browser.send("POST", "why", &[HOST, &cookie, origin]).await.0, 403, "{origin}");
+    }
+    assert_eq!(browser.send("GET", "why", &[HOST, &cookie]).await.0, 405);
+}
+
+#[tokio::test]
+async fn hostile_text_is_escaped_and_secrets_are_masked() {
+    let browser =
+        Browser::open(agent(2, 10).route("/v1/why", post(async || fixtures::denial()))).await;
+    let mut pages = vec![browser.why(&graph::flow_id(&flow("p0_s0", "p0_s1", 80))).await.1];
+    for page in PAGES.into_iter().chain(["?q=%22%3E%3Cimg+src%3Dx&name=%3Cimg+src%3Dx"]) {
+        pages.push(browser.get(page).await);
+    }
+    for page in &pages {
+        assert!(page.contains("&lt;img src=x") && !page.contains("<img src=x"), "{page}");
+        assert!(!page.contains('\u{202e}') && !page.contains("s3cret"), "{page}");
+    }
+    assert!(pages[0].contains("Fails at the policy stage"));
+    assert!(pages.iter().any(|page| page.contains("exec redis-cli ***")));
+}
+
+#[tokio::test]
+async fn a_large_cluster_gives_bounded_pages_with_its_faults_first() {
+    let browser = Browser::open(agent(100, 1000)).await;
+    for (page, expected) in [
+        ("", &["✕ denied 5432/tcp", "of 3002 flows", "1–50 of 3002"][..]),
+        ("?q=P42_", &["p42_s9"]),
+        ("?name=p0_s0", &["Focused on", "7000/tcp"]),
+        ("problems", &["1–50 of 100"]),
+        ("hosts", &["h0 → h99: VXLAN down, agent up", "and 89 more"]),
+        ("services", &["<tbody><tr id=\"service-id-p99_s9\"", "1–50 of 1000"]),
+        ("services?page=99", &["951–1000 of 1000"]),
+        ("services?q=nothing", &["Nothing matches"]),
+    ] {
+        let response = browser.get(page).await;
+        if let Some(directory) = std::env::var_os("OVERLAYD_SCREENSHOTS") {
+            let name = format!("large-{}.html", page.replace(['?', '='], "-"));
+            let html = response.split_once("\r\n\r\n").expect("a body").1;
+            std::fs::write(std::path::Path::new(&directory).join(name), html).expect("a file");
+        }
+        assert!(expected.iter().all(|text| response.contains(text)), "{page}: {response}");
+        assert!(response.len() < 300_000, "{page} has {} bytes", response.len());
+        assert_eq!(response.contains("The map shows"), page.is_empty(), "{page}");
+    }
+}
+
+#[tokio::test]
+async fn only_known_flows_are_probed_and_only_a_few_at_once() {
+    let [started, finish] = [0, 0].map(|permits| Arc::new(Semaphore::new(permits)));
+    let gates = (started.clone(), finish.clone());
+    let slow_why = post(move || async move {
+        gates.0.add_permits(1);
+        drop(gates.1.acquire().await);
+        fixtures::denial()
+    });
+    let browser = Browser::open(agent(2, 10).route("/v1/why", slow_why)).await;
+    let unknown = browser.why(&graph::flow_id(&flow("p0_s0", "p0_s1", 22))).await.1;
+    assert!(unknown.contains("no longer in the history"), "{unknown}");
+
+    let id = graph::flow_id(&flow("p0_s0", "p0_s1", 80));
+    let mut running = tokio::task::JoinSet::new();
+    for (browser, id) in vec![(browser.clone(), id.clone()); MAX_PROBES] {
+        running.spawn(async move { browser.why(&id).await.0 });
+    }
+    drop(started.acquire_many(MAX_PROBES as u32).await);
+    assert_eq!(browser.why(&id).await.0, 429);
+    finish.add_permits(1);
+    assert_eq!(running.join_all().await, [200; MAX_PROBES]);
+    assert_eq!(browser.why(&id).await.0, 200);
+}

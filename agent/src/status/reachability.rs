@@ -1,0 +1,111 @@
+//! Collects each member's probe results for the connectivity matrix. It sends no probes of its own.
+//!
+//! Only managers may ask, as for problems. A report has no text, so a member can misstate only its own row.
+
+use std::collections::BTreeMap;
+
+use api::types::{PeerReachability, ProbeState, Reachability, ReachabilityReport};
+use gossip::{ClusterState, MemberState, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::peers::is_unknown_call;
+use crate::cluster::joined::Joined;
+use crate::cluster::rpc::{Call, gather};
+use crate::cluster::tunnels::{Tunnel, TunnelStatus};
+
+/// Reads another node's probe results.
+pub(crate) const PROBE_RESULTS: Call<(), Vec<PeerProbes>> = Call::new("probe_results");
+
+/// One node's probe results for one peer.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct PeerProbes {
+    peer: NodeId,
+    agent: Option<ProbeState>,
+    vxlan: Option<ProbeState>,
+    wireguard: Option<ProbeState>,
+}
+
+/// This node's probe results.
+pub(crate) fn here(joined: &Joined) -> Vec<PeerProbes> {
+    let members = joined.members();
+    let probes = joined.probes.borrow().clone();
+    let of_peer = |(&peer, member): (&NodeId, &gossip::Member)| {
+        let agent = match member.state {
+            MemberState::Alive => Some(ProbeState::Up),
+            MemberState::Suspect => Some(ProbeState::Unstable),
+            MemberState::Down => Some(ProbeState::Down),
+            MemberState::Unknown => None,
+        };
+        let [vxlan, wireguard] = Tunnel::all_to(peer).map(|tunnel| {
+            probes.tunnels.get(&tunnel).map(|status| match status {
+                TunnelStatus::Up => ProbeState::Up,
+                TunnelStatus::Recovering { .. } => ProbeState::Unstable,
+                TunnelStatus::Down => ProbeState::Down,
+            })
+        });
+        PeerProbes { peer, agent, vxlan, wireguard }
+    };
+    members.0.iter().map(of_peer).collect()
+}
+
+/// This node's results, and on a manager those of the other members.
+pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
+    let (state, members) = (joined.state(), joined.members());
+    let others = state.nodes.keys().copied().filter(|id| *id != joined.id && joined.is_manager());
+    let is_down = |id: &NodeId| members.0.get(id).is_some_and(|it| it.state == MemberState::Down);
+    let (mut unreachable, asked) = others.partition(is_down);
+    let ask = |node| async move {
+        match PROBE_RESULTS.ask(joined, node, &()).await {
+            Ok(peers) => Ok((node, Some(peers))),
+            Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
+            Err(failure) => Err(failure),
+        }
+    };
+    let (answers, mut late) = gather(asked, ask).await;
+    late.append(&mut unreachable);
+    let unreachable = late.into_iter().map(|node| state.node_name(node)).collect();
+    let mut merged = Reachability { unreachable, ..Reachability::default() };
+    for (node, peers) in answers.into_iter().chain([(joined.id, Some(here(joined)))]) {
+        match peers {
+            Some(peers) => merged.reports.push(report(&state, node, &peers)),
+            None => merged.unsupported.push(state.node_name(node)),
+        }
+    }
+    merged.reports.sort_by(|a, b| a.node.cmp(&b.node));
+    merged.unreachable.sort();
+    merged.unsupported.sort();
+    merged
+}
+
+/// Names the peers. Keeps one entry for each other member, whatever the node has sent.
+fn report(state: &ClusterState, node: NodeId, peers: &[PeerProbes]) -> ReachabilityReport {
+    let members = peers.iter().filter(|it| it.peer != node && state.nodes.contains_key(&it.peer));
+    let unique: BTreeMap<_, _> = members.map(|it| (it.peer, *it)).collect();
+    let named = |PeerProbes { peer, agent, vxlan, wireguard }| PeerReachability {
+        node: state.node_name(peer),
+        agent,
+        vxlan,
+        wireguard,
+    };
+    ReachabilityReport {
+        node: state.node_name(node),
+        peers: unique.into_values().map(named).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use desired::testing::Cluster;
+
+    use super::*;
+
+    #[test]
+    fn a_report_names_each_other_member_at_most_once() {
+        let mut cluster = Cluster::new(3);
+        let ids = [1, 2, 3].map(|n| cluster.node(n));
+        cluster.state.nodes.remove(&ids[2]);
+        let sent = ids.map(|peer| PeerProbes { peer, agent: None, vxlan: None, wireguard: None });
+        let peers = report(&cluster.state, ids[0], &sent.repeat(100)).peers;
+        assert_eq!(peers.iter().map(|it| &it.node).collect::<Vec<_>>(), ["host2"]);
+    }
+}

@@ -1,0 +1,196 @@
+//! `overlayd dashboard` in headless Chromium, against a cluster with hostile labels.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Browser, Feature, Host, Job, Lab, Scenario, echo, eventually};
+use serde_json::{Value, json};
+
+use crate::servers::{apply, knows};
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    let scenario = Scenario::new("dashboard::a_browser_shows_the_cluster_safely", 3, dashboard);
+    vec![scenario.needs(&[Feature::OVERLAY, &[Feature::Browser]].concat())]
+}
+
+/// Names of nodes, networks, services and endpoints cannot contain markup, but labels can.
+const HOSTILE: &str = "\"></code><img src=http://198.51.100.1/x onerror=window.pwned=1><script>window.pwned=1</script>";
+const FILE: &str = "\
+name: shop
+services:
+  web: {}
+  api: {}
+  db:
+    x-overlayd: {allow_from: [api]}
+    deploy: {labels: {note: 'HOSTILE'}}
+  search:
+    healthcheck: {test: [CMD, 'true', --password, s3cret]}
+networks:
+  default: {name: app, labels: {note: 'HOSTILE'}}
+";
+/// Connects to each `HOST:PORT` once a second.
+const CLIENT: &str = "
+import contextlib, socket, sys, time
+while True:
+    for target in sys.argv[1:]:
+        with contextlib.suppress(OSError):
+            socket.create_connection(tuple(target.split(':')), 1).close()
+    time.sleep(1)
+";
+const TAB: &str = "\u{e004}";
+const ENTER: &str = "\u{e007}";
+const ESCAPE: &str = "\u{e00c}";
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn dashboard(lab: &Lab) -> Result<()> {
+    lab.form_cluster()?;
+    let [h1, h2, h3] = [1, 2, 3].map(|n| lab.host(n));
+    apply(h1, &FILE.replace("HOSTILE", HOSTILE))?;
+    [h2, h3].iter().try_for_each(|host| knows(host, "app"))?;
+    let label = format!("note={HOSTILE}");
+    let start = |host: &Host, name: &str, words: &[&str]| {
+        let flags = ["--service", &format!("shop_{name}"), "--label", &label];
+        host.run_with("app", &format!("{name}-1"), &flags, words)
+    };
+    let _db = start(h2, "db", &echo("db-1", &["5432"]))?;
+    let _search = start(h2, "search", &echo("search-1", &["9200"]))?;
+    let api = start(h3, "api", &echo("api-1", &["80"]))?;
+    let mut client = api.command("python3");
+    client.args(["-c", CLIENT, "db:5432", "search:9200"]);
+    let _client = h3.spawn_command(client)?;
+    let _web = start(h1, "web", &["python3", "-c", CLIENT, "api:80", "db:5432"])?;
+
+    let (_server, url) = serve(h1)?;
+    let (base, _) = url.split_once('?').context("the URL has a token")?;
+    let status = |words: &[&str]| {
+        h1.exec(&[&["curl", "-so", "/dev/null", "-w", "%{http_code}"], words].concat())
+    };
+    ensure!(status(&[base])? == "401" && status(&["-H", "Host: evil.example", &url])? == "403");
+
+    let browser = &Browser::start(h1)?;
+    browser.call("url", &json!({"url": url}))?;
+    holds(browser, &format!("location.href == '{base}'"))?;
+    map_works_by_keyboard(browser)?;
+    for (page, condition) in [
+        ("hosts", "document.querySelectorAll('.matrix td.good').length == 6"),
+        ("networks?name=app", "document.querySelectorAll('.label').length >= 5"),
+        ("services?name=shop_search", "document.body.innerText.includes('exec true *** every')"),
+        ("services?name=shop_db", "document.body.innerText.includes('<script>window.pwned=1')"),
+        ("problems", "document.querySelector('main h2').innerText == 'Problems'"),
+    ] {
+        browser.call("url", &json!({"url": format!("{base}{page}")}))?;
+        holds(browser, condition)?;
+        let is_clean = "!window.pwned && !document.querySelector('main :is(img, script)')";
+        ensure!(browser.eval(is_clean)? == true, "{page} has injected elements");
+        screenshots(browser, &page.replace(['?', '='], "-"))?;
+    }
+    stays_on_its_origin(browser, base)?;
+
+    // A worker has only its own row of the matrix.
+    let (_worker, worker_url) = serve(h3)?;
+    let hosts = h3.exec(&["curl", "-fsS", &worker_url.replace('?', "hosts?")])?;
+    ensure!(hosts.matches("scope=\"row\"").count() == 1, "{hosts}");
+
+    browser.call("url", &json!({"url": format!("{base}services")}))?;
+    browser.press("/db")?;
+    holds(browser, "document.querySelectorAll('tbody tr').length == 1")?;
+    h1.stop_agent()?;
+    holds(browser, "banner.innerText.includes('the agent is not running')")?;
+    screenshots(browser, "agent-down")?;
+    h1.start_agent(&[])?;
+    holds(browser, "banner.innerText == '' && document.activeElement.value == 'db'")
+}
+
+/// Starts a dashboard, and returns its URL.
+fn serve(host: &Host) -> Result<(Job, String)> {
+    let mut server = host.spawn(&["dashboard"])?;
+    let url = server.until("the URL", TIMEOUT, |text| {
+        text.split_inclusive('\n')
+            .find(|line| line.starts_with("http://127.0.0.1:"))?
+            .strip_suffix('\n')
+            .map(str::to_owned)
+    })?;
+    Ok((server, url))
+}
+
+fn map_works_by_keyboard(browser: &Browser<'_>) -> Result<()> {
+    let denied = "shop_web to shop_db, 5432/tcp, denied";
+    let edge = |name: &str| format!("document.querySelector('.edge[aria-label=\"{name}\"]')");
+    holds(browser, &edge("shop_web to shop_api, 80/tcp, allowed"))?;
+    holds(browser, &edge("shop_api to shop_search, 9200/tcp, allowed"))?;
+    holds(
+        browser,
+        &format!("{}.querySelector('text').textContent.includes('denied')", edge(denied)),
+    )?;
+    let has_focus = format!("document.activeElement == {}", edge(denied));
+    browser.press("/")?;
+    eventually("Tab reaches the denied edge", TIMEOUT, || {
+        browser.press(TAB)?;
+        ensure!(browser.eval(&has_focus)? == true);
+        Ok(())
+    })?;
+    eventually("why blames the policy", TIMEOUT, || {
+        browser.press(ENTER)?;
+        holds(browser, "diagnosis.querySelector('.verdict, .failure')")?;
+        let text = browser.eval("diagnosis.innerText")?.to_string();
+        ensure!(
+            text.contains("Fails at the policy stage") && text.contains("web-1 on h1"),
+            "{text}"
+        );
+        Ok(())
+    })?;
+    // The next refresh removes this mark.
+    browser.eval("totals.dataset.mark = 1")?;
+    holds(browser, "!totals.dataset.mark")?;
+    ensure!(browser.eval(&has_focus)? == true, "the refresh has moved the focus");
+    screenshots(browser, "overview")?;
+    browser.press(ESCAPE)?;
+    holds(browser, "panel.hidden")
+}
+
+/// Checks all requests and console messages so far.
+fn stays_on_its_origin(browser: &Browser<'_>, base: &str) -> Result<()> {
+    let mut urls = Vec::new();
+    for entry in browser.log("performance")? {
+        let event = &serde_json::from_str::<Value>(&entry)?["message"];
+        let is_ours =
+            event["params"]["documentURL"].as_str().is_some_and(|it| it.starts_with(base));
+        if event["method"] == "Network.requestWillBeSent" && is_ours {
+            urls.extend(event["params"]["request"]["url"].as_str().map(str::to_owned));
+        }
+    }
+    // Chromium reports the icons of its own form controls as `data:` requests.
+    urls.retain(|url| !url.starts_with("data:"));
+    ensure!(!urls.is_empty() && urls.iter().all(|url| url.starts_with(base)), "{urls:?}");
+    let mut console = browser.log("browser")?;
+    // On a loaded machine, the agent can miss the dashboard's timeout.
+    console.retain(|line| !line.contains("status of 503"));
+    ensure!(console.is_empty(), "{console:?}");
+    Ok(())
+}
+
+/// Waits until a JavaScript expression is truthy.
+fn holds(browser: &Browser<'_>, condition: &str) -> Result<()> {
+    eventually(condition, TIMEOUT, || {
+        let result = browser.eval(&format!("Boolean({condition}) || document.body.innerText"))?;
+        ensure!(result == true, "the page shows: {result}");
+        Ok(())
+    })
+}
+
+/// Saves the window in both themes, if `OVERLAYD_SCREENSHOTS` names a directory.
+fn screenshots(browser: &Browser<'_>, name: &str) -> Result<()> {
+    let Some(directory) = std::env::var_os("OVERLAYD_SCREENSHOTS") else { return Ok(()) };
+    fs::create_dir_all(&directory)?;
+    for theme in ["dark", "light"] {
+        let media = json!({"features": [{"name": "prefers-color-scheme", "value": theme}]});
+        browser.devtools("Emulation.setEmulatedMedia", &media)?;
+        let shot = browser.devtools("Page.captureScreenshot", &json!({}))?;
+        let png =
+            data_encoding::BASE64.decode(shot["data"].as_str().context("no image")?.as_bytes())?;
+        fs::write(Path::new(&directory).join(format!("{name}-{theme}.png")), png)?;
+    }
+    Ok(())
+}
