@@ -5,6 +5,7 @@
 
 // Foundations.
 mod host;
+mod resolved_names;
 mod runtime;
 mod storage;
 
@@ -12,6 +13,7 @@ mod storage;
 mod cluster;
 mod dataplane;
 mod docker_engine;
+mod flows;
 mod state;
 
 // Features.

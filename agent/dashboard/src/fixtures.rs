@@ -61,7 +61,10 @@ pub(crate) fn flow(from: &str, to: &str, port: u16) -> FlowEdge {
 }
 
 fn status(hosts: usize) -> Status {
-    let problem = |n| json!({"code": "service_down", "message": format!("service {n} is down {HOSTILE}"), "hint": HOSTILE, "nodes": ["h7"]});
+    let problem = |n| {
+        let message = format!("service {n} is down {HOSTILE}");
+        json!({"problem": {"code": "service_down", "message": message, "hint": HOSTILE}, "nodes": ["h7"]})
+    };
     let data_plane = json!({"in_sync": true, "since_seconds": 1, "networks": 1, "endpoints": 1, "failed": [], "dropped": {}});
     parse(json!({
         "version": "0.2.0", "phase": "joined", "node": node(0), "cluster": {"id": "c", "name": HOSTILE},

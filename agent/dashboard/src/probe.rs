@@ -39,10 +39,7 @@ async fn side(client: &Client, peer: &FlowPeer, all: &[Endpoint]) -> Result<Side
             Side { endpoints: all.iter().filter(serves).cloned().collect(), ports: service.ports }
         }
         FlowPeerKind::Endpoint => {
-            let is_named = |it: &&Endpoint| {
-                it.name == peer.name || peer.name.split_once('/') == Some((&it.network, &it.name))
-            };
-            let endpoints: Vec<_> = all.iter().filter(is_named).cloned().collect();
+            let endpoints: Vec<_> = all.iter().filter(|it| it.name == peer.name).cloned().collect();
             Side { ports: endpoints.iter().flat_map(|it| it.ports.clone()).collect(), endpoints }
         }
         FlowPeerKind::Node | FlowPeerKind::External => Side::default(),
@@ -115,13 +112,12 @@ fn choose_client<'a>(
 
 /// A client that is no endpoint can be imitated only at a published port.
 fn from_outside(flow: &FlowEdge, to: &Side, protocol: Protocol) -> Result<Probe, Failure> {
-    let published = |first: fn(&Port) -> u16| {
-        to.ports.iter().filter(|it| it.protocol == protocol).find_map(|it| {
-            let offset = flow.port?.checked_sub(first(it)).filter(|offset| *offset < it.count)?;
-            it.published.checked_add(offset)
-        })
-    };
-    let Some(port) = published(|it| it.published).or_else(|| published(|it| it.target)) else {
+    // A flow has the backend's port.
+    let published = to.ports.iter().filter(|it| it.protocol == protocol).find_map(|it| {
+        let offset = flow.port?.checked_sub(it.target).filter(|offset| *offset < it.count)?;
+        it.published.checked_add(offset)
+    });
+    let Some(port) = published else {
         return Err(Failure::new(format!(
             "{} is not an endpoint, and {} does not publish this port, so there is no client to probe from",
             flow.from.name, flow.to.name
@@ -133,7 +129,7 @@ fn from_outside(flow: &FlowEdge, to: &Side, protocol: Protocol) -> Result<Probe,
     };
     Ok(Probe {
         request: WhyRequest { from: "outside".into(), to, port: Some(port), protocol },
-        client: format!("a host of the cluster, in place of {}", flow.from.name),
+        client: "outside, by a host of the cluster".into(),
     })
 }
 

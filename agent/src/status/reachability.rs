@@ -8,9 +8,8 @@ use api::types::{PeerReachability, ProbeState, Reachability, ReachabilityReport}
 use gossip::{ClusterState, MemberState, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::peers::is_unknown_call;
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, gather};
+use crate::cluster::rpc::{Call, gather, is_unknown_call};
 use crate::cluster::tunnels::{Tunnel, TunnelStatus};
 
 /// Reads another node's probe results.

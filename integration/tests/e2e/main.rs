@@ -35,6 +35,7 @@ mod faults;
 mod firewall;
 mod firewalls;
 mod floating;
+mod flows;
 mod forwarding;
 mod getting_started;
 mod guards;
@@ -179,6 +180,7 @@ fn main() -> ExitCode {
         routes::scenarios(),
         egress::scenarios(),
         floating::scenarios(),
+        flows::scenarios(),
         run_errors::scenarios(),
         demo::scenarios(),
         upgrade::scenarios(),
