@@ -12,6 +12,7 @@ use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post};
+use codes::ErrorCode;
 use maud::Markup;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -162,7 +163,8 @@ fn not_a_member(status: &Status) -> Failure {
 
 /// A page with only a banner. The script keeps the previous content below it.
 fn unavailable(page: Page, status: Option<&Status>, failure: &Failure) -> Response {
-    let is_missing = failure.status == StatusCode::NOT_FOUND.as_u16();
+    let is_missing =
+        failure.code == ErrorCode::UnknownService || failure.code == ErrorCode::UnknownNetwork;
     let code = if is_missing { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
     respond(code, frame::render(page, status, Some(failure), &Markup::default()))
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use api::types::{PeerReachability, ProbeState, Reachability, ReachabilityReport};
-use gossip::{ClusterState, MemberState, NodeId};
+use gossip::{MemberState, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::joined::Joined;
@@ -64,9 +64,11 @@ pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
     late.append(&mut unreachable);
     let unreachable = late.into_iter().map(|node| state.node_name(node)).collect();
     let mut merged = Reachability { unreachable, ..Reachability::default() };
+    // Finding one name takes a pass over all nodes.
+    let names = state.nodes.keys().map(|id| (*id, state.node_name(*id))).collect();
     for (node, peers) in answers.into_iter().chain([(joined.id, Some(here(joined)))]) {
         match peers {
-            Some(peers) => merged.reports.push(report(&state, node, &peers)),
+            Some(peers) => merged.reports.push(report(&names, node, &peers)),
             None => merged.unsupported.push(state.node_name(node)),
         }
     }
@@ -77,18 +79,19 @@ pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
 }
 
 /// Names the peers. Keeps one entry for each other member, whatever the node has sent.
-fn report(state: &ClusterState, node: NodeId, peers: &[PeerProbes]) -> ReachabilityReport {
-    let members = peers.iter().filter(|it| it.peer != node && state.nodes.contains_key(&it.peer));
-    let unique: BTreeMap<_, _> = members.map(|it| (it.peer, *it)).collect();
-    let named = |PeerProbes { peer, agent, vxlan, wireguard }| PeerReachability {
-        node: state.node_name(peer),
-        agent,
-        vxlan,
-        wireguard,
+fn report(
+    names: &BTreeMap<NodeId, String>,
+    node: NodeId,
+    peers: &[PeerProbes],
+) -> ReachabilityReport {
+    let others = peers.iter().filter(|it| it.peer != node);
+    let unique: BTreeMap<_, _> = others.map(|it| (it.peer, *it)).collect();
+    let named = |PeerProbes { peer, agent, vxlan, wireguard }| {
+        Some(PeerReachability { node: names.get(&peer)?.clone(), agent, vxlan, wireguard })
     };
     ReachabilityReport {
-        node: state.node_name(node),
-        peers: unique.into_values().map(named).collect(),
+        node: names.get(&node).cloned().unwrap_or_default(),
+        peers: unique.into_values().filter_map(named).collect(),
     }
 }
 
@@ -100,11 +103,11 @@ mod tests {
 
     #[test]
     fn a_report_names_each_other_member_at_most_once() {
-        let mut cluster = Cluster::new(3);
-        let ids = [1, 2, 3].map(|n| cluster.node(n));
-        cluster.state.nodes.remove(&ids[2]);
+        let cluster = Cluster::new(3);
+        let ids = [0, 1, 2].map(|n| cluster.node(n));
+        let names = BTreeMap::from([(ids[0], "own".into()), (ids[1], "peer".into())]);
         let sent = ids.map(|peer| PeerProbes { peer, agent: None, vxlan: None, wireguard: None });
-        let peers = report(&cluster.state, ids[0], &sent.repeat(100)).peers;
-        assert_eq!(peers.iter().map(|it| &it.node).collect::<Vec<_>>(), ["host2"]);
+        let peers = report(&names, ids[0], &sent.repeat(100)).peers;
+        assert_eq!(peers.iter().map(|it| &it.node).collect::<Vec<_>>(), ["peer"]);
     }
 }
