@@ -95,4 +95,4 @@ fn post(host: &Host, path: &str, body: &Value) -> Result<Value> {
 
 const PORT: u16 = 9515;
 const FLAGS: &str = "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking \
-    --disable-component-update --disable-sync --disable-dev-shm-usage --no-proxy-server --window-size=1360,900";
+    --disable-component-update --disable-sync --disable-dev-shm-usage --no-proxy-server --window-size=1400,900";

@@ -191,6 +191,8 @@ document.addEventListener("keydown", (event) => {
   } else if (key === "/" && !(target instanceof HTMLInputElement)) {
     event.preventDefault();
     document.getElementById("q")?.focus();
+  } else if (key === "d" && !(target instanceof HTMLInputElement)) {
+    byId("panel").focus();
   } else if ((key === "Enter" || key === " ") && target instanceof SVGElement && target.dataset.flow) {
     event.preventDefault();
     if (!event.repeat) void diagnose(target);

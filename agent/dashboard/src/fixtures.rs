@@ -63,7 +63,8 @@ pub(crate) fn flow(from: &str, to: &str, port: u16) -> FlowEdge {
 fn status(hosts: usize) -> Status {
     let problem = |n| {
         let message = format!("service {n} is down {HOSTILE}");
-        json!({"problem": {"code": "service_down", "message": message, "hint": HOSTILE}, "nodes": ["h7"]})
+        let code = if n == 0 { "clocks_differ" } else { "service_down" };
+        json!({"problem": {"code": code, "message": message, "hint": HOSTILE}, "nodes": ["h7"]})
     };
     let data_plane = json!({"in_sync": true, "since_seconds": 1, "networks": 1, "endpoints": 1, "failed": [], "dropped": {}});
     parse(json!({

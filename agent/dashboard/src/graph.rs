@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::error::harmless;
 use api::types::{FlowEdge, FlowPeer};
 use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
@@ -86,9 +87,11 @@ pub(crate) fn edge_label(flow: &FlowEdge) -> String {
 
 /// Cuts the middle out of a long name, because names often differ only at one end.
 pub(crate) fn shorten(name: &str) -> String {
+    // Escapes take space too.
+    let name = harmless(name, &[]);
     let chars: Vec<_> = name.chars().collect();
     if chars.len() <= MAX_LABEL_CHARS {
-        return name.to_owned();
+        return name.into_owned();
     }
     let half = MAX_LABEL_CHARS / 2;
     chars[..half - 1].iter().chain(&['…']).chain(&chars[chars.len() - half..]).collect()

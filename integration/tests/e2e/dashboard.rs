@@ -70,7 +70,7 @@ fn dashboard(lab: &Lab) -> Result<()> {
     ensure!(status(&[base])? == "401" && status(&["-H", "Host: evil.example", &url])? == "403");
 
     let browser = &Browser::start(h1)?;
-    browser.call("url", &json!({"url": url}))?;
+    open(browser, &url)?;
     holds(browser, &format!("location.href == '{base}'"))?;
     map_works_by_keyboard(browser)?;
     for (page, condition) in [
@@ -80,7 +80,7 @@ fn dashboard(lab: &Lab) -> Result<()> {
         ("services?name=shop_db", "document.body.innerText.includes('<script>window.pwned=1')"),
         ("problems", "document.querySelector('main h2').innerText == 'Problems'"),
     ] {
-        browser.call("url", &json!({"url": format!("{base}{page}")}))?;
+        open(browser, &format!("{base}{page}"))?;
         holds(browser, condition)?;
         let is_clean = "!window.pwned && !document.querySelector('main :is(img, script)')";
         ensure!(browser.eval(is_clean)? == true, "{page} has injected elements");
@@ -88,12 +88,14 @@ fn dashboard(lab: &Lab) -> Result<()> {
     }
     stays_on_its_origin(browser, base)?;
 
-    // A worker has only its own row of the matrix.
     let (_worker, worker_url) = serve(h3)?;
-    let hosts = h3.exec(&["curl", "-fsS", &worker_url.replace('?', "hosts?")])?;
-    ensure!(hosts.matches("scope=\"row\"").count() == 1, "{hosts}");
+    eventually("the worker shows its row", TIMEOUT, || {
+        let hosts = h3.exec(&["curl", "-fsS", &worker_url.replace('?', "hosts?")])?;
+        ensure!(hosts.matches("scope=\"row\"").count() == 1, "{hosts}");
+        Ok(())
+    })?;
 
-    browser.call("url", &json!({"url": format!("{base}services")}))?;
+    open(browser, &format!("{base}services"))?;
     browser.press("/db")?;
     holds(browser, "document.querySelectorAll('tbody tr').length == 1")?;
     h1.stop_agent()?;
@@ -115,6 +117,17 @@ fn serve(host: &Host) -> Result<(Job, String)> {
     Ok((server, url))
 }
 
+/// Opens a page. Chromium aborts its requests when an address of the host changes, so this may take another attempt.
+fn open(browser: &Browser<'_>, url: &str) -> Result<()> {
+    let is_complete = "document.querySelector('main h2') != null && ['.js', '.css'].every(suffix => \
+        performance.getEntriesByType('resource').some(it => it.name.endsWith(suffix) && it.responseStatus == 200))";
+    eventually("the page loads", TIMEOUT, || {
+        browser.call("url", &json!({"url": url}))?;
+        ensure!(browser.eval(is_complete)? == true, "{}", browser.eval("document.body.innerText")?);
+        Ok(())
+    })
+}
+
 fn map_works_by_keyboard(browser: &Browser<'_>) -> Result<()> {
     let denied = "shop_web to shop_db, 5432/tcp, denied";
     let edge = |name: &str| format!("document.querySelector('.edge[aria-label=\"{name}\"]')");
@@ -124,7 +137,7 @@ fn map_works_by_keyboard(browser: &Browser<'_>) -> Result<()> {
         browser,
         &format!("{}.querySelector('text').textContent.includes('denied')", edge(denied)),
     )?;
-    let has_focus = format!("document.activeElement == {}", edge(denied));
+    let has_focus = format!("document.activeElement.matches('.edge[aria-label=\"{denied}\"]')");
     browser.press("/")?;
     eventually("Tab reaches the denied edge", TIMEOUT, || {
         browser.press(TAB)?;
@@ -165,8 +178,8 @@ fn stays_on_its_origin(browser: &Browser<'_>, base: &str) -> Result<()> {
     urls.retain(|url| !url.starts_with("data:"));
     ensure!(!urls.is_empty() && urls.iter().all(|url| url.starts_with(base)), "{urls:?}");
     let mut console = browser.log("browser")?;
-    // On a loaded machine, the agent can miss the dashboard's timeout.
-    console.retain(|line| !line.contains("status of 503"));
+    // A refresh may fail, and is repeated. Exceptions and violations of the Content Security Policy have other messages.
+    console.retain(|line| !line.contains("Failed to load resource"));
     ensure!(console.is_empty(), "{console:?}");
     Ok(())
 }

@@ -67,7 +67,7 @@ pub(crate) fn render(
                 div id="banner" role="alert" { @if let Some(failure) = failure { (explain(failure)) } }
                 div.columns {
                     main id="main" tabindex="-1" { (content) }
-                    aside id="panel" aria-label="Diagnosis" tabindex="-1" hidden {
+                    aside id="panel" aria-label="Diagnosis" aria-keyshortcuts="d" tabindex="-1" hidden {
                         button id="close" type="button" aria-label="Close the diagnosis" title="Close (Esc)" { "✕" }
                         div id="diagnosis" aria-live="polite" {}
                     }

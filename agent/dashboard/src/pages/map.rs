@@ -15,9 +15,13 @@ pub(super) fn render(
     services: &[Service],
     params: &Params,
 ) -> Markup {
+    // A wider map would be unreadable if it shrank to the window, so it scrolls.
+    let can_fit = layout.width <= 1300.0;
+    let scale = if can_fit { 1.0 } else { 0.875 };
     html! {
         div.canvas id="canvas" {
-            svg width=(layout.width) height=(layout.height) role="group" aria-label="Service map" {
+            svg.fit[can_fit] width=(layout.width * scale) height=(layout.height * scale)
+                viewBox={ "0 0 " (layout.width) " " (layout.height) } role="group" aria-label="Service map" {
                 defs {
                     @for id in ["arrow", "arrow-denied", "arrow-active"] {
                         marker id=(id) markerUnits="userSpaceOnUse" markerWidth="8" markerHeight="8" refY="4" orient="auto" {

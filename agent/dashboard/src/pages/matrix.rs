@@ -27,6 +27,8 @@ pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachabili
     }
     let shown_rows = cap(rows.iter().copied().collect(), &scores);
     let columns = cap(all.iter().map(|node| node.name.as_str()).collect(), &scores);
+    let is_dense = columns.len() > MAX_SPACIOUS;
+    let has_short_names = columns.iter().all(|name| name.len() <= 4);
     html! {
         @if is_worker { p.note { "This host is a worker, so it shows only its own row." } }
         @if columns.len() < all.len() {
@@ -36,7 +38,7 @@ pub(super) fn render(matching: &[&Node], all: &[Node], reachability: &Reachabili
         (missing("Too old to report", &reachability.unsupported))
         div.connectivity id="connectivity" {
             div.scroll {
-                table.matrix.dense[columns.len() > MAX_SPACIOUS] aria-label="Connectivity from each row to each column" {
+                table.matrix.dense[is_dense].short[has_short_names && !is_dense] aria-label="Connectivity from each row to each column" {
                     thead { tr { td {} @for to in &columns { th scope="col" { span { (to) } } } } }
                     tbody {
                         @for from in &shown_rows {

@@ -21,7 +21,12 @@ pub(crate) fn render(status: &Status, params: &Params) -> Markup {
     let (all, filter) = (of_all_hosts(status), params.filter());
     let is_match =
         |it: &&SharedProblem| filter(&[&it.problem.code, &it.problem.message, &it.nodes.join(" ")]);
-    let shown: Vec<_> = all.iter().filter(is_match).collect();
+    let matching: Vec<_> = all.iter().filter(is_match).collect();
+    // One outage can cause hundreds of problems with one code, which must not push the other codes off the page.
+    let has_one_code = matching.iter().all(|it| it.problem.code == matching[0].problem.code);
+    let per_code = if has_one_code { usize::MAX } else { MAX_PER_CODE };
+    let groups = matching.chunk_by(|a, b| a.problem.code == b.problem.code);
+    let shown: Vec<_> = groups.flat_map(|group| group.iter().take(per_code).copied()).collect();
     html! {
         section.card {
             (toolbar("Problems", "Filter by code, text or host", params, &html! {}))
@@ -36,7 +41,7 @@ pub(crate) fn render(status: &Status, params: &Params) -> Markup {
             }
             (paged(&shown, params, |page| html! {
                 @for same_code in page.chunk_by(|a, b| a.problem.code == b.problem.code) {
-                    (group(same_code, &all))
+                    (group(same_code, &all, has_one_code))
                 }
             }))
         }
@@ -57,7 +62,7 @@ pub(super) fn summary(all: &[SharedProblem]) -> Markup {
             section.card id="top-problems" aria-label="First problems" {
                 @for group in groups.take(3) {
                     @let problem = &group[0].problem;
-                    a.summary href=(Params { q: Some(problem.code.clone()), ..Params::default() }.link("problems")) {
+                    a.summary href=(code_link(&problem.code)) {
                         (severity(&group[0]))
                         span { (problem.message) }
                         @if group.len() > 1 { small { "and " (group.len() - 1) " similar" } }
@@ -68,11 +73,12 @@ pub(super) fn summary(all: &[SharedProblem]) -> Markup {
     }
 }
 
-fn group(entries: &[&SharedProblem], all: &[SharedProblem]) -> Markup {
+fn group(entries: &[&SharedProblem], all: &[SharedProblem], is_alone: bool) -> Markup {
     let name = &entries[0].problem.code;
     let code = name.parse::<ProblemCode>().ok();
     let causes = code.map_or(&[][..], ProblemCode::causes).iter().map(|cause| cause.as_str());
     let causes: Vec<_> = causes.filter(|it| all.iter().any(|p| p.problem.code == *it)).collect();
+    let total = all.iter().filter(|it| it.problem.code == *name).count();
     html! {
         article.problem id={ "problem-" (name) } {
             header {
@@ -91,8 +97,15 @@ fn group(entries: &[&SharedProblem], all: &[SharedProblem]) -> Markup {
                     }
                 }
             }
+            @if !is_alone && entries.len() < total {
+                div.entry { a href=(code_link(name)) { "Show all " (total) } }
+            }
         }
     }
+}
+
+fn code_link(code: &str) -> String {
+    Params { q: Some(code.to_owned()), ..Params::default() }.link("problems")
 }
 
 pub(super) fn tone(shared: &SharedProblem) -> Tone {
@@ -106,3 +119,5 @@ pub(super) fn tone(shared: &SharedProblem) -> Tone {
 fn severity(shared: &SharedProblem) -> Markup {
     badge(tone(shared), shared.problem.effective_severity().as_str())
 }
+
+const MAX_PER_CODE: usize = 5;
