@@ -64,7 +64,7 @@ async fn network(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()
     shell.heading("A network across hosts, with DNS")?;
     shell.run(1, "overlayd network create app").await?;
     start_server(shell, last, "app", "web", "").await?;
-    let curl = "overlayd run --network app -- curl -sS http://web/";
+    let curl = "overlayd run --network app --name guest -- curl -sS http://web/";
     shell.until(1, curl, 0, |page| page.starts_with("web sees")).await
 }
 
@@ -79,7 +79,7 @@ async fn service(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()
     }
     let both_ready = |table: &str| table.lines().filter(|row| row.ends_with(" yes")).count() == 2;
     shell.until(1, "overlayd service ps shop_api", 0, both_ready).await?;
-    let curl = "overlayd run --network shop_default -- curl -sS api api api api";
+    let curl = "overlayd run --network shop_default --name storefront -- curl -sS api api api api";
     shell.until(1, curl, 0, |pages| pages.contains("api1") && pages.contains("api2")).await
 }
 
