@@ -88,13 +88,9 @@ fn dashboard(lab: &Lab) -> Result<()> {
     }
     stays_on_its_origin(browser, base)?;
 
-    let (_worker, worker_url) = serve(h3)?;
-    eventually("the worker shows its row", TIMEOUT, || {
-        let hosts = h3.exec(&["curl", "-fsS", &worker_url.replace('?', "hosts?")])?;
-        ensure!(hosts.matches("scope=\"row\"").count() == 1, "{hosts}");
-        Ok(())
-    })?;
-
+    let drop_vxlan = "add table inet ovt; add chain inet ovt in { type filter hook input priority -10; }; \
+        add rule inet ovt in udp dport 7948 drop";
+    h3.exec(&["nft", drop_vxlan])?;
     open(browser, &format!("{base}services"))?;
     browser.press("/db")?;
     holds(browser, "document.querySelectorAll('tbody tr').length == 1")?;
@@ -102,7 +98,19 @@ fn dashboard(lab: &Lab) -> Result<()> {
     holds(browser, "banner.innerText.includes('the agent is not running')")?;
     screenshots(browser, "agent-down")?;
     h1.start_agent(&[])?;
-    holds(browser, "banner.innerText == '' && document.activeElement.value == 'db'")
+    holds(browser, "banner.innerText == '' && document.activeElement.value == 'db'")?;
+
+    // A manager has every host's row of the matrix, and a worker only its own.
+    let (_worker, worker_url) = serve(h3)?;
+    for (host, url, rows) in [(h1, &url, 3), (h3, &worker_url, 1)] {
+        eventually("the matrix shows the blocked tunnel", TIMEOUT, || {
+            let page = host.exec(&["curl", "-fsS", &url.replace('?', "hosts?")])?;
+            ensure!(page.contains("h3 → h2: VXLAN down, agent up"), "{page}");
+            ensure!(page.matches("scope=\"row\"").count() == rows, "{page}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 /// Starts a dashboard, and returns its URL.
@@ -159,8 +167,10 @@ fn map_works_by_keyboard(browser: &Browser<'_>) -> Result<()> {
     holds(browser, "!totals.dataset.mark")?;
     ensure!(browser.eval(&has_focus)? == true, "the refresh has moved the focus");
     screenshots(browser, "overview")?;
+    browser.press("d")?;
+    holds(browser, "document.activeElement == panel")?;
     browser.press(ESCAPE)?;
-    holds(browser, "panel.hidden")
+    holds(browser, &format!("panel.hidden && {has_focus}"))
 }
 
 /// Checks all requests and console messages so far.
