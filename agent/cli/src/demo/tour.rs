@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use api::error::Failure;
+use dashboard::Dashboard;
 
 use super::cluster;
 use super::directory::DIRECTORY;
@@ -32,7 +33,7 @@ pub(super) fn check_programs() -> anyhow::Result<()> {
         .into())
 }
 
-/// Builds the cluster, runs the tour, and then waits forever. The caller holds the demo's lock and cleans up.
+/// Builds the cluster, runs the tour, and then serves the dashboard. The caller holds the demo's lock and cleans up.
 pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallible> {
     for (name, text) in FILES {
         let path = Path::new(DIRECTORY).join(name);
@@ -47,10 +48,15 @@ pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallibl
     service(shell, &hosts).await?;
     published_port(shell).await?;
     policy(shell, &hosts).await?;
+    traffic(shell)?;
     cluster::settle(&hosts).await?;
+    // This process is in the machine's own network namespace, so the user's browser can reach it.
+    let dashboard = Dashboard::bind(hosts[0].client.clone(), None).await?;
+    shell.heading("The dashboard of h1. Open it in a browser")?;
+    shell.0.answer(&format!("    {}\n", dashboard.url()))?;
     shell.heading("All checks passed. Try these in another terminal")?;
     io.answer(&suggestions())?;
-    std::future::pending().await
+    Err(dashboard.serve().await.into())
 }
 
 async fn network(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()> {
@@ -58,7 +64,7 @@ async fn network(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()
     shell.heading("A network across hosts, with DNS")?;
     shell.run(1, "overlayd network create app").await?;
     start_server(shell, last, "app", "web", "").await?;
-    let curl = "overlayd run --network app -- curl -sS http://web/";
+    let curl = "overlayd run --network app --name guest -- curl -sS http://web/";
     shell.until(1, curl, 0, |page| page.starts_with("web sees")).await
 }
 
@@ -73,7 +79,7 @@ async fn service(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()
     }
     let both_ready = |table: &str| table.lines().filter(|row| row.ends_with(" yes")).count() == 2;
     shell.until(1, "overlayd service ps shop_api", 0, both_ready).await?;
-    let curl = "overlayd run --network shop_default -- curl -sS api api api api";
+    let curl = "overlayd run --network shop_default --name storefront -- curl -sS api api api api";
     shell.until(1, curl, 0, |pages| pages.contains("api1") && pages.contains("api2")).await
 }
 
@@ -100,6 +106,20 @@ async fn policy(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()>
     shell.run(1, "overlayd policy allow --network app billing db:80").await?;
     shell.until(1, &curl("guest"), CURL_CANNOT_CONNECT, str::is_empty).await?;
     shell.until(1, &curl("billing"), 0, responds).await
+}
+
+/// Starts clients that keep connecting, so that the dashboard has flows to show. The policy denies guest's requests to db.
+fn traffic(shell: &mut Shell<'_, '_>) -> anyhow::Result<()> {
+    shell.heading("Background traffic for the service map")?;
+    for (network, name, servers) in [
+        ("app", "billing", "db web"),
+        ("app", "guest", "db web"),
+        ("shop_default", "storefront", "api"),
+    ] {
+        let run = format!("overlayd run --network {network} --name {name}");
+        shell.spawn(1, &format!("{run} -- python3 traffic.py {servers}"), name)?;
+    }
+    Ok(())
 }
 
 /// Starts the web server as the endpoint `name`, and waits until the endpoint is up. `flags` is empty or starts with a space.
@@ -145,8 +165,11 @@ fn suggestions() -> String {
 }
 
 /// The files that the commands use, in the demo's directory.
-const FILES: [(&str, &str); 2] =
-    [("shop.yaml", include_str!("shop.yaml")), ("whoami.py", include_str!("whoami.py"))];
+const FILES: [(&str, &str); 3] = [
+    ("shop.yaml", include_str!("shop.yaml")),
+    ("traffic.py", include_str!("traffic.py")),
+    ("whoami.py", include_str!("whoami.py")),
+];
 /// Each program with its Debian package.
 const PROGRAMS: [(&str, &str); 3] = [("ip", "iproute2"), ("python3", "python3"), ("curl", "curl")];
 /// curl's exit code for a refused connection. A DNS failure or a timeout has another code.
