@@ -12,12 +12,16 @@ use codes::ErrorCode;
 use gossip::{ClusterState, NodeId};
 
 use crate::cluster::event_history;
-use crate::policies;
 use crate::services::traffic;
+use crate::{flows, policies};
 
 /// The calls that any member may make, and whose cost grows with this host's state.
-const LIMITED: &[&str] =
-    &[event_history::EVENT_LOG.name, traffic::COUNTED.name, policies::FLOWS.name];
+const LIMITED: &[&str] = &[
+    event_history::EVENT_LOG.name,
+    traffic::COUNTED.name,
+    policies::FLOWS.name,
+    flows::FLOW_HISTORY.name,
+];
 
 /// The time at which each budget is full again.
 #[derive(Debug, Default)]

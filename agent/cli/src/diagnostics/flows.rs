@@ -11,7 +11,9 @@ use clap::builder::NonEmptyStringValueParser;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use self::increase::Baseline;
-use crate::terminal::output::{Io, Table, bytes, count, list, optional, span, timestamp_ms, unix_ms};
+use crate::terminal::output::{
+    Io, Table, bytes, count, list, optional, span, timestamp_ms, unix_ms,
+};
 use crate::terminal::values::parse_seconds;
 
 /// Arguments of `overlayd flows`.
