@@ -98,7 +98,7 @@ fn declare(
     let update = |counted: TrafficCounter, side: &str| {
         let both = families.iter().zip(counted.sets(prefix));
         let rule = |((ip, _), set): (&(&str, &str), String)| {
-            format!("update @{set} {{ {} }}", key(ip, side))
+            format!("update @{set} {{ {} counter }}", key(ip, side))
         };
         both.map(rule).collect::<Vec<_>>()
     };

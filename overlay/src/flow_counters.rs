@@ -11,6 +11,8 @@
 //! A packet costs at most one set update. Conntrack confirms a connection after its first packet, so the element without that bit
 //! counts connections, and both elements together count bytes. A connection between two endpoints is counted only at its client.
 //! A client outside the known subnets is recorded as the local address, so that the number of clients cannot fill the set.
+//!
+//! Each update names its counter, because Linux 5.10 does not apply a set's own `counter` to elements that packets add.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -89,11 +91,11 @@ impl FlowSets {
         }
     }
 
-    /// The most elements in each set. The kernel allocates a hash table of about this size for each sandbox.
+    /// The most elements in each set. For each sandbox, the kernel allocates 4/3 as many hash buckets, rounded up to a power of two.
     pub fn size(self) -> usize {
         match self {
-            Self::Client => 4096,
-            Self::Server => 1024,
+            Self::Client => 3072,
+            Self::Server => 768,
             Self::Denied => FLOWS_SIZE,
         }
     }
@@ -157,7 +159,7 @@ pub fn add(table: &mut Rules, clients: &ClientSubnets) {
         hook.count(table, &client, as_client.1, |tail| {
             let update = |(ip, set): (&str, &str)| {
                 format!(
-                    "update @{set} {{ ct original {ip} daddr . {ip} {remote} . {tail} }} accept"
+                    "update @{set} {{ ct original {ip} daddr . {ip} {remote} . {tail} counter }} accept"
                 )
             };
             FAMILIES.into_iter().zip(FlowSets::Client.names()).map(update).collect()
@@ -167,7 +169,7 @@ pub fn add(table: &mut Rules, clients: &ClientSubnets) {
             for (family, set) in FAMILIES.into_iter().zip(FlowSets::Server.names()) {
                 let update = |client: &str| {
                     let addresses = format!("{family} {local} . {family} {client}");
-                    format!("update @{set} {{ {addresses} . {tail} }} accept")
+                    format!("update @{set} {{ {addresses} . {tail} counter }} accept")
                 };
                 for net in clients.recorded.iter().filter(|net| ip(net) == family) {
                     // A failed update, in a full set, must not reach the rule for all other clients.
@@ -245,7 +247,7 @@ impl Hook {
             [
                 format!("@nh,{protocol_bit},8 != 6 @nh,{protocol_bit},8 != 17 goto {general}"),
                 format!("{}goto {general}", outside[family]),
-                format!("ct direction {direction} update @{set} {{ {key} }}"),
+                format!("ct direction {direction} update @{set} {{ {key} counter }}"),
             ]
         };
         let (base, ipv6) = (format!("flow_{name}"), format!("flow_{name}6"));

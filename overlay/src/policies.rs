@@ -213,7 +213,7 @@ fn checks(network: &NetworkIntent) -> Ruleset {
         ));
         let count = |port| {
             format!(
-                "update @policy_refused{digit} {{ {ip} saddr . {ip} daddr . meta l4proto . th {port} }}"
+                "update @policy_refused{digit} {{ {ip} saddr . {ip} daddr . meta l4proto . th {port} counter }}"
             )
         };
         refuse.push(format!("meta l4proto {ping} {} goto policy_reject", count("sport")));
@@ -343,7 +343,7 @@ fn watch(network: &NetworkIntent) -> Ruleset {
         watch.push(format!(
             "update @policy_news{digit} {{ {ip} saddr limit rate over 60/minute burst 600 packets }} accept"
         ));
-        watch.push(format!("update @policy_seen{digit} {{ {flow} }}"));
+        watch.push(format!("update @policy_seen{digit} {{ {flow} counter }}"));
         rules.sets.insert(format!("policy_seen{digit}"), flows(address));
         rules.sets.insert(format!("policy_news{digit}"), senders(address));
     }

@@ -248,3 +248,28 @@ fn addresses(subnet: u8, n: u8) -> Vec<IpAddr> {
 fn prefixed(subnet: u8, n: u8) -> Vec<IpNet> {
     vec![IpNet::new_assert(v4(subnet, n).into(), 24), IpNet::new_assert(v6(subnet, n).into(), 64)]
 }
+
+#[cfg(test)]
+mod tests {
+    use overlay::Shape;
+
+    use super::*;
+
+    /// Linux 5.10 accepts an update without one, but then adds elements that have no counter.
+    #[test]
+    fn every_update_of_a_counting_set_names_its_counter() {
+        let mut updates = 0;
+        for (_, _, table) in sample_tables() {
+            let Shape::Rules(ruleset) = table.shape else { panic!("a sample table has rules") };
+            for rule in ruleset.chains.values().flat_map(|chain| &chain.rules) {
+                let Some((_, update)) = rule.split_once("update @") else { continue };
+                let (set, element) = update.split_once(' ').expect("an element follows the set");
+                if ruleset.sets[set].spec.contains("counter") {
+                    assert!(element.contains(" counter }"), "{rule}");
+                    updates += 1;
+                }
+            }
+        }
+        assert!(updates > 0);
+    }
+}
