@@ -103,7 +103,7 @@ async fn answer(
         event_history::EVENT_LOG, request => event_history::excerpt(&joined.host.events, &joined.state(), from, request)?;
         flows::FLOW_HISTORY, request => flows::excerpt(agent()?.flows.as_deref(), &joined.state(), from, request).await?;
         peers::PROBLEMS, () => peers::report(&*agent()?, of_manager("read the problems of another node")?).await;
-        policies::FLOWS, which => policies::here(&joined.host.kernel, which).await?;
+        policies::FLOWS, which => policies::here(joined, from, which).await?;
         reachability::PROBE_RESULTS, () => reachability::here(of_manager("read the probe results of another node")?);
         docker_engine::HAS_CONTAINERS, network => docker_engine::has_containers(joined, network).await;
         services::DRAIN, (endpoint, draining) => services::drain_backend_for(joined, endpoint, draining, from).await?;

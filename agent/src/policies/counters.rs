@@ -1,6 +1,6 @@
 //! Collects the policy flow counters of all members: refused connections, and connections seen on watched networks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
@@ -9,8 +9,7 @@ use api::error::{Chain, Failure};
 use api::types::{Flow, Flows};
 use codes::ErrorCode;
 use desired::names_of;
-use gossip::{ClusterState, Endpoint, EndpointId, NetworkId};
-use overlay::kernel::Kernel;
+use gossip::{ClusterState, Endpoint, EndpointId, NetworkId, NodeId, Tag};
 use overlay::policies::{REFUSED, SEEN};
 use overlay::{Element, Family, NetnsKey, Value};
 use requests::names::own_name;
@@ -49,7 +48,7 @@ pub(crate) struct Row {
 /// # Errors
 /// This node's own namespaces cannot be read.
 pub(crate) async fn of_all(joined: &Joined, which: FlowKind) -> Result<Flows, Failure> {
-    let own = here(&joined.host.kernel, which).await?;
+    let own = here(joined, joined.id, which).await?;
     let (answers, silent) = FLOWS.ask_all(joined, &which).await;
     let state = joined.state();
     let answers = || answers.iter().chain([&own]);
@@ -60,11 +59,16 @@ pub(crate) async fn of_all(joined: &Joined, which: FlowKind) -> Result<Flows, Fa
     Ok(Flows { flows: shown(&state, rows), silent, cut })
 }
 
-/// The flows that this node has counted. If they exceed the response limit, the smallest are dropped.
+/// The flows that this node has counted and `caller` may see. If they exceed the response limit, the smallest are dropped.
 ///
 /// # Errors
 /// Its namespaces cannot be listed.
-pub(crate) async fn here(kernel: &Kernel, which: FlowKind) -> Result<Vec<Row>, Failure> {
+pub(crate) async fn here(
+    joined: &Joined,
+    caller: NodeId,
+    which: FlowKind,
+) -> Result<Vec<Row>, Failure> {
+    let kernel = &joined.host.kernel;
     let listed = kernel.mounts().list();
     let listed =
         listed.map_err(|error| Failure::internal(ErrorCode::Observe, &io::Error::other(error)))?;
@@ -88,9 +92,28 @@ pub(crate) async fn here(kernel: &Kernel, which: FlowKind) -> Result<Vec<Row>, F
             rows.extend(counted.into_iter().filter_map(row));
         }
     }
+    let state = joined.state();
+    if caller != joined.id && !state.is_manager(caller) {
+        keep_involving(&mut rows, &state, caller);
+    }
     rows.sort_by_key(|row| std::cmp::Reverse(row.packets));
     rows.truncate(MOST_ROWS);
     Ok(rows)
+}
+
+/// Keeps the rows whose client or server is an endpoint of `worker`.
+fn keep_involving(rows: &mut Vec<Row>, state: &ClusterState, worker: NodeId) {
+    let mut own = BTreeSet::new();
+    for endpoint in state.endpoints.values().filter(|endpoint| endpoint.node == worker) {
+        let Some(network) = state.networks.get(&endpoint.body.network) else { continue };
+        // If several endpoints claim an address, the first claim wins.
+        let is_owner = |at: &IpAddr| {
+            let claims = state.endpoints.with(Tag::Address(network.id, *at));
+            claims.min_by_key(|it| it.claimed).is_some_and(|it| it.node == worker)
+        };
+        own.extend(endpoint.body.addresses().filter(is_owner).map(|at| (network.body.vni, at)));
+    }
+    rows.retain(|row| [row.from, row.to].iter().any(|at| own.contains(&(row.vni, *at))));
 }
 
 /// From `CLIENT . SERVER . PROTOCOL . PORT`.

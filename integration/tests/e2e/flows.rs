@@ -112,6 +112,19 @@ fn counted(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
+    // `policy refused` reads the same counters, with the same restriction for a worker.
+    let neighbour = h1.run("closed", "neighbour", &["sleep", "600"])?;
+    eventually("only a manager sees attempts between other hosts' endpoints", SOON, || {
+        neighbour.exec(&ask(&["each", "7", vault.v4()]))?;
+        let all = h2.json(&["policy", "refused"])?.to_string();
+        ensure!(all.contains("neighbour") && all.contains("job"), "{all}");
+        let own = worker.json(&["policy", "refused"])?;
+        ensure!(own["silent"] == json!([]), "{own}");
+        let own = own.to_string();
+        ensure!(own.contains("job") && !own.contains("vault"), "{own}");
+        Ok(())
+    })?;
+
     // The first host holds these edges, and the second holds none that involve the worker.
     web.exec(&ask(&["each", "5432", job.v4()]))?;
     let to_job = ["tcp", "udp"].map(|it| format!("shop_web > job 5432/{it} allowed: 1"));
