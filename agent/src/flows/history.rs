@@ -126,6 +126,7 @@ impl History {
     ) -> (Vec<FlowEdge>, bool) {
         let period_ms = query.since_seconds.map_or(RETENTION_MS, |it| it.saturating_mul(1000));
         let oldest = now_unix_ms.saturating_sub(period_ms.min(RETENTION_MS));
+        let oldest = oldest.max(query.since_unix_ms.unwrap_or(0));
         let matches = |edge: &Edge| {
             (only.is_none() || edge.from.node == only || edge.to.node == only)
                 && (edge.denied || !query.denied)
@@ -216,6 +217,21 @@ mod tests {
         assert!(sums(&history, Some(10), 60).is_empty());
         history.expire(120 * BUCKET_MS);
         assert!(history.accounts.is_empty() && history.edges == 0);
+    }
+
+    #[test]
+    fn a_fixed_start_excludes_earlier_traffic_and_losses() {
+        let (mut history, web, db) =
+            (History::default(), side("web", node(1)), side("db", node(2)));
+        for minute in [0, 30, 59] {
+            add(&mut history, &web, &db, 80, minute * BUCKET_MS);
+        }
+        history.note_loss(20 * BUCKET_MS);
+        let query = FlowQuery { since_unix_ms: Some(25 * BUCKET_MS), ..FlowQuery::default() };
+        for minute in [60, 61, 85] {
+            let (edges, truncated) = history.select(&query, None, minute * BUCKET_MS);
+            assert_eq!((edges[0].connections, truncated), (2, false), "{minute}");
+        }
     }
 
     #[test]

@@ -8,6 +8,9 @@ pub struct FlowQuery {
     /// How far to look back, in seconds. By default, as far as the history reaches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_seconds: Option<u64>,
+    /// The earliest time to include, in Unix milliseconds. Unlike `since_seconds`, it does not move between queries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since_unix_ms: Option<u64>,
     /// The source: a service, endpoint, DNS name or address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,

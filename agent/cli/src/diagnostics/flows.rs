@@ -41,7 +41,7 @@ pub struct FlowsArgs {
 
 pub(crate) async fn flows(client: &Client, args: FlowsArgs, io: &mut Io<'_>) -> anyhow::Result<u8> {
     let FlowsArgs { follow: is_following, since, from, to, denied, json } = args;
-    let query = FlowQuery { since_seconds: since, from, to, denied };
+    let query = FlowQuery { since_seconds: since, since_unix_ms: None, from, to, denied };
     if is_following {
         return follow(client, query, json, POLL_INTERVAL, io).await;
     }
@@ -75,8 +75,9 @@ async fn follow(
     if query.since_seconds.is_some() {
         print(client.flows(&query).await?.edges, io)?;
     }
-    // Old traffic that leaves the window hides as much new traffic, so the polls use the longest window.
-    let query = FlowQuery { since_seconds: None, ..query };
+    // Old traffic that leaves the window hides as much new traffic, so the polls have a fixed start.
+    let since_unix_ms = Some(unix_ms(SystemTime::now()).saturating_sub(FOLLOW_MARGIN_MS));
+    let query = FlowQuery { since_seconds: None, since_unix_ms, ..query };
     let first = client.flows(&query).await?;
     let mut warned = warnings(&first);
     io.explain(&format!("{warned}Waiting for new traffic. Press Ctrl-C to stop.\n"))?;
@@ -199,6 +200,8 @@ fn no_flows(query: &FlowQuery) -> String {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How far back `--follow` starts its totals. It covers the current one-minute bucket, and hosts whose clocks are behind.
+const FOLLOW_MARGIN_MS: u64 = 5 * 60_000;
 
 #[cfg(test)]
 mod tests {
@@ -270,6 +273,7 @@ mod tests {
         let respond = move |Json(query): Json<FlowQuery>| async move {
             let total = totals.lock().expect("no panic").pop_front().expect("a response is left");
             assert_eq!(query.since_seconds.is_some(), total == Some(4));
+            assert_eq!(query.since_unix_ms.is_none(), total == Some(4));
             let mut history = history(NOW_UNIX_MS);
             history.edges.truncate(1);
             history.truncated.clear();
