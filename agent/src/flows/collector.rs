@@ -32,8 +32,9 @@ const MIN_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_FACTOR: u32 = 10;
 /// How long a query waits for its poll. The caller's RPC times out after 2 s.
 const QUERY_WAIT: Duration = Duration::from_secs(1);
-/// How long the last read of a sandbox may delay its withdrawal.
-const DETACH_WAIT: Duration = Duration::from_millis(250);
+/// How long the last read of sandboxes may delay their withdrawal, during which dead backends still get connections. A slower
+/// read continues, and loses only the sandboxes that the reconciler removes first.
+const DETACH_WAIT: Duration = Duration::from_millis(20);
 /// How long a keeper that hangs may delay the poll of one sandbox.
 const LOOKUP_WAIT: Duration = Duration::from_secs(2);
 const MAX_EARLIER_STATES: usize = 4;
