@@ -45,6 +45,13 @@ fn by_name(lab: &Lab) -> Result<()> {
     ensure!(endpoint["service"] == "front", "{endpoint}");
     let inside = lab.host(2).overlayd(&["exec", "web", "--", "curl", "-sS", "http://web.app/"])?;
     ensure!(inside.ok()?.contains("hello from h2"));
+    eventually("the flow of a container that has exited is shown", PATIENCE, || {
+        one.fetch("app", "http://web/")?;
+        let flows = lab.host(2).json(&["flows", "--to", "web"])?;
+        let is_fetch = |edge: &Value| edge["from"]["kind"] == "endpoint" && edge["port"] == 80;
+        ensure!(flows["edges"].as_array().is_some_and(|all| all.iter().any(is_fetch)), "{flows}");
+        Ok(())
+    })?;
     // The same network is there for what is no container.
     let client = lab.host(1).run("app", "client", &["sleep", "600"])?;
     ensure!(client.curl("http://web/")?.contains("hello from h2"));

@@ -130,7 +130,9 @@ fn rolling(lab: &Lab) -> Result<()> {
     diagnoses_around(h1, "h2", "front web:80")?;
     switch(h2, None)?;
     ok(h2, "policy allow app db:5433 --network secret")?;
+    has_flow_sets(&db, true)?;
     switch(h3, Some(Release::Previous))?;
+    has_flow_sets(&db, false)?;
     ok(h3, "network create relayed-to-new")?;
     ensure!(h3.list(&["policy", "ls"])?.len() == 2);
     has_levels(h1, [3, 3, 2])?;
@@ -163,6 +165,8 @@ fn diagnoses_around(manager: &Host, old: &str, connection: &str) -> Result<()> {
         (why.as_str(), format!("listener   not checked: {old} runs an older overlayd")),
         ("status", format!("  {old}: overlayd is too old to report")),
         ("events --since 1h", format!("no event log on {old};")),
+        ("flows", format!("flows are not collected on {old};")),
+        ("flows --from app --to db", "5432/tcp".to_owned()),
     ] {
         eventually(&format!("{command} names {old} as too old"), SOON, || {
             let done = manager.overlayd(&command.split(' ').collect::<Vec<_>>())?;
@@ -172,6 +176,14 @@ fn diagnoses_around(manager: &Host, old: &str, connection: &str) -> Result<()> {
         })?;
     }
     Ok(())
+}
+
+fn has_flow_sets(sandbox: &Sandbox, expected: bool) -> Result<()> {
+    eventually("the sandbox has the rules of the running release", SOON, || {
+        let rules = sandbox.exec(&["nft", "list", "ruleset"])?;
+        ensure!(rules.contains("flow_client") == expected, "{rules}");
+        Ok(())
+    })
 }
 
 fn raised(lab: &Lab) -> Result<()> {
