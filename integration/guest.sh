@@ -66,6 +66,8 @@ exec 9</command
 mount --move . /
 chroot . /bin/bash /dev/fd/9 </dev/null
 echo "guest: exit $?"
+# Setting a mode drains the terminal. Otherwise the kernel's next message can land inside that line.
+stty onlcr
 echo o >/proc/sysrq-trigger
 sleep 60
 EOF
