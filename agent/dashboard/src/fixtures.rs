@@ -1,6 +1,7 @@
 //! Sample API responses, and a mock agent that serves a large cluster of them.
 
 use api::types::{Endpoint, FlowEdge, Node, Service, Status};
+use axum::extract::Path;
 use axum::routing::any;
 use axum::{Json, Router};
 use serde::de::DeserializeOwned;
@@ -85,6 +86,7 @@ pub(crate) fn agent(hosts: usize, service_count: usize) -> Router {
     let mut edges: Vec<_> = (0..service_count).flat_map(calls).collect();
     edges.push(FlowEdge { denied: true, ..flow(&name(service_count - 1), HOSTILE, 5432) });
     edges.push(flow(&name(0), &name(0), 7000));
+    edges.push(flow("s0", &name(1), 80));
     let report = |from: usize| {
         let vxlan = |to| if to == hosts - 1 { "down" } else { "up" };
         let peer = |to| json!({"node": format!("h{to}"), "agent": "up", "vxlan": vxlan(to)});
@@ -107,10 +109,15 @@ pub(crate) fn agent(hosts: usize, service_count: usize) -> Router {
         ("/v1/networks/{name}", json!(network)),
         ("/v1/endpoints", json!([endpoint("db-1", "app", "h0")])),
         ("/v1/services", json!(services)),
-        ("/v1/services/{name}", detail),
         ("/v1/flows", json!({"edges": edges})),
     ];
-    responses.into_iter().fold(Router::new(), |router, (path, value)| {
+    // Like the agent, this finds a service by its short name too.
+    let find_service = any(move |Path(name): Path<String>| async move {
+        detail["name"] = json!(if name == "s0" { "p0_s0" } else { &name });
+        Json(detail)
+    });
+    let router = Router::new().route("/v1/services/{name}", find_service);
+    responses.into_iter().fold(router, |router, (path, value)| {
         let text = value.to_string();
         router.route(path, any(move || std::future::ready(text.clone())))
     })

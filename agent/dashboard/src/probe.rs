@@ -35,6 +35,10 @@ async fn side(client: &Client, peer: &FlowPeer, all: &[Endpoint]) -> Result<Side
     Ok(match peer.kind {
         FlowPeerKind::Service => {
             let ServiceDetail { service, serving, .. } = ask(client.service(&peer.name)).await?;
+            // The agent also accepts short names and IDs, with which a worker could report flows of any service.
+            if service.name != peer.name {
+                return Err(Failure::new(format!("no service is named {}", peer.name)));
+            }
             let serves = |it: &&Endpoint| serving.iter().any(|backend| backend.id == it.id);
             Side { endpoints: all.iter().filter(serves).cloned().collect(), ports: service.ports }
         }
@@ -65,6 +69,15 @@ pub(crate) fn plan(
     if matches!(flow.from.kind, FlowPeerKind::External | FlowPeerKind::Node) {
         return from_outside(flow, to, protocol);
     }
+    // A container chooses its outside destinations, so a namesake on another network must not connect to them.
+    let leaves_cluster = flow.to.kind != FlowPeerKind::Service && to.endpoints.is_empty();
+    if leaves_cluster
+        && flow.from.kind == FlowPeerKind::Endpoint
+        && !is_one_sandbox(&from.endpoints)
+    {
+        return Err(Failure::new(format!("several endpoints are named {}", flow.from.name))
+            .hint("run `overlayd why`, and name the client as NETWORK/NAME"));
+    }
     let source = choose_client(&flow.from, from, to, nodes)?;
     let target = to.endpoints.iter().min_by_key(|it| it.network != source.network);
     let to = match (flow.to.kind, target) {
@@ -80,6 +93,11 @@ pub(crate) fn plan(
         request: WhyRequest { from: source.id.clone(), to, port, protocol },
         client: format!("{}/{} on {}", source.network, source.name, source.node),
     })
+}
+
+/// Whether the endpoints are known to share a sandbox. Only local endpoints name theirs.
+fn is_one_sandbox(endpoints: &[Endpoint]) -> bool {
+    endpoints.windows(2).all(|pair| pair[0].netns.is_some() && pair[0].netns == pair[1].netns)
 }
 
 /// Prefers an endpoint that is up, shares a network with the destination, and is on a live host, ideally this one.
@@ -169,6 +187,18 @@ mod tests {
         flow.from.kind = External;
         let request = plan(&flow, &side(&[]), &side(&[]), &[]).expect("a probe").request;
         assert_eq!((&*request.from, request.port), ("outside", Some(8080)));
+    }
+
+    #[test]
+    fn a_namesake_does_not_probe_an_outside_destination() {
+        let mut flow = flow("web", "203.0.113.9", 80);
+        (flow.from.kind, flow.to.kind) = (FlowPeerKind::Endpoint, External);
+        let probe = |from: &Side| plan(&flow, from, &side(&[]), &[node(0), node(1)]);
+        assert!(probe(&side(&[("web", "guests", "h1")])).is_ok());
+        let mut both = side(&[("web", "guests", "h1"), ("web", "admin", "h0")]);
+        assert!(probe(&both).expect_err("ambiguous").message.contains("several endpoints"));
+        both.endpoints.iter_mut().for_each(|it| it.netns = Some("/run/netns/web".into()));
+        assert!(probe(&both).is_ok());
     }
 
     #[test]

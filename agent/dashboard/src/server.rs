@@ -1,8 +1,10 @@
 //! The HTTP server. Each handler reads from the agent, and passes the result to a function in `pages`.
 
+use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::client::Client;
 use api::error::{Failure, harmless};
@@ -13,9 +15,13 @@ use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post};
 use codes::ErrorCode;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use maud::Markup;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 
 use crate::access::{self, Access};
 use crate::graph::{self, Graph};
@@ -81,8 +87,8 @@ impl Dashboard {
         format!("http://{address}{}?token={}", self.access.prefix, self.access.token)
     }
 
-    /// Serves until the future is dropped. Returns only if the server fails.
-    pub async fn serve(self) -> Failure {
+    /// Serves until the future is dropped, which also closes all connections.
+    pub async fn serve(self) -> Infallible {
         let at = |path: &str| format!("{}{path}", self.access.prefix);
         let mut router = Router::new().route(&at("why"), post(diagnose));
         for page in Page::ALL {
@@ -97,10 +103,20 @@ impl Dashboard {
             .fallback(async || (StatusCode::NOT_FOUND, "There is no such page.\n"))
             .layer(axum::middleware::from_fn_with_state(self.access.clone(), access::guard))
             .with_state(self.app);
-        let stopped = Failure::new("the dashboard's server has stopped");
-        match axum::serve(self.listener, router).await {
-            Ok(()) => stopped,
-            Err(error) => stopped.because(&error),
+        // Any local user can connect, so a client without the token must not keep a connection.
+        let mut http = http1::Builder::new();
+        http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).keep_alive(false);
+        let mut connections = JoinSet::new();
+        loop {
+            if connections.len() == MAX_CONNECTIONS {
+                connections.join_next().await;
+            }
+            let Ok((stream, _)) = self.listener.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            };
+            let service = TowerToHyperService::new(router.clone());
+            connections.spawn(http.serve_connection(TokioIo::new(stream), service));
         }
     }
 }
@@ -205,6 +221,10 @@ fn respond(code: StatusCode, markup: Markup) -> Response {
 }
 
 const DEFAULT_PORT: u16 = 7980;
+/// Further clients wait in the listener's backlog.
+pub(crate) const MAX_CONNECTIONS: usize = 128;
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) const MAX_PROBES: usize = 4;
 /// Each file with its media type and content.
 const ASSETS: [(&str, &str, &str); 3] = [

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::client::Client;
 use api::testing::{Served, serve};
@@ -12,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
 use crate::fixtures::{self, agent, flow};
-use crate::server::MAX_PROBES;
+use crate::server::{MAX_CONNECTIONS, MAX_PROBES};
 use crate::{Dashboard, graph};
 
 #[derive(Clone)]
@@ -115,6 +116,33 @@ async fn foreign_hosts_and_origins_are_refused() {
 }
 
 #[tokio::test]
+async fn stalled_clients_are_disconnected() {
+    let browser = Browser::open(agent(2, 10)).await;
+    let mut stalled = Vec::new();
+    for n in 0..MAX_CONNECTIONS {
+        let requests = ["", "GET / HTTP/1.1\r\nHo", "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"];
+        let mut stream = TcpStream::connect(browser.address).await.expect("it listens");
+        stream.write_all(requests[n % requests.len()].as_bytes()).await.expect("a request");
+        stalled.push(stream);
+    }
+    browser.get("icon.svg").await;
+    for mut stream in stalled {
+        let closed = tokio::time::timeout(Duration::from_secs(120), async {
+            stream.read_to_end(&mut Vec::new()).await
+        });
+        assert!(closed.await.is_ok(), "a connection stays open");
+    }
+}
+
+#[tokio::test]
+async fn a_flow_from_an_abbreviated_service_name_is_not_probed() {
+    let browser =
+        Browser::open(agent(2, 10).route("/v1/why", post(async || fixtures::denial()))).await;
+    let panel = browser.why(&graph::flow_id(&flow("s0", "p0_s1", 80))).await.1;
+    assert!(panel.contains("no service is named s0"), "{panel}");
+}
+
+#[tokio::test]
 async fn hostile_text_is_escaped_and_secrets_are_masked() {
     let browser =
         Browser::open(agent(2, 10).route("/v1/why", post(async || fixtures::denial()))).await;
@@ -134,7 +162,7 @@ async fn hostile_text_is_escaped_and_secrets_are_masked() {
 async fn a_large_cluster_gives_bounded_pages_with_its_faults_first() {
     let browser = Browser::open(agent(100, 1000)).await;
     for (page, expected) in [
-        ("", &["✕ denied 5432/tcp", "of 3002 flows", "1–50 of 3002"][..]),
+        ("", &["✕ denied 5432/tcp", "of 3003 flows", "1–50 of 3003"][..]),
         ("?q=P42_", &["p42_s9"]),
         ("?name=p0_s0", &["Focused on", "7000/tcp"]),
         ("problems", &["Show all 99", "clocks_differ"]),

@@ -20,10 +20,14 @@ fn stands_answers_and_leaves_nothing(lab: &Lab) -> Result<()> {
     let demo = start(lab)?;
     for n in ["1", "2", "3"] {
         let overlayd = binary()?.to_string_lossy().into_owned();
-        let status = overlayd_demo(lab, &["exec", n, "--", &overlayd, "status", "--json"])?.ok()?;
-        let status: serde_json::Value = serde_json::from_str(&status)?;
-        ensure!(status["phase"] == "joined" && status["members"]["alive"] == 3, "{status}");
-        ensure!(status["data_plane"]["in_sync"] == true, "{status}");
+        eventually("the host is in sync", Duration::from_secs(60), || {
+            let status =
+                overlayd_demo(lab, &["exec", n, "--", &overlayd, "status", "--json"])?.ok()?;
+            let status: serde_json::Value = serde_json::from_str(&status)?;
+            ensure!(status["phase"] == "joined" && status["members"]["alive"] == 3, "{status}");
+            ensure!(status["data_plane"]["in_sync"] == true, "{status}");
+            Ok(())
+        })?;
     }
     let printed = demo.stdout();
     let url = printed.split_whitespace().find(|word| word.starts_with("http://127.0.0.1:"));
@@ -32,7 +36,8 @@ fn stands_answers_and_leaves_nothing(lab: &Lab) -> Result<()> {
         let mut curl = lab.command("curl");
         curl.args(["-fsS", "--noproxy", "*", url]);
         let page = Job::start(curl, &lab.directory())?.wait(Duration::from_secs(30))?.ok()?;
-        let flows = ["guest to db, 80/tcp, denied", "storefront to shop_api, 80/tcp, allowed"];
+        // Only the background traffic goes from billing to web.
+        let flows = ["guest to db, 80/tcp, denied", "billing to web, 80/tcp, allowed"];
         ensure!(flows.iter().all(|flow| page.contains(flow)), "{page}");
         Ok(())
     })?;
@@ -61,7 +66,8 @@ fn a_killed_one_is_cleared_away(lab: &Lab) -> Result<()> {
 /// Starts the demo and waits until it says what to try.
 fn start(lab: &Lab) -> Result<Job> {
     let mut command = lab.command(binary()?);
-    command.arg("demo");
+    // The demo's clients must ignore a proxy.
+    command.arg("demo").env("HTTP_PROXY", "http://127.0.0.1:9");
     let mut demo = Job::start(command, &lab.directory())?;
     demo.until("what stands", Duration::from_secs(90), |text| {
         text.contains("demo exec").then_some(())

@@ -1,8 +1,9 @@
 //! The demo's directory: a lock that allows one demo at a time, and the cleanup of processes, mounts, namespaces and files.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -111,20 +112,27 @@ pub(super) fn down() -> anyhow::Result<()> {
 
 /// Ends all processes of the demo, and removes its mounts, namespaces and files but for the lock.
 fn clear() -> anyhow::Result<()> {
-    let mounts = mounts(&fs::read_to_string("/proc/self/mountinfo").context("cannot read mounts")?);
     let names = Fabric::existing();
-    let places = mounts.iter().cloned().chain(names.iter().map(|name| fabric::path(name)));
-    let namespaces: BTreeSet<_> = places.filter_map(|path| FileId::of(&path).ok()).collect();
-    // An agent that sees its keeper end starts another before it ends itself.
-    loop {
+    // The namespaces stay open, because the kernel gives a freed one's inode number to the next, which may not be the demo's.
+    let mut open = BTreeMap::new();
+    // An agent may restart its keeper or create a sandbox before it exits.
+    let mounts = loop {
+        let mounts =
+            mounts(&fs::read_to_string("/proc/self/mountinfo").context("cannot read mounts")?);
+        let places = mounts.iter().cloned().chain(names.iter().map(|name| fabric::path(name)));
+        for file in places.filter_map(|path| File::open(path).ok()) {
+            let id = FileId::of(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())));
+            open.insert(id.context("cannot identify a namespace")?, file);
+        }
+        let namespaces = open.keys().copied().collect();
         let running = processes::inside(&namespaces).context("cannot list processes")?;
         if running.is_empty() {
-            break;
+            break mounts;
         }
         processes::end(&running, STOP_TIMEOUT).context("cannot stop the demo's processes")?;
-    }
+    };
+    drop(open);
 
-    // The agents may have unmounted some of them as they ended.
     for mount in mounts.iter().rev() {
         match unmount(mount, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
             Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}

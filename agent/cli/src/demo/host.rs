@@ -155,4 +155,4 @@ fn log(number: u8, what: &str) -> PathBuf {
 /// This binary, whatever its file is called.
 const SELF: &str = "/proc/self/exe";
 /// A proxy that the caller's environment names is unreachable from the demo's hosts.
-const PROXY_VARIABLES: [&str; 3] = ["http_proxy", "all_proxy", "ALL_PROXY"];
+const PROXY_VARIABLES: [&str; 4] = ["http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"];

@@ -48,7 +48,7 @@ pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallibl
     service(shell, &hosts).await?;
     published_port(shell).await?;
     policy(shell, &hosts).await?;
-    traffic(shell)?;
+    traffic(shell, &hosts[0]).await?;
     cluster::settle(&hosts).await?;
     // This process is in the machine's own network namespace, so the user's browser can reach it.
     let dashboard = Dashboard::bind(hosts[0].client.clone(), None).await?;
@@ -56,7 +56,7 @@ pub(super) async fn show(count: u8, io: &mut Io<'_>) -> anyhow::Result<Infallibl
     shell.0.answer(&format!("    {}\n", dashboard.url()))?;
     shell.heading("All checks passed. Try these in another terminal")?;
     io.answer(&suggestions())?;
-    Err(dashboard.serve().await.into())
+    Ok(dashboard.serve().await)
 }
 
 async fn network(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()> {
@@ -109,7 +109,7 @@ async fn policy(shell: &mut Shell<'_, '_>, hosts: &[Host]) -> anyhow::Result<()>
 }
 
 /// Starts clients that keep connecting, so that the dashboard has flows to show. The policy denies guest's requests to db.
-fn traffic(shell: &mut Shell<'_, '_>) -> anyhow::Result<()> {
+async fn traffic(shell: &mut Shell<'_, '_>, host: &Host) -> anyhow::Result<()> {
     shell.heading("Background traffic for the service map")?;
     for (network, name, servers) in [
         ("app", "billing", "db web"),
@@ -117,7 +117,8 @@ fn traffic(shell: &mut Shell<'_, '_>) -> anyhow::Result<()> {
         ("shop_default", "storefront", "api"),
     ] {
         let run = format!("overlayd run --network {network} --name {name}");
-        shell.spawn(1, &format!("{run} -- python3 traffic.py {servers}"), name)?;
+        shell.spawn(host.number, &format!("{run} -- python3 traffic.py {servers}"), name)?;
+        wait_until_up(host, network, name).await?;
     }
     Ok(())
 }
@@ -134,6 +135,10 @@ async fn start_server(
     let line =
         format!("overlayd run --network {network} --name {name}{flags} -- python3 whoami.py");
     shell.spawn(host.number, &line, name)?;
+    wait_until_up(host, network, name).await
+}
+
+async fn wait_until_up(host: &Host, network: &str, name: &str) -> anyhow::Result<()> {
     let up = eventually(async || {
         let endpoint = host.client.endpoint(&format!("{network}/{name}")).await?;
         if endpoint.state == "up" {

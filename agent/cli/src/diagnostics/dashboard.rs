@@ -37,5 +37,5 @@ pub(crate) async fn run(
     }
     io.answer(&format!("{}\n", dashboard.url()))?;
     io.explain("Open this URL in a browser, and keep it secret. Press Ctrl-C to stop.\n")?;
-    Err(dashboard.serve().await.into())
+    match dashboard.serve().await {}
 }
