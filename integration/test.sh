@@ -51,6 +51,13 @@ cores() {
 current_docker() { [ "$(id -u)" -ne 0 ] || integration/docker.sh >/dev/null || true; }
 
 stage "packages" install_missing
+# The tests start Python thousands of times, and a version manager's shim takes several times as long as the interpreter.
+if [ -x /usr/bin/python3 ] && [ "$(command -v python3)" != /usr/bin/python3 ]; then
+    programs=$(realpath -m "${CARGO_TARGET_DIR:-target}/programs")
+    mkdir -p "$programs"
+    ln -sf /usr/bin/python3 "$programs/python3"
+    export PATH=$programs:$PATH
+fi
 stage "current Docker" current_docker
 stage "previous release" integration/released.sh
 if [ $# -gt 0 ]; then

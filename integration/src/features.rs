@@ -252,10 +252,8 @@ fn podman_version() -> Option<String> {
 }
 
 fn is_installed(program: &str) -> bool {
-    Command::new("sh")
-        .args(["-c", "command -v \"$0\" >/dev/null", program])
-        .status()
-        .is_ok_and(|status| status.success())
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 const PROGRAMS: &[&str] = &[
