@@ -2,6 +2,7 @@
 
 mod egress;
 mod floating;
+mod handoff;
 mod host_routes;
 mod mac_hosts;
 mod mesh;
@@ -149,6 +150,7 @@ fn host(intent: &Intent) -> Namespace {
     host_routes::add(&mut ns, intent);
     for (vni, network) in &intent.networks {
         path_limit::router(&mut ns, network, &uplink_name(*vni), &[]);
+        handoff::host(&mut ns, *vni, network);
     }
     ns
 }
@@ -271,6 +273,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
         mesh::network(&mut ns, vni, network, mesh);
     }
     ns.sysctls = hidden_sysctls(network);
+    handoff::network(&mut ns, vni, network);
     let rules = rules::network(network.internal);
     let table = Table { shape: Shape::Rules(rules), elements: Elements::new() };
     ns.tables.insert(Family::Inet, table);

@@ -56,7 +56,8 @@ pub use intent::{
 };
 pub use intent::{IPV6_MIN_MTU, PathLimit};
 pub use names::{
-    LINK_GROUP, TUNNEL, engine_link_name, engine_name, port_mac, port_name, uplink_name,
+    HANDOFF, LINK_GROUP, TUNNEL, engine_link_name, engine_name, handoff_name, port_mac, port_name,
+    uplink_name,
 };
 pub use nft::{
     Chain, Element, Elements, Family, Rules, Ruleset, Set, Shape, Table, Tables, Value, element,

@@ -16,6 +16,8 @@ pub const TUNNEL: &str = "vx0";
 pub(crate) const WIREGUARD: &str = "wg0";
 /// The network's end of its uplink.
 pub(crate) const UPLINK: &str = "up0";
+/// The network's end of its handoff link, the veth pair that carries only frames of the fast path.
+pub const HANDOFF: &str = "fp0";
 /// First letters of links for engines, of which a MAC leaves three.
 const ENGINE_LINK: &str = "ovs";
 /// First letters of ports on the host's bridge.
@@ -30,6 +32,11 @@ pub(crate) const LEAVING_GROUP: u32 = LINK_GROUP + 1;
 /// Name of the host's end of a network's uplink.
 pub fn uplink_name(vni: u32) -> String {
     format!("ov-{vni:x}")
+}
+
+/// Name of the host's end of a network's handoff link. No uplink has such a name, because `x` is not a hex digit.
+pub fn handoff_name(vni: u32) -> String {
+    format!("ov-x{vni:x}")
 }
 
 /// Name of the other end of an engine's veth, in the host's namespace, until the engine moves it.

@@ -25,6 +25,7 @@ fn intent() -> Intent {
         encrypted: false,
         internal: false,
         multicast: false,
+        fast_path: false,
         routes: BTreeMap::new(),
         egress: None,
         floating: BTreeMap::new(),

@@ -58,6 +58,8 @@ pub struct LocalNode {
     pub dns_listen: Option<SocketAddr>,
     /// Whether sandboxes count their flows. It does not change while the agent runs.
     pub counts_flows: bool,
+    /// Whether the eBPF fast path is loaded.
+    pub fast_path: bool,
 }
 
 impl LocalNode {

@@ -134,6 +134,7 @@ pub(super) fn network(
         router_mac,
         internal: network.body.internal,
         multicast: network.settings.multicast,
+        fast_path: local.fast_path && !network.body.encrypted,
         uplink: slot.map(|slot| uplink(state, network, local, *slot)),
         routes: routes(state, network, &counts),
         egress: egress::routers(state, unreachable, network, local.id),

@@ -138,6 +138,7 @@ impl Cluster {
             routing: Default::default(),
             dns_ttl: 5,
             counts_flows: false,
+            fast_path: false,
             dns_upstreams: Vec::new(),
             dns_listen: None,
         }

@@ -58,6 +58,7 @@ fn network(which: u8) -> impl Strategy<Value = NetworkIntent> {
             router_mac: mac(200 + which),
             internal,
             multicast: mtu > 1400,
+            fast_path: mtu > 1400 && !encrypted,
             routes: BTreeMap::from([(
                 inside(7, 0)[0].trunc(),
                 uplink.then(|| inside(which, 2)[0].addr()),
@@ -329,6 +330,7 @@ fn engine_interface_is_awaited_and_then_attached_to_the_bridge() {
                 encrypted: false,
                 internal: false,
                 multicast: false,
+                fast_path: false,
                 routes: BTreeMap::new(),
                 egress: None,
                 floating: BTreeMap::new(),

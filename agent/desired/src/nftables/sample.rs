@@ -95,6 +95,7 @@ fn network() -> NetworkIntent {
         router_mac: mac(GATEWAY),
         internal: true,
         multicast: true,
+        fast_path: false,
         uplink: Some(Uplink { host: prefixed(2, 1), inner: prefixed(2, 2) }),
         routes: routed.collect(),
         egress: Some(EgressRouters { ipv4: Some(mac(ROUTER)), ipv6: Some(mac(ROUTER)) }),

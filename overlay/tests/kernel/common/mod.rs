@@ -234,6 +234,7 @@ fn intent(host: u8) -> Intent {
             encrypted: false,
             internal: false,
             multicast: false,
+            fast_path: false,
             routes: BTreeMap::new(),
             egress: None,
             floating: BTreeMap::new(),
