@@ -150,7 +150,7 @@ fn host(intent: &Intent) -> Namespace {
     host_routes::add(&mut ns, intent);
     for (vni, network) in &intent.networks {
         path_limit::router(&mut ns, network, &uplink_name(*vni), &[]);
-        handoff::host(&mut ns, *vni, network);
+        handoff::host(&mut ns, &intent.underlay, *vni, network);
     }
     ns
 }

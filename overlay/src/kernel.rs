@@ -41,6 +41,7 @@ pub use host::preflight::tables::{
 };
 pub use host::routing::{filtered_uplinks, host_routing};
 pub use host::sysctls::keep_router_advertisements;
+pub use host::underlay_routes::{UnderlayDevice, UnderlayRoute, UnderlayRoutes, underlay_routes};
 pub use monitor::listeners::ChangeNotifications;
 pub use monitor::rulesets::RulesetNotices;
 pub use neighbours::arp_probe::probe_address;

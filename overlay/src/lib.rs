@@ -56,8 +56,8 @@ pub use intent::{
 };
 pub use intent::{IPV6_MIN_MTU, PathLimit};
 pub use names::{
-    HANDOFF, LINK_GROUP, TUNNEL, engine_link_name, engine_name, handoff_name, port_mac, port_name,
-    uplink_name,
+    HANDOFF, LINK_GROUP, TUNNEL, engine_link_name, engine_name, handoff_name, is_handoff, port_mac,
+    port_name, uplink_name,
 };
 pub use nft::{
     Chain, Element, Elements, Family, Rules, Ruleset, Set, Shape, Table, Tables, Value, element,

@@ -39,6 +39,11 @@ pub fn handoff_name(vni: u32) -> String {
     format!("ov-x{vni:x}")
 }
 
+/// Whether this is the name of the host's end of a handoff link.
+pub fn is_handoff(name: &str) -> bool {
+    name.starts_with("ov-x")
+}
+
 /// Name of the other end of an engine's veth, in the host's namespace, until the engine moves it.
 pub fn engine_name(mac: MacAddr) -> String {
     format!("e{}", &port_name(mac)[1..])

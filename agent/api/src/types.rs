@@ -3,6 +3,7 @@
 
 mod encryption;
 mod events;
+mod fast_path;
 mod flows;
 mod mtu;
 mod networks;
@@ -25,6 +26,7 @@ use crate::failure::Failure;
 
 pub use encryption::{Encryption, Tunnel};
 pub use events::{Event, EventHistory, EventQuery};
+pub use fast_path::FastPathStatus;
 pub use flows::{FlowEdge, FlowHistory, FlowPeer, FlowPeerKind, FlowQuery};
 pub use mtu::{MtuStatus, NarrowPath};
 pub use networks::{Network, NetworkDetail, NetworkRequest};
@@ -88,6 +90,9 @@ pub struct Status {
     /// The working packet sizes; absent unless this node has joined a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<MtuStatus>,
+    /// The eBPF fast path; absent if the agent predates it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fast_path: Option<FastPathStatus>,
     /// The problems that this host sees, with root causes first.
     pub problems: Vec<Problem>,
     /// The problems that the other members see; present only in a manager's response to `GET /v1/status/cluster`.

@@ -97,6 +97,10 @@ catalogue! {
         "Endpoints were disconnected because they were missing from this host's local state file",
         "Restart the containers or commands that the message names. Restarting the agent clears the problem without \
          reconnecting them.";
+    FastPathUnavailable = "fast_path_unavailable", Warning,
+        "`fast_path` is `on`, but this host cannot use the eBPF fast path for some or all of its traffic",
+        "Traffic takes the ordinary path meanwhile. Correct the cause in the message, or set `fast_path` to `auto` or `off` and \
+         restart the agent.";
     FewManagers = "few_managers", Warning,
         "At most one manager is reachable",
         "Add a manager with `overlayd node promote NODE`. If no manager will return, run `overlayd node promote \

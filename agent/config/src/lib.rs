@@ -22,8 +22,8 @@ use environment::Environment;
 pub use flags::Flags;
 pub use settings::keys_and_variables;
 pub use values::{
-    Advertise, AdvertiseHost, AdvertisedPlace, Firewall, Listen, LogFormat, ParseValueError,
-    Wireguard,
+    Advertise, AdvertiseHost, AdvertisedPlace, FastPath, Firewall, Listen, LogFormat,
+    ParseValueError, Wireguard,
 };
 
 /// The agent's settings, read at startup.
@@ -61,6 +61,8 @@ pub struct Config {
     pub firewall: Firewall,
     /// The WireGuard implementation.
     pub wireguard: Wireguard,
+    /// Whether to use the eBPF fast path.
+    pub fast_path: FastPath,
     /// Docker integration.
     pub docker: Docker,
     /// Flow collection.
@@ -282,6 +284,7 @@ impl Default for Config {
             log: Log { level: "info".into(), format: LogFormat::default() },
             firewall: Firewall::default(),
             wireguard: Wireguard::default(),
+            fast_path: FastPath::default(),
             docker: Docker {
                 enabled: None,
                 plugin_socket: None,

@@ -69,6 +69,7 @@ pub(crate) const SETTINGS: &[Setting] = settings! {
         |text| dns.transfer_keys = items(text).filter(|one| !is_none(one)).map(str::parse).collect::<Result<_, _>>()?;
     "firewall", "integrate", false, |text| firewall = unquote(text).parse()?;
     "wireguard", "auto", false, |text| wireguard = unquote(text).parse()?;
+    "fast_path", "auto", false, |text| fast_path = unquote(text).parse()?;
     "docker.enabled", "false", false, |text| docker.enabled = Some(boolean(unquote(text))?);
     "docker.plugin_socket", "/run/docker/plugins/overlayd.sock", false, |text| docker.plugin_socket = Some(socket(text));
     "docker.socket", "/run/docker.sock", false, |text| docker.socket = socket(text);

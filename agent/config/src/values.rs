@@ -175,6 +175,43 @@ pub enum Wireguard {
     Userspace,
 }
 
+/// Whether traffic between endpoints uses the eBPF fast path.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FastPath {
+    /// Use it where the host allows.
+    Auto,
+    /// Like `Auto`, and report a problem where the host does not allow it.
+    On,
+    /// Load no programs, and remove those of an earlier run.
+    #[default]
+    Off,
+}
+
+impl FastPath {
+    /// The value as it is written in the configuration file.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::On => "on",
+            Self::Off => "off",
+        }
+    }
+}
+
+impl FromStr for FastPath {
+    type Err = ParseValueError;
+
+    /// Also accepts booleans, because YAML 1.1 tools rewrite `on` as `true`.
+    fn from_str(text: &str) -> Result<Self, ParseValueError> {
+        match boolean(text) {
+            Ok(true) => Ok(Self::On),
+            Ok(false) => Ok(Self::Off),
+            Err(_) if text.eq_ignore_ascii_case("auto") => Ok(Self::Auto),
+            Err(error) => Err(ParseValueError { expected: "auto, on or off", ..error }),
+        }
+    }
+}
+
 macro_rules! choices_from_str {
     ($($name:ty: $expected:literal),* $(,)?) => {$(
         impl FromStr for $name {

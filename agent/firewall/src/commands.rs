@@ -104,7 +104,7 @@ impl Interfaces {
         let mut found = Self::default();
         for (name, _) in devices.lines().filter_map(|line| line.split_once(':')) {
             let name = name.trim();
-            if name.starts_with(UPLINK) {
+            if name.starts_with(UPLINK) && !overlay::is_handoff(name) {
                 found.uplinks.insert(name.to_owned());
             }
             found.has_ports |= name.len() == PORT_LENGTH && name.starts_with(PORT);
@@ -187,6 +187,7 @@ mod tests {
             "Inter-|   Receive\n face |bytes\n    lo: 1 2\nov-1a2b: 0 0\n  ov-3: 0\nxov-4: 1\n";
         let uplinks = ["ov-1a2b".to_owned(), "ov-3".to_owned()].into();
         assert_eq!(Interfaces::of(devices), Interfaces { uplinks, has_ports: false });
+        assert!(Interfaces::of("ov-x1a2b: 0\n").is_empty(), "a handoff link is no uplink");
         assert!(Interfaces::of("ovbAAAJAkIAAAFm: 0\n").has_ports);
         assert!(!Interfaces::of("ovbadmin: 0\n").has_ports);
     }

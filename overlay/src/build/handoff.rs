@@ -3,17 +3,20 @@
 //! The eBPF programs do nothing while it is missing. An agent that does not know the link removes it, and thereby turns them off.
 
 use super::veth;
-use crate::intent::NetworkIntent;
+use crate::intent::{NetworkIntent, Underlay};
 use crate::names::{HANDOFF, handoff_name};
 use crate::state::{Namespace, NetnsKey};
 
 /// Adds the host's end.
-pub(super) fn host(ns: &mut Namespace, vni: u32, network: &NetworkIntent) {
+pub(super) fn host(ns: &mut Namespace, underlay: &Underlay, vni: u32, network: &NetworkIntent) {
     if network.fast_path {
         let name = handoff_name(vni);
         ns.sysctls.insert(format!("net/ipv6/conf/{name}/disable_ipv6"), "1".into());
         // `bpf_fib_lookup` finds no route for a device that does not forward.
         ns.sysctls.insert(format!("net/ipv4/conf/{name}/forwarding"), "1".into());
+        if underlay.address.is_ipv6() {
+            ns.sysctls.insert(format!("net/ipv6/conf/{name}/forwarding"), "1".into());
+        }
         ns.links.insert(name, veth(network, (NetnsKey::Network(vni), HANDOFF.into())));
     }
 }

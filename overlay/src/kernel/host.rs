@@ -11,4 +11,5 @@ pub(super) mod preflight;
 pub(super) mod routing;
 pub(super) mod sysctls;
 mod underlay_mtu;
+pub(super) mod underlay_routes;
 mod uplinks;

@@ -95,6 +95,7 @@ fn status() -> Status {
         encryption: None,
         names: None,
         mtu: None,
+        fast_path: None,
         problems: Vec::new(),
         cluster_problems: None,
         notices: Vec::new(),

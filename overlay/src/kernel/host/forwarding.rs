@@ -7,6 +7,7 @@ use super::current_netns;
 use crate::forwarding::{
     Forwarding, ForwardingMode, HostForwarding, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY,
 };
+use crate::names::is_handoff;
 
 /// Reads the forwarding settings of the calling thread's network namespace.
 pub fn host_forwarding() -> HostForwarding {
@@ -14,8 +15,11 @@ pub fn host_forwarding() -> HostForwarding {
         let mode = mode(sysctl);
         let flags =
             if mode == ForwardingMode::Unrestricted { Vec::new() } else { enabled_flags(sysctl) };
-        let index =
-            |flag: &PathBuf| current_netns::index(flag.parent()?.file_name()?.to_str()?).ok();
+        let index = |flag: &PathBuf| {
+            let name = flag.parent()?.file_name()?.to_str()?;
+            // overlayd itself enables forwarding on handoff links.
+            current_netns::index(Some(name).filter(|name| !is_handoff(name))?).ok()
+        };
         Forwarding { mode, routed_interfaces: flags.iter().filter_map(index).collect() }
     };
     HostForwarding { ipv4: read(IPV4_SYSCTL), ipv6: read(IPV6_SYSCTL) }

@@ -9,6 +9,7 @@ use crate::forwarding::{IPV6_SYSCTL, OVERLAY_ONLY, is_global_sysctl};
 use crate::host_routing::SRC_VALID_MARK_SYSCTL;
 use crate::kernel::Kernel;
 use crate::kernel::netlink::client::has_ipv6;
+use crate::names::is_handoff;
 use crate::plan::is_conntrack;
 use crate::state::NetnsKey;
 
@@ -63,7 +64,11 @@ pub(crate) fn set_here(path: &str, value: &str) -> io::Result<()> {
     if path == SRC_VALID_MARK_SYSCTL {
         return set_src_valid_mark(value);
     }
-    if path == IPV6_SYSCTL && value != "0" {
+    // Enabling it on any one interface also drops the default routes that were learned on the others.
+    let is_handoff_forwarding = path
+        .strip_prefix("net/ipv6/conf/")
+        .is_some_and(|rest| is_handoff(rest) && rest.ends_with("/forwarding"));
+    if (path == IPV6_SYSCTL || is_handoff_forwarding) && value != "0" {
         keep_router_advertisements()?;
     }
     if is_overlay_forwarding(path, value) {

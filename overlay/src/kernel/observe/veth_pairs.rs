@@ -7,7 +7,7 @@ use std::sync::Arc;
 use words::MacAddr;
 
 use crate::kernel::netlink::decode::RawLink;
-use crate::names::{UPLINK, bridge_port_of, port_name, uplink_name};
+use crate::names::{HANDOFF, UPLINK, bridge_port_of, handoff_name, port_name, uplink_name};
 use crate::state::{Link, LinkKind, NetnsKey, NodeState};
 
 /// Links by namespace.
@@ -98,9 +98,11 @@ fn named_alike(
         }
         (NetnsKey::Network(vni), NetnsKey::Host) => {
             link.name == UPLINK && name == uplink_name(*vni)
+                || link.name == HANDOFF && name == handoff_name(*vni)
         }
         (NetnsKey::Host, NetnsKey::Network(vni)) => {
             name == UPLINK && link.name == uplink_name(*vni)
+                || name == HANDOFF && link.name == handoff_name(*vni)
         }
         _ => false,
     }
