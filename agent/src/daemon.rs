@@ -21,6 +21,7 @@ use tracing::{debug, error, info, warn};
 
 use crate::cluster::events::Events;
 use crate::cluster::reachability;
+use crate::dataplane::fast_path::FastPathState;
 use crate::dataplane::state::{BackendState, DataPlaneState, KeeperState};
 use crate::dataplane::{firewalls, forwarding};
 use crate::docker_engine::DockerState;
@@ -65,6 +66,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         Wireguard::Kernel => true,
         Wireguard::Userspace => false,
     };
+    let fast_path = FastPathState::start(&kernel, config.fast_path).await;
     let passport = data_dir.repair()?;
     let listener = api_server::listen(&config.api_socket())
         .with_context(|| format!("cannot listen on {}", config.api_socket().display()))?;
@@ -81,7 +83,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         data_dir: Arc::new(data_dir),
         local: Arc::new(local),
         lost_endpoints: watch::Sender::default(),
-        dataplane: DataPlaneState::new(kernel, wireguard_in_kernel),
+        dataplane: DataPlaneState::new(kernel, wireguard_in_kernel, fast_path),
         keeper: KeeperState::default(),
         backends,
         docker: DockerState::default(),

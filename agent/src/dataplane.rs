@@ -2,6 +2,7 @@
 
 pub(crate) mod conntrack;
 pub(crate) mod engine_mtu;
+pub(crate) mod fast_path;
 pub(crate) mod firewalls;
 pub(crate) mod floating;
 pub(crate) mod forwarding;

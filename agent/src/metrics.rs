@@ -139,6 +139,15 @@ fn of_status(status: &Status) -> Vec<Family> {
         let tunnels = Family::gauge("encryption_tunnels", "WireGuard tunnels to other hosts");
         families.push(tunnels.by("state", states.map(|(state, n)| (state, n as u64))));
     }
+    if let Some(fast_path) = &status.fast_path {
+        let places = [("local", fast_path.local_endpoints), ("remote", fast_path.remote_endpoints)];
+        families.extend([
+            Family::gauge("fast_path_active", "1 if the eBPF fast path is loaded and up to date")
+                .is(u64::from(fast_path.active)),
+            Family::gauge("fast_path_endpoints", "Endpoints that the eBPF fast path reaches")
+                .by("location", places.map(|(place, n)| (place, n as u64))),
+        ]);
+    }
     let mut problems = BTreeMap::new();
     for problem in &status.problems {
         *problems.entry(&problem.code).or_default() += 1;

@@ -7,6 +7,7 @@ pub(crate) mod backends;
 mod connections;
 mod egress;
 mod endpoints;
+mod fast_path;
 mod host;
 mod levels;
 mod local_state;
@@ -83,6 +84,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
         encryption: None,
         names: None,
         mtu: None,
+        fast_path: None,
         problems: Vec::new(),
         cluster_problems: None,
         notices: Vec::new(),
@@ -135,6 +137,7 @@ async fn without_kernel_drops(agent: &Agent) -> Status {
         Phase::Starting | Phase::Unjoined | Phase::Joining => {}
     }
     status.problems.extend(address::missing(agent));
+    fast_path::report(&mut status, agent);
     host::problems(&mut status, agent);
     host::keeper_health_problems(&mut status.problems, agent, &keeper);
     api::problems::sort(&mut status.problems, |problem| problem);

@@ -37,6 +37,21 @@ fn a_flag_beats_the_environment_which_beats_the_file_which_beats_the_default() {
 }
 
 #[test]
+fn fast_path_is_off_by_default_and_accepts_booleans() {
+    let mode = |value: &str| {
+        Config::from_yaml(&format!("fast_path: {value}"), Path::new("c.yaml")).map(|c| c.fast_path)
+    };
+    for (values, expected) in [
+        (["", "off", "false"], FastPath::Off),
+        (["on", "true", "'ON'"], FastPath::On),
+        (["auto", "Auto", "\"auto\""], FastPath::Auto),
+    ] {
+        assert_eq!(values.map(|value| mode(value).expect(value)), [expected; 3]);
+    }
+    assert!(mode("fast").expect_err("no mode").to_string().contains("auto, on or off"));
+}
+
+#[test]
 fn a_file_that_was_asked_for_must_be_there() {
     let flags = Flags { config: Some("/nonexistent/c.yaml".into()), ..Flags::default() };
     let error = Config::load_with(flags, none).expect_err("no such file");

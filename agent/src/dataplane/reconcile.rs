@@ -35,6 +35,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
+use super::fast_path::{FastPathState, recreates_links};
 pub(crate) use added_addresses::{AddedAddresses, HeldAddresses};
 use backoff::Backoff;
 pub(crate) use handle::Handle;
@@ -55,6 +56,8 @@ pub(crate) struct Reconciler {
     pub(crate) handle: Handle,
     /// What the keeper should hold.
     pub(crate) keeper: watch::Sender<Option<Arc<KeeperIntent>>>,
+    /// The eBPF fast path, which is updated around each pass.
+    pub(crate) fast_path: Arc<FastPathState>,
 }
 
 /// Computes the steps that a pass would take now, without applying them.
@@ -149,7 +152,15 @@ impl Reconciler {
     /// Runs one pass, and returns whether the kernel now matches the desired state.
     async fn pass(&mut self, memory: &mut PassHistory, wanted: &Target, is_new: bool) -> bool {
         let desired = &*wanted.desired;
-        let failed = self.apply(wanted, is_new, memory).await;
+        let withdrawn = self.fast_path.withdraw(&wanted.desired).await;
+        let mut failed = self.apply(wanted, is_new, memory).await;
+        match withdrawn {
+            Ok(()) => self.fast_path.sync().await,
+            Err(error) => {
+                let what = format!("cannot update the fast path: {}", Chain(&error));
+                failed.push(PassFailure::everything(what));
+            }
+        }
         if is_new {
             self.tell_keeper(desired, memory);
         }
@@ -185,6 +196,7 @@ impl Reconciler {
         let state = &wanted.inputs.state;
         let resting = memory.backoff.resting(&memory.backoff.wanted(&desired.intent), now);
         self.kernel.set_quarantined(resting.iter().cloned().map(NetnsKey::Sandbox).collect()).await;
+        let before = memory.left.clone().filter(|_| self.fast_path.is_loaded());
         let Observation { desired: wanted, observed, read, addresses, unreadable: unseen } =
             match self.look(desired, memory).await {
                 Ok(look) => look,
@@ -203,6 +215,9 @@ impl Reconciler {
             .send_if_modified(|added| added.update(state, &desired.intent, &addresses, &plan));
         let mut failed = Vec::new();
         if !plan.is_empty() {
+            if !is_new || before.is_none_or(|before| recreates_links(&plan, &before.intent)) {
+                self.fast_path.invalidate().await;
+            }
             debug!(steps = plan.steps.len(), "changing the data plane");
             let report = self.kernel.apply(&plan).await;
             if plan.steps.iter().any(|s| matches!(s, Step::WriteTable { ns: NetnsKey::Host, .. })) {
@@ -263,6 +278,7 @@ impl Reconciler {
         if memory.looks.is_due(now) {
             self.kernel.listen().await;
             self.kernel.next_round();
+            self.fast_path.invalidate().await;
             let mut all = BTreeSet::from([NetnsKey::Host]);
             all.extend(intent.networks.keys().copied().map(NetnsKey::Network));
             all.extend(self.kernel.mounts().list().unwrap_or_default());

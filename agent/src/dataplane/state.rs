@@ -10,6 +10,7 @@ use overlay::forwarding::HostForwarding;
 use overlay::kernel::{Kernel, host_forwarding};
 use tokio::sync::watch;
 
+use super::fast_path::FastPathState;
 use super::reconcile;
 use crate::host::interfaces::InterfaceCache;
 use crate::host::routing::RoutingCache;
@@ -28,12 +29,14 @@ pub(crate) struct DataPlaneState {
     pub(crate) routing: RoutingCache,
     /// The desired state, and the result of the last reconcile pass.
     pub(crate) reconcile: reconcile::Handle,
+    /// The eBPF fast path.
+    pub(crate) fast_path: Arc<FastPathState>,
     /// What other firewalls on this host do to overlayd's traffic.
     pub(crate) firewall: watch::Sender<Arc<FirewallStatus>>,
 }
 
 impl DataPlaneState {
-    pub(crate) fn new(kernel: Kernel, wireguard_in_kernel: bool) -> Self {
+    pub(crate) fn new(kernel: Kernel, wireguard_in_kernel: bool, fast_path: FastPathState) -> Self {
         Self {
             kernel,
             wireguard_in_kernel,
@@ -41,6 +44,7 @@ impl DataPlaneState {
             forwarding: watch::Sender::new(host_forwarding()),
             routing: RoutingCache::default(),
             reconcile: reconcile::Handle::default(),
+            fast_path: Arc::new(fast_path),
             firewall: watch::Sender::default(),
         }
     }

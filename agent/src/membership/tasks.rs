@@ -91,6 +91,7 @@ impl Tasks<'_> {
             self.follow("host-names", names.run());
         }
         self.follow("tunnel-key", tunnel_key::run(agent.data_dir.clone(), reconcile(), joined()));
+        self.follow("fast-path", agent.dataplane.fast_path.clone().follow_peers(joined()));
         self.follow("uplinks", uplinks::run(joined()));
         self.follow("floating", floating::run(joined(), reconcile()));
         self.follow("engine-mtu", engine_mtu::run(agent.dataplane.kernel.clone(), reconcile()));
@@ -154,5 +155,6 @@ fn reconciler(agent: &Arc<Agent>, joined: &Arc<Joined>) -> Reconciler {
         },
         handle: agent.dataplane.reconcile.clone(),
         keeper: agent.keeper.intent.clone(),
+        fast_path: agent.dataplane.fast_path.clone(),
     }
 }

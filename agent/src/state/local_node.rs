@@ -33,7 +33,7 @@ impl Agent {
             dns_upstreams: self.config.dns.upstreams.clone(),
             dns_listen: self.config.dns.listen,
             counts_flows: self.config.flows.enabled,
-            fast_path: false,
+            fast_path: self.dataplane.fast_path.is_loaded(),
         }
     }
 }

@@ -21,7 +21,10 @@ pub(crate) async fn plan(agent: &Agent) -> Result<PlanAnswer, Failure> {
     })?;
     let plan = reconcile::plan(&agent.dataplane.kernel, &wanted).await;
     let plan = plan.map_err(|error| Failure::internal(ErrorCode::Observe, &error))?;
-    let steps = plan.steps.iter().map(|step| told(&step.to_string())).collect();
+    let fast = agent.dataplane.fast_path.plan(&wanted.desired.intent).await;
+    let fast = fast.map_err(|error| Failure::internal(ErrorCode::Observe, &error))?;
+    let steps = plan.steps.iter().map(ToString::to_string).chain(fast);
+    let steps = steps.map(|step| told(&step)).collect();
     Ok(PlanAnswer { steps, failed: Vec::new() })
 }
 
@@ -33,8 +36,12 @@ pub(crate) async fn verify(agent: &Agent, repair: bool) -> Result<PlanAnswer, Fa
     let mut found = plan(agent).await?;
     if repair && !found.steps.is_empty() {
         agent.dataplane.kernel.mark_all_dirty();
+        agent.dataplane.fast_path.invalidate().await;
         agent.dataplane.reconcile.looked(REPAIR).await;
         found.failed = agent.dataplane.reconcile.status().failed.clone();
+        let fast_path = &agent.dataplane.fast_path;
+        let status = fast_path.status();
+        found.failed.extend(status.reason.filter(|_| fast_path.is_loaded() && !status.active));
     }
     Ok(found)
 }

@@ -1,7 +1,9 @@
 //! `overlayd status` and `wait`: this node's view of the cluster.
 
 use api::client::Client;
-use api::types::{Convergence, DataPlane, Encryption, HostNames, Status, WaitRequest};
+use api::types::{
+    Convergence, DataPlane, Encryption, FastPathStatus, HostNames, Status, WaitRequest,
+};
 use codes::ErrorCode;
 
 use super::problems::{self, Threshold};
@@ -82,6 +84,16 @@ pub(crate) async fn wait(client: &Client, args: WaitArgs, _: &mut Io<'_>) -> any
     Ok(0)
 }
 
+fn fast_path(state: &FastPathStatus) -> String {
+    let (local, remote) = (state.local_endpoints, state.remote_endpoints);
+    let active = format!("active for {local} local and {remote} remote endpoints");
+    match (state.active, &state.reason) {
+        (true, None) => active,
+        (true, Some(reason)) => format!("{active}; {reason}"),
+        (false, reason) => format!("not active: {}", optional(reason.as_ref())),
+    }
+}
+
 /// Formats the node, the members, the data plane state and the problems.
 fn render(status: &Status) -> String {
     let mut fields = Fields::default();
@@ -127,6 +139,9 @@ fn render(status: &Status) -> String {
         }
         if let Some(mtu) = &status.mtu {
             fields.field("mtu", super::mtu::summary(mtu));
+        }
+        if let Some(state) = status.fast_path.as_ref().filter(|state| state.mode != "off") {
+            fields.field("fast path", fast_path(state));
         }
         if let Some(encryption) = &status.encryption {
             fields.field("encryption", tunnels(encryption));

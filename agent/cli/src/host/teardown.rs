@@ -95,9 +95,11 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
         None => Vec::new(),
     };
     keeper::client::stop(run_dir).await.context("cannot stop the keeper")?;
+    let filters = fastpath::remove(&kernel).await;
     let report = kernel.teardown().await.context("cannot list overlayd's kernel objects")?;
     let (accepts, mut failed) = firewall::remove(run_dir).await;
     failed.extend(report.failed.iter().map(|error| Chain(error).to_string()));
+    failed.extend(filters.as_ref().err().map(|error| Chain(error).to_string()));
     if !failed.is_empty() {
         let mut failure =
             Failure::new(format!("{} could not be removed", count(failed.len(), "object")))
@@ -109,7 +111,7 @@ async fn host(config: &Config) -> anyhow::Result<(usize, Vec<String>)> {
         .context("cannot remove the plugins' records of pending detaches")?;
     sandbox::forget_checks(run_dir).context("cannot remove the sockets of `overlayd run`")?;
     remove_files(run_dir, &RUN_FILES)?;
-    Ok((report.done + accepts, kept))
+    Ok((report.done + accepts + filters.unwrap_or_default(), kept))
 }
 
 /// Stops the programs of `overlayd run` and their descendants. An environment variable distinguishes them from other processes

@@ -9,7 +9,7 @@ use gossip::EndpointId;
 use imbl::OrdMap;
 use overlay::kernel::StepError;
 use overlay::plan::{Object, Step};
-use overlay::{LocalEndpoint, MacAddr, NetnsKey, port_mac, uplink_name};
+use overlay::{LocalEndpoint, MacAddr, NetnsKey, handoff_name, port_mac, uplink_name};
 
 /// The outcome of the last pass.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,7 +141,9 @@ impl Location {
                 endpoints.any(|endpoint| endpoint.mac == mac).then_some(Impact::Port(*vni, mac))
             }
             Object::Link(NetnsKey::Host, name) => {
-                let vni = networks.keys().find(|vni| uplink_name(**vni) == *name)?;
+                let vni = networks
+                    .keys()
+                    .find(|vni| [uplink_name(**vni), handoff_name(**vni)].contains(name))?;
                 Some(Impact::Networks([*vni].into()))
             }
             _ => None,

@@ -95,6 +95,7 @@ impl Host {
             },
             handle: handle.clone(),
             keeper,
+            fast_path: Arc::default(),
         };
         let task = tokio::spawn(reconciler.run(cancel.clone()));
         Self {

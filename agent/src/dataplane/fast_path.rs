@@ -1,0 +1,245 @@
+//! Keeps the eBPF fast path in step with the reconciler and with the usable peers. `docs/fast-path.md` describes the feature.
+//!
+//! The programs bypass the bridge and its rules, so an entry must never outlive its reason. Entries are therefore removed before
+//! a reconcile pass and added only after it.
+
+mod peers;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::error::{Chain, told};
+use api::types::FastPathStatus;
+use config::FastPath as Mode;
+use desired::Desired;
+use fastpath::{Error, FastPath, Peers};
+use overlay::kernel::Kernel;
+use overlay::plan::{Object, Plan, Step};
+use overlay::{Intent, NetnsKey, port_mac};
+use tokio::sync::{Mutex, watch};
+use tracing::{info, warn};
+
+use crate::cluster::joined::Joined;
+use peers::UsablePeers;
+
+/// The fast path of this host. While no programs are loaded, which is the default, its methods do nothing.
+#[derive(Debug, Default)]
+pub(crate) struct FastPathState {
+    mode: Mode,
+    driver: Option<Mutex<Driver>>,
+    report: watch::Sender<Report>,
+}
+
+/// The loaded programs, and what they were last given.
+#[derive(Debug)]
+struct Driver {
+    kernel: Kernel,
+    programs: FastPath,
+    peers: Peers,
+    /// The desired state of the running or the last pass.
+    desired: Option<Arc<Desired>>,
+    /// Whether that pass has finished, so that entries may be added.
+    is_applied: bool,
+    /// When the last sync failed, if it did.
+    failed_at: Option<Instant>,
+}
+
+/// What `status` shows. It is separate from the driver, so that `status` never waits for a sync.
+#[derive(Debug, Default)]
+struct Report {
+    /// Why the programs are not loaded or not up to date.
+    error: Option<String>,
+    /// Why some reachable peers are not usable.
+    restriction: Option<String>,
+    /// The numbers of local and remote entries.
+    endpoints: (usize, usize),
+}
+
+impl FastPathState {
+    /// Loads the programs if `mode` asks for them. Without programs, it removes the filters of an earlier run.
+    pub(crate) async fn start(kernel: &Kernel, mode: Mode) -> Self {
+        let mut state = Self { mode, ..Self::default() };
+        if mode != Mode::Off {
+            match tokio::task::block_in_place(|| FastPath::load(kernel.clone())) {
+                Ok(programs) => {
+                    info!("loaded the fast path");
+                    state.driver = Some(Mutex::new(Driver {
+                        kernel: kernel.clone(),
+                        programs,
+                        peers: Peers::new(),
+                        desired: None,
+                        is_applied: false,
+                        failed_at: None,
+                    }));
+                    return state;
+                }
+                Err(error) => state.set_error(Some(&error)),
+            }
+        }
+        remove_filters(kernel).await;
+        state
+    }
+
+    /// Whether the programs are loaded.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.driver.is_some()
+    }
+
+    /// Removes the entries that `desired` no longer allows. Call it before a pass.
+    ///
+    /// # Errors
+    /// They cannot be removed. The filters have then been detached, as far as possible.
+    pub(crate) async fn withdraw(&self, desired: &Arc<Desired>) -> Result<(), Error> {
+        let Some(driver) = &self.driver else { return Ok(()) };
+        let driver = &mut *driver.lock().await;
+        (driver.desired, driver.is_applied) = (Some(desired.clone()), false);
+        self.withdraw_locked(driver).await
+    }
+
+    /// Adds the missing entries and filters. Call it after a pass. A failure only leaves traffic on the bridge.
+    pub(crate) async fn sync(&self) {
+        let Some(driver) = &self.driver else { return };
+        let driver = &mut *driver.lock().await;
+        driver.is_applied = true;
+        self.sync_locked(driver).await;
+    }
+
+    /// Makes the next sync read the kernel again.
+    pub(crate) async fn invalidate(&self) {
+        if let Some(driver) = &self.driver {
+            driver.lock().await.programs.invalidate();
+        }
+    }
+
+    /// The steps that a sync would take after reading the kernel.
+    ///
+    /// # Errors
+    /// The kernel cannot be read.
+    pub(crate) async fn plan(&self, intent: &Intent) -> Result<Vec<String>, Error> {
+        let Some(driver) = &self.driver else { return Ok(Vec::new()) };
+        let driver = driver.lock().await;
+        driver.programs.plan(intent, &driver.peers).await
+    }
+
+    /// Detaches the filters when this host leaves its cluster. The programs stay loaded for the next one.
+    pub(crate) async fn remove(&self) {
+        let Some(driver) = &self.driver else { return };
+        let driver = &mut *driver.lock().await;
+        (driver.desired, driver.peers) = (None, Peers::new());
+        remove_filters(&driver.kernel).await;
+        driver.programs.invalidate();
+        self.report.send_replace(Report::default());
+    }
+
+    /// The `fast_path` field of `overlayd status`.
+    pub(crate) fn status(&self) -> FastPathStatus {
+        let report = self.report.borrow();
+        FastPathStatus {
+            mode: self.mode.as_str().into(),
+            active: self.is_loaded() && report.error.is_none(),
+            reason: report.error.clone().or_else(|| report.restriction.clone()),
+            local_endpoints: report.endpoints.0,
+            remote_endpoints: report.endpoints.1,
+        }
+    }
+
+    /// Follows the usable peers for the life of a membership, and retries a failed sync. IPsec policies, rules and routes are
+    /// polled.
+    pub(crate) async fn follow_peers(self: Arc<Self>, joined: Arc<Joined>) -> anyhow::Result<()> {
+        let Some(driver) = &self.driver else { return std::future::pending().await };
+        let mut probes = joined.probes.subscribe();
+        loop {
+            let desired = driver.lock().await.desired.clone();
+            let (report, state) = (probes.borrow_and_update().clone(), joined.state());
+            if let Some(desired) = desired {
+                let find = move || peers::find(&state, &desired.intent, &report);
+                let usable = tokio::task::spawn_blocking(find).await?;
+                self.set_peers(&mut *driver.lock().await, usable).await;
+            }
+            tokio::time::sleep(MIN_INTERVAL).await;
+            if let Ok(changed) = tokio::time::timeout(POLL_INTERVAL, probes.changed()).await {
+                changed?;
+            }
+        }
+    }
+
+    async fn set_peers(&self, driver: &mut Driver, UsablePeers { peers, reason }: UsablePeers) {
+        let is_retry_due = driver.failed_at.is_some_and(|at| at.elapsed() >= RETRY);
+        if driver.peers != peers || is_retry_due {
+            driver.peers = peers;
+            if self.withdraw_locked(driver).await.is_ok() && driver.is_applied {
+                self.sync_locked(driver).await;
+            }
+        }
+        self.report.send_modify(|report| {
+            if let Some(reason) = reason.as_ref().filter(|_| report.restriction != reason) {
+                info!(reason, "the fast path is restricted");
+            }
+            report.restriction = reason;
+        });
+    }
+
+    async fn withdraw_locked(&self, driver: &mut Driver) -> Result<(), Error> {
+        let Some(desired) = driver.desired.clone() else { return Ok(()) };
+        let result = driver.programs.withdraw(&desired.intent, &driver.peers).await;
+        if let Err(error) = &result {
+            // An entry may now bypass a policy.
+            remove_filters(&driver.kernel).await;
+            driver.programs.invalidate();
+            driver.failed_at = Some(Instant::now());
+            self.set_error(Some(error));
+        }
+        self.report.send_modify(|report| report.endpoints = driver.programs.endpoints());
+        result
+    }
+
+    async fn sync_locked(&self, driver: &mut Driver) {
+        let Some(desired) = driver.desired.clone() else { return };
+        let error = driver.programs.sync(&desired.intent, &driver.peers).await.err();
+        if error.is_some() {
+            driver.programs.invalidate();
+        }
+        driver.failed_at = error.is_some().then(Instant::now);
+        self.set_error(error.as_ref());
+        self.report.send_modify(|report| report.endpoints = driver.programs.endpoints());
+    }
+
+    fn set_error(&self, error: Option<&Error>) {
+        let error = error.map(|error| told(&Chain(error).to_string()));
+        self.report.send_modify(|report| {
+            if let Some(error) = error.as_ref().filter(|_| report.error != error) {
+                warn!(error, "the fast path is unavailable; traffic takes the ordinary path");
+            }
+            report.error = error;
+        });
+    }
+}
+
+/// Whether a plan creates a network's namespace or link that `before` already had. The new one has another index and no filter.
+pub(crate) fn recreates_links(plan: &Plan, before: &Intent) -> bool {
+    let existed = |object: Object| match object {
+        Object::Namespace(NetnsKey::Network(vni)) => before.networks.contains_key(&vni),
+        Object::Link(NetnsKey::Network(vni), name) => {
+            before.networks.get(&vni).is_some_and(|network| {
+                port_mac(&name).is_none_or(|mac| network.endpoints.values().any(|e| e.mac == mac))
+            })
+        }
+        _ => false,
+    };
+    plan.steps.iter().filter(|step| !step.removes()).flat_map(Step::makes).any(existed)
+}
+
+async fn remove_filters(kernel: &Kernel) {
+    match fastpath::remove(kernel).await {
+        Ok(0) => {}
+        Ok(filters) => info!(filters, "detached the fast path"),
+        Err(error) => warn!(error = %Chain(&error), "cannot detach the fast path"),
+    }
+}
+
+/// The shortest time between two checks of the peers.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// How long after that they are checked again if no probe result changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(900);
+/// The delay before a failed sync is repeated.
+const RETRY: Duration = Duration::from_secs(5);
