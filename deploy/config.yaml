@@ -36,6 +36,9 @@
 # WireGuard implementation for encrypted networks: `kernel`, `userspace`, or `auto` to prefer the kernel.
 #wireguard: auto
 
+# eBPF forwarding between endpoints of unencrypted networks: `off`, `auto`, or `on` to also report where it is unavailable.
+#fast_path: off
+
 # Docker integration, which makes every network available to Docker. Docker looks for the plugin at `plugin_socket`.
 # After changing these settings, also run `systemctl restart overlayd-keeper`.
 #docker: {enabled: true, plugin_socket: /run/docker/plugins/overlayd.sock, socket: /run/docker.sock}
