@@ -1,1 +1,139 @@
-//! The eBPF fast path.
+#![doc = include_str!("../README.md")]
+
+mod desired;
+mod error;
+mod filters;
+mod layout;
+mod netlink;
+mod object;
+mod pass;
+
+use std::fmt;
+use std::sync::Arc;
+
+use overlay::Intent;
+use overlay::kernel::Kernel;
+use tokio::sync::Mutex;
+
+use desired::Input;
+pub use desired::{Peer, Peers};
+pub use error::Error;
+use object::Object;
+use pass::{Mode, Pass, State};
+
+/// The loaded programs and their maps. Dropping it detaches nothing.
+///
+/// The host's namespace is that of the runtime's blocking threads.
+pub struct FastPath {
+    driver: Arc<Mutex<Driver>>,
+    invalidated: bool,
+    endpoints: (usize, usize),
+}
+
+struct Driver {
+    kernel: Kernel,
+    object: Object,
+    state: State,
+}
+
+impl FastPath {
+    /// Loads the programs with empty maps, and attaches nothing. Blocks while the verifier runs.
+    ///
+    /// # Errors
+    ///
+    /// The kernel refused a map or a program.
+    pub fn load(kernel: Kernel) -> Result<Self, Error> {
+        let driver = Driver { kernel, object: Object::load()?, state: State::default() };
+        Ok(Self { driver: Arc::new(Mutex::new(driver)), invalidated: false, endpoints: (0, 0) })
+    }
+
+    /// Removes every entry that the intent and the peers no longer allow. Call it before a reconcile pass.
+    ///
+    /// The first call also turns off the programs of a previous agent.
+    ///
+    /// # Errors
+    ///
+    /// Something could not be removed, so a fast path may remain. The next call tries again.
+    pub async fn withdraw(&mut self, intent: &Intent, peers: &Peers) -> Result<(), Error> {
+        self.run(Input::new(intent, peers), |pass, input| pass.withdraw(input)).await
+    }
+
+    /// Withdraws, and then adds the missing filters and entries. Call it after a reconcile pass, and when the peers change.
+    ///
+    /// A link that does not exist yet is not an error, and neither is a full map. Later calls try again.
+    ///
+    /// # Errors
+    ///
+    /// The first step that failed. All steps that do not depend on it have run.
+    pub async fn sync(&mut self, intent: &Intent, peers: &Peers) -> Result<(), Error> {
+        self.run(Input::new(intent, peers), |pass, input| pass.sync(input)).await
+    }
+
+    /// Makes the next [`sync`](Self::sync) reread links, filters and maps, and repair them.
+    ///
+    /// Call it when a link may have been recreated although its endpoint or network did not change.
+    pub fn invalidate(&mut self) {
+        self.invalidated = true;
+    }
+
+    /// Reads the kernel and lists the steps of a full sync, one per line. Changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// The kernel could not be read.
+    pub async fn plan(&self, intent: &Intent, peers: &Peers) -> Result<Vec<String>, Error> {
+        let input = Input::new(intent, peers);
+        let mut driver = Arc::clone(&self.driver).lock_owned().await;
+        blocking(move || {
+            let Driver { kernel, object, state } = &mut *driver;
+            let mut state = state.clone();
+            state.invalidate();
+            let mut pass = Pass::new(Mode::Plan, kernel.mounts(), object, &mut state);
+            pass.sync(input);
+            pass.finish()
+        })
+        .await?
+    }
+
+    /// The numbers of local and of remote entries.
+    pub fn endpoints(&self) -> (usize, usize) {
+        self.endpoints
+    }
+
+    async fn run(&mut self, input: Input, work: fn(&mut Pass<'_>, Input)) -> Result<(), Error> {
+        // The lock is taken before the thread starts, so that a cancelled call cannot run after a later one.
+        let mut driver = Arc::clone(&self.driver).lock_owned().await;
+        if std::mem::take(&mut self.invalidated) {
+            driver.state.invalidate();
+        }
+        let (result, endpoints) = blocking(move || {
+            let Driver { kernel, object, state } = &mut *driver;
+            let mut pass = Pass::new(Mode::Apply, kernel.mounts(), object, state);
+            work(&mut pass, input);
+            (pass.finish(), state.endpoints())
+        })
+        .await?;
+        self.endpoints = endpoints;
+        result.map(drop)
+    }
+}
+
+impl fmt::Debug for FastPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FastPath").field("endpoints", &self.endpoints).finish_non_exhaustive()
+    }
+}
+
+/// Detaches overlayd's filters in the host and in all networks, whichever agent attached them. Returns their number.
+///
+/// # Errors
+///
+/// The first namespace or filter that failed. The others have been tried.
+pub async fn remove(kernel: &Kernel) -> Result<usize, Error> {
+    let mounts = kernel.mounts().clone();
+    blocking(move || filters::remove_all(&mounts)).await?
+}
+
+async fn blocking<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+    tokio::task::spawn_blocking(f).await.map_err(|e| Error::new("cannot update the fast path", &e))
+}

@@ -1,0 +1,210 @@
+//! Decides which endpoints may use the fast path. Pure, and incremental: an update costs in proportion to the change.
+
+#[cfg(test)]
+mod samples;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use overlay::{Intent, LocalEndpoint, MacAddr, NetworkIntent, RemoteEndpoint};
+
+/// The route to another host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// The index of the underlay device, in the host's namespace.
+    pub device: u32,
+    /// This host's address on that route.
+    pub source: IpAddr,
+}
+
+/// The hosts that the fast path may exchange packets with, by VTEP.
+pub type Peers = BTreeMap<IpAddr, Peer>;
+
+/// An endpoint's VNI and MAC.
+pub(crate) type Key = (u32, MacAddr);
+
+/// The part of an intent that the fast path depends on. It shares the intent's large maps.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Input {
+    networks: BTreeMap<u32, NetworkInput>,
+    peers: Peers,
+}
+
+#[derive(Clone, Debug, Default)]
+struct NetworkInput {
+    settings: Settings,
+    locals: OrdMap<String, LocalEndpoint>,
+    remotes: OrdMap<MacAddr, RemoteEndpoint>,
+    isolated: OrdMap<MacAddr, u32>,
+}
+
+/// The settings of a network whose change may recreate its links.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Settings {
+    pub(crate) mtu: u32,
+    pub(crate) udp_port: u16,
+    /// The source address of the VXLAN device.
+    underlay: Option<IpAddr>,
+}
+
+impl Input {
+    pub(crate) fn new(intent: &Intent, peers: &Peers) -> Self {
+        let input = |network: &NetworkIntent| NetworkInput {
+            settings: Settings {
+                mtu: network.mtu,
+                udp_port: intent.underlay.ports.vxlan,
+                underlay: Some(intent.underlay.address),
+            },
+            locals: network.endpoints.clone(),
+            // A path limit is enforced on the ordinary path only.
+            remotes: match network.path_limit {
+                None => network.remotes.clone(),
+                Some(_) => OrdMap::new(),
+            },
+            isolated: network.policies.as_ref().map(|p| p.isolated.clone()).unwrap_or_default(),
+        };
+        let eligible = intent.networks.iter().filter(|(_, network)| {
+            let watched = network.policies.as_ref().is_some_and(|p| p.record_connections);
+            network.fast_path && !network.encrypted && !watched
+        });
+        let networks = eligible.map(|(vni, network)| (*vni, input(network))).collect();
+        Self { networks, peers: peers.clone() }
+    }
+}
+
+/// An endpoint that may use the fast path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Entry {
+    /// Holds the whole endpoint and its key, because any change to them may recreate its port.
+    Local(String, LocalEndpoint),
+    Remote(RemoteEndpoint, Peer),
+}
+
+/// What an update added, changed or removed. Every entry of a changed network counts as changed.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Changes {
+    pub(crate) networks: BTreeSet<u32>,
+    pub(crate) entries: BTreeSet<Key>,
+}
+
+/// The entries for the latest input.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Desired {
+    input: Input,
+    /// The keys in `NetworkInput::locals`, by MAC.
+    local_keys: BTreeMap<Key, BTreeSet<String>>,
+    entries: BTreeMap<Key, Entry>,
+}
+
+impl Desired {
+    pub(crate) fn update(&mut self, input: Input) -> Changes {
+        let old = std::mem::replace(&mut self.input, input);
+        let (mut changes, mut touched) = (Changes::default(), BTreeSet::new());
+        let peers = old.peers.keys().chain(self.input.peers.keys());
+        let changed_peers: BTreeSet<_> =
+            peers.filter(|vtep| old.peers.get(vtep) != self.input.peers.get(vtep)).collect();
+        let absent = NetworkInput::default();
+        let vnis: BTreeSet<_> = old.networks.keys().chain(self.input.networks.keys()).collect();
+        for &vni in vnis {
+            let before = old.networks.get(&vni).unwrap_or(&absent);
+            let after = self.input.networks.get(&vni).unwrap_or(&absent);
+            if before.settings != after.settings {
+                changes.networks.insert(vni);
+                changes.entries.extend(self.entries.range(keys_of(vni)).map(|(key, _)| *key));
+            }
+            for (name, was, is) in differences(&before.locals, &after.locals) {
+                if let Some(key) = was.map(|endpoint| (vni, endpoint.mac)) {
+                    let names = self.local_keys.entry(key).or_default();
+                    names.remove(name);
+                    if names.is_empty() {
+                        self.local_keys.remove(&key);
+                    }
+                    touched.insert(key);
+                }
+                if let Some(key) = is.map(|endpoint| (vni, endpoint.mac)) {
+                    self.local_keys.entry(key).or_default().insert(name.clone());
+                    touched.insert(key);
+                }
+            }
+            touched.extend(differences(&before.remotes, &after.remotes).map(|d| (vni, *d.0)));
+            touched.extend(differences(&before.isolated, &after.isolated).map(|d| (vni, *d.0)));
+            if !changed_peers.is_empty() {
+                let affected =
+                    after.remotes.iter().filter(|(_, r)| changed_peers.contains(&r.vtep));
+                touched.extend(affected.map(|(mac, _)| (vni, *mac)));
+            }
+        }
+        for key in touched {
+            let entry = self.decide(key);
+            if entry.as_ref() != self.entries.get(&key) {
+                changes.entries.insert(key);
+                match entry {
+                    Some(entry) => self.entries.insert(key, entry),
+                    None => self.entries.remove(&key),
+                };
+            }
+        }
+        changes
+    }
+
+    fn decide(&self, key @ (vni, mac): Key) -> Option<Entry> {
+        let network = self.input.networks.get(&vni).filter(|n| !n.isolated.contains_key(&mac))?;
+        match (self.local_keys.get(&key), network.remotes.get(&mac)) {
+            (Some(names), None) if names.len() == 1 => {
+                let name = names.first()?;
+                Some(Entry::Local(name.clone(), network.locals.get(name)?.clone()))
+            }
+            (None, Some(remote)) => {
+                let peer = self.input.peers.get(&remote.vtep)?;
+                let same_family = peer.source.is_ipv4() == remote.vtep.is_ipv4();
+                same_family.then(|| Entry::Remote(remote.clone(), *peer))
+            }
+            // A MAC that two endpoints claim stays on the bridge.
+            _ => None,
+        }
+    }
+
+    pub(crate) fn entry(&self, key: Key) -> Option<&Entry> {
+        self.entries.get(&key)
+    }
+
+    pub(crate) fn keys(&self, vni: u32) -> impl Iterator<Item = Key> {
+        self.entries.range(keys_of(vni)).map(|(key, _)| *key)
+    }
+
+    pub(crate) fn vnis(&self) -> impl Iterator<Item = u32> {
+        self.input.networks.keys().copied()
+    }
+
+    /// `None` if the network does not use the fast path.
+    pub(crate) fn settings(&self, vni: u32) -> Option<Settings> {
+        self.input.networks.get(&vni).map(|network| network.settings)
+    }
+
+    /// The underlay devices that need a filter.
+    pub(crate) fn devices(&self) -> BTreeSet<u32> {
+        let peers = self.input.peers.values().filter(|_| !self.input.networks.is_empty());
+        peers.map(|peer| peer.device).collect()
+    }
+}
+
+/// The range of all keys in one network.
+pub(crate) fn keys_of(vni: u32) -> std::ops::RangeInclusive<Key> {
+    (vni, MacAddr([0; 6]))..=(vni, MacAddr([0xff; 6]))
+}
+
+/// The keys that differ, each with its old and its new value.
+fn differences<'a, K: Ord, V: PartialEq>(
+    old: &'a OrdMap<K, V>,
+    new: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
+    old.diff(new).map(|item| match item {
+        DiffItem::Add(key, value) => (key, None, Some(value)),
+        DiffItem::Update { old, new } => (old.0, Some(old.1), Some(new.1)),
+        DiffItem::Remove(key, value) => (key, Some(value), None),
+    })
+}

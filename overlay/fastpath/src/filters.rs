@@ -1,0 +1,228 @@
+//! Finds, attaches and detaches overlayd's tc filters. A link has at most one, on ingress, identified by priority, handle and name.
+
+use std::io;
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Parseable};
+use netlink_packet_route::RouteNetlinkMessage as Message;
+use netlink_packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption as Bpf, TcHandle, TcHeader, TcMessage,
+    TcOption,
+};
+use overlay::NetnsKey;
+use overlay::kernel::netns::Mounts;
+
+use crate::error::{Error, Failures};
+use crate::netlink::{Link, Netlink};
+use crate::object::{Loaded, Program};
+
+/// Filters run in ascending order, and `tc` assigns priorities from 49152 downwards, so other filters see a packet first.
+const PRIORITY: u16 = 65000;
+const HANDLE: TcHandle = TcHandle { major: 0, minor: 0x6f76 };
+const NAME_PREFIX: &str = "overlayd:";
+
+const QDISC: TcHandle = TcHandle { major: 0xffff, minor: 0 };
+/// An `ingress` qdisc accepts this parent too.
+const INGRESS: TcHandle = TcHandle { major: 0xffff, minor: TcHandle::MIN_INGRESS };
+const EGRESS: TcHandle = TcHandle { major: 0xffff, minor: TcHandle::MIN_EGRESS };
+
+/// One of overlayd's filters, attached by this agent or an earlier one.
+#[derive(Debug, Default)]
+pub(crate) struct Filter {
+    /// The program's name.
+    pub(crate) name: String,
+    pub(crate) program_id: u32,
+    pub(crate) slot: u16,
+}
+
+/// What a link has at overlayd's priority.
+pub(crate) enum Occupant {
+    None,
+    Ours(Filter),
+    Foreign,
+}
+
+pub(crate) fn find(netlink: &mut Netlink, link: &Link) -> Result<Occupant, Error> {
+    let failed =
+        |netlink: &Netlink, e| netlink.error(&format!("list the filters of {}", link.name), &e);
+    let mut occupant = Occupant::None;
+    for payload in list(netlink, link, INGRESS).map_err(|e| failed(netlink, e))? {
+        let header = TcHeader::parse(&payload).map_err(|e| failed(netlink, io::Error::other(e)))?;
+        if header.info >> 16 != u32::from(PRIORITY) {
+            continue;
+        }
+        let attributes = TcMessage::parse(&payload[..]).map(|m| m.attributes).unwrap_or_default();
+        if attributes.iter().any(|attribute| matches!(attribute, TcAttribute::Chain(1..))) {
+            continue;
+        }
+        match parse_ours(&attributes).filter(|_| header.handle == HANDLE) {
+            Some(filter) => return Ok(Occupant::Ours(filter)),
+            None => occupant = Occupant::Foreign,
+        }
+    }
+    Ok(occupant)
+}
+
+fn parse_ours(attributes: &[TcAttribute]) -> Option<Filter> {
+    let options = attributes.iter().find_map(|attribute| match attribute {
+        TcAttribute::Options(options) => Some(options),
+        _ => None,
+    })?;
+    let mut filter = Filter::default();
+    for option in options {
+        match option {
+            TcOption::Bpf(Bpf::ProgName(name)) => {
+                filter.name = name.strip_prefix(NAME_PREFIX)?.into()
+            }
+            TcOption::Bpf(Bpf::ProgId(id)) => filter.program_id = *id,
+            TcOption::Bpf(Bpf::ClassId(class)) => filter.slot = class.minor,
+            _ => {}
+        }
+    }
+    (!filter.name.is_empty()).then_some(filter)
+}
+
+/// Adds a filter, and a `clsact` qdisc if the link has no ingress qdisc. Never overwrites a filter.
+pub(crate) fn add(
+    netlink: &mut Netlink,
+    link: &Link,
+    program: &Loaded,
+    slot: u16,
+) -> Result<(), Error> {
+    match netlink.change(Message::NewQueueDiscipline(clsact(link)), NLM_F_CREATE | NLM_F_EXCL) {
+        Err(e) if e.raw_os_error() != Some(libc::EEXIST) => {
+            Err(netlink.error(&format!("add a clsact qdisc to {}", link.name), &e))
+        }
+        _ => write(netlink, link, program, slot, NLM_F_CREATE | NLM_F_EXCL),
+    }
+}
+
+/// Atomically replaces the filter that [`find`] reported as ours.
+pub(crate) fn replace(
+    netlink: &mut Netlink,
+    link: &Link,
+    program: &Loaded,
+    slot: u16,
+) -> Result<(), Error> {
+    write(netlink, link, program, slot, NLM_F_REPLACE)
+}
+
+fn write(
+    netlink: &mut Netlink,
+    link: &Link,
+    loaded: &Loaded,
+    slot: u16,
+    flags: u16,
+) -> Result<(), Error> {
+    let name = loaded.program.name();
+    let options = [
+        Bpf::ProgFd(loaded.fd()),
+        Bpf::ProgName(format!("{NAME_PREFIX}{name}")),
+        Bpf::Flags(TcBpfFlags::DirectAction),
+        Bpf::ClassId(TcHandle { major: 0, minor: slot }),
+    ];
+    let mut message = filter(link);
+    message.attributes.push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
+    let written = netlink.change(Message::NewTrafficFilter(message), flags);
+    written.map_err(|e| netlink.error(&format!("attach {name} to {}", link.name), &e))
+}
+
+/// Detaches the filter that [`find`] reported as ours.
+///
+/// An underlay device also loses its `clsact` qdisc if that is now empty. Other links keep theirs until they are deleted,
+/// because a link drops packets while its qdiscs change.
+pub(crate) fn detach(netlink: &mut Netlink, link: &Link, ours: &Filter) -> Result<(), Error> {
+    let mut detach = || {
+        netlink.change(Message::DelTrafficFilter(filter(link)), 0)?;
+        if ours.name != Program::FromUnderlay.name()
+            || !list(netlink, link, INGRESS)?.is_empty()
+            || !list(netlink, link, EGRESS)?.is_empty()
+        {
+            return Ok(());
+        }
+        match netlink.change(Message::DelQueueDiscipline(clsact(link)), 0) {
+            // It is an `ingress` qdisc, which overlayd never creates.
+            Err(e) if e.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+            result => result,
+        }
+    };
+    match detach() {
+        Err(e) if !matches!(e.raw_os_error(), Some(libc::ENODEV | libc::ENOENT)) => {
+            Err(netlink.error(&format!("detach {} from {}", ours.name, link.name), &e))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The VNIs of the networks that have a namespace.
+pub(crate) fn mounted_networks(mounts: &Mounts) -> Result<Vec<u32>, Error> {
+    let keys = mounts.list().map_err(|e| Error::new("cannot list the network namespaces", &e))?;
+    let vni = |key| if let NetnsKey::Network(vni) = key { Some(vni) } else { None };
+    Ok(keys.into_iter().filter_map(vni).collect())
+}
+
+/// Calls `action` for each of overlayd's filters in the host and in all networks. A failure does not stop the others.
+pub(crate) fn for_each(
+    mounts: &Mounts,
+    mut action: impl FnMut(&mut Netlink, &Link, &Filter) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut failures = Failures::default();
+    let vnis = failures.check(mounted_networks(mounts)).unwrap_or_default();
+    let networks = vnis.into_iter().filter_map(|vni| Netlink::network(mounts, vni).transpose());
+    for netlink in std::iter::once(Netlink::host()).chain(networks) {
+        let Some(mut netlink) = failures.check(netlink) else { continue };
+        for link in failures.check(netlink.links()).unwrap_or_default() {
+            if let Some(Occupant::Ours(filter)) = failures.check(find(&mut netlink, &link)) {
+                failures.check(action(&mut netlink, &link, &filter));
+            }
+        }
+    }
+    failures.into_result()
+}
+
+/// Detaches the entry points first, so that no frame is sent over a handoff link that has no program at its other end.
+pub(crate) fn remove_all(mounts: &Mounts) -> Result<usize, Error> {
+    let (mut seen, mut removed) = (0, 0);
+    let first = for_each(mounts, |netlink, link, filter| {
+        seen += 1;
+        match Program::entry_point(&filter.name) {
+            Some(_) => detach(netlink, link, filter).map(|()| removed += 1),
+            None => Ok(()),
+        }
+    });
+    if first.is_err() || seen > removed {
+        // This also retries what failed above.
+        for_each(mounts, |netlink, link, filter| {
+            detach(netlink, link, filter).map(|()| removed += 1)
+        })?;
+    }
+    Ok(removed)
+}
+
+fn list(netlink: &mut Netlink, link: &Link, parent: TcHandle) -> io::Result<Vec<Vec<u8>>> {
+    let mut message = TcMessage::with_index(link.index.cast_signed());
+    message.header.parent = parent;
+    netlink.dump(&Message::GetTrafficFilter(message))
+}
+
+fn filter(link: &Link) -> TcMessage {
+    let mut message = TcMessage::with_index(link.index.cast_signed());
+    (message.header.parent, message.header.handle) = (INGRESS, HANDLE);
+    message.header.info = u32::from(PRIORITY) << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+    message.attributes.push(TcAttribute::Kind(TcFilterBpf::KIND.into()));
+    message
+}
+
+fn clsact(link: &Link) -> TcMessage {
+    let mut message = TcMessage::with_index(link.index.cast_signed());
+    (message.header.parent, message.header.handle) = (TcHandle::CLSACT, QDISC);
+    message.attributes.push(TcAttribute::Kind("clsact".into()));
+    message
+}
+
+/// The error for a link where [`find`] reported another program's filter.
+pub(crate) fn conflict(netlink: &Netlink, link: &Link) -> Error {
+    Error(format!(
+        "{}: {} has another program's tc filter at ingress priority {PRIORITY}; move that filter to use the fast path there",
+        netlink.namespace, link.name
+    ))
+}

@@ -1,0 +1,378 @@
+//! One call's work: brings filters and maps in line with the desired entries.
+//!
+//! Invariant: an entry is in the map only while its network's handoff link has both programs and its slot is filled, and
+//! while its own port or underlay device has its program. Whatever is not ready stays pending, and the next sync tries again.
+
+mod steps;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use overlay::kernel::netns::Mounts;
+use overlay::{HANDOFF, MacAddr, TUNNEL, handoff_name, port_mac, port_name};
+
+use crate::desired::{Desired, Entry, Input, Key, Settings, keys_of};
+use crate::error::{Error, Failures};
+use crate::filters;
+use crate::layout::{self, EndpointBytes, Links};
+use crate::netlink::Netlink;
+use crate::object::{Object, Program};
+
+/// Slot 0 is never filled, so a filter that carries it declines every packet.
+const NO_SLOT: u16 = 0;
+const LAST_SLOT: u16 = 4095;
+
+/// What is remembered between calls.
+#[derive(Clone, Default)]
+pub(crate) struct State {
+    desired: Desired,
+    /// Whether the programs of previous agents are turned off.
+    taken_over: bool,
+    /// Whether the fields below reflect the kernel.
+    valid: bool,
+    /// A copy of the map of endpoints.
+    installed: BTreeMap<Key, EndpointBytes>,
+    /// The number of local endpoints in `installed`.
+    local_count: usize,
+    /// The networks that have a slot. A network stays here until no filter carries its slot.
+    networks: BTreeMap<u32, Network>,
+    last_slot: u16,
+    /// The underlay devices that have the filter.
+    devices: BTreeSet<u32>,
+    /// Entries that must leave the map.
+    outdated: BTreeSet<Key>,
+    /// Endpoints whose entry or filter may differ from the desired one.
+    pending: BTreeSet<Key>,
+    /// Networks whose links and filters must all be read.
+    unverified: BTreeSet<u32>,
+    /// Whether the last sync found the map full.
+    map_full: bool,
+}
+
+#[derive(Clone)]
+struct Network {
+    slot: u16,
+    /// Set while the handoff link has its programs and the slot is filled.
+    links: Option<Links>,
+    /// The endpoints whose port may have the filter.
+    ports: BTreeSet<MacAddr>,
+}
+
+impl State {
+    pub(crate) fn invalidate(&mut self) {
+        self.valid = false;
+    }
+
+    pub(crate) fn endpoints(&self) -> (usize, usize) {
+        (self.local_count, self.installed.len() - self.local_count)
+    }
+
+    /// The network's slot; `None` if all are taken. Slots are assigned in rotation, so a freed one is reused last.
+    fn slot(&mut self, vni: u32) -> Option<u16> {
+        if !self.networks.contains_key(&vni) {
+            let used: BTreeSet<_> = self.networks.values().map(|network| network.slot).collect();
+            let mut slots = (self.last_slot + 1..=LAST_SLOT).chain(1..=self.last_slot);
+            self.last_slot = slots.find(|slot| !used.contains(slot))?;
+            let network = Network { slot: self.last_slot, links: None, ports: BTreeSet::new() };
+            self.networks.insert(vni, network);
+        }
+        self.networks.get(&vni).map(|network| network.slot)
+    }
+
+    fn links(&self, vni: u32) -> Option<Links> {
+        self.networks.get(&vni)?.links
+    }
+
+    fn set_links(&mut self, vni: u32, links: Option<Links>) {
+        self.networks.entry(vni).and_modify(|network| network.links = links);
+    }
+
+    fn is_local(&self, key: Key) -> bool {
+        matches!(self.desired.entry(key), Some(Entry::Local(..)))
+    }
+
+    /// Whether syncing the endpoint involves a bridge port.
+    fn has_port(&self, key @ (vni, mac): Key) -> bool {
+        self.is_local(key) || self.networks.get(&vni).is_some_and(|n| n.ports.contains(&mac))
+    }
+}
+
+/// Whether steps are carried out or only listed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Apply,
+    Plan,
+}
+
+pub(crate) struct Pass<'a> {
+    mode: Mode,
+    mounts: &'a Mounts,
+    object: &'a mut Object,
+    state: &'a mut State,
+    /// The steps, in `Mode::Plan`.
+    planned: Vec<String>,
+    failures: Failures,
+    map_full: bool,
+}
+
+impl<'a> Pass<'a> {
+    pub(crate) fn new(
+        mode: Mode,
+        mounts: &'a Mounts,
+        object: &'a mut Object,
+        state: &'a mut State,
+    ) -> Self {
+        let failures = Failures::default();
+        Self { mode, mounts, object, state, planned: Vec::new(), failures, map_full: false }
+    }
+
+    pub(crate) fn finish(self) -> Result<Vec<String>, Error> {
+        self.failures.into_result().map(|()| self.planned)
+    }
+
+    pub(crate) fn withdraw(&mut self, input: Input) {
+        let changes = self.state.desired.update(input);
+        self.state.unverified.extend(changes.networks);
+        self.state.pending.extend(&changes.entries);
+        self.state.outdated.extend(changes.entries);
+        for key in mem::take(&mut self.state.outdated) {
+            self.remove_entry(key);
+        }
+        if !self.state.taken_over && self.mode == Mode::Apply {
+            let result = self.take_over();
+            self.state.taken_over = self.failures.check(result).is_some();
+        }
+    }
+
+    /// Replaces the entry points of previous agents with this agent's, without a slot. The programs on handoff links then get
+    /// no more frames, and stay until the sync replaces them.
+    fn take_over(&self) -> Result<(), Error> {
+        filters::for_each(self.mounts, |netlink, link, filter| {
+            let Some(program) = Program::entry_point(&filter.name) else { return Ok(()) };
+            let program = self.object.program(program);
+            if filter.program_id == program.id {
+                return Ok(());
+            }
+            filters::replace(netlink, link, program, NO_SLOT)
+                .or_else(|_| filters::detach(netlink, link, filter))
+        })
+    }
+
+    pub(crate) fn sync(&mut self, input: Input) {
+        self.withdraw(input);
+        let state = &*self.state;
+        let devices = state.desired.devices();
+        let is_idle = state.pending.is_empty() && state.unverified.is_empty();
+        if state.valid && is_idle && devices == state.devices {
+            return;
+        }
+        let Some(mut host) = self.failures.check(Netlink::host()) else { return };
+        if !self.state.valid {
+            let result = self.reread(&mut host, &devices);
+            self.state.valid = self.failures.check(result).is_some();
+        }
+        self.sync_devices(&mut host, &devices);
+
+        let mut vnis = self.state.unverified.clone();
+        vnis.extend(self.state.pending.iter().map(|(vni, _)| vni));
+        for vni in vnis {
+            let result = match self.state.desired.settings(vni) {
+                Some(settings) => self.sync_network(&mut host, vni, settings),
+                None => self.remove_network(&mut host, vni),
+            };
+            if self.failures.check(result).is_none() {
+                self.suspend(vni);
+            }
+        }
+        if self.map_full && !self.state.map_full {
+            tracing::warn!("the fast path's map is full; further endpoints use the bridge");
+        }
+        self.state.map_full = self.map_full;
+    }
+
+    /// Reads the map, marks everything for a check, and detaches the host's filters that are not wanted.
+    fn reread(&mut self, host: &mut Netlink, devices: &BTreeSet<u32>) -> Result<(), Error> {
+        let mut installed = self.object.endpoints()?;
+        let state = &mut *self.state;
+        if self.mode == Mode::Plan {
+            // The withdrawal was only listed, so the map still has those entries.
+            installed
+                .retain(|key, _| state.installed.contains_key(key) || !state.pending.contains(key));
+        }
+        state.local_count = installed.values().filter(|value| layout::is_local(value)).count();
+        state.installed = installed;
+        state.pending.extend(state.installed.keys());
+        state.unverified.extend(state.desired.vnis());
+        state.unverified.extend(filters::mounted_networks(self.mounts)?);
+        state.devices.clear();
+
+        let handoffs: BTreeSet<_> = state.desired.vnis().map(handoff_name).collect();
+        for link in host.links()? {
+            if !devices.contains(&link.index) && !handoffs.contains(&link.name) {
+                self.detach(host, &link)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn sync_devices(&mut self, host: &mut Netlink, wanted: &BTreeSet<u32>) {
+        for index in wanted ^ &self.state.devices {
+            let result = host.link_at(index).and_then(|link| match link {
+                Some(link) if !wanted.contains(&index) => self.detach(host, &link).map(|()| false),
+                Some(link) if link.is_ethernet => {
+                    self.attach(host, &link, Program::FromUnderlay, NO_SLOT).map(|()| true)
+                }
+                _ => Ok(false),
+            });
+            match self.failures.check(result) {
+                Some(true) => self.state.devices.insert(index),
+                Some(false) => self.state.devices.remove(&index),
+                None => continue,
+            };
+        }
+    }
+
+    fn sync_network(
+        &mut self,
+        host: &mut Netlink,
+        vni: u32,
+        settings: Settings,
+    ) -> Result<(), Error> {
+        let Some(slot) = self.state.slot(vni) else { return Ok(()) };
+        // A change of remote endpoints alone needs no access to the namespace.
+        let mut inside = None;
+        if self.state.unverified.contains(&vni)
+            || self.state.pending.range(keys_of(vni)).any(|key| self.state.has_port(*key))
+        {
+            inside = Netlink::network(self.mounts, vni)?;
+            match &mut inside {
+                Some(inside) => self.sync_links(host, inside, vni, slot, settings)?,
+                None => self.suspend(vni),
+            }
+        }
+        let Some(links) = self.state.links(vni) else { return Ok(()) };
+        for key in self.state.pending.range(keys_of(vni)).copied().collect::<Vec<_>>() {
+            let result = self.sync_endpoint(inside.as_mut(), key, links, slot);
+            if self.failures.check(result) == Some(true) {
+                self.state.pending.remove(&key);
+            } else {
+                self.remove_entry(key);
+            }
+        }
+        Ok(())
+    }
+
+    /// Attaches the programs of the handoff link and fills the slot, unless the links are verified and unchanged.
+    fn sync_links(
+        &mut self,
+        host: &mut Netlink,
+        inside: &mut Netlink,
+        vni: u32,
+        slot: u16,
+        settings: Settings,
+    ) -> Result<(), Error> {
+        let (Some(outer), Some(inner), Some(tunnel)) = (
+            host.link_named(&handoff_name(vni))?,
+            inside.link_named(HANDOFF)?,
+            inside.link_named(TUNNEL)?,
+        ) else {
+            self.suspend(vni);
+            return Ok(());
+        };
+        let links = Links { handoff: inner.index, host_handoff: outer.index, tunnel: tunnel.index };
+        if self.state.links(vni) != Some(links) {
+            self.suspend(vni);
+        }
+        if !self.state.unverified.contains(&vni) {
+            return Ok(());
+        }
+        self.attach(inside, &inner, Program::FromHandoff, slot)?;
+        self.attach(host, &outer, Program::ToUnderlay, slot)?;
+        self.set_slot(vni, slot, layout::network(vni, links, settings))?;
+        for link in inside.links()? {
+            let is_fast = port_mac(&link.name).is_some_and(|mac| self.state.is_local((vni, mac)));
+            if !is_fast && link.index != inner.index {
+                self.detach(inside, &link)?;
+            }
+        }
+        self.state.pending.extend(self.state.desired.keys(vni));
+        self.state.set_links(vni, Some(links));
+        self.state.unverified.remove(&vni);
+        Ok(())
+    }
+
+    /// Returns `false` if the endpoint cannot have its entry yet. `inside` is open if the endpoint involves a port.
+    fn sync_endpoint(
+        &mut self,
+        inside: Option<&mut Netlink>,
+        key @ (vni, mac): Key,
+        links: Links,
+        slot: u16,
+    ) -> Result<bool, Error> {
+        let is_local = self.state.is_local(key);
+        let mut port = None;
+        if let Some(inside) = inside.filter(|_| self.state.has_port(key)) {
+            match inside.link_named(&port_name(mac))? {
+                Some(link) if is_local => {
+                    self.attach(inside, &link, Program::FromEndpoint, slot)?;
+                    port = Some(link.index);
+                }
+                Some(link) => self.detach(inside, &link)?,
+                None => {}
+            }
+            self.state.networks.entry(vni).and_modify(|network| {
+                match port {
+                    Some(_) => network.ports.insert(mac),
+                    None => network.ports.remove(&mac),
+                };
+            });
+        }
+        let value = match (self.state.desired.entry(key), port) {
+            (Some(entry @ Entry::Local(..)), Some(port)) => {
+                layout::endpoint(entry, port, links, slot)
+            }
+            (Some(entry @ Entry::Remote(_, peer)), _)
+                if self.state.devices.contains(&peer.device) =>
+            {
+                layout::endpoint(entry, 0, links, slot)
+            }
+            (Some(_), _) => return Ok(false),
+            (None, _) => {
+                self.remove_entry(key);
+                return Ok(true);
+            }
+        };
+        self.set_entry(key, value)
+    }
+
+    /// Removes a network's entries until a later sync has verified it.
+    fn suspend(&mut self, vni: u32) {
+        let keys = self.state.installed.range(keys_of(vni)).map(|(key, _)| *key);
+        for key in keys.collect::<Vec<_>>() {
+            self.remove_entry(key);
+        }
+        self.state.set_links(vni, None);
+        self.state.unverified.insert(vni);
+    }
+
+    /// Removes a network's entries, then its filters, and frees its slot only if all of that succeeded.
+    fn remove_network(&mut self, host: &mut Netlink, vni: u32) -> Result<(), Error> {
+        self.suspend(vni);
+        if let Some(slot) = self.state.networks.get(&vni).map(|network| network.slot) {
+            self.set_slot(vni, slot, [0; _])?;
+            // Without a slot, only an earlier agent can have attached this filter, and `reread` finds it.
+            if let Some(link) = host.link_named(&handoff_name(vni))? {
+                self.detach(host, &link)?;
+            }
+        }
+        if let Some(mut inside) = Netlink::network(self.mounts, vni)? {
+            for link in inside.links()? {
+                self.detach(&mut inside, &link)?;
+            }
+        }
+        self.state.networks.remove(&vni);
+        self.state.unverified.remove(&vni);
+        self.state.pending.extract_if(keys_of(vni), |_| true).for_each(drop);
+        Ok(())
+    }
+}
