@@ -31,6 +31,7 @@ mod encrypted;
 mod engines;
 mod errors;
 mod events;
+mod fast_path;
 mod faults;
 mod firewall;
 mod firewalls;
@@ -180,6 +181,7 @@ fn main() -> ExitCode {
         routes::scenarios(),
         egress::scenarios(),
         floating::scenarios(),
+        fast_path::scenarios(),
         flows::scenarios(),
         run_errors::scenarios(),
         demo::scenarios(),

@@ -1,0 +1,249 @@
+//! The life of the eBPF fast path: when it forwards traffic, when it falls back, and what it leaves behind.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use integration::{Host, Job, Lab, Release, Sandbox, Scenario, ask, echo, eventually};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::servers::{apply, knows};
+
+pub(crate) fn scenarios() -> Vec<Scenario> {
+    let name = "fast_path::forwards_falls_back_and_is_removed";
+    vec![Scenario::new(name, 3, lifecycle).needs_release(Release::Previous)]
+}
+
+const SOON: Duration = Duration::from_secs(40);
+const SETTING: &str = "\nfast_path: on\n";
+/// The size of a transfer. Probes and neighbour discovery are far smaller.
+const BYTES: u64 = 500_000;
+
+const STACK: &str = "\
+name: shop
+services:
+  api:
+    networks: [back]
+networks:
+  back: {}
+";
+
+/// Hosts 1 and 2 have the fast path, and host 3 has the default.
+fn lifecycle(lab: &Lab) -> Result<()> {
+    let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
+    let enable = |host: &Host| {
+        fs::write(host.config_file(), fs::read_to_string(host.config_file())? + SETTING)
+    };
+    enable(h2)?;
+    // The previous release creates the cluster, so that its protocol level allows a rollback.
+    h1.install(Some(Release::Previous));
+    lab.form_cluster()?;
+    enable(h1)?;
+    h1.switch_to(None)?;
+    apply(h1, STACK)?;
+    h1.overlayd(&["network", "create", "secret", "--encrypted"])?.ok()?;
+    lab.converged()?;
+    let client = h1.run("shop_back", "client", &["sleep", "600"])?;
+    let _encrypted = h1.run("secret", "encrypted", &["sleep", "600"])?;
+    let near = server(h1, "near", &[])?;
+    let far = server(h2, "far", &["--service", "api"])?;
+    let plain = server(h3, "plain", &[])?;
+
+    for address in [far.v4(), far.v6(), "api", near.v4(), near.v6()] {
+        takes(Path::Fast, &[h1, h2], &client, address)?;
+    }
+    takes(Path::Fast, &[h1], &client, plain.v4())?;
+    takes(Path::Bridge, &[h3], &client, plain.v6())?;
+    // The endpoint of the encrypted network has no entry.
+    has_entries(h1, 2, 2)?;
+    let off = &h3.local_status()?["fast_path"];
+    ensure!(off["mode"] == "off" && off["active"] == false && !has_filter(h3)?, "{off}");
+
+    is_observable(h1, &client, &far)?;
+    is_repaired(h1)?;
+    survives_the_agent(h1, &client, &far)?;
+    yields_to_ipsec(h1, &client, &far, &near)?;
+    yields_to_the_firewall(h2, &client, &far)?;
+
+    takes(Path::Fast, &[h1], &client, near.v4())?;
+    policy_cuts(h1, &client, "near", &near)?;
+    has_entries(h1, 1, 2)?;
+
+    // The previous release knows neither the setting nor the filters.
+    takes(Path::Fast, &[h2], &client, far.v4())?;
+    fs::write(h2.config_file(), fs::read_to_string(h2.config_file())?.replace(SETTING, "\n"))?;
+    h2.switch_to(Some(Release::Previous))?;
+    takes(Path::Bridge, &[h2], &client, far.v4())?;
+    policy_cuts(h1, &client, "far", &far)?;
+    ensure!(has_filter(h2)?, "nothing is left for `off` to remove");
+    h2.switch_to(None)?;
+    ensure!(!has_filter(h2)?, "`off` left a filter");
+
+    ensure!(has_filter(h1)?, "nothing is left for teardown to remove");
+    h1.stop_agent()?;
+    h1.overlayd(&["teardown"])?.ok()?;
+    ensure!(!has_filter(h1)?, "teardown left a filter");
+    Ok(())
+}
+
+fn is_observable(host: &Host, client: &Sandbox, server: &Sandbox) -> Result<()> {
+    let mut capture = host.spawn(&["capture", "client", "-w", "fast.pcapng", "port 81"])?;
+    capture.until("it captures", SOON, |text| text.contains("Capturing").then_some(()))?;
+    eventually("capture and flows show both directions", SOON, || {
+        client.exec(&ask(&["each", "81", server.v4()]))?;
+        let flows = host.json(&["flows", "--from", "client", "--to", "far"])?;
+        let edges = flows["edges"].as_array().context("no list of edges")?;
+        ensure!(edges.iter().any(|edge| edge["port"] == 81), "{flows}");
+        Ok(())
+    })?;
+    capture.stop(Signal::INT, SOON)?.ok()?;
+    let packets = host.exec(&["sh", "-c", "tcpdump -n -r - < fast.pcapng"])?;
+    let (request, reply) = (format!("> {}.81:", server.v4()), format!("{}.81 >", server.v4()));
+    ensure!(packets.contains(&request) && packets.contains(&reply), "{packets}");
+    Ok(())
+}
+
+fn is_repaired(host: &Host) -> Result<()> {
+    eventually("there is no drift", SOON, || host.overlayd(&["verify"])?.ok())?;
+    // The periodic resync may repair it first.
+    eventually("verify finds the deleted filter", SOON, || {
+        host.exec(&["tc", "filter", "del", "dev", "eth0", "ingress"])?;
+        let found = host.overlayd(&["verify"])?;
+        ensure!(found.to_string().contains("eth0"), "{found}");
+        found.fails(1)
+    })?;
+    host.overlayd(&["verify", "--repair"])?;
+    eventually("it is repaired", SOON, || host.overlayd(&["verify"])?.ok())?;
+    ensure!(has_filter(host)?, "the filter is still missing");
+    Ok(())
+}
+
+fn survives_the_agent(host: &Host, client: &Sandbox, server: &Sandbox) -> Result<()> {
+    let traffic = steady(host, client, server)?;
+    // A probe that times out on a busy machine can remove the peer just before the kill.
+    eventually("the fast path works without an agent", SOON, || {
+        has_entries(host, 2, 2)?;
+        host.kill_agent()?;
+        let path = transfer(&[host], client, server.v4());
+        host.start_agent(&[])?;
+        ensure!(path? == Path::Fast, "it took the bridge");
+        Ok(())
+    })?;
+    has_entries(host, 2, 2)?;
+    takes(Path::Fast, &[host], client, server.v4())?;
+    let counts = traffic.stop(Signal::TERM, SOON)?.ok()?;
+    let failed: Vec<_> = counts.lines().filter_map(|line| line.split(' ').nth(2)).collect();
+    ensure!(failed == ["0"; 3], "{counts}");
+    Ok(())
+}
+
+fn yields_to_ipsec(host: &Host, client: &Sandbox, far: &Sandbox, near: &Sandbox) -> Result<()> {
+    host.exec(&["ip", "xfrm", "policy", "add", "dst", "203.0.113.0/24", "dir", "out"])?;
+    host.expect_problem("fast_path_unavailable", true)?;
+    eventually("status gives the reason", SOON, || {
+        let status = host.overlayd(&["status", "--local"])?.ok()?;
+        ensure!(status.contains("0 remote endpoints; this host has an IPsec policy"), "{status}");
+        Ok(())
+    })?;
+    takes(Path::Bridge, &[host], client, far.v4())?;
+    takes(Path::Fast, &[host], client, near.v4())?;
+    host.exec(&["ip", "xfrm", "policy", "flush"])?;
+    host.expect_problem("fast_path_unavailable", false)
+}
+
+fn yields_to_the_firewall(host: &Host, client: &Sandbox, server: &Sandbox) -> Result<()> {
+    takes(Path::Fast, &[host], client, server.v4())?;
+    let block = "add table inet ovt; add chain inet ovt c { type filter hook input priority -500; }
+                 add rule inet ovt c udp dport 7948 drop";
+    host.exec(&["nft", block])?;
+    has_entries(host, 1, 0)?;
+    let connect = ["timeout", "0.5", "bash", "-c", &format!(": < /dev/tcp/{}/80", server.v4())];
+    ensure!(client.exec(&connect).is_err(), "a connection passed the firewall");
+    host.exec(&["nft", "delete table inet ovt"])?;
+    eventually("the same connection works without the rule", SOON, || client.exec(&connect))?;
+    Ok(())
+}
+
+/// Isolates the endpoint `name` while a connection to it is open.
+fn policy_cuts(host: &Host, client: &Sandbox, name: &str, server: &Sandbox) -> Result<()> {
+    let mut traffic = steady(host, client, server)?;
+    host.overlayd(&["policy", "allow", "--network", "shop_back", "plain", name])?.ok()?;
+    let is_cut = |text: &str| text.contains(" tcp ") || text.contains(" udp ");
+    traffic.until("an open flow fails", SOON, |text| is_cut(text).then_some(()))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Path {
+    Fast,
+    Bridge,
+}
+
+/// Waits until a transfer from `address` takes this path on `hosts`.
+fn takes(path: Path, hosts: &[&Host], client: &Sandbox, address: &str) -> Result<()> {
+    eventually(&format!("traffic with {address} takes the path {path:?}"), SOON, || {
+        ensure!(transfer(hosts, client, address)? == path, "it took the other");
+        Ok(())
+    })
+}
+
+fn transfer(hosts: &[&Host], client: &Sandbox, address: &str) -> Result<Path> {
+    let bridged = || hosts.iter().map(|host| bridged_bytes(host)).sum::<Result<u64>>();
+    let before = bridged()?;
+    let received = client.exec(&ask(&["big", address, "80", &BYTES.to_string()]))?;
+    ensure!(received.trim() == BYTES.to_string(), "received {received}");
+    match bridged()? - before {
+        BYTES.. => Ok(Path::Bridge),
+        bytes if bytes < BYTES / 10 => Ok(Path::Fast),
+        bytes => anyhow::bail!("the path changed after {bytes} bytes"),
+    }
+}
+
+/// The bytes that a host's bridges have sent to their ports.
+fn bridged_bytes(host: &Host) -> Result<u64> {
+    let mut bytes = 0;
+    for namespace in host.hidden_namespaces() {
+        if namespace.path().to_string_lossy().contains("/sb-") {
+            continue;
+        }
+        let links: Vec<Value> =
+            serde_json::from_str(&namespace.exec(&["ip", "-j", "-s", "link"])?)?;
+        let ports = links.iter().filter(|link| link["master"] == "br0");
+        bytes += ports.filter_map(|port| port["stats64"]["tx"]["bytes"].as_u64()).sum::<u64>();
+    }
+    Ok(bytes)
+}
+
+fn has_entries(host: &Host, local: u64, remote: u64) -> Result<()> {
+    eventually(
+        &format!("{} has {local} local and {remote} remote entries", host.name()),
+        SOON,
+        || {
+            let state = &host.local_status()?["fast_path"];
+            let has = state["local_endpoints"] == local && state["remote_endpoints"] == remote;
+            ensure!(state["active"] == true && has, "{state}");
+            Ok(())
+        },
+    )
+}
+
+fn has_filter(host: &Host) -> Result<bool> {
+    Ok(host.exec(&["tc", "filter", "show", "dev", "eth0", "ingress"])?.contains("bpf"))
+}
+
+fn server(host: &Host, name: &str, flags: &[&str]) -> Result<Sandbox> {
+    knows(host, "shop_back")?;
+    let mut sandbox = host.run_with("shop_back", name, flags, &echo(name, &["80", "81"]))?;
+    sandbox.job().until("it listens", SOON, |text| text.contains("ready").then_some(()))?;
+    Ok(sandbox)
+}
+
+/// Keeps a TCP and a UDP flow busy, and opens new connections.
+fn steady(host: &Host, client: &Sandbox, server: &Sandbox) -> Result<Job> {
+    let words = ask(&["steady", server.v4(), "80"]);
+    let mut command = client.command(words[0]);
+    command.args(&words[1..]);
+    let mut job = host.spawn_command(command)?;
+    job.until("it has connected", SOON, |text| text.contains("ready").then_some(()))?;
+    Ok(job)
+}
