@@ -126,6 +126,8 @@ impl fmt::Debug for FastPath {
 
 /// Detaches overlayd's filters in the host and in all networks, whichever agent attached them. Returns their number.
 ///
+/// Call [`FastPath::invalidate`] before syncing an existing [`FastPath`] again.
+///
 /// # Errors
 ///
 /// The first namespace or filter that failed. The others have been tried.

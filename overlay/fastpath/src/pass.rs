@@ -170,6 +170,7 @@ impl<'a> Pass<'a> {
         if !self.state.valid {
             let result = self.reread(&mut host, &devices);
             self.state.valid = self.failures.check(result).is_some();
+            self.repair_handoffs(&mut host);
         }
         self.sync_devices(&mut host, &devices);
 
@@ -190,7 +191,7 @@ impl<'a> Pass<'a> {
         self.state.map_full = self.map_full;
     }
 
-    /// Reads the map, marks everything for a check, and detaches the host's filters that are not wanted.
+    /// Reads the map, marks everything for a check, and detaches the host's filters that are no longer needed.
     fn reread(&mut self, host: &mut Netlink, devices: &BTreeSet<u32>) -> Result<(), Error> {
         let mut installed = self.object.endpoints()?;
         let state = &mut *self.state;
@@ -215,10 +216,27 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    fn sync_devices(&mut self, host: &mut Netlink, wanted: &BTreeSet<u32>) {
-        for index in wanted ^ &self.state.devices {
+    /// Checks the networks that have entries, before a repaired underlay filter sends frames over their handoff links.
+    fn repair_handoffs(&mut self, host: &mut Netlink) {
+        for (vni, Network { slot, .. }) in self.state.networks.clone() {
+            let result =
+                match (self.state.desired.settings(vni), Netlink::network(self.mounts, vni)) {
+                    (Some(settings), Ok(Some(mut inside))) => {
+                        self.sync_links(host, &mut inside, vni, slot, settings).ok()
+                    }
+                    _ => None,
+                };
+            // The network stays unverified, so `sync_network` tries again and reports the error.
+            if result.is_none() {
+                self.suspend(vni);
+            }
+        }
+    }
+
+    fn sync_devices(&mut self, host: &mut Netlink, desired: &BTreeSet<u32>) {
+        for index in desired ^ &self.state.devices {
             let result = host.link_at(index).and_then(|link| match link {
-                Some(link) if !wanted.contains(&index) => self.detach(host, &link).map(|()| false),
+                Some(link) if !desired.contains(&index) => self.detach(host, &link).map(|()| false),
                 Some(link) if link.is_ethernet => {
                     self.attach(host, &link, Program::FromUnderlay, NO_SLOT).map(|()| true)
                 }
@@ -314,8 +332,12 @@ impl<'a> Pass<'a> {
         if let Some(inside) = inside.filter(|_| self.state.has_port(key)) {
             match inside.link_named(&port_name(mac))? {
                 Some(link) if is_local => {
-                    self.attach(inside, &link, Program::FromEndpoint, slot)?;
-                    port = Some(link.index);
+                    match self.attach(inside, &link, Program::FromEndpoint, slot) {
+                        Ok(()) => port = Some(link.index),
+                        // A port disappears whenever its container exits.
+                        Err(_) if inside.link_at(link.index)?.is_none() => {}
+                        Err(e) => return Err(e),
+                    }
                 }
                 Some(link) => self.detach(inside, &link)?,
                 None => {}

@@ -14,7 +14,7 @@ use samples::{VNI, address, intent, local, mac, remote};
 #[path = "../src/desired/samples.rs"]
 mod samples;
 
-/// A filter that declines every packet.
+/// Another program's filter.
 const FOREIGN: &str = "bpf bytecode '1,6 0 0 0'";
 
 struct Mounted(Mounts, NetnsKey);
@@ -87,9 +87,9 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     let peer = |n: u8| (address(n), Peer { device: 100 + u32::from(n), source: address(9) });
     let mut peers = BTreeMap::from([peer(1), peer(2)]);
     let mut intent = intent();
-    let wanted = intent.networks.get_mut(&VNI).expect("the network");
-    wanted.endpoints.extend([1, 2].map(|n| (n.to_string(), local(n))));
-    wanted.remotes.extend([1, 2, 3].map(|n| (mac(10 + n), remote(n))));
+    let app = intent.networks.get_mut(&VNI).expect("the network");
+    app.endpoints.extend([1, 2].map(|n| (n.to_string(), local(n))));
+    app.remotes.extend([1, 2, 3].map(|n| (mac(10 + n), remote(n))));
 
     // A plan changes nothing, and a port that does not exist yet is added by a later sync.
     let mut old = FastPath::load(kernel.clone()).expect("the programs load");
@@ -158,6 +158,9 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     assert_eq!(sync(&mut new, &watched, &peers).await, (0, 0));
     assert_eq!(fastpath::remove(&kernel).await, Ok(0));
 
+    assert_eq!(sync(&mut new, &intent, &peers).await, (2, 2));
+    assert_eq!(fastpath::remove(&kernel).await, Ok(6));
+    new.invalidate();
     assert_eq!(sync(&mut new, &intent, &peers).await, (2, 2));
     assert_eq!(fastpath::remove(&kernel).await, Ok(6));
     assert_eq!(
