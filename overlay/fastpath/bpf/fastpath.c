@@ -17,8 +17,9 @@
 #define DECLINE TC_ACT_UNSPEC
 
 /* A frame on the handoff link has its direction in `skb->cb[0]`. Frames without one come from the kernel's own use of the link.
+ * An inbound frame also has the index of its destination's bridge port in `skb->cb[1]`.
  *
- * During an upgrade, programs of two versions with separate maps exchange frames, so these values must not change.
+ * During an upgrade, programs of two versions with separate maps exchange frames, so this convention must not change.
  */
 enum direction { OUTBOUND = 0x6f766f75, INBOUND = 0x6f76696e };
 
@@ -36,12 +37,12 @@ static __always_inline int hand_off(struct __sk_buff *skb, __u32 handoff, enum d
 	return bpf_redirect_peer(handoff, 0);
 }
 
-static __always_inline int deliver(struct __sk_buff *skb, const struct endpoint *to)
+static __always_inline int deliver(struct __sk_buff *skb, __u32 port)
 {
 	/* The packet type was derived from the MAC of the first device, and the sandbox drops PACKET_OTHERHOST. */
 	if (skb->pkt_type != PACKET_HOST)
 		bpf_skb_change_type(skb, PACKET_HOST);
-	return bpf_redirect_peer(to->port, 0);
+	return bpf_redirect_peer(port, 0);
 }
 
 /* On each endpoint's bridge port. Applies the anti-spoofing checks. */
@@ -63,7 +64,7 @@ int from_endpoint(struct __sk_buff *skb)
 		return DECLINE;
 	if (!fits_handoff(skb, network->handoff, network, &frame))
 		return DECLINE;
-	return to->port ? deliver(skb, to) : hand_off(skb, network->handoff, OUTBOUND);
+	return to->port ? deliver(skb, to->port) : hand_off(skb, network->handoff, OUTBOUND);
 }
 
 /* On the host's end of the handoff link. Returns what it cannot send to `from_handoff`, for the VXLAN device. */
@@ -123,6 +124,7 @@ static __always_inline int receive(struct __sk_buff *skb, bool ipv4)
 	outcome = decapsulate(skb, &outer, ipv4, &frame);
 	if (outcome == UNCHANGED)
 		return DECLINE;
+	skb->cb[1] = to->port;
 	return outcome == DONE ? hand_off(skb, to->device, INBOUND) : TC_ACT_SHOT;
 }
 
@@ -139,25 +141,16 @@ int from_underlay(struct __sk_buff *skb)
 	return DECLINE;
 }
 
-/* On the network's end of the handoff link. */
+/* On the network's end of the handoff link. Delivers inbound frames, and gives returned ones to the VXLAN device. */
 SEC("classifier")
 int from_handoff(struct __sk_buff *skb)
 {
-	const struct network *network = find_network(skb->tc_classid);
-	__u8 mac[ETH_ALEN] __attribute__((aligned(2)));
-	const struct endpoint *to;
+	const struct network *network;
 
-	if (!network)
-		return TC_ACT_SHOT;
-	if (skb->cb[0] == OUTBOUND)
-		return bpf_redirect(network->tunnel, 0);
-	if (skb->cb[0] != INBOUND || bpf_skb_load_bytes(skb, 0, mac, sizeof(mac)))
-		return TC_ACT_SHOT;
-	to = find_endpoint(network->vni, mac);
-	if (to && to->port)
-		return deliver(skb, to);
-	/* The entry was just removed, or is only in the other version's map. The bridge receives the frame as if from the tunnel. */
-	return bpf_redirect(network->tunnel, BPF_F_INGRESS);
+	if (skb->cb[0] == INBOUND)
+		return deliver(skb, skb->cb[1]);
+	network = find_network(skb->tc_classid);
+	return network && skb->cb[0] == OUTBOUND ? bpf_redirect(network->tunnel, 0) : TC_ACT_SHOT;
 }
 
 char LICENSE[] SEC("license") = "Dual BSD/GPL";

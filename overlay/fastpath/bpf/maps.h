@@ -22,12 +22,12 @@ struct endpoint_key {
 };
 
 struct endpoint {
-	__u32 port;      /* local: index of its bridge port; remote: 0 */
-	__u32 device;    /* index in the host. Local: of ov-x<vni>; remote: of the underlay device that routes to its host */
-	__u32 slot;      /* its network's key in `networks` */
-	__be32 ipv4;     /* all zeros: none */
-	__be32 ipv6[4];  /* all zeros: none */
-	__be32 vtep[4];  /* remote only: its host's underlay address; IPv4 is v4-mapped */
+	__u32 port;       /* local: index of its bridge port; remote: 0 */
+	__u32 device;     /* index in the host. Local: of ov-x<vni>; remote: of the underlay device that routes to its host */
+	__u32 slot;       /* its network's key in `networks` */
+	__be32 ipv4;      /* all zeros: none */
+	__be32 ipv6[4];   /* all zeros: none */
+	__be32 vtep[4];   /* remote only: its host's underlay address; IPv4 is v4-mapped */
 	__be32 source[4]; /* remote only: this host's underlay address, likewise */
 };
 

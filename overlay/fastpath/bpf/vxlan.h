@@ -86,7 +86,10 @@ static __always_inline __be16 source_port(struct __sk_buff *skb)
 	return bpf_htons(SOURCE_PORT_MIN + ((__u64)hash * (SOURCE_PORT_MAX - SOURCE_PORT_MIN) >> 32));
 }
 
-/* Fills in the outer MACs. Fails unless the route to `to` uses the expected device, has a known neighbour and fits each segment. */
+/* Fills in the outer MACs. Fails unless the route to `to` uses the expected device, has a known neighbour and fits each segment.
+ *
+ * The lookup is that of a forwarded packet: it respects a learned path MTU, but a route's own `mtu` only if that is locked.
+ */
 static __always_inline bool route(struct __sk_buff *skb, struct outer *outer, bool ipv4, const struct frame *frame,
 				  const struct endpoint *to)
 {
@@ -209,7 +212,7 @@ static __always_inline enum outcome decapsulate(struct __sk_buff *skb, const str
 	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET;
 	__s32 shrink = -overhead(ipv4);
 
-	/* The kernel propagates a mark that was set on the way to the inner header. */
+	/* A mark that a router has set must be copied to the inner header, which the kernel does. */
 	if (ecn != NOT_ECT && ecn != outer_ecn(frame))
 		return UNCHANGED;
 	if (is_ipv4(frame) != ipv4)
