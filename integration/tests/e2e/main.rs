@@ -31,6 +31,7 @@ mod encrypted;
 mod engines;
 mod errors;
 mod events;
+mod fast_path_differential;
 mod faults;
 mod firewall;
 mod firewalls;
@@ -138,6 +139,7 @@ fn main() -> ExitCode {
         chaos::scenarios(),
         cni::scenarios(),
         command::scenarios(),
+        fast_path_differential::scenarios(),
         faults::scenarios(),
         firewall::scenarios(),
         forwarding::scenarios(),
