@@ -32,6 +32,7 @@ mod engines;
 mod errors;
 mod events;
 mod fast_path;
+mod fast_path_differential;
 mod faults;
 mod firewall;
 mod firewalls;
@@ -139,6 +140,7 @@ fn main() -> ExitCode {
         chaos::scenarios(),
         cni::scenarios(),
         command::scenarios(),
+        fast_path_differential::scenarios(),
         faults::scenarios(),
         firewall::scenarios(),
         forwarding::scenarios(),
