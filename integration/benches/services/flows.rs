@@ -13,7 +13,7 @@ use integration::{Lab, Namespace, eventually};
 use crate::Effort;
 use crate::east_west::{Backend, FILE, PORT};
 use crate::load::connections;
-use crate::stats::Turns;
+use crate::stats::{Turns, quartiles};
 
 const PATHS: [&str; 4] = ["IPv4, direct", "IPv4, VIP", "IPv6, direct", "IPv6, VIP"];
 const SOON: Duration = Duration::from_secs(30);
@@ -74,9 +74,7 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         let (first, second) = (&halves[0][path], &halves[1][path]);
         let [off, on] = [0, 1].map(|is_on| (first.median(is_on) * second.median(is_on)).sqrt());
         let rounds = first.ratios(1, 0).into_iter().zip(second.ratios(1, 0));
-        let mut ratios: Vec<_> = rounds.map(|(a, b)| (a * b).sqrt()).collect();
-        ratios.sort_by(f64::total_cmp);
-        let [low, ratio, high] = [1, 2, 3].map(|quartile| ratios[ratios.len() * quartile / 4]);
+        let [low, ratio, high] = quartiles(rounds.map(|(a, b)| (a * b).sqrt()).collect());
         println!("| {name} | {off:.0} | {on:.0} | {ratio:.3} | {low:.3} to {high:.3} |");
     }
     Ok(())

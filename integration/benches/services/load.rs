@@ -54,7 +54,8 @@ impl Drop for Server {
     }
 }
 
-fn answer(mut stream: TcpStream, mark: u8) -> std::io::Result<()> {
+/// Responds to each byte with `mark`.
+pub(crate) fn answer(mut stream: TcpStream, mark: u8) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let mut byte = [0];
@@ -89,6 +90,12 @@ impl Connection {
         rustix::io::write(&self.0, b"x")?;
         ensure!(rustix::io::read(&self.0, &mut byte)? == 1, "closed without an answer");
         Ok(byte[0])
+    }
+}
+
+impl From<Connection> for TcpStream {
+    fn from(connection: Connection) -> Self {
+        connection.0.into()
     }
 }
 
@@ -185,7 +192,7 @@ pub(crate) fn streams(
 
 /// Keeps this thread on the machine's last core, client and server alike: then what is measured is the work, and not how long an idle core
 /// takes to wake for the other's byte.
-fn on_one_core() {
+pub(crate) fn on_one_core() {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let mut one = CpuSet::new();
     one.set(cores - 1);

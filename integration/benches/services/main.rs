@@ -5,10 +5,13 @@
 #![allow(clippy::print_stdout, reason = "this is what it is for")]
 
 mod apply;
+mod chart;
+mod cost;
 mod crowd;
 mod east_west;
 mod encryption;
 mod endpoints;
+mod fast_path;
 mod flows;
 mod load;
 mod mesh;
@@ -60,6 +63,8 @@ pub(crate) struct Effort {
     pub(crate) tunnels: usize,
     /// How long they are watched afterwards.
     pub(crate) calm: Duration,
+    /// Whether the fast path is compared with a two-host swarm, which is slow to start.
+    pub(crate) swarm: bool,
 }
 
 const WHOLE: Effort = Effort {
@@ -78,6 +83,7 @@ const WHOLE: Effort = Effort {
     endpoints: &[1, 100, 500],
     tunnels: 200,
     calm: Duration::from_secs(30),
+    swarm: true,
 };
 
 const BRIEF: Effort = Effort {
@@ -96,12 +102,14 @@ const BRIEF: Effort = Effort {
     endpoints: &[1, 3],
     tunnels: 3,
     calm: Duration::from_secs(1),
+    swarm: false,
 };
 
 type Part = fn(&Effort) -> Result<()>;
 
 const PARTS: &[(&str, Part)] = &[
     ("east-west", east_west::run),
+    ("fast-path", fast_path::run),
     ("flows", flows::run),
     ("encryption", encryption::run),
     ("tunnels", tunnels::run),

@@ -9,6 +9,12 @@ pub(crate) fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
+/// The lower quartile, the median and the upper quartile.
+pub(crate) fn quartiles(mut values: Vec<f64>) -> [f64; 3] {
+    values.sort_by(f64::total_cmp);
+    [1, 2, 3].map(|quartile| values[values.len() * quartile / 4])
+}
+
 /// Measurements of several things in turns: what disturbs the machine disturbs all alike.
 pub(crate) struct Turns {
     /// By thing, in rounds.

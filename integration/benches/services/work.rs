@@ -6,6 +6,8 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use integration::{Job, Namespace};
@@ -31,6 +33,15 @@ pub(crate) fn of_jobs(jobs: &[Job]) -> Result<f64> {
 pub(crate) fn of_job(job: &Job) -> Result<[f64; 2]> {
     let process = PathBuf::from(format!("/proc/{}", job.pid()));
     Ok([ticks(&process, OWN)? / TICKS, ticks(&process, IN_KERNEL)? / TICKS])
+}
+
+/// The calling thread's processor time in seconds, from the scheduler's nanosecond counter.
+pub(crate) fn of_this_thread() -> Result<f64> {
+    // The counter of a running thread is up to a tick old. Sleeping updates it.
+    thread::sleep(Duration::from_micros(1));
+    let text = fs::read_to_string("/proc/thread-self/schedstat")
+        .context("cannot read a thread's processor time, which needs CONFIG_SCHED_INFO")?;
+    Ok(text.split(' ').next().unwrap_or_default().parse::<f64>()? / 1e9)
 }
 
 /// Gives the programs of a host one core, as if the host had no other.
