@@ -51,12 +51,12 @@ pub(crate) fn draw(caption: &str, titles: &[&str], rows: &[Row]) -> String {
         for (column, quartiles) in row.quartiles.iter().enumerate() {
             let (x, ratio) = (left(column) as f64, quartiles[1]);
             let [low, middle, high] = quartiles.map(|ratio| ratio.min(1.0) * BAR);
-            let bar = format!(r#"<rect x="{x}" height="18" rx="3" fill="{colour}""#);
+            let bar = format!(r#"<rect x="{x}" y="2" height="15" rx="3" fill="{colour}""#);
             lines.extend([
                 format!(r#"{bar} width="{BAR}" opacity=".18"/>"#),
                 format!(r#"{bar} width="{middle:.1}"/>"#),
                 format!(
-                    r##"<path d="M{:.1} 9H{:.1}" stroke="#444c56" stroke-width="2" stroke-linecap="round"/>"##,
+                    r#"<path d="M{:.1} 20.5H{:.1}" stroke="{colour}" stroke-width="2" stroke-linecap="round"/>"#,
                     x + low,
                     x + high
                 ),

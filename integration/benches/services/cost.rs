@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use integration::Namespace;
+use rustix::net::{RecvFlags, SendFlags, recvfrom, sendto};
 
 use crate::load::{Connection, answer, on_one_core};
 use crate::work;
@@ -167,8 +168,9 @@ fn datagrams(to: SocketAddr, time: Duration) -> Result<f64> {
 
 fn echo(socket: &UdpSocket) {
     let mut datagram = [0; DATAGRAM];
-    while let Ok((DATAGRAM, from)) = socket.recv_from(&mut datagram) {
+    // After a shutdown there is no sender's address, on which `UdpSocket::recv_from` can panic.
+    while let Ok((_, DATAGRAM, Some(from))) = recvfrom(socket, &mut datagram, RecvFlags::empty()) {
         // The client reports a missing reply.
-        let _ = socket.send_to(&datagram, from);
+        let _ = sendto(socket, &datagram, SendFlags::empty(), &from);
     }
 }

@@ -62,12 +62,12 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     for path in &paths {
         path.measure(Workload::Requests, slice).with_context(|| status(fast))?;
     }
-    let (mut columns, mut busy, mut repeated) = (Vec::new(), Vec::new(), 0);
+    let (mut columns, mut busy, mut repeated) = (Vec::new(), Vec::new(), Vec::new());
     for workload in Workload::ALL {
         columns.push(Turns::take(rounds, paths.len(), |path| {
             let (sample, failures) = paths[path].measure(workload, slice)?;
             busy.push(sample.busy);
-            repeated += failures;
+            repeated.extend(failures);
             Ok(sample.rate)
         })?);
     }
@@ -93,10 +93,10 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         let cells: Vec<_> = row.quartiles.iter().map(cell).collect();
         println!("| {} | {} |", row.name, cells.join(" | "));
     }
-    println!(
-        "\nClient and server were charged {:.0} % of the elapsed time. {repeated} measurements failed or took the wrong path, and were repeated.",
-        median(busy) * 100.0
-    );
+    println!("\nClient and server were charged {:.0} % of the elapsed time.", median(busy) * 100.0);
+    if let Some(first) = repeated.first() {
+        println!("Repeated measurements: {}. The first was {first}.", repeated.len());
+    }
     if let Ok(file) = env::var("OVERLAYD_BENCH_CHART") {
         let caption =
             "Work per processor-second. The hosts' own network is 1.00; lines span the quartiles.";
@@ -151,12 +151,13 @@ impl Path {
         Self::new("Docker Swarm", [client, server], &address)
     }
 
-    /// Measures until the traffic takes the intended path. Also returns the number of failed attempts.
-    fn measure(&self, workload: Workload, time: Duration) -> Result<(Sample, u32)> {
-        let mut failures = 0;
-        let what = format!("{} is measured on: {}", workload.name(), self.name);
-        let sample = eventually(&what, SOON, || {
-            self.measure_once(workload, time).inspect_err(|_| failures += 1)
+    /// Measures until the traffic takes the intended path. Also returns why each earlier attempt failed.
+    fn measure(&self, workload: Workload, time: Duration) -> Result<(Sample, Vec<String>)> {
+        let mut failures = Vec::new();
+        let what = format!("{} ({})", workload.name(), self.name);
+        let sample = eventually(&format!("a valid measurement of {what}"), SOON, || {
+            self.measure_once(workload, time)
+                .inspect_err(|error| failures.push(format!("{what}: {error:#}")))
         })?;
         Ok((sample, failures))
     }
