@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use overlay::kernel::netns::Mounts;
-use overlay::{HANDOFF, MacAddr, TUNNEL, handoff_name, port_mac, port_name};
+use overlay::{HANDOFF, MacAddr, TUNNEL, handoff_name, is_handoff, port_mac, port_name};
 
 use crate::desired::{Desired, Entry, Input, Key, Settings, keys_of};
 use crate::error::{Error, Failures};
@@ -37,7 +37,7 @@ pub(crate) struct State {
     /// The networks that have a slot. A network stays here until no filter carries its slot.
     networks: BTreeMap<u32, Network>,
     last_slot: u16,
-    /// The underlay devices that have the filter.
+    /// The underlay devices that lead to a peer and have the filter.
     devices: BTreeSet<u32>,
     /// Entries that must leave the map.
     outdated: BTreeSet<Key>,
@@ -168,7 +168,7 @@ impl<'a> Pass<'a> {
         }
         let Some(mut host) = self.failures.check(Netlink::host()) else { return };
         if !self.state.valid {
-            let result = self.reread(&mut host, &devices);
+            let result = self.reread(&mut host);
             self.state.valid = self.failures.check(result).is_some();
             self.repair_handoffs(&mut host);
         }
@@ -191,8 +191,8 @@ impl<'a> Pass<'a> {
         self.state.map_full = self.map_full;
     }
 
-    /// Reads the map, marks everything for a check, and detaches the host's filters that are no longer needed.
-    fn reread(&mut self, host: &mut Netlink, devices: &BTreeSet<u32>) -> Result<(), Error> {
+    /// Reads the map, marks everything for a check, and detaches the filters of handoff links that are no longer needed.
+    fn reread(&mut self, host: &mut Netlink) -> Result<(), Error> {
         let mut installed = self.object.endpoints()?;
         let state = &mut *self.state;
         if self.mode == Mode::Plan {
@@ -209,7 +209,7 @@ impl<'a> Pass<'a> {
 
         let handoffs: BTreeSet<_> = state.desired.vnis().map(handoff_name).collect();
         for link in host.links()? {
-            if !devices.contains(&link.index) && !handoffs.contains(&link.name) {
+            if is_handoff(&link.name) && !handoffs.contains(&link.name) {
                 self.detach(host, &link)?;
             }
         }
@@ -233,20 +233,20 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Attaches the filter to new underlay devices. A device that no longer leads to a peer keeps it: it matches no entry, and
+    /// the device would drop the host's packets while its qdisc is removed, and again when the peer returns.
     fn sync_devices(&mut self, host: &mut Netlink, desired: &BTreeSet<u32>) {
-        for index in desired ^ &self.state.devices {
+        self.state.devices.retain(|index| desired.contains(index));
+        for index in desired - &self.state.devices {
             let result = host.link_at(index).and_then(|link| match link {
-                Some(link) if !desired.contains(&index) => self.detach(host, &link).map(|()| false),
                 Some(link) if link.is_ethernet => {
                     self.attach(host, &link, Program::FromUnderlay, NO_SLOT).map(|()| true)
                 }
                 _ => Ok(false),
             });
-            match self.failures.check(result) {
-                Some(true) => self.state.devices.insert(index),
-                Some(false) => self.state.devices.remove(&index),
-                None => continue,
-            };
+            if self.failures.check(result) == Some(true) {
+                self.state.devices.insert(index);
+            }
         }
     }
 

@@ -135,7 +135,8 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     assert_eq!(sync(&mut old, &intent, &peers).await, (2, 2));
     drop(old);
 
-    // A new agent replaces every entry point in its first withdrawal, and removes the unwanted ones in its first sync.
+    // A new agent replaces every entry point in its first withdrawal, and removes those of unwanted ports in its first
+    // sync. An underlay device keeps its filter without a peer, because changing its qdisc drops packets.
     let entry_points = || {
         [ours(network, &port), ours(network, &late_port), ours(host, "ovt-1"), ours(host, "ovt-2")]
     };
@@ -146,17 +147,17 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
         assert_ne!(before.expect("outlives the agent"), after.expect("is replaced"));
     }
     assert_eq!(sync(&mut new, &narrower, &fewer).await, (1, 1));
-    assert_eq!(entry_points().map(|filter| filter.is_some()), [true, false, true, false]);
+    assert_eq!(entry_points().map(|filter| filter.is_some()), [true, false, true, true]);
     assert_eq!(new.plan(&narrower, &fewer).await, Ok(vec![]));
 
-    // A network that starts to record connections loses all filters.
+    // A network that starts to record connections loses all filters. Those of the two underlay devices remain.
     let mut watched = intent.clone();
     let policies = Policies { record_connections: true, ..Policies::default() };
     watched.networks.get_mut(&VNI).expect("the network").policies = Some(policies);
     new.withdraw(&watched, &peers).await.expect("a withdrawal");
     assert_eq!(new.endpoints(), (0, 0));
     assert_eq!(sync(&mut new, &watched, &peers).await, (0, 0));
-    assert_eq!(fastpath::remove(&kernel).await, Ok(0));
+    assert_eq!(fastpath::remove(&kernel).await, Ok(2));
 
     assert_eq!(sync(&mut new, &intent, &peers).await, (2, 2));
     assert_eq!(fastpath::remove(&kernel).await, Ok(6));
