@@ -22,7 +22,7 @@ use crate::kernel::netlink::decode;
 /// What decides the path of the host's VXLAN packets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnderlayRoutes {
-    /// The route to each peer that has a unicast route without encapsulation.
+    /// The route to each peer that has a unicast route without encapsulation or an MTU of its own.
     pub routes: BTreeMap<IpAddr, UnderlayRoute>,
     /// Whether the host has an XFRM policy that is not bound to a socket, or blocks by default.
     pub has_ipsec: bool,
@@ -99,7 +99,9 @@ fn route(socket: &mut BlockingSocket, source: IpAddr, peer: IpAddr) -> Option<(u
             _ => {}
         }
     }
-    index.zip(source).filter(|_| answer.header.kind == RouteType::Unicast)
+    // `bpf_fib_lookup` ignores a route's MTU unless it is locked.
+    let is_plain = answer.header.kind == RouteType::Unicast && decode::route_mtu(&answer).is_none();
+    index.zip(source).filter(|_| is_plain)
 }
 
 fn device(socket: &mut BlockingSocket, index: u32) -> Option<UnderlayDevice> {
@@ -236,6 +238,7 @@ mod tests {
             assert!(after("ip xfrm policy add dst 10.0.0.0/8 dir in action block").has_ipsec);
             assert!(!after("ip xfrm policy flush").has_ipsec);
             assert!(after("ip xfrm policy setdefault in block").has_ipsec);
+            assert!(after("ip route add 198.51.100.2 dev ovt-a mtu 1300").routes.is_empty());
         };
         thread::spawn(test).join().expect("the test passes");
     }
