@@ -45,9 +45,11 @@ impl Host {
             fs::create_dir(directory.join(part))?;
         }
         fs::write(directory.join("home/index.html"), format!("hello from {name}\n"))?;
+        let fast_path = std::env::var("OVERLAYD_TEST_FAST_PATH");
+        let fast_path = fast_path.map(|mode| format!("fast_path: {mode}\n")).unwrap_or_default();
         fs::write(
             directory.join("config.yaml"),
-            format!("dns:\n  upstreams: [{}]\n", fabric::ROUTER),
+            format!("{fast_path}dns:\n  upstreams: [{}]\n", fabric::ROUTER),
         )?;
         let (agent, release) = Default::default();
         Ok(Self { name, number, owner: *owner, namespace, directory, agent, release })
