@@ -37,7 +37,7 @@ pub(crate) struct State {
     /// The networks that have a slot. A network stays here until no filter carries its slot.
     networks: BTreeMap<u32, Network>,
     last_slot: u16,
-    /// The underlay devices that lead to a peer and have the filter.
+    /// The underlay devices that route to a peer and have the filter.
     devices: BTreeSet<u32>,
     /// Entries that must leave the map.
     outdated: BTreeSet<Key>,
@@ -233,7 +233,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Attaches the filter to new underlay devices. A device that no longer leads to a peer keeps it: it matches no entry, and
+    /// Attaches the filter to new underlay devices. A device that no longer routes to a peer keeps it: it matches no entry, and
     /// the device would drop the host's packets while its qdisc is removed, and again when the peer returns.
     fn sync_devices(&mut self, host: &mut Netlink, desired: &BTreeSet<u32>) {
         self.state.devices.retain(|index| desired.contains(index));
