@@ -36,8 +36,8 @@
 # WireGuard implementation for encrypted networks: `kernel`, `userspace`, or `auto` to prefer the kernel.
 #wireguard: auto
 
-# eBPF forwarding between endpoints of unencrypted networks: `off`, `auto`, or `on` to also report where it is unavailable.
-#fast_path: off
+# eBPF forwarding between endpoints of unencrypted networks: `auto`, `off`, or `on` to also report where it is unavailable.
+#fast_path: auto
 
 # Docker integration, which makes every network available to Docker. Docker looks for the plugin at `plugin_socket`.
 # After changing these settings, also run `systemctl restart overlayd-keeper`.

@@ -66,7 +66,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         Wireguard::Kernel => true,
         Wireguard::Userspace => false,
     };
-    let fast_path = FastPathState::start(&kernel, config.fast_path).await;
+    let fast_path = FastPathState::start(&kernel, &config).await;
     let passport = data_dir.repair()?;
     let listener = api_server::listen(&config.api_socket())
         .with_context(|| format!("cannot listen on {}", config.api_socket().display()))?;

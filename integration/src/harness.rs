@@ -11,9 +11,11 @@ use crate::lab::Lab;
 use crate::release::Release;
 
 /// A test with a lab of its own.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Scenario {
-    name: &'static str,
+    name: String,
+    /// Whether its hosts have `fast_path: off`.
+    is_bridged: bool,
     hosts: usize,
     needs: Vec<Feature>,
     test: fn(&Lab) -> Result<()>,
@@ -21,8 +23,8 @@ pub struct Scenario {
 
 impl Scenario {
     /// A test with a lab of `hosts` hosts.
-    pub fn new(name: &'static str, hosts: usize, test: fn(&Lab) -> Result<()>) -> Self {
-        Self { name, hosts, needs: Feature::OVERLAY.to_vec(), test }
+    pub fn new(name: &str, hosts: usize, test: fn(&Lab) -> Result<()>) -> Self {
+        Self { name: name.into(), is_bridged: false, hosts, needs: Feature::OVERLAY.to_vec(), test }
     }
 
     /// Replaces what it needs.
@@ -37,9 +39,15 @@ impl Scenario {
         self
     }
 
+    /// This scenario, and a copy named `…_on_the_bridge` whose hosts have the fast path turned off.
+    pub fn on_both_paths(self) -> [Self; 2] {
+        let name = format!("{}_on_the_bridge", self.name);
+        [Self { name, is_bridged: true, ..self.clone() }, self]
+    }
+
     fn trial(self) -> Trial {
         let lacking = missing(&self.needs);
-        let name = self.name;
+        let name = self.name.clone();
         let needs = self.needs.clone();
         let trial = Trial::test(name, move || {
             features::check(&needs).map_err(failed)?;
@@ -57,12 +65,15 @@ impl Scenario {
 
     fn run(&self) -> Result<()> {
         let lab = Lab::new(self.hosts)?;
+        if self.is_bridged {
+            lab.hosts().iter().try_for_each(|host| host.configure("fast_path", Some("off")))?;
+        }
         let result = catch_unwind(AssertUnwindSafe(|| (self.test)(&lab))).unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
             Err(anyhow!("panicked: {}", text.unwrap_or_default()))
         });
-        result.map_err(|error| match lab.capture(self.name) {
+        result.map_err(|error| match lab.capture(&self.name) {
             Ok(place) => error.context(format!("captures are in {}", place.display())),
             Err(failure) => error.context(format!("captures could not be saved: {failure:#}")),
         })

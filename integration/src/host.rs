@@ -88,6 +88,15 @@ impl Host {
         self.directory.join("config.yaml")
     }
 
+    /// Sets a key in the configuration file, or removes it if `value` is `None`. The agent reads the file when it starts.
+    pub fn configure(&self, key: &str, value: Option<&str>) -> Result<()> {
+        let (config, prefix) = (fs::read_to_string(self.config_file())?, format!("{key}:"));
+        let mut lines: Vec<_> =
+            config.lines().filter(|line| !line.starts_with(&prefix)).map(String::from).collect();
+        lines.extend(value.map(|value| format!("{prefix} {value}")));
+        Ok(fs::write(self.config_file(), lines.join("\n") + "\n")?)
+    }
+
     /// Working directory of its commands; `index.html` in it says `hello from <name>`.
     pub fn home(&self) -> PathBuf {
         self.directory.join("home")

@@ -37,14 +37,14 @@ fn a_flag_beats_the_environment_which_beats_the_file_which_beats_the_default() {
 }
 
 #[test]
-fn fast_path_is_off_by_default_and_accepts_booleans() {
+fn fast_path_is_auto_by_default_and_accepts_booleans() {
     let mode = |value: &str| {
         Config::from_yaml(&format!("fast_path: {value}"), Path::new("c.yaml")).map(|c| c.fast_path)
     };
     for (values, expected) in [
-        (["", "off", "false"], FastPath::Off),
+        (["off", "false", "Off"], FastPath::Off),
         (["on", "true", "'ON'"], FastPath::On),
-        (["auto", "Auto", "\"auto\""], FastPath::Auto),
+        (["", "Auto", "\"auto\""], FastPath::Auto),
     ] {
         assert_eq!(values.map(|value| mode(value).expect(value)), [expected; 3]);
     }

@@ -179,11 +179,11 @@ pub enum Wireguard {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FastPath {
     /// Use it where the host allows.
+    #[default]
     Auto,
     /// Like `Auto`, and report a problem where the host does not allow it.
     On,
     /// Load no programs, and remove those of an earlier run.
-    #[default]
     Off,
 }
 

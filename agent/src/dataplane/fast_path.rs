@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use api::error::{Chain, told};
 use api::types::FastPathStatus;
-use config::FastPath as Mode;
+use config::{Config, FastPath as Mode};
 use desired::Desired;
 use fastpath::{Error, FastPath, Peers};
 use overlay::kernel::Kernel;
@@ -22,7 +22,7 @@ use tracing::{info, warn};
 use crate::cluster::joined::Joined;
 use peers::UsablePeers;
 
-/// The fast path of this host. While no programs are loaded, which is the default, its methods do nothing.
+/// The fast path of this host. While no programs are loaded, its methods do nothing.
 #[derive(Debug, Default)]
 pub(crate) struct FastPathState {
     mode: Mode,
@@ -56,12 +56,13 @@ struct Report {
 }
 
 impl FastPathState {
-    /// Loads the programs if `mode` asks for them. Without programs, it removes the filters of an earlier run.
-    pub(crate) async fn start(kernel: &Kernel, mode: Mode) -> Self {
-        let mut state = Self { mode, ..Self::default() };
-        if mode != Mode::Off {
-            match tokio::task::block_in_place(|| FastPath::load(kernel.clone())) {
-                Ok(programs) => {
+    /// Loads the programs if the configuration asks for them. If it does not, or they cannot be loaded, this removes the filters
+    /// of an earlier run.
+    pub(crate) async fn start(kernel: &Kernel, config: &Config) -> Self {
+        let mut state = Self { mode: config.fast_path, ..Self::default() };
+        if state.mode != Mode::Off {
+            match load(kernel, config).await {
+                Ok(Some(programs)) => {
                     info!("loaded the fast path");
                     state.driver = Some(Mutex::new(Driver {
                         kernel: kernel.clone(),
@@ -71,6 +72,12 @@ impl FastPathState {
                         is_applied: false,
                         failed_at: None,
                     }));
+                    return state;
+                }
+                // Filters from before a rollback do nothing without their handoff links, and removing them would drop packets.
+                Ok(None) => {
+                    info!("the fast path is not active: {POSTPONED}");
+                    state.report.send_modify(|report| report.error = Some(POSTPONED.into()));
                     return state;
                 }
                 Err(error) => state.set_error(Some(&error)),
@@ -122,11 +129,11 @@ impl FastPathState {
     }
 
     /// Detaches the filters when this host leaves its cluster. The programs stay loaded for the next one.
-    pub(crate) async fn remove(&self) {
-        let Some(driver) = &self.driver else { return };
+    pub(crate) async fn remove(&self, kernel: &Kernel) {
+        let Some(driver) = &self.driver else { return remove_filters(kernel).await };
         let driver = &mut *driver.lock().await;
         (driver.desired, driver.peers) = (None, Peers::new());
-        remove_filters(&driver.kernel).await;
+        remove_filters(kernel).await;
         driver.programs.invalidate();
         self.report.send_replace(Report::default());
     }
@@ -229,6 +236,14 @@ pub(crate) fn recreates_links(plan: &Plan, before: &Intent) -> bool {
     plan.steps.iter().filter(|step| !step.removes()).flat_map(Step::makes).any(existed)
 }
 
+/// Returns `None` if `auto` postpones the fast path, because an upgrade must not lose traffic.
+async fn load(kernel: &Kernel, config: &Config) -> Result<Option<FastPath>, Error> {
+    let programs = tokio::task::block_in_place(|| FastPath::load(kernel.clone()))?;
+    let is_postponed = config.fast_path == Mode::Auto
+        && fastpath::would_interrupt(kernel, config.ports.vxlan).await?;
+    Ok((!is_postponed).then_some(programs))
+}
+
 async fn remove_filters(kernel: &Kernel) {
     match fastpath::remove(kernel).await {
         Ok(0) => {}
@@ -236,6 +251,9 @@ async fn remove_filters(kernel: &Kernel) {
         Err(error) => warn!(error = %Chain(&error), "cannot detach the fast path"),
     }
 }
+
+const POSTPONED: &str = "endpoints were running without it when the agent started, and attaching it would drop a few \
+    milliseconds of their traffic; it starts after the next reboot, or with fast_path: on";
 
 /// The shortest time between two checks of the peers.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);

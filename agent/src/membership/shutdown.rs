@@ -71,7 +71,7 @@ pub(crate) async fn end(agent: &Agent, joined: &Joined) {
     if tokio::time::timeout(LET_GO, let_go).await.is_err() {
         warn!("timed out waiting for the keeper to close its DNS sockets and ports");
     }
-    agent.dataplane.fast_path.remove().await;
+    agent.dataplane.fast_path.remove(&agent.dataplane.kernel).await;
     match agent.dataplane.kernel.teardown().await {
         Ok(report) => {
             for failed in report.failed {

@@ -41,9 +41,8 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
     // The fabric stands for a switch. With br_netfilter loaded, it would add the same cost to every path and flatter the ratios.
     lab.fabric().exec(&["sysctl", "-qew", "net.bridge.bridge-nf-call-iptables=0"])?;
     let (bridged, fast, swarm) = (&lab.hosts()[..2], &lab.hosts()[2..4], &lab.hosts()[4..]);
-    for host in fast {
-        let config = fs::read_to_string(host.config_file())?;
-        fs::write(host.config_file(), config + "fast_path: on\n")?;
+    for host in bridged {
+        host.configure("fast_path", Some("off"))?;
     }
     lab.form_cluster_of(4)?;
     lab.host(1).overlayd(&["network", "create", NETWORK])?.ok()?;

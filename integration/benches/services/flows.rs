@@ -33,18 +33,17 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         })?;
         let client = host.run("bench_net", &format!("{service}-client"), &["sleep", "3600"])?;
         let backend = Backend::start(host, service)?;
-        let config = fs::read_to_string(host.config_file())?;
-        pairs.push((host, client, backend, config));
+        pairs.push((host, client, backend));
     }
 
     // By the host that collects, then by path.
     let mut halves: Vec<Vec<Turns>> = Vec::new();
     for collecting in 0..2 {
         let mut paths = Vec::new();
-        for (n, (host, client, backend, config)) in pairs.iter().enumerate() {
+        for (n, (host, client, backend)) in pairs.iter().enumerate() {
             let is_on = n == collecting;
             host.stop_agent()?;
-            fs::write(host.config_file(), format!("{config}\nflows.enabled: {is_on}\n"))?;
+            host.configure("flows.enabled", Some(&is_on.to_string()))?;
             host.start_agent(&[])?;
             for sandbox in [client, &backend.sandbox] {
                 eventually("the rules follow the setting", SOON, || {

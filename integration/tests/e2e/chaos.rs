@@ -32,6 +32,10 @@ fn chaos(lab: &Lab) -> Result<()> {
     let first = given("OVERLAYD_CHAOS_SEED").unwrap_or(1);
     let time = Duration::from_secs(60 * given("OVERLAYD_CHAOS_MINUTES").unwrap_or_default());
     let begun = Instant::now();
+    // Both paths are in the cluster, unless the variable selects one.
+    if std::env::var_os("OVERLAYD_TEST_FAST_PATH").is_none() {
+        lab.host(2).configure("fast_path", Some("off"))?;
+    }
     let mut world = World::new(lab)?;
     for seed in first.. {
         let mut dice = Dice(seed);

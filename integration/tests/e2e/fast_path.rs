@@ -1,6 +1,5 @@
 //! The life of the eBPF fast path: when it forwards traffic, when it falls back, and what it leaves behind.
 
-use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -16,7 +15,6 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 }
 
 const SOON: Duration = Duration::from_secs(40);
-const SETTING: &str = "\nfast_path: on\n";
 /// The size of a transfer. Probes and neighbour discovery are far smaller.
 const BYTES: u64 = 500_000;
 
@@ -29,22 +27,23 @@ networks:
   back: {}
 ";
 
-/// Hosts 1 and 2 have the fast path, and host 3 has the default.
+/// Host 1 is upgraded and then has `on`, host 2 has the default, and host 3 has `off`.
 fn lifecycle(lab: &Lab) -> Result<()> {
     let (h1, h2, h3) = (lab.host(1), lab.host(2), lab.host(3));
-    let enable = |host: &Host| {
-        fs::write(host.config_file(), fs::read_to_string(host.config_file())? + SETTING)
-    };
-    enable(h2)?;
+    h1.configure("fast_path", None)?;
+    h2.configure("fast_path", None)?;
+    h3.configure("fast_path", Some("off"))?;
     // The previous release creates the cluster, so that its protocol level allows a rollback.
     h1.install(Some(Release::Previous));
     lab.form_cluster()?;
-    enable(h1)?;
-    h1.switch_to(None)?;
     apply(h1, STACK)?;
     h1.overlayd(&["network", "create", "secret", "--encrypted"])?.ok()?;
     lab.converged()?;
     let client = h1.run("shop_back", "client", &["sleep", "600"])?;
+    is_postponed_by_an_upgrade(h1)?;
+    // An encrypted network has no handoff link either, but is no reason to postpone.
+    let _private = h2.run("secret", "private", &["sleep", "600"])?;
+    h2.switch_to(None)?;
     let _encrypted = h1.run("secret", "encrypted", &["sleep", "600"])?;
     let near = server(h1, "near", &[])?;
     let far = server(h2, "far", &["--service", "api"])?;
@@ -76,13 +75,13 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     policy_cuts(h1, &client, "near", &near)?;
     has_entries(h1, 1, 2)?;
 
-    // The previous release knows neither the setting nor the filters.
+    // The previous release does not know the filters.
     takes(Path::Fast, &[h2], &client, far.v4())?;
-    fs::write(h2.config_file(), fs::read_to_string(h2.config_file())?.replace(SETTING, "\n"))?;
     h2.switch_to(Some(Release::Previous))?;
     takes(Path::Bridge, &[h2], &client, far.v4())?;
     policy_cuts(h1, &client, "far", &far)?;
     ensure!(has_filter(h2)?, "nothing is left for `off` to remove");
+    h2.configure("fast_path", Some("off"))?;
     h2.switch_to(None)?;
     ensure!(!has_filter(h2)?, "`off` left a filter");
 
@@ -91,6 +90,17 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     h1.overlayd(&["teardown"])?.ok()?;
     ensure!(!has_filter(h1)?, "teardown left a filter");
     Ok(())
+}
+
+/// Adding a qdisc drops packets, so `auto` adds none under the previous release's endpoints. Ends with `on`, which does.
+fn is_postponed_by_an_upgrade(host: &Host) -> Result<()> {
+    host.switch_to(None)?;
+    eventually("the new agent has reconciled", SOON, || host.overlayd(&["verify"])?.ok())?;
+    let status = host.overlayd(&["status", "--local"])?.ok()?;
+    ensure!(status.contains("not active: endpoints were running without it"), "{status}");
+    ensure!(!status.contains("fast_path_unavailable") && !has_filter(host)?, "{status}");
+    host.configure("fast_path", Some("on"))?;
+    host.switch_to(None)
 }
 
 fn is_observable(host: &Host, client: &Sandbox, server: &Sandbox) -> Result<()> {

@@ -4,8 +4,8 @@
 //! generates the frames, and `replay.py` sends them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::env;
 use std::time::Duration;
-use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use integration::{Host, Lab, Sandbox, Scenario, eventually};
@@ -56,7 +56,7 @@ fn compare(lab: &Lab) -> Result<()> {
     // With only host 1 switched, the kernel's VXLAN device has to accept what the programs encapsulate.
     for (host, local, remote) in [(h1, 3, 2), (h2, 2, 3)] {
         host.stop_agent()?;
-        configure(host, "fast_path", "on")?;
+        host.configure("fast_path", Some("on"))?;
         host.start_agent(&[])?;
         let what = format!("OVERLAYD_FAST_PATH_SEED={seed}, after switching {}", host.name());
         // A late probe suspends the fast path to a peer. That repeats the replay, but a difference fails at once.
@@ -79,8 +79,8 @@ fn compare(lab: &Lab) -> Result<()> {
 
 fn form_cluster(lab: &Lab, address: fn(&Host) -> String) -> Result<()> {
     for host in lab.hosts() {
-        configure(host, "fast_path", "off")?;
-        configure(host, "advertise", &address(host))?;
+        host.configure("fast_path", Some("off"))?;
+        host.configure("advertise", Some(&address(host)))?;
         host.start_agent(&[])?;
     }
     let init = lab.host(1).json(&["init"])?;
@@ -89,12 +89,6 @@ fn form_cluster(lab: &Lab, address: fn(&Host) -> String) -> Result<()> {
         host.overlayd(&["join", &address(lab.host(1)), "--token", token])?.ok()?;
     }
     lab.all_alive()
-}
-
-fn configure(host: &Host, key: &str, value: &str) -> Result<()> {
-    let config = fs::read_to_string(host.config_file())?;
-    let others: Vec<_> = config.lines().filter(|line| !line.starts_with(key)).collect();
-    Ok(fs::write(host.config_file(), format!("{}\n{key}: {value}\n", others.join("\n")))?)
 }
 
 fn start_endpoints(lab: &Lab) -> Result<BTreeMap<&'static str, Sandbox>> {

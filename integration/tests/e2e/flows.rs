@@ -1,6 +1,5 @@
 //! The flow history: collected in sandboxes, and merged across hosts.
 
-use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -146,8 +145,7 @@ fn counted(lab: &Lab) -> Result<()> {
     eventually("the counters are no drift", SOON, || h1.overlayd(&["verify"])?.ok())?;
 
     worker.stop_agent()?;
-    let config = worker.config_file();
-    fs::write(&config, fs::read_to_string(&config)? + "\nflows: {enabled: false}\n")?;
+    worker.configure("flows", Some("{enabled: false}"))?;
     worker.start_agent(&[])?;
     eventually("the worker does not collect", SOON, || {
         let (all, table) = (flows(h2, &[])?, job.exec(&["nft", "list", "ruleset"])?);

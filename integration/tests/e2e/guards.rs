@@ -8,7 +8,7 @@ use integration::{Host, Lab, Sandbox, Scenario, eventually};
 use crate::servers::knows;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![
+    let scenarios = [
         Scenario::new(
             "guards::only_members_and_only_their_own_macs_get_in",
             3,
@@ -19,7 +19,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             2,
             nothing_in_clear,
         ),
-    ]
+    ];
+    scenarios.into_iter().flat_map(Scenario::on_both_paths).collect()
 }
 
 /// Host 3 is a stranger on the same underlay.

@@ -9,7 +9,7 @@ use integration::{Job, Lab, Sandbox, Scenario, eventually};
 use crate::names::SERVER;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
-    vec![
+    let scenarios = [
         Scenario::new(
             "traffic::any_two_hosts_talk_both_ways_in_both_families",
             3,
@@ -31,7 +31,8 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
             2,
             full_frames_pass,
         ),
-    ]
+    ];
+    scenarios.into_iter().flat_map(Scenario::on_both_paths).collect()
 }
 
 fn any_two_hosts_talk(lab: &Lab) -> Result<()> {

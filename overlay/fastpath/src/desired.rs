@@ -185,6 +185,11 @@ impl Desired {
         self.input.networks.get(&vni).map(|network| network.settings)
     }
 
+    /// This host's underlay address, if any network uses the fast path.
+    pub(crate) fn underlay(&self) -> Option<IpAddr> {
+        self.input.networks.values().next()?.settings.underlay
+    }
+
     /// The underlay devices that need a filter.
     pub(crate) fn devices(&self) -> BTreeSet<u32> {
         let peers = self.input.peers.values().filter(|_| !self.input.networks.is_empty());

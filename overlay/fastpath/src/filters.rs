@@ -8,8 +8,8 @@ use netlink_packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption as Bpf, TcHandle, TcHeader, TcMessage,
     TcOption,
 };
-use overlay::NetnsKey;
 use overlay::kernel::netns::Mounts;
+use overlay::{NetnsKey, is_handoff, port_mac};
 
 use crate::error::{Error, Failures};
 use crate::netlink::{Link, Netlink};
@@ -158,6 +158,24 @@ pub(crate) fn mounted_networks(mounts: &Mounts) -> Result<Vec<u32>, Error> {
     let keys = mounts.list().map_err(|e| Error::new("cannot list the network namespaces", &e))?;
     let vni = |key| if let NetnsKey::Network(vni) = key { Some(vni) } else { None };
     Ok(keys.into_iter().filter_map(vni).collect())
+}
+
+/// See [`crate::would_interrupt`].
+pub(crate) fn would_interrupt(mounts: &Mounts, vxlan_port: u16) -> Result<bool, Error> {
+    if Netlink::host()?.links()?.iter().any(|link| is_handoff(&link.name)) {
+        return Ok(false);
+    }
+    for vni in mounted_networks(mounts)? {
+        let Some(mut network) = Netlink::network(mounts, vni)? else { continue };
+        let links = network.links()?;
+        // An encrypted network has a TAP, or a VXLAN device with another port.
+        if links.iter().any(|link| link.vxlan_port == Some(vxlan_port))
+            && links.iter().any(|link| port_mac(&link.name).is_some())
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Calls `action` for each of overlayd's filters in the host and in all networks. A failure does not stop the others.

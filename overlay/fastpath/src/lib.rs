@@ -124,6 +124,17 @@ impl fmt::Debug for FastPath {
     }
 }
 
+/// Whether unencrypted networks have endpoints that were started without the fast path. Their links need a qdisc, and a link
+/// drops its outgoing packets while one is added: for about 0.1 ms, or several on a busy host.
+///
+/// # Errors
+///
+/// The links could not be read.
+pub async fn would_interrupt(kernel: &Kernel, vxlan_port: u16) -> Result<bool, Error> {
+    let mounts = kernel.mounts().clone();
+    blocking(move || filters::would_interrupt(&mounts, vxlan_port)).await?
+}
+
 /// Detaches overlayd's filters in the host and in all networks, whichever agent attached them. Returns their number.
 ///
 /// Call [`FastPath::invalidate`] before syncing an existing [`FastPath`] again.

@@ -1,12 +1,14 @@
 //! A blocking rtnetlink socket in one namespace, and link lookups.
 
 use std::io;
+use std::net::IpAddr;
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
-    NetlinkMessage, NlasIterator,
+    NetlinkMessage, NlasIterator, Parseable,
 };
 use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use netlink_sys::Socket;
 use netlink_sys::constants::NETLINK_ROUTE;
@@ -21,12 +23,15 @@ const BUFFER_BYTES: usize = 64 << 10;
 const DUMP_ATTEMPTS: usize = 20;
 /// The size of `struct ifinfomsg`.
 const LINK_HEADER_BYTES: usize = 16;
+const IFLA_VXLAN_PORT: u16 = 15;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) name: String,
     pub(crate) is_ethernet: bool,
+    /// The UDP port, if this is a VXLAN device.
+    pub(crate) vxlan_port: Option<u16>,
 }
 
 /// The socket keeps its namespace alive, so none outlives a call into the crate.
@@ -78,6 +83,14 @@ impl Netlink {
         let mut message = LinkMessage::default();
         message.header.index = index;
         self.link(message).map_err(|e| self.error(&format!("read link {index}"), &e))
+    }
+
+    pub(crate) fn link_with(&mut self, address: IpAddr) -> Result<Option<Link>, Error> {
+        let all = self.dump(&RouteNetlinkMessage::GetAddress(AddressMessage::default()));
+        let all = all.map_err(|e| self.error("list the addresses", &e))?;
+        let mut all = all.iter().filter_map(|payload| AddressMessage::parse(&payload[..]).ok());
+        let found = all.find(|one| one.attributes.contains(&AddressAttribute::Address(address)));
+        found.map_or(Ok(None), |found| self.link_at(found.header.index))
     }
 
     fn link(&mut self, message: LinkMessage) -> io::Result<Option<Link>> {
@@ -145,16 +158,24 @@ impl Netlink {
     }
 }
 
-/// Reads only the header and the name, so that an unknown attribute cannot hide a link.
+/// Reads only what [`Link`] holds, so that an unknown attribute cannot hide a link.
 fn parse_link(payload: &[u8]) -> io::Result<Link> {
     let (header, attributes) =
         payload.split_first_chunk::<LINK_HEADER_BYTES>().ok_or(io::ErrorKind::InvalidData)?;
-    let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
-    let name = attributes.find(|attribute| attribute.kind() == libc::IFLA_IFNAME);
-    let name = name.ok_or(io::ErrorKind::InvalidData)?;
+    let name = attribute(attributes, libc::IFLA_IFNAME).ok_or(io::ErrorKind::InvalidData)?;
+    let vxlan_port = attribute(attributes, libc::IFLA_LINKINFO)
+        .filter(|info| attribute(info, libc::IFLA_INFO_KIND).is_some_and(|kind| kind == b"vxlan\0"))
+        .and_then(|info| attribute(&attribute(&info, libc::IFLA_INFO_DATA)?, IFLA_VXLAN_PORT))
+        .and_then(|port| port.try_into().ok().map(u16::from_be_bytes));
     Ok(Link {
         index: u32::from_ne_bytes([header[4], header[5], header[6], header[7]]),
-        name: String::from_utf8_lossy(name.value()).trim_end_matches('\0').into(),
+        name: String::from_utf8_lossy(&name).trim_end_matches('\0').into(),
         is_ethernet: u16::from_ne_bytes([header[2], header[3]]) == libc::ARPHRD_ETHER,
+        vxlan_port,
     })
+}
+
+fn attribute(attributes: &[u8], kind: u16) -> Option<Vec<u8>> {
+    let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
+    attributes.find(|attribute| attribute.kind() == kind).map(|found| found.value().to_vec())
 }

@@ -7,6 +7,7 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::net::IpAddr;
 
 use overlay::kernel::netns::Mounts;
 use overlay::{HANDOFF, MacAddr, TUNNEL, handoff_name, is_handoff, port_mac, port_name};
@@ -15,7 +16,7 @@ use crate::desired::{Desired, Entry, Input, Key, Settings, keys_of};
 use crate::error::{Error, Failures};
 use crate::filters;
 use crate::layout::{self, EndpointBytes, Links};
-use crate::netlink::Netlink;
+use crate::netlink::{Link, Netlink};
 use crate::object::{Object, Program};
 
 /// Slot 0 is never filled, so a filter that carries it declines every packet.
@@ -39,6 +40,8 @@ pub(crate) struct State {
     last_slot: u16,
     /// The underlay devices that route to a peer and have the filter.
     devices: BTreeSet<u32>,
+    /// The underlay address whose device was given the filter in advance.
+    prepared: Option<IpAddr>,
     /// Entries that must leave the map.
     outdated: BTreeSet<Key>,
     /// Endpoints whose entry or filter may differ from the desired one.
@@ -172,6 +175,7 @@ impl<'a> Pass<'a> {
             self.state.valid = self.failures.check(result).is_some();
             self.repair_handoffs(&mut host);
         }
+        self.prepare_underlay(&mut host);
         self.sync_devices(&mut host, &devices);
 
         let mut vnis = self.state.unverified.clone();
@@ -230,6 +234,19 @@ impl<'a> Pass<'a> {
             if result.is_none() {
                 self.suspend(vni);
             }
+        }
+    }
+
+    /// Attaches the filter to the device that has the underlay address, before any peer is usable. That device usually routes
+    /// to the peers, and adding its qdisc later would drop packets of running endpoints.
+    fn prepare_underlay(&mut self, host: &mut Netlink) {
+        let Some(address) = self.state.desired.underlay() else { return };
+        if self.mode == Mode::Plan || self.state.prepared.replace(address) == Some(address) {
+            return;
+        }
+        // `sync_devices` reports the failure if a peer needs the device.
+        if let Ok(Some(link @ Link { is_ethernet: true, .. })) = host.link_with(address) {
+            _ = self.attach(host, &link, Program::FromUnderlay, NO_SLOT);
         }
     }
 

@@ -87,6 +87,7 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
     let peer = |n: u8| (address(n), Peer { device: 100 + u32::from(n), source: address(9) });
     let mut peers = BTreeMap::from([peer(1), peer(2)]);
     let mut intent = intent();
+    sh(host, &format!("ip address add {} dev ovt-2", intent.underlay.address));
     let app = intent.networks.get_mut(&VNI).expect("the network");
     app.endpoints.extend([1, 2].map(|n| (n.to_string(), local(n))));
     app.remotes.extend([1, 2, 3].map(|n| (mac(10 + n), remote(n))));
@@ -99,6 +100,9 @@ async fn scenario(kernel: Kernel, host: &Netns, network: &Netns, add_handoff: &s
         "{plan:?}"
     );
     assert_eq!(host_tc(), untouched);
+    // The device with the underlay address gets its qdisc before the first endpoint is ready.
+    assert_eq!(sync(&mut old, &intent, &Peers::new()).await, (1, 0));
+    assert_eq!(["ovt-1", "ovt-2"].map(|link| ours(host, link).is_some()), [false, true]);
     assert_eq!(sync(&mut old, &intent, &peers).await, (1, 2));
     let late_port = add_port(network, 2);
     assert_eq!(sync(&mut old, &intent, &peers).await, (2, 2));
