@@ -1,6 +1,6 @@
 //! `overlayd events --since`: merges the event logs of all members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::error::Failure;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::events::entry::{ChangeId, Entry, Origin};
 use super::events::{Events, retention};
 use super::joined::Joined;
-use super::rpc::{Call, gather, is_unknown_call};
+use super::rpc::Call;
 
 /// Reads at most so many matching entries of a node's log.
 pub(crate) const EVENT_LOG: Call<(EventQuery, usize), Excerpt> = Call::new("event_log");
@@ -39,20 +39,10 @@ pub(crate) async fn merged(
         events.retain(|event| query.matches(event));
         return Ok(EventHistory { events, ..EventHistory::default() });
     };
-    let (state, members) = (joined.state(), joined.members());
-    let is_down = |id: &NodeId| members.0.get(id).is_some_and(|it| it.state == MemberState::Down);
-    let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
-    let (down, asked): (BTreeSet<_>, BTreeSet<_>) = others.partition(is_down);
-    let limit = (MAX_FETCHED / asked.len().max(1)).clamp(MIN_PER_PEER, MAX_PER_PEER);
+    let state = joined.state();
+    let limit = (MAX_FETCHED / state.nodes.len().max(1)).clamp(MIN_PER_PEER, MAX_PER_PEER);
     let request = &(query, limit);
-    let ask = |node| async move {
-        match EVENT_LOG.ask(joined, node, request).await {
-            Ok(excerpt) => Ok((node, Some(excerpt))),
-            Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
-            Err(failure) => Err(failure),
-        }
-    };
-    let (mut responses, unreachable) = gather(asked, ask).await;
+    let (mut responses, unreachable) = EVENT_LOG.ask_members(joined, &[MemberState::Down], request).await;
     responses.sort_by_key(|(node, _)| *node);
 
     let entries = events.select(&request.0).into_iter().map(Arc::unwrap_or_clone).collect();
@@ -71,7 +61,7 @@ pub(crate) async fn merged(
     }
     Ok(EventHistory {
         events: merge(&logs),
-        unreachable: state.node_names(down.into_iter().chain(unreachable)),
+        unreachable: state.node_names(unreachable),
         unsupported: state.node_names(unsupported),
         truncated: state.node_names(truncated),
     })

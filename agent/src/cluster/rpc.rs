@@ -74,6 +74,29 @@ impl<In: Serialize + DeserializeOwned, Out: Serialize + DeserializeOwned> Call<I
         gather(others, |node| self.ask(joined, node, with)).await
     }
 
+    /// Calls the other members, except those in a `skipped` state. A result is `None` if the node is too old to know the call.
+    /// Also returns the nodes that were skipped or gave no result.
+    pub(crate) async fn ask_members(
+        &self,
+        joined: &Joined,
+        skipped: &[MemberState],
+        with: &In,
+    ) -> (Vec<(NodeId, Option<Out>)>, BTreeSet<NodeId>) {
+        let (state, members) = (joined.state(), joined.members());
+        let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
+        let (mut unreachable, asked): (BTreeSet<_>, _) =
+            others.partition(|id| skipped.iter().any(|state| is_in(&members, *id, *state)));
+        let ask = |node| async move {
+            match self.ask(joined, node, with).await {
+                Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
+                result => Ok((node, Some(result?))),
+            }
+        };
+        let (results, late) = gather(asked, ask).await;
+        unreachable.extend(late);
+        (results, unreachable)
+    }
+
     /// Decodes the arguments.
     pub(crate) fn arguments(&self, arguments: Value) -> serde_json::Result<In> {
         serde_json::from_value(arguments)

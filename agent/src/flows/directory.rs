@@ -5,11 +5,10 @@ use std::net::IpAddr;
 
 use api::compose;
 use api::types::{FlowPeer, FlowPeerKind};
-use desired::addresses::gateway;
+use desired::addresses::{families, gateway};
 use desired::rules::{RuleSource, Rules, Verdict};
 use gossip::service::{Exposed, Ineligibility, Protocol, Service};
 use gossip::{ClusterState, Endpoint, EndpointId, Network, NetworkId, NodeId, Tag};
-use ipnet::IpNet;
 use overlay::flow_counters::{FlowKey, FlowPath};
 use requests::names::{full_name, own_name};
 use requests::policies::describe_rule;
@@ -231,7 +230,7 @@ impl<'a> Directory<'a> {
     /// The node that advertises an address. This node also has the uplinks and the gateways of overlay networks.
     fn node_at(&self, network: &Network, address: IpAddr) -> Option<Side> {
         let is_gateway = !network.body.is_physical()
-            && subnets(network).any(|net| gateway(&network.body, net) == address);
+            && families(network).any(|(_, net)| gateway(&network.body, net) == address);
         let is_own =
             is_gateway || desired::uplinks(self.state).iter().any(|net| net.contains(&address));
         let advertises = |node: &&gossip::Node| {
@@ -273,11 +272,7 @@ const ICMP: [u8; 2] = [1, 58];
 
 /// Whether an address is in one of a network's subnets.
 pub(super) fn contains(network: &Network, address: IpAddr) -> bool {
-    subnets(network).any(|net| net.contains(&address))
-}
-
-fn subnets(network: &Network) -> impl Iterator<Item = IpNet> {
-    network.body.subnet4.map(IpNet::from).into_iter().chain(network.body.subnet6.map(IpNet::from))
+    families(network).any(|(_, net)| net.contains(&address))
 }
 
 fn protocol(key: FlowKey) -> Option<Protocol> {

@@ -1,6 +1,6 @@
 //! Answers flow queries: this host's part, and the merge of all members' parts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api::error::{Failure, harmless};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::FlowCollector;
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, gather, is_unknown_call};
+use crate::cluster::rpc::Call;
 
 /// Reads at most so many matching edges of a node. The result is `None` if it does not collect flows.
 pub(crate) const FLOW_HISTORY: Call<(FlowQuery, usize), Option<Excerpt>> =
@@ -45,23 +45,16 @@ pub(crate) async fn merged(
     query: FlowQuery,
 ) -> Result<FlowHistory, Failure> {
     let query = normalize(query)?;
-    let (state, members) = (joined.state(), joined.members());
-    let is_down = |id: &NodeId| members.0.get(id).is_some_and(|it| it.state == MemberState::Down);
-    let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
-    let (down, asked): (BTreeSet<_>, BTreeSet<_>) = others.partition(is_down);
+    let state = joined.state();
     let limit = (MAX_FETCHED / state.nodes.len().max(1)).clamp(MIN_PER_NODE, MAX_PER_NODE);
     let request = &(query, limit);
-    let ask = |node| async move {
-        match FLOW_HISTORY.ask(joined, node, request).await {
-            Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
-            response => Ok((node, response?)),
-        }
-    };
+    let others = FLOW_HISTORY.ask_members(joined, &[MemberState::Down], request);
     let own = excerpt(collector, &state, joined.id, request.clone());
-    let (own, (responses, unreachable)) = tokio::join!(own, gather(asked, ask));
+    let (own, (responses, unreachable)) = tokio::join!(own, others);
+    let responses = responses.into_iter().map(|(node, excerpt)| (node, excerpt.flatten()));
 
     let (mut edges, mut not_collecting, mut truncated) = (Vec::new(), Vec::new(), Vec::new());
-    for (node, excerpt) in responses.into_iter().chain([(joined.id, own?)]) {
+    for (node, excerpt) in responses.chain([(joined.id, own?)]) {
         let Some(mut excerpt) = excerpt else {
             not_collecting.push(node);
             continue;
@@ -75,7 +68,7 @@ pub(crate) async fn merged(
     }
     Ok(FlowHistory {
         edges: sum(edges),
-        unreachable: state.node_names(down.into_iter().chain(unreachable)),
+        unreachable: state.node_names(unreachable),
         not_collecting: state.node_names(not_collecting),
         truncated: state.node_names(truncated),
     })

@@ -13,7 +13,7 @@ use gossip::{ClusterState, MemberState, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, gather, is_unknown_call};
+use crate::cluster::rpc::Call;
 use crate::state::Agent;
 use crate::state::status_cache::Cached;
 
@@ -69,26 +69,10 @@ async fn cached<T: Clone>(cache: &Cached<T>, joined: &Joined, fresh: impl Future
 }
 
 async fn collect(joined: &Joined) -> ClusterProblems {
-    let (state, members) = (joined.state(), joined.members());
-    // A member that has just joined is unknown until its first probe.
-    let is_alive = |id: &NodeId| {
-        members
-            .0
-            .get(id)
-            .is_none_or(|it| matches!(it.state, MemberState::Alive | MemberState::Unknown))
-    };
-    let others = state.nodes.keys().copied().filter(|id| *id != joined.id);
-    let (alive, mut unreachable): (BTreeSet<_>, BTreeSet<_>) = others.partition(is_alive);
-    let ask = |node| async move {
-        match PROBLEMS.ask(joined, node, &()).await {
-            Ok(report) => Ok((node, Some(sanitize(report)))),
-            Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
-            Err(failure) => Err(failure),
-        }
-    };
-    let (reports, late) = gather(alive, ask).await;
-    unreachable.extend(late);
-    merge(&state, reports, unreachable)
+    let skipped = [MemberState::Suspect, MemberState::Down];
+    let (reports, unreachable) = PROBLEMS.ask_members(joined, &skipped, &()).await;
+    let reports = reports.into_iter().map(|(node, report)| (node, report.map(sanitize)));
+    merge(&joined.state(), reports.collect(), unreachable)
 }
 
 fn sanitize(report: Report) -> Report {

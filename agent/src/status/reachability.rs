@@ -9,7 +9,7 @@ use gossip::{MemberState, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::rpc::{Call, gather, is_unknown_call};
+use crate::cluster::rpc::Call;
 use crate::cluster::tunnels::{Tunnel, TunnelStatus};
 
 /// Reads another node's probe results.
@@ -49,19 +49,12 @@ pub(crate) fn here(joined: &Joined) -> Vec<PeerProbes> {
 
 /// This node's results, and on a manager those of the other members.
 pub(crate) async fn of_cluster(joined: &Joined) -> Reachability {
-    let (state, members) = (joined.state(), joined.members());
-    let others = state.nodes.keys().copied().filter(|id| *id != joined.id && joined.is_manager());
-    let is_down = |id: &NodeId| members.0.get(id).is_some_and(|it| it.state == MemberState::Down);
-    let (mut unreachable, asked) = others.partition(is_down);
-    let ask = |node| async move {
-        match PROBE_RESULTS.ask(joined, node, &()).await {
-            Ok(peers) => Ok((node, Some(peers))),
-            Err(failure) if is_unknown_call(&failure) => Ok((node, None)),
-            Err(failure) => Err(failure),
-        }
+    let (answers, late) = if joined.is_manager() {
+        PROBE_RESULTS.ask_members(joined, &[MemberState::Down], &()).await
+    } else {
+        Default::default()
     };
-    let (answers, mut late) = gather(asked, ask).await;
-    late.append(&mut unreachable);
+    let state = joined.state();
     let unreachable = late.into_iter().map(|node| state.node_name(node)).collect();
     let mut merged = Reachability { unreachable, ..Reachability::default() };
     // Finding one name takes a pass over all nodes.
