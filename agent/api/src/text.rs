@@ -1,4 +1,6 @@
-//! Formats service settings as text.
+//! Formats service settings, quantities and lists as text.
+
+use std::fmt::Display;
 
 use words::spec::{HealthGate, Probe};
 
@@ -39,6 +41,36 @@ pub fn millis(ms: u64) -> String {
         _ if ms.is_multiple_of(1_000) => format!("{}s", ms / 1_000),
         _ => format!("{ms}ms"),
     }
+}
+
+/// Formats as `1 endpoint` or `2 endpoints`.
+pub fn count<N: Display + PartialEq + From<u8>>(n: N, noun: &str) -> String {
+    if n == N::from(1) { format!("1 {noun}") } else { format!("{n} {noun}s") }
+}
+
+/// Formats a time span in its largest unit, rounded down.
+pub fn span(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        7_200..172_800 => format!("{} h", seconds / 3_600),
+        _ => format!("{} d", seconds / 86_400),
+    }
+}
+
+/// Formats as `999 B`, `1.5 kB` or `12 GB`.
+pub fn bytes(n: u64) -> String {
+    const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
+    if n < 1000 {
+        return format!("{n} B");
+    }
+    let (mut value, mut unit) = (n as f64 / 1e3, 0);
+    while value >= 999.5 && unit + 1 < UNITS.len() {
+        value /= 1e3;
+        unit += 1;
+    }
+    let unit = UNITS[unit];
+    if value < 9.95 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
 }
 
 /// Lists the first ten names, and counts the rest: `a, b and 3 more`.

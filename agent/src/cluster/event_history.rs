@@ -42,7 +42,8 @@ pub(crate) async fn merged(
     let state = joined.state();
     let limit = (MAX_FETCHED / state.nodes.len().max(1)).clamp(MIN_PER_PEER, MAX_PER_PEER);
     let request = &(query, limit);
-    let (mut responses, unreachable) = EVENT_LOG.ask_members(joined, &[MemberState::Down], request).await;
+    let (mut responses, unreachable) =
+        EVENT_LOG.ask_members(joined, &[MemberState::Down], request).await;
     responses.sort_by_key(|(node, _)| *node);
 
     let entries = events.select(&request.0).into_iter().map(Arc::unwrap_or_clone).collect();

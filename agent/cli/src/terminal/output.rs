@@ -6,6 +6,7 @@ use std::io::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::error::{harmless, is_terminal_control};
+pub(crate) use api::text::{bytes, count, span};
 use serde::Serialize;
 
 /// The output streams of a command.
@@ -205,21 +206,6 @@ pub(crate) fn optional<T: Display>(value: Option<T>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
 
-/// `1 endpoint`, `2 endpoints`.
-pub(crate) fn count<N: Display + PartialEq + From<u8>>(n: N, noun: &str) -> String {
-    if n == N::from(1) { format!("1 {noun}") } else { format!("{n} {noun}s") }
-}
-
-/// A time span in its largest unit, rounded down.
-pub(crate) fn span(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3_600),
-        _ => format!("{} d", seconds / 86_400),
-    }
-}
-
 /// A Unix time in RFC 3339 and UTC: `2026-01-31T14:00:00Z`.
 pub(crate) fn timestamp(unix_ms: u64) -> String {
     humantime::format_rfc3339_seconds(printable_time(unix_ms)).to_string()
@@ -242,27 +228,12 @@ pub(crate) fn unix_ms(at: SystemTime) -> u64 {
     at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// `999 B`, `1.5 kB`, `12 GB`.
-pub(crate) fn bytes(n: u64) -> String {
-    if n < 1000 {
-        return format!("{n} B");
-    }
-    let (mut value, mut unit) = (n as f64 / 1e3, 0);
-    while value >= 999.5 && unit + 1 < UNITS.len() {
-        value /= 1e3;
-        unit += 1;
-    }
-    let unit = UNITS[unit];
-    if value < 9.95 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
-}
-
 /// `key=value` pairs.
 pub(crate) fn labels(labels: &std::collections::BTreeMap<String, String>) -> String {
     list(labels.iter().map(|(key, value)| format!("{key}={value}")))
 }
 
 const GAP: usize = 3;
-const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
 /// Control characters that lay out our own text.
 const LAYOUT: [char; 2] = ['\n', '\t'];
 

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use api::error::Failure;
+use api::text::{bytes, count};
 use api::types::{FlowEdge, FlowHistory, Network, Service, Status};
 use maud::{Markup, html};
 
-use super::widgets::{Tone, ago, badge, bytes, count, explain, missing, table, toolbar};
+use super::widgets::{Tone, ago, badge, explain, missing, table, toolbar};
 use super::{map, problems, services};
 use crate::graph::{self, Graph};
 use crate::layout::Layout;
@@ -48,7 +49,7 @@ pub(crate) fn render(
         None => badge(Tone::Good, "all ready"),
         Some(tone) => badge(tone, &format!("{} not fully ready", unready.count())),
     };
-    let endpoints = count(networks.iter().map(|it| it.endpoints).sum(), "endpoint");
+    let endpoints = count(networks.iter().map(|it| it.endpoints).sum::<usize>(), "endpoint");
     let tile = |page: &str, title: &str, number: usize, detail: Markup| {
         html! { a.tile href=(page) { span { (title) } b { (number) } (detail) } }
     };

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use api::error::Failure;
-use api::text::some_of;
+use api::text::{some_of, span};
 use maud::{Markup, Render, html};
 
 use crate::params::Params;
@@ -122,11 +122,6 @@ pub(super) fn link(page: &str, name: &str) -> Markup {
     html! { a href=(Params::named(name).link(page)) { (name) } }
 }
 
-/// Formats as `1 host` or `2 hosts`.
-pub(super) fn count(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}
-
 /// Formats the time since a moment in Unix milliseconds.
 pub(super) fn ago(unix_ms: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -134,22 +129,7 @@ pub(super) fn ago(unix_ms: u64) -> String {
 }
 
 pub(super) fn seconds_ago(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s ago"),
-        120..7200 => format!("{} min ago", seconds / 60),
-        7200..172_800 => format!("{} h ago", seconds / 3600),
-        _ => format!("{} days ago", seconds / 86_400),
-    }
-}
-
-pub(super) fn bytes(bytes: u64) -> String {
-    match bytes.checked_ilog2().unwrap_or(0) as usize / 10 {
-        0 => format!("{bytes} B"),
-        power => {
-            let value = bytes as f64 / (1_u64 << (10 * power)) as f64;
-            format!("{value:.1} {}", ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power - 1])
-        }
-    }
+    format!("{} ago", span(seconds))
 }
 
 const PAGE_SIZE: usize = 50;
