@@ -62,7 +62,7 @@ fn lifecycle(lab: &Lab) -> Result<()> {
     is_observable(h1, &client, &far)?;
     is_repaired(h1)?;
     // The handoff link forwards, but must not be exempt from the restriction like an interface of the operator's.
-    let chain = h1.exec(&["nft", "list", "chain", "inet", "overlayd", "overlay_only"])?;
+    let chain = h2.exec(&["nft", "list", "chain", "inet", "overlayd", "overlay_only"])?;
     ensure!(!chain.contains("iif !="), "{chain}");
     // A link that is created again needs new filters and entries.
     client.exec(&["ip", "link", "del", "eth0"])?;

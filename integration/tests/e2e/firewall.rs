@@ -373,7 +373,11 @@ fn words(host: &Host, code: &str, field: &str) -> Result<Vec<String>> {
 fn uplink(host: &Host) -> Result<String> {
     let links: Value = serde_json::from_str(&host.namespace().ip(&["-j", "link", "show"])?)?;
     let names = links.as_array().into_iter().flatten().filter_map(|link| link["ifname"].as_str());
-    names.filter(|name| name.starts_with("ov-")).map(str::to_owned).next().context("no uplink")
+    names
+        .filter(|name| name.starts_with("ov-") && !name.starts_with("ov-x"))
+        .map(str::to_owned)
+        .next()
+        .context("no uplink")
 }
 
 const SHOP: &str = "\

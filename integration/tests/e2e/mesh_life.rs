@@ -143,7 +143,9 @@ fn internal(lab: &Lab) -> Result<()> {
     for host in lab.hosts() {
         eventually("the uplink is gone", PATIENCE, || {
             let links = host.exec(&["ip", "-br", "link"])?;
-            ensure!(!links.contains("ov-"), "{links}");
+            // The fast path's handoff link stays. It passes nothing to the host's IP stack.
+            let is_uplink = |link: &str| link.starts_with("ov-") && !link.starts_with("ov-x");
+            ensure!(!links.lines().any(is_uplink), "{links}");
             Ok(())
         })?;
     }
