@@ -357,6 +357,17 @@ impl Host {
         self.agent().as_ref().context("no agent runs")?.signal(signal)
     }
 
+    /// Runs `work` while the agent is stopped by SIGSTOP, so that it cannot repair what `work` changes.
+    ///
+    /// # Errors
+    /// No agent runs, or `work` fails.
+    pub fn with_agent_paused<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.signal_agent(Signal::STOP)?;
+        let result = work();
+        self.signal_agent(Signal::CONT)?;
+        result
+    }
+
     /// The running agent's process.
     ///
     /// # Errors

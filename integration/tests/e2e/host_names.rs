@@ -148,11 +148,11 @@ fn port_53(lab: &Lab) -> Result<()> {
     eventually("the flow is redirected", SOON, || resolves_with(same_flow))?;
 
     // The same with an agent that keeps running.
-    host.signal_agent(Signal::STOP)?;
-    host.exec(&["nft", &format!("flush ruleset\n{engine}")])?;
     let same_flow = "-b127.0.0.1#20054";
-    let bypassed = resolves_with(same_flow).is_err();
-    host.signal_agent(Signal::CONT)?;
+    let bypassed = host.with_agent_paused(|| {
+        host.exec(&["nft", &format!("flush ruleset\n{engine}")])?;
+        Ok(resolves_with(same_flow).is_err())
+    })?;
     ensure!(bypassed, "the redirect has survived the flush");
     eventually("the flow is redirected after a repair", SOON, || resolves_with(same_flow))?;
     resolves()?;

@@ -38,8 +38,11 @@ fn no_name_gets_out(lab: &Lab) -> Result<()> {
             "family": "inet", "table": "overlayd", "name": name, "type": kind, "elem": [element]}}}]});
         let script = lab.directory().join("evil.json");
         std::fs::write(&script, set.to_string())?;
-        evil.exec(&["nft", "-j", "-f", &script.to_string_lossy()])?;
-        ensure!(table()?.contains("include"), "nft takes no such name any more");
+        let tampered = host.with_agent_paused(|| {
+            evil.exec(&["nft", "-j", "-f", &script.to_string_lossy()])?;
+            table()
+        })?;
+        ensure!(tampered.contains("include"), "nft takes no such name any more");
         starts_as_ever(host, "good")?;
         eventually("its table is as it was", Duration::from_secs(10), || {
             ensure!(!table()?.contains("include"), "the set is still there");
@@ -64,7 +67,8 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     for fill in [ADDRESSES, ROUTES] {
-        evil.exec(&["sh", "-ec", fill])?;
+        // A running agent would remove the first entries, and could keep their number below its limit.
+        host.with_agent_paused(|| evil.exec(&["sh", "-ec", fill]))?;
         starts_as_ever(host, "good")?;
         eventually("status says what is wrong", Duration::from_secs(10), || {
             let status = host.overlayd(&["status"])?.ok()?;
@@ -74,11 +78,12 @@ fn a_crowd_costs_nobody(lab: &Lab) -> Result<()> {
             Ok(())
         })?;
         says_little(host)?;
-        evil.exec(&["sh", "-c", "ip addr flush dev eth0; ip route flush proto 111"])?;
+        let flush = "ip addr flush dev eth0; ip route flush proto 111";
+        host.with_agent_paused(|| evil.exec(&["sh", "-c", flush]))?;
         // it may be left alone for half a minute
         eventually("it is well again", Duration::from_secs(60), || {
             let status = host.overlayd(&["status"])?.ok()?;
-            // A pass that ran while the first addresses were added has removed them, and reports that for an hour.
+            // A pass that was paused in the middle of its read can see a few of the addresses, and reports them for an hour.
             let is_unwell =
                 |line: &str| line.contains("evil") && !line.contains("address_rejected");
             ensure!(!status.lines().any(is_unwell), "{status}");
