@@ -236,7 +236,8 @@ impl Host {
         Job::start(command, &self.jobs())
     }
 
-    /// `overlayd run --network N [flags] -- …` in the background, once its endpoint is up.
+    /// `overlayd run --network N [flags] -- …` in the background, once its endpoint is up. If another host has just created
+    /// the network, this waits for gossip to bring it.
     ///
     /// # Errors
     /// It ended, or its endpoint is not up in time.
@@ -265,6 +266,10 @@ impl Host {
             Ok(())
         };
         let endpoint = eventually(&format!("{name} is up on {network}"), PATIENCE, || {
+            if !job.is_running()? && job.stderr().contains(&format!("no network {network}")) {
+                self.overlayd(&["network", "inspect", network])?.ok()?;
+                job = self.spawn(&args)?;
+            }
             goes_on(&mut job)?;
             let endpoints = self.list(&["endpoint", "ls"])?;
             let own = endpoints.into_iter().find(|one| {
@@ -407,6 +412,21 @@ impl Host {
     /// The kernel cannot be asked.
     pub fn traces(&self) -> Result<Traces> {
         Traces::of(&self.namespace, &self.directory)
+    }
+
+    /// [`Host::traces`] of a new agent, after it has started its keeper and, in a cluster, finished a reconcile pass.
+    ///
+    /// # Errors
+    /// That does not happen in time.
+    pub fn settled_traces(&self) -> Result<Traces> {
+        eventually("the agent has settled", PATIENCE, || {
+            let status = self.local_status()?;
+            let is_in_sync = status["data_plane"]["in_sync"] == true;
+            ensure!(is_in_sync || status["phase"] == "unjoined", "{status}");
+            let traces = self.traces()?;
+            ensure!(traces.having("keeper --run-dir").count() == 1, "{traces}");
+            Ok(traces)
+        })
     }
 
     /// Kills the keeper, which holds names, ports and tunnels, and has no time to tell anybody. The agent starts another.

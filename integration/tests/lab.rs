@@ -170,6 +170,11 @@ fn traces_show_what_was_added_and_what_is_gone(lab: &Lab) -> Result<()> {
     let shown = |pid: &str| -> Result<usize> {
         Ok(host.traces()?.having(&format!("process {pid} ")).count())
     };
+    eventually("the shell's child has become nft", Duration::from_secs(5), || {
+        let command = fs::read_to_string(format!("/proc/{question}/cmdline"))?;
+        ensure!(command.starts_with("nft"), "it is still {command}");
+        Ok(())
+    })?;
     ensure!((shown(&asker)?, shown(&question)?) == (1, 0), "a question is taken for a trace");
     host.exec(&["kill", "-s", "KILL", &asker])?;
     eventually("the question is noticed", Duration::from_secs(5), || {

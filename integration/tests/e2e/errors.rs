@@ -95,7 +95,7 @@ fn no_agent_runs(lab: &Lab) -> Result<()> {
 fn not_in_a_cluster(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     host.start_agent(&[])?;
-    let before = host.traces()?;
+    let before = host.settled_traces()?;
     ensure!(
         host.overlayd(&["status"])?.ok()?.contains("overlayd init"),
         "status does not say what to do"
@@ -168,7 +168,7 @@ fn vxlan_port_taken(lab: &Lab) -> Result<()> {
 fn a_second_agent(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     host.start_agent(&[])?;
-    let before = host.traces()?;
+    let before = host.settled_traces()?;
     finish(host.spawn_agent(&[])?)?.explains(1, &["another", "agent"])?;
     // The first one is untouched.
     host.overlayd(&["status"])?.ok()?;

@@ -24,7 +24,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
 fn an_unknown_network(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let host = lab.host(1);
-    let before = host.traces()?;
+    let before = host.settled_traces()?;
     host.overlayd(&["run", "--network", "nope", "--", "true"])?
         .explains(125, &["nope", "network ls", "network create"])?;
     host.overlayd(&["network", "inspect", "nope"])?.explains(1, &["nope", "network ls"])?;

@@ -110,7 +110,7 @@ fn the_last_endpoint(lab: &Lab) -> Result<()> {
     let host = lab.host(1);
     host.overlayd(&["network", "create", "app"])?.ok()?;
     // The keeper and the shape of the guards' table may stay; namespaces, links and routes go.
-    let before = host.traces()?;
+    let before = host.settled_traces()?;
     for _ in 0..2 {
         host.overlayd(&["run", "--network", "app", "--", "true"])?.ok()?;
         eventually("the kernel is as before", Duration::from_secs(10), || {
