@@ -5,8 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Scenario, eventually};
 
+use crate::docker::learns;
 use crate::names::SERVER;
 use crate::physical::in_sync;
+use crate::servers::knows;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
@@ -71,6 +73,7 @@ fn ports(lab: &Lab) -> Result<()> {
         &["an existing bridge", "-o parent=br0", "without -d"],
     )?;
     create(lab)?;
+    knows(h3, "lan")?;
     h3.overlayd(&["run", "--network", "lan", "--", "true"])?
         .explains(125, &["h3 has no interface br0"])?;
     h3.namespace().ip(&["link", "add", "br0", "type", "veth", "peer", "name", "other"])?;
@@ -132,6 +135,7 @@ fn containers(lab: &Lab) -> Result<()> {
     let web = ["run", "-d", "--network", "lan", "--mac-address", MAC, "--name", "web", "image"];
     two.docker(&[&web[..], &["httpd", "-f", "-h", "/www"]].concat())?;
     for _ in 0..2 {
+        learns(h1, h2, "lan/web")?;
         let page = one.fetch("lan", "http://web/")?;
         ensure!(page == "hello from h2", "{page}");
         two.docker(&["restart", "-t", "0", "web"])?;

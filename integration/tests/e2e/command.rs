@@ -5,7 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use integration::{Host, Lab, Scenario, eventually};
 
+use crate::docker::named;
 use crate::sandboxes::nothing_is_attached;
+use crate::servers::knows;
 use crate::traffic::one_on_each_host;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
@@ -38,6 +40,8 @@ fn a_worker_creates_and_removes_networks(lab: &Lab) -> Result<()> {
     ensure!((1 << 20..1 << 24).contains(&vni), "VNI {vni}");
 
     let user = h1.run("mine", "user", &["sleep", "600"])?;
+    // Either manager may get the request, and one that lacks the endpoint would remove the network.
+    named(lab.host(2), "mine/user")?;
     eventually("host 3 sees who uses it", Duration::from_secs(5), || {
         h3.overlayd(&["network", "rm", "mine"])?.explains(1, &["mine", "user"])
     })?;
@@ -58,6 +62,7 @@ fn a_worker_creates_and_removes_networks(lab: &Lab) -> Result<()> {
     );
     // A network of another node's is not the worker's to remove.
     h1.overlayd(&["network", "create", "theirs"])?.ok()?;
+    knows(lab.host(2), "theirs")?;
     eventually("host 3 knows it", Duration::from_secs(5), || {
         h3.overlayd(&["network", "inspect", "theirs"])?.ok()
     })?;
@@ -83,6 +88,7 @@ fn no_manager(lab: &Lab) -> Result<()> {
     lab.all_alive()?;
     // What has failed does not come true later.
     lab.host(3).overlayd(&["network", "create", "next"])?.ok()?;
+    knows(lab.host(1), "next")?;
     let there = lab.host(1).list(&["network", "ls"])?;
     ensure!(there.len() == 1 && there[0]["name"] == "next", "{there:?}");
     Ok(())
@@ -214,16 +220,21 @@ fn a_removed_node_is_fenced(lab: &Lab) -> Result<()> {
 fn wait_and_events(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (h1, h2) = (lab.host(1), lab.host(2));
-    let mut events = h1.spawn(&["events", "--json"])?;
-    h2.overlayd(&["network", "create", "app"])?.ok()?;
-    events.until("that the network was created", Duration::from_secs(10), |text| {
-        text.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok()).find(
-            |event| {
-                event["subject"] == "network"
-                    && event["name"] == "app"
-                    && event["action"] == "created"
-            },
-        )
+    let events = h1.spawn(&["events", "--json"])?;
+    // The command does not say when it has subscribed, and misses what happens before that.
+    let mut created = Vec::new();
+    eventually("the stream shows a new network", Duration::from_secs(10), || {
+        let name = format!("app{}", created.len());
+        h2.overlayd(&["network", "create", &name])?.ok()?;
+        created.push(name);
+        let is_creation = |event: serde_json::Value| {
+            event["subject"] == "network"
+                && event["action"] == "created"
+                && created.iter().any(|name| event["name"] == *name)
+        };
+        let text = events.stdout();
+        ensure!(text.lines().flat_map(serde_json::from_str).any(is_creation), "{text}");
+        Ok(())
     })?;
     h1.overlayd(&["wait", "--converged", "--in-sync", "--timeout", "10s"])?.ok()?;
 

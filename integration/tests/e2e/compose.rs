@@ -61,19 +61,18 @@ fn guestbook(lab: &Lab) -> Result<()> {
     }
     // From outside any host will do.
     for host in lab.hosts() {
-        let page = lab.fabric().exec(&[
-            "curl",
-            "-sSf",
-            "-m",
-            "5",
-            &format!("http://{}:8080/", host.address()),
-        ])?;
+        let url = format!("http://{}:8080/", host.address());
+        let curl = || lab.fabric().exec(&["curl", "-sSf", "-m", "5", &url]);
+        let page = eventually("the host publishes the port", PATIENCE, curl)?;
         ensure!(page.starts_with(&format!("hello {}, visitor ", lab.router())), "{page}");
     }
-    let log = engines[2].docker(&["logs", &web])?;
-    let served =
-        |who: &str| log.lines().filter(|line| line.starts_with(&format!("{who} "))).count();
-    ensure!(served(&client) >= 4 && served(lab.router()) == 3, "{log}");
+    eventually("the server has logged its clients", PATIENCE, || {
+        let log = engines[2].docker(&["logs", &web])?;
+        let served =
+            |who: &str| log.lines().filter(|line| line.starts_with(&format!("{who} "))).count();
+        ensure!(served(&client) >= 4 && served(lab.router()) == 3, "{log}");
+        Ok(())
+    })?;
 
     // A second database has other data. It is named, and nobody is led to it.
     image(&engines[2], "db")?;

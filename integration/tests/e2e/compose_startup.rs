@@ -70,7 +70,7 @@ fn stack(lab: &Lab) -> Result<()> {
     named(host, "boot_default/shell")?;
     has_health(host, "boot_web", &["unchecked"])?;
     get(8080, 20)?;
-    get(8081, 1)?;
+    eventually("the one-off container listens", SOON, || get(8081, 1))?;
 
     has_health(host, "boot_late", &["unhealthy"])?;
     eventually("the one-off container is admitted as `web`", SOON, || {

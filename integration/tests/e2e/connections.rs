@@ -150,13 +150,18 @@ fn half_closed(lab: &Lab) -> Result<()> {
         held(lab.fabric().command("python3"), &h1.address())?,
     ];
     let list = ["conntrack", "-L", "-p", "tcp", "--state", "CLOSE_WAIT"];
-    let mut listed = vec![h1.exec(&list)?];
-    for space in h1.hidden_namespaces() {
-        listed.push(space.exec(&list)?);
-    }
-    let entries: Vec<_> = listed.iter().flat_map(|text| text.lines()).collect();
-    // In the client's sandbox, in the host, in the network.
-    ensure!(entries.len() >= 3, "{listed:?}");
+    // An entry gets this state from the server's ACK, which may be delayed.
+    let entries = eventually("the connections are half closed", PATIENCE, || {
+        let mut listed = vec![h1.exec(&list)?];
+        for space in h1.hidden_namespaces() {
+            listed.push(space.exec(&list)?);
+        }
+        let entries: Vec<_> =
+            listed.iter().flat_map(|text| text.lines()).map(str::to_owned).collect();
+        // In the client's sandbox, in the host, in the network.
+        ensure!(entries.len() >= 3, "{listed:?}");
+        Ok(entries)
+    })?;
     for entry in entries {
         let seconds = entry.split_whitespace().nth(2).context("an entry has a time")?;
         ensure!(seconds.parse::<u32>()? > 3000, "{entry}");

@@ -157,8 +157,11 @@ fn ephemeral(lab: &Lab) -> Result<()> {
     let token = h1.overlayd(&["token", "create", "-q"])?.ok()?;
     h3.start_agent(&[])?;
     h3.overlayd(&["join", &h1.address(), "--token", token.trim(), "--ephemeral=10s"])?.ok()?;
-    let h3_is = h1.overlayd(&["node", "inspect", "h3"])?.ok()?;
-    ensure!(h3_is.contains("after 10 s without a manager"), "{h3_is}");
+    eventually("host 1 has the new node's records", SOON, || {
+        let h3_is = h1.overlayd(&["node", "inspect", "h3"])?.ok()?;
+        ensure!(h3_is.contains("after 10 s without a manager"), "{h3_is}");
+        Ok(())
+    })?;
     h1.overlayd(&["network", "create", "app", "--subnet", "10.9.0.0/29"])?.ok()?;
     eventually("host 3 knows it", SOON, || h3.overlayd(&["network", "inspect", "app"])?.ok())?;
     let web = h3.run("app", "web", &["sleep", "300"])?;

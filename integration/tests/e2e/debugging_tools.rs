@@ -26,15 +26,16 @@ fn all(lab: &Lab) -> Result<()> {
         ["env", "PASSWORD=s3cret-environment", "sh", "-c", "sleep 600; : s3cret-argument"];
     let _web = h1.run_with("app", "web", &flags, &program)?;
     let db = h2.run("app", "db", &["sleep", "600"])?;
-    eventually("web reaches db by name", PATIENCE, || ping(h1))?;
+    eventually("web reaches db by name", PATIENCE, || ping(h1, 1))?;
 
     exec(h1)?;
     capture(h1, db.v4())?;
     bugreport(h1)
 }
 
-fn ping(host: &Host) -> Result<()> {
-    host.overlayd(&["exec", "web", "--", "ping", "-4", "-n", "-c1", "-W1", "db"])?.ok().map(drop)
+fn ping(host: &Host, timeout_s: u64) -> Result<()> {
+    let timeout = format!("-W{timeout_s}");
+    host.overlayd(&["exec", "web", "--", "ping", "-4", "-n", "-c1", &timeout, "db"])?.ok().map(drop)
 }
 
 fn exec(host: &Host) -> Result<()> {
@@ -65,7 +66,7 @@ fn capture(host: &Host, db: &str) -> Result<()> {
     let all = start(&["web", "-w", "all.pcapng"])?;
     let query = start(&["web", "-w", "dns.pcapng", "-c", "1", "udp", "dst", "port", "53"])?;
     let limited = start(&["web", "-w", "small.pcapng", "--max-size", "1K"])?;
-    ping(host)?;
+    ping(host, PATIENCE.as_secs())?;
     stopped(counted.wait(PATIENCE)?, "2 packets captured, 0 dropped")?;
     stopped(query.wait(PATIENCE)?, "1 packet captured")?;
     let dns = read("dns.pcapng")?;

@@ -100,6 +100,7 @@ fn as_docker_has_them(lab: &Lab) -> Result<()> {
     ensure!(routes.contains("default via 10.77.0.1"), "{routes}");
 
     let taken = ["run", "--rm", "--network", "app", "--ip", "10.77.0.9", "image", "true"];
+    named(host, "app/one")?;
     let refusal = one.refusal(&taken)?;
     ensure!(refusal.contains("10.77.0.9 is in use on network app by one"), "{refusal}");
     let routes = one.docker(&["run", "--rm", "--network", "back", "image", "ip", "route"])?;
@@ -261,7 +262,7 @@ fn agent_dead_and_back(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
     ensure!(one.docker(&curl)? == "hello from h2");
-    lab.host(1).overlayd(&["verify"])?.ok()?;
+    eventually("the kernel is in sync", PATIENCE, || lab.host(1).overlayd(&["verify"])?.ok())?;
     ensure!(one.fetch("app", "http://web/")? == "hello from h2");
     Ok(())
 }
@@ -318,6 +319,16 @@ fn daemon_restart(lab: &Lab) -> Result<()> {
 pub(crate) fn named(host: &Host, name: &str) -> Result<()> {
     eventually(&format!("{name} is known"), PATIENCE, || {
         host.json(&["endpoint", "inspect", name]).map(drop)
+    })
+}
+
+/// Waits until `host` knows the endpoint that has this name on `owner`, and not an earlier one.
+pub(crate) fn learns(host: &Host, owner: &Host, name: &str) -> Result<()> {
+    eventually(&format!("{} has the current {name}", host.name()), PATIENCE, || {
+        let inspect = ["endpoint", "inspect", name];
+        let (current, known) = (owner.json(&inspect)?, host.json(&inspect)?);
+        ensure!(known["id"] == current["id"], "{known}");
+        Ok(())
     })
 }
 

@@ -149,7 +149,7 @@ fn health_and_ways(lab: &Lab) -> Result<()> {
     one.docker(&["network", "disconnect", "a", "both"])?;
     default_goes_by("shop_also")?;
     is_served()?;
-    host.overlayd(&["verify"])?.ok()?;
+    eventually("the kernel is in sync", PATIENCE, || host.overlayd(&["verify"])?.ok())?;
     one.docker(&["pause", "both"])?;
     is("unhealthy")?;
     one.docker(&["unpause", "both"])?;

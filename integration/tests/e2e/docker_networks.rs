@@ -60,7 +60,7 @@ fn made_in_docker(lab: &Lab) -> Result<()> {
     two.has_network("shop")?;
     one.docker(&["start", "web"])?;
     one.docker(&["rm", "--force", "web"])?;
-    no_endpoints(h1)?;
+    [h1, h2].into_iter().try_for_each(no_endpoints)?;
     for (engine, name) in [(&two, "shop"), (&one, "back")] {
         engine.docker(&["network", "rm", name])?;
     }

@@ -40,15 +40,16 @@ networks:
 pub(crate) const SERVER: &str = "
 import socket, sys, threading
 me = sys.argv[1].encode()
+udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); udp.bind(('::', 80))
 def datagrams():
-    s = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM); s.bind(('::', 80))
-    while True: s.sendto(me, s.recvfrom(99)[1])
+    while True: udp.sendto(me, udp.recvfrom(99)[1])
 def serve(c):
     with c:
         while c.recv(99): c.sendall(me)
 threading.Thread(target=datagrams, daemon=True).start()
 s = socket.socket(socket.AF_INET6); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 s.bind(('::', 80)); s.listen(64)
+print('ready', flush=True)
 while True: threading.Thread(target=serve, args=(s.accept()[0],), daemon=True).start()
 ";
 
@@ -152,6 +153,8 @@ fn drained(lab: &Lab) -> Result<()> {
     let before =
         client.until("both serve", |said| said.held_at("h1") > 0 && said.held_at("h2") > 0)?;
     let h1 = lab.host(1);
+    // The grace period starts between these two instants.
+    let requested = Instant::now();
     h1.overlayd(&["service", "drain", "web", "w2"])?.ok()?;
     let begun = Instant::now();
     let during =
@@ -162,8 +165,11 @@ fn drained(lab: &Lab) -> Result<()> {
     ensure!(listed.contains("drain") && listed.contains("end in"), "{listed}");
 
     let after = client.until("connections to h2 end", |said| said.held_at("h2") == 0)?;
-    let lived = begun.elapsed();
-    ensure!(lived > GRACE * 3 / 4 && lived < GRACE * 2, "they have lived for {lived:?}");
+    let (at_least, at_most) = (begun.elapsed(), requested.elapsed());
+    ensure!(
+        at_most > GRACE * 3 / 4 && at_least < GRACE * 2,
+        "they have lived for {at_least:?} to {at_most:?}"
+    );
     ensure!(after.held_at("h1") == before.held_at("h1"), "others ended too: {after:?}");
     h1.overlayd(&["service", "drain", "--undo", "web", "w2"])?.ok()?;
     client.until("new ones go there again", |said| said.fresh == "h2")?;
@@ -200,6 +206,9 @@ fn gone(lab: &Lab) -> Result<()> {
         (&["detach", "--drain", "front/w3"], GRACE * 3 / 4),
     ] {
         h2.overlayd(&attach)?.ok()?;
+        // The next client opens its connections only once, so host 1 must have the backend by then.
+        Client::start(lab.host(1), &shop.client, "web", 1)?
+            .until("the box gets connections", |said| said.fresh == "box")?;
         let mut client = Client::start(lab.host(1), &shop.client, "web", HELD)?;
         let before = client.until("the box serves", |said| said.held_at("box") > 0)?;
         let begun = Instant::now();
@@ -355,8 +364,9 @@ impl Shop {
             })?;
             backends.push(serve(host, &format!("w{}", at + 1))?);
         }
-        let client = lab.host(1).run("front", "client", &["sleep", "600"])?;
+        // In this order, the client's first rules have every backend.
         all_ready(lab, backends.len())?;
+        let client = lab.host(1).run("front", "client", &["sleep", "600"])?;
         Ok(Self { client, backends })
     }
 }
@@ -371,7 +381,10 @@ fn all_ready(lab: &Lab, count: usize) -> Result<()> {
 }
 
 fn serve(host: &Host, name: &str) -> Result<Sandbox> {
-    host.run_with("front", name, &["--service", "web"], &["python3", "-c", SERVER, host.name()])
+    let server = ["python3", "-c", SERVER, host.name()];
+    let mut backend = host.run_with("front", name, &["--service", "web"], &server)?;
+    backend.job().until("that it listens", SOON, |text| text.contains("ready").then_some(()))?;
+    Ok(backend)
 }
 
 pub(crate) fn apply(host: &Host, text: &str) -> Result<String> {

@@ -365,7 +365,7 @@ fn no_tunnel(lab: &Lab) -> Result<()> {
 
     // Between the hosts a firewall lets nothing through that belongs to tunnels.
     let there = h2.run("app", "there", &["sleep", "600"])?;
-    there.ping(here.v4())?;
+    eventually("the tunnel works", Duration::from_secs(20), || there.ping(here.v4()))?;
     let rule = "add table inet ovt-blocked; add chain inet ovt-blocked in { type filter hook prerouting priority -400; }; add rule inet ovt-blocked in udp dport 7949 drop";
     h2.exec(&["nft", rule])?;
     eventually("status says what is closed", Duration::from_secs(60), || {

@@ -35,8 +35,11 @@ fn history(lab: &Lab) -> Result<()> {
     h3.start_agent(&[])?;
     lab.converged()?;
     networks_are(h3, &expected)?;
-    let all = h1.overlayd(&["events", "--since", "1h"])?.ok()?;
-    ensure!(all.matches("agent h3 started: version").count() == 2, "{all}");
+    let all = eventually("h1 reaches the new agent of h3", DEADLINE, || {
+        let all = h1.overlayd(&["events", "--since", "1h"])?.ok()?;
+        ensure!(all.matches("agent h3 started: version").count() == 2, "{all}");
+        Ok(all)
+    })?;
     ensure!(all.matches("node h3 joined").count() == 1 && !all.contains(&token), "{all}");
 
     let mut follower =

@@ -58,6 +58,7 @@ fn vpn(lab: &Lab) -> Result<()> {
     host.overlayd(&create)?.explains(1, &["route to 10.77.0.0/16"])?;
 
     sh(host.namespace(), "ip rule add pref 0 to 10.77.0.0/16 lookup 52")?;
+    host.expect_problem("reply_routing", true)?;
     let outranked = problem(host, "reply_routing")?.context("priority 0 is not reported")?;
     ensure!(outranked["message"].to_string().contains("priority 0"), "{outranked}");
 

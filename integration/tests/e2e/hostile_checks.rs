@@ -110,7 +110,9 @@ fn confined(lab: &Lab) -> Result<()> {
     // Found in the container only; what the check may do is what `docker exec` may.
     run("web", "app")?;
     docker.docker(&["exec", "web", "sh", "-c", ": > /w/only-here"])?;
-    let check = format!("test -f /w/only-here && {{ {POWERS}; }} > /w/seen");
+    // The check repeats, so it replaces the file atomically.
+    let check =
+        format!("test -f /w/only-here && {{ {POWERS}; }} > /w/new && busybox mv /w/new /w/seen");
     apply(host, &service("in", "web", &check))?;
     backend(host, "in_in", "healthy", "")?;
     let seen = docker.docker(&["exec", "web", "busybox", "cat", "/w/seen"])?;

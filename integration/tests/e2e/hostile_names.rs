@@ -134,6 +134,7 @@ fn a_setting(lab: &Lab) -> Result<()> {
     // A manager may have any number.
     h1.overlayd(&["network", "create", "c"])?.ok()?;
     h1.overlayd(&["network", "create", "d"])?.ok()?;
+    knows(h1, "b")?;
     let names: Vec<Value> =
         h1.list(&["network", "ls"])?.iter().map(|network| network["name"].clone()).collect();
     ensure!(names == ["b", "c", "d"], "{names:?}");

@@ -192,7 +192,13 @@ fn own_way_out(lab: &Lab) -> Result<()> {
         h2.overlayd(&["detach", "shop_net/echo"])?.ok()?;
         let file = h1.home().join("stack.yaml");
         let file = file.to_string_lossy();
-        h1.overlayd(&["rm", "-f", &file])?.ok()?;
+        eventually("host 1 removes the unused stack", PATIENCE, || {
+            h1.overlayd(&["rm", "-f", &file])?.ok()
+        })?;
+        // The next round reuses the name.
+        eventually("host 2 has lost the network", PATIENCE, || {
+            h2.overlayd(&["network", "inspect", "shop_net"])?.fails(1)
+        })?;
         let routes = there.ip(&["route", "show", "table", "all"])?;
         ensure!(!routes.contains("eth"), "left behind: {routes}");
     }

@@ -100,7 +100,8 @@ fn hanging(lab: &Lab) -> Result<()> {
     let mut slow = host.command("strace");
     slow.args(["-f", "-e", "trace=unshare", "-e", "inject=unshare:delay_enter=15000000"]);
     slow.args(["-p", &host.agent_pid()?.to_string()]);
-    let slow = host.spawn_command(slow)?;
+    let mut slow = host.spawn_command(slow)?;
+    slow.until("that it is attached", SOON, |text| text.contains("attached").then_some(()))?;
     let late = host.spawn(&["run", "--network", "app", "--", "true"])?;
     eventually("status says that it hangs", SOON, || {
         let status = host.overlayd(&["status"])?.to_string();

@@ -42,12 +42,12 @@ fn find_each_other(lab: &Lab) -> Result<()> {
         h1.overlayd(&[&["network", "create", network][..], flags].concat())?.ok()?;
         knows(h2, network)?;
         let mut printer = h1.run(network, "ink", &["/usr/bin/python3", "-u", "-c", PRINTER])?;
-        printer.job().until("that it is ready", Duration::from_secs(10), |said| {
+        printer.job().until("that it is ready", Duration::from_secs(30), |said| {
             said.contains("ready").then_some(())
         })?;
         let finder = h2.run(network, "finder", &["sleep", "600"])?;
         let find = || finder.exec(&["/usr/bin/python3", "-c", FIND]);
-        finder.ping(printer.v4())?;
+        eventually("unicast works", Duration::from_secs(20), || finder.ping(printer.v4()))?;
         if network == "quiet" {
             ensure!(find()?.trim() == "None", "multicast leaves a host that was not asked to");
             continue;

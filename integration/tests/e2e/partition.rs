@@ -57,7 +57,9 @@ fn both_sides_work(lab: &Lab) -> Result<()> {
     h3.overlayd(&["network", "create", "right"])?.ok()?;
     let (left, right) =
         (h1.run("app", "left", &["sleep", "600"])?, h3.run("app", "right", &["sleep", "600"])?);
-    boxes[1].ping("right")?;
+    eventually("host 2 reaches the new endpoint", Duration::from_secs(10), || {
+        boxes[1].ping("right")
+    })?;
     boxes[0].ping("left")?;
     eventually("a name on the other side leads nowhere", Duration::from_secs(10), || {
         let found = boxes[0].resolve("s2", 4);
@@ -122,10 +124,13 @@ fn one_name_on_both_sides(lab: &Lab) -> Result<()> {
     }
     ensure!(seen.iter().all(|id| *id == seen[0]), "the hosts do not agree: {seen:?}");
     // Both endpoints keep their addresses and can be reached by them; the name is the first one's, everywhere.
-    let answers: Vec<_> =
-        boxes.iter().map(|client| client.resolve("db", 4)).collect::<Result<_>>()?;
-    ensure!(answers.iter().all(|answer| *answer == answers[0]), "{answers:?}");
-    ensure!(answers[0] == [first.v4()] || answers[0] == [second.v4()], "{answers:?}");
+    eventually("the DNS servers agree", Duration::from_secs(10), || {
+        let answers: Vec<_> =
+            boxes.iter().map(|client| client.resolve("db", 4)).collect::<Result<_>>()?;
+        ensure!(answers.iter().all(|answer| *answer == answers[0]), "{answers:?}");
+        ensure!(answers[0] == [first.v4()] || answers[0] == [second.v4()], "{answers:?}");
+        Ok(())
+    })?;
     eventually("both are reached by address", Duration::from_secs(10), || {
         boxes[2].ping(first.v4())?;
         boxes[2].ping(second.v4())

@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Scenario, eventually};
 
+use crate::docker::learns;
 use crate::names::SERVER;
+use crate::servers::knows;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     let docker = [Feature::OVERLAY, &[Feature::Docker]].concat();
@@ -192,6 +194,7 @@ fn errors(lab: &Lab) -> Result<()> {
     ])?
     .ok()?;
     refused(h1, "run --network lan -- true", &["h1 has no interface for network lan", "inspect"])?;
+    knows(h2, "lan")?;
     refused(h2, "run --network lan -- true", &["h2 has no interface eth7"])?;
     create_again(h1)?;
     refused(h1, "run --network other -p 80 -- true", &["cannot publish ports", "own address"])?;
@@ -271,6 +274,7 @@ fn containers(lab: &Lab) -> Result<()> {
     two.has_network("lan")?;
     let web = ["run", "-d", "--network", "lan", "--name", "web", "-p", "8080:80", "image"];
     two.docker(&[&web[..], &["httpd", "-f", "-h", "/www"]].concat())?;
+    learns(h1, h2, "lan/web")?;
     let page = one.fetch("lan", "http://web/")?;
     ensure!(page == "hello from h2", "{page}");
     let client = h1.run("lan", "client", &["sleep", "600"])?;
@@ -282,6 +286,7 @@ fn containers(lab: &Lab) -> Result<()> {
     // Again and again: each time the interface comes back to the host, and goes.
     for _ in 0..3 {
         two.docker(&["restart", "-t", "0", "web"])?;
+        learns(h1, h2, "lan/web")?;
         ensure!(one.fetch("lan", "http://web/")? == "hello from h2");
     }
     two.docker(&["rm", "--force", "web"])?;

@@ -30,7 +30,10 @@ fn refused(lab: &Lab) -> Result<()> {
     // A port that leaves host 2 out, or one to choose, is not in that process's way.
     let chosen = stack(h2, "8080-8081:80")?;
     h2.overlayd(&["apply", "-f", &chosen])?.ok()?;
-    let ports = h1.json(&["service", "inspect", "shop_web"])?["ports"].clone();
+    let service = eventually("host 1 has the service", Duration::from_secs(10), || {
+        h1.json(&["service", "inspect", "shop_web"])
+    })?;
+    let ports = &service["ports"];
     ensure!(ports[0]["published"] == 8081, "{ports}");
     h1.overlayd(&["rm", "-f", &file])?.ok()?;
 

@@ -83,10 +83,13 @@ fn old_disk(lab: &Lab, booted: bool) -> Result<()> {
             ensure!(names == ["before", "fresh", "there"], "{names:?}");
             Ok(())
         })?;
-        let problems = host.json(&["status"])?["problems"].clone();
-        let codes = problems.as_array().into_iter().flatten().map(|problem| &problem["code"]);
-        let expected = (host.name() == h3.name()).then_some("endpoints_lost");
-        ensure!(codes.eq(expected), "{problems}");
+        eventually("only the restored host has a problem", SOON, || {
+            let problems = host.json(&["status"])?["problems"].clone();
+            let codes = problems.as_array().into_iter().flatten().map(|problem| &problem["code"]);
+            let expected = (host.name() == h3.name()).then_some("endpoints_lost");
+            ensure!(codes.eq(expected), "{problems}");
+            Ok(())
+        })?;
     }
     eventually("the new one talks", SOON, || {
         fresh.ping("there")?;

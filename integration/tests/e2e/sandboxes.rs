@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use integration::{Host, Lab, Scenario, binary, eventually};
 use rustix::process::Signal;
 
+use crate::docker::named;
 use crate::names::SERVER;
 use crate::servers::knows;
 
@@ -56,6 +57,7 @@ fn on_several_networks(lab: &Lab) -> Result<()> {
     let flags = ["--network", "app", "--ip", "10.77.0.9", "--label", "tier=front"];
     let both = h1.run_with("back", "both", &flags, SERVER)?;
     let on = |network: &str| h2.json(&["endpoint", "inspect", &format!("{network}/both")]);
+    named(h2, "app/both")?;
     ensure!(on("app")?["ips"][0] == "10.77.0.9", "an address goes to the network that has it");
     for (peer, name) in [(&back, "peer.back"), (&app, "peer.app")] {
         let page = eventually(name, SOON, || both.curl(&format!("http://{name}/")))?;
@@ -157,7 +159,7 @@ fn a_killed_cli(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let host = lab.host(1);
     host.overlayd(&["network", "create", "app"])?.ok()?;
-    let before = host.traces()?;
+    let before = host.settled_traces()?;
     let mut sandbox = host.run("app", "web", &["sleep", "600"])?;
     let pid = sandbox.pid();
     sandbox.job().signal(Signal::KILL)?;
@@ -175,7 +177,7 @@ fn ended_meanwhile(lab: &Lab) -> Result<()> {
     lab.form_cluster()?;
     let (host, other) = (lab.host(1), lab.host(2));
     host.overlayd(&["network", "create", "app"])?.ok()?;
-    let before = host.traces()?;
+    let before = host.settled_traces()?;
     let (gone, stays) =
         (host.run("app", "gone", &["sleep", "600"])?, host.run("app", "stays", &["sleep", "600"])?);
     host.kill_agent()?;

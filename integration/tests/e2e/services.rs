@@ -6,7 +6,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use integration::{Host, Lab, Sandbox, Scenario, eventually};
 
+use crate::docker::named;
 use crate::names::SERVER;
+use crate::physical::in_sync;
 
 pub(crate) fn scenarios() -> Vec<Scenario> {
     vec![
@@ -77,6 +79,7 @@ fn applied_and_removed(lab: &Lab) -> Result<()> {
 
     // Whoever is on the network keeps it.
     let web = h1.run_with("shop_front", "w1", &["--service", "shop_web"], SERVER)?;
+    named(h2, "shop_front/w1")?;
     ensure!(h2.overlayd(&["rm", "-f", &file])?.code == 1, "a network in use is removed");
     drop(web);
     eventually("everything is removed", Duration::from_secs(10), || {
@@ -175,9 +178,7 @@ fn dead_agents(lab: &Lab) -> Result<()> {
         ask(&client, "http://web/", 10)?;
     }
     lab.all_alive()?;
-    let verify = lab.host(1).overlayd(&["verify"])?;
-    ensure!(verify.code == 0, "{verify}");
-    Ok(())
+    in_sync(lab.host(1))
 }
 
 fn health_gates(lab: &Lab) -> Result<()> {

@@ -28,10 +28,13 @@ fn all(lab: &Lab) -> Result<()> {
     monitoring(&hosts).context("monitoring")?;
     kafka(&hosts).context("kafka")?;
     for host in lab.hosts() {
-        let status = host.json(&["status"])?;
-        // The lab has no upstream DNS server, and some of these programs look for updates.
-        let problems = status["problems"].as_array().context("a list")?;
-        ensure!(problems.iter().all(|it| it["code"] == "dns_upstream_down"), "{status}");
+        eventually("the host has no problem", PATIENCE, || {
+            let status = host.json(&["status"])?;
+            // The lab has no upstream DNS server, and some of these programs look for updates.
+            let problems = status["problems"].as_array().context("a list")?;
+            ensure!(problems.iter().all(|it| it["code"] == "dns_upstream_down"), "{status}");
+            Ok(())
+        })?;
     }
     at_once(engines, |engine| {
         drop(engine);
@@ -74,8 +77,11 @@ fn wordpress(hosts: &Hosts<'_>) -> Result<()> {
         })?;
         posts += &format!("{post}\n");
         for host in hosts.addresses() {
-            let page = hosts.ask(&[&format!("{host}:8000")])?;
-            ensure!(page == posts, "{page}");
+            eventually("the post is shown", PATIENCE, || {
+                let page = hosts.ask(&[&format!("{host}:8000")])?;
+                ensure!(page == posts, "{page}");
+                Ok(())
+            })?;
         }
     }
     Ok(())

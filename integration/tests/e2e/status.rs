@@ -35,9 +35,12 @@ fn outages(lab: &Lab) -> Result<()> {
     ensure!(web.resolve("www.example.test", 4).is_err());
     let text = fails(manager, "dns_upstream_down")?;
     ensure!(text.contains(lab.router()) && text.contains("reported by: h3\n"), "{text}");
-    let status = manager.json(&["status"])?;
-    ensure!(status["problems"] == json!([]), "{status}");
-    ensure!(status["cluster_problems"]["problems"][0]["nodes"] == json!(["h3"]), "{status}");
+    eventually("only the worker has the problem", SOON, || {
+        let status = manager.json(&["status"])?;
+        ensure!(status["problems"] == json!([]), "{status}");
+        ensure!(status["cluster_problems"]["problems"][0]["nodes"] == json!(["h3"]), "{status}");
+        Ok(())
+    })?;
     manager.overlayd(&["status", "--check", "--local"])?.ok()?;
     ensure!(worker.json(&["status"])?.get("cluster_problems").is_none());
     has_metric(manager, r#"cluster_problem_hosts{code="dns_upstream_down",severity="error"} 1"#)?;

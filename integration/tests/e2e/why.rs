@@ -87,19 +87,22 @@ fn faults(lab: &Lab) -> Result<()> {
         ensure!(first(&answer, "not_checked").is_none(), "{answer:#}");
         Ok(())
     })?;
-    let text = |host: &Host, from, to| {
-        eventually("why succeeds", TIMEOUT, || host.overlayd(&["why", from, to])?.ok())
+    // `why` also succeeds if a host responds too late for some stages.
+    let text = |host: &Host, from, to, words: &str| {
+        eventually(&format!("why says {words}"), TIMEOUT, || {
+            let text = host.overlayd(&["why", from, to])?.ok()?;
+            ensure!(text.contains(words), "{text}");
+            Ok(text)
+        })
     };
-    let pinged = text(h1, "web", "job")?;
-    ensure!(pinged.contains("Ping works."), "{pinged}");
-    let from_worker = text(h3, "job", "db:5432")?;
-    let text = text(h1, "web", "db:5432")?;
+    text(h1, "web", "job", "Ping works.")?;
+    let from_worker = text(h3, "job", "db:5432", "listener   not checked: only a manager")?;
+    let text = text(h1, "web", "db:5432", "works.\n")?;
     ensure!(text.contains("1 of 1 healthy: db-1 on h2") && text.ends_with("works.\n"), "{text}");
 
     // A worker probes only from its own endpoints, and learns nothing of other hosts' processes.
     h3.overlayd(&["why", "web", "db:5432"])?.explains(1, &["worker"])?;
-    let is_skipped = from_worker.contains("listener   not checked: only a manager");
-    ensure!(is_skipped && !from_worker.contains("python"), "{from_worker}");
+    ensure!(!from_worker.contains("python"), "{from_worker}");
 
     let [net1, net2, net3] = [h1, h2, h3].map(Host::namespace);
     let (fabric, inside_db) = (lab.fabric(), &Namespace::of_process(db.pid()));
