@@ -203,7 +203,7 @@ async fn icmp_errors_are_accepted_only_from_the_peer() {
     for (from, told) in [(b.sandbox("f"), "nothing"), (a.sandbox("d"), "refused")] {
         let mut asks = Child::run(&b.sandbox("e"), ASK, &[]);
         sh(&from, &format!("python3 -c '{ERROR}'"));
-        assert_eq!(asks.line(), told);
+        assert_eq!(asks.ask(), told);
     }
 }
 
@@ -227,16 +227,9 @@ async fn policies_cannot_be_bypassed() {
     assert!(!pings(&f, &format!("{link_local}%eth0")));
     // by a frame for all, and by the router of the other host, as from one who may
     let heard = |from: &Netns, to_mac: &str, source: &str| {
-        let listen = || Command::new("python3").args(["-c", LISTEN]).stdout(Stdio::piped()).spawn();
-        let mut listener = e.run(listen).expect("entered").expect("python3 runs");
-        let mut out = BufReader::new(listener.stdout.take().expect("piped"));
-        let mut said = String::new();
-        out.read_line(&mut said).expect("a line");
+        let mut listener = Child::run(&e, LISTEN, &[]);
         sh(from, &format!("python3 -c '{SEND}' {to_mac} {source}"));
-        said.clear();
-        out.read_line(&mut said).expect("a line");
-        listener.wait().expect("ended");
-        said.trim() == "heard"
+        listener.ask() == "heard"
     };
     let router = b.intent.networks[&APP].router_mac.to_string();
     assert!(!heard(&f, "ff:ff:ff:ff:ff:ff", "10.128.1.10"));
@@ -297,13 +290,14 @@ async fn a_published_port_stays_open_to_all_and_no_other() {
     assert!(ask(&lab.hosts[0].sandbox("c"), "tcp", E[0]).starts_with('e'));
 }
 
-/// Says "ready", and then whether a datagram comes to port 9 within a second.
+/// Says "ready", and after a line of input whether a datagram has come to port 9 or comes within a second.
 const LISTEN: &str = r#"
 import socket
 s = socket.socket(2, 2)
 s.bind(("", 9))
 s.settimeout(1)
 print("ready", flush=True)
+input()
 try:
     s.recv(99)
     print("heard")
@@ -359,7 +353,7 @@ while sys.stdin.readline():
         print("ended", flush=True)
 "#;
 
-/// Asks `d`, and says what becomes of the next answer.
+/// Asks `d`, and after a line of input says what becomes of the next answer.
 const ASK: &str = r#"
 import socket
 s = socket.socket(2, 2)
@@ -369,6 +363,7 @@ s.settimeout(2)
 s.send(b"x")
 s.recv(99)
 print("ready", flush=True)
+input()
 try:
     s.recv(99)
 except ConnectionRefusedError:
