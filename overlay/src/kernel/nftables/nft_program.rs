@@ -19,10 +19,20 @@ use crate::kernel::netns::Netns;
 pub(crate) async fn run(ns: &Netns, input: String) -> Result<(), NftError> {
     let mut command = Command::new("nft");
     command.args(["-f", "-"]);
-    run_command(ns, command, input).await
+    let limit = time_limit(&input);
+    run_command(ns, command, input, limit).await
 }
 
-async fn run_command(ns: &Netns, mut command: Command, input: String) -> Result<(), NftError> {
+fn time_limit(script: &str) -> Duration {
+    TIMEOUT + PER_BYTE * u32::try_from(script.len()).unwrap_or(u32::MAX)
+}
+
+async fn run_command(
+    ns: &Netns,
+    mut command: Command,
+    input: String,
+    limit: Duration,
+) -> Result<(), NftError> {
     let script = file_of(&input).map_err(NftError::Run)?;
     let runtime = Handle::current();
     let start = move || {
@@ -34,7 +44,6 @@ async fn run_command(ns: &Netns, mut command: Command, input: String) -> Result<
         io::ErrorKind::NotFound => NftError::Missing,
         _ => NftError::Run(e),
     })?;
-    let limit = TIMEOUT + PER_BYTE * u32::try_from(input.len()).unwrap_or(u32::MAX);
     let output = timeout(limit, child.wait_with_output()).await;
     let output = output.map_err(|_| NftError::Timeout(limit))?.map_err(NftError::Run)?;
     if !output.status.success() {
@@ -69,8 +78,9 @@ fn file_of(text: &str) -> io::Result<File> {
 
 const ERROR: &str = "Error: ";
 
-/// A small script takes 20 ms, one of 180,000 elements (6 MB) some 4 s.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// A small script takes 20 ms, one of 180,000 elements (6 MB) some 4 s. The first one after boot also waits for kernel modules,
+/// which takes seconds on an overloaded host. Killing a slow `nft` discards its work, so the limit is only for one that hangs.
+const TIMEOUT: Duration = Duration::from_secs(30);
 const PER_BYTE: Duration = Duration::from_micros(10);
 
 #[cfg(test)]
@@ -89,6 +99,14 @@ mod tests {
         assert_eq!(first_error(""), None);
     }
 
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn slow_process_may_finish() {
+        let (ns, script) = (Netns::current().expect("a namespace"), "sleep 6\n");
+        let result = run_command(&ns, Command::new("sh"), script.into(), time_limit(script)).await;
+        assert!(result.is_ok(), "{result:?}");
+    }
+
     /// A shell stands in for `nft`, because no script makes every version of `nft` hang.
     #[tokio::test]
     #[ignore = "needs root"]
@@ -97,7 +115,8 @@ mod tests {
         let mut shell = Command::new("sh");
         shell.current_dir(dir.path());
         let ns = Netns::current().expect("a namespace");
-        let result = run_command(&ns, shell, "echo $$ > pid; exec sleep 60\n".into()).await;
+        let script = "echo $$ > pid; exec sleep 60\n".into();
+        let result = run_command(&ns, shell, script, Duration::from_secs(5)).await;
         assert!(matches!(result, Err(NftError::Timeout(_))), "{result:?}");
 
         let pid = fs::read_to_string(dir.path().join("pid")).expect("the shell wrote its pid");
