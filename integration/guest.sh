@@ -2,12 +2,28 @@
 # Runs a command on Debian's kernel, in a guest under QEMU that has this machine's files and no network: for what the kernel here lacks, such as
 # WireGuard. Emulated, so some ten times slower than here. What the command writes is gone afterwards.
 #   integration/guest.sh ip link add wg0 type wireguard
+# With `--bridge NETNS` first, the guest gets the virtio NICs ovt-nic1 and ovt-nic2, on br0 of the network namespace at that path.
 # Fetches the kernel once, and installs nothing else.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 kernel="${CARGO_TARGET_DIR:-$PWD/target}/guest"
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
+
+enter=() nics=()
+if [ "${1:-}" = --bridge ]; then
+    enter=(nsenter "--net=$2")
+    shift 2
+    printf '#!/bin/sh\nexec ip link set "$1" master br0 up\n' >"$dir/ifup"
+    chmod +x "$dir/ifup"
+    # Both NICs offload checksums and segmentation when they send. The second has no receive offloads, so this machine's kernel completes
+    # the checksums of its packets, and the guest verifies them.
+    options=('' '' ',guest_csum=off,guest_tso4=off,guest_tso6=off,guest_ecn=off,guest_ufo=off')
+    for n in 1 2; do
+        nics+=(-netdev "tap,id=nic$n,ifname=ovt-tap$n,vnet_hdr=on,script=$dir/ifup,downscript=no")
+        nics+=(-device "virtio-net-pci,netdev=nic$n,romfile=${options[n]}")
+    done
+fi
 
 if [ ! -e "$kernel/vmlinuz" ]; then
     find_package() { apt-cache depends linux-image-amd64 2>/dev/null | awk '/Depends:/ { print $2; exit }'; }
@@ -44,8 +60,12 @@ export PATH=/bin:/sbin
 mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t devtmpfs dev /dev
-modprobe -a virtio_pci 9pnet_virtio 9p tun
+modprobe -a virtio_pci 9pnet_virtio 9p tun virtio_net
+# The first `nft` would load these one by one. Under emulation that takes up to 13 s, and an endpoint must be ready in 10 s.
+modprobe -a nf_tables nf_conntrack_netlink nft_chain_nat nft_ct nft_fib_inet nft_hash nft_limit nft_masq nft_meta_bridge nft_nat \
+    nft_numgen nft_objref nft_redir nft_reject_inet nft_socket bridge veth vxlan wireguard
 mount -t 9p -o ro,trans=virtio,version=9p2000.L,msize=524288,cache=loose files /host
+for n in 1 2; do [ ! -e /sys/class/net/eth$((n - 1)) ] || ip link set eth$((n - 1)) name ovt-nic$n; done
 cd /host
 mount -t proc proc proc
 mount -t sysfs sys sys
@@ -81,8 +101,10 @@ realpath . "$kernel/.." >"$root/places"
 } >"$root/command"
 (cd "$root" && find . | busybox cpio -o -H newc >"$dir/initrd" 2>/dev/null)
 
-qemu-system-x86_64 -accel tcg,thread=multi -smp 2 -m 3072 -nodefaults -display none -serial stdio -no-reboot \
-    -kernel "$kernel/vmlinuz" -initrd "$dir/initrd" -append 'console=ttyS0 quiet panic=-1' \
+# These options make the guest faster under emulation.
+tuning='mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests'
+"${enter[@]}" qemu-system-x86_64 -accel tcg,thread=multi -smp 2 -m 3072 -nodefaults -display none -serial stdio -no-reboot "${nics[@]}" \
+    -kernel "$kernel/vmlinuz" -initrd "$dir/initrd" -append "console=ttyS0 quiet panic=-1 $tuning" \
     -virtfs local,path=/,mount_tag=files,security_model=none,readonly=on,multidevs=remap </dev/null 2>&1 |
     tr -d '\r' | tee "$dir/said"
 code=$(sed -n 's/^guest: exit //p' "$dir/said")

@@ -1,6 +1,7 @@
 # Sourced after deploy/setup.sh: what tests and benchmarks run besides overlayd.
 need ping iputils-ping
 need tcpdump tcpdump
+need ethtool ethtool
 need conntrack conntrack
 need curl curl
 need xz xz-utils

@@ -76,11 +76,7 @@ impl Fabric {
         self.namespace
             .ip(&words(&format!("link add {port} type veth peer name eth0 netns {name}")))?;
         self.namespace.ip(&words(&format!("link set {port} master br0 up")))?;
-        host.ip(&words(&format!("addr add {}/24 dev eth0", address(self.hosts))))?;
-        host.ip(&words(&format!("addr add {}/64 dev eth0", address_v6(self.hosts))))?;
-        host.ip(&words("link set eth0 up"))?;
-        host.ip(&words(&format!("route add default via {ROUTER}")))?;
-        host.ip(&words(&format!("-6 route add default via {ROUTER_V6}")))?;
+        configure_nic(&host, self.hosts)?;
         Ok(host)
     }
 
@@ -105,6 +101,15 @@ impl Fabric {
     fn nft(&self, script: &str) -> Result<()> {
         process::output(self.namespace.command("nft").arg(script)).map(drop)
     }
+}
+
+/// Brings up `eth0` of host `n`, with its addresses and default routes.
+pub(crate) fn configure_nic(host: &Namespace, n: usize) -> Result<()> {
+    host.ip(&words(&format!("addr add {}/24 dev eth0", address(n))))?;
+    host.ip(&words(&format!("addr add {}/64 dev eth0", address_v6(n))))?;
+    host.ip(&words("link set eth0 up"))?;
+    host.ip(&words(&format!("route add default via {ROUTER}")))?;
+    host.ip(&words(&format!("-6 route add default via {ROUTER_V6}"))).map(drop)
 }
 
 /// Underlay address of host `n`.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
@@ -47,6 +47,8 @@ pub enum Feature {
     Wireguard,
     /// VLANs, and interfaces that share one and its MAC.
     Ipvlan,
+    /// The virtio NICs that `integration/guest.sh --bridge` gives its guest.
+    Virtio,
     /// QEMU, and Debian's packages, one of which has another kernel.
     Guest,
     /// A git URL in `OVERLAYD_TEST_GIT_URL`, which enables the test that builds overlayd with `cargo install`.
@@ -94,6 +96,7 @@ impl fmt::Display for Feature {
             Self::Netavark => "netavark",
             Self::Wireguard => "wireguard",
             Self::Ipvlan => "ipvlan",
+            Self::Virtio => "virtio",
             Self::Guest => "guest",
             Self::GitUrl => "git-url",
             Self::Released(release) => release.commit(),
@@ -110,12 +113,18 @@ pub fn missing(needed: &[Feature]) -> Option<(Feature, String)> {
 }
 
 /// Whether the environment promises that the machine has it, so that lacking it is a failure: `OVERLAYD_TEST_EXPECT`, a list of
-/// features separated by commas, or `all`, which leaves out `no-vxlan`, `netavark`, `wireguard`, `ipvlan`, `git-url` and the released
-/// commits (a checkout may lack their history).
+/// features separated by commas, or `all`, which leaves out `no-vxlan`, `netavark`, `wireguard`, `ipvlan`, `virtio`, `git-url` and the
+/// released commits (a checkout may lack their history).
 pub(crate) fn is_expected(feature: Feature) -> bool {
     let expected = std::env::var("OVERLAYD_TEST_EXPECT").unwrap_or_default();
-    let others =
-        [Feature::NoVxlan, Feature::Netavark, Feature::Wireguard, Feature::Ipvlan, Feature::GitUrl];
+    let others = [
+        Feature::NoVxlan,
+        Feature::Netavark,
+        Feature::Wireguard,
+        Feature::Ipvlan,
+        Feature::Virtio,
+        Feature::GitUrl,
+    ];
     let of_all = !others.contains(&feature) && !matches!(feature, Feature::Released(_));
     expected.split(',').any(|name| name == feature.to_string() || (name == "all" && of_all))
 }
@@ -132,6 +141,9 @@ fn probe() -> BTreeMap<Feature, String> {
     }
     if std::env::var_os("OVERLAYD_TEST_GIT_URL").is_none() {
         lacking.insert(Feature::GitUrl, "a full build: set OVERLAYD_TEST_GIT_URL".to_owned());
+    }
+    if !Path::new("/sys/class/net/ovt-nic1").exists() {
+        lacking.insert(Feature::Virtio, "runs only in the QEMU guest".to_owned());
     }
     if !rustix::process::geteuid().is_root() {
         for feature in [
@@ -257,8 +269,8 @@ fn is_installed(program: &str) -> bool {
 }
 
 const PROGRAMS: &[&str] = &[
-    "bridge", "curl", "dig", "getent", "ip", "named", "nft", "nsenter", "ping", "python3",
-    "setpriv", "ss", "sysctl", "tcpdump",
+    "bridge", "curl", "dig", "ethtool", "getent", "ip", "named", "nft", "nsenter", "ping",
+    "python3", "setpriv", "ss", "sysctl", "tcpdump",
 ];
 
 const SERVERS: &[&str] = &["iperf3", "nginx", "psql", "wrk"];

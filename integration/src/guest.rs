@@ -2,24 +2,45 @@
 
 use anyhow::{Result, ensure};
 
+use crate::fabric::configure_nic;
 use crate::features::Feature;
 use crate::lab::Lab;
+use crate::process::run;
 
 impl Lab {
-    /// Runs a scenario of the calling test program on Debian's kernel, which has `feature`.
+    /// Runs scenarios of the calling test program in one boot of Debian's kernel. Each comes with the feature that it needs there.
+    ///
+    /// The guest's NICs are on this lab's fabric, so this lab must have no hosts.
     ///
     /// # Errors
-    /// It fails there: says what it said.
-    pub fn in_a_guest(&self, scenario: &str, feature: Feature) -> Result<()> {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/guest.sh");
-        let mut command = self.command(script);
-        command.arg(std::env::current_exe()?).args([scenario, "--exact", "--nocapture"]);
+    /// A scenario fails or does not run. The error has the guest's output.
+    pub fn in_a_guest(&self, scenarios: &[(&str, Feature)]) -> Result<()> {
+        let mut command = self.command(concat!(env!("CARGO_MANIFEST_DIR"), "/guest.sh"));
+        if scenarios.iter().any(|(_, feature)| *feature == Feature::Virtio) {
+            command.arg("--bridge").arg(self.fabric().path());
+        }
+        // The test program takes one name at a time.
+        command.args(["sh", "-ec", r#"for name; do "$0" "$name" --exact --nocapture; done"#]);
+        command.arg(std::env::current_exe()?).args(scenarios.iter().map(|(name, _)| name));
+        let features: Vec<_> = scenarios.iter().map(|(_, feature)| feature.to_string()).collect();
         let output = command
-            .env("OVERLAYD_TEST_EXPECT", feature.to_string())
+            .env("OVERLAYD_TEST_EXPECT", features.join(","))
             .env("OVERLAYD_TEST_SLOWNESS", "5")
             .output()?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success() && said.contains("1 passed"), "in the guest: {said}");
+        let [stdout, stderr] = [&output.stdout, &output.stderr].map(|s| String::from_utf8_lossy(s));
+        let passed = stdout.matches("1 passed").count() == scenarios.len();
+        ensure!(output.status.success() && passed, "in the guest: {stdout}{stderr}");
         Ok(())
+    }
+
+    /// In the guest, replaces the link of host `n` with the virtio NIC of that number. The host keeps its addresses.
+    ///
+    /// # Errors
+    /// There is no such NIC.
+    pub fn use_virtio_nic(&self, n: usize) -> Result<()> {
+        let (netns, nic) = (self.host(n).namespace(), format!("ovt-nic{n}"));
+        netns.ip(&["link", "del", "eth0"])?;
+        run("ip", ["link", "set", &nic, "netns", &netns.path().to_string_lossy(), "name", "eth0"])?;
+        configure_nic(netns, n)
     }
 }

@@ -324,7 +324,7 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
 
 /// The same on a machine whose kernel has no WireGuard.
 fn by_the_kernel_of_a_guest(lab: &Lab) -> Result<()> {
-    lab.in_a_guest(BY_THE_KERNEL, Feature::Wireguard)
+    lab.in_a_guest(&[(BY_THE_KERNEL, Feature::Wireguard)])
 }
 
 fn all_talk(what: &str, sandboxes: &[&Sandbox]) -> Result<()> {

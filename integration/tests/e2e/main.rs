@@ -33,6 +33,7 @@ mod errors;
 mod events;
 mod fast_path;
 mod fast_path_differential;
+mod fast_path_hosts;
 mod faults;
 mod firewall;
 mod firewalls;
@@ -141,6 +142,7 @@ fn main() -> ExitCode {
         cni::scenarios(),
         command::scenarios(),
         fast_path_differential::scenarios(),
+        fast_path_hosts::scenarios(),
         faults::scenarios(),
         firewall::scenarios(),
         forwarding::scenarios(),

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use integration::{Engine, Feature, Host, Lab, Scenario, eventually};
 
 use crate::docker::learns;
+use crate::fast_path_hosts::VIRTIO;
 use crate::names::SERVER;
 use crate::servers::knows;
 
@@ -19,7 +20,7 @@ pub(crate) fn scenarios() -> Vec<Scenario> {
         Scenario::new("physical::a_range_serves_all_hosts", 2, ranges),
         Scenario::new(IN_A_GUEST, 2, vlans_and_ipvlan)
             .needs(&[Feature::OVERLAY, &[Feature::Ipvlan]].concat()),
-        Scenario::new("physical::vlans_and_ipvlan_of_a_guest", 0, guest).needs(&[
+        Scenario::new("physical::vlans_ipvlan_and_virtio_of_a_guest", 0, guest).needs(&[
             Feature::Root,
             Feature::Programs,
             Feature::Guest,
@@ -342,9 +343,9 @@ fn vlans_and_ipvlan(lab: &Lab) -> Result<()> {
     in_sync(h2)
 }
 
-/// The same on a machine whose kernel has neither.
+/// The same on a machine whose kernel has neither, and then the fast path on that guest's NICs.
 fn guest(lab: &Lab) -> Result<()> {
-    lab.in_a_guest(IN_A_GUEST, Feature::Ipvlan)
+    lab.in_a_guest(&[(IN_A_GUEST, Feature::Ipvlan), (VIRTIO, Feature::Virtio)])
 }
 
 /// The kernel has what it should have.
