@@ -2,13 +2,27 @@
 # Builds overlayd and the benchmarks for release and prints what networks and services cost, as tables: as root, half an hour beside the build.
 # Takes parts to run (east-west, fast-path, flows, encryption, tunnels, mesh, scale, apply, spread, start, names, recover, crowd, endpoints) and --brief, which only shows that they work. OVERLAYD_BIN names a binary to use
 # instead of one that is built. docs/benchmarks.md has the results. OVERLAYD_BENCH_CHART names an SVG file for the chart of fast-path.
+# OVERLAYD_BENCH_WIREGUARD_GO is the absolute path of the wireguard-go that encryption compares with (default: that of Debian's testing suite).
 set -euo pipefail
 # cargo runs the benchmarks in another directory.
 if [ -n "${OVERLAYD_BENCH_CHART:-}" ]; then OVERLAYD_BENCH_CHART=$(realpath "$OVERLAYD_BENCH_CHART"); fi
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup.sh
 . integration/programs.sh
+. integration/debian.sh
 stage "packages" install_missing
+if [ -z "${OVERLAYD_BENCH_WIREGUARD_GO:-}" ] && [[ $# -eq 0 || " $* " == *" encryption "* ]]; then
+    unpacked=$(realpath -m "${CARGO_TARGET_DIR:-target}")/wireguard-go
+    # Not in a condition, where bash would ignore the function's `set -e`.
+    set +e
+    unpack_debian forky "$unpacked" wireguard-go
+    set -e
+    if [ -d "$unpacked" ]; then
+        export OVERLAYD_BENCH_WIREGUARD_GO=$unpacked/usr/bin/wireguard-go
+        # The package's version can be newer than the one that the program prints.
+        zcat "$unpacked/usr/share/doc/wireguard-go/changelog.Debian.gz" | sed -n '1s/).*/)/p'
+    fi
+fi
 if [ -z "${OVERLAYD_BIN:-}" ]; then stage "build" cargo build --locked --release --package overlayd; fi
 stage "build benchmarks" cargo bench --locked --package integration --bench services --no-run
 if [ "$(id -u)" -ne 0 ]; then

@@ -1,6 +1,10 @@
-//! Compares encrypted and unencrypted networks with the underlay, and with VXLAN over other userspace WireGuard implementations.
+//! Compares an encrypted network with wireguard-go, an unencrypted network and the underlay.
+//!
+//! `OVERLAYD_BENCH_WIREGUARD_GO` is the path of a current wireguard-go. The installed one is not used: Debian 12's has no offloads.
 
+use std::ffi::OsStr;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -9,41 +13,31 @@ use integration::{Host, Job, Lab, Namespace, Sandbox, eventually};
 
 use crate::Effort;
 use crate::load::{IPERF, Server, iperf_server, latency, streams};
-use crate::stats::{Turns, median};
+use crate::stats::{Turns, median, quartiles};
 use crate::work;
 
 pub(crate) fn run(effort: &Effort) -> Result<()> {
     let lab = Lab::quiet(2)?;
     lab.form_cluster()?;
     let _servers = serve(lab.host(2).namespace(), lab.host(2))?;
-    let mut ways = vec![
+    println!("\n### Encryption\n");
+    let mut ways = Vec::new();
+    match std::env::var_os("OVERLAYD_BENCH_WIREGUARD_GO") {
+        Some(program) => ways.push(Way::wireguard_go(&lab, &program)?),
+        None => println!("Not measured: wireguard-go, which integration/bench.sh downloads.\n"),
+    }
+    ways.extend([
         Way::network(&lab, "encrypted network", "sealed", "--encrypted")?,
         Way::network(&lab, "unencrypted network", "plain", "--encrypted=false")?,
         Way::hosts(&lab, "host to host, no overlay", lab.host(2).address().parse()?, Vec::new()),
-    ];
-    let others = [
-        ("boringtun-cli", &["--foreground", "--disable-drop-privileges"][..]),
-        ("wireguard-go", &["--foreground"]),
-    ];
-    for (number, (program, args)) in others.into_iter().enumerate() {
-        if Command::new(program).arg("--version").output().is_err() {
-            println!("\nNot measured: {program} is not installed.");
-            continue;
-        }
-        let (to, jobs) = other(&lab, number, program, args)?;
-        ways.push(Way::hosts(&lab, &format!("VXLAN in {program}"), to, jobs));
-    }
-    // where each end of a stream is, too; else both ends of a tunnel often share a core
+    ]);
+    // Without pinning, both ends of a tunnel often share a core.
     for core in 0..2 {
         work::keep_on(core, lab.host(core + 1).namespace())?;
     }
 
-    println!("\n### Encryption\n");
     println!(
-        "Two hosts, each pinned to one core with its end of `iperf3`. CPU time covers both hosts and `iperf3`. The other WireGuard implementations run between the hosts, without a bridge or sandboxes.\n"
-    );
-    println!(
-        "| Path | TCP throughput, Gbit/s | Ratio to encrypted | 8 connections, Gbit/s | CPU seconds per GB | Median latency, µs | p99 latency, µs |"
+        "| Path | TCP throughput, Gbit/s | Ratio to the first row (quartiles) | 8 connections, Gbit/s | CPU seconds per GB | Median latency, µs | p99 latency, µs |"
     );
     println!("|---|---|---|---|---|---|---|");
     let mut costs = vec![Vec::new(); ways.len()];
@@ -68,11 +62,11 @@ pub(crate) fn run(effort: &Effort) -> Result<()> {
         Ok(middle)
     })?;
     for (n, ((way, costs), slowest)) in ways.iter().zip(costs).zip(slowest).enumerate() {
+        let [low, ratio, high] = quartiles(one.ratios(n, 0));
         println!(
-            "| {} | {:.2} | {:.2} | {:.2} | {:.1} | {:.0} | {:.0} |",
+            "| {} | {:.2} | {ratio:.2} ({low:.2} to {high:.2}) | {:.2} | {:.1} | {:.0} | {:.0} |",
             way.name,
             one.median(n),
-            one.ratio(n, 0),
             eight.median(n),
             median(costs),
             requests.median(n),
@@ -92,7 +86,7 @@ struct Way {
     /// Where the programs are that take part.
     programs: Vec<Namespace>,
     /// What it takes.
-    _held: (Option<(Server, Job)>, Vec<Sandbox>, Vec<Job>),
+    _held: (Option<(Server, Job)>, Vec<Sandbox>, Vec<WireGuardGo>),
 }
 
 impl Way {
@@ -113,9 +107,26 @@ impl Way {
         Ok(Self { name: name.into(), from, to, programs, _held: held })
     }
 
-    fn hosts(lab: &Lab, name: &str, to: IpAddr, jobs: Vec<Job>) -> Self {
+    /// TCP directly through a wireguard-go tunnel between the hosts, without VXLAN, a bridge or sandboxes.
+    fn wireguard_go(lab: &Lab, program: &OsStr) -> Result<Self> {
+        let version = first_line(Command::new(program).arg("--version"))
+            .context("OVERLAYD_BENCH_WIREGUARD_GO must be the absolute path of wireguard-go")?;
+        let key = || first_line(Command::new("wg").arg("genkey"));
+        let (first, second) = (key()?, key()?);
+        let tunnel = vec![
+            start_wireguard_go(lab, program, 1, &first, &second)?,
+            start_wireguard_go(lab, program, 2, &second, &first)?,
+        ];
+        let to = "10.99.0.2";
+        eventually("the wireguard-go tunnel is up", Duration::from_secs(10), || {
+            lab.host(1).exec(&["ping", "-n", "-c", "1", "-W", "1", to])
+        })?;
+        Ok(Self::hosts(lab, &version, to.parse()?, tunnel))
+    }
+
+    fn hosts(lab: &Lab, name: &str, to: IpAddr, tunnel: Vec<WireGuardGo>) -> Self {
         let [from, at] = [1, 2].map(|host| lab.host(host).namespace().clone());
-        let held = (None, Vec::new(), jobs);
+        let held = (None, Vec::new(), tunnel);
         Self { name: name.into(), from: from.clone(), to, programs: vec![from, at], _held: held }
     }
 }
@@ -124,54 +135,56 @@ fn serve(at: &Namespace, host: &Host) -> Result<(Server, Job)> {
     Ok((Server::start(at, &[PORT], b'1')?, iperf_server(at, &host.jobs())?))
 }
 
-/// Sets up another WireGuard on both hosts, with a VXLAN device on it; returns the second host's address there.
-fn other(lab: &Lab, number: usize, program: &str, args: &[&str]) -> Result<(IpAddr, Vec<Job>)> {
-    let hosts = [lab.host(1), lab.host(2)];
-    // control sockets are the machine's
-    let device = |n: usize| format!("ovt{}{number}{n}", std::process::id() % 1_000_000);
-    let (port, vxlan) = (51_820 + number, format!("vx{number}"));
-    let secrets = [secret()?, secret()?];
-    let mut jobs = Vec::new();
-    for (n, host) in hosts.iter().enumerate() {
-        let mut command = host.command(program);
-        command.args(args).arg(device(n));
-        jobs.push(host.spawn_command(command)?);
-        let (own, peer) = (&secrets[n], &secrets[1 - n]);
-        let script = format!(
-            "echo {own} | wg set {} listen-port {port} private-key /dev/stdin peer $(echo {peer} | wg pubkey) allowed-ips fd99:{number}::{}/128 endpoint {}:{port}",
-            device(n),
-            2 - n,
-            hosts[1 - n].address(),
-        );
-        eventually(&format!("{program} runs"), Duration::from_secs(10), || {
-            // wg deletes a control socket that is not listening yet, and the program then exits.
-            std::os::unix::net::UnixStream::connect(format!("/run/wireguard/{}.sock", device(n)))?;
-            host.exec(&["sh", "-c", &script])
-        })?;
-        let (at, mac) = (n + 1, |n: usize| format!("02:00:00:00:00:0{n}"));
-        let script = format!(
-            "ip addr add fd99:{number}::{at}/64 dev {device} nodad && ip link set {device} mtu 1440 up \
-             && ip link add {vxlan} mtu 1370 address {own} type vxlan id 99 dstport {vxlan_port} local fd99:{number}::{at} remote fd99:{number}::{other} nolearning \
-             && ip addr add 10.99.{number}.{at}/24 dev {vxlan} && ip link set {vxlan} up \
-             && ip neigh replace 10.99.{number}.{other} lladdr {peer} dev {vxlan}",
-            device = device(n),
-            own = mac(at),
-            peer = mac(3 - at),
-            other = 3 - at,
-            vxlan_port = 52_820 + number,
-        );
-        host.exec(&["sh", "-c", &script])?;
-    }
-    let to = format!("10.99.{number}.2");
-    eventually(&format!("{program} carries"), Duration::from_secs(10), || {
-        hosts[0].exec(&["ping", "-n", "-c", "1", "-W", "1", &to])
-    })?;
-    Ok((to.parse()?, jobs))
+/// A running wireguard-go. Dropping it kills the process and removes its control socket.
+struct WireGuardGo {
+    _job: Job,
+    socket: String,
 }
 
-fn secret() -> Result<String> {
-    let made = Command::new("wg").arg("genkey").output().context("wg is in wireguard-tools")?;
-    Ok(String::from_utf8(made.stdout)?.trim().to_owned())
+impl Drop for WireGuardGo {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.socket);
+    }
+}
+
+/// Starts wireguard-go on host 1 or 2, with the tunnel address 10.99.0.`number`. Both keys are private keys.
+fn start_wireguard_go(
+    lab: &Lab,
+    program: &OsStr,
+    number: usize,
+    key: &str,
+    peer_key: &str,
+) -> Result<WireGuardGo> {
+    let (host, peer) = (lab.host(number), 3 - number);
+    // The control socket is named after the device, and all namespaces share its directory.
+    let device = format!("ovt-wg{}-{number}", std::process::id());
+    // Go sizes its thread pools at the start, so the process is pinned before that.
+    let mut command = host.command("taskset");
+    command.args(["--cpu-list", &(number - 1).to_string()]);
+    command.arg(program).args(["--foreground", &device]);
+    let socket = format!("/run/wireguard/{device}.sock");
+    let running = WireGuardGo { _job: host.spawn_command(command)?, socket };
+    eventually("wireguard-go listens", Duration::from_secs(10), || {
+        // wg deletes a control socket that is not listening yet, and wireguard-go then exits.
+        Ok(UnixStream::connect(&running.socket)?)
+    })?;
+    // At this MTU the datagrams fill the underlay's 1,500 bytes.
+    let script = format!(
+        "echo {key} | wg set {device} listen-port 51820 private-key /dev/stdin \
+           peer $(echo {peer_key} | wg pubkey) allowed-ips 10.99.0.{peer}/32 endpoint {}:51820 \
+         && ip addr add 10.99.0.{number}/24 dev {device} && ip link set {device} mtu 1440 up",
+        lab.host(peer).address(),
+    );
+    host.exec(&["sh", "-c", &script])?;
+    Ok(running)
+}
+
+/// Runs a command and returns the first line of its output.
+fn first_line(command: &mut Command) -> Result<String> {
+    let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
+    let text = String::from_utf8(output.stdout)?;
+    let line = text.lines().next().with_context(|| format!("{command:?} printed nothing"))?;
+    Ok(line.to_owned())
 }
 
 const PORT: u16 = 80;
