@@ -274,7 +274,7 @@ fn hidden(intent: &Intent, vni: u32, network: &NetworkIntent) -> Namespace {
     }
     ns.sysctls = hidden_sysctls(network);
     handoff::network(&mut ns, vni, network);
-    let rules = rules::network(network.internal);
+    let rules = rules::network(network.router_mac, network.internal);
     let table = Table { shape: Shape::Rules(rules), elements: Elements::new() };
     ns.tables.insert(Family::Inet, table);
     ns.tables.insert(Family::Bridge, guards_table(network));

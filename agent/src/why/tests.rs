@@ -170,14 +170,14 @@ fn a_full_table_fails_if_it_drops_the_connection_to_any_backend() {
 }
 
 #[test]
-fn a_full_table_is_the_cause_of_lost_tunnel_probes() {
+fn a_full_table_does_not_explain_lost_tunnel_probes() {
     let mut case = Case::new();
     case.dns = answer(&[]);
     let (_, stages) = case.judge(|facts| {
         lose_probes(case.host(facts, 0));
         case.host(facts, 1).conntrack = filled(Table::Network, 1000);
     });
-    assert_eq!(with(&stages, StageResult::Failed), ["conntrack"]);
+    assert_eq!(with(&stages, StageResult::Failed), ["tunnel"]);
 }
 
 #[test]

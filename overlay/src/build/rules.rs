@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use nft::{Chain, Ruleset, Set};
+use words::{MacAddr, link_local};
 
 use super::mac_hosts;
 use crate::intent::{Ports, Underlay};
@@ -151,11 +152,22 @@ pub(crate) fn sealed(ports: &Ports) -> Ruleset {
 }
 
 /// Rules of a network's router. Out of an internal network go only answers.
-pub(crate) fn network(internal: bool) -> Ruleset {
+pub(crate) fn network(router: MacAddr, internal: bool) -> Ruleset {
     // An answer leaves by the bridge that it came in by: no reason to send its sender elsewhere, and nothing to count.
     let redirects =
         Chain::base("type filter hook output priority filter", ["icmpv6 type nd-redirect drop"]);
-    let mut rules = ruleset(&[], &[], [("output", redirects)]);
+    // Hosts probe each other at their routers' link-local addresses. A full conntrack table would drop tracked probes, and a
+    // healthy host would look unreachable.
+    let untracked = |hook: &str, field: &str| {
+        let rule = format!("ip6 {field} {} notrack", link_local(router));
+        Chain::base(format!("type filter hook {hook} priority raw"), [rule])
+    };
+    let chains = [
+        ("output", redirects),
+        ("untracked_in", untracked("prerouting", "daddr")),
+        ("untracked_out", untracked("output", "saddr")),
+    ];
+    let mut rules = ruleset(&[], &[], chains);
     if internal {
         let out = Chain::base(
             "type filter hook forward priority filter",

@@ -263,6 +263,23 @@ async fn vxlan_is_not_tracked() {
 
 #[tokio::test]
 #[ignore = "needs root"]
+async fn probes_between_routers_need_no_conntrack_entry() {
+    let lab = three().await;
+    let routers = lab.hosts.each_ref().map(|host| host.netns(&NetnsKey::Network(APP)));
+    for router in &routers {
+        // Any `ct` expression turns tracking on, as the rules of published ports and policies do.
+        sh(router, "nft 'table inet ovt-track { chain c { ct state new; }; }'");
+    }
+    let entries = |router| sh(router, "cat /proc/sys/net/netfilter/nf_conntrack_count");
+    let peer = sh(&routers[1], "ip -o -6 addr show dev br0 scope link | grep -o 'fe80[^/]*'");
+    eventually("a probe", || pings(&routers[0], &format!("{}%br0", peer.trim()))).await;
+    assert_eq!(routers.each_ref().map(entries), ["0\n", "0\n"]);
+    eventually("a ping", || pings(&lab.hosts[0].sandbox("c"), "fd00:0:0:1::1")).await;
+    assert_ne!(entries(&routers[0]), "0\n", "other traffic is tracked");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
 async fn a_sandbox_does_not_get_what_is_sent_to_a_server_of_its_host() {
     let lab = three().await;
     let [a, b] = &lab.hosts;

@@ -1,4 +1,4 @@
-//! Judges the conntrack tables on the path. A full table also drops the DNS queries and tunnel probes of earlier stages.
+//! Judges the conntrack tables on the path. A full table also drops the DNS queries of an earlier stage.
 
 use gossip::NodeId;
 use requests::names;
@@ -23,7 +23,7 @@ impl Judge<'_> {
         hosts.flat_map(judge).collect()
     }
 
-    pub(super) fn is_full(&self, node: NodeId, table: Table) -> bool {
+    fn is_full(&self, node: NodeId, table: Table) -> bool {
         let mut tables = self.facts.host(node).into_iter().flat_map(|facts| &facts.conntrack);
         tables.any(|(it, usage)| *it == table && usage.as_ref().is_ok_and(|it| percent(it) >= FULL))
     }
@@ -69,20 +69,11 @@ impl Judge<'_> {
         if outcomes.any(|outcome| matches!(outcome, Outcome::TimedOut | Outcome::Error(_))) {
             return true;
         }
-        match table {
-            Table::Host => false,
-            // The agents' own probes can be lost too, and then the peer's backends lose their DNS records and connections.
-            Table::Network => {
-                let is_lost =
-                    |peer| self.probe(self.path.origin, peer).is_some_and(|it| it.micros.is_none());
-                !self.has_connected() && self.path.peers().into_iter().any(is_lost)
-            }
-            Table::Sandbox(id) => self.path.client == Some(id) && self.path.resolver_timed_out,
-        }
+        self.path.resolver_timed_out && self.path.client.map(Table::Sandbox) == Some(table)
     }
 }
 
-pub(super) fn full_table_hint(host: &str) -> String {
+fn full_table_hint(host: &str) -> String {
     format!(
         "Find the source of the connections, or raise net.netfilter.nf_conntrack_max on {host}."
     )

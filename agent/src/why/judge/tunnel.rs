@@ -3,9 +3,8 @@
 use gossip::{Network, NodeId};
 
 use super::Judge;
-use super::conntrack::full_table_hint;
 use crate::cluster::tunnels::Transport;
-use crate::why::facts::{Table, TunnelFacts};
+use crate::why::facts::TunnelFacts;
 use crate::why::finding::{Finding, Stage, millis};
 
 impl Judge<'_> {
@@ -74,15 +73,6 @@ impl Judge<'_> {
                 return without_mtu(Stage::Tunnel.fail(
                     format!("the keeper on {host}, which runs WireGuard, is stopped or hangs"),
                     format!("On {host}, run systemctl restart overlayd-keeper."),
-                ));
-            }
-            if let Some(node) =
-                [origin, peer].into_iter().find(|it| self.is_full(*it, Table::Network))
-            {
-                let host = self.state.node_name(node);
-                return without_mtu(Stage::Tunnel.warn(
-                    format!("probes between {here} and {there} are lost, and the network's conntrack table on {host} is full"),
-                    full_table_hint(&host),
                 ));
             }
             let lost = direction(|facts| facts.received_small);
