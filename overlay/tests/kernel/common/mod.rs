@@ -187,7 +187,9 @@ pub(crate) fn try_sh(ns: &Netns, script: &str) -> (bool, String) {
         .expect("entered")
         .expect("a shell");
     let said = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+    // `ip` prints this while another test is creating or deleting a named namespace.
+    let noise = "Error: Peer netns reference is invalid.\n";
+    (output.status.success(), String::from_utf8_lossy(&said).replace(noise, ""))
 }
 
 pub(crate) fn pings(ns: &Netns, address: &str) -> bool {
