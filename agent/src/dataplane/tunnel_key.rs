@@ -42,7 +42,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Rotates the key. Packets in flight are not lost.
+/// Rotates the key. Peers with kernel WireGuard lose the packets that are in flight when they switch to it.
 ///
 /// # Errors
 /// A write fails. If it was the record's, peers learn the new key later.

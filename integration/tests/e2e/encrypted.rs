@@ -69,7 +69,7 @@ fn nothing_shows(lab: &Lab) -> Result<()> {
         ensure!(doctor.contains(found), "{doctor}");
     }
 
-    rotate(&[h1, h2], &a, &b, ["0.005", "1200"])?;
+    rotate(&[h1, h2], &a, &b, ["0.005", "1200"], 0)?;
     // Those of a month ago go by themselves.
     let key = h3.data_dir().join("tunnel.key");
     let old = fs::read(&key)?;
@@ -119,8 +119,14 @@ fn restart(host: &Host, backend: &str) -> Result<()> {
     host.start_agent(&["--wireguard", backend])
 }
 
-/// Gives hosts new keys, while so many requests are under way, one every so many seconds: none is lost.
-fn rotate(hosts: &[&Host], from: &Sandbox, to: &Sandbox, [every, count]: [&str; 2]) -> Result<()> {
+/// Rotates the hosts' keys during `count` pings, one `every` so many seconds. At most `may_lose` of them may be lost.
+fn rotate(
+    hosts: &[&Host],
+    from: &Sandbox,
+    to: &Sandbox,
+    [every, count]: [&str; 2],
+    may_lose: usize,
+) -> Result<()> {
     let mut command = from.command("ping");
     command.args(["-n", "-i", every, "-c", count, to.v4()]);
     let under_way = hosts[0].spawn_command(command)?;
@@ -128,9 +134,15 @@ fn rotate(hosts: &[&Host], from: &Sandbox, to: &Sandbox, [every, count]: [&str; 
         host.overlayd(&["key", "rotate"])?.ok()?;
     }
     let said = under_way.wait(Duration::from_secs(30))?.ok()?;
-    ensure!(said.contains(" 0% packet loss"), "lost while keys changed: {said}");
+    let (_, summary) = said.split_once("packets transmitted, ").context("no summary")?;
+    let received: usize = summary.split(' ').next().unwrap_or_default().parse()?;
+    ensure!(received + may_lose >= count.parse()?, "lost while keys changed: {said}");
     Ok(())
 }
+
+/// The kernel cannot keep a peer's old session beside the new one, so it drops the packets in flight. This allows half a second
+/// of pings. A failed handshake is repeated only after 5 s.
+const LOST_BY_THE_KERNEL: usize = 5;
 
 /// As `ping -p` takes it.
 fn hex(what: &str) -> String {
@@ -300,7 +312,7 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
         let doctor = host.overlayd(&["doctor"])?.to_string();
         let refused = "ok   cleartext: unencrypted frames of encrypted networks are blocked";
         ensure!(doctor.contains(refused), "{doctor}");
-        rotate(&[host], &a, &b, ["0.1", "100"])?;
+        rotate(&[host], &a, &b, ["0.1", "100"], LOST_BY_THE_KERNEL)?;
     }
     h1.kill_agent()?;
     h1.kill_keeper()?;
@@ -309,7 +321,7 @@ fn by_the_kernel(lab: &Lab) -> Result<()> {
 
     restart(h2, "kernel")?;
     talk("by both kernels")?;
-    rotate(&[h1], &a, &b, ["0.1", "100"])?;
+    rotate(&[h1], &a, &b, ["0.1", "100"], LOST_BY_THE_KERNEL)?;
     // Somebody takes the device away, and it is made anew.
     let hidden = h1.hidden_namespaces();
     let tunnels = hidden.iter().find(|ns| ns.ip(&["link", "show", "wg0"]).is_ok());
