@@ -7,8 +7,8 @@ use words::NodeId;
 use super::message::{
     self, CHUNK, ListingEntry, LogPart, MAX_SUMMARIES, Summary, SyncReply, SyncRequest,
 };
-use crate::log::LogPosition;
-use crate::record::RecordKey;
+use crate::log::{Log, LogPosition};
+use crate::record::{Record, RecordKey};
 use crate::store::Store;
 
 /// Answers one request.
@@ -59,7 +59,7 @@ fn ranges(store: &Store, first: LogPart, asked: &BTreeMap<NodeId, LogPosition>) 
 
 fn listing(store: &Store, origin: NodeId, after: Option<&RecordKey>) -> Option<SyncReply> {
     let log = store.log(origin)?;
-    let head = log.complete_head()?.clone();
+    let head = provable_head(log)?.clone();
     let mut records = log.range((0, 0), head.at());
     records.sort_by_key(|record| record.record_key());
     let (mut entries, mut len) = (Vec::new(), 0);
@@ -80,10 +80,16 @@ fn listing(store: &Store, origin: NodeId, after: Option<&RecordKey>) -> Option<S
 fn fetch(store: &Store, origin: NodeId, keys: &[RecordKey]) -> Option<SyncReply> {
     let log = store.log(origin)?;
     let keys: BTreeSet<_> = keys.iter().take(SyncRequest::MAX_KEYS).cloned().collect();
-    let mut records = log.range((0, 0), log.complete());
+    let mut records = log.range((0, 0), provable_head(log)?.at());
     records.retain(|record| keys.contains(&record.record_key()));
     let (records, _) = message::fill(records);
     Some(SyncReply::Records { origin, complete: log.complete(), records })
+}
+
+/// The complete head, if it still describes the log. The repair of a fork changes records below it, and until that is finished a
+/// listing would contradict the head and get this node blamed.
+fn provable_head(log: &Log) -> Option<&Record> {
+    log.complete_head().filter(|head| log.live_set_at(head.at()).root() == head.live_root)
 }
 
 /// Bytes of an entry beside its key: kind, length, version, hash.

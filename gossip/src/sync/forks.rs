@@ -166,6 +166,27 @@ fn settings(store: &Store) -> BTreeSet<Vec<u8>> {
     records.map(|record| record.key().to_vec()).collect()
 }
 
+#[test]
+fn a_node_that_is_repairing_a_fork_is_not_blamed_for_its_listing() {
+    let writer = Writer::new();
+    let genesis = std::slice::from_ref(&writer.genesis);
+    let one = writer.write(genesis, &[Act::Settings(1, false)], 1);
+    let acts = [Act::Endpoint(1, 0), Act::Endpoint(0, 0), Act::Endpoint(2, 0)];
+    let other = writer.write(genesis, &[&acts[..], &[Act::Settings(1, true)]].concat(), 2);
+    let mut healer = writer.store(&one);
+    writer.open_epoch(&mut healer);
+
+    // Complete up to version 3, with the disputed key above that. The healer's record of that key lies below it.
+    let mut repairing = writer.store(&other[..3]);
+    let _ = repairing.insert(other[4].clone());
+    let mut returned = Vec::new();
+    compare(&mut repairing, &healer, &mut returned);
+    assert_eq!(returned, [other[4].clone()]);
+
+    let mut third = writer.store(&writer.write(genesis, &[Act::Endpoint(3, 0)], 3));
+    assert!(!compare(&mut third, &repairing, &mut Vec::new()));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         cases: 96,
