@@ -7,6 +7,9 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup.sh
 . integration/programs.sh
 
+# The same commit gives the same verdict. CONTRIBUTING.md says how to try other cases.
+export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+
 # nextest runs several labs at a time, cargo one.
 if cargo nextest --version >/dev/null 2>&1; then
     profile=default
