@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod allocate;
+mod environment;
 mod error;
 mod grants;
 mod pending;
@@ -18,12 +19,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use desired::addresses::{MANAGER_RINGS, Rings, to_holder};
-use gossip::net::{Handle, WriteError};
+use gossip::net::WriteError;
 use gossip::{Body as _, ClusterState, NodeId, NodeKey, OwnLog, Role, SignedRangeGrant};
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 use tracing::{debug, info, warn};
 
 pub use allocate::{Addresses, Claim, NetworkAllocation, SubnetExclusions, SubnetRequest};
+pub use environment::Environment;
 pub use error::AddressError;
 pub use pending::PendingAddresses;
 pub use quarantine::Quarantine;
@@ -37,7 +39,7 @@ use reservations::Reservations;
 /// This node's allocator for all rings.
 #[derive(Debug)]
 pub struct Allocator {
-    gossip: Handle,
+    gossip: Arc<dyn Environment>,
     key: NodeKey,
     started: Instant,
     /// Locked from choosing an index until it is reserved or its grant is durable. Never held during a request to another node.
@@ -46,9 +48,10 @@ pub struct Allocator {
 
 impl Allocator {
     /// The allocator of the node with this key.
-    pub fn new(gossip: Handle, key: NodeKey) -> Self {
+    pub fn new(gossip: impl Environment + 'static, key: NodeKey) -> Self {
         let reservations = Arc::new(Mutex::new(Reservations::new(key.id())));
-        Self { gossip, key, started: Instant::now(), reservations }
+        let started = gossip.now();
+        Self { gossip: Arc::new(gossip), key, started, reservations }
     }
 
     /// Runs the background work while the node is a member. It tracks freed indices, copies grants to this node into its log,
@@ -74,12 +77,14 @@ impl Allocator {
             }
             failing = kept.is_err();
             tokio::select! {
+                // A random order would keep a simulation from replaying.
+                biased;
                 // cancel-safe: a watch; what changed meanwhile is seen at the next turn
                 changed = states.changed() => if changed.is_err() { return },
                 // cancel-safe: a watch
                 changed = own_log.changed() => if changed.is_err() { return },
                 // cancel-safe: a new timer in each iteration
-                () = tokio::time::sleep(RETRY), if failing => {}
+                () = self.gossip.sleep(RETRY), if failing => {}
             }
         }
     }
@@ -141,7 +146,7 @@ impl Allocator {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from((self.gossip.now() - self.started).as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Copies grants into this node's log.
@@ -158,17 +163,14 @@ impl Allocator {
     ) -> Result<Arc<ClusterState>, WriteError> {
         let drafts = deeds.iter().map(SignedRangeGrant::draft).collect();
         let gossip = self.gossip.clone();
-        let write = tokio::spawn(async move {
+        let (reply, written) = oneshot::channel();
+        self.gossip.spawn(Box::pin(async move {
             let written = gossip.write(drafts).await;
             drop(reservations);
-            written
-        });
-        match write.await {
-            Ok(written) => written,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // the runtime is shutting down, and drops this task too
-            Err(_) => std::future::pending().await,
-        }
+            // The caller may have been cancelled.
+            let _ = reply.send(written);
+        }));
+        written.await.unwrap_or(Err(WriteError::Ended))
     }
 }
 

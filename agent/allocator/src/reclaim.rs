@@ -71,7 +71,7 @@ impl Allocator {
         }
         let vips = vips_of_removed(&state);
         let lately = done.looked.as_ref().is_some_and(|(of, with, at)| {
-            (of, with) == (&promise.removed, &vips) && at.elapsed() < AGAIN
+            (of, with) == (&promise.removed, &vips) && self.gossip.now() < *at + AGAIN
         });
         if lately || !is_agreed(&state, &promise) {
             return Ok(());
@@ -85,7 +85,7 @@ impl Allocator {
             let from: BTreeSet<_> = deeds.iter().map(|deed| state.node_name(deed.from)).collect();
             info!(?from, ranges = deeds.len(), "reclaimed the address ranges of removed nodes");
         }
-        done.looked = Some((promise.removed, vips, Instant::now()));
+        done.looked = Some((promise.removed, vips, self.gossip.now()));
         Ok(())
     }
 }

@@ -8,7 +8,6 @@ use gossip::net::rpc::{self, Request, Response, SpaceRefusal, SpaceRequest};
 use gossip::net::{CallError, WriteError};
 use gossip::{ClusterState, Hash, Member, MemberState, NodeId, RingId, SignedRangeGrant};
 use ipam::{AllocateError, Span};
-use tokio::time::timeout;
 use tracing::info;
 
 use super::transfer::{GOSSIP_TIMEOUT, has_enough};
@@ -97,19 +96,19 @@ impl Allocator {
             let owners = Rings::new(state).space(ring).map(|it| self.candidates(state, &it, want));
             owners.iter().flatten().all(|(owner, _)| !state.removed.contains_key(owner))
         });
-        timeout(OWNER_TIMEOUT, taken).await.is_ok_and(|taken| taken.is_ok())
+        self.gossip.timeout(OWNER_TIMEOUT, taken).await.is_some_and(|taken| taken.is_ok())
     }
 
     /// Waits a while until all is known here that these nodes know now.
     async fn sync_with(&self, nodes: &[NodeId]) {
-        let since = Instant::now();
+        let since = self.gossip.now();
         let heard = async {
             for node in nodes {
                 self.gossip.caught_up_with(*node, Some(since)).await;
             }
         };
         // either way what is known then decides
-        drop(timeout(OWNER_TIMEOUT, heard).await);
+        self.gossip.timeout(OWNER_TIMEOUT, heard).await;
     }
 
     /// Verifies received grants and copies them into this node's log.
@@ -126,7 +125,7 @@ impl Allocator {
         let parents: Vec<_> = sent.iter().filter_map(|deed| deed.deed.parent).collect();
         let mut states = self.gossip.state();
         let heard = states.wait_for(|state| parents.iter().all(|id| grants::is_known(state, id)));
-        drop(timeout(GOSSIP_TIMEOUT, heard).await);
+        drop(self.gossip.timeout(GOSSIP_TIMEOUT, heard).await);
         Ok(())
     }
 
@@ -187,14 +186,14 @@ impl Allocator {
         let member = members.0.get(&owner);
         let alive = member.is_some_and(|member| member.state == MemberState::Alive);
         let patience = if alive { OWNER_TIMEOUT } else { UNREACHABLE_OWNER_TIMEOUT };
-        Ok(match rpc::call(&self.gossip, owner, &request, patience).await {
+        Ok(match self.gossip.call(owner, &request, patience).await {
             Ok(Response::Space(Ok(sent))) => SpaceReply::Grants(sent),
             Ok(Response::Space(Err(refusal))) => {
                 info!(owner = %state.node_name(owner), ring = %label(state, ring), %refusal, "the owner refused a range request");
                 SpaceReply::Refused(refusal)
             }
             Ok(_other) => SpaceReply::Unavailable("sent an unexpected response".into()),
-            Err(error) => SpaceReply::Unavailable(silence(&error, member)),
+            Err(error) => SpaceReply::Unavailable(silence(&error, member, self.gossip.now())),
         })
     }
 
@@ -214,11 +213,11 @@ enum SpaceReply {
     Unavailable(String),
 }
 
-fn silence(error: &rpc::RpcError, member: Option<&Member>) -> String {
+fn silence(error: &rpc::RpcError, member: Option<&Member>, now: Instant) -> String {
     let heard = member.and_then(|member| member.last_heard);
     let contact = heard.map_or_else(
         || "no contact since this agent started".into(),
-        |heard| format!("last contact {} s ago", heard.elapsed().as_secs()),
+        |heard| format!("last contact {} s ago", (now - heard).as_secs()),
     );
     let why = match error {
         // the rest of it is said already

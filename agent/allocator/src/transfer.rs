@@ -8,7 +8,6 @@ use desired::addresses::{MANAGER_RINGS, Rings, Space, label, to_holder};
 use gossip::net::rpc::{SpaceRefusal, SpaceRequest};
 use gossip::{ClusterState, MemberState, NetworkId, NodeId, RingId, Role, SignedRangeGrant};
 use ipam::{Piece, Span};
-use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::grants::is_known;
@@ -77,7 +76,7 @@ impl Allocator {
                 && request.known.iter().all(|deed| is_known(state, deed))
         });
         // either way what is known then decides
-        drop(timeout(GOSSIP_TIMEOUT, heard).await);
+        drop(self.gossip.timeout(GOSSIP_TIMEOUT, heard).await);
     }
 
     /// Grants half of a newly created network to another manager, so that both can allocate from it. Does nothing if there is
