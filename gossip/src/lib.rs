@@ -24,11 +24,13 @@ mod level;
 mod live;
 mod log;
 mod members;
+mod packed_key;
 mod record;
 mod replica;
 mod sealed;
 pub mod service;
 mod settings;
+mod shared;
 mod size;
 mod state;
 mod store;
@@ -56,13 +58,14 @@ pub use level::{ClusterLevel, Level};
 pub use live::LiveSet;
 pub use log::{Log, LogPosition};
 pub use members::{Member, MemberState, Members};
-pub use record::{Draft, Record, RecordError, RecordKey, Stamp};
+pub use record::{Draft, Envelope, Record, RecordError, RecordKey, Stamp};
 pub use replica::{
     EmptyLog, OwnLog, Payload, PrepareError, RecoverError, Replica, ReplicaConfig, ReplicaError,
     ReplicaEvent, Transmit,
 };
 pub use sealed::{OpenOutcome, SealSession, SealToken, Sealer};
 pub use settings::{ParseWorkerPermissionsError, Settings, WorkerPermissions};
+pub use shared::Shared;
 pub use state::{
     ClusterState, Compatibility, Endpoint, Endpoints, ForkPoint, LevelError, Network, Node,
     RangeGrant, RejectedRecord, RemovedNode, Tag, Token, Unsupported,

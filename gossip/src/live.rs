@@ -8,46 +8,33 @@
 //! If the root in a signed head equals the root of the stored records, the log is complete. So a relay cannot omit a record,
 //! and a superseded or deleted record can be distinguished from a missing one.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use imbl::OrdMap;
-use words::{Diff, Hash};
+use words::Hash;
 
 use crate::keys::NodeKey;
+use crate::packed_key::PackedKey;
 use crate::record::{self, Draft, Record, RecordError, RecordKey, Stamp};
 
-/// The live entries of one log, with the hash over them.
+/// The live entries of one log, with the hash over them. A clone shares the unchanged entries.
 #[derive(Clone, Debug, Default)]
 pub struct LiveSet {
-    /// Shared: each write is signed on a copy of the set.
-    buckets: OrdMap<u8, Arc<Bucket>>,
-    /// Computed when it is asked for, which is often: whenever nodes compare what they hold.
+    /// Content hashes by bucket and key.
+    entries: OrdMap<(u8, PackedKey), Hash>,
+    /// The hash of each non-empty bucket, computed on demand: a writer can choose keys that all fall into one bucket.
+    buckets: OrdMap<u8, Arc<OnceLock<Hash>>>,
+    /// Computed on demand.
     root: OnceLock<Hash>,
 }
 
 impl PartialEq for LiveSet {
     fn eq(&self, other: &Self) -> bool {
-        self.buckets == other.buckets
-    }
-}
-
-impl Eq for LiveSet {}
-
-#[derive(Clone, Debug, Default)]
-struct Bucket {
-    entries: BTreeMap<RecordKey, Hash>,
-    /// Computed when it is asked for: whoever chooses its keys may have them all in one bucket.
-    hash: OnceLock<Hash>,
-}
-
-impl PartialEq for Bucket {
-    fn eq(&self, other: &Self) -> bool {
         self.entries == other.entries
     }
 }
 
-impl Eq for Bucket {}
+impl Eq for LiveSet {}
 
 impl LiveSet {
     /// Signs the next record of `node`'s log, whose live entries these are, and applies it to them. Several drafts
@@ -81,61 +68,49 @@ impl LiveSet {
         let compute = || {
             let mut bytes = Vec::with_capacity(ROOT_DOMAIN.len() + self.buckets.len() * 33);
             bytes.extend_from_slice(ROOT_DOMAIN);
-            for (index, bucket) in &self.buckets {
+            for (index, hash) in &self.buckets {
                 bytes.push(*index);
-                bytes.extend_from_slice(bucket.hash().as_bytes());
+                bytes.extend_from_slice(hash.get_or_init(|| self.hash_bucket(*index)).as_bytes());
             }
             Hash::of(&[&bytes])
         };
         *self.root.get_or_init(compute)
     }
 
-    /// Index and hash of every bucket that is not empty, in order.
-    pub fn buckets(&self) -> impl Iterator<Item = (u8, Hash)> {
-        self.buckets.iter().map(|(index, bucket)| (*index, bucket.hash()))
-    }
-
-    /// The entries of one bucket, in order of key.
-    pub fn bucket(&self, index: u8) -> impl Iterator<Item = (&RecordKey, &Hash)> {
-        self.buckets.get(&index).into_iter().flat_map(|bucket| &bucket.entries)
-    }
-
-    /// The bucket that `key` belongs to.
-    pub fn bucket_of(key: &RecordKey) -> u8 {
-        Hash::of(&[&key.0.to_le_bytes(), &key.1]).as_bytes()[0]
-    }
-
     /// How many entries there are.
     pub fn len(&self) -> usize {
-        self.buckets.values().map(|bucket| bucket.entries.len()).sum()
+        self.entries.len()
     }
 
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
-        self.buckets.is_empty()
-    }
-
-    /// The keys at which something else stands `now`.
-    pub(crate) fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = &'a RecordKey> {
-        static NONE: BTreeMap<RecordKey, Hash> = BTreeMap::new();
-        self.buckets.changed(&now.buckets).flat_map(|(_, both)| {
-            let [before, now] = both.map(|bucket| bucket.map_or(&NONE, |bucket| &bucket.entries));
-            before.changed(now).map(|(key, _)| key)
-        })
+        self.entries.is_empty()
     }
 
     pub(crate) fn put(&mut self, key: RecordKey, content: Option<Hash>) {
-        let index = Self::bucket_of(&key);
-        let bucket = Arc::make_mut(self.buckets.entry(index).or_default());
+        let index = Hash::of(&[&key.0.to_le_bytes(), &key.1]).as_bytes()[0];
+        let key = (index, PackedKey::from(&key));
         match content {
-            Some(hash) => bucket.entries.insert(key, hash),
-            None => bucket.entries.remove(&key),
+            Some(hash) => self.entries.insert(key, hash),
+            None => self.entries.remove(&key),
         };
-        bucket.hash = OnceLock::new();
+        match content.is_some() || self.bucket(index).next().is_some() {
+            true => self.buckets.insert(index, Arc::default()),
+            false => self.buckets.remove(&index),
+        };
         self.root = OnceLock::new();
-        if bucket.entries.is_empty() {
-            self.buckets.remove(&index);
-        }
+    }
+
+    /// The content hashes of one bucket, in order of key.
+    fn bucket(&self, index: u8) -> impl Iterator<Item = &Hash> {
+        let from = self.entries.range((index, PackedKey::new(0, &[]))..);
+        from.take_while(move |((bucket, _), _)| *bucket == index).map(|(_, hash)| hash)
+    }
+
+    fn hash_bucket(&self, index: u8) -> Hash {
+        let mut bytes = Vec::new();
+        self.bucket(index).for_each(|hash| bytes.extend_from_slice(hash.as_bytes()));
+        Hash::of(&[&bytes])
     }
 }
 
@@ -144,18 +119,9 @@ impl<'a> FromIterator<&'a Record> for LiveSet {
     fn from_iter<I: IntoIterator<Item = &'a Record>>(records: I) -> Self {
         let mut set = Self::default();
         for record in records.into_iter().filter(|record| record.is_lasting()) {
-            let key = record.record_key();
-            let bucket = Arc::make_mut(set.buckets.entry(Self::bucket_of(&key)).or_default());
-            bucket.entries.insert(key, record.content_hash());
+            set.apply(record);
         }
         set
-    }
-}
-
-impl Bucket {
-    fn hash(&self) -> Hash {
-        let hashes = || self.entries.values().map(|h| h.as_bytes().as_slice()).collect::<Vec<_>>();
-        *self.hash.get_or_init(|| Hash::of(&hashes()))
     }
 }
 
@@ -194,6 +160,32 @@ mod tests {
         }
         assert_eq!(reader, writer);
         assert_eq!(reader.len(), 3, "two range grants, and the kept tombstone");
+    }
+
+    /// The definition in the module's header. Peers of every release compute this value.
+    #[test]
+    fn the_root_is_the_hash_over_the_buckets() {
+        let key = |n: u16| (n % 3, n.to_le_bytes().repeat(usize::from(n % 20 + 1)));
+        let mut set = LiveSet::default();
+        let mut buckets = std::collections::BTreeMap::<u8, Vec<(RecordKey, Hash)>>::new();
+        for (kind, key) in (0..600).map(key) {
+            let hash = Hash::of(&[&key]);
+            set.put((kind, key.clone()), Some(hash));
+            let index = Hash::of(&[&kind.to_le_bytes(), &key]).as_bytes()[0];
+            buckets.entry(index).or_default().push(((kind, key), hash));
+        }
+        (600..900).for_each(|n| set.put(key(n), Some(Hash::of(&[]))));
+        let before = set.root();
+        (600..900).for_each(|n| set.put(key(n), None));
+        let mut bytes = ROOT_DOMAIN.to_vec();
+        for (index, mut entries) in buckets {
+            entries.sort();
+            let hashes: Vec<_> = entries.iter().map(|(_, hash)| &hash.as_bytes()[..]).collect();
+            bytes.push(index);
+            bytes.extend(Hash::of(&hashes).as_bytes());
+        }
+        assert_eq!(set.root(), Hash::of(&[&bytes]));
+        assert_ne!(set.root(), before);
     }
 
     #[test]

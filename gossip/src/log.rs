@@ -1,13 +1,17 @@
 //! The local copy of one node's log: its live records, and the version up to which it is known to be complete.
 
+mod chains;
+
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use words::{Hash, Size};
+use words::{Diff, Hash, Size};
 
+use self::chains::Chains;
 use crate::body::{Kind, Role};
 use crate::live::LiveSet;
+use crate::packed_key::PackedKey;
 use crate::record::{Record, RecordKey};
 
 /// The stored records of one origin, all with valid signatures. Equal records give equal logs, in any arrival order.
@@ -22,12 +26,12 @@ use crate::record::{Record, RecordKey};
 ///
 /// The log of a removed node is *closed*. Some records were dropped permanently, so no head proves the rest, and the log is
 /// the union of what nodes still store.
+///
+/// A clone shares its records and indexes with the original.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     /// Per key, ascending by [`order`]; the last one stands, those before it are kept until complete past it.
-    chains: BTreeMap<RecordKey, Vec<Record>>,
-    /// Keys of the chains that may hold something dead.
-    dying: BTreeSet<RecordKey>,
+    chains: Chains,
     live: LiveSet,
     head: Option<Record>,
     complete_head: Option<Record>,
@@ -109,16 +113,24 @@ impl Log {
     pub(crate) fn of_kinds(&self, kinds: RangeInclusive<u16>) -> impl Iterator<Item = &Record> {
         let last = *kinds.end();
         self.chains
-            .range((*kinds.start(), Vec::new())..)
-            .take_while(move |((kind, _), _)| *kind <= last)
-            .filter_map(|(_, chain)| chain.last())
+            .current_from(PackedKey::new(*kinds.start(), &[]))
+            .take_while(move |record| record.kind <= last)
             .filter(|record| record.is_lasting())
             .chain(self.strays().filter(move |record| kinds.contains(&record.kind)))
     }
 
     /// The record that stands at `key`, also if it is a tombstone.
     pub fn get(&self, key: &RecordKey) -> Option<&Record> {
-        self.chains.get(key)?.last()
+        self.chains.get(&key.into()).last()
+    }
+
+    /// The [live](Self::live) records that differ in `now`: for each key or stray, the old and the new one. If one log
+    /// descends from a clone of the other, unchanged records cost nothing.
+    pub fn changed<'a>(&'a self, now: &'a Self) -> impl Iterator<Item = [Option<&'a Record>; 2]> {
+        let current = self.chains.changed(&now.chains);
+        let live = current.map(|both| both.map(|it| it.filter(|record| record.is_lasting())));
+        let strays = self.strays.changed(&now.strays).map(|(_, both)| both);
+        live.filter(|[old, new]| old != new).chain(strays)
     }
 
     /// The live records above `at`, in order.
@@ -175,9 +187,8 @@ impl Log {
 
     /// Whether this very record is held, standing, superseded or a stray.
     pub fn holds(&self, record: &Record) -> bool {
-        let chain = self.chains.get(&record.record_key());
-        chain.is_some_and(|chain| chain.contains(record))
-            || self.strays.get(&record.hash()) == Some(record)
+        self.chains.get(&PackedKey::of(record)).contains(record)
+            || (record.is_authority() && self.strays.get(&record.hash()) == Some(record))
     }
 
     /// A record held that claims the place of this one: of an honest node there is none. Where nothing is proved yet only
@@ -208,11 +219,12 @@ impl Log {
     pub(crate) fn close(&mut self, outlives: impl Fn(&Record) -> bool) -> Vec<Record> {
         let log = std::mem::replace(self, Self::closed());
         self.closed_whole = log.is_complete();
-        let held = log.chains.into_values().flat_map(|mut chain| match chain.last() {
-            Some(last) if !last.is_authority() => chain.split_off(chain.len() - 1),
+        let held = log.chains.values().flat_map(|chain| match chain.last() {
+            Some(last) if !last.is_authority() => &chain[chain.len() - 1..],
             _ => chain,
         });
-        let held = held.chain(log.strays.into_values()).chain(log.complete_head).chain(log.head);
+        let held =
+            held.cloned().chain(log.strays.into_values()).chain(log.complete_head).chain(log.head);
         let (kept, dropped): (Vec<_>, Vec<_>) = held.partition(outlives);
         for record in kept {
             self.insert(record);
@@ -263,7 +275,9 @@ impl Log {
 
     /// Lets go of a stray that is about to be [listed](Self::insert_listed).
     pub(crate) fn readmit(&mut self, record: &Record) {
-        self.strays.remove(&record.hash());
+        if record.is_authority() {
+            self.strays.remove(&record.hash());
+        }
     }
 
     /// What is below a complete head and not covered by it is dead, unless it is permanent.
@@ -281,7 +295,8 @@ impl Log {
     }
 
     fn place(&mut self, record: Record) -> Placement {
-        let chain = self.chains.entry(record.record_key()).or_default();
+        let key = PackedKey::of(&record);
+        let chain = self.chains.get(&key);
         let at = match chain.binary_search_by(|held| order(held, &record)) {
             Ok(_) => return Placement::Known,
             Err(at) => at,
@@ -291,10 +306,7 @@ impl Log {
         if !stands && self.dead.reaches(MAX_DEAD) {
             return Placement::Known;
         }
-        chain.insert(at, record.clone());
-        if has_dead(chain) {
-            self.dying.insert(record.record_key());
-        }
+        self.chains.edit(key, |chain| chain.insert(at, record.clone()));
         if let Some(before) = before.as_ref().filter(|before| stands && before.is_lasting()) {
             self.size -= before;
             self.dead += before;
@@ -326,13 +338,13 @@ impl Log {
     /// Whether there are strays that may stand in the log again: all but those in whose place another one stands, which
     /// are strays for good.
     pub(crate) fn can_absorb(&self) -> bool {
-        self.strays().any(|stray| !self.chains.contains_key(&stray.record_key()))
+        self.strays().any(|stray| self.get(&stray.record_key()).is_none())
     }
 
     /// Lets the strays stand in the log again: its origin is about to write a head that covers them.
     pub(crate) fn absorb(&mut self) {
         for (hash, stray) in std::mem::take(&mut self.strays) {
-            if self.chains.contains_key(&stray.record_key()) {
+            if self.get(&stray.record_key()).is_some() {
                 self.strays.insert(hash, stray);
             } else {
                 self.place(stray);
@@ -367,18 +379,15 @@ impl Log {
     /// Drops what is superseded at or below `at`, and the tombstones there that become holes.
     fn drop_dead(&mut self, at: LogPosition) -> Vec<Record> {
         let mut dropped = Vec::new();
-        self.dying.retain(|key| {
-            let Some(chain) = self.chains.get_mut(key) else { return false };
+        for key in self.chains.dying() {
+            let chain = self.chains.get(&key);
             let settled = chain.partition_point(|record| record.at() <= at);
             let hole = settled > 0 && !chain[settled - 1].is_lasting();
             let dead = if hole { settled } else { settled.saturating_sub(1) };
-            dropped.extend(chain.drain(..dead));
-            let is_dying = has_dead(chain);
-            if chain.is_empty() {
-                self.chains.remove(key);
+            if dead > 0 {
+                self.chains.edit(key, |chain| dropped.extend(chain.drain(..dead)));
             }
-            is_dying
-        });
+        }
         for record in &dropped {
             self.dead -= record;
         }
@@ -388,10 +397,10 @@ impl Log {
     /// Takes a record out of what stands, which a complete head proved not to be there. An authority record becomes a
     /// stray; any other is dropped.
     pub(crate) fn discard(&mut self, record: &Record) {
-        let key = record.record_key();
-        let Some(chain) = self.chains.get_mut(&key) else { return };
-        let Some(at) = chain.iter().position(|held| held == record) else { return };
-        chain.remove(at);
+        let key = PackedKey::of(record);
+        let Some(at) = self.chains.get(&key).iter().position(|held| held == record) else { return };
+        self.chains.edit(key.clone(), |chain| drop(chain.remove(at)));
+        let chain = self.chains.get(&key);
         match at == chain.len() && record.is_lasting() {
             true => self.size -= record,
             false => self.dead -= record,
@@ -404,11 +413,7 @@ impl Log {
                 }
                 self.live.apply(&last);
             }
-            None => {
-                self.chains.remove(&key);
-                self.dying.remove(&key);
-                self.live.put(key, None);
-            }
+            None => self.live.put(record.record_key(), None),
         }
         if self.head.as_ref() == Some(record) {
             let held = self.chains.values().flatten().chain(&self.complete_head);
@@ -433,11 +438,6 @@ impl Log {
     }
 }
 
-/// Whether a chain holds what is superseded, or a tombstone that becomes a hole.
-fn has_dead(chain: &[Record]) -> bool {
-    chain.len() > 1 || chain.iter().any(|record| !record.is_lasting())
-}
-
 /// The order of a log. The hash only decides between two records that a forked disk signed for one version.
 fn order(a: &Record, b: &Record) -> Ordering {
     a.at().cmp(&b.at()).then_with(|| a.hash().cmp(&b.hash()))
@@ -450,121 +450,4 @@ pub(crate) const MAX_STRAY: usize = 1024;
 const MAX_DEAD: Size = Role::Worker.share();
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::hlc::Hlc;
-    use crate::keys::NodeKey;
-    use crate::record::{Draft, Stamp};
-
-    const ENDPOINT: u16 = Kind::Endpoint as u16;
-    const DEED: u16 = Kind::RangeGrant as u16;
-    const SETTINGS: u16 = Kind::NetworkSettings as u16;
-
-    /// Consecutive records of one log.
-    fn written(drafts: &[(u16, &str, Option<&str>)]) -> Vec<Record> {
-        let key = NodeKey::from_seed([1; 32]);
-        let mut live = LiveSet::default();
-        let sign = |(version, (kind, key_text, value)): (u64, &(u16, &str, Option<&str>))| {
-            let value = value.map(|value| value.as_bytes().to_vec());
-            let draft = Draft { kind: *kind, key: key_text.as_bytes().to_vec(), value };
-            let stamp = Stamp { epoch: 1, version, hlc: Hlc(version) };
-            live.sign(&key, stamp, &draft).expect("short")
-        };
-        (1..).zip(drafts).map(sign).collect()
-    }
-
-    fn log_of<'a>(records: impl IntoIterator<Item = &'a Record>) -> Log {
-        let mut log = Log::default();
-        for record in records {
-            log.insert(record.clone());
-        }
-        log
-    }
-
-    fn versions(records: &[&Record]) -> Vec<u64> {
-        records.iter().map(|record| record.version).collect()
-    }
-
-    #[test]
-    fn authority_records_are_all_kept_and_own_ones_superseded() {
-        let records = written(&[
-            (DEED, "d", Some("1")),
-            (ENDPOINT, "e", Some("1")),
-            (DEED, "d", Some("2")),
-            (ENDPOINT, "e", Some("2")),
-        ]);
-        let mut log = log_of(&records);
-        assert_eq!(versions(&log.above((0, 0))), [1, 3, 4]);
-        assert!(log.head_proves());
-        let dropped = log.mark_complete(&records[3]);
-        assert_eq!(dropped, [records[1].clone()]);
-        assert_eq!((log.complete(), log.is_complete()), ((1, 4), true));
-        log.discard(&records[0]);
-        assert_eq!(log.strays().collect::<Vec<_>>(), [&records[0]]);
-        assert!(log.holds(&records[0]) && log.live().any(|record| *record == records[0]));
-        log.absorb();
-        assert!(log.head_proves() && log.strays().next().is_none());
-    }
-
-    #[test]
-    fn a_tombstone_becomes_a_hole_once_complete_but_the_head_is_kept() {
-        let records = written(&[
-            (ENDPOINT, "e", Some("1")),
-            (ENDPOINT, "e", None),
-            (SETTINGS, "n", Some("1")),
-            (SETTINGS, "n", None),
-        ]);
-        let mut log = log_of(&records[..2]);
-        assert_eq!(log.mark_complete(&records[1]), [records[0].clone()]);
-        assert_eq!(log.head(), Some(&records[1]));
-        assert_eq!(log.live().count(), 0);
-        assert!(
-            matches!(log.insert(records[0].clone()), Placement::Known),
-            "nothing is resurrected"
-        );
-
-        log.insert(records[2].clone());
-        log.insert(records[3].clone());
-        assert_eq!(log.mark_complete(&records[3]), [records[1].clone(), records[2].clone()]);
-        assert_eq!(log.live().collect::<Vec<_>>(), [&records[3]], "cluster scope keeps its own");
-    }
-
-    #[test]
-    fn the_state_as_of_an_earlier_version_survives_extras() {
-        let records = written(&[
-            (ENDPOINT, "e", Some("1")),
-            (ENDPOINT, "f", Some("1")),
-            (ENDPOINT, "g", Some("1")),
-            (ENDPOINT, "e", Some("2")),
-        ]);
-        // Version 3 is missing: nothing proves the head, yet the state as of version 2 is still known.
-        let log = log_of([&records[3], &records[1], &records[0]]);
-        assert!(!log.head_proves());
-        assert_eq!(log.live_set_at((1, 2)).root(), records[1].live_root);
-        assert_eq!(versions(&log.range((0, 0), (1, 2))), [1, 2]);
-        assert_eq!(versions(&log.above((0, 0))), [2, 4]);
-    }
-
-    #[test]
-    fn a_missed_tombstone_is_found_by_the_root_and_repaired_by_discarding() {
-        let records = written(&[
-            (ENDPOINT, "e", Some("1")),
-            (ENDPOINT, "e", None),
-            (ENDPOINT, "f", Some("1")),
-        ]);
-        let mut log = log_of([&records[0], &records[2]]);
-        assert!(!log.head_proves());
-        log.discard(&records[0]);
-        assert!(log.head_proves() && !log.holds(&records[0]));
-    }
-
-    #[test]
-    fn forks_resolve_the_same_way_in_any_order() {
-        let one = written(&[(ENDPOINT, "e", Some("1"))]).remove(0);
-        let other = written(&[(ENDPOINT, "e", Some("2"))]).remove(0);
-        let (there, back) = (log_of([&one, &other]), log_of([&other, &one]));
-        assert_eq!(there.head(), back.head());
-        assert_eq!(there.live_root(), back.live_root());
-        assert_eq!(there.above((0, 0)), back.above((0, 0)));
-    }
-}
+mod tests;

@@ -11,6 +11,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -48,12 +49,14 @@ pub struct Stamp {
     pub hlc: Hlc,
 }
 
-/// One signed record, with its bytes as received. Cheap to clone.
+/// One signed record, with its bytes as received. A clone is a pointer to the same [`Envelope`].
 #[derive(Clone)]
-pub struct Record {
+pub struct Record(Arc<Envelope>);
+
+/// The fields of a [`Record`].
+pub struct Envelope {
     bytes: Bytes,
-    /// What was found in the bytes, for all clones: a node judges all its records again at each change, and there may be tens of thousands.
-    found: Arc<DecodeCache>,
+    cache: RecordCache,
     /// Who wrote and signed it.
     pub origin: NodeId,
     /// The origin's epoch: raised when its disk was restored or cloned.
@@ -68,19 +71,31 @@ pub struct Record {
     pub tombstone: bool,
     /// Hash over the origin's live records after this one; see [`LiveSet`](crate::LiveSet).
     pub live_root: Hash,
-    key_len: usize,
+    key_len: u16,
 }
 
+/// What has been computed from a record's bytes.
 #[derive(Default)]
-struct DecodeCache {
-    hash: OnceLock<Hash>,
+struct RecordCache {
+    /// Boxed, because few records are ever asked for it.
+    hash: OnceLock<Box<Hash>>,
     /// Its type follows from the kind.
     body: OnceLock<Box<dyn Any + Send + Sync>>,
+    is_signed: OnceLock<bool>,
+    is_value_signed: OnceLock<bool>,
+}
+
+impl Deref for Record {
+    type Target = Envelope;
+
+    fn deref(&self) -> &Envelope {
+        &self.0
+    }
 }
 
 impl PartialEq for Record {
     fn eq(&self, other: &Self) -> bool {
-        self.bytes == other.bytes
+        Arc::ptr_eq(&self.0, &other.0) || self.bytes == other.bytes
     }
 }
 
@@ -145,7 +160,7 @@ impl Record {
         if tombstone {
             check_may_delete(kind)?;
         }
-        Ok(Self {
+        Ok(Self(Arc::new(Envelope {
             origin: NodeId::from_bytes(array(&bytes, 1)),
             epoch: u64::from_le_bytes(array(&bytes, 17)),
             version: u64::from_le_bytes(array(&bytes, 25)),
@@ -153,16 +168,23 @@ impl Record {
             kind,
             tombstone,
             live_root: Hash::from_bytes(array(&bytes, 44)),
-            key_len,
+            key_len: key_len as u16,
             bytes,
-            found: Arc::default(),
-        })
+            cache: RecordCache::default(),
+        })))
     }
 
     /// Whether `key` is the origin's and signed these bytes.
     pub fn verify(&self, key: &PublicKey) -> bool {
         let (signed, signature) = self.bytes.split_at(self.bytes.len() - SIGNATURE_LEN);
-        key.id() == self.origin && key.verifies(signed, &Signature(array(signature, 0)))
+        let verify = || key.verifies(signed, &Signature(array(signature, 0)));
+        // The origin is a hash of the key, so the cached result is always for the same key.
+        key.id() == self.origin && *self.cache.is_signed.get_or_init(verify)
+    }
+
+    /// The result of `verify`, which checks a signature within the value. It is called once, for all clones.
+    pub(crate) fn verify_value_once(&self, verify: impl FnOnce() -> bool) -> bool {
+        *self.cache.is_value_signed.get_or_init(verify)
     }
 
     /// The whole record as signed, signature included.
@@ -172,12 +194,12 @@ impl Record {
 
     /// The key within kind and origin.
     pub fn key(&self) -> &[u8] {
-        &self.bytes[HEADER_LEN..HEADER_LEN + self.key_len]
+        &self.bytes[HEADER_LEN..HEADER_LEN + usize::from(self.key_len)]
     }
 
     /// The value; empty for a tombstone.
     pub fn value(&self) -> &[u8] {
-        &self.bytes[HEADER_LEN + self.key_len..self.bytes.len() - SIGNATURE_LEN]
+        &self.bytes[HEADER_LEN + usize::from(self.key_len)..self.bytes.len() - SIGNATURE_LEN]
     }
 
     /// Kind and key: what a later version supersedes. See [`RecordKey`] for authority records.
@@ -213,12 +235,12 @@ impl Record {
 
     /// SHA-256 of the whole record.
     pub fn hash(&self) -> Hash {
-        *self.found.hash.get_or_init(|| Hash::of(&[&self.bytes]))
+        **self.cache.hash.get_or_init(|| Box::new(Hash::of(&[&self.bytes])))
     }
 
     /// What `read` finds in this record. It is asked once, for all clones, so it must be the same for all records of a kind.
     pub(crate) fn read_once<T: Any + Send + Sync>(&self, read: impl FnOnce() -> T) -> &T {
-        let found = self.found.body.get_or_init(|| Box::new(read()));
+        let found = self.cache.body.get_or_init(|| Box::new(read()));
         found.downcast_ref().expect("one type for each kind")
     }
 }
@@ -410,6 +432,13 @@ mod tests {
             let accepted = Record::parse(bytes.into()).is_ok_and(|r| r.verify(&key));
             assert!(!accepted, "bit {bit}");
         }
+    }
+
+    #[test]
+    fn a_cached_verification_is_not_returned_for_another_key() {
+        let record = record(Some(b"value"));
+        let [own, other] = [1, 2].map(|seed| NodeKey::from_seed([seed; 32]).public());
+        assert_eq!([other, own, other].map(|key| record.verify(&key)), [false, true, false]);
     }
 
     #[test]

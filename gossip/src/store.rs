@@ -9,11 +9,18 @@
 //! node, only the records that outlive it are kept: its membership decisions and range grants, its cluster-scope records if
 //! it was a manager, and its name. Nothing is kept of a node whose admission is not valid.
 
+mod changes;
+mod logs;
+mod waiting;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use words::{ClusterId, Hash, NodeId, Size};
 
+use self::logs::Logs;
+use self::waiting::UnadmittedRecords;
 use crate::body::{Admission, Body, Genesis, Kind, Role, SignedRangeGrant};
 use crate::chain::Chain;
 use crate::fork::Fork;
@@ -21,27 +28,29 @@ use crate::genesis::{self, GenesisError};
 use crate::keys::PublicKey;
 use crate::log::{Log, MAX_STRAY, Placement};
 use crate::record::Record;
+use crate::shared::Shared;
 use crate::size::tolerated;
 use crate::state::RejectedRecord;
 
-/// The records held, by origin. Pure; equal for equal records, whatever their order of arrival.
+/// The records held, by origin. Pure; equal for equal records, whatever their order of arrival. Cloning takes constant
+/// time, and clones share what neither has changed.
 #[derive(Clone, Debug)]
 pub struct Store {
     cluster: ClusterId,
     genesis: Genesis,
-    admitted: BTreeMap<NodeId, AdmittedNode>,
-    logs: BTreeMap<NodeId, Log>,
+    admitted: OrdMap<NodeId, AdmittedNode>,
+    logs: Logs,
     waiting: UnadmittedRecords,
-    rejected: BTreeSet<RejectedRecord>,
+    rejected: Shared<BTreeSet<RejectedRecord>>,
     /// The node whose log nobody else may add to.
     guarded: Option<NodeId>,
     /// The highest record of the guarded log that came from elsewhere and was not taken.
     foreign: Option<Record>,
-    forks: BTreeMap<NodeId, Fork>,
+    forks: Shared<BTreeMap<NodeId, Fork>>,
     /// Nodes that are removed, as far as the view says so.
-    closed: BTreeSet<NodeId>,
+    closed: Shared<BTreeSet<NodeId>>,
     /// Nodes whose admission does not count: nothing of them is held. The key of a removed manager admits as many as it likes.
-    strangers: BTreeSet<NodeId>,
+    strangers: Shared<BTreeSet<NodeId>>,
     /// What this node's own disk holds, and what it writes itself, is taken whatever its size.
     unbounded: bool,
 }
@@ -80,7 +89,7 @@ pub enum Rejection {
     WaitingFull,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct AdmittedNode {
     key: PublicKey,
     manager: bool,
@@ -95,21 +104,21 @@ impl Store {
         let (cluster, body) = genesis::verify(&genesis)?;
         let mut store = Self {
             cluster,
-            admitted: BTreeMap::new(),
-            logs: BTreeMap::new(),
+            admitted: OrdMap::new(),
+            logs: Logs::default(),
             waiting: UnadmittedRecords::default(),
-            rejected: BTreeSet::new(),
+            rejected: Shared::default(),
             guarded: None,
             foreign: None,
-            forks: BTreeMap::new(),
-            closed: BTreeSet::new(),
-            strangers: BTreeSet::new(),
+            forks: Shared::default(),
+            closed: Shared::default(),
+            strangers: Shared::default(),
             unbounded: false,
             genesis: body,
         };
         let manager = store.genesis.manager;
         store.admitted.insert(manager.id(), AdmittedNode { key: manager, manager: true });
-        store.logs.entry(manager.id()).or_default().insert(genesis);
+        store.logs.get_or_insert(manager.id(), Log::default).insert(genesis);
         Ok(store)
     }
 
@@ -123,7 +132,7 @@ impl Store {
         store.unbounded = true;
         let _ = store.insert_all(records);
         store.unbounded = false;
-        let origins: Vec<_> = store.logs.keys().copied().collect();
+        let origins: Vec<_> = store.logs().map(|(origin, _)| origin).collect();
         for origin in origins {
             let _ = store.prove(origin);
         }
@@ -250,7 +259,7 @@ impl Store {
 
     /// Every log, in order of its origin.
     pub fn logs(&self) -> impl Iterator<Item = (NodeId, &Log)> {
-        self.logs.iter().map(|(origin, log)| (*origin, log))
+        self.logs.iter()
     }
 
     /// What an admitted node may write.
@@ -265,7 +274,13 @@ impl Store {
 
     /// Whether a node has written so much that nothing more of it is taken.
     pub fn is_overfull(&self, node: NodeId) -> bool {
-        self.log(node).is_some_and(|log| log.size().reaches(tolerated(self.share(node))))
+        self.log(node).is_some_and(|log| self.exceeds_quota(node, log))
+    }
+
+    fn exceeds_quota(&self, origin: NodeId, log: &Log) -> bool {
+        // A worker's quota is the smaller one, so most logs need no look-up of the role.
+        let exceeds = |share| log.size().reaches(tolerated(share));
+        exceeds(Role::Worker.share()) && exceeds(self.share(origin))
     }
 
     /// Whether only what outlives its removal is held of this node.
@@ -280,7 +295,7 @@ impl Store {
         removed: BTreeSet<NodeId>,
         strangers: BTreeSet<NodeId>,
     ) -> Vec<Record> {
-        let before = std::mem::replace(&mut self.closed, removed);
+        let before = std::mem::replace(&mut self.closed, Shared::new(removed));
         let mut dropped = Vec::new();
         for node in before.symmetric_difference(&self.closed) {
             let Some(log) = self.logs.get_mut(node) else { continue };
@@ -291,13 +306,16 @@ impl Store {
                 dropped.extend(log.close(|record| outlives(admitted, record)));
             }
         }
-        self.strangers = strangers;
+        self.strangers = Shared::new(strangers);
         for node in &self.strangers {
             dropped
                 .extend(self.logs.get_mut(node).into_iter().flat_map(|log| log.close(|_| false)));
         }
         // Who joins later has not even that.
-        self.logs.retain(|_, log| log.head().is_some());
+        let empty = self.logs().filter(|(_, log)| log.head().is_none());
+        for origin in empty.map(|(origin, _)| origin).collect::<Vec<_>>() {
+            self.logs.remove(&origin);
+        }
         dropped
     }
 
@@ -374,10 +392,10 @@ impl Store {
     /// Marks a log complete up to its head if the head's live root equals that of what is held. Returns whether the log
     /// is complete, and what was dropped for good, also for want of room.
     pub fn prove(&mut self, origin: NodeId) -> (bool, Vec<Record>) {
-        let Some(log) = self.logs.get_mut(&origin) else { return (false, Vec::new()) };
-        if log.is_complete() {
+        if self.log(origin).is_some_and(Log::is_complete) {
             return (true, Vec::new());
         }
+        let Some(log) = self.logs.get_mut(&origin) else { return (false, Vec::new()) };
         match log.head().cloned() {
             Some(head) if !self.closed.contains(&origin) && log.head_proves() => {
                 (true, log.mark_complete(&head))
@@ -403,7 +421,7 @@ impl Store {
 
     /// Records kept aside because their origin is not admitted.
     pub fn waiting(&self) -> impl Iterator<Item = &Record> {
-        self.waiting.records.values().flatten()
+        self.waiting.iter()
     }
 
     /// The first records refused since the store was made, as many as are remembered.
@@ -442,7 +460,7 @@ impl Store {
         }
         self.note_fork(record);
         let fresh = || if closed { Log::closed() } else { Log::default() };
-        let log = self.logs.entry(record.origin).or_insert_with(fresh);
+        let log = self.logs.get_or_insert(record.origin, fresh);
         if self.guarded == Some(record.origin) && record.at() > log.complete() {
             if self.foreign.as_ref().is_none_or(|foreign| foreign.at() < record.at()) {
                 self.foreign = Some(record.clone());
@@ -506,6 +524,7 @@ impl Store {
         let manager = admission.role == Role::Manager;
         match self.admitted.get_mut(&node) {
             Some(admitted) if admitted.manager || !manager => return None,
+            // The role sets the quota and so affects the digest. Storing `record` has just invalidated that.
             Some(admitted) => admitted.manager = true,
             None => {
                 self.admitted.insert(node, AdmittedNode { key: admission.key, manager });
@@ -516,7 +535,7 @@ impl Store {
 }
 
 /// Whether a record is needed once its origin was removed.
-fn outlives(admitted: &BTreeMap<NodeId, AdmittedNode>, record: &Record) -> bool {
+fn outlives(admitted: &OrdMap<NodeId, AdmittedNode>, record: &Record) -> bool {
     let manager = admitted.get(&record.origin).is_some_and(|admitted| admitted.manager);
     match Kind::from_u16(record.kind) {
         Some(Kind::Genesis | Kind::Admission | Kind::Removal | Kind::Demotion) => {
@@ -543,43 +562,4 @@ pub(crate) fn has_log_of<'a>(records: impl IntoIterator<Item = &'a Record>, node
     records.into_iter().any(|record| record.origin == node && record.kind == Kind::NodeFacts as u16)
 }
 
-/// Records of nodes that are not admitted (yet). Unverified, so bounded.
-#[derive(Clone, Debug, Default)]
-struct UnadmittedRecords {
-    records: BTreeMap<NodeId, Vec<Record>>,
-    count: usize,
-    len_bytes: usize,
-}
-
-impl UnadmittedRecords {
-    /// Whether there was room for it.
-    fn push(&mut self, record: &Record) -> bool {
-        let of_origin = self.records.get(&record.origin);
-        if of_origin.is_some_and(|records| records.contains(record)) {
-            return true;
-        }
-        let len_bytes = self.len_bytes + record.bytes().len();
-        let full = self.count >= MAX_WAITING
-            || len_bytes > MAX_WAITING_BYTES
-            || of_origin.is_some_and(|records| records.len() >= MAX_WAITING_PER_ORIGIN);
-        if full {
-            return false;
-        }
-        self.records.entry(record.origin).or_default().push(record.clone());
-        self.count += 1;
-        self.len_bytes = len_bytes;
-        true
-    }
-
-    fn take(&mut self, origin: NodeId) -> Vec<Record> {
-        let taken = self.records.remove(&origin).unwrap_or_default();
-        self.count -= taken.len();
-        self.len_bytes -= taken.iter().map(|record| record.bytes().len()).sum::<usize>();
-        taken
-    }
-}
-
-const MAX_WAITING: usize = 4_096;
-const MAX_WAITING_PER_ORIGIN: usize = 256;
-const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
 const MAX_REJECTED: usize = 100;

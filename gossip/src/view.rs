@@ -57,14 +57,14 @@ pub fn derive(store: &Store) -> ClusterState {
 }
 
 /// Results that one derivation keeps for the next, which may be of a different store.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ViewCache {
     checked: SignatureCache,
     endpoints: endpoints::EndpointCache,
 }
 
 /// Cached results of signature checks, which cost more than the rest of a derivation and never change.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct SignatureCache(BTreeMap<Hash, bool>);
 
 impl SignatureCache {
@@ -354,7 +354,9 @@ impl<'a> View<'a> {
                     continue;
                 };
                 let whole = Hash::of(&[id.as_bytes(), &signed.signature.0]);
-                match checked.remember(before, whole, || signed.verify(&donor)) {
+                match checked
+                    .remember(before, whole, || record.verify_value_once(|| signed.verify(&donor)))
+                {
                     false => self.refuse(record, "the range grant is not signed by its donor"),
                     true => {
                         let fresh =

@@ -171,9 +171,7 @@ impl Summary {
 
 /// A hash over everything that a node holds, but for overfull logs, of which peers may hold different parts.
 pub(crate) fn digest(store: &Store) -> [u8; 16] {
-    let comparable = Summary::all(store).filter(|s| !store.is_overfull(s.origin));
-    let held: Vec<_> = comparable.map(|s| (s.origin, s.head, s.root)).collect();
-    Hash::of(&[&wire::encode(&held)]).truncated()
+    store.digest()
 }
 
 macro_rules! message {

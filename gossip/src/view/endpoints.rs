@@ -22,23 +22,23 @@ use words::{EndpointId, Hash, NetworkId, NodeId};
 
 use crate::body::{Body, Claim, EndpointBody, Kind, MAX_PARTS, NameHolders};
 use crate::hlc::Hlc;
-use crate::live::LiveSet;
+use crate::log::Log;
 use crate::record::Record;
 use crate::state::{Endpoint, Endpoints, Network, Tag};
 
 use super::View;
 
 /// The result of the last endpoint validation. The next one revalidates only changed endpoints and those with the same names.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct EndpointCache {
     endpoints: Endpoints,
     /// `None` if any record did not count: it might once others change, so all are judged again.
     grounds: Option<EndpointContext>,
-    logs: BTreeMap<NodeId, LiveSet>,
+    logs: BTreeMap<NodeId, Log>,
 }
 
 /// The inputs of endpoint validation other than the endpoint records.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct EndpointContext {
     /// The nodes whose endpoints count, and when each was admitted.
     members: BTreeMap<NodeId, Hlc>,
@@ -66,19 +66,20 @@ impl EndpointCache {
             let records = view.store.logs().flat_map(|(_, log)| log.of_kind(Kind::Endpoint));
             self.grounds = (records.count() == self.endpoints.len()).then_some(grounds);
         }
-        self.logs = view.store.logs().map(|(node, log)| (node, log.live_set().clone())).collect();
+        self.logs = view.store.logs().map(|(node, log)| (node, log.clone())).collect();
         self.endpoints.clone()
     }
 
     /// Judges what has changed. `None` if any of it does not count; nothing is refused here.
     fn follow(&mut self, view: &mut View<'_>, grounds: &EndpointContext) -> Option<()> {
-        let (store, none) = (view.store, LiveSet::default());
+        let (store, none) = (view.store, Log::default());
         // each with the node whose record it is
         let mut ids = BTreeMap::new();
         for (node, log) in store.logs() {
-            let changed = self.logs.get(&node).unwrap_or(&none).changed(log.live_set());
-            for (_, key) in changed.filter(|(kind, _)| *kind == Kind::Endpoint as u16) {
-                let id = EndpointId::from_bytes(key.as_slice().try_into().ok()?);
+            let changed = self.logs.get(&node).unwrap_or(&none).changed(log);
+            let changed = changed.filter_map(|[old, new]| old.or(new));
+            for record in changed.filter(|record| record.kind == Kind::Endpoint as u16) {
+                let id = EndpointId::from_bytes(record.key().try_into().ok()?);
                 let is_anothers = ids.insert(id, node).is_some()
                     || self.endpoints.get(&id).is_some_and(|known| known.node != node);
                 if is_anothers || !grounds.members.contains_key(&node) {

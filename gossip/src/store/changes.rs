@@ -1,0 +1,31 @@
+//! Comparing stores: with a peer's by digest, and with an earlier clone by diff.
+
+use words::{Hash, NodeId};
+
+use super::Store;
+use crate::log::Log;
+use crate::record::Record;
+use crate::wire;
+
+impl Store {
+    /// A hash over all logs, except overfull ones, of which peers may hold different parts. Cached until the next change.
+    pub fn digest(&self) -> [u8; 16] {
+        self.logs.digest(|| {
+            let comparable = self.logs().filter(|(origin, log)| !self.exceeds_quota(*origin, log));
+            let summary = |(origin, log): (NodeId, &Log)| {
+                (origin, log.head().map_or((0, 0), Record::at), log.digest().truncated())
+            };
+            let held: Vec<_> = comparable.map(summary).collect();
+            Hash::of(&[&wire::encode(&held)]).truncated()
+        })
+    }
+
+    /// The logs that may differ in `now`, each as it was and as it is; [`Log::changed`] lists their records. If one store
+    /// descends from a clone of the other, these are the logs that were touched since, and the others cost nothing.
+    pub fn changed_logs<'a>(
+        &'a self,
+        now: &'a Self,
+    ) -> impl Iterator<Item = (NodeId, [Option<&'a Log>; 2])> {
+        self.logs.changed(&now.logs)
+    }
+}
