@@ -11,6 +11,6 @@ pub(crate) mod reachability;
 pub(crate) mod reconnect;
 pub(crate) mod rpc;
 pub(crate) mod settings;
-pub(crate) mod test_networks;
 pub(crate) mod tokens;
-pub(crate) mod tunnels;
+
+pub(crate) use ::reachability::tunnels;

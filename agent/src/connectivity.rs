@@ -18,6 +18,7 @@ use std::time::Duration;
 use api::error::Failure;
 use api::types::{Pair, TestRequest, TransportResult};
 use codes::ErrorCode;
+use desired::test_networks::is_test_network;
 use futures_util::future::join_all;
 use gossip::{ClusterState, NetworkId, NodeId};
 use requests::names;
@@ -30,7 +31,6 @@ pub(crate) use survey::{PEER_VIEW, peer_view};
 pub(crate) use throughput::{RECEIVE, SEND, receive, send};
 
 use crate::cluster::joined::Joined;
-use crate::cluster::test_networks::is_test_network;
 use crate::cluster::tunnels::Transport;
 use survey::{Obstacle, Survey};
 use verdict::Directions;

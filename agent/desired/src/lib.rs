@@ -26,6 +26,7 @@ mod scopes;
 pub mod services;
 mod site;
 mod srv;
+pub mod test_networks;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod tunnels;

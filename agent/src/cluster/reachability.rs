@@ -2,15 +2,12 @@
 //!
 //! The probe is an ICMPv6 echo request to the peer's router address on a shared network. The peer's kernel replies, whether its
 //! agent runs or not. If its agent is down, its keeper is also asked which endpoints have exited. This module does the I/O and
-//! publishes the results on watches. [`tracker`] makes the decisions.
+//! publishes the results on watches. [`Tracker`] makes the decisions.
 
-mod detector;
 mod echo;
 mod exited;
-mod paths;
 mod saved;
 mod sockets;
-mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -20,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use desired::Unreachable;
 use gossip::{ClusterState, EndpointId, MemberState, NodeId, Tag};
+use reachability::{Tracker, Verdicts, joined_networks};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
@@ -28,7 +26,6 @@ use crate::cluster::tunnels::{ProbeReport, Tunnel, TunnelStatus};
 use crate::runtime::watches::publish;
 pub(crate) use saved::recall;
 use sockets::{ProbeReply, ProbeSockets};
-use tracker::{Tracker, Verdicts};
 
 /// The state of a peer's host, from SWIM and tunnel probes combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +81,7 @@ impl Prober {
             let now = Instant::now();
             let state = states.borrow_and_update().clone();
             let was_here =
-                mem::replace(&mut here, paths::here(&state, &kept.borrow_and_update().uplinks));
+                mem::replace(&mut here, joined_networks(&state, &kept.borrow_and_update().uplinks));
             sockets.keep(&joined.host.kernel, &here);
             tracker.set_members(now, &state, &members.borrow_and_update());
             // Replies wake this loop many times a second, so the paths are recomputed only after a change.

@@ -3,11 +3,11 @@
 use api::error::Failure;
 use api::types::NetworkRequest;
 use codes::ErrorCode;
+use desired::test_networks::{LABEL, NAME, is_test_network};
 use gossip::{Body as _, Network, NetworkId, NetworkRemoval};
 
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call};
-use crate::cluster::test_networks::{LABEL, NAME, is_test_network};
 use crate::cluster::tunnels::Transport;
 
 /// Runs [`is_testing`] on another node.

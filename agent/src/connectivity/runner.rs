@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use api::error::Failure;
 use api::types::{Pair, Through, TransportResult};
 use codes::ErrorCode;
+use desired::test_networks::is_test_network;
 use futures_util::future::join_all;
 use gossip::{ClusterState, Endpoint, NetworkId, NodeId, Tag};
 use overlay::NetnsKey;
@@ -20,7 +21,6 @@ use super::probe::{ProbeResult, RoundTrip};
 use super::verdict::{self, Directions};
 use crate::cluster::joined::Joined;
 use crate::cluster::rpc::{self, Call};
-use crate::cluster::test_networks::is_test_network;
 use crate::cluster::tunnels::Transport;
 
 /// A call that does nothing, to measure the round trip.

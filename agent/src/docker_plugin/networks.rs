@@ -12,13 +12,13 @@ use api::types::Problem;
 use bollard::models;
 use codes::ProblemCode;
 use desired::addresses::families;
+use desired::test_networks::is_test_network;
 use gossip::{ClusterState, Network, NetworkId};
 use ipnet::IpNet;
 use keeper::docker::{CREATED_IN_LABEL, DRIVER, ENCRYPTED, MTU, NETWORK, half};
 use requests::networks::check::is_reserved;
 
 use super::create::encrypted;
-use crate::cluster::test_networks::is_test_network;
 
 /// The actions that bring Docker and the cluster into agreement.
 #[derive(Debug, Default, PartialEq)]

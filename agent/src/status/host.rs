@@ -6,6 +6,7 @@ use std::time::Duration;
 use api::error::Chain;
 use api::types::{Problem, Status};
 use codes::ProblemCode;
+use desired::test_networks::has_only_test_networks;
 use firewall::{BlockingChain, BypassedRule, FirewallStatus};
 use keeper::client::{KeeperHealth, KeeperStatus};
 use overlay::forwarding::{ForwardingMode, HostForwarding, IPV4_SYSCTL, IPV6_SYSCTL, OVERLAY_ONLY};
@@ -13,7 +14,6 @@ use requests::names::full_name;
 
 use super::problem::problem;
 use super::resolver;
-use crate::cluster::test_networks::has_only_test_networks;
 use crate::dataplane::{forwarding, reconcile};
 use crate::state::Agent;
 use crate::storage::data_dir::DataDir;

@@ -4,10 +4,10 @@ use api::types::{MtuStatus, NarrowPath, Status};
 use codes::ProblemCode;
 use desired::Inputs;
 use desired::path_mtu::unfragmented;
+use desired::test_networks::user_networks;
 use overlay::{IPV6_MIN_MTU, NetworkIntent};
 
 use super::problem::problem;
-use crate::cluster::test_networks::user_networks;
 use crate::state::Agent;
 
 /// Adds the MTUs that the reconciler applies, and their problems.

@@ -3,10 +3,10 @@
 use api::types::Problem;
 use codes::ProblemCode;
 use desired::local::LocalNode;
+use desired::test_networks::is_test_network;
 use gossip::ClusterState;
 
 use super::problem::problem;
-use crate::cluster::test_networks::is_test_network;
 use crate::networks::overlap::Overlap;
 
 /// Reports physical networks that got the same subnet during a partition, and parent interfaces that are down.

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use api::types::{Encryption, Problem, Tunnel};
 use codes::ProblemCode;
+use desired::test_networks::shared_networks;
 use gossip::{ClusterState, MemberState, NodeId};
 use keeper::client;
 
 use super::problem::problem;
 use crate::cluster::joined::Joined;
 use crate::cluster::reachability::{self, HostStatus};
-use crate::cluster::test_networks::shared_networks;
 use crate::cluster::tunnels::{self, Transport, TunnelStatus};
 use crate::state::Agent;
 

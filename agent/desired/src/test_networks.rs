@@ -3,24 +3,24 @@
 use gossip::{ClusterState, Network, NodeId};
 
 /// The name of a test network, or the prefix of that name. Release 0.1.0 recognises only this exact name.
-pub(crate) const NAME: &str = "overlayd-test";
+pub const NAME: &str = "overlayd-test";
 /// The label that tells a test network with a longer name from a user's network.
-pub(crate) const LABEL: &str = "overlayd.test";
+pub const LABEL: &str = "overlayd.test";
 
 /// Whether a network exists only for a connectivity test.
-pub(crate) fn is_test_network(network: &Network) -> bool {
+pub fn is_test_network(network: &Network) -> bool {
     let name = &network.settings.name;
     name == NAME || name.starts_with(NAME) && network.settings.labels.contains_key(LABEL)
 }
 
 /// The networks that a node participates in, without test networks.
-pub(crate) fn user_networks(state: &ClusterState, node: NodeId) -> impl Iterator<Item = &Network> {
+pub fn user_networks(state: &ClusterState, node: NodeId) -> impl Iterator<Item = &Network> {
     let ids = state.nodes.get(&node).into_iter().flat_map(|node| &node.participations);
     ids.filter_map(|id| state.networks.get(id)).filter(|network| !is_test_network(network))
 }
 
 /// The networks that two nodes share, without test networks.
-pub(crate) fn shared_networks(
+pub fn shared_networks(
     state: &ClusterState,
     one: NodeId,
     other: NodeId,
@@ -31,13 +31,13 @@ pub(crate) fn shared_networks(
 }
 
 /// Whether a test is running, and the node has no other networks.
-pub(crate) fn has_only_test_networks(state: &ClusterState, node: NodeId) -> bool {
+pub fn has_only_test_networks(state: &ClusterState, node: NodeId) -> bool {
     state.networks.values().any(is_test_network) && user_networks(state, node).next().is_none()
 }
 
 #[cfg(test)]
 mod tests {
-    use desired::testing::Cluster;
+    use crate::testing::Cluster;
 
     use super::*;
 

@@ -4,30 +4,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
 use desired::macs;
+use desired::test_networks::is_test_network;
 use gossip::{ClusterState, Endpoint, NetworkId, NodeId, Tag};
 use overlay::link_local;
 
-use super::detector::Interest;
-use crate::cluster::test_networks::is_test_network;
-use crate::cluster::tunnels::{Transport, Tunnel};
+use crate::detector::Interest;
+use crate::tunnels::{Transport, Tunnel};
 
 /// The networks that this host shares with a peer through one tunnel.
 #[derive(Debug)]
-pub(super) struct SharedNetworks {
+pub(crate) struct SharedNetworks {
     /// The peer's router address on each network.
-    pub(super) routers: BTreeMap<NetworkId, Ipv6Addr>,
-    pub(super) interest: Interest,
+    pub(crate) routers: BTreeMap<NetworkId, Ipv6Addr>,
+    pub(crate) interest: Interest,
 }
 
 /// The VNIs of this host's overlay networks, by network id.
-pub(super) fn here(state: &ClusterState, uplinks: &BTreeMap<u32, u16>) -> BTreeMap<NetworkId, u32> {
+pub fn joined_networks(
+    state: &ClusterState,
+    uplinks: &BTreeMap<u32, u16>,
+) -> BTreeMap<NetworkId, u32> {
     let networks = state.networks.values().map(|network| (network.id, network.body.vni));
     networks.filter(|(_, vni)| uplinks.contains_key(vni)).collect()
 }
 
 /// The tunnels of the networks in `here`. A tunnel is in use if its peer has a named endpoint or a possible backend, or is an
 /// egress node. Test networks are not probed: a test reports its own failures.
-pub(super) fn tunnels(
+pub(crate) fn tunnels(
     state: &ClusterState,
     this: NodeId,
     here: &BTreeMap<NetworkId, u32>,

@@ -13,13 +13,13 @@ use std::time::Instant;
 use desired::Unreachable;
 use gossip::{ClusterState, MemberState, Members, NetworkId, NodeId};
 
-use super::detector::{FailureDetector, Interest, Start};
-use super::paths::{self, SharedNetworks};
-use crate::cluster::tunnels::{ProbeReport, Transport, Tunnel};
+use crate::detector::{FailureDetector, Interest, Start};
+use crate::paths::{self, SharedNetworks};
+use crate::tunnels::{ProbeReport, Transport, Tunnel};
 
 /// The reachability of all peers.
 #[derive(Debug)]
-pub(super) struct Tracker {
+pub struct Tracker {
     this: NodeId,
     detector: FailureDetector,
     tunnels: BTreeMap<Tunnel, SharedNetworks>,
@@ -38,17 +38,18 @@ pub(super) struct Tracker {
 
 /// The current decisions.
 #[derive(Debug)]
-pub(super) struct Verdicts {
+pub struct Verdicts {
     /// The value of [`Unreachable::nodes`].
-    pub(super) nodes: BTreeSet<NodeId>,
+    pub nodes: BTreeSet<NodeId>,
     /// The value of [`Unreachable::networks`].
-    pub(super) networks: BTreeMap<NodeId, BTreeSet<NetworkId>>,
-    pub(super) report: ProbeReport,
+    pub networks: BTreeMap<NodeId, BTreeSet<NetworkId>>,
+    /// The status of each tunnel.
+    pub report: ProbeReport,
 }
 
 impl Tracker {
     /// Starts with the previous agent's verdicts. They hold until the peers respond.
-    pub(super) fn new(this: NodeId, recalled: Arc<Unreachable>) -> Self {
+    pub fn new(this: NodeId, recalled: Arc<Unreachable>) -> Self {
         Self {
             this,
             detector: FailureDetector::default(),
@@ -62,7 +63,7 @@ impl Tracker {
     }
 
     /// Records the SWIM state of the peers.
-    pub(super) fn set_members(&mut self, now: Instant, state: &ClusterState, members: &Members) {
+    pub fn set_members(&mut self, now: Instant, state: &ClusterState, members: &Members) {
         let swim = |id: &NodeId| members.0.get(id).map_or(MemberState::Unknown, |it| it.state);
         let peers = state.nodes.keys().filter(|id| **id != self.this).map(|id| (*id, swim(id)));
         self.not_alive = peers.filter(|(_, swim)| *swim != MemberState::Alive).collect();
@@ -73,7 +74,7 @@ impl Tracker {
     }
 
     /// Recomputes the tunnels for the networks in `here`. `exists` says whether a network is already in the kernel.
-    pub(super) fn set_paths(
+    pub fn set_paths(
         &mut self,
         now: Instant,
         state: &ClusterState,
@@ -115,39 +116,39 @@ impl Tracker {
     }
 
     /// Whether SWIM suspects a peer or reports it down.
-    pub(super) fn is_suspected(&self, peer: NodeId) -> bool {
+    pub fn is_suspected(&self, peer: NodeId) -> bool {
         matches!(self.not_alive.get(&peer), Some(MemberState::Suspect | MemberState::Down))
     }
 
     /// The tunnel to a peer on a network, if both hosts are on that network.
-    pub(super) fn tunnel(&self, peer: NodeId, network: NetworkId) -> Option<Tunnel> {
+    pub fn tunnel(&self, peer: NodeId, network: NetworkId) -> Option<Tunnel> {
         let tunnel = Tunnel { peer, transport: *self.networks.get(&network)? };
         self.tunnels.get(&tunnel)?.routers.contains_key(&network).then_some(tunnel)
     }
 
     /// Where to send the probes of a tunnel.
-    pub(super) fn routers(&self, tunnel: Tunnel) -> impl Iterator<Item = (NetworkId, Ipv6Addr)> {
+    pub fn routers(&self, tunnel: Tunnel) -> impl Iterator<Item = (NetworkId, Ipv6Addr)> {
         let routers = self.tunnels.get(&tunnel).into_iter().flat_map(|shared| &shared.routers);
         routers.map(|(network, router)| (*network, *router))
     }
 
     /// Returns the tunnels to probe now, and schedules their next probes.
-    pub(super) fn due(&mut self, now: Instant) -> Vec<Tunnel> {
+    pub fn due(&mut self, now: Instant) -> Vec<Tunnel> {
         self.detector.due(now)
     }
 
     /// When the next probe is due.
-    pub(super) fn next_due(&self, now: Instant) -> Instant {
+    pub fn next_due(&self, now: Instant) -> Instant {
         self.detector.next_due(now)
     }
 
     /// Records that a due probe could not be sent on any network.
-    pub(super) fn not_sent(&mut self, now: Instant, tunnel: Tunnel) {
+    pub fn not_sent(&mut self, now: Instant, tunnel: Tunnel) {
         self.detector.not_sent(now, tunnel);
     }
 
     /// Records a reply.
-    pub(super) fn answered(&mut self, now: Instant, peer: NodeId, network: NetworkId) {
+    pub fn answered(&mut self, now: Instant, peer: NodeId, network: NetworkId) {
         if let Some(tunnel) = self.tunnel(peer, network) {
             self.detector.answered(now, tunnel);
             self.unprogrammed.remove(&(peer, network));
@@ -155,7 +156,7 @@ impl Tracker {
     }
 
     /// Combines the probe results with the SWIM state.
-    pub(super) fn verdicts(&mut self) -> Verdicts {
+    pub fn verdicts(&mut self) -> Verdicts {
         let mut report = ProbeReport {
             tunnels: self.detector.statuses(),
             settled: self.networks.keys().copied().collect(),

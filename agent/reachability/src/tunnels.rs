@@ -7,19 +7,21 @@ use gossip::{ClusterState, Network, NetworkId, NodeId};
 
 /// The protocol that carries an overlay network between hosts. Each has its own UDP port, so one can fail without the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Transport {
+pub enum Transport {
+    /// Plain VXLAN.
     Vxlan,
+    /// VXLAN inside WireGuard.
     Wireguard,
 }
 
 impl Transport {
     /// The transport of an overlay network.
-    pub(crate) fn of(network: &Network) -> Self {
+    pub fn of(network: &Network) -> Self {
         if network.body.encrypted { Self::Wireguard } else { Self::Vxlan }
     }
 
     /// Its UDP port in this cluster.
-    pub(crate) fn port(self, state: &ClusterState) -> u16 {
+    pub fn port(self, state: &ClusterState) -> u16 {
         match self {
             Self::Vxlan => state.genesis.vxlan_port,
             Self::Wireguard => state.genesis.wireguard_port,
@@ -29,46 +31,51 @@ impl Transport {
 
 /// One transport to one peer. It carries all shared networks that use this transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Tunnel {
-    pub(crate) peer: NodeId,
-    pub(crate) transport: Transport,
+pub struct Tunnel {
+    /// The host at the other end.
+    pub peer: NodeId,
+    /// The protocol.
+    pub transport: Transport,
 }
 
 impl Tunnel {
     /// Both possible tunnels to a peer.
-    pub(crate) fn all_to(peer: NodeId) -> [Self; 2] {
+    pub fn all_to(peer: NodeId) -> [Self; 2] {
         [Transport::Vxlan, Transport::Wireguard].map(|transport| Self { peer, transport })
     }
 }
 
 /// Whether a peer responds to probes through a tunnel. The order is from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum TunnelStatus {
+pub enum TunnelStatus {
+    /// Its probes have failed.
     Down,
     /// It responds after flapping, and is used again if it keeps responding until `until`.
     Recovering {
+        /// The end of its flap penalty.
         until: Instant,
     },
+    /// It responds.
     Up,
 }
 
 /// The current probe results.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ProbeReport {
+pub struct ProbeReport {
     /// The status of each tunnel. A new tunnel is omitted until it has responded or failed.
-    pub(crate) tunnels: BTreeMap<Tunnel, TunnelStatus>,
+    pub tunnels: BTreeMap<Tunnel, TunnelStatus>,
     /// This host's networks on which no first probe is outstanding. A new endpoint waits until its network is listed.
-    pub(crate) settled: BTreeSet<NetworkId>,
+    pub settled: BTreeSet<NetworkId>,
 }
 
 impl ProbeReport {
     /// Whether a tunnel has failed its probes.
-    pub(crate) fn is_down(&self, tunnel: Tunnel) -> bool {
+    pub fn is_down(&self, tunnel: Tunnel) -> bool {
         self.tunnels.get(&tunnel) == Some(&TunnelStatus::Down)
     }
 
     /// The status of the best tunnel to each peer.
-    pub(crate) fn by_peer(&self) -> BTreeMap<NodeId, TunnelStatus> {
+    pub fn by_peer(&self) -> BTreeMap<NodeId, TunnelStatus> {
         let mut peers = BTreeMap::new();
         for (tunnel, status) in &self.tunnels {
             let best = peers.entry(tunnel.peer).or_insert(*status);

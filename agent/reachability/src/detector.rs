@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use gossip::NodeId;
 
-use crate::cluster::tunnels::{Transport, Tunnel, TunnelStatus};
+use crate::tunnels::{Transport, Tunnel, TunnelStatus};
 
 /// How much depends on a tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Interest {
+pub(crate) enum Interest {
     /// DNS records, services or egress routes on this host point through it.
     InUse,
     /// It only carries a shared network.
@@ -18,7 +18,7 @@ pub(super) enum Interest {
 
 /// The initial state of a tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Start {
+pub(crate) enum Start {
     /// Used until its probes fail. The first probe is delayed, because the peer may still be programming its side.
     Assumed,
     /// Probed at once, and used meanwhile: it carried traffic before this agent started.
@@ -31,7 +31,7 @@ pub(super) enum Start {
 
 /// The probe schedule and status of each tunnel.
 #[derive(Debug, Default)]
-pub(super) struct FailureDetector {
+pub(crate) struct FailureDetector {
     tunnels: BTreeMap<Tunnel, Probed>,
     /// Peers that SWIM suspects or reports down. Only a change triggers a probe.
     doubted: BTreeSet<NodeId>,
@@ -64,7 +64,7 @@ enum Reach {
 
 impl FailureDetector {
     /// Sets the tunnels to probe. The [`Start`] applies only to new ones.
-    pub(super) fn watch(&mut self, now: Instant, tunnels: BTreeMap<Tunnel, (Interest, Start)>) {
+    pub(crate) fn watch(&mut self, now: Instant, tunnels: BTreeMap<Tunnel, (Interest, Start)>) {
         self.tunnels.retain(|tunnel, _| tunnels.contains_key(tunnel));
         for (tunnel, (interest, start)) in tunnels {
             let probed = self.tunnels.entry(tunnel).or_insert_with(|| {
@@ -83,7 +83,7 @@ impl FailureDetector {
 
     /// Sets the peers that SWIM suspects. A newly suspected peer is probed at once, and then quickly until it responds. A peer
     /// whose agent is down keeps responding, and is not probed more often.
-    pub(super) fn doubt(&mut self, now: Instant, doubted: BTreeSet<NodeId>) {
+    pub(crate) fn doubt(&mut self, now: Instant, doubted: BTreeSet<NodeId>) {
         for tunnel in doubted.difference(&self.doubted).flat_map(|peer| Tunnel::all_to(*peer)) {
             if let Some(probed) = self.tunnels.get_mut(&tunnel) {
                 probed.next = probed.next.min(now);
@@ -93,7 +93,7 @@ impl FailureDetector {
     }
 
     /// Returns the tunnels to probe now, and schedules their next probes.
-    pub(super) fn due(&mut self, now: Instant) -> Vec<Tunnel> {
+    pub(crate) fn due(&mut self, now: Instant) -> Vec<Tunnel> {
         let mut due = Vec::new();
         for (tunnel, probed) in &mut self.tunnels {
             if probed.next > now {
@@ -112,7 +112,7 @@ impl FailureDetector {
 
     /// Records that a due probe could not be sent. The timeout of a pending tunnel starts once this host has programmed the
     /// network.
-    pub(super) fn not_sent(&mut self, now: Instant, tunnel: Tunnel) {
+    pub(crate) fn not_sent(&mut self, now: Instant, tunnel: Tunnel) {
         if let Some(probed) = self.tunnels.get_mut(&tunnel)
             && let Reach::Pending { unsent, .. } = &mut probed.reach
             && *unsent < UNSENT_AT_MOST
@@ -123,7 +123,7 @@ impl FailureDetector {
     }
 
     /// Records a reply.
-    pub(super) fn answered(&mut self, now: Instant, tunnel: Tunnel) {
+    pub(crate) fn answered(&mut self, now: Instant, tunnel: Tunnel) {
         let Some(probed) = self.tunnels.get_mut(&tunnel) else { return };
         (probed.silent, probed.known) = (0, true);
         if matches!(probed.reach, Reach::Out | Reach::Pending { .. }) {
@@ -134,21 +134,21 @@ impl FailureDetector {
     }
 
     /// The tunnels that are down, unproven or serving a flap penalty.
-    pub(super) fn avoided(&self) -> BTreeSet<Tunnel> {
+    pub(crate) fn avoided(&self) -> BTreeSet<Tunnel> {
         let is_used =
             |reach: Reach| matches!(reach, Reach::In { .. } | Reach::Pending { is_used: true, .. });
         self.tunnels.iter().filter(|(_, it)| !is_used(it.reach)).map(|(id, _)| *id).collect()
     }
 
     /// The inherited and unproven tunnels that have neither responded nor failed yet.
-    pub(super) fn pending(&self) -> impl Iterator<Item = Tunnel> {
+    pub(crate) fn pending(&self) -> impl Iterator<Item = Tunnel> {
         let pending =
             self.tunnels.iter().filter(|(_, it)| matches!(it.reach, Reach::Pending { .. }));
         pending.map(|(tunnel, _)| *tunnel)
     }
 
     /// The status of each tunnel. A new tunnel is omitted until it has responded or failed.
-    pub(super) fn statuses(&self) -> BTreeMap<Tunnel, TunnelStatus> {
+    pub(crate) fn statuses(&self) -> BTreeMap<Tunnel, TunnelStatus> {
         let status = |probed: &Probed| match probed.reach {
             Reach::Pending { .. } => None,
             Reach::In { .. } => probed.known.then_some(TunnelStatus::Up),
@@ -161,7 +161,7 @@ impl FailureDetector {
     }
 
     /// When the next probe is due.
-    pub(super) fn next_due(&self, now: Instant) -> Instant {
+    pub(crate) fn next_due(&self, now: Instant) -> Instant {
         let next = self.tunnels.values().map(|probed| probed.next).min();
         next.unwrap_or(now + IDLE).min(now + IDLE)
     }
